@@ -285,7 +285,7 @@ impl Presence {
 
     fn take_in(&self, answer: &ProxyHeartbeatResponse, asked: Instant) -> Arc<ClusterStatus> {
         let now = Instant::now();
-        self.placement.know(&answer.placement);
+        self.placement.set_members(&answer.placement);
         self.placement.generations().set_removed(answer.given_up.clone());
         self.backups.lock().merge_reports(&answer.backups, now);
         self.status.rcu(|status| status.after(answer, asked, now).recheck_if_promoted(status, self.request.member_id));

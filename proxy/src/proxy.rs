@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Router;
 use braid_common::budget::MemoryBudget;
-use braid_placement_client::{Numbers, PlacementClient, ProcessMeter, report_steps};
+use braid_placement_client::{PlacementClient, ProcessSampler, RevisionClient, report_steps};
 use braid_proto::etcd::etcdserverpb::auth_server::AuthServer;
 use braid_proto::etcd::etcdserverpb::cluster_server::ClusterServer;
 use braid_proto::etcd::etcdserverpb::lease_server::LeaseServer;
@@ -80,7 +80,7 @@ impl Proxy {
     pub fn start(
         config: ProxyConfig,
         placement: Arc<PlacementClient>,
-        numbers: Arc<Numbers>,
+        numbers: Arc<RevisionClient>,
         regions: Arc<RegionClient>,
     ) -> Self {
         meters::introduce(config.member_id);
@@ -199,14 +199,14 @@ impl Drop for Proxy {
 async fn report(shared: Arc<Shared>, calls: Arc<CallMetrics>) {
     let reporter = Reporter { store_id: 0, member_id: shared.config.member_id, name: shared.config.name.clone() };
     // In a server, the store reports the vitals of the process.
-    let mut meter = shared.config.peer_urls.is_empty().then(|| ProcessMeter::start("proxy"));
+    let mut meter = shared.config.peer_urls.is_empty().then(|| ProcessSampler::start("proxy"));
     let take = || {
         let (slow_requests, load) = shared.requests.take();
         InsightStep {
             calls: calls.recent.take(),
             slow_requests,
             load: load.total.is_some().then_some(load),
-            process: meter.as_mut().map(ProcessMeter::take),
+            process: meter.as_mut().map(ProcessSampler::take),
             ..InsightStep::default()
         }
     };

@@ -167,7 +167,7 @@ impl Recipes {
 
     /// Follows the events of a range after revision `after`, which comes from a response.
     async fn follow(&self, key: &[u8], range_end: &[u8], after: i64, by: &By) -> Result<Follow, Status> {
-        if self.shared.numbers.heard().1 < after {
+        if self.shared.numbers.max_seen_revision().1 < after {
             // A source must not be asked for revisions that this process has not heard of.
             read_revision::take(&self.shared.numbers, self.timeouts(by)).await?;
         }

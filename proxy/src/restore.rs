@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use braid_auth::Needs;
 use braid_common::pool::explain;
-use braid_placement_client::{ClientError, Numbers};
+use braid_placement_client::{ClientError, RevisionClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{AuthRoleGrantPermissionRequest, RangeRequest};
@@ -298,7 +298,7 @@ impl<'s> Restoring<'s> {
         self.arrive().await?;
         // Clients that send separate steps also send the keys of leases, so this is only needed for the current call.
         self.ranges.clear();
-        let mut revision = self.shared.numbers.heard().1;
+        let mut revision = self.shared.numbers.max_seen_revision().1;
         if let Some(end) = part.end {
             revision = self.show(end).await?;
         }
@@ -476,7 +476,7 @@ impl<'s> Restoring<'s> {
 async fn must_be_empty(shared: &Arc<Shared>) -> Result<(u64, i64), Status> {
     let timeouts = timeouts();
     let bound = read_revision::take(&shared.numbers, timeouts).await?;
-    let begun = (shared.numbers.heard().0, bound.revision);
+    let begun = (shared.numbers.max_seen_revision().0, bound.revision);
     let everything =
         RangeRequest { key: vec![0].into(), range_end: vec![0].into(), count_only: true, ..RangeRequest::default() };
     let keys = range::range(shared, everything, timeouts).await?.count;
@@ -502,7 +502,7 @@ async fn must_be_empty(shared: &Arc<Shared>) -> Result<(u64, i64), Status> {
 async fn must_be_unwritten(shared: &Shared, (epoch, revision): (u64, i64)) -> Result<(), Status> {
     let bound = read_revision::take(&shared.numbers, timeouts()).await?;
     // A new sequencer starts above the previous one, even if there were no writes.
-    if shared.numbers.heard().0 == epoch && bound.revision != revision {
+    if shared.numbers.max_seen_revision().0 == epoch && bound.revision != revision {
         return Err(Status::aborted(WRITTEN));
     }
     Ok(())
@@ -517,7 +517,7 @@ fn grants_nothing(change: &UserChange) -> Option<&AuthRoleGrantPermissionRequest
 }
 
 /// Has the sequencer skip all revisions up to `revision`.
-async fn skip_to(numbers: &Numbers, revision: i64) -> Result<(), Status> {
+async fn skip_to(numbers: &RevisionClient, revision: i64) -> Result<(), Status> {
     if read_revision::take(numbers, timeouts()).await?.revision >= revision {
         return Ok(());
     }
@@ -657,7 +657,7 @@ fn internal(mut txns: Vec<RestoredTxn>) -> Vec<RestoredTxn> {
 
 #[cfg(test)]
 mod tests {
-    use braid_placement_client::{NumbersConfig, PlacementClient};
+    use braid_placement_client::{PlacementClient, RevisionClientConfig};
     use braid_proto::etcd::authpb::Permission;
     use braid_proto::etcd::mvccpb::KeyValue;
     use braid_proto::id::{ClusterId, StoreId};
@@ -788,7 +788,7 @@ mod tests {
         let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()]));
         let sequencer = Arc::new(Forgetful::default());
         let local = Arc::clone(&sequencer) as Arc<dyn InProcessSequencer>;
-        let numbers = Numbers::start(NumbersConfig::new(1, 1), placement, Some(local));
+        let numbers = RevisionClient::start(RevisionClientConfig::new(1, 1), placement, Some(local));
         until_known(false, |_| skip_to(&numbers, END)).await.expect("it has skipped them");
         assert!(sequencer.lost.lock().is_some());
         assert_eq!(*sequencer.newest.lock(), END);

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use braid_common::audit::Audited;
 use braid_common::budget::{MemoryBudget, WaitQueue};
-use braid_placement_client::{Numbers, PlacementClient};
+use braid_placement_client::{PlacementClient, RevisionClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
 use tokio::sync::watch;
@@ -47,7 +47,7 @@ pub struct Shared {
     pub config: ProxyConfig,
     pub regions: Arc<RegionClient>,
     /// The sequencer's client.
-    pub numbers: Arc<Numbers>,
+    pub numbers: Arc<RevisionClient>,
     pub placement: Arc<PlacementClient>,
     /// The terms in which leaders of regions last took a lock of ours, as far as known.
     pub lock_terms: LockHints,
@@ -201,7 +201,7 @@ impl Shared {
     /// Adds what a store's header lacks.
     pub fn complete(&self, header: Option<ResponseHeader>) -> Option<ResponseHeader> {
         let header = header.unwrap_or_default();
-        self.numbers.hear_term(header.raft_term);
+        self.numbers.observe_term(header.raft_term);
         self.header(header.revision)
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
-use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
+use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
 use braid_proto::id::ClusterId;
 use braid_proto::service::InProcessSequencer;
 use braid_store_client::RegionClient;
@@ -20,7 +20,7 @@ const SHOW_EVERY: Duration = Duration::from_secs(1);
 /// Shared by all parts of a process.
 pub struct Links {
     pub placement: Arc<PlacementClient>,
-    pub numbers: Arc<Numbers>,
+    pub numbers: Arc<RevisionClient>,
     /// The regions. A store in this process adds itself when it opens.
     pub regions: Arc<RegionClient>,
 }
@@ -33,9 +33,9 @@ impl Links {
         member: Option<Arc<dyn InProcessSequencer>>,
         args: &ProcessArgs,
     ) -> Self {
-        placement.belong_to(cluster_id);
-        let numbers = Numbers::start(
-            NumbersConfig::new(world::random_u64().max(1), cluster_id.0),
+        placement.set_cluster_id(cluster_id);
+        let numbers = RevisionClient::start(
+            RevisionClientConfig::new(world::random_u64().max(1), cluster_id.0),
             Arc::clone(&placement),
             member,
         );

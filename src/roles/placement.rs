@@ -11,7 +11,7 @@ use braid_member::cluster::{MemberList, Membership};
 use braid_member::fabric::Fabric;
 use braid_member::folder::Folder;
 use braid_member::folder::identity::Role;
-use braid_placement_client::{PlacementClient, ProcessMeter, report_steps};
+use braid_placement_client::{PlacementClient, ProcessSampler, report_steps};
 use braid_proto::pb::{InsightStep, Reporter};
 
 use super::member::{self, Settled};
@@ -71,9 +71,9 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
 /// Runs until it is dropped.
 async fn report_vitals(membership: &Membership) {
     let placement = Arc::new(PlacementClient::new(membership.endpoints()));
-    placement.belong_to(membership.cluster_id);
+    placement.set_cluster_id(membership.cluster_id);
     let reporter = Reporter { store_id: 0, member_id: membership.me().id, name: membership.me().name.clone() };
-    let mut meter = ProcessMeter::start("placement");
+    let mut meter = ProcessSampler::start("placement");
     let take = move || InsightStep { process: Some(meter.take()), ..InsightStep::default() };
     report_steps(placement, membership.cluster_id, reporter, take).await;
 }

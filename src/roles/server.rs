@@ -120,7 +120,7 @@ impl Server {
         if member.continue_alone_if_wanted(self.process.stop.requested()).await?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }
-        placement.belong_to(self.membership.cluster_id);
+        placement.set_cluster_id(self.membership.cluster_id);
         let me = &self.membership.me().url;
         let request =
             store_part::request(&self.args.member.name, me, &self.args.labels.labels, Some(self.membership.cluster_id));

@@ -29,7 +29,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let path = args.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.braid", args.name)));
     let recalled = Contacts::recall(&path);
     let saved = recalled.as_ref().cloned().unwrap_or_default();
-    placement.know(&saved.members);
+    placement.set_members(&saved.members);
     let chooses_address = args.listen_peer_urls.is_empty() && args.advertise_peer_urls.is_empty();
     if chooses_address {
         let addr = format!("{}:{}", address::host_towards(&placement.endpoints()).await?, address::PORT);

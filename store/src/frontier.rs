@@ -349,7 +349,7 @@ pub async fn serve(
             false => refusal(timed_out("this replica has not caught up to the revision yet")),
         },
         None => {
-            let max_seen_revision = region.context().sequencer.heard().1;
+            let max_seen_revision = region.context().sequencer.max_seen_revision().1;
             wait_until_covered(&region, max_seen_revision, timeout / 2).await;
             if region.is_destroyed() {
                 refusal(region.destroyed_refusal())
@@ -362,7 +362,7 @@ pub async fn serve(
 
 /// The leader's frontier. It is sampled first, and leadership is checked last (rule F1).
 async fn promise(region: &RegionPeer, epoch: RegionEpoch) -> RegionResponse {
-    let max_seen_revision = region.context().sequencer.heard().1;
+    let max_seen_revision = region.context().sequencer.max_seen_revision().1;
     let Some((term, revision)) =
         region.with_pipeline(|pipeline, _| Some((pipeline.leading()?, pipeline.frontier(max_seen_revision))))
     else {

@@ -30,7 +30,7 @@ pub async fn run(
     host.stall_detector().record_progress(HostComponent::Sequencer, MonotonicTime::monotonic());
     while timeout(CHECK_EVERY, stop.changed()).await.is_err() {
         let (now, (numbers, waits)) = (MonotonicTime::monotonic(), context.sequencer.progress());
-        match contact.check(numbers, placement.answers(), waits) {
+        match contact.check(numbers, placement.response_count(), waits) {
             SequencerHealth::Healthy => host.stall_detector().record_progress(HostComponent::Sequencer, now),
             SequencerHealth::Probe => context.sequencer.request(0, Box::new(drop)),
             SequencerHealth::Waiting => {}

@@ -189,7 +189,7 @@ impl HeartbeatWorker {
     /// Carries out what placement has answered. Returns whether placement wants a full heartbeat.
     fn on_response(&mut self, response: StoreHeartbeatResponse) -> bool {
         self.leaderless.doubted = response.doubted;
-        self.placement.know(&response.placement);
+        self.placement.set_members(&response.placement);
         self.placement.generations().set_removed(response.given_up);
         if let Some(header) = response.header.as_ref().filter(|_| response.failed.is_empty()) {
             self.placement.generations().follow(Generation(header.generation));
@@ -248,7 +248,7 @@ impl HeartbeatWorker {
             used_bytes,
             regions,
             leaders: leaders as u32,
-            heard_revision: self.context.sequencer.heard().1,
+            heard_revision: self.context.sequencer.max_seen_revision().1,
             newest_revision: all.iter().map(|region| region.data().ceiling()).max().unwrap_or_default(),
             full: self.context.space.full().into(),
             disk_free_bytes: self.disk_free(),
@@ -344,7 +344,7 @@ impl HeartbeatWorker {
     fn notify_compaction(&self, compacted: i64, drop_below: i64) {
         let sequencer = &self.context.sequencer;
         let compacted = compacted.max(sequencer.compacted());
-        self.compaction.notify(ClusterRevisions { compacted, drop_below, newest: sequencer.heard().1 });
+        self.compaction.notify(ClusterRevisions { compacted, drop_below, newest: sequencer.max_seen_revision().1 });
     }
 
     /// Learns the addresses of the other stores. Raft needs them, and so do the questions that regions ask each other, which may be the

@@ -89,7 +89,7 @@ pub async fn keep_alive(region: Arc<RegionPeer>, id: i64, epoch: RegionEpoch) ->
             }
             Err(rejected) => return *rejected,
         };
-        let revision = region.context().sequencer.heard().1;
+        let revision = region.context().sequencer.max_seen_revision().1;
         return renewed(&region, (term, epoch), KeepLeaseResponse { ttl, revision, kept: Vec::new() }).await;
     }
 }
@@ -109,7 +109,7 @@ pub async fn keep_alive_batch(region: Arc<RegionPeer>, ids: Vec<i64>, epoch: Reg
         Ok(found) => found,
         Err(rejected) => return refusal(rejected),
     };
-    let revision = region.context().sequencer.heard().1;
+    let revision = region.context().sequencer.max_seen_revision().1;
     renewed(&region, (term, epoch), KeepLeaseResponse { kept, revision, ttl: 0 }).await
 }
 
@@ -138,7 +138,7 @@ pub async fn state(region: Arc<RegionPeer>, id: i64, at_once: bool, epoch: Regio
             Ok((_, LeaseLookup::ClearCheckpoint)) => continue,
             Err(rejected) => return *rejected,
         };
-        let revision = region.context().sequencer.heard().1;
+        let revision = region.context().sequencer.max_seen_revision().1;
         let mut response = LeaseStateResponse { revision, ..LeaseStateResponse::default() };
         if let Some(found) = found {
             response.granted_ttl = found.row.ttl;
@@ -158,7 +158,7 @@ pub async fn list(region: Arc<RegionPeer>, epoch: RegionEpoch) -> RegionResponse
         Ok(found) => found,
         Err(rejected) => return refusal(rejected),
     };
-    let revision = region.context().sequencer.heard().1;
+    let revision = region.context().sequencer.max_seen_revision().1;
     region
         .response_if_leader(term, epoch, region_response::Result::ListLeases(ListLeasesResponse { leases, revision }))
         .await

@@ -235,7 +235,7 @@ impl RegionPeer {
             pipeline.set_lacks_space(self.context.space.shortage(&self.handle) == Shortage::Deletes);
             pipeline.wait_for_commit_group();
             let result = event(&mut pipeline, &mut effects);
-            let max_seen_revision = self.context.sequencer.heard().1;
+            let max_seen_revision = self.context.sequencer.max_seen_revision().1;
             if let Err(damage) = pipeline.drive(&self.data, max_seen_revision, &mut effects) {
                 self.poison(&damage.0);
                 self.redirect_on_damage(&mut effects);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use braid_host::config::{HostConfig, RaftQueues};
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, PeerHandle, Transport};
-use braid_placement_client::{Numbers, PlacementClient, report_steps};
+use braid_placement_client::{PlacementClient, RevisionClient, report_steps};
 use braid_proto::election_timing;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{Domain, InsightStep, Region, Reporter, StoreVitals};
@@ -133,7 +133,7 @@ impl Store {
     pub async fn open(
         config: StoreConfig,
         placement: Arc<PlacementClient>,
-        sequencer: Arc<Numbers>,
+        sequencer: Arc<RevisionClient>,
         cluster: Arc<RegionClient>,
         transport: Arc<dyn Transport>,
         addresses: AddressBook,
@@ -358,7 +358,11 @@ impl Store {
     }
 }
 
-fn store_context(config: &StoreConfig, sequencer: Arc<Numbers>, cluster: &Arc<RegionClient>) -> Arc<StoreContext> {
+fn store_context(
+    config: &StoreConfig,
+    sequencer: Arc<RevisionClient>,
+    cluster: &Arc<RegionClient>,
+) -> Arc<StoreContext> {
     let space = Arc::new(SpaceMonitor::new(config.dir.clone(), config.space));
     let boundary = Arc::new(CompactionBoundary::default());
     let dirty_regions = Arc::new(DirtyRegions::new());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use braid_host::config::HostConfig;
 use braid_host::{Host, Transport};
-use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
+use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
 use braid_proto::etcd::etcdserverpb::PutRequest;
 use braid_proto::id::ClusterId;
 use braid_proto::key::user_key;
@@ -82,7 +82,7 @@ impl TestStore {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".into()]));
         let counter = Arc::new(Counter(Mutex::new(1)));
-        let sequencer = Numbers::start(NumbersConfig::new(1, 80), Arc::clone(&placement), Some(counter));
+        let sequencer = RevisionClient::start(RevisionClientConfig::new(1, 80), Arc::clone(&placement), Some(counter));
         let dirty_regions = Arc::new(DirtyRegions::new());
         let publisher = WatchPublisher::new(Arc::clone(&sequencer), Arc::clone(&dirty_regions), Default::default());
         let context = Arc::new(StoreContext {

@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
 use braid_host::Host;
-use braid_placement_client::Numbers;
+use braid_placement_client::RevisionClient;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Follow as FollowOrder, Left, Refusal, WatchFeed, WatchOrder, watch_order};
@@ -58,7 +58,7 @@ const SUBSCRIPTIONS_MAX: usize = 1 << 18;
 
 /// Sends events and frontiers to all proxies that follow regions of this store.
 pub struct WatchPublisher {
-    sequencer: Arc<Numbers>,
+    sequencer: Arc<RevisionClient>,
     budget: MemoryBudget,
     regions: OnceLock<Weak<RegionRegistry>>,
     /// By id, so that proxies are served in the order in which they connected.
@@ -87,7 +87,11 @@ pub enum BadFeedRequest {
 
 impl WatchPublisher {
     /// Starts without proxies. `dirty_regions` has the regions that have stirred.
-    pub fn new(sequencer: Arc<Numbers>, dirty_regions: Arc<DirtyRegions<RegionId>>, budget: MemoryBudget) -> Arc<Self> {
+    pub fn new(
+        sequencer: Arc<RevisionClient>,
+        dirty_regions: Arc<DirtyRegions<RegionId>>,
+        budget: MemoryBudget,
+    ) -> Arc<Self> {
         Arc::new(Self {
             sequencer,
             read_ahead: Mutex::new(ReadAheadCache::new(budget.clone())),
@@ -121,7 +125,7 @@ impl WatchPublisher {
     /// Makes sure that this process hears of `due`, the revision for which a frontier is wanted. When it has, there is a flush. `ticked`:
     /// some time has passed.
     fn poll_revision(self: &Arc<Self>, due: i64, ticked: bool) {
-        if self.revision_poll.lock().should_poll(due, self.sequencer.heard().1, ticked) {
+        if self.revision_poll.lock().should_poll(due, self.sequencer.max_seen_revision().1, ticked) {
             let publisher = Arc::clone(self);
             // A bound is at least as new as every number that was assigned before it was requested. If there is no answer, a later tick
             // asks again.
@@ -205,7 +209,7 @@ impl FeedHandle {
                 feed.unsubscribe(order.id);
             }
             watch_order::Order::Nudge(nudge) => {
-                publisher.sequencer.hear(nudge.heard_epoch, nudge.heard_revision);
+                publisher.sequencer.observe_revision(nudge.heard_epoch, nudge.heard_revision);
                 wake(publisher, feed, nudge.revision);
             }
         }
@@ -252,7 +256,7 @@ fn wake(publisher: &Arc<WatchPublisher>, feed: &Arc<ProxyFeed>, revision: i64) {
     feed.pending_frontiers.requested(revision);
     // It gets an answer even if there is nothing new to say, because it does not ask again before that.
     feed.subscriptions.lock().last_frontier = None;
-    if publisher.sequencer.heard().1 >= revision {
+    if publisher.sequencer.max_seen_revision().1 >= revision {
         return publisher.on_applied();
     }
     publisher.poll_revision(revision, false);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry};
-use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
+use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{CreateRegionsRequest, Domain, NumberAnswer, NumberRequest, Region};
@@ -52,7 +52,8 @@ impl SharedTestEnv {
         let (transport, addresses) = transport(&self.registry);
         let placement = nobody();
         let sequencer = Some(Arc::clone(&self.sequencer));
-        let numbers = Numbers::start(NumbersConfig::new(id, CLUSTER.0), Arc::clone(&placement), sequencer);
+        let numbers =
+            RevisionClient::start(RevisionClientConfig::new(id, CLUSTER.0), Arc::clone(&placement), sequencer);
         let way = RegionClient::connect(CLUSTER, Arc::clone(&placement));
         let config = config(id, dir, self.space);
         let store = Store::open(config, placement, numbers, Arc::clone(&way), Arc::new(transport), addresses).await;

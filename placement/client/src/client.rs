@@ -1,6 +1,6 @@
 //! Calls placement's leader, whichever member that is.
 //!
-//! A member that is frozen or cut off does not answer, but its connections may stay open. So when a member is silent, the client asks the
+//! A member that is frozen or cut off does not answer, but its connections may stay open. So when a member is unresponsive, the client asks the
 //! others who leads ([`PlacementClient::successor`]). An address where no placement member answers, or one of another cluster, is skipped
 //! like a member that has failed, and the error names it.
 
@@ -37,9 +37,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
-use crate::detours::Detours;
-use crate::faces::{Leader, MemberIds};
-use crate::members::Members;
+use crate::member_ids::{MemberIds, PlacementLeaderHint};
+use crate::member_selector::MemberSelector;
+use crate::relay::RelayRoutes;
 
 /// Time limit for one member's answer before another one is tried, or half of the remaining time if that is longer.
 const ATTEMPT: Duration = Duration::from_secs(2);
@@ -65,14 +65,14 @@ pub enum ClientError {
         /// The last failure.
         last: String,
     },
-    /// The leader refused the call, or it is unknown whether a call that must not be repeated was executed.
+    /// The leader rejected the call, or it is unknown whether a call that must not be repeated was executed.
     #[error("the call to placement failed: {}", .0.message())]
     Refused(Status),
 }
 
 /// Whether a call may be repeated if its outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Repeat {
+enum CallRetryPolicy {
     /// It may: executing it twice has the same effect as once.
     Freely,
     /// Only if it was certainly not executed. A second split, for example, would fail and hide that the first one succeeded.
@@ -81,12 +81,12 @@ enum Repeat {
 
 /// A client of placement. Cheap to share.
 pub struct PlacementClient {
-    state: Mutex<State>,
-    detours: Arc<Detours>,
-    answers: AtomicU64,
+    state: Mutex<PlacementClientState>,
+    relay_routes: Arc<RelayRoutes>,
+    response_count: AtomicU64,
     /// The member that last answered as the leader.
     leader: watch::Sender<u64>,
-    /// Identifies this start of the process. Every other start has another value, also that of a process with a copy of its folder.
+    /// Identifies this start of the process. Every other start has another value, also that of a process with a copy of its directory.
     life: u64,
     /// Set when placement reports that another process runs this process's store.
     is_copy: watch::Sender<bool>,
@@ -94,10 +94,10 @@ pub struct PlacementClient {
     listed_at: watch::Sender<Option<String>>,
 }
 
-struct State {
-    members: Members,
+struct PlacementClientState {
+    members: MemberSelector,
     /// Which member has answered at which address.
-    faces: MemberIds,
+    member_ids: MemberIds,
 }
 
 macro_rules! calls {
@@ -108,7 +108,7 @@ macro_rules! calls {
                 request.$life = self.life;
             )?
             // Boxed to keep the futures of callers small: many of them may have to ask placement, but hardly ever do.
-            Box::pin(self.call(Repeat::$repeat, deadline, move |channel| {
+            Box::pin(self.call(CallRetryPolicy::$repeat, deadline, move |channel| {
                 let request = self.signed(request.clone());
                 async move { $client::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).$name(request).await }
             }, |response: &$response| response.header.as_ref())).await
@@ -132,11 +132,11 @@ impl PlacementClient {
     /// # Panics
     /// If `endpoints` is empty.
     pub fn new(endpoints: Vec<String>) -> Self {
-        let state = State { members: Members::new(endpoints), faces: MemberIds::default() };
+        let state = PlacementClientState { members: MemberSelector::new(endpoints), member_ids: MemberIds::default() };
         Self {
             state: Mutex::new(state),
-            detours: Arc::default(),
-            answers: AtomicU64::new(0),
+            relay_routes: Arc::default(),
+            response_count: AtomicU64::new(0),
             leader: watch::Sender::new(0),
             life: world::random_u64().max(1),
             is_copy: watch::Sender::new(false),
@@ -145,9 +145,9 @@ impl PlacementClient {
     }
 
     /// Sets the cluster of this process. From now on, answers from other clusters are ignored, and its members stay connected.
-    pub fn belong_to(&self, cluster: ClusterId) {
-        self.detours.know(&self.endpoints());
-        self.state.lock().faces.cluster = cluster;
+    pub fn set_cluster_id(&self, cluster: ClusterId) {
+        self.relay_routes.set_members(&self.endpoints());
+        self.state.lock().member_ids.cluster = cluster;
     }
 
     /// The clusters of all endpoints that answer now and belong to one.
@@ -159,7 +159,7 @@ impl PlacementClient {
         headers.map(|header| ClusterId(header.cluster_id)).filter(|cluster| cluster.is_valid()).collect()
     }
 
-    /// Resolves when placement reports that another process runs this process's store. Then this process's folder is a copy.
+    /// Resolves when placement reports that another process runs this process's store. Then this process's directory is a copy.
     pub fn is_copy(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut is_copy = self.is_copy.subscribe();
         async move {
@@ -183,7 +183,7 @@ impl PlacementClient {
 
     /// Makes a request of `message`, with the caller's cluster and its last recovery in the metadata, if they are known.
     pub(crate) fn signed<T>(&self, message: T) -> Request<T> {
-        let (mut request, cluster) = (Request::new(message), self.state.lock().faces.cluster);
+        let (mut request, cluster) = (Request::new(message), self.state.lock().member_ids.cluster);
         if cluster.is_valid() {
             let name = MetadataValue::try_from(cluster.to_string()).expect("a cluster id is valid metadata");
             request.metadata_mut().insert(CLUSTER_KEY, name);
@@ -246,7 +246,7 @@ impl PlacementClient {
             let request = self.signed(ChangeMembersRequest { patience_ms: timeout_ms, ..request.clone() });
             async move { MembersClient::new(channel).change_members(request).await }
         };
-        Box::pin(self.call(Repeat::IfNotDone, deadline, send, |response| response.header.as_ref())).await
+        Box::pin(self.call(CallRetryPolicy::IfNotDone, deadline, send, |response| response.header.as_ref())).await
     }
 
     /// Has the leader compare the replicas of a region, or of all if `region_id` is 0. That reads all their data, so it is not repeated
@@ -262,7 +262,7 @@ impl PlacementClient {
             let mut client = ComparisonClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
             async move { client.compare_replicas(request).await }
         };
-        Box::pin(self.call(Repeat::IfNotDone, deadline, send, |response| response.header.as_ref())).await
+        Box::pin(self.call(CallRetryPolicy::IfNotDone, deadline, send, |response| response.header.as_ref())).await
     }
 
     /// The member to ask next, and a channel to it.
@@ -273,58 +273,58 @@ impl PlacementClient {
     }
 
     fn channel_to(&self, member: &str) -> PeerChannel {
-        PoolPeer::through(member, self.detours.via(member).as_deref()).link()
+        PoolPeer::through(member, self.relay_routes.via(member).as_deref()).link()
     }
 
     /// How this process gets around broken links.
-    pub fn detours(&self) -> &Arc<Detours> {
-        &self.detours
+    pub fn relay_routes(&self) -> &Arc<RelayRoutes> {
+        &self.relay_routes
     }
 
     /// How many calls placement's leader has answered.
-    pub fn answers(&self) -> u64 {
-        self.answers.load(Ordering::Relaxed)
+    pub fn response_count(&self) -> u64 {
+        self.response_count.load(Ordering::Relaxed)
     }
 
     /// Notifies when another member answers as the leader.
-    pub(crate) fn leaders(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch_leader(&self) -> watch::Receiver<u64> {
         self.leader.subscribe()
     }
 
     /// Updates the addresses of placement's members. An empty list means that they are not known, and changes nothing.
-    pub fn know(&self, addresses: &[String]) {
+    pub fn set_members(&self, addresses: &[String]) {
         if !addresses.is_empty() {
-            self.state.lock().members.know(addresses);
-            self.detours.know(&self.endpoints());
+            self.state.lock().members.set_members(addresses);
+            self.relay_routes.set_members(&self.endpoints());
         }
     }
 
     /// Makes `leader` the next member to ask.
     pub(crate) fn learn_leader(&self, leader: &str) {
-        self.state.lock().members.learn(leader);
+        self.state.lock().members.set_leader(leader);
     }
 
-    /// `member` has refused a call because it does not lead. It has named `leader`, which is empty if it does not know the leader.
-    pub(crate) fn refused(&self, member: &str, leader: &str) {
+    /// `member` has rejected a call because it does not lead. It has named `leader`, which is empty if it does not know the leader.
+    pub(crate) fn on_not_leader(&self, member: &str, leader: &str) {
         if leader == member {
             // Most likely the connection leads to a member that had the leader's IP address before.
             PoolPeer::at(member).reconnect();
         }
-        self.state.lock().members.refused(member, leader);
+        self.state.lock().members.on_not_leader(member, leader);
     }
 
     /// `member` cannot be used now. Another one is asked next.
-    pub(crate) fn failed(&self, member: &str) {
-        self.state.lock().members.failed(member);
+    pub(crate) fn on_member_failed(&self, member: &str) {
+        self.state.lock().members.on_member_failed(member);
     }
 
     /// Records which member has answered at the address `member`.
     ///
     /// # Errors
     /// If it belongs to another cluster, or to a placement that a recovery has replaced.
-    fn see(&self, member: &str, header: &PlacementHeader) -> Result<(), String> {
-        self.state.lock().faces.see(member, header).inspect_err(|_| PoolPeer::at(member).reconnect())?;
-        self.state.lock().faces.see_generation(member, header, self.generations())?;
+    fn record_member(&self, member: &str, header: &PlacementHeader) -> Result<(), String> {
+        self.state.lock().member_ids.record_member(member, header).inspect_err(|_| PoolPeer::at(member).reconnect())?;
+        self.state.lock().member_ids.record_generation(member, header, self.generations())?;
         if !header.refused && header.leader != 0 {
             self.leader.send_if_modified(|known| std::mem::replace(known, header.leader) != header.leader);
         }
@@ -335,15 +335,15 @@ impl PlacementClient {
     }
 
     /// Asks the process at `member` who it is. Returns an error message if it belongs to another cluster.
-    pub(crate) async fn stranger(&self, member: &str) -> Option<String> {
+    pub(crate) async fn check_foreign_cluster(&self, member: &str) -> Option<String> {
         let header =
             timeout(plus_round_trips(LEADER_QUERY_TIMEOUT), header_of(self.channel_to(member))).await.ok()??;
-        self.see(member, &header).err()
+        self.record_member(member, &header).err()
     }
 
     async fn call<R, F>(
         &self,
-        repeat: Repeat,
+        repeat: CallRetryPolicy,
         deadline: Instant,
         send: impl Fn(PeerChannel) -> F,
         header: impl Fn(&R) -> Option<&PlacementHeader>,
@@ -358,14 +358,14 @@ impl PlacementClient {
             let last = match self.attempt(repeat, deadline, &member, send(channel.clone().until(deadline))).await {
                 Ok(response) => {
                     let header = header(&response);
-                    if let Err(why) = header.map_or(Ok(()), |header| self.see(&member, header)) {
-                        self.failed(&member);
+                    if let Err(why) = header.map_or(Ok(()), |header| self.record_member(&member, header)) {
+                        self.on_member_failed(&member);
                         why
                     } else if let Some(refused) = header.filter(|header| header.refused) {
-                        self.refused(&member, &refused.not_leader);
+                        self.on_not_leader(&member, &refused.not_leader);
                         format!("{member} is not the leader")
                     } else {
-                        self.answers.fetch_add(1, Ordering::Relaxed);
+                        self.response_count.fetch_add(1, Ordering::Relaxed);
                         return Ok(response);
                     }
                 }
@@ -374,14 +374,14 @@ impl PlacementClient {
                     Err(why) => why,
                 },
                 Err(status) if may_try_again(repeat, &status) => {
-                    self.detours.doubt(&member);
-                    self.failed(&member);
+                    self.relay_routes.report_unreachable(&member);
+                    self.on_member_failed(&member);
                     format!("{member}: {}", explain(&status))
                 }
                 Err(status) if status.code() != Code::FailedPrecondition => return Err(ClientError::Refused(status)),
-                Err(status) => match self.stranger(&member).await {
+                Err(status) => match self.check_foreign_cluster(&member).await {
                     Some(why) => {
-                        self.failed(&member);
+                        self.on_member_failed(&member);
                         why
                     }
                     None => return Err(ClientError::Refused(status)),
@@ -409,9 +409,9 @@ impl PlacementClient {
         let why = match asked {
             Ok(Ok(answer)) => {
                 let header = answer.into_inner().header.unwrap_or_default();
-                match self.see(member, &header) {
+                match self.record_member(member, &header) {
                     Ok(()) if header.refused => {
-                        self.refused(member, &header.not_leader);
+                        self.on_not_leader(member, &header.not_leader);
                         return Err(format!("{member} is not the leader"));
                     }
                     Ok(()) => return Ok(()),
@@ -422,26 +422,26 @@ impl PlacementClient {
             Ok(Err(status)) => format!("{member}: {}", explain(&status)),
             Err(_) => format!("{member} does not report whether it is the leader"),
         };
-        self.failed(member);
+        self.on_member_failed(member);
         Err(why)
     }
 
     /// Sends a call to `member` once. If the call may be repeated, it is abandoned as soon as there is another way.
     async fn attempt<R>(
         &self,
-        repeat: Repeat,
+        repeat: CallRetryPolicy,
         deadline: Instant,
         member: &str,
         call: impl Future<Output = Result<Response<R>, Status>>,
     ) -> Result<R, Status> {
-        if repeat == Repeat::IfNotDone {
+        if repeat == CallRetryPolicy::IfNotDone {
             let late = |_| Err(Status::deadline_exceeded("no response in time; the request may have been executed"));
             return timeout_at(deadline, call).await.unwrap_or_else(late).map(Response::into_inner);
         }
         let left = deadline.saturating_duration_since(Instant::now());
         let until = deadline.min(Instant::now() + ATTEMPT.max(left / 2));
         let answer =
-            self.await_answer(member, until, call).await.map_err(|why| Status::unavailable(format!("it {why}")))?;
+            self.await_response(member, until, call).await.map_err(|why| Status::unavailable(format!("it {why}")))?;
         answer.map(Response::into_inner)
     }
 
@@ -449,20 +449,20 @@ impl PlacementClient {
     ///
     /// # Errors
     /// There is none `until` then, or it is late and there is another way.
-    pub(crate) async fn await_answer<T>(
+    pub(crate) async fn await_response<T>(
         &self,
         member: &str,
         until: Instant,
         call: impl Future<Output = T>,
     ) -> Result<T, String> {
-        let via = self.detours.via(member);
+        let via = self.relay_routes.via(member);
         let other_way = async {
             tokio::time::sleep(DOUBT).await;
-            self.detours.doubt(member);
+            self.relay_routes.report_unreachable(member);
             tokio::select! {
                 biased;
                 leader = self.successor(member) => format!("{leader} is now the leader"),
-                () = self.detours.bypassed(member, via.as_deref()) => "another member can reach it".to_owned(),
+                () = self.relay_routes.bypassed(member, via.as_deref()) => "another member can reach it".to_owned(),
             }
         };
         tokio::select! {
@@ -474,9 +474,9 @@ impl PlacementClient {
 
     /// Returns as soon as another member names a leader that is not `silent`. That leader is asked next.
     async fn successor(&self, silent: &str) -> String {
-        if !self.state.lock().faces.knows(silent) {
+        if !self.state.lock().member_ids.knows(silent) {
             // If it is only slow, it says who it is. That is needed because the other members may know it by another address.
-            self.stranger(silent).await;
+            self.check_foreign_cluster(silent).await;
         }
         let mut polls = 0;
         loop {
@@ -490,7 +490,7 @@ impl PlacementClient {
             while let Some(answer) = asked.join_next().await {
                 let Ok((member, Some(header))) = answer else { continue };
                 if let Some(leader) = self.leader_by(member, header)
-                    && !self.state.lock().faces.is_at(silent, &leader)
+                    && !self.state.lock().member_ids.is_at(silent, &leader)
                 {
                     self.learn_leader(&leader.address);
                     return leader.address;
@@ -501,10 +501,10 @@ impl PlacementClient {
         }
     }
 
-    fn leader_by(&self, member: String, header: PlacementHeader) -> Option<Leader> {
-        self.see(&member, &header).ok()?;
+    fn leader_by(&self, member: String, header: PlacementHeader) -> Option<PlacementLeaderHint> {
+        self.record_member(&member, &header).ok()?;
         let address = if header.refused { header.not_leader } else { member };
-        (!address.is_empty()).then_some(Leader { address, id: header.leader })
+        (!address.is_empty()).then_some(PlacementLeaderHint { address, id: header.leader })
     }
 }
 
@@ -522,10 +522,10 @@ pub(crate) fn no_member(address: &str) -> String {
     )
 }
 
-fn may_try_again(repeat: Repeat, status: &Status) -> bool {
+fn may_try_again(repeat: CallRetryPolicy, status: &Status) -> bool {
     match status.code() {
-        Code::Unavailable => repeat == Repeat::Freely || was_not_taken(status),
-        Code::Cancelled | Code::Unknown | Code::DeadlineExceeded => repeat == Repeat::Freely,
+        Code::Unavailable => repeat == CallRetryPolicy::Freely || was_not_taken(status),
+        Code::Cancelled | Code::Unknown | Code::DeadlineExceeded => repeat == CallRetryPolicy::Freely,
         _ => false,
     }
 }

@@ -1,8 +1,8 @@
 //! How stores, proxies and the admin command reach placement.
 //!
 //! - [`PlacementClient`]: one method per call. It finds the leader, follows hints to a new one, and retries until the caller's deadline.
-//! - [`Numbers`]: gets revisions for this process. It batches, repeats and orders numbering requests (rules N2, N5, N6, Q1).
-//! - [`Detours`]: reaches members and stores through another member while the link to them is broken.
+//! - [`RevisionClient`]: gets revisions for this process. It batches, repeats and orders numbering requests (rules N2, N5, N6, Q1).
+//! - [`RelayRoutes`]: reaches members and stores through another member while the link to them is broken.
 //! - [`report_steps`]: reports the last hour of a proxy, a store or a separate member, with the vitals of its process.
 //!
 //! This crate does not depend on the placement service, only on its messages.
@@ -10,20 +10,20 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
 mod client;
-mod detours;
-mod faces;
 mod generations;
-pub mod holes;
-mod members;
-mod numbers;
-mod numbers_core;
+mod member_ids;
+mod member_selector;
+mod relay;
 mod reporter;
+mod revision_batcher;
+pub mod revision_holes;
+mod sequencer_client;
 mod vitals;
 
 pub use braid_common::pool::precheck::CLUSTER_KEY;
 pub use client::{ClientError, PlacementClient};
-pub use detours::Detours;
-pub use numbers::{Done, Numbers, NumbersConfig};
-pub use numbers_core::{Block, NumberError};
+pub use relay::RelayRoutes;
 pub use reporter::report_steps;
-pub use vitals::{ProcessMeter, take_vitals};
+pub use revision_batcher::{RevisionBlock, RevisionRequestError};
+pub use sequencer_client::{RevisionCallback, RevisionClient, RevisionClientConfig};
+pub use vitals::{ProcessSampler, take_vitals};

@@ -30,7 +30,7 @@ pub async fn report_steps(
     let life = world::random_u64();
     let envelope = InsightReportRequest { cluster_id: cluster.0, reporter: Some(reporter), life, ..Default::default() };
     let mut journal = InsightJournal::new(envelope, now_ms(), world::unix_ms());
-    let mut leaders = placement.leaders();
+    let mut leaders = placement.watch_leader();
     // All steps end at the same time. This spreads the reports.
     let delay_ms = life % (REPORTED_AFTER_MS * 3 / 4);
     let (mut not_before_ms, mut backoff) = (now_ms() + delay_ms, BACKOFF);

@@ -15,31 +15,31 @@ use tokio::time::{Instant, sleep_until};
 const SAMPLE_PAUSE: Duration = Duration::from_millis(937);
 
 /// Measures a process that has no store. A store samples its workers more often, for other purposes.
-pub struct ProcessMeter {
+pub struct ProcessSampler {
     role: &'static str,
     meter: UsageSampler,
-    wakes: Arc<Mutex<Wakes>>,
+    wakes: Arc<Mutex<WakeDelays>>,
 }
 
 /// How late the workers woke up in one step.
 #[derive(Default)]
-struct Wakes {
+struct WakeDelays {
     count: u32,
     sum: Duration,
     longest: Duration,
 }
 
-impl ProcessMeter {
+impl ProcessSampler {
     /// Begins the first step. See `ProcessVitals::role`. Must be called inside a tokio runtime.
     pub fn start(role: &'static str) -> Self {
-        let wakes: Arc<Mutex<Wakes>> = Arc::default();
+        let wakes: Arc<Mutex<WakeDelays>> = Arc::default();
         tokio::spawn(sample(Arc::downgrade(&wakes)));
         Self { role, meter: UsageSampler::start(), wakes }
     }
 
     /// Ends a step, and begins the next.
     pub fn take(&mut self) -> ProcessVitals {
-        let Wakes { count, sum, longest } = std::mem::take(&mut *self.wakes.lock());
+        let WakeDelays { count, sum, longest } = std::mem::take(&mut *self.wakes.lock());
         // Without the longest, because one pause is no lack of CPU.
         let usual = (sum - longest).checked_div(count.saturating_sub(1)).unwrap_or_default();
         let wake_micros = u32::try_from(usual.as_micros()).unwrap_or(u32::MAX);
@@ -71,13 +71,13 @@ pub fn take_vitals(meter: &mut UsageSampler, figures: StoreFigures) -> StoreVita
 }
 
 /// Ends with its meter.
-async fn sample(wakes: Weak<Mutex<Wakes>>) {
+async fn sample(wakes: Weak<Mutex<WakeDelays>>) {
     loop {
         let due = Instant::now() + SAMPLE_PAUSE;
         sleep_until(due).await;
         let Some(wakes) = wakes.upgrade() else { return };
         let (late, mut wakes) = (due.elapsed(), wakes.lock());
-        *wakes = Wakes { count: wakes.count + 1, sum: wakes.sum + late, longest: wakes.longest.max(late) };
+        *wakes = WakeDelays { count: wakes.count + 1, sum: wakes.sum + late, longest: wakes.longest.max(late) };
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn workers_that_are_late_again_and_again_show_and_one_pause_does_not() {
-        let mut meter = ProcessMeter::start("proxy");
+        let mut meter = ProcessSampler::start("proxy");
         for (late_ms, usual_ms) in [([0, 9_000, 0, 0], 0), ([60, 30, 90, 60], 50)] {
             for ms in late_ms {
                 // The sampler begins to sleep, and then finds the clock beyond its time.

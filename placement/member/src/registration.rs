@@ -168,7 +168,7 @@ pub async fn cluster_of(placement: &PlacementClient) -> Result<ClusterId> {
         let reported = placement.clusters().await;
         match most_named(&reported, placement.endpoints().len(), Instant::now() < deadline) {
             Some(cluster) => {
-                placement.belong_to(cluster);
+                placement.set_cluster_id(cluster);
                 if cluster == leads {
                     placement.generations().observe(Generation(header.generation));
                     return Ok(cluster);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_placement_client::{Block, NumberError, Numbers};
+use braid_placement_client::{RevisionBlock, RevisionClient, RevisionRequestError};
 use braid_proto::election_timing;
 use braid_store_client::read_revision;
 use parking_lot::Mutex;
@@ -91,7 +91,7 @@ impl SeenRevision {
     }
 
     /// The lowest revision that a new serializable read must cover; 0 if none is known yet.
-    async fn floor(self: &Arc<Self>, numbers: &Numbers) -> i64 {
+    async fn floor(self: &Arc<Self>, numbers: &RevisionClient) -> i64 {
         if !self.is_fresh() {
             let answered = self.answered.notified();
             if let Some(until) = self.ask(numbers) {
@@ -104,7 +104,7 @@ impl SeenRevision {
 
     /// The same for a read that names a revision. Its client may have that from another proxy, so the sequencer is asked at once if it is
     /// newer. The client's number itself is not believed (rule N7). Half of the time until `deadline` is left for the read itself.
-    pub async fn floor_naming(self: &Arc<Self>, numbers: &Numbers, named: i64, deadline: Instant) -> i64 {
+    pub async fn floor_naming(self: &Arc<Self>, numbers: &RevisionClient, named: i64, deadline: Instant) -> i64 {
         if self.floor(numbers).await >= named {
             return self.revision();
         }
@@ -123,7 +123,7 @@ impl SeenRevision {
     }
 
     /// Makes sure that a request is in progress. Returns how long it is worth waiting for it.
-    fn ask(self: &Arc<Self>, numbers: &Numbers) -> Option<Instant> {
+    fn ask(self: &Arc<Self>, numbers: &RevisionClient) -> Option<Instant> {
         let (asked, is_new) = {
             let mut question = self.question.lock();
             let is_new = question.asked.is_none();
@@ -138,7 +138,7 @@ impl SeenRevision {
         (!failed && !self.is_fresh()).then(|| asked + REFRESH_WAIT_MAX)
     }
 
-    fn take_in(&self, asked: Instant, answer: Result<Block, NumberError>) {
+    fn take_in(&self, asked: Instant, answer: Result<RevisionBlock, RevisionRequestError>) {
         if let Ok(block) = &answer {
             self.note(block.base);
             self.note_compacted(block.compacted);
@@ -154,7 +154,7 @@ impl SeenRevision {
 mod tests {
     use std::sync::atomic::AtomicBool;
 
-    use braid_placement_client::{NumbersConfig, PlacementClient};
+    use braid_placement_client::{PlacementClient, RevisionClientConfig};
     use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
     use braid_proto::service::InProcessSequencer;
     use tokio::net::TcpSocket;
@@ -177,13 +177,13 @@ mod tests {
         }
     }
 
-    fn start() -> (Arc<SeenRevision>, Arc<Counter>, Arc<Numbers>) {
+    fn start() -> (Arc<SeenRevision>, Arc<Counter>, Arc<RevisionClient>) {
         let others = TcpSocket::new_v4().expect("a socket");
         others.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let counter = Arc::new(Counter { newest: 0.into(), leads: true.into(), others });
         let placement = Arc::new(PlacementClient::new(vec![counter.others.local_addr().expect("bound").to_string()]));
         let local = Arc::clone(&counter) as Arc<dyn InProcessSequencer>;
-        (Arc::default(), counter, Numbers::start(NumbersConfig::new(1, 1), placement, Some(local)))
+        (Arc::default(), counter, RevisionClient::start(RevisionClientConfig::new(1, 1), placement, Some(local)))
     }
 
     /// The deadline of a request that has just arrived.

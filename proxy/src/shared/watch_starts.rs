@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use braid_placement_client::Numbers;
+use braid_placement_client::RevisionClient;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::trace::{self, RequestPhase};
@@ -39,7 +39,7 @@ const SEQUENCER_TIMEOUT: Duration = Duration::from_millis(250);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct WatchStarts {
-    numbers: Arc<Numbers>,
+    numbers: Arc<RevisionClient>,
     seen: Arc<SeenRevision>,
     /// Watches that are being created and wait for a bound.
     beginning: AtomicUsize,
@@ -58,13 +58,16 @@ impl Drop for Beginning {
 
 impl WatchStarts {
     /// Uses the revisions known to `numbers`, and those returned to clients.
-    pub fn new(numbers: Arc<Numbers>, seen: Arc<SeenRevision>) -> Arc<Self> {
+    pub fn new(numbers: Arc<RevisionClient>, seen: Arc<SeenRevision>) -> Arc<Self> {
         Arc::new(Self { numbers, seen, beginning: AtomicUsize::new(0), alone: AtomicBool::new(false) })
     }
 
     /// The newest revision that is known to have been assigned, and the newest compacted one.
     pub fn heard(&self) -> ReadBound {
-        ReadBound { revision: self.numbers.heard().1.max(self.seen.revision()), compacted: self.numbers.compacted() }
+        ReadBound {
+            revision: self.numbers.max_seen_revision().1.max(self.seen.revision()),
+            compacted: self.numbers.compacted(),
+        }
     }
 
     /// A bound, requested when this is called, or otherwise the newest revision known at that time. `begins` says whether a watch starts

@@ -240,7 +240,7 @@ async fn with_locks(
         match taken_before {
             Some(bound) => Ok(bound),
             None if plan.names_revisions => read_revision::take(&shared.numbers, timeouts).await,
-            None => Ok(ReadBound { revision: shared.numbers.heard().1, compacted: 0 }),
+            None => Ok(ReadBound { revision: shared.numbers.max_seen_revision().1, compacted: 0 }),
         }
     };
     let locked = async {
@@ -308,7 +308,7 @@ async fn guess(shared: &Shared, request: &EvalRequest, plan: &Plan) -> bool {
         return true;
     }
     let mut state = Fetched::default();
-    let heard = shared.numbers.heard().1;
+    let heard = shared.numbers.max_seen_revision().1;
     for (planned, answer) in plan.reads.iter().zip(answers) {
         state.add(planned, answer.kvs, answer.count);
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use braid_common::budget::MemoryCharge;
 use braid_common::pool::ReconnectBackoff;
-use braid_placement_client::Numbers;
+use braid_placement_client::RevisionClient;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Nudge, Unfollow, WatchFeed, WatchOrder, watch_news, watch_order};
@@ -53,7 +53,7 @@ pub struct Hub {
     /// For the tasks that it starts.
     this: Weak<Hub>,
     regions: Arc<RegionClient>,
-    numbers: Arc<Numbers>,
+    numbers: Arc<RevisionClient>,
     cluster_id: ClusterId,
     state: Mutex<State>,
     /// Its size is limited by what exists: each piece is in it at most once under its current id, and each subscription once for each time
@@ -111,7 +111,7 @@ impl Hub {
     /// Starts a hub that follows nothing. Must be called inside a tokio runtime.
     pub fn start(
         regions: Arc<RegionClient>,
-        numbers: Arc<Numbers>,
+        numbers: Arc<RevisionClient>,
         cluster_id: ClusterId,
         limits: Limits,
     ) -> Arc<Self> {
@@ -224,7 +224,7 @@ impl Hub {
                 }
             }
         }
-        let (heard_epoch, heard_revision) = self.numbers.heard();
+        let (heard_epoch, heard_revision) = self.numbers.max_seen_revision();
         for (store, revision) in nudges {
             // If the connection is gone, the follows that need this are placed again, and request a frontier when they have joined.
             send_if_up(state, store, watch_order::Order::Nudge(Nudge { revision, heard_epoch, heard_revision }));
@@ -399,7 +399,7 @@ impl Hub {
     }
 
     fn newest(&self) -> i64 {
-        self.numbers.heard().1
+        self.numbers.max_seen_revision().1
     }
 
     /// The connection to `store` takes another way. The store has not failed, so it is followed again at once.
@@ -443,7 +443,7 @@ impl Listener for Hub {
                 Some(watch_news::News::Events(events)) => merge.events(store, &events),
                 Some(watch_news::News::Frontier(frontier)) => {
                     // Not the revisions of events: the sequencer may not have reached those of a restore.
-                    self.numbers.hear(frontier.heard_epoch, frontier.revision);
+                    self.numbers.observe_revision(frontier.heard_epoch, frontier.revision);
                     merge.store_frontier(store, &frontier);
                 }
                 None => tracing::warn!(%store, "a store sent a message of an unknown type"),

@@ -7,7 +7,7 @@ use std::hash::{Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_placement_client::Numbers;
+use braid_placement_client::RevisionClient;
 use braid_proto::id::ClusterId;
 use braid_store_client::RegionClient;
 use futures::future::BoxFuture;
@@ -42,7 +42,7 @@ impl Shards {
     pub fn start(
         count: usize,
         regions: &Arc<RegionClient>,
-        numbers: &Arc<Numbers>,
+        numbers: &Arc<RevisionClient>,
         cluster_id: ClusterId,
     ) -> Arc<Self> {
         let (count, whole) = (count.max(1), Limits::within(regions.budget().limit()));

@@ -8,7 +8,7 @@
 //!    connection has lasted for a while.
 //! 4. While a store owes a response, the pool probes it, with growing pauses: a frozen process keeps its connections. The stream ends if
 //!    the store is silent. Stores of 0.1.0 (508803b) do not answer everything, so for them only pings detect that.
-//! 5. When a [detour](Detours) to the store begins or ends, the hub replaces the connection without a pause.
+//! 5. When a [detour](RelayRoutes) to the store begins or ends, the hub replaces the connection without a pause.
 //!
 //! The number of waiting orders is bounded: at most one follow and one unfollow for each piece that exists or has existed since the last
 //! order was sent, and a few nudges, which [`super::merge::stream`] limits.
@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use braid_common::pool::{Callee, MUTE, POLL_INTERVAL, PeerHealth, PoolPeer, ReconnectBackoff};
-use braid_placement_client::Detours;
+use braid_placement_client::RelayRoutes;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_watch_client::RegionWatchClient;
@@ -47,7 +47,7 @@ pub enum Way {
     /// It is in this process.
     Here(Arc<dyn RegionService>),
     /// It listens at this address; `None` if the address is unknown.
-    There(Option<String>, Arc<Detours>),
+    There(Option<String>, Arc<RelayRoutes>),
 }
 
 impl Way {
@@ -98,7 +98,7 @@ pub async fn run(
     let rest = if matches!(end, StoreStreamError::Mute) { REST } else { Duration::ZERO };
     tracing::info!(%store, why = %end, "watch stream to store is unavailable");
     if let Way::There(Some(address), detours) = way {
-        detours.doubt(address);
+        detours.report_unreachable(address);
     }
     rest.max(if has_hung { pause.after(stood) } else { pause.linear_after(stood) })
 }
@@ -118,7 +118,7 @@ async fn there(
     cluster_id: ClusterId,
     store: StoreId,
     address: &str,
-    detours: &Arc<Detours>,
+    detours: &Arc<RelayRoutes>,
     mut orders: mpsc::UnboundedReceiver<WatchOrder>,
     owes: Arc<AtomicBool>,
 ) -> Result<(Feeds, Option<PoolPeer>), StoreStreamError> {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_common::budget::{MemoryBudget, MemoryCharge};
-use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
+use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::MemberListRequest;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
@@ -49,7 +49,7 @@ pub struct Cluster {
     pub serving: JoinHandle<()>,
     placement_process: Process,
     _feeds: Option<Process>,
-    pub numbers: Arc<Numbers>,
+    pub numbers: Arc<RevisionClient>,
 }
 
 impl Cluster {
@@ -111,7 +111,7 @@ impl Cluster {
         let mut placement_process = serve_placement(Arc::clone(&placement));
         before(&mut placement_process);
         let client = Arc::new(PlacementClient::new(vec![placement_process.address.to_string()]));
-        let numbers = Numbers::start(NumbersConfig::new(1, CLUSTER.0), Arc::clone(&client), None);
+        let numbers = RevisionClient::start(RevisionClientConfig::new(1, CLUSTER.0), Arc::clone(&client), None);
         let mut config = ProxyConfig { watch_shards: 2, ..ProxyConfig::new(CLUSTER, MEMBER, "p1") };
         config.client_urls = vec!["http://127.0.0.1:2379".to_owned()];
         config.peer_urls = vec!["http://127.0.0.1:2380".to_owned()];

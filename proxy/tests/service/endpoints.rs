@@ -189,7 +189,7 @@ async fn status_without_a_sequencer_gives_no_revision_below_an_earlier_answer() 
     assert_eq!(revision(&cluster).await, put.header.expect("a header").revision);
 
     let restarted = Cluster::silent(World::new(&[]), |_| {}).await;
-    restarted.numbers.hear(1, 40);
+    restarted.numbers.observe_revision(1, 40);
     assert_eq!(revision(&restarted).await, 0, "another process may be behind what this one has answered");
 }
 

@@ -1,7 +1,7 @@
 //! The upper bound of a linearizable read: the newest revision at the time of the request, as the sequencer knows it. The leader of a
 //! region requests it for reads of that region, and a proxy for everything that concerns several regions.
 
-use braid_placement_client::{ClientError, NumberError, Numbers};
+use braid_placement_client::{ClientError, RevisionClient, RevisionRequestError};
 use braid_proto::error::{self, EtcdStatus};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
@@ -45,12 +45,14 @@ pub fn is_compacted(asked: i64, compacted: i64) -> bool {
 ///
 /// # Errors
 /// If there is no answer.
-pub fn request(numbers: &Numbers) -> impl Future<Output = Result<ReadBound, NumberError>> + Send + use<> {
+pub fn request(
+    numbers: &RevisionClient,
+) -> impl Future<Output = Result<ReadBound, RevisionRequestError>> + Send + use<> {
     let (sender, receiver) = oneshot::channel();
     // The caller may have been cancelled.
     numbers.request(0, Box::new(move |answer| _ = sender.send(answer)));
     async move {
-        let block = receiver.await.unwrap_or(Err(NumberError::Stopped))?;
+        let block = receiver.await.unwrap_or(Err(RevisionRequestError::Stopped))?;
         Ok(ReadBound { revision: block.base, compacted: block.compacted })
     }
 }
@@ -59,7 +61,7 @@ pub fn request(numbers: &Numbers) -> impl Future<Output = Result<ReadBound, Numb
 ///
 /// # Errors
 /// If the sequencer does not answer in time.
-pub async fn take(numbers: &Numbers, timeouts: Timeouts) -> Result<ReadBound, EtcdStatus> {
+pub async fn take(numbers: &RevisionClient, timeouts: Timeouts) -> Result<ReadBound, EtcdStatus> {
     let timeouts = timeouts.for_next_step();
     let _wait = trace::wait(RequestPhase::Number);
     let mut attempt = 0;
@@ -98,7 +100,7 @@ pub fn unconfirmed(why: &ClientError, timeouts: Timeouts) -> EtcdStatus {
     }
 }
 
-async fn try_request(numbers: &Numbers, timeouts: Timeouts) -> Option<ReadBound> {
+async fn try_request(numbers: &RevisionClient, timeouts: Timeouts) -> Option<ReadBound> {
     match timeout_at(timeouts.leader_deadline(), request(numbers)).await {
         Ok(Ok(bound)) => Some(bound),
         Ok(Err(why)) => {

@@ -19,7 +19,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
-use braid_placement_client::{Detours, PlacementClient};
+use braid_placement_client::{PlacementClient, RelayRoutes};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
@@ -130,7 +130,7 @@ impl RegionClient {
         streams: usize,
         budget: MemoryBudget,
     ) -> Arc<Self> {
-        let stores = Arc::new(StoreClients::new(cluster_id, Arc::clone(placement.detours()), streams, budget));
+        let stores = Arc::new(StoreClients::new(cluster_id, Arc::clone(placement.relay_routes()), streams, budget));
         let router = Router::new(placement, Arc::clone(&stores));
         let stalled = Semaphore::new(STALLED_MAX);
         Arc::new_cyclic(|me| Self { me: Weak::clone(me), router, stores, stalled })
@@ -480,7 +480,7 @@ impl RegionClient {
     }
 
     /// The ways around broken links.
-    pub fn relays(&self) -> Arc<Detours> {
+    pub fn relays(&self) -> Arc<RelayRoutes> {
         Arc::clone(&self.stores.relays)
     }
 

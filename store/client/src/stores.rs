@@ -10,7 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
-use braid_placement_client::Detours;
+use braid_placement_client::RelayRoutes;
 use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{
@@ -32,7 +32,7 @@ pub struct StoreClients {
     /// Connections to each store in another process.
     streams: usize,
     /// The ways around broken links.
-    pub relays: Arc<Detours>,
+    pub relays: Arc<RelayRoutes>,
     /// Pays for the answers of stores in other processes.
     pub budget: MemoryBudget,
     local: RwLock<HashMap<StoreId, Arc<dyn RegionService>>>,
@@ -42,7 +42,7 @@ pub struct StoreClients {
 
 impl StoreClients {
     /// Starts without stores. Those of this process are added, the others are learned from placement.
-    pub fn new(cluster_id: ClusterId, detours: Arc<Detours>, streams: usize, budget: MemoryBudget) -> Self {
+    pub fn new(cluster_id: ClusterId, detours: Arc<RelayRoutes>, streams: usize, budget: MemoryBudget) -> Self {
         Self { cluster_id, streams, relays: detours, budget, local: RwLock::default(), remote: RwLock::default() }
     }
 

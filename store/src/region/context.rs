@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 
-use braid_placement_client::Numbers;
+use braid_placement_client::RevisionClient;
 use braid_proto::id::RegionId;
 use braid_store_client::RegionClient;
 use dashmap::DashMap;
@@ -21,7 +21,7 @@ use crate::read_pool::ReadPool;
 /// What all region peers of a store share.
 pub struct StoreContext {
     /// This process's client of the sequencer.
-    pub sequencer: Arc<Numbers>,
+    pub sequencer: Arc<RevisionClient>,
     /// Runs work that must not run on the thread that found it.
     pub runtime: Handle,
     /// Whether there is disk space to write.

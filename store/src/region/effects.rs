@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use braid_host::{PROPOSAL_BYTES_MAX, ProposalBurst, ProposalOutcome};
-use braid_placement_client::{Done, NumberError, holes};
+use braid_placement_client::{RevisionCallback, RevisionRequestError, revision_holes};
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LeaseRange, LockToken, Share, TxnId};
@@ -68,7 +68,7 @@ impl RegionPeer {
         &self,
         group: &Arc<CommitGroup>,
         burst: &Arc<Mutex<ProposalBurst>>,
-        requests: &mut Vec<(u32, Done)>,
+        requests: &mut Vec<(u32, RevisionCallback)>,
     ) {
         let begin = |pipeline: &mut Pipeline<Requester, WakeSender>, _: &mut Effects| {
             self.counted_held.clear();
@@ -100,7 +100,7 @@ impl RegionPeer {
                 ProposalOutcome::Applied => {}
                 ProposalOutcome::Dropped => count_holes(sequencer),
                 // No other replica knows of these numbers if the entry is lost.
-                ProposalOutcome::Unknown => holes::count("outcome_unknown", sequencer),
+                ProposalOutcome::Unknown => revision_holes::count("outcome_unknown", sequencer),
             }
             let Some(region) = me.upgrade() else { return };
             match outcome {
@@ -161,7 +161,7 @@ impl RegionPeer {
     /// because it would be lower. But keys can also be newer than what was heard here because another leader wrote them. A bound tells
     /// which it is.
     fn may_assign_revisions(&self, count: u32) -> bool {
-        count == 0 || self.data.ceiling() <= self.context.sequencer.heard().1
+        count == 0 || self.data.ceiling() <= self.context.sequencer.max_seen_revision().1
     }
 
     fn request_revisions(&self, batch: BatchId, count: u32) {
@@ -169,7 +169,7 @@ impl RegionPeer {
             return self.send_revision_request(batch, count);
         }
         let me = self.weak();
-        let done = Box::new(move |bound: Result<braid_placement_client::Block, NumberError>| {
+        let done = Box::new(move |bound: Result<braid_placement_client::RevisionBlock, RevisionRequestError>| {
             let Some(region) = me.upgrade() else { return };
             let why = match bound {
                 Ok(bound) if bound.base >= region.data.ceiling() => return region.send_revision_request(batch, count),
@@ -186,9 +186,13 @@ impl RegionPeer {
         self.context.sequencer.request(count, self.revisions_callback(batch, None));
     }
 
-    fn revisions_callback(&self, batch: BatchId, with: Option<(Arc<CommitGroup>, Arc<Mutex<ProposalBurst>>)>) -> Done {
+    fn revisions_callback(
+        &self,
+        batch: BatchId,
+        with: Option<(Arc<CommitGroup>, Arc<Mutex<ProposalBurst>>)>,
+    ) -> RevisionCallback {
         let me = self.weak();
-        Box::new(move |response: Result<braid_placement_client::Block, NumberError>| {
+        Box::new(move |response: Result<braid_placement_client::RevisionBlock, RevisionRequestError>| {
             let Some(region) = me.upgrade() else {
                 return count_holes(response.map_or(0, |block| u64::from(block.count)));
             };
@@ -213,5 +217,5 @@ impl RegionPeer {
 
 /// Counts revisions that no write has, because leadership was lost before they were used (rule R3).
 fn count_holes(sequencer: u64) {
-    holes::count("leadership_lost", sequencer);
+    revision_holes::count("leadership_lost", sequencer);
 }

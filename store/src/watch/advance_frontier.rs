@@ -166,7 +166,7 @@ impl WatchPublisher {
         }
         let max_seen_revision = self.begin(flushes, all);
         // Read after the revision, so it is no older than the epoch that assigned it.
-        let epoch = self.sequencer.heard().0;
+        let epoch = self.sequencer.max_seen_revision().0;
         let compacted = self.sequencer.compacted();
         let mut found: FxHashMap<RegionId, CheckedFrontier> = FxHashMap::default();
         let mut locks_to_check = Vec::new();
@@ -223,7 +223,7 @@ impl WatchPublisher {
 
     /// Samples what was heard, and then takes in what may hold it back. See [`PromisedFrontiers::begin`] for the order.
     fn begin(&self, flushes: &mut FrontierFlushState, all: bool) -> i64 {
-        let max_seen_revision = self.sequencer.heard().1;
+        let max_seen_revision = self.sequencer.max_seen_revision().1;
         let support = self.host.get().and_then(Weak::upgrade).and_then(|host| host.support_held());
         flushes.turn += u64::from(all);
         flushes.promises.begin(max_seen_revision, support, &self.dirty_regions.take(), all);

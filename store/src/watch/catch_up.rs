@@ -67,7 +67,8 @@ pub async fn run(
     limit: Option<HistoryLimit>,
 ) {
     metrics::counter!("braid_watch_catch_ups_total").increment(1);
-    let limit = limit.map(|limit| HistoryLimit { heard: limit.heard.max(publisher.sequencer.heard().1), ..limit });
+    let limit =
+        limit.map(|limit| HistoryLimit { heard: limit.heard.max(publisher.sequencer.max_seen_revision().1), ..limit });
     let ahead = publisher.read_ahead.lock().take(&subscription.range, subscription.after);
     let progress = CatchUpProgress {
         cursor: (subscription.after, u32::MAX),
@@ -169,8 +170,12 @@ impl CatchUpScan {
     }
 
     fn end_at_limit(&mut self, next_revision: i64) {
-        let max_seen_revision =
-            self.progress.quota.limit.map_or(0, |limit| limit.heard).max(self.publisher.sequencer.heard().1);
+        let max_seen_revision = self
+            .progress
+            .quota
+            .limit
+            .map_or(0, |limit| limit.heard)
+            .max(self.publisher.sequencer.max_seen_revision().1);
         // Changes above what was heard may be from a restore, which can still add lower ones.
         if self.region.data().max_applied() <= max_seen_revision {
             let ahead = std::mem::take(&mut self.progress.ahead);

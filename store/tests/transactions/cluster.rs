@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_host::transport::LocalRegistry;
-use braid_placement_client::{Numbers, NumbersConfig};
+use braid_placement_client::{RevisionClient, RevisionClientConfig};
 use braid_proto::id::StoreId;
 use braid_proto::key::user_key;
 use braid_proto::pb::region_store_server::RegionStore;
@@ -68,7 +68,7 @@ impl Drop for Cluster {
 
 struct Open {
     store: Store,
-    numbers: Arc<Numbers>,
+    numbers: Arc<RevisionClient>,
     way: Arc<RegionClient>,
 }
 
@@ -118,8 +118,11 @@ impl Cluster {
         let (inner, addresses) = transport(&self.registry);
         let transport = Arc::new(FaultyRaftTransport { inner, faults: Arc::clone(&faults) });
         let placement = nobody();
-        let numbers = Numbers::start(
-            NumbersConfig { request_timeout: NUMBER_TIMEOUT, ..NumbersConfig::new(self.opened, CLUSTER.0) },
+        let numbers = RevisionClient::start(
+            RevisionClientConfig {
+                request_timeout: NUMBER_TIMEOUT,
+                ..RevisionClientConfig::new(self.opened, CLUSTER.0)
+            },
             Arc::clone(&placement),
             Some(Arc::clone(&self.world.sequencer) as Arc<dyn InProcessSequencer>),
         );

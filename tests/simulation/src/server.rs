@@ -19,7 +19,7 @@ use braid_member::folder::{Folder as DataFolder, PLACEMENT, STORE, generation, n
 use braid_member::registration::{self, Registered};
 use braid_member::{Layout, Member, Settings, force, meeting};
 use braid_placement::{AutoCompaction, CheckSchedule};
-use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
+use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStoreServer;
 use braid_proto::pb::region_watch_server::RegionWatchServer;
@@ -195,7 +195,7 @@ impl Machine {
         let mut folder = self.open_folder()?;
         let Links { cluster, id, member, own: _own, client, fabric, store_routes } =
             self.join_cluster(&mut folder).await?;
-        let drawn = NumbersConfig::new(world::random_u64().max(1), cluster.0);
+        let drawn = RevisionClientConfig::new(world::random_u64().max(1), cluster.0);
         let request = self.registration(cluster);
         let mut registered = None;
         if self.has_store() {
@@ -206,7 +206,7 @@ impl Machine {
         let is_store = registered.is_some() && member.is_none();
         let _generation = is_store.then(|| generation::follow(&folder, &fabric.generations)).transpose()?;
         let sequencer = member.as_ref().map(|member| self.sequencer(member.number_service()));
-        let numbers = Numbers::start(drawn, Arc::clone(&client), sequencer);
+        let numbers = RevisionClient::start(drawn, Arc::clone(&client), sequencer);
         let regions = RegionClient::connect(cluster, Arc::clone(&client));
         let mut store = None;
         if let Some(registered) = registered {
@@ -307,7 +307,7 @@ impl Machine {
     async fn join_cluster(&self, folder: &mut DataFolder) -> anyhow::Result<Links> {
         let links = |cluster, id, client: PlacementClient| {
             self.folder.lock().cluster = Some(cluster);
-            client.belong_to(cluster);
+            client.set_cluster_id(cluster);
             let fabric = Arc::new(Fabric::new(cluster, client.generations().clone()));
             Links {
                 cluster,

@@ -306,14 +306,14 @@ async fn a_leader_of_another_cluster_is_passed_over() {
     let (_, address) = Member::start(leads).await;
     let client = PlacementClient::new(vec![stranger.clone(), address]);
     assert_eq!(client.clusters().await.len(), 2);
-    client.belong_to(ClusterId(7));
+    client.set_cluster_id(ClusterId(7));
     for _ in 0..3 {
         let answer = client.register_store(Default::default(), within(LONG)).await.unwrap();
         assert_eq!(answer.header.unwrap().cluster_id, 7);
-        client.failed(&client.channel().0);
+        client.on_member_failed(&client.channel().0);
     }
     let client = PlacementClient::new(vec![stranger.clone()]);
-    client.belong_to(ClusterId(7));
+    client.set_cluster_id(ClusterId(7));
     let error = client.get_status(Default::default(), within(SHORT)).await.unwrap_err();
     assert!(error.to_string().contains(&format!("{stranger} belongs to another cluster, 0000000000000008")), "{error}");
 }
@@ -323,7 +323,7 @@ async fn a_leader_of_another_cluster_is_passed_over() {
 async fn a_slow_leader_is_not_left_for_itself_under_another_address() {
     let (_, address) = Member::start_slow(|| leads_as(3), DOUBT * 3).await;
     let client = PlacementClient::new(vec![address.replace("127.0.0.1", "localhost")]);
-    client.know(&[address]);
+    client.set_members(&[address]);
     client.health(Default::default(), within(DOUBT * 12)).await.unwrap();
 }
 
@@ -333,7 +333,9 @@ fn a_call_whose_connection_was_lost_may_have_been_done() {
     lost.set_source(Arc::new(std::io::Error::from(std::io::ErrorKind::TimedOut)));
     let mut refused = Status::unavailable("refused");
     refused.set_source(Arc::new(ConnectError(std::io::Error::from(std::io::ErrorKind::ConnectionRefused).into())));
-    let again = |status: &Status| (may_try_again(Repeat::IfNotDone, status), may_try_again(Repeat::Freely, status));
+    let again = |status: &Status| {
+        (may_try_again(CallRetryPolicy::IfNotDone, status), may_try_again(CallRetryPolicy::Freely, status))
+    };
     assert_eq!(again(&lost), (false, true));
     assert_eq!(again(&refused), (true, true));
     assert_eq!(again(&Status::unavailable("starting")), (true, true), "the member itself said so");

@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicI64;
 use std::time::Instant;
 
-use braid_placement_client::{NumbersConfig, PlacementClient};
+use braid_placement_client::{PlacementClient, RevisionClientConfig};
 use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
 use braid_proto::service::InProcessSequencer;
 use futures::FutureExt;
@@ -36,7 +36,7 @@ fn world(answers: bool) -> (Arc<WatchStarts>, Arc<Sequencer>) {
     let sequencer = Arc::new(Sequencer { counter: AtomicI64::new(41), answers: AtomicBool::new(answers) });
     let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()]));
     let local: Arc<dyn InProcessSequencer> = sequencer.clone();
-    let numbers = Numbers::start(NumbersConfig::new(1, 1), placement, Some(local));
+    let numbers = RevisionClient::start(RevisionClientConfig::new(1, 1), placement, Some(local));
     (WatchStarts::new(numbers, Arc::default()), sequencer)
 }
 

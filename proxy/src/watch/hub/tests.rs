@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
+use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
 use braid_proto::id::ClusterId;
 use braid_proto::key::{KeyRange, user_key};
@@ -181,7 +181,7 @@ impl Receiver for Client {
 struct Cluster {
     truth: Arc<Mutex<Truth>>,
     shards: Arc<Shards>,
-    numbers: Arc<Numbers>,
+    numbers: Arc<RevisionClient>,
 }
 
 impl Cluster {
@@ -216,7 +216,7 @@ impl Cluster {
             tokio::spawn(server.serve_with_incoming(incoming));
             regions.learn_stores(&[Store { id, peer_addr, ..Store::default() }]);
         }
-        let numbers = Numbers::start(NumbersConfig::new(1, CLUSTER.0), placement, None);
+        let numbers = RevisionClient::start(RevisionClientConfig::new(1, CLUSTER.0), placement, None);
         let shards = Shards::start(2, &regions, &numbers, CLUSTER);
         Self { truth, shards, numbers }
     }

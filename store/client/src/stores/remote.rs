@@ -10,7 +10,7 @@
 //!    store stays unresponsive although they are. New requests are rejected at once until the next attempt to connect. If that takes long,
 //!    requests that wait for it are rejected, too, because another store most likely leads by then.
 //! 5. The pauses between attempts grow. They are much longer while there is nothing to send.
-//! 6. A store that is unresponsive or cannot be reached may get a [detour](Detours). The connection follows when that begins or ends,
+//! 6. A store that is unresponsive or cannot be reached may get a [detour](RelayRoutes). The connection follows when that begins or ends,
 //!    without a pause.
 //! 7. A store that shuts down says [which requests it has not begun](connection::drained), so that writes can go to another one.
 
@@ -23,7 +23,7 @@ use std::time::Duration;
 use braid_common::budget::MemoryBudget;
 use braid_common::chunked_response;
 use braid_common::pool::{Callee, MUTE, POLL_INTERVAL, PoolPeer, ReconnectBackoff};
-use braid_placement_client::Detours;
+use braid_placement_client::RelayRoutes;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, RegionId, StoreId};
 use braid_proto::pb::region_request::Op;
@@ -76,7 +76,7 @@ struct StoreConnectionState {
     store_id: StoreId,
     address: String,
     outbox: RequestOutbox,
-    relays: Arc<Detours>,
+    relays: Arc<RelayRoutes>,
     /// What the last frame on any connection reported, and when that expires.
     saturation: Arc<Mutex<Option<(Saturation, Instant)>>>,
 }
@@ -87,7 +87,7 @@ impl RemoteStore {
         cluster_id: ClusterId,
         store_id: StoreId,
         address: &str,
-        detours: &Arc<Detours>,
+        detours: &Arc<RelayRoutes>,
         streams: usize,
         budget: &MemoryBudget,
     ) -> Self {
@@ -243,7 +243,7 @@ impl StoreConnectionState {
                     end
                 }
                 Err(end) => {
-                    self.relays.doubt(&self.address);
+                    self.relays.report_unreachable(&self.address);
                     let why = end.to_string();
                     if why != logged {
                         tracing::info!(store = %self.store_id, address = self.address, why, "cannot reach a store");
@@ -276,7 +276,7 @@ impl StoreConnectionState {
             Ok(connected) => connected,
             Err(_) => {
                 self.outbox.reject();
-                self.relays.doubt(&self.address);
+                self.relays.report_unreachable(&self.address);
                 connecting.await
             }
         }
@@ -298,7 +298,7 @@ impl StoreConnectionState {
             let silence = async {
                 peer.until_unresponsive().await;
                 self.outbox.reject();
-                self.relays.doubt(&self.address);
+                self.relays.report_unreachable(&self.address);
                 metrics::counter!("braid_proxy_store_silences_total").increment(1);
                 tracing::info!(store = %self.store_id, address = self.address, "store is unresponsive; routing requests to other stores");
                 std::future::pending::<()>().await;

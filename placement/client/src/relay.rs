@@ -1,6 +1,6 @@
 //! Ways around broken links: a process that cannot reach a member or a store calls it through a placement member that can (rule V3).
 //!
-//! 1. A caller that gets no answer from an address reports it ([`Detours::doubt`]). One search runs for each address.
+//! 1. A caller that gets no answer from an address reports it ([`RelayRoutes::report_unreachable`]). One search runs for each address.
 //! 2. Unless the [pool](braid_common::pool) hears from the address, the search probes it through all members.
 //! 3. If a member gets through, the address gets another chance, because it may only have been busy or starting. If it misses that, too,
 //!    the member is its detour.
@@ -36,25 +36,25 @@ const LASTING_SEARCHES: u32 = 3;
 
 /// The detours of a process. The default knows no members, and so finds none.
 #[derive(Default)]
-pub struct Detours {
+pub struct RelayRoutes {
     /// What calls to stores state, whichever way they take (rule G3).
     pub generations: GenerationTracker,
     /// The member through which each address is reached. Other addresses are dialled directly.
     vias: watch::Sender<BTreeMap<String, String>>,
-    state: Mutex<State>,
+    state: Mutex<RelayRoutesState>,
 }
 
 #[derive(Default)]
-struct State {
+struct RelayRoutesState {
     /// Held, so that the pool keeps them connected.
     members: Vec<PoolPeer>,
     /// Notifies the search for each address of further doubts.
     searches: BTreeMap<String, Arc<Notify>>,
 }
 
-impl Detours {
+impl RelayRoutes {
     /// Sets the addresses of placement's members, and connects to new ones.
-    pub(crate) fn know(&self, members: &[String]) {
+    pub(crate) fn set_members(&self, members: &[String]) {
         let mut state = self.state.lock();
         if !state.members.iter().map(PoolPeer::address).eq(members.iter().map(String::as_str)) {
             state.members = members.iter().map(|member| PoolPeer::at(member)).collect();
@@ -78,7 +78,7 @@ impl Detours {
     }
 
     /// `address` does not answer: looks for another way to it, in the background.
-    pub fn doubt(self: &Arc<Self>, address: &str) {
+    pub fn report_unreachable(self: &Arc<Self>, address: &str) {
         let mut state = self.state.lock();
         if let Some(doubted) = state.searches.get(address) {
             return doubted.notify_one();
@@ -128,11 +128,11 @@ impl Detours {
     }
 }
 
-async fn keep_searching(detours: Weak<Detours>, peer: PoolPeer, doubted: Arc<Notify>) {
+async fn keep_searching(relay_routes: Weak<RelayRoutes>, peer: PoolPeer, doubted: Arc<Notify>) {
     let (mut backoff, mut found) = (BACKOFF, 0);
-    while let Some(detours) = detours.upgrade() {
-        let via = detours.search(&peer).await;
-        let is_kept = via.is_some() && detours.via(peer.address()).is_some();
+    while let Some(relay_routes) = relay_routes.upgrade() {
+        let via = relay_routes.search(&peer).await;
+        let is_kept = via.is_some() && relay_routes.via(peer.address()).is_some();
         found = if is_kept { found + 1 } else { 1 };
         if found == LASTING_SEARCHES {
             tracing::warn!(
@@ -140,7 +140,7 @@ async fn keep_searching(detours: Weak<Detours>, peer: PoolPeer, doubted: Arc<Not
                 "process is reachable only through a placement member: check the network to it"
             );
         }
-        detours.set(peer.address(), via.as_deref());
+        relay_routes.set(peer.address(), via.as_deref());
         let pause = backoff.advance();
         let rest = async {
             sleep(PAUSE_MIN).await;
@@ -149,9 +149,9 @@ async fn keep_searching(detours: Weak<Detours>, peer: PoolPeer, doubted: Arc<Not
         };
         tokio::select! {
             biased;
-            () = peer.wait_for_state(pool::PeerHealth::Responsive), if via.is_some() => detours.set(peer.address(), None),
+            () = peer.wait_for_state(pool::PeerHealth::Responsive), if via.is_some() => relay_routes.set(peer.address(), None),
             doubt = rest => if doubt.is_err() && via.is_none() {
-                return drop(detours.state.lock().searches.remove(peer.address()));
+                return drop(relay_routes.state.lock().searches.remove(peer.address()));
             }
         }
     }

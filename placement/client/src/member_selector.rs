@@ -2,7 +2,7 @@
 
 /// The members' addresses and the one believed to lead.
 #[derive(Debug)]
-pub(crate) struct Members {
+pub(crate) struct MemberSelector {
     /// The configured addresses. They are always kept: if no other member is found, one may be there again.
     given: Vec<String>,
     /// The configured addresses, and those that placement has reported.
@@ -15,16 +15,16 @@ pub(crate) struct Members {
     position: usize,
 }
 
-impl Members {
+impl MemberSelector {
     /// # Panics
     /// If `endpoints` is empty.
     pub(crate) fn new(endpoints: Vec<String>) -> Self {
         let target = endpoints.first().expect("at least one placement endpoint").clone();
-        Members { given: endpoints.clone(), endpoints, reported: Vec::new(), target, position: 0 }
+        MemberSelector { given: endpoints.clone(), endpoints, reported: Vec::new(), target, position: 0 }
     }
 
     /// Updates the members' addresses.
-    pub(crate) fn know(&mut self, addresses: &[String]) {
+    pub(crate) fn set_members(&mut self, addresses: &[String]) {
         let new = addresses.iter().filter(|address| !self.given.contains(address) && !address.is_empty());
         self.endpoints = self.given.iter().chain(new).cloned().collect();
         addresses.clone_into(&mut self.reported);
@@ -42,22 +42,22 @@ impl Members {
     }
 
     /// Makes `leader` the address to ask next.
-    pub(crate) fn learn(&mut self, leader: &str) {
+    pub(crate) fn set_leader(&mut self, leader: &str) {
         leader.clone_into(&mut self.target);
     }
 
     /// `member` does not lead. It says that `leader` does; empty: it does not know.
-    pub(crate) fn refused(&mut self, member: &str, leader: &str) {
+    pub(crate) fn on_not_leader(&mut self, member: &str, leader: &str) {
         if leader.is_empty() || leader == member {
-            return self.failed(member);
+            return self.on_member_failed(member);
         }
         if self.target == member {
-            self.learn(leader);
+            self.set_leader(leader);
         }
     }
 
     /// `member` cannot be used now. Nothing changes if another caller has already moved on to the next address.
-    pub(crate) fn failed(&mut self, member: &str) {
+    pub(crate) fn on_member_failed(&mut self, member: &str) {
         if self.target == member {
             self.position = (self.position + 1) % self.endpoints.len();
             self.target.clone_from(&self.endpoints[self.position]);
@@ -69,8 +69,8 @@ impl Members {
 mod tests {
     use super::*;
 
-    fn members() -> Members {
-        Members::new(vec!["a:1".into(), "b:1".into(), "c:1".into()])
+    fn members() -> MemberSelector {
+        MemberSelector::new(vec!["a:1".into(), "b:1".into(), "c:1".into()])
     }
 
     #[test]
@@ -79,7 +79,7 @@ mod tests {
         let mut asked = Vec::new();
         for _ in 0..4 {
             let target = members.target().to_owned();
-            members.failed(&target);
+            members.on_member_failed(&target);
             asked.push(target);
         }
         assert_eq!(asked, ["a:1", "b:1", "c:1", "a:1"]);
@@ -88,29 +88,29 @@ mod tests {
     #[test]
     fn a_hint_is_followed_and_a_useless_one_is_not() {
         let mut members = members();
-        members.refused("a:1", "c:1");
+        members.on_not_leader("a:1", "c:1");
         assert_eq!(members.target(), "c:1");
-        members.refused("c:1", "c:1");
+        members.on_not_leader("c:1", "c:1");
         assert_eq!(members.target(), "b:1", "a member that refuses and names itself does not know the leader");
-        members.refused("b:1", "");
+        members.on_not_leader("b:1", "");
         assert_eq!(members.target(), "c:1");
     }
 
     #[test]
     fn members_that_came_later_are_asked_too() {
         let mut members = members();
-        members.know(&["b:1".into(), "d:1".into()]);
+        members.set_members(&["b:1".into(), "d:1".into()]);
         assert_eq!(members.endpoints(), ["a:1", "b:1", "c:1", "d:1"]);
-        members.know(&["e:1".into()]);
+        members.set_members(&["e:1".into()]);
         assert_eq!(members.endpoints(), ["a:1", "b:1", "c:1", "e:1"], "a member that left is forgotten");
     }
 
     #[test]
     fn news_about_a_member_that_is_not_asked_any_more_changes_nothing() {
         let mut members = members();
-        members.refused("a:1", "c:1");
-        members.failed("a:1");
-        members.refused("a:1", "b:1");
+        members.on_not_leader("a:1", "c:1");
+        members.on_member_failed("a:1");
+        members.on_not_leader("a:1", "b:1");
         assert_eq!(members.target(), "c:1");
     }
 }

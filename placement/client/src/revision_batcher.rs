@@ -16,7 +16,7 @@
 //! 5. At its deadline, a request is given up: its callers learn that they certainly have no number, the next request gets the next `seq`,
 //!    and a late answer is ignored (N6). Callers that have waited too long behind it get an error, too. No number was requested for them,
 //!    so they leave no hole.
-//! 6. Numbers that a sequencer may have assigned, and that have not arrived, are added up for [`Core::take_lost`].
+//! 6. Numbers that a sequencer may have assigned, and that have not arrived, are added up for [`RevisionBatcher::take_lost`].
 //!
 //! It has no clock and no connections; the shell provides both.
 
@@ -28,10 +28,10 @@ use braid_world::sabotage;
 use thiserror::Error;
 use tokio::time::Instant;
 
-mod doubts;
-use doubts::Doubts;
+mod possible_holes;
+use possible_holes::PossibleHoles;
 
-/// How many requests may wait while one is outstanding. Further ones are refused.
+/// How many requests may wait while one is outstanding. Further ones are rejected.
 pub const WAITING_MAX: usize = 65_536;
 /// The most numbers that one request asks for. The rest waits for the next one.
 pub const COUNT_MAX: u32 = 1 << 20;
@@ -41,7 +41,7 @@ const LAST_CHANCE: Duration = Duration::from_secs(1);
 
 /// Consecutive revisions for one caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Block {
+pub struct RevisionBlock {
     /// Epoch of the sequencer that assigned them.
     pub epoch: u64,
     /// The last revision before them: they are `base + 1 ..= base + count`. If `count` is 0, `base` is a bound.
@@ -54,7 +54,7 @@ pub struct Block {
 
 /// Why a caller gets no number. Either none was assigned, or it will never be used.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum NumberError {
+pub enum RevisionRequestError {
     /// No sequencer answered in time.
     #[error("no sequencer responded in time{0}")]
     TimedOut(String),
@@ -67,9 +67,9 @@ pub enum NumberError {
 
 /// What an answer means for the outstanding request.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answered<D> {
+pub enum ResponseOutcome<D> {
     /// These callers get their blocks, in this order.
-    Dealt(Vec<(D, Block)>),
+    Assigned(Vec<(D, RevisionBlock)>),
     /// Ask again: the leader at this address, if it is not empty.
     NotLeader(String),
     /// Ask again after a moment.
@@ -84,21 +84,21 @@ pub enum Answered<D> {
 
 /// What to do now.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Next<D> {
+pub struct BatcherAction<D> {
     /// These callers have waited too long and get no number. None was requested for them.
     pub expired: Vec<D>,
     /// Send this and wait for its answer.
     pub request: Option<NumberRequest>,
 }
 
-impl<D> Next<D> {
+impl<D> BatcherAction<D> {
     pub fn is_nothing(&self) -> bool {
         self.expired.is_empty() && self.request.is_none()
     }
 }
 
 #[derive(Debug)]
-struct Waiting<D> {
+struct RevisionWaiter<D> {
     count: u32,
     /// Its numbers must be greater than this.
     above: i64,
@@ -107,34 +107,34 @@ struct Waiting<D> {
 }
 
 #[derive(Debug)]
-struct Outstanding<D> {
+struct OutstandingBatch<D> {
     seq: u64,
     count: u32,
     above: i64,
     deadline: Instant,
-    callers: Vec<Waiting<D>>,
-    doubts: Doubts,
+    callers: Vec<RevisionWaiter<D>>,
+    possible_holes: PossibleHoles,
 }
 
 /// See the steps above. `D` is what a caller gets its answer through.
 #[derive(Debug)]
-pub struct Core<D> {
+pub struct RevisionBatcher<D> {
     client_id: u64,
     cluster_id: u64,
     request_timeout: Duration,
     /// `seq` of the newest request. Never reused.
     seq: u64,
     /// The newest in any answer. Neither goes back.
-    heard_epoch: u64,
-    heard_revision: i64,
+    seen_epoch: u64,
+    seen_revision: i64,
     /// In order of arrival. At most [`WAITING_MAX`].
-    waiting: VecDeque<Waiting<D>>,
-    outstanding: Option<Outstanding<D>>,
+    waiting: VecDeque<RevisionWaiter<D>>,
+    outstanding: Option<OutstandingBatch<D>>,
     /// See [`Self::take_lost`].
     lost: u64,
 }
 
-impl<D> Core<D> {
+impl<D> RevisionBatcher<D> {
     /// Creates a client that has heard nothing. `client_id` is drawn at random whenever a process starts. So the incarnation, which the
     /// protocol has for clients that keep their id, is always 1.
     pub fn new(client_id: u64, cluster_id: u64, request_timeout: Duration) -> Self {
@@ -143,8 +143,8 @@ impl<D> Core<D> {
             cluster_id,
             request_timeout,
             seq: 0,
-            heard_epoch: 0,
-            heard_revision: 0,
+            seen_epoch: 0,
+            seen_revision: 0,
             waiting: VecDeque::new(),
             outstanding: None,
             lost: 0,
@@ -152,16 +152,16 @@ impl<D> Core<D> {
     }
 
     /// Newest epoch and revision in any answer.
-    pub fn heard(&self) -> (u64, i64) {
-        (self.heard_epoch, self.heard_revision)
+    pub fn max_seen_revision(&self) -> (u64, i64) {
+        (self.seen_epoch, self.seen_revision)
     }
 
     /// Takes in what other processes have heard, so that the next request reports it (rule N3). Does nothing while a request is
     /// outstanding: its numbers may have been assigned earlier, and its answer must not be taken for that of a replaced sequencer.
-    pub fn hear(&mut self, epoch: u64, revision: i64) {
+    pub fn observe_revision(&mut self, epoch: u64, revision: i64) {
         if self.outstanding.is_none() {
-            self.heard_epoch = self.heard_epoch.max(epoch);
-            self.heard_revision = self.heard_revision.max(revision);
+            self.seen_epoch = self.seen_epoch.max(epoch);
+            self.seen_revision = self.seen_revision.max(revision);
         }
     }
 
@@ -181,21 +181,21 @@ impl<D> Core<D> {
         if self.waiting.len() >= WAITING_MAX || count > COUNT_MAX {
             return Err(done);
         }
-        self.waiting.push_back(Waiting { count, above, done, arrived: now });
+        self.waiting.push_back(RevisionWaiter { count, above, done, arrived: now });
         Ok(())
     }
 
     /// The numbering request to send now, if none is outstanding and callers are waiting.
-    pub fn next(&mut self, now: Instant) -> Next<D> {
+    pub fn next(&mut self, now: Instant) -> BatcherAction<D> {
         if self.outstanding.is_some() {
-            return Next { expired: Vec::new(), request: None };
+            return BatcherAction { expired: Vec::new(), request: None };
         }
         let mut expired = Vec::new();
         while self.waiting.front().is_some_and(|waiting| waiting.arrived + self.request_timeout <= now) {
             expired.extend(self.waiting.pop_front().map(|waiting| waiting.done));
         }
         let Some(oldest) = self.waiting.front().map(|waiting| waiting.arrived) else {
-            return Next { expired, request: None };
+            return BatcherAction { expired, request: None };
         };
         let mut callers = Vec::with_capacity(self.waiting.len());
         let (mut count, mut above) = (0, 0);
@@ -209,9 +209,15 @@ impl<D> Core<D> {
         }
         self.seq += 1;
         let deadline = (oldest + self.request_timeout).max(now + LAST_CHANCE.min(self.request_timeout));
-        self.outstanding =
-            Some(Outstanding { seq: self.seq, count, above, deadline, callers, doubts: Doubts::default() });
-        Next { expired, request: self.repeat() }
+        self.outstanding = Some(OutstandingBatch {
+            seq: self.seq,
+            count,
+            above,
+            deadline,
+            callers,
+            possible_holes: PossibleHoles::default(),
+        });
+        BatcherAction { expired, request: self.repeat() }
     }
 
     /// The outstanding request, to send it again.
@@ -222,49 +228,50 @@ impl<D> Core<D> {
             incarnation: 1,
             seq: outstanding.seq,
             count: outstanding.count,
-            heard_epoch: self.heard_epoch,
-            heard_revision: self.heard_revision,
+            heard_epoch: self.seen_epoch,
+            heard_revision: self.seen_revision,
             cluster_id: self.cluster_id,
             above: outstanding.above,
         })
     }
 
-    pub fn answer(&mut self, answer: &NumberAnswer) -> Answered<D> {
+    pub fn on_response(&mut self, answer: &NumberAnswer) -> ResponseOutcome<D> {
         let mut outstanding = match self.outstanding.take() {
             Some(outstanding) if outstanding.seq == answer.seq => outstanding,
             other => {
                 self.outstanding = other;
-                self.unanswered();
-                return Answered::Ignored;
+                self.on_no_response();
+                return ResponseOutcome::Ignored;
             }
         };
         if answer.withheld {
-            outstanding.doubts.withheld(answer.epoch);
+            outstanding.possible_holes.on_withheld(answer.epoch);
         }
         let answered = match &answer.refusal {
-            Some(Refusal::NotLeader(leader)) => Answered::NotLeader(leader.clone()),
-            Some(Refusal::Busy(_)) => Answered::Busy,
-            Some(Refusal::Behind(why)) => Answered::Behind(why.clone()),
-            Some(Refusal::Stale(why)) => Answered::Stale(why.clone()),
+            Some(Refusal::NotLeader(leader)) => ResponseOutcome::NotLeader(leader.clone()),
+            Some(Refusal::Busy(_)) => ResponseOutcome::Busy,
+            Some(Refusal::Behind(why)) => ResponseOutcome::Behind(why.clone()),
+            Some(Refusal::Stale(why)) => ResponseOutcome::Stale(why.clone()),
             // From a sequencer that was replaced, as this client already knows, or a block of another size.
-            None if answer.epoch < self.heard_epoch
-                || answer.base < self.heard_revision
+            None if answer.epoch < self.seen_epoch
+                || answer.base < self.seen_revision
                 || answer.count != outstanding.count =>
             {
-                outstanding.doubts.unanswered();
-                Answered::Ignored
+                outstanding.possible_holes.unanswered();
+                ResponseOutcome::Ignored
             }
             None => {
-                self.lost += u64::from(outstanding.count) * outstanding.doubts.before(answer.epoch, self.heard_epoch);
-                self.heard_epoch = answer.epoch;
-                self.heard_revision = answer.base + i64::from(answer.count);
+                self.lost +=
+                    u64::from(outstanding.count) * outstanding.possible_holes.before(answer.epoch, self.seen_epoch);
+                self.seen_epoch = answer.epoch;
+                self.seen_revision = answer.base + i64::from(answer.count);
                 let mut callers = outstanding.callers;
                 sabotage!(Q1, {
                     let readers =
                         (0..self.waiting.len()).rev().filter(|at| self.waiting[*at].count == 0).collect::<Vec<_>>();
                     callers.splice(0..0, readers.into_iter().filter_map(|at| self.waiting.remove(at)));
                 });
-                return Answered::Dealt(deal(callers, answer));
+                return ResponseOutcome::Assigned(split_block(callers, answer));
             }
         };
         self.outstanding = Some(outstanding);
@@ -272,9 +279,9 @@ impl<D> Core<D> {
     }
 
     /// The outstanding request may have reached a sequencer, and its answer will not arrive.
-    pub fn unanswered(&mut self) {
+    pub fn on_no_response(&mut self) {
         if let Some(outstanding) = &mut self.outstanding {
-            outstanding.doubts.unanswered();
+            outstanding.possible_holes.unanswered();
         }
     }
 
@@ -285,24 +292,26 @@ impl<D> Core<D> {
 
     /// Gives up the outstanding request, and returns its callers. They get no number.
     pub fn give_up(&mut self) -> Vec<D> {
-        let Some(Outstanding { count, callers, doubts, .. }) = self.outstanding.take() else { return Vec::new() };
+        let Some(OutstandingBatch { count, callers, possible_holes: doubts, .. }) = self.outstanding.take() else {
+            return Vec::new();
+        };
         self.lost += u64::from(count) * doubts.all();
         callers.into_iter().map(|caller| caller.done).collect()
     }
 
     /// Removes and returns all callers when the client stops.
     pub fn drain(&mut self) -> Vec<D> {
-        self.unanswered();
+        self.on_no_response();
         let mut all = self.give_up();
         all.extend(self.waiting.drain(..).map(|waiting| waiting.done));
         all
     }
 }
 
-fn deal<D>(callers: Vec<Waiting<D>>, answer: &NumberAnswer) -> Vec<(D, Block)> {
+fn split_block<D>(callers: Vec<RevisionWaiter<D>>, answer: &NumberAnswer) -> Vec<(D, RevisionBlock)> {
     let mut base = answer.base;
     let blocks = callers.into_iter().map(|caller| {
-        let block = Block {
+        let block = RevisionBlock {
             epoch: answer.epoch,
             base,
             count: caller.count,

@@ -4,14 +4,14 @@ use super::*;
 
 /// A core whose callers are letters, and a clock that starts at second 0 and is set by the script.
 struct Script {
-    core: Core<char>,
+    core: RevisionBatcher<char>,
     start: Instant,
     second: f64,
 }
 
 impl Script {
     fn new() -> Self {
-        Script { core: Core::new(3, 9, Duration::from_secs(5)), start: Instant::now(), second: 0.0 }
+        Script { core: RevisionBatcher::new(3, 9, Duration::from_secs(5)), start: Instant::now(), second: 0.0 }
     }
 
     fn now(&self) -> Instant {
@@ -35,8 +35,10 @@ impl Script {
 
     /// Each caller with its base and count.
     fn dealt(&mut self, answer: NumberAnswer) -> Vec<(char, i64, u32)> {
-        match self.core.answer(&answer) {
-            Answered::Dealt(blocks) => blocks.into_iter().map(|(to, block)| (to, block.base, block.count)).collect(),
+        match self.core.on_response(&answer) {
+            ResponseOutcome::Assigned(blocks) => {
+                blocks.into_iter().map(|(to, block)| (to, block.base, block.count)).collect()
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -55,7 +57,7 @@ fn refused(seq: u64, refusal: Refusal) -> NumberAnswer {
 }
 
 /// How many revisions a request for three loses if it has these attempts, and then the sequencer of epoch `last` answers or it is given up.
-/// An attempt is refused with a block of its epoch withheld, or has no answer. The request before it was answered in epoch 1.
+/// An attempt is rejected with a block of its epoch withheld, or has no answer. The request before it was answered in epoch 1.
 fn lost(attempts: &[Option<u64>], last: Option<u64>) -> u64 {
     let mut script = Script::new();
     script.ask('a', 1);
@@ -64,11 +66,11 @@ fn lost(attempts: &[Option<u64>], last: Option<u64>) -> u64 {
     script.ask('b', 3);
     script.sent();
     let refusal = refused(2, Refusal::NotLeader(String::new()));
-    script.core.answer(&refusal);
+    script.core.on_response(&refusal);
     for attempt in attempts {
         match *attempt {
-            Some(epoch) => _ = script.core.answer(&NumberAnswer { epoch, withheld: true, ..refusal.clone() }),
-            None => script.core.unanswered(),
+            Some(epoch) => _ = script.core.on_response(&NumberAnswer { epoch, withheld: true, ..refusal.clone() }),
+            None => script.core.on_no_response(),
         }
     }
     match last {
@@ -116,7 +118,7 @@ fn what_waits_is_merged_and_dealt_out_in_order() {
     assert_eq!((second.seq, second.count, second.heard_epoch, second.heard_revision), (2, 3, 1, 12));
     assert_eq!((second.client_id, second.cluster_id), (3, 9));
     assert_eq!(script.dealt(answer(2, 1, 40, 3)), [('b', 40, 0), ('c', 40, 3), ('d', 43, 0)]);
-    assert_eq!(script.core.heard(), (1, 43));
+    assert_eq!(script.core.max_seen_revision(), (1, 43));
     assert_eq!(script.sent(), None);
 }
 
@@ -126,13 +128,13 @@ fn every_caller_learns_what_travels_with_the_answer() {
     script.ask('a', 1);
     script.sent();
     let full = NumberAnswer { compacted: 5, auth_revision: 7, ..answer(1, 2, 10, 1) };
-    let block = Block { epoch: 2, base: 10, count: 1, compacted: 5, auth_revision: 7 };
-    assert_eq!(script.core.answer(&full), Answered::Dealt(vec![('a', block)]));
+    let block = RevisionBlock { epoch: 2, base: 10, count: 1, compacted: 5, auth_revision: 7 };
+    assert_eq!(script.core.on_response(&full), ResponseOutcome::Assigned(vec![('a', block)]));
 }
 
 /// Q1: a question that was already sent does not serve later callers.
 #[test]
-fn a_bound_never_joins_a_question_already_sent() {
+fn read_revision_never_joins_in_flight_request() {
     let mut script = Script::new();
     script.ask('a', 0);
     script.sent();
@@ -150,43 +152,47 @@ fn a_repeat_is_the_same_request_and_may_get_the_same_block_once() {
     script.ask('a', 5);
     let sent = script.core.next(script.now()).request.unwrap();
     script.ask('b', 7);
-    let not_leader = script.core.answer(&refused(1, Refusal::NotLeader("x:1".into())));
-    assert_eq!(not_leader, Answered::NotLeader("x:1".into()));
+    let not_leader = script.core.on_response(&refused(1, Refusal::NotLeader("x:1".into())));
+    assert_eq!(not_leader, ResponseOutcome::NotLeader("x:1".into()));
     assert_eq!(script.core.repeat(), Some(sent));
-    assert_eq!(script.core.answer(&refused(1, Refusal::Busy(String::new()))), Answered::Busy);
-    assert_eq!(script.core.answer(&refused(1, Refusal::Behind("!".into()))), Answered::Behind("!".into()));
+    assert_eq!(script.core.on_response(&refused(1, Refusal::Busy(String::new()))), ResponseOutcome::Busy);
+    assert_eq!(script.core.on_response(&refused(1, Refusal::Behind("!".into()))), ResponseOutcome::Behind("!".into()));
     assert_eq!(script.core.repeat(), Some(sent));
     assert_eq!(script.dealt(answer(1, 2, 50, 5)), [('a', 50, 5)]);
-    assert_eq!(script.core.answer(&answer(1, 2, 50, 5)), Answered::Ignored, "another answer to the same request");
+    assert_eq!(
+        script.core.on_response(&answer(1, 2, 50, 5)),
+        ResponseOutcome::Ignored,
+        "another answer to the same request"
+    );
 }
 
 /// N6: a late answer to a request that was given up is ignored, and its numbers are never used.
 #[test]
-fn a_late_answer_is_ignored() {
+fn late_sequencer_response_is_ignored() {
     let mut script = Script::new();
     script.ask('a', 1);
     script.sent();
     assert_eq!(script.core.give_up(), ['a']);
-    assert_eq!(script.core.answer(&answer(1, 1, 10, 1)), Answered::Ignored);
+    assert_eq!(script.core.on_response(&answer(1, 1, 10, 1)), ResponseOutcome::Ignored);
     script.ask('b', 1);
     assert_eq!(script.sent(), Some((2, 1)), "a seq is never used again");
-    assert_eq!(script.core.answer(&answer(1, 1, 10, 1)), Answered::Ignored, "an older seq");
-    assert_eq!(script.core.answer(&refused(1, Refusal::Stale(String::new()))), Answered::Ignored);
+    assert_eq!(script.core.on_response(&answer(1, 1, 10, 1)), ResponseOutcome::Ignored, "an older seq");
+    assert_eq!(script.core.on_response(&refused(1, Refusal::Stale(String::new()))), ResponseOutcome::Ignored);
     assert_eq!(script.dealt(answer(2, 1, 11, 1)), [('b', 11, 1)]);
 }
 
 #[test]
-fn a_deposed_sequencers_answer_is_ignored() {
+fn deposed_sequencer_response_is_ignored() {
     let mut script = Script::new();
     script.ask('a', 1);
     script.sent();
     assert_eq!(script.dealt(answer(1, 4, 2000, 1)), [('a', 2000, 1)]);
     script.ask('b', 1);
     script.sent();
-    assert_eq!(script.core.answer(&answer(2, 3, 5000, 1)), Answered::Ignored, "older epoch");
-    assert_eq!(script.core.answer(&answer(2, 4, 2000, 1)), Answered::Ignored, "below what was heard");
-    assert_eq!(script.core.answer(&answer(2, 4, 2001, 2)), Answered::Ignored, "another size");
-    assert_eq!(script.core.heard(), (4, 2001), "an ignored answer does not count as heard");
+    assert_eq!(script.core.on_response(&answer(2, 3, 5000, 1)), ResponseOutcome::Ignored, "older epoch");
+    assert_eq!(script.core.on_response(&answer(2, 4, 2000, 1)), ResponseOutcome::Ignored, "below what was heard");
+    assert_eq!(script.core.on_response(&answer(2, 4, 2001, 2)), ResponseOutcome::Ignored, "another size");
+    assert_eq!(script.core.max_seen_revision(), (4, 2001), "an ignored answer does not count as heard");
     assert_eq!(script.dealt(answer(2, 4, 2001, 1)), [('b', 2001, 1)]);
 }
 
@@ -238,16 +244,16 @@ fn more_than_one_answer_holds_is_asked_for_in_turns() {
 }
 
 #[test]
-fn what_others_have_heard_counts_from_the_next_request_on() {
-    let (mut core, now) = (Core::new(1, 1, Duration::from_secs(5)), Instant::now());
+fn observed_revision_applies_from_next_request() {
+    let (mut core, now) = (RevisionBatcher::new(1, 1, Duration::from_secs(5)), Instant::now());
     core.request(0, 1, (), now).expect("there is room");
     let first = core.next(now).request.expect("a caller waits");
-    core.hear(2, 50);
+    core.observe_revision(2, 50);
     let answer = NumberAnswer { seq: first.seq, epoch: 1, base: 10, count: 1, ..NumberAnswer::default() };
-    assert!(matches!(core.answer(&answer), Answered::Dealt(_)), "it was numbered before");
-    core.hear(2, 50);
+    assert!(matches!(core.on_response(&answer), ResponseOutcome::Assigned(_)), "it was numbered before");
+    core.observe_revision(2, 50);
     core.request(0, 1, (), now).expect("there is room");
     let second = core.next(now).request.expect("a caller waits");
     assert_eq!((second.heard_epoch, second.heard_revision), (2, 50));
-    assert_eq!(core.answer(&NumberAnswer { seq: second.seq, base: 11, ..answer }), Answered::Ignored);
+    assert_eq!(core.on_response(&NumberAnswer { seq: second.seq, base: 11, ..answer }), ResponseOutcome::Ignored);
 }

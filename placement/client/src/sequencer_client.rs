@@ -1,4 +1,4 @@
-//! The shell around [`crate::numbers_core`]: local calls, one stream to the leader, deadlines.
+//! The shell around [`crate::revision_batcher`]: local calls, one stream to the leader, deadlines.
 //!
 //! ```text
 //!  caller ── request ──► Core ──┬── no driver, and the local sequencer leads: the caller drives, on its own thread
@@ -31,11 +31,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
 use crate::client::{PlacementClient, no_member};
-use crate::holes;
-use crate::numbers_core::{Answered, Block, Core, Next, NumberError};
+use crate::revision_batcher::{BatcherAction, ResponseOutcome, RevisionBatcher, RevisionBlock, RevisionRequestError};
+use crate::revision_holes;
 
 /// Receives the result of a request. Runs on the thread that got the answer, so it must not block.
-pub type Done = Box<dyn FnOnce(Result<Block, NumberError>) + Send + 'static>;
+pub type RevisionCallback = Box<dyn FnOnce(Result<RevisionBlock, RevisionRequestError>) + Send + 'static>;
 
 /// How many requests a caller sends to the sequencer, for itself and others, before the task takes over.
 const ROUNDS: usize = 16;
@@ -48,7 +48,7 @@ const FAILOVER: Duration = Duration::from_secs(2);
 
 /// Settings of a client of the sequencer.
 #[derive(Clone, Debug)]
-pub struct NumbersConfig {
+pub struct RevisionClientConfig {
     /// Identifies this process until it ends. Drawn at random when it starts.
     pub client_id: u64,
     /// The cluster of the sequencer.
@@ -56,62 +56,62 @@ pub struct NumbersConfig {
     /// How long a request is repeated before its callers get an error.
     pub request_timeout: Duration,
     /// Time limit for one sequencer's answer, before another one is tried.
-    pub answer_timeout: Duration,
+    pub response_timeout: Duration,
 }
 
-impl NumbersConfig {
+impl RevisionClientConfig {
     /// The usual time limits: five seconds in total, and two for each attempt. An election takes one or two, or longer if it is set so.
     pub fn new(client_id: u64, cluster_id: u64) -> Self {
         let request_timeout = election_timing::plus_elections(Duration::from_secs(5));
         let answer_timeout = election_timing::plus_round_trips(Duration::from_secs(2));
-        Self { client_id, cluster_id, request_timeout, answer_timeout }
+        Self { client_id, cluster_id, request_timeout, response_timeout: answer_timeout }
     }
 }
 
 /// The sequencer's client. Each process has one.
-pub struct Numbers {
-    state: Mutex<State>,
+pub struct RevisionClient {
+    state: Mutex<RevisionClientState>,
     local: Option<Arc<dyn InProcessSequencer>>,
     /// Whether the local sequencer led when it was last asked.
     local_leads: AtomicBool,
     /// See [`Self::term`].
     term: AtomicU64,
-    /// Raised only by [`Self::raise_heard`], the epoch first.
-    heard_epoch: AtomicU64,
-    heard_revision: AtomicI64,
+    /// Raised only by [`Self::raise_max_seen`], the epoch first.
+    seen_epoch: AtomicU64,
+    seen_revision: AtomicI64,
     /// Newest compacted revision in any answer.
     compacted: AtomicI64,
     /// Wakes the task when it has to drive.
     work: Notify,
     stop: watch::Sender<bool>,
-    config: NumbersConfig,
+    config: RevisionClientConfig,
     placement: Arc<PlacementClient>,
 }
 
-struct State {
-    core: Core<Done>,
-    driver: Driver,
+struct RevisionClientState {
+    core: RevisionBatcher<RevisionCallback>,
+    driver: RequestDriver,
     stopped: bool,
     /// How many requests a sequencer has answered.
-    answers: u64,
+    response_count: u64,
     /// The leader that the local member has named last.
     hint: String,
 }
 
 /// Who sends requests, takes their answers and runs the callbacks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Driver {
+enum RequestDriver {
     Nobody,
     Caller,
     Task,
 }
 
 /// How one attempt at a request has ended. A text continues the error message for its callers.
-enum Attempt {
+enum SequencerAttempt {
     /// No caller waits any more.
     Ended,
     /// Another attempt would not help.
-    Refused(String),
+    Rejected(String),
     /// Another attempt may help.
     Failed(String),
     /// The member has named another one as the leader.
@@ -120,68 +120,74 @@ enum Attempt {
     Behind(String),
 }
 
-impl Numbers {
+impl RevisionClient {
     /// Starts the client. `local` is the sequencer of this process's placement member, if it has one.
     /// Must be called inside a tokio runtime.
     pub fn start(
-        config: NumbersConfig,
+        config: RevisionClientConfig,
         placement: Arc<PlacementClient>,
         local: Option<Arc<dyn InProcessSequencer>>,
     ) -> Arc<Self> {
-        let core = Core::new(config.client_id, config.cluster_id, config.request_timeout);
-        let numbers = Arc::new(Self {
-            state: Mutex::new(State { core, driver: Driver::Nobody, stopped: false, answers: 0, hint: String::new() }),
+        let core = RevisionBatcher::new(config.client_id, config.cluster_id, config.request_timeout);
+        let revision_client = Arc::new(Self {
+            state: Mutex::new(RevisionClientState {
+                core,
+                driver: RequestDriver::Nobody,
+                stopped: false,
+                response_count: 0,
+                hint: String::new(),
+            }),
             local_leads: AtomicBool::new(local.is_some()),
             local,
             term: AtomicU64::new(0),
-            heard_epoch: AtomicU64::new(0),
-            heard_revision: AtomicI64::new(0),
+            seen_epoch: AtomicU64::new(0),
+            seen_revision: AtomicI64::new(0),
             compacted: AtomicI64::new(0),
             work: Notify::new(),
             stop: watch::Sender::new(false),
             config,
             placement,
         });
-        numbers.follow(numbers.placement.generations().clone());
-        tokio::spawn(Arc::clone(&numbers).run());
-        numbers
+        revision_client.follow_generations(revision_client.placement.generations().clone());
+        tokio::spawn(Arc::clone(&revision_client).run());
+        revision_client
     }
 
     /// Requests `count` consecutive revisions. With a `count` of 0 it requests a bound, which covers everything acknowledged before this
     /// call. `done` is called exactly once, in the order of the requests, possibly before this returns. It may make further requests.
-    pub fn request(&self, count: u32, done: Done) {
+    pub fn request(&self, count: u32, done: RevisionCallback) {
         self.request_above(0, count, done);
     }
 
     /// The same, for revisions greater than `above`, which may not have been assigned yet. The revisions that this skips are never used.
-    pub fn request_above(&self, above: i64, count: u32, done: Done) {
+    pub fn request_above(&self, above: i64, count: u32, done: RevisionCallback) {
         self.request_each(above, [(count, done)]);
     }
 
     /// [`Self::request`] for several callers, which share one request to the sequencer.
-    pub fn request_all(&self, callers: Vec<(u32, Done)>) {
+    pub fn request_all(&self, callers: Vec<(u32, RevisionCallback)>) {
         self.request_each(0, callers);
     }
 
-    fn request_each(&self, above: i64, callers: impl IntoIterator<Item = (u32, Done)>) {
+    fn request_each(&self, above: i64, callers: impl IntoIterator<Item = (u32, RevisionCallback)>) {
         let mut state = self.state.lock();
         let (now, mut refused, mut any_waits) = (Instant::now(), Vec::new(), false);
         for (count, done) in callers {
             if state.stopped {
-                refused.push((done, NumberError::Stopped));
+                refused.push((done, RevisionRequestError::Stopped));
             } else if let Err(done) = state.core.request(above, count, done, now) {
-                refused.push((done, NumberError::Overloaded));
+                refused.push((done, RevisionRequestError::Overloaded));
             } else {
                 any_waits = true;
             }
         }
-        let next = if self.local_leads.load(Ordering::Relaxed) { Driver::Caller } else { Driver::Task };
-        let next = (any_waits && state.driver == Driver::Nobody).then_some(next);
+        let next = if self.local_leads.load(Ordering::Relaxed) { RequestDriver::Caller } else { RequestDriver::Task };
+        let next = (any_waits && state.driver == RequestDriver::Nobody).then_some(next);
         state.driver = next.unwrap_or(state.driver);
         drop(state);
-        refused.into_iter().for_each(|(done, why)| tell(done, Err(why)));
+        refused.into_iter().for_each(|(done, why)| run_callback(done, Err(why)));
         match next {
-            Some(Driver::Caller) => self.drive_locally(),
+            Some(RequestDriver::Caller) => self.drive_locally(),
             Some(_) => self.work.notify_one(),
             None => {}
         }
@@ -189,21 +195,21 @@ impl Numbers {
 
     /// Newest epoch and revision in any answer of a sequencer (rule N7). They never go back. When the epoch has just changed, the revision
     /// may still be the newest one of the epoch before; each epoch starts above that.
-    pub fn heard(&self) -> (u64, i64) {
+    pub fn max_seen_revision(&self) -> (u64, i64) {
         loop {
-            let epoch = self.heard_epoch.load(Ordering::Acquire);
-            let revision = self.heard_revision.load(Ordering::Acquire);
-            if self.heard_epoch.load(Ordering::Acquire) == epoch {
+            let epoch = self.seen_epoch.load(Ordering::Acquire);
+            let revision = self.seen_revision.load(Ordering::Acquire);
+            if self.seen_epoch.load(Ordering::Acquire) == epoch {
                 return (epoch, revision);
             }
         }
     }
 
-    /// Takes in the [`Self::heard`] of another process (rule N7). Numbers that are
+    /// Takes in the [`Self::max_seen_revision`] of another process (rule N7). Numbers that are
     /// requested from now on are greater; those requested before may be lower. Epoch 0 stands for nothing.
-    pub fn hear(&self, epoch: u64, revision: i64) {
+    pub fn observe_revision(&self, epoch: u64, revision: i64) {
         if epoch > 0 {
-            self.raise_heard(epoch, revision);
+            self.raise_max_seen(epoch, revision);
         }
     }
 
@@ -213,15 +219,15 @@ impl Numbers {
     }
 
     /// Records the term that another process has heard.
-    pub fn hear_term(&self, term: u64) {
+    pub fn observe_term(&self, term: u64) {
         if term > self.term() {
             self.term.fetch_max(term, Ordering::AcqRel);
         }
     }
 
-    fn raise_heard(&self, epoch: u64, revision: i64) {
-        self.heard_epoch.fetch_max(epoch, Ordering::AcqRel);
-        self.heard_revision.fetch_max(revision, Ordering::AcqRel);
+    fn raise_max_seen(&self, epoch: u64, revision: i64) {
+        self.seen_epoch.fetch_max(epoch, Ordering::AcqRel);
+        self.seen_revision.fetch_max(revision, Ordering::AcqRel);
     }
 
     /// Newest compacted revision in any answer of a sequencer; 0: none. Never goes back.
@@ -232,7 +238,7 @@ impl Numbers {
     /// How many requests a sequencer has answered, and whether one is waiting now.
     pub fn progress(&self) -> (u64, bool) {
         let state = self.state.lock();
-        (state.answers, state.driver != Driver::Nobody)
+        (state.response_count, state.driver != RequestDriver::Nobody)
     }
 
     /// Stops the client. Waiting callers get an error.
@@ -243,37 +249,37 @@ impl Numbers {
     /// Serves the queue on the caller's thread while the local sequencer answers.
     fn drive_locally(&self) {
         // When dropped, it hands the queue over to the task, even if the local sequencer panics.
-        let baton = Baton(self);
+        let driver_guard = DriverGuard(self);
         for _ in 0..ROUNDS {
-            let Some(next) = self.next() else { return baton.lay_down() };
+            let Some(next) = self.next() else { return driver_guard.disarm() };
             time_out(next.expired, "");
             let Some(request) = next.request else { continue };
-            let Some(answer) = self.ask_local(&request) else { return };
-            match self.take(&answer) {
-                Answered::Dealt(blocks) => deal(blocks),
+            let Some(answer) = self.send_local(&request) else { return };
+            match self.on_response(&answer) {
+                ResponseOutcome::Assigned(blocks) => deliver_blocks(blocks),
                 _ => return,
             }
         }
     }
 
     /// What to do now. `None`: nothing, and there is no driver any more.
-    fn next(&self) -> Option<Next<Done>> {
+    fn next(&self) -> Option<BatcherAction<RevisionCallback>> {
         let mut state = self.state.lock();
-        let (epoch, revision) = self.heard();
-        state.core.hear(epoch, revision);
+        let (epoch, revision) = self.max_seen_revision();
+        state.core.observe_revision(epoch, revision);
         let next = match state.core.repeat() {
-            Some(outstanding) => Next { expired: Vec::new(), request: Some(outstanding) },
+            Some(outstanding) => BatcherAction { expired: Vec::new(), request: Some(outstanding) },
             None => state.core.next(Instant::now()),
         };
         if next.is_nothing() {
-            state.driver = Driver::Nobody;
+            state.driver = RequestDriver::Nobody;
             return None;
         }
         Some(next)
     }
 
     /// The local sequencer's answer, or `None` if it does not lead. Any other refusal is an answer.
-    fn ask_local(&self, request: &NumberRequest) -> Option<NumberAnswer> {
+    fn send_local(&self, request: &NumberRequest) -> Option<NumberAnswer> {
         let answer = self.local.as_ref()?.assign_revisions(request);
         let leads = match &answer.refusal {
             Some(Refusal::NotLeader(leader)) => {
@@ -283,7 +289,7 @@ impl Numbers {
                     self.placement.learn_leader(leader);
                 }
                 if answer.withheld {
-                    self.take(&answer);
+                    self.on_response(&answer);
                 }
                 false
             }
@@ -294,14 +300,14 @@ impl Numbers {
     }
 
     /// Passes an answer to the core, and publishes the newest epoch and revision before any callback runs.
-    fn take(&self, answer: &NumberAnswer) -> Answered<Done> {
+    fn on_response(&self, answer: &NumberAnswer) -> ResponseOutcome<RevisionCallback> {
         self.counting_holes(|state| {
-            let answered = state.core.answer(answer);
-            if matches!(answered, Answered::Dealt(_)) {
-                state.answers += 1;
+            let answered = state.core.on_response(answer);
+            if matches!(answered, ResponseOutcome::Assigned(_)) {
+                state.response_count += 1;
                 self.term.store(answer.term, Ordering::Release);
-                let (epoch, revision) = state.core.heard();
-                self.raise_heard(epoch, revision);
+                let (epoch, revision) = state.core.max_seen_revision();
+                self.raise_max_seen(epoch, revision);
                 if self.compacted.fetch_max(answer.compacted, Ordering::AcqRel) < answer.compacted {
                     metrics::gauge!("braid_compacted_revision").set(answer.compacted as f64);
                 }
@@ -311,11 +317,11 @@ impl Numbers {
     }
 
     /// Does something that may end the outstanding request, and counts the holes that this leaves.
-    fn counting_holes<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
+    fn counting_holes<T>(&self, work: impl FnOnce(&mut RevisionClientState) -> T) -> T {
         let mut state = self.state.lock();
         let (result, lost) = (work(&mut state), state.core.take_lost());
         drop(state);
-        holes::count("sequencer_timeout", lost);
+        revision_holes::count("sequencer_timeout", lost);
         result
     }
 
@@ -334,13 +340,13 @@ impl Numbers {
             state.core.drain()
         });
         for done in waiting {
-            tell(done, Err(NumberError::Stopped));
+            run_callback(done, Err(RevisionRequestError::Stopped));
         }
     }
 
-    async fn drive(&self, stream: &mut Option<Stream>) {
+    async fn drive(&self, stream: &mut Option<SequencerStream>) {
         loop {
-            while self.state.lock().driver != Driver::Task {
+            while self.state.lock().driver != RequestDriver::Task {
                 self.work.notified().await;
             }
             while let Some(next) = self.next() {
@@ -355,19 +361,21 @@ impl Numbers {
     }
 
     /// Repeats one request until it is answered or given up.
-    async fn serve(&self, request: NumberRequest, stream: &mut Option<Stream>) {
+    async fn serve(&self, request: NumberRequest, stream: &mut Option<SequencerStream>) {
         let (mut backoff, mut pause, begun) = (BACKOFF, BACKOFF.pause(), Instant::now());
         let why = loop {
             let why;
             (why, pause) = match self.attempt(&request, stream).await {
-                Attempt::Ended => return,
-                Attempt::Refused(why) => break why,
+                SequencerAttempt::Ended => return,
+                SequencerAttempt::Rejected(why) => break why,
                 // Only once in a row, because members may name each other.
-                Attempt::Redirected(why) if !pause.is_zero() => (why, Duration::ZERO),
-                Attempt::Redirected(why) | Attempt::Failed(why) if begun.elapsed() < FAILOVER => {
+                SequencerAttempt::Redirected(why) if !pause.is_zero() => (why, Duration::ZERO),
+                SequencerAttempt::Redirected(why) | SequencerAttempt::Failed(why) if begun.elapsed() < FAILOVER => {
                     (why, backoff.advance().min(FAILOVER_PAUSE_MAX))
                 }
-                Attempt::Redirected(why) | Attempt::Failed(why) | Attempt::Behind(why) => (why, backoff.advance()),
+                SequencerAttempt::Redirected(why) | SequencerAttempt::Failed(why) | SequencerAttempt::Behind(why) => {
+                    (why, backoff.advance())
+                }
             };
             let deadline = self.state.lock().core.deadline();
             if deadline.is_none_or(|deadline| Instant::now() + pause >= deadline) {
@@ -382,47 +390,49 @@ impl Numbers {
     }
 
     /// Sends a request once.
-    async fn attempt(&self, request: &NumberRequest, stream: &mut Option<Stream>) -> Attempt {
+    async fn attempt(&self, request: &NumberRequest, stream: &mut Option<SequencerStream>) -> SequencerAttempt {
         let mut asked = false;
-        let why = match self.ask(request, stream, &mut asked).await {
-            Ok(answer) => match self.take(&answer) {
-                Answered::Dealt(blocks) => {
-                    deal(blocks);
-                    return Attempt::Ended;
+        let why = match self.send_request(request, stream, &mut asked).await {
+            Ok(answer) => match self.on_response(&answer) {
+                ResponseOutcome::Assigned(blocks) => {
+                    deliver_blocks(blocks);
+                    return SequencerAttempt::Ended;
                 }
                 // The request was given up because the client has stopped.
-                Answered::Ignored if self.state.lock().core.outstanding() != Some(request.seq) => {
-                    return Attempt::Ended;
+                ResponseOutcome::Ignored if self.state.lock().core.outstanding() != Some(request.seq) => {
+                    return SequencerAttempt::Ended;
                 }
-                Answered::Stale(text) => match self.stranger(stream.as_ref().map(|open| open.member.clone())).await {
-                    Some(why) => {
-                        *stream = None;
-                        format!(": {why}")
+                ResponseOutcome::Stale(text) => {
+                    match self.check_foreign_cluster(stream.as_ref().map(|open| open.member.clone())).await {
+                        Some(why) => {
+                            *stream = None;
+                            format!(": {why}")
+                        }
+                        None => return SequencerAttempt::Rejected(format!(": {text}")),
                     }
-                    None => return Attempt::Refused(format!(": {text}")),
-                },
-                Answered::Busy => ": the sequencer is preparing its next window".to_owned(),
-                Answered::NotLeader(leader) => {
+                }
+                ResponseOutcome::Busy => ": the sequencer is preparing its next window".to_owned(),
+                ResponseOutcome::NotLeader(leader) => {
                     let why = ": the contacted member is not the leader".to_owned();
                     if let Some(stream) = stream.take() {
-                        self.placement.refused(&stream.member, &leader);
+                        self.placement.on_not_leader(&stream.member, &leader);
                         if !leader.is_empty() && leader != stream.member {
-                            return Attempt::Redirected(why);
+                            return SequencerAttempt::Redirected(why);
                         }
                     }
                     why
                 }
-                Answered::Behind(text) => {
+                ResponseOutcome::Behind(text) => {
                     tracing::error!(
                         why = text,
                         "the sequencer is behind a revision that this process has seen: the placement data is stale. Restore placement \
                          from its latest copy."
                     );
-                    return Attempt::Behind(format!(": {text}"));
+                    return SequencerAttempt::Behind(format!(": {text}"));
                 }
-                Answered::Ignored => {
+                ResponseOutcome::Ignored => {
                     if let Some(stream) = stream.take() {
-                        self.placement.failed(&stream.member);
+                        self.placement.on_member_failed(&stream.member);
                     }
                     ": the contacted member is not the current sequencer".to_owned()
                 }
@@ -430,35 +440,35 @@ impl Numbers {
             Err(error) => {
                 *stream = None;
                 if asked {
-                    self.state.lock().core.unanswered();
+                    self.state.lock().core.on_no_response();
                 }
                 format!(": {error}")
             }
         };
-        Attempt::Failed(why)
+        SequencerAttempt::Failed(why)
     }
 
-    /// Called when a sequencer has refused a request for good. If it belongs to another cluster, which refuses every request, returns an
+    /// Called when a sequencer has rejected a request for good. If it belongs to another cluster, which rejects every request, returns an
     /// error message that says so.
-    async fn stranger(&self, member: Option<String>) -> Option<String> {
+    async fn check_foreign_cluster(&self, member: Option<String>) -> Option<String> {
         let member = member?;
-        let why = self.placement.stranger(&member).await?;
-        self.placement.failed(&member);
+        let why = self.placement.check_foreign_cluster(&member).await?;
+        self.placement.on_member_failed(&member);
         Some(why)
     }
 
     /// Asks the local sequencer, or the leader's over the stream if the local one does not lead. Sets `asked` once the request is on
     /// the stream.
-    async fn ask(
+    async fn send_request(
         &self,
         request: &NumberRequest,
-        stream: &mut Option<Stream>,
+        stream: &mut Option<SequencerStream>,
         asked: &mut bool,
     ) -> Result<NumberAnswer, String> {
-        let detours = self.placement.detours();
-        stream.take_if(|open| open.via != detours.via(&open.member));
+        let relay_routes = self.placement.relay_routes();
+        stream.take_if(|open| open.via != relay_routes.via(&open.member));
         if stream.is_none()
-            && let Some(answer) = self.ask_local(request)
+            && let Some(answer) = self.send_local(request)
         {
             return Ok(answer);
         }
@@ -469,50 +479,51 @@ impl Numbers {
                 (member, Some(channel))
             }
         };
-        let via = detours.via(&member);
+        let via = relay_routes.via(&member);
         let exchange = async {
             if let Some(channel) = channel {
-                *stream = Some(Stream::open(&member, via.clone(), channel, &self.placement).await?);
+                *stream = Some(SequencerStream::open(&member, via.clone(), channel, &self.placement).await?);
             }
             let Some(open) = stream else { return Err(format!("no stream to {member}")) };
             *asked = true;
             open.exchange(request).await
         };
-        let answer = self.placement.await_answer(&member, Instant::now() + self.config.answer_timeout, exchange).await;
+        let answer =
+            self.placement.await_response(&member, Instant::now() + self.config.response_timeout, exchange).await;
         answer.unwrap_or_else(|why| Err(format!("{member} {why}"))).inspect_err(|_| {
-            detours.doubt(&member);
-            self.placement.failed(&member);
+            relay_routes.report_unreachable(&member);
+            self.placement.on_member_failed(&member);
         })
     }
 }
 
 /// The right to drive, held by a caller.
-struct Baton<'a>(&'a Numbers);
+struct DriverGuard<'a>(&'a RevisionClient);
 
-impl Baton<'_> {
+impl DriverGuard<'_> {
     /// The queue is empty, so there is nothing to hand over.
-    fn lay_down(self) {
+    fn disarm(self) {
         std::mem::forget(self);
     }
 }
 
-impl Drop for Baton<'_> {
+impl Drop for DriverGuard<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().driver = Driver::Task;
+        self.0.state.lock().driver = RequestDriver::Task;
         self.0.work.notify_one();
     }
 }
 
 /// One open `Number` call.
-struct Stream {
+struct SequencerStream {
     member: String,
     /// The member that passes it on, if any.
     via: Option<String>,
     requests: mpsc::Sender<NumberRequest>,
-    answers: Streaming<NumberAnswer>,
+    responses: Streaming<NumberAnswer>,
 }
 
-impl Stream {
+impl SequencerStream {
     async fn open(
         member: &str,
         via: Option<String>,
@@ -526,14 +537,14 @@ impl Stream {
             _ => format!("{member}: {}", explain(&status)),
         })?;
         let answers = answers.into_inner();
-        Ok(Stream { member: member.to_owned(), via, requests, answers })
+        Ok(SequencerStream { member: member.to_owned(), via, requests, responses: answers })
     }
 
     async fn exchange(&mut self, request: &NumberRequest) -> Result<NumberAnswer, String> {
         let closed = || format!("{} closed the stream", self.member);
         self.requests.send(*request).await.map_err(|_| closed())?;
         loop {
-            match self.answers.message().await {
+            match self.responses.message().await {
                 Ok(Some(answer)) if answer.seq == request.seq => return Ok(answer),
                 // The answer to an earlier request, which was given up.
                 Ok(Some(_)) => {}
@@ -544,20 +555,20 @@ impl Stream {
     }
 }
 
-fn deal(blocks: Vec<(Done, Block)>) {
+fn deliver_blocks(blocks: Vec<(RevisionCallback, RevisionBlock)>) {
     for (done, block) in blocks {
-        tell(done, Ok(block));
+        run_callback(done, Ok(block));
     }
 }
 
-fn time_out(callers: Vec<Done>, why: &str) {
+fn time_out(callers: Vec<RevisionCallback>, why: &str) {
     for done in callers {
-        tell(done, Err(NumberError::TimedOut(why.to_owned())));
+        run_callback(done, Err(RevisionRequestError::TimedOut(why.to_owned())));
     }
 }
 
 /// Runs a callback. If it panics, the driver and the other callbacks still continue.
-fn tell(done: Done, answer: Result<Block, NumberError>) {
+fn run_callback(done: RevisionCallback, answer: Result<RevisionBlock, RevisionRequestError>) {
     if catch_unwind(AssertUnwindSafe(|| done(answer))).is_err() {
         tracing::error!("revision request callback panicked");
     }

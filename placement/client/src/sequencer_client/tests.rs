@@ -104,52 +104,57 @@ fn refusal(request: &NumberRequest, refusal: Refusal) -> NumberAnswer {
     NumberAnswer { seq: request.seq, refusal: Some(refusal), ..Default::default() }
 }
 
-fn client(addresses: &[&str], local: Option<Script>, request_timeout: Duration) -> Arc<Numbers> {
+fn client(addresses: &[&str], local: Option<Script>, request_timeout: Duration) -> Arc<RevisionClient> {
     braid_test_clock::ignore_stalls();
     let placement = PlacementClient::new(addresses.iter().map(|&address| address.to_owned()).collect());
     let local = local.map(|script| Arc::new(Local(script)) as Arc<dyn InProcessSequencer>);
     let answer_timeout = Duration::from_millis(200);
-    let config = NumbersConfig { request_timeout, answer_timeout, ..NumbersConfig::new(77, 9) };
-    Numbers::start(config, Arc::new(placement), local)
+    let config =
+        RevisionClientConfig { request_timeout, response_timeout: answer_timeout, ..RevisionClientConfig::new(77, 9) };
+    RevisionClient::start(config, Arc::new(placement), local)
 }
 
-fn ask(numbers: &Numbers, count: u32) -> oneshot::Receiver<Result<Block, NumberError>> {
+fn ask(revision_client: &RevisionClient, count: u32) -> oneshot::Receiver<Result<RevisionBlock, RevisionRequestError>> {
     let (sender, receiver) = oneshot::channel();
-    numbers.request(count, Box::new(move |answer| _ = sender.send(answer)));
+    revision_client.request(count, Box::new(move |answer| _ = sender.send(answer)));
     receiver
 }
 
-async fn answer_to(answer: oneshot::Receiver<Result<Block, NumberError>>) -> Result<Block, NumberError> {
+async fn answer_to(
+    answer: oneshot::Receiver<Result<RevisionBlock, RevisionRequestError>>,
+) -> Result<RevisionBlock, RevisionRequestError> {
     tokio::time::timeout(WAIT_TIMEOUT, answer).await.expect("an answer in time").expect("an answer")
 }
 
 #[tokio::test]
 async fn a_local_sequencer_answers_before_request_returns() {
     let counter = Counter::new(3, 100);
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), WAIT_TIMEOUT);
-    let mut first = ask(&numbers, 2);
+    let revision_client =
+        client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), WAIT_TIMEOUT);
+    let mut first = ask(&revision_client, 2);
     assert_eq!(
         first.try_recv().unwrap().unwrap(),
-        Block { epoch: 3, base: 100, count: 2, compacted: 0, auth_revision: 0 }
+        RevisionBlock { epoch: 3, base: 100, count: 2, compacted: 0, auth_revision: 0 }
     );
-    assert_eq!(numbers.heard(), (3, 102));
-    assert_eq!(ask(&numbers, 0).try_recv().unwrap().unwrap().base, 102);
+    assert_eq!(revision_client.max_seen_revision(), (3, 102));
+    assert_eq!(ask(&revision_client, 0).try_recv().unwrap().unwrap().base, 102);
 }
 
 #[tokio::test]
 async fn a_callback_may_ask_again_for_ever_and_does_not_grow_the_stack() {
-    fn chain(numbers: Arc<Numbers>, left: u32, end: oneshot::Sender<i64>) {
-        let again = Arc::clone(&numbers);
-        let done = move |answer: Result<Block, NumberError>| match left {
+    fn chain(revision_client: Arc<RevisionClient>, left: u32, end: oneshot::Sender<i64>) {
+        let again = Arc::clone(&revision_client);
+        let done = move |answer: Result<RevisionBlock, RevisionRequestError>| match left {
             0 => end.send(answer.unwrap().base).unwrap(),
             _ => chain(again, left - 1, end),
         };
-        numbers.request(1, Box::new(done));
+        revision_client.request(1, Box::new(done));
     }
     let counter = Counter::new(1, 0);
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), WAIT_TIMEOUT);
+    let revision_client =
+        client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), WAIT_TIMEOUT);
     let (end, ended) = oneshot::channel();
-    chain(numbers, 100_000, end);
+    chain(revision_client, 100_000, end);
     assert_eq!(tokio::time::timeout(WAIT_TIMEOUT, ended).await.unwrap().unwrap(), 100_000);
 }
 
@@ -157,8 +162,9 @@ async fn a_callback_may_ask_again_for_ever_and_does_not_grow_the_stack() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn callbacks_run_in_the_order_of_the_numbers() {
     let counter = Counter::new(1, 0);
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), WAIT_TIMEOUT);
-    order_holds(numbers).await;
+    let revision_client =
+        client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), WAIT_TIMEOUT);
+    order_holds(revision_client).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -175,23 +181,23 @@ async fn callbacks_run_in_the_order_of_the_numbers_over_the_network() {
     assert!(requests.load(Ordering::Relaxed) < 8000, "waiting requests were merged");
 }
 
-async fn order_holds(numbers: Arc<Numbers>) {
+async fn order_holds(revision_client: Arc<RevisionClient>) {
     const THREADS: u32 = 4;
     const EACH: u32 = 2000;
     let log = Arc::new(Mutex::new(Vec::new()));
     let (end, mut ended) = mpsc::unbounded_channel();
     let threads: Vec<_> = (0..THREADS)
         .map(|thread| {
-            let (numbers, log, end) = (Arc::clone(&numbers), Arc::clone(&log), end.clone());
+            let (revision_client, log, end) = (Arc::clone(&revision_client), Arc::clone(&log), end.clone());
             std::thread::spawn(move || {
                 for turn in 0..EACH {
                     let (log, end) = (Arc::clone(&log), end.clone());
-                    let done = move |answer: Result<Block, NumberError>| {
+                    let done = move |answer: Result<RevisionBlock, RevisionRequestError>| {
                         let block = answer.unwrap();
                         log.lock().push((thread, turn, block.base, block.count));
                         end.send(()).unwrap();
                     };
-                    numbers.request(turn % 3, Box::new(done));
+                    revision_client.request(turn % 3, Box::new(done));
                 }
             })
         })
@@ -236,21 +242,21 @@ async fn a_leader_switch_in_the_middle_loses_and_repeats_nothing() {
     .await;
     new_address.lock().clone_from(&new_member.address);
     // Only the old leader knows the new one's address.
-    let numbers = client(&[&old_member.address], None, WAIT_TIMEOUT);
+    let revision_client = client(&[&old_member.address], None, WAIT_TIMEOUT);
     let (mut given, mut last, mut epochs) = (HashSet::new(), 0, HashSet::new());
     for _ in 0..100 {
-        let block = answer_to(ask(&numbers, 2)).await.unwrap();
+        let block = answer_to(ask(&revision_client, 2)).await.unwrap();
         assert!(block.base >= last, "{block:?} after {last}");
         last = block.base + 2;
         assert!(given.insert(block.base + 1) && given.insert(block.base + 2));
         epochs.insert(block.epoch);
     }
     assert_eq!(epochs, HashSet::from([1, 2]));
-    assert_eq!(numbers.heard(), (2, 10_100));
+    assert_eq!(revision_client.max_seen_revision(), (2, 10_100));
 }
 
 #[tokio::test]
-async fn a_lost_answer_is_repeated_and_gets_the_same_block() {
+async fn retry_after_lost_response_gets_same_revisions() {
     let counter = Counter::new(1, 0);
     let lost = AtomicBool::new(false);
     let seen = Arc::new(Mutex::new(Vec::new()));
@@ -261,9 +267,9 @@ async fn a_lost_answer_is_repeated_and_gets_the_same_block() {
         lost.swap(true, Ordering::Relaxed).then_some(answer)
     })
     .await;
-    let numbers = client(&[&member.address], None, WAIT_TIMEOUT);
-    let first = ask(&numbers, 3);
-    let second = ask(&numbers, 1);
+    let revision_client = client(&[&member.address], None, WAIT_TIMEOUT);
+    let first = ask(&revision_client, 3);
+    let second = ask(&revision_client, 1);
     assert_eq!(answer_to(first).await.unwrap().base, 0);
     assert_eq!(answer_to(second).await.unwrap().base, 3, "the repeat took no further numbers");
     let seen = seen.lock();
@@ -275,10 +281,10 @@ async fn a_dead_leader_is_left_for_another_member() {
     let (old, new) = (Counter::new(1, 0), Counter::new(2, 500));
     let old_member = Member::start(move |request| Some(old.answer(request))).await;
     let new_member = Member::start(move |request| Some(new.answer(request))).await;
-    let numbers = client(&[&old_member.address, &new_member.address], None, WAIT_TIMEOUT);
-    assert_eq!(answer_to(ask(&numbers, 1)).await.unwrap().base, 0);
+    let revision_client = client(&[&old_member.address, &new_member.address], None, WAIT_TIMEOUT);
+    assert_eq!(answer_to(ask(&revision_client, 1)).await.unwrap().base, 0);
     drop(old_member);
-    let block = answer_to(ask(&numbers, 1)).await.unwrap();
+    let block = answer_to(ask(&revision_client, 1)).await.unwrap();
     assert_eq!((block.epoch, block.base), (2, 500));
 }
 
@@ -293,14 +299,14 @@ async fn past_the_deadline_callers_are_told_and_the_next_request_has_its_own_ans
         (!muted.load(Ordering::Relaxed)).then_some(answer)
     })
     .await;
-    let numbers = client(&[&member.address], None, Duration::from_millis(500));
+    let revision_client = client(&[&member.address], None, Duration::from_millis(500));
     let started = Instant::now();
-    let why = answer_to(ask(&numbers, 4)).await.unwrap_err();
+    let why = answer_to(ask(&revision_client, 4)).await.unwrap_err();
     assert!(started.elapsed() >= Duration::from_millis(300), "it was repeated until the deadline");
-    assert_eq!(why, NumberError::TimedOut(format!(": {} does not respond", member.address)));
-    assert_eq!(numbers.heard(), (0, 0), "nothing is heard without an answer");
+    assert_eq!(why, RevisionRequestError::TimedOut(format!(": {} does not respond", member.address)));
+    assert_eq!(revision_client.max_seen_revision(), (0, 0), "nothing is heard without an answer");
     mute.store(false, Ordering::Relaxed);
-    let block = answer_to(ask(&numbers, 1)).await.unwrap();
+    let block = answer_to(ask(&revision_client, 1)).await.unwrap();
     assert_eq!(block.base, 4, "the four numbers of the first request are a hole, and are not used");
 }
 
@@ -308,9 +314,9 @@ async fn past_the_deadline_callers_are_told_and_the_next_request_has_its_own_ans
 async fn nobody_there_is_an_error_in_time() {
     // A port that was free a moment ago.
     let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
-    let numbers = client(&[&address], None, Duration::from_millis(300));
-    match answer_to(ask(&numbers, 1)).await {
-        Err(NumberError::TimedOut(why)) => assert!(why.contains(&address) && why.contains("refused"), "{why}"),
+    let revision_client = client(&[&address], None, Duration::from_millis(300));
+    match answer_to(ask(&revision_client, 1)).await {
+        Err(RevisionRequestError::TimedOut(why)) => assert!(why.contains(&address) && why.contains("refused"), "{why}"),
         other => panic!("{other:?}"),
     }
 }
@@ -318,13 +324,13 @@ async fn nobody_there_is_an_error_in_time() {
 #[tokio::test]
 async fn refusals_with_a_reason_reach_the_caller() {
     let stale = |request: &NumberRequest| Some(refusal(request, Refusal::Stale("for another cluster".into())));
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(stale)), WAIT_TIMEOUT);
-    let why = answer_to(ask(&numbers, 1)).await.unwrap_err();
+    let revision_client = client(&["127.0.0.1:1"], Some(Arc::new(stale)), WAIT_TIMEOUT);
+    let why = answer_to(ask(&revision_client, 1)).await.unwrap_err();
     assert_eq!(why.to_string(), "no sequencer responded in time: for another cluster");
 
     let behind = |request: &NumberRequest| Some(refusal(request, Refusal::Behind("restored from a copy".into())));
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(behind)), Duration::from_millis(200));
-    let why = answer_to(ask(&numbers, 1)).await.unwrap_err();
+    let revision_client = client(&["127.0.0.1:1"], Some(Arc::new(behind)), Duration::from_millis(200));
+    let why = answer_to(ask(&revision_client, 1)).await.unwrap_err();
     assert_eq!(why.to_string(), "no sequencer responded in time: restored from a copy");
 }
 
@@ -337,9 +343,9 @@ async fn a_busy_local_sequencer_is_asked_again_and_the_network_is_not() {
         Some(if busy { refusal(request, Refusal::Busy(String::new())) } else { counter.answer(request) })
     };
     let member = Member::start(|_| panic!("the network was used")).await;
-    let numbers = client(&[&member.address], Some(Arc::new(local)), WAIT_TIMEOUT);
-    assert_eq!(answer_to(ask(&numbers, 1)).await.unwrap().base, 0);
-    let mut at_once = ask(&numbers, 1);
+    let revision_client = client(&[&member.address], Some(Arc::new(local)), WAIT_TIMEOUT);
+    assert_eq!(answer_to(ask(&revision_client, 1)).await.unwrap().base, 0);
+    let mut at_once = ask(&revision_client, 1);
     // The task stops driving when the queue is empty, which may be a moment after its last callback.
     let block = tokio::time::timeout(WAIT_TIMEOUT, &mut at_once).await.unwrap().unwrap().unwrap();
     assert_eq!(block.base, 1);
@@ -365,15 +371,15 @@ async fn leadership_moves_between_this_process_and_another() {
         _ => Some(again.answer(request)),
     };
     // The only endpoint is useless: the client learns from the local member who leads.
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(local)), WAIT_TIMEOUT);
-    assert_eq!(answer_to(ask(&numbers, 5)).await.unwrap().base, 0);
+    let revision_client = client(&["127.0.0.1:1"], Some(Arc::new(local)), WAIT_TIMEOUT);
+    assert_eq!(answer_to(ask(&revision_client, 5)).await.unwrap().base, 0);
     leader_number.store(2, Ordering::SeqCst);
     for turn in 0..10 {
-        assert_eq!(answer_to(ask(&numbers, 1)).await.unwrap().base, 100 + turn);
+        assert_eq!(answer_to(ask(&revision_client, 1)).await.unwrap().base, 100 + turn);
     }
     leader_number.store(3, Ordering::SeqCst);
     for turn in 0..10 {
-        let block = answer_to(ask(&numbers, 1)).await.unwrap();
+        let block = answer_to(ask(&revision_client, 1)).await.unwrap();
         assert_eq!((block.epoch, block.base), (3, 200 + turn));
     }
 }
@@ -381,12 +387,12 @@ async fn leadership_moves_between_this_process_and_another() {
 #[tokio::test]
 async fn stopping_tells_everybody_and_refuses_whoever_comes_later() {
     let member = Member::start(|_| None).await;
-    let numbers = client(&[&member.address], None, WAIT_TIMEOUT);
-    let (first, second) = (ask(&numbers, 1), ask(&numbers, 0));
-    numbers.stop();
-    assert_eq!(answer_to(first).await, Err(NumberError::Stopped));
-    assert_eq!(answer_to(second).await, Err(NumberError::Stopped));
-    assert_eq!(ask(&numbers, 1).try_recv().unwrap(), Err(NumberError::Stopped));
+    let revision_client = client(&[&member.address], None, WAIT_TIMEOUT);
+    let (first, second) = (ask(&revision_client, 1), ask(&revision_client, 0));
+    revision_client.stop();
+    assert_eq!(answer_to(first).await, Err(RevisionRequestError::Stopped));
+    assert_eq!(answer_to(second).await, Err(RevisionRequestError::Stopped));
+    assert_eq!(ask(&revision_client, 1).try_recv().unwrap(), Err(RevisionRequestError::Stopped));
 }
 
 /// The runtime has one thread, so the client counts here.
@@ -401,15 +407,19 @@ async fn numbers_that_are_on_their_way_at_a_stop_count_as_holes() {
     })
     .await;
     // An attempt that timed out would be counted too.
-    let config =
-        NumbersConfig { request_timeout: WAIT_TIMEOUT, answer_timeout: WAIT_TIMEOUT, ..NumbersConfig::new(77, 9) };
-    let numbers = Numbers::start(config, Arc::new(PlacementClient::new(vec![member.address.clone()])), None);
-    let sent = ask(&numbers, 3);
+    let config = RevisionClientConfig {
+        request_timeout: WAIT_TIMEOUT,
+        response_timeout: WAIT_TIMEOUT,
+        ..RevisionClientConfig::new(77, 9)
+    };
+    let revision_client =
+        RevisionClient::start(config, Arc::new(PlacementClient::new(vec![member.address.clone()])), None);
+    let sent = ask(&revision_client, 3);
     asked.recv().await.expect("the sequencer has the request");
-    let unsent = ask(&numbers, 4);
-    numbers.stop();
-    assert_eq!(answer_to(sent).await, Err(NumberError::Stopped));
-    assert_eq!(answer_to(unsent).await, Err(NumberError::Stopped));
+    let unsent = ask(&revision_client, 4);
+    revision_client.stop();
+    assert_eq!(answer_to(sent).await, Err(RevisionRequestError::Stopped));
+    assert_eq!(answer_to(unsent).await, Err(RevisionRequestError::Stopped));
     let counted = recorder.handle().render();
     assert!(counted.contains("braid_revision_holes_total{cause=\"sequencer_timeout\"} 3\n"), "{counted}");
 }
@@ -420,11 +430,11 @@ async fn a_callback_that_panics_harms_only_itself() {
     let member = Member::start(move |request| Some(counter.answer(request))).await;
     let counter = Counter::new(1, 0);
     let local = move |request: &NumberRequest| Some(counter.answer(request));
-    for numbers in
+    for revision_client in
         [client(&[&member.address], None, WAIT_TIMEOUT), client(&["127.0.0.1:1"], Some(Arc::new(local)), WAIT_TIMEOUT)]
     {
-        numbers.request(1, Box::new(|_| panic!("intended by the test")));
-        assert_eq!(answer_to(ask(&numbers, 1)).await.unwrap().base, 1);
+        revision_client.request(1, Box::new(|_| panic!("intended by the test")));
+        assert_eq!(answer_to(ask(&revision_client, 1)).await.unwrap().base, 1);
     }
 }
 
@@ -436,8 +446,8 @@ async fn backoff_is_short_during_a_failover_and_grows_afterwards() {
         asked.lock().push(begun.elapsed());
         Some(refusal(request, Refusal::Busy(String::new())))
     };
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(busy)), 2 * FAILOVER);
-    answer_to(ask(&numbers, 1)).await.unwrap_err();
+    let revision_client = client(&["127.0.0.1:1"], Some(Arc::new(busy)), 2 * FAILOVER);
+    answer_to(ask(&revision_client, 1)).await.unwrap_err();
     let times = times.lock();
     let longest = |until: Duration| times.windows(2).filter(|it| it[1] < until).map(|it| it[1] - it[0]).max().unwrap();
     assert!(longest(FAILOVER) < 2 * FAILOVER_PAUSE_MAX && longest(2 * FAILOVER) >= BACKOFF.longest(), "{times:?}");

@@ -39,17 +39,17 @@ async fn port() -> (TcpListener, String) {
     (listener, address)
 }
 
-async fn detours() -> (Arc<Detours>, String) {
+async fn detours() -> (Arc<RelayRoutes>, String) {
     braid_test_clock::ignore_stalls();
-    let ((listener, member), detours) = (port().await, Arc::<Detours>::default());
+    let ((listener, member), relay_routes) = (port().await, Arc::<RelayRoutes>::default());
     tokio::spawn(Server::builder().serve_with_incoming(Member, TcpIncoming::from(listener)));
-    detours.know(std::slice::from_ref(&member));
-    (detours, member)
+    relay_routes.set_members(std::slice::from_ref(&member));
+    (relay_routes, member)
 }
 
 #[tokio::test]
 async fn a_busy_process_gets_no_detour() {
-    let ((detours, _), (_unserved, store)) = (detours().await, port().await);
+    let ((relay_routes, _), (_unserved, store)) = (detours().await, port().await);
     let peer = PoolPeer::at(&store);
     let answers_late = async {
         sleep(DIRECT_TIMEOUT + DIRECT_TIMEOUT / 2).await;
@@ -59,21 +59,21 @@ async fn a_busy_process_gets_no_detour() {
     tokio::select! {
         biased;
         () = answers_late => {}
-        via = detours.search(&peer) => assert_eq!(via, None),
+        via = relay_routes.search(&peer) => assert_eq!(via, None),
     }
 }
 
 #[tokio::test]
 async fn a_late_answer_ends_a_detour() {
-    let ((detours, member), (_unserved, store)) = (detours().await, port().await);
+    let ((relay_routes, member), (_unserved, store)) = (detours().await, port().await);
     let doubts = async {
-        while detours.via(&store).is_none() {
-            detours.doubt(&store);
+        while relay_routes.via(&store).is_none() {
+            relay_routes.report_unreachable(&store);
             sleep(pool::POLL_INTERVAL).await;
         }
     };
     timeout(LONG, doubts).await.expect("a detour");
-    assert_eq!(detours.via(&store).as_ref(), Some(&member));
+    assert_eq!(relay_routes.via(&store).as_ref(), Some(&member));
     PoolPeer::at(&store).record_response();
-    timeout(LONG, detours.changed(&store, Some(&member))).await.expect("no detour");
+    timeout(LONG, relay_routes.changed(&store, Some(&member))).await.expect("no detour");
 }

@@ -11,7 +11,7 @@ use braid_proto::pb::PlacementHeader;
 
 /// The leader, according to some member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Leader {
+pub(crate) struct PlacementLeaderHint {
     /// Its address, as that member spells it.
     pub(crate) address: String,
     /// Its id; 0: that member has version 0.1.0 (508803b), which does not send it.
@@ -24,7 +24,7 @@ pub(crate) struct MemberIds {
     /// Only members of this cluster are accepted; invalid: those of any.
     pub(crate) cluster: ClusterId,
     members: HashMap<String, u64>,
-    strangers: HashMap<String, ClusterId>,
+    foreign: HashMap<String, ClusterId>,
 }
 
 impl MemberIds {
@@ -32,18 +32,18 @@ impl MemberIds {
     ///
     /// # Errors
     /// If it belongs to another cluster.
-    pub(crate) fn see(&mut self, address: &str, header: &PlacementHeader) -> Result<(), String> {
+    pub(crate) fn record_member(&mut self, address: &str, header: &PlacementHeader) -> Result<(), String> {
         let found = ClusterId(header.cluster_id);
         if self.cluster.is_valid() && found.is_valid() && found != self.cluster {
             let why =
                 format!("{address} belongs to another cluster, {found}; this process belongs to {}", self.cluster);
-            if self.strangers.insert(address.to_owned(), found) != Some(found) {
+            if self.foreign.insert(address.to_owned(), found) != Some(found) {
                 tracing::warn!("{why}: skipping the address; correct it, or remove the member that had it");
             }
             return Err(why);
         }
-        if !self.strangers.is_empty() {
-            self.strangers.remove(address);
+        if !self.foreign.is_empty() {
+            self.foreign.remove(address);
         }
         if header.member != 0 && self.members.get(address) != Some(&header.member) {
             self.members.insert(address.to_owned(), header.member);
@@ -55,7 +55,7 @@ impl MemberIds {
     ///
     /// # Errors
     /// If its placement does not count.
-    pub(crate) fn see_generation(
+    pub(crate) fn record_generation(
         &self,
         address: &str,
         header: &PlacementHeader,
@@ -80,7 +80,7 @@ impl MemberIds {
     }
 
     /// Whether `leader` is the member at `address`, as far as is known.
-    pub(crate) fn is_at(&self, address: &str, leader: &Leader) -> bool {
+    pub(crate) fn is_at(&self, address: &str, leader: &PlacementLeaderHint) -> bool {
         leader.address == address || (leader.id != 0 && self.members.get(address) == Some(&leader.id))
     }
 }
@@ -94,40 +94,49 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_counts_only_in_the_own_cluster_and_not_at_a_server_that_was_given_up() {
-        let (mut faces, generations) = (MemberIds::default(), GenerationTracker::default());
-        let see = |faces: &MemberIds, address, cluster, generation| {
-            let seen = faces.see_generation(address, &PlacementHeader { generation, ..of(cluster, 1) }, &generations);
+    fn recovery_generation_ignored_from_foreign_or_removed_server() {
+        let (mut member_ids, generations) = (MemberIds::default(), GenerationTracker::default());
+        let see = |member_ids: &MemberIds, address, cluster, generation| {
+            let seen =
+                member_ids.record_generation(address, &PlacementHeader { generation, ..of(cluster, 1) }, &generations);
             (seen.is_ok(), generations.newest().0)
         };
-        assert_eq!(see(&faces, "a:1", 8, 20), (true, 0), "the own cluster is not known yet");
-        faces.cluster = ClusterId(7);
+        assert_eq!(see(&member_ids, "a:1", 8, 20), (true, 0), "the own cluster is not known yet");
+        member_ids.cluster = ClusterId(7);
         generations.set_removed(vec!["b:1".to_owned()]);
-        assert_eq!(see(&faces, "a:1", 7, 9), (true, 9));
-        assert_eq!(see(&faces, "b:1", 7, 12), (false, 9));
-        assert_eq!(see(&faces, "c:1", 7, 1), (false, 9));
+        assert_eq!(see(&member_ids, "a:1", 7, 9), (true, 9));
+        assert_eq!(see(&member_ids, "b:1", 7, 12), (false, 9));
+        assert_eq!(see(&member_ids, "c:1", 7, 1), (false, 9));
     }
 
     #[test]
     fn a_process_of_another_cluster_is_a_stranger_until_its_address_is_ours_again() {
-        let mut faces = MemberIds::default();
-        assert_eq!(faces.see("a:1", &of(8, 1)), Ok(()), "before the own cluster is known, any is accepted");
-        faces.cluster = ClusterId(7);
-        assert!(faces.see("a:1", &of(8, 1)).is_err_and(|why| why.starts_with("a:1 belongs to another cluster")));
-        assert_eq!(faces.see("a:1", &of(7, 2)), Ok(()));
-        assert!(faces.strangers.is_empty());
-        assert_eq!(faces.see("a:1", &of(0, 0)), Ok(()), "an answer without a cluster is accepted");
+        let mut member_ids = MemberIds::default();
+        assert_eq!(
+            member_ids.record_member("a:1", &of(8, 1)),
+            Ok(()),
+            "before the own cluster is known, any is accepted"
+        );
+        member_ids.cluster = ClusterId(7);
+        assert!(
+            member_ids
+                .record_member("a:1", &of(8, 1))
+                .is_err_and(|why| why.starts_with("a:1 belongs to another cluster"))
+        );
+        assert_eq!(member_ids.record_member("a:1", &of(7, 2)), Ok(()));
+        assert!(member_ids.foreign.is_empty());
+        assert_eq!(member_ids.record_member("a:1", &of(0, 0)), Ok(()), "an answer without a cluster is accepted");
     }
 
     #[test]
     fn a_member_is_the_same_however_its_address_is_spelt() {
-        let leader = |address: &str, id| Leader { address: address.to_owned(), id };
-        let mut faces = MemberIds::default();
-        assert_eq!(faces.see("localhost:1", &of(7, 3)), Ok(()));
-        assert!(faces.is_at("localhost:1", &leader("127.0.0.1:1", 3)));
-        assert!(!faces.is_at("localhost:1", &leader("127.0.0.1:2", 4)));
-        assert!(!faces.is_at("localhost:1", &leader("127.0.0.1:1", 0)), "an older version does not send the id");
-        assert!(faces.is_at("localhost:1", &leader("localhost:1", 0)));
-        assert!(!faces.is_at("b:1", &leader("a:1", 0)));
+        let leader = |address: &str, id| PlacementLeaderHint { address: address.to_owned(), id };
+        let mut member_ids = MemberIds::default();
+        assert_eq!(member_ids.record_member("localhost:1", &of(7, 3)), Ok(()));
+        assert!(member_ids.is_at("localhost:1", &leader("127.0.0.1:1", 3)));
+        assert!(!member_ids.is_at("localhost:1", &leader("127.0.0.1:2", 4)));
+        assert!(!member_ids.is_at("localhost:1", &leader("127.0.0.1:1", 0)), "an older version does not send the id");
+        assert!(member_ids.is_at("localhost:1", &leader("localhost:1", 0)));
+        assert!(!member_ids.is_at("b:1", &leader("a:1", 0)));
     }
 }

@@ -4,21 +4,21 @@
 
 /// The attempts of one request that may have got a block.
 #[derive(Debug, Default)]
-pub struct Doubts {
+pub struct PossibleHoles {
     /// Attempts without an answer, from sequencers of any epoch.
     unanswered: u64,
     /// The epochs whose sequencers have said that they withhold a block.
     withholding: Vec<u64>,
 }
 
-impl Doubts {
+impl PossibleHoles {
     /// An attempt may have reached a sequencer, and has no answer.
     pub fn unanswered(&mut self) {
         self.unanswered += 1;
     }
 
     /// The sequencer of `epoch` has assigned a block, and may not send it.
-    pub fn withheld(&mut self, epoch: u64) {
+    pub fn on_withheld(&mut self, epoch: u64) {
         if !self.withholding.contains(&epoch) {
             self.withholding.push(epoch);
         }
