@@ -5,7 +5,7 @@
 //! 1. The flags are checked against each other.
 //! 2. Logging, metrics and signal handling start ([`process`]).
 //! 3. Ports are bound.
-//! 4. The data folder is locked, and its identity is compared with the process (`braid_member::folder`). A member with a new folder asks the
+//! 4. The data folder is locked, and its identity is compared with the process (`braid_member::data_dir`). A member with a new folder asks the
 //!    others which cluster it belongs to ([`member::settle`]). A process that joins inherits the guards that its flags lack
 //!    ([`crate::security::inheritance`]).
 //! 5. The parts open: placement ([`member`]), then the store ([`store_part`]), then the proxy ([`proxy_part`]). Each needs the ones before

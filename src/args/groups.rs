@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use braid_host::config::THREADS_MAX;
-use braid_member::Settings;
+use braid_member::MemberSettings;
 use braid_proto::validate::REQUEST_BYTES_MAX;
 use braid_proxy::auth::config::{BCRYPT_COST, TOKEN_TTL};
 use clap::builder::BoolishValueParser;
@@ -329,8 +329,8 @@ pub struct MemberArgs {
 
 impl MemberArgs {
     /// The flags that determine its cluster and its id.
-    pub fn settings(&self) -> Settings {
-        Settings {
+    pub fn settings(&self) -> MemberSettings {
+        MemberSettings {
             name: self.name.clone(),
             listen_peer_urls: self.listen_peer_urls.clone(),
             initial_advertise_peer_urls: self.initial_advertise_peer_urls.clone(),
@@ -342,7 +342,7 @@ impl MemberArgs {
             discovery_token: self.discovery.discovery_token.clone(),
             discovery_srv: self.discovery.discovery_srv.clone(),
             discovery_srv_name: self.discovery.discovery_srv_name.clone(),
-            ..Settings::default()
+            ..MemberSettings::default()
         }
     }
 }

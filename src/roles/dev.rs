@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use braid_member::cluster::Membership;
-use braid_member::fabric::Fabric;
-use braid_member::folder::identity::{Claim, Role};
-use braid_member::folder::{Folder, STORE};
+use braid_member::data_dir::identity::{DataDirRole, IdentityClaim};
+use braid_member::data_dir::{DataDir, STORE};
+use braid_member::raft_transport::RaftTransport;
 use braid_member::registration::{self, register};
-use braid_member::{Layout, Member};
+use braid_member::{InitialLayout, PlacementMember};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
 use braid_world::world;
@@ -35,8 +35,8 @@ const NAME: &str = "dev";
 struct Dev {
     args: DevArgs,
     process: Process,
-    folder: Folder,
-    fabric: Arc<Fabric>,
+    folder: DataDir,
+    fabric: Arc<RaftTransport>,
     membership: Membership,
     stores: u32,
 }
@@ -45,7 +45,7 @@ struct Dev {
 struct OpenStore {
     store: StorePart,
     port: PeerPort,
-    _folder: Folder,
+    _folder: DataDir,
 }
 
 /// Runs until a signal or a failure.
@@ -60,23 +60,23 @@ pub async fn run(args: DevArgs) -> Result<()> {
     let client_ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let client_ports = process.wait_at(client_ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&args.data_dir)?;
+    let mut folder = DataDir::open(&args.data_dir)?;
     let known = folder.identity().is_some();
     let stores = args.stores.or(folder.identity().and_then(|identity| identity.stores())).unwrap_or(1);
     let cluster_id =
         folder.identity().and_then(|identity| identity.cluster_id()).unwrap_or(ClusterId(world::random_u64().max(1)));
-    folder.claim(claim(Role::Dev, NAME, cluster_id, Some(stores)))?;
-    let run = braid_member::Run::begin(&folder);
+    folder.claim(claim(DataDirRole::Dev, NAME, cluster_id, Some(stores)))?;
+    let run = braid_member::RunMarker::begin(&folder);
     if known && (args.regions.is_some() || !args.split_keys.is_empty()) {
         tracing::warn!("the data directory already has regions: --regions and --split-keys have no effect");
     }
 
     let replicas = bootstrap::replicas(None, Some(stores as usize))?;
-    let layout = Layout { replicas, replicas_max: replicas, cuts };
-    let fabric = Arc::new(Fabric::within_process(cluster_id));
+    let layout = InitialLayout { replicas, replicas_max: replicas, split_keys: cuts };
+    let fabric = Arc::new(RaftTransport::within_process(cluster_id));
     let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
     let membership = Membership::alone(cluster_id, NAME, ports.urls().remove(0));
-    let member = Member::open(&membership, true, layout, auto_compaction, checks, &folder, &fabric).await?;
+    let member = PlacementMember::open(&membership, true, layout, auto_compaction, checks, &folder, &fabric).await?;
     let dev = Dev { args, process, folder, fabric, membership, stores };
     let mut peers = PeerPort::serve(&dev.fabric, ports, member.add_to(dev.fabric.routes()), &dev.process);
     let result = dev.serve(&member, client_urls, client_ports, &mut peers).await;
@@ -87,11 +87,17 @@ pub async fn run(args: DevArgs) -> Result<()> {
 
 impl Dev {
     /// Opens the stores and the proxy, with `member` as placement. Runs until a signal or a failure.
-    async fn serve(&self, member: &Member, urls: Vec<Url>, ports: Waiting, peers: &mut PeerPort) -> Result<()> {
+    async fn serve(
+        &self,
+        member: &PlacementMember,
+        urls: Vec<Url>,
+        ports: Waiting,
+        peers: &mut PeerPort,
+    ) -> Result<()> {
         let placement = Arc::new(PlacementClient::new(vec![self.membership.me().url.addr.clone()]));
         placement.generations().follow(self.fabric.generations.followed());
         let links =
-            Links::new(self.membership.cluster_id, placement, Some(member.number_service()), &self.args.process);
+            Links::new(self.membership.cluster_id, placement, Some(member.revision_service()), &self.args.process);
         let mut stores = Vec::new();
         let mut result = self.open_stores(&links, &mut stores).await;
         if result.is_ok() {
@@ -113,8 +119,8 @@ impl Dev {
     async fn open_stores(&self, links: &Links, stores: &mut Vec<OpenStore>) -> Result<()> {
         for number in 1..=self.stores {
             let name = format!("store-{number}");
-            let mut folder = Folder::open_without_reserve(&self.folder.part(&name)?)?;
-            let claim = claim(Role::Store, &name, self.membership.cluster_id, None);
+            let mut folder = DataDir::open_without_reserve(&self.folder.subdir(&name)?)?;
+            let claim = claim(DataDirRole::Store, &name, self.membership.cluster_id, None);
             folder.claim(claim.clone())?;
             let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
             let request = store_part::request(&name, &ports.urls()[0], &[], claim.cluster_id);
@@ -129,12 +135,12 @@ impl Dev {
                 registered = admitted => registered?,
                 () = self.process.stop.requested() => return Ok(()),
             };
-            folder.claim(Claim { store_id: Some(registered.store_id), ..claim })?;
+            folder.claim(IdentityClaim { store_id: Some(registered.store_id), ..claim })?;
             let deferred = DeferredStore::default();
             let routes = deferred.add_to(self.fabric.routes());
             let port = PeerPort::serve(&self.fabric, ports, routes, &self.process);
             let (storage, fabric) = (&self.args.storage, &self.fabric);
-            let dir = folder.part(STORE)?;
+            let dir = folder.subdir(STORE)?;
             let roles = Roles { stores: self.stores, has_proxy: true };
             let store = StorePart::open(dir, registered, storage, roles, links, fabric, &deferred).await?;
             stores.push(OpenStore { store, port, _folder: folder });
@@ -144,7 +150,7 @@ impl Dev {
 
     async fn serve_clients(
         &self,
-        member: &Member,
+        member: &PlacementMember,
         links: &Links,
         stores: &[OpenStore],
         client_urls: Vec<Url>,
@@ -187,6 +193,6 @@ impl Dev {
     }
 }
 
-fn claim(role: Role, name: &str, cluster_id: ClusterId, stores: Option<u32>) -> Claim {
-    Claim { cluster_id: Some(cluster_id), stores, ..Claim::new(role, name) }
+fn claim(role: DataDirRole, name: &str, cluster_id: ClusterId, stores: Option<u32>) -> IdentityClaim {
+    IdentityClaim { cluster_id: Some(cluster_id), stores, ..IdentityClaim::new(role, name) }
 }

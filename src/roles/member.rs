@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
-use braid_member::cluster::source::Source;
-use braid_member::cluster::{MemberList, Membership};
-use braid_member::folder::Folder;
-use braid_member::folder::identity::{Identity, Role};
-use braid_member::{Layout, Settings, discovery};
+use braid_member::cluster::source::DiscoverySource;
+use braid_member::cluster::{InitialCluster, Membership};
+use braid_member::data_dir::DataDir;
+use braid_member::data_dir::identity::{DataDirIdentity, DataDirRole};
+use braid_member::{InitialLayout, MemberSettings, discovery};
 use braid_proto::url::Url;
 use tonic::service::Routes;
 use tracing::warn;
@@ -36,19 +36,19 @@ pub struct Settled {
 }
 
 /// Reads the flags of a new cluster. `stores` is the number of stores that the cluster starts with, if the flags determine it.
-pub fn layout(args: &BootstrapArgs, stores: Option<usize>) -> Result<Layout, BootstrapError> {
+pub fn layout(args: &BootstrapArgs, stores: Option<usize>) -> Result<InitialLayout, BootstrapError> {
     let replicas = bootstrap::first_replicas(args.replicas, stores)?;
     let (count, named) = (args.initial_regions, &args.initial_split_keys);
     let mut cuts = bootstrap::lease_cuts(args.initial_lease_regions);
     cuts.extend(bootstrap::split_keys(count, named, "initial-regions", "initial-split-keys")?);
     let replicas_max = bootstrap::replicas(args.replicas, None)?;
-    Ok(Layout { replicas, replicas_max, cuts })
+    Ok(InitialLayout { replicas, replicas_max, split_keys: cuts })
 }
 
 /// The settings of a member: its flags, and what its data folder remembers. `args` get the folder's path and name.
-pub fn recall(args: &mut MemberArgs) -> Settings {
+pub fn recall(args: &mut MemberArgs) -> MemberSettings {
     let (path, mut settings) = (path_of(args), args.settings());
-    settings.recall(&path);
+    settings.load_saved(&path);
     (args.data_dir, args.name) = (Some(path), settings.name.clone());
     settings
 }
@@ -58,35 +58,35 @@ fn path_of(args: &MemberArgs) -> PathBuf {
 }
 
 /// The data folder of a member. A member that joins an existing cluster must have its folder, or know other members.
-pub fn data_dir(args: &MemberArgs, listed: &MemberList) -> Result<PathBuf> {
+pub fn data_dir(args: &MemberArgs, listed: &InitialCluster) -> Result<PathBuf> {
     let path = path_of(args);
-    if args.initial_cluster_state == ClusterState::New || Identity::read(&path)?.is_some() {
+    if args.initial_cluster_state == ClusterState::New || DataDirIdentity::read(&path)?.is_some() {
         return Ok(path);
     }
-    match Source::of(&args.settings())? {
-        Source::Flags if listed.members.len() == 1 => bail!(
+    match DiscoverySource::of(&args.settings())? {
+        DiscoverySource::Flags if listed.members.len() == 1 => bail!(
             "--initial-cluster-state existing: {} has never been part of a cluster, and --initial-cluster names no \
              other member to join; correct --data-dir or --initial-cluster, or start a cluster with \
              --initial-cluster-state new",
             path.display()
         ),
-        Source::Registry { .. } => bail!(
+        DiscoverySource::Registry { .. } => bail!(
             "--initial-cluster-state existing: {} has never been part of a cluster, and --discovery-token is for new ones; \
              correct --data-dir, or start the member with the --initial-cluster that etcdctl member add prints",
             path.display()
         ),
-        Source::Flags | Source::Records { .. } => Ok(path),
+        DiscoverySource::Flags | DiscoverySource::Records { .. } => Ok(path),
     }
 }
 
 /// Adds the members that the flags do not list. `None` if the process should stop.
 pub async fn discover(
-    listed: MemberList,
+    listed: InitialCluster,
     args: &MemberArgs,
-    role: Role,
-    folder: &Folder,
+    role: DataDirRole,
+    folder: &DataDir,
     stop: &StopSignal,
-) -> Result<Option<MemberList>> {
+) -> Result<Option<InitialCluster>> {
     let settings = args.settings();
     let register = async |token: &str, me: &(String, Url)| registry_client::meet(&args.discovery, token, me).await;
     let size = async |token: &str| registry_client::size(&args.discovery, token).await;
@@ -99,10 +99,10 @@ pub async fn discover(
 
 /// Determines which member of which cluster the process is, however long that takes. `None` if the process should stop.
 pub async fn settle(
-    settings: &Settings,
-    role: Role,
-    listed: &MemberList,
-    folder: &mut Folder,
+    settings: &MemberSettings,
+    role: DataDirRole,
+    listed: &InitialCluster,
+    folder: &mut DataDir,
     ports: Ports,
     process: &Process,
 ) -> Result<Option<Settled>> {
@@ -133,7 +133,7 @@ pub async fn settle(
             }
         }
     };
-    let settled = braid_member::meeting::settle(settings, role, listed, folder, serve).await?;
+    let settled = braid_member::join::resolve_membership(settings, role, listed, folder, serve).await?;
     let Some(membership) = settled else { return Ok(None) };
     process.security.announce_peer(&membership.me().url);
     if is_empty && (!settings.is_new || membership.is_founded || membership.has_changed) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use braid_host::transport::RaftService;
-use braid_member::fabric::Fabric;
+use braid_member::raft_transport::RaftTransport;
 use braid_proto::pb::region_store_server::RegionStoreServer;
 use braid_proto::pb::region_watch_server::RegionWatchServer;
 use braid_store::{RegionStoreService, RegionWatchService, Store};
@@ -70,7 +70,7 @@ pub struct PeerPort {
 }
 
 impl PeerPort {
-    pub fn serve(fabric: &Fabric, ports: Ports, routes: Routes, process: &Process) -> Self {
+    pub fn serve(fabric: &RaftTransport, ports: Ports, routes: Routes, process: &Process) -> Self {
         let (stop, wish) = StopSignal::manual();
         let routes = routes.add_service(OwnDescription::server(process, fabric.addresses.clone()));
         let serving = ports.serve(process.with_pages(fabric.guard(routes)), wish, GRACE);

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use anyhow::Result;
 use braid_common::generation::GenerationTracker;
 use braid_common::pool::PoolPeer;
-use braid_member::Member;
-use braid_member::cluster::{MemberList, Membership};
-use braid_member::fabric::Fabric;
-use braid_member::folder::Folder;
-use braid_member::folder::identity::Role;
+use braid_member::PlacementMember;
+use braid_member::cluster::{InitialCluster, Membership};
+use braid_member::data_dir::DataDir;
+use braid_member::data_dir::identity::DataDirRole;
+use braid_member::raft_transport::RaftTransport;
 use braid_placement_client::{PlacementClient, ProcessSampler, report_steps};
 use braid_proto::pb::{InsightStep, Reporter};
 
@@ -24,7 +24,7 @@ use crate::security::Security;
 /// Runs until a signal or a failure.
 pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let settings = member::recall(&mut args.member);
-    let listed = MemberList::of(&settings)?;
+    let listed = InitialCluster::of(&settings)?;
     let layout = member::layout(&args.member.bootstrap, None)?;
     let auto_compaction = args.compaction.mode();
     let checks = args.replica_check.schedule();
@@ -35,22 +35,22 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let process = Process::begin(&args.process, &security)?;
     let ports = Ports::bind("--listen-peer-urls", &args.member.listen_peer_urls, security.peer_port()).await?;
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&path)?;
-    braid_member::force::record_flag(&settings, &folder)?;
-    let found = member::discover(listed, &args.member, Role::Placement, &folder, &process.stop).await?;
+    let mut folder = DataDir::open(&path)?;
+    braid_member::force_new_cluster::record_flag(&settings, &folder)?;
+    let found = member::discover(listed, &args.member, DataDirRole::Placement, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
-    let settled = member::settle(&settings, Role::Placement, &listed, &mut folder, ports, &process).await?;
+    let settled = member::settle(&settings, DataDirRole::Placement, &listed, &mut folder, ports, &process).await?;
     let Some(Settled { membership, ports }) = settled else { return Ok(ExitCode::SUCCESS) };
 
-    let run = braid_member::Run::begin(&folder);
+    let run = braid_member::RunMarker::begin(&folder);
     let _own = PoolPeer::own(&membership.me().url.addr, ports.addresses());
-    let fabric = Arc::new(Fabric::new(membership.cluster_id, GenerationTracker::default()));
+    let fabric = Arc::new(RaftTransport::new(membership.cluster_id, GenerationTracker::default()));
     let mut member =
-        Member::open(&membership, settings.is_new, layout, auto_compaction, checks, &folder, &fabric).await?;
-    member.remember_in(folder.path(), membership.roster());
+        PlacementMember::open(&membership, settings.is_new, layout, auto_compaction, checks, &folder, &fabric).await?;
+    member.persist_addresses_in(folder.path(), membership.roster());
     let mut peers = PeerPort::serve(&fabric, ports, member.add_to(fabric.routes()), &process);
     let serving = async {
-        if member.continue_alone_if_wanted(process.stop.requested()).await?.is_break() {
+        if member.maybe_force_new_cluster(process.stop.requested()).await?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }
         process.set_ready();

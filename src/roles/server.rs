@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 use braid_common::pool::PoolPeer;
-use braid_member::Member;
-use braid_member::cluster::{MemberList, Membership};
-use braid_member::fabric::Fabric;
-use braid_member::folder::identity::Role;
-use braid_member::folder::neighbours;
-use braid_member::folder::{Folder, STORE};
-use braid_member::meeting::claim;
-use braid_member::registration::{self, Registered, copied, refused};
+use braid_member::PlacementMember;
+use braid_member::cluster::{InitialCluster, Membership};
+use braid_member::data_dir::identity::DataDirRole;
+use braid_member::data_dir::store_addresses;
+use braid_member::data_dir::{DataDir, STORE};
+use braid_member::join::claim;
+use braid_member::raft_transport::RaftTransport;
+use braid_member::registration::{self, StoreRegistration, wait_for_duplicate, wait_for_rejection};
 use braid_placement_client::PlacementClient;
 use tracing::info;
 
@@ -39,15 +39,15 @@ struct Server {
     membership: Membership,
     client_urls: Vec<Url>,
     process: Process,
-    folder: Folder,
-    fabric: Arc<Fabric>,
+    folder: DataDir,
+    fabric: Arc<RaftTransport>,
     store: DeferredStore,
 }
 
 /// Runs until a signal or a failure.
 pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let settings = member::recall(&mut args.member);
-    let listed = MemberList::of(&settings)?;
+    let listed = InitialCluster::of(&settings)?;
     // It is read again once all members are known: until then wrong flags change nothing.
     member::layout(&args.member.bootstrap, listed.first_members())?;
     let auto_compaction = args.compaction.mode();
@@ -71,21 +71,21 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let client_ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let client_ports = process.wait_at(client_ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&path)?;
-    braid_member::force::record_flag(&settings, &folder)?;
-    let found = member::discover(listed, &args.member, Role::Server, &folder, &process.stop).await?;
+    let mut folder = DataDir::open(&path)?;
+    braid_member::force_new_cluster::record_flag(&settings, &folder)?;
+    let found = member::discover(listed, &args.member, DataDirRole::Server, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let layout = member::layout(&args.member.bootstrap, listed.first_members())?;
-    let settled = member::settle(&settings, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
+    let settled = member::settle(&settings, DataDirRole::Server, &listed, &mut folder, peer_ports, &process).await?;
     let Some(Settled { membership, ports: peer_ports }) = settled else { return Ok(ExitCode::SUCCESS) };
     args.member.name.clone_from(&membership.me().name);
 
-    let run = braid_member::Run::begin(&folder);
+    let run = braid_member::RunMarker::begin(&folder);
     let _own = PoolPeer::own(&membership.me().url.addr, peer_ports.addresses());
     let placement = Arc::new(PlacementClient::new(membership.endpoints()));
-    let fabric = Arc::new(Fabric::new(membership.cluster_id, placement.generations().clone()));
+    let fabric = Arc::new(RaftTransport::new(membership.cluster_id, placement.generations().clone()));
     let mut server = Server { args, membership, client_urls, process, folder, fabric, store: DeferredStore::default() };
-    let mut member = Member::open(
+    let mut member = PlacementMember::open(
         &server.membership,
         settings.is_new,
         layout,
@@ -95,7 +95,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
         &server.fabric,
     )
     .await?;
-    member.remember_in(server.folder.path(), server.membership.roster());
+    member.persist_addresses_in(server.folder.path(), server.membership.roster());
     let routes = server.store.add_to(member.add_to(server.fabric.routes()));
     let mut peers = PeerPort::serve(&server.fabric, peer_ports, routes, &server.process);
     let result = server.serve(&member, placement, client_ports, &mut peers).await;
@@ -112,19 +112,19 @@ impl Server {
     /// Opens the store and the proxy, with the placement member running. Returns after a signal or a failure.
     async fn serve(
         &mut self,
-        member: &Member,
+        member: &PlacementMember,
         placement: Arc<PlacementClient>,
         ports: Waiting,
         peers: &mut PeerPort,
     ) -> Result<ExitCode> {
-        if member.continue_alone_if_wanted(self.process.stop.requested()).await?.is_break() {
+        if member.maybe_force_new_cluster(self.process.stop.requested()).await?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }
         placement.set_cluster_id(self.membership.cluster_id);
         let me = &self.membership.me().url;
         let request =
             store_part::request(&self.args.member.name, me, &self.args.labels.labels, Some(self.membership.cluster_id));
-        let claim = claim(Role::Server, &self.args.member.settings(), Some(&self.membership));
+        let claim = claim(DataDirRole::Server, &self.args.member.settings(), Some(&self.membership));
         let admitted = tokio::select! {
             biased;
             admitted = registration::admit(&placement, request.clone(), &mut self.folder, claim) => admitted?,
@@ -132,16 +132,16 @@ impl Server {
             error = peers.failed() => return Err(error),
             error = member.left_behind() => return Err(error),
         };
-        neighbours::recall(self.folder.path(), &self.fabric.addresses);
-        let remember = neighbours::remember(Arc::from(self.folder.path()), self.fabric.addresses.clone());
+        store_addresses::load(self.folder.path(), &self.fabric.addresses);
+        let remember = store_addresses::persist_changes(Arc::from(self.folder.path()), self.fabric.addresses.clone());
         let remembering = tokio::spawn(remember);
         let links = Links::new(
             self.membership.cluster_id,
             Arc::clone(&placement),
-            Some(member.number_service()),
+            Some(member.revision_service()),
             &self.args.process,
         );
-        let unwanted = refused(&placement, request, admitted);
+        let unwanted = wait_for_rejection(&placement, request, admitted);
         let result = self.serve_clients(member, admitted, &links, ports, peers, unwanted).await;
         links.numbers.stop();
         remembering.abort();
@@ -150,14 +150,14 @@ impl Server {
 
     async fn serve_clients(
         &self,
-        member: &Member,
-        registered: Registered,
+        member: &PlacementMember,
+        registered: StoreRegistration,
         links: &Links,
         ports: Waiting,
         peers: &mut PeerPort,
         unwanted: impl Future<Output = anyhow::Error>,
     ) -> Result<ExitCode> {
-        let (dir, storage): (PathBuf, _) = (self.folder.part(STORE)?, &self.args.storage);
+        let (dir, storage): (PathBuf, _) = (self.folder.subdir(STORE)?, &self.args.storage);
         let store = StorePart::open(dir, registered, storage, Roles::SERVER, links, &self.fabric, &self.store).await?;
         let mut colocated = Colocated::new(member.proxies(), self.folder.path());
         colocated.add(&store);
@@ -180,7 +180,7 @@ impl Server {
             () = self.process.stop.requested() => Ok(ExitCode::SUCCESS),
             error = peers.failed() => Err(error),
             error = member.left_behind() => Err(error),
-            error = copied(&links.placement) => Err(error),
+            error = wait_for_duplicate(&links.placement) => Err(error),
             () = gone => Ok(member::say_removed()),
             // If a removed server is started again, it first learns that its store was removed.
             error = unwanted => match tokio::time::timeout(REMOVAL, member.removed()).await {

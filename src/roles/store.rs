@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail};
-use braid_member::fabric::Fabric;
-use braid_member::folder::contacts::{self, Contacts};
-use braid_member::folder::identity::{Claim, Role};
-use braid_member::folder::{Folder, STORE, generation, neighbours};
-use braid_member::registration::{self, placement_client, refused};
+use braid_member::data_dir::identity::{DataDirRole, IdentityClaim};
+use braid_member::data_dir::saved_endpoints::{self, SavedEndpoints};
+use braid_member::data_dir::{DataDir, STORE, generation, store_addresses};
+use braid_member::raft_transport::RaftTransport;
+use braid_member::registration::{self, placement_client, wait_for_rejection};
 
 use super::links::Links;
 use super::peer_port::{DeferredStore, PeerPort};
@@ -27,7 +27,7 @@ use crate::security::inheritance::Inheritance;
 pub async fn run(mut args: StoreArgs) -> Result<()> {
     let placement = Arc::new(placement_client(&args.placement_endpoints)?);
     let path = args.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.braid", args.name)));
-    let recalled = Contacts::recall(&path);
+    let recalled = SavedEndpoints::load(&path);
     let saved = recalled.as_ref().cloned().unwrap_or_default();
     placement.set_members(&saved.members);
     let chooses_address = args.listen_peer_urls.is_empty() && args.advertise_peer_urls.is_empty();
@@ -52,10 +52,10 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         (Ports::bind("--listen-peer-urls", &args.listen_peer_urls, security.peer_port()).await?, None)
     };
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&path)?;
+    let mut folder = DataDir::open(&path)?;
     // A new folder is only written to after placement has admitted the store.
-    let claim = Claim::new(Role::Store, &args.name);
-    folder.admit(claim.clone())?;
+    let claim = IdentityClaim::new(DataDirRole::Store, &args.name);
+    folder.check_identity(claim.clone())?;
     if let Err(error) = recalled {
         tracing::warn!(%error, "cannot read the file `contacts`; using only the placement endpoints from flags");
     }
@@ -75,23 +75,25 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         anyhow::Ok(registered)
     };
     let Some(registered) = process.unless_stopped(joining).await? else { return Ok(()) };
-    let run = braid_member::Run::begin(&folder);
+    let run = braid_member::RunMarker::begin(&folder);
     guards.follow(Arc::clone(&placement));
-    let fabric = Arc::new(Fabric::new(registered.cluster_id, placement.generations().clone()));
+    let fabric = Arc::new(RaftTransport::new(registered.cluster_id, placement.generations().clone()));
     let _generation = generation::follow(&folder, &fabric.generations)?;
-    neighbours::recall(folder.path(), &fabric.addresses);
-    let remembering = tokio::spawn(neighbours::remember(Arc::from(folder.path()), fabric.addresses.clone()));
-    let saving = tokio::spawn(contacts::remember(Arc::from(folder.path()), chosen_port, Arc::clone(&placement)));
+    store_addresses::load(folder.path(), &fabric.addresses);
+    let remembering =
+        tokio::spawn(store_addresses::persist_changes(Arc::from(folder.path()), fabric.addresses.clone()));
+    let saving =
+        tokio::spawn(saved_endpoints::persist_changes(Arc::from(folder.path()), chosen_port, Arc::clone(&placement)));
     let links = Links::new(registered.cluster_id, Arc::clone(&placement), None, &args.process);
     let deferred = DeferredStore::default();
     let mut peers = PeerPort::serve(&fabric, ports, deferred.add_to(fabric.routes()), &process);
-    let dir = folder.part(STORE)?;
+    let dir = folder.subdir(STORE)?;
     let store = StorePart::open(dir, registered, &args.storage, Roles::STORE, &links, &fabric, &deferred).await?;
     process.set_ready();
     let result = tokio::select! {
         () = process.stop.requested() => Ok(()),
         error = peers.failed() => Err(error),
-        error = refused(&placement, request, registered) => Err(error),
+        error = wait_for_rejection(&placement, request, registered) => Err(error),
         why = store.refused() => Err(anyhow!("the placement driver rejected this store: {why}")),
     };
     store.shutdown(None).await;

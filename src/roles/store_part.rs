@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use braid_member::Member;
-use braid_member::fabric::Fabric;
-use braid_member::registration::Registered;
+use braid_member::PlacementMember;
+use braid_member::raft_transport::RaftTransport;
+use braid_member::registration::StoreRegistration;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Domain, RegisterStoreRequest};
 use braid_store::{SpaceLimits, Store, StoreCondition, StoreConfig};
@@ -42,18 +42,18 @@ pub fn request(name: &str, peer: &Url, labels: &[Label], cluster: Option<Cluster
 
 pub struct StorePart {
     store: Store,
-    fabric: Arc<Fabric>,
+    fabric: Arc<RaftTransport>,
 }
 
 impl StorePart {
     /// Opens the store in `dir`, and serves its regions through `deferred`. It shares the process's memory and open files with `roles`.
     pub async fn open(
         dir: PathBuf,
-        registered: Registered,
+        registered: StoreRegistration,
         storage: &StorageArgs,
         roles: Roles,
         links: &Links,
-        fabric: &Arc<Fabric>,
+        fabric: &Arc<RaftTransport>,
         deferred: &DeferredStore,
     ) -> Result<Self> {
         let config = config(dir, registered, storage, roles)?;
@@ -87,7 +87,7 @@ impl StorePart {
     }
 
     /// Stops the store. Its leaders are first transferred to other stores, after the leadership of `member`, which they follow.
-    pub async fn shutdown(self, member: Option<&Member>) {
+    pub async fn shutdown(self, member: Option<&PlacementMember>) {
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         let sequencer = match member {
             Some(member) => member.drain().await,
@@ -110,7 +110,7 @@ impl StorePart {
     }
 }
 
-fn config(dir: PathBuf, registered: Registered, storage: &StorageArgs, roles: Roles) -> Result<StoreConfig> {
+fn config(dir: PathBuf, registered: StoreRegistration, storage: &StorageArgs, roles: Roles) -> Result<StoreConfig> {
     let (workers, appliers) = threads::for_store(storage, threads::cores() / roles.stores.max(1) as usize);
     let sizes = StoreShares::here(roles);
     let bytes = |flag: &str, value: u64| usize::try_from(value).with_context(|| format!("--{flag} is too large"));

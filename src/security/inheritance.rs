@@ -18,7 +18,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use braid_common::access_lists;
 use braid_common::pool::PoolPeer;
-use braid_member::folder::{self, Folder};
+use braid_member::data_dir::{self, DataDir};
 use braid_placement_client::{CLUSTER_KEY, PlacementClient};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::ClusterId;
@@ -72,16 +72,16 @@ struct Answers {
 
 impl Inheritance {
     /// For a member. Applies what `folder` has saved.
-    pub fn of_member(security: &Security, folder: &Folder) -> Result<Self> {
+    pub fn of_member(security: &Security, folder: &DataDir) -> Result<Self> {
         Self::recall(security, Some(folder), false)
     }
 
     /// The same for a store, or for a proxy, which has no folder.
-    pub fn following(security: &Security, folder: Option<&Folder>) -> Result<Self> {
+    pub fn following(security: &Security, folder: Option<&DataDir>) -> Result<Self> {
         Self::recall(security, folder, true)
     }
 
-    fn recall(security: &Security, folder: Option<&Folder>, follows_members: bool) -> Result<Self> {
+    fn recall(security: &Security, folder: Option<&DataDir>, follows_members: bool) -> Result<Self> {
         let own = security.guards(false).lists;
         let mut this = Self {
             security: security.clone(),
@@ -95,9 +95,9 @@ impl Inheritance {
             cluster: folder.and_then(|folder| folder.identity()?.cluster_id()),
         };
         let Some(folder) = folder.filter(|_| !this.wanted.is_empty() || !own.is_empty()) else { return Ok(this) };
-        let file = folder.path().join(folder::guards::FILE);
+        let file = folder.path().join(data_dir::access_lists::FILE);
         let mut recall = || {
-            let saved = Guards::decode(folder::guards::recall(folder)?.as_slice())?.lists;
+            let saved = Guards::decode(data_dir::access_lists::load(folder)?.as_slice())?.lists;
             let kept = saved.into_iter().filter(|guard| own.iter().all(|flag| flag.kind != guard.kind));
             this.hold(kept.map(|guard| Guard { is_inherited: true, ..guard }).collect())
         };
@@ -251,8 +251,8 @@ impl Inheritance {
             lists.extend(own.map(|guard| Guard { follows_members: true, ..guard }));
         }
         let contents = Guards { lists, ..Guards::default() }.encode_to_vec();
-        let file = folder.join(folder::guards::FILE);
-        let written = spawn_blocking(move || folder::guards::write(&folder, &contents)).await?;
+        let file = folder.join(data_dir::access_lists::FILE);
+        let written = spawn_blocking(move || data_dir::access_lists::write(&folder, &contents)).await?;
         written.map_err(|error| anyhow!("cannot write {}: {error}", file.display()))?;
         self.is_saved = true;
         Ok(())

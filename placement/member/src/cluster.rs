@@ -2,9 +2,9 @@
 //! their ids.
 //!
 //! Names tell members apart, for ever; addresses may change. A cluster gets its id when it begins, and every member one
-//! that is a hash of what the flags said then. From then on folders remember who is who ([`Roster`]), and a member with
-//! a new folder learns it from the others (`meeting`), so that no id is ever made of flags again. What no flag says at a restart comes
-//! from the folder ([`restart`]).
+//! that is a hash of what the flags said then. From then on directories remember who is who ([`KnownCluster`]), and a member with
+//! a new directory learns it from the others (`join`), so that no id is ever made of flags again. What no flag says at a restart comes
+//! from the directory ([`restart`]).
 
 use std::fmt;
 
@@ -15,21 +15,21 @@ use braid_proto::url::Url;
 use braid_proto::user_input::without_gaps;
 use thiserror::Error;
 
-use crate::Settings;
+use crate::MemberSettings;
 use crate::hash::stable;
 
 pub mod admission;
+pub mod known_cluster;
 pub mod names;
 pub mod restart;
-pub mod roster;
 pub mod source;
 
-use roster::{AddressUpdate, KnownMember, Roster};
-use source::{Source, SourceError};
+use known_cluster::{AddressUpdate, KnownCluster, KnownMember};
+use source::{DiscoverySource, DiscoverySourceError};
 
 /// The members as the flags list them, or as they have found each other: they have names and URLs, and no ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberList {
+pub struct InitialCluster {
     /// `--initial-cluster-token`.
     pub token: String,
     /// Name and URL, sorted by name.
@@ -41,7 +41,7 @@ pub struct MemberList {
 
 /// One member of placement's group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct MembershipEntry {
     /// The same for ever.
     pub id: u64,
     /// Its name in `--initial-cluster`.
@@ -60,14 +60,14 @@ pub struct Membership {
     /// `--initial-cluster-token`.
     pub token: String,
     /// Sorted by name.
-    pub members: Vec<Member>,
-    /// See [`Roster::has_changed`].
+    pub members: Vec<MembershipEntry>,
+    /// See [`KnownCluster::has_changed`].
     pub has_changed: bool,
-    /// See [`Roster::is_first`].
+    /// See [`KnownCluster::is_first`].
     pub is_first: bool,
-    /// See [`Roster::is_founded`].
+    /// See [`KnownCluster::is_founded`].
     pub is_founded: bool,
-    /// See [`Roster::update`].
+    /// See [`KnownCluster::update`].
     pub update: Option<AddressUpdate>,
     me: usize,
 }
@@ -79,7 +79,7 @@ pub enum MembershipError {
     #[error("--initial-cluster: {0}")]
     Address(#[from] braid_proto::address::AddressError),
     #[error(transparent)]
-    Source(#[from] SourceError),
+    Source(#[from] DiscoverySourceError),
     #[error("--initial-cluster lists {0:?} twice; braid supports one URL per member")]
     TwoUrls(String),
     #[error("--initial-cluster assigns {0} to two members")]
@@ -87,7 +87,7 @@ pub enum MembershipError {
     #[error("--initial-cluster has {0} members; placement supports 1 to {max}", max = MEMBERS_MAX)]
     Count(usize),
     #[error("--name {name:?} is not in --initial-cluster, which has {known}")]
-    NotIn { name: String, known: Names },
+    NotIn { name: String, known: MemberNames },
     #[error("--initial-advertise-peer-urls has {0} URLs; braid supports one")]
     OneUrl(usize),
     #[error(
@@ -115,7 +115,7 @@ pub enum MembershipError {
         "the data directory belongs to cluster {cluster:016x} of {known}, but --initial-cluster has {given}; correct --initial-cluster or \
          --data-dir, or add the new member first: etcdctl member add"
     )]
-    Names { cluster: u64, known: Names, given: Names },
+    Names { cluster: u64, known: MemberNames, given: MemberNames },
     #[error(
         "--initial-cluster assigns {name} the address {url}, previously used by {other}, and assigns {other} another member's: the names \
          are swapped; if this is intended, move one of them to a new port first"
@@ -125,28 +125,28 @@ pub enum MembershipError {
 
 /// Names of members, for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Names(Vec<String>);
+pub struct MemberNames(Vec<String>);
 
-impl Names {
+impl MemberNames {
     pub fn of<'a>(names: impl Iterator<Item = &'a str>) -> Self {
         Self(names.map(str::to_owned).collect())
     }
 }
 
-impl fmt::Display for Names {
+impl fmt::Display for MemberNames {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.join(", "))
     }
 }
 
-impl MemberList {
-    /// Reads the flags of a placement member. Where neither they nor its folder list the others, it is alone until those are found.
-    pub fn of(settings: &Settings) -> Result<Self, MembershipError> {
-        let are_first = Source::of(settings)? == Source::Flags;
+impl InitialCluster {
+    /// Reads the flags of a placement member. Where neither they nor its directory list the others, it is alone until those are found.
+    pub fn of(settings: &MemberSettings) -> Result<Self, MembershipError> {
+        let are_first = DiscoverySource::of(settings)? == DiscoverySource::Flags;
         let mut members = entries(settings)?;
         let given = advertised(settings, &members)?;
-        if let Some(roster) = &settings.roster {
-            return Ok(restart::members(settings, roster, given, &members));
+        if let Some(known_cluster) = &settings.known_cluster {
+            return Ok(restart::members(settings, known_cluster, given, &members));
         }
         let mut advertised = given.unwrap_or_else(|| settings.listen_peer_urls[0].clone());
         if members.is_empty() {
@@ -154,7 +154,7 @@ impl MemberList {
         }
         // A member that is alone and everywhere is at home.
         if let ([(_, only)], true) = (&mut members[..], are_first) {
-            (*only, advertised) = (dialled(only), dialled(&advertised));
+            (*only, advertised) = (local_dial_url(only), local_dial_url(&advertised));
         }
         if advertised.is_wildcard() {
             return Err(MembershipError::Wildcard(advertised));
@@ -164,7 +164,7 @@ impl MemberList {
             return Err(MembershipError::Count(members.len()));
         }
         members.sort();
-        let names = || Names::of(members.iter().map(|(name, _)| name.as_str()));
+        let names = || MemberNames::of(members.iter().map(|(name, _)| name.as_str()));
         let me = members
             .iter()
             .position(|(name, _)| *name == settings.name)
@@ -218,11 +218,12 @@ impl MemberList {
     }
 
     /// Whom a member with this roster asks: those of the flags, unless others have come in their place since.
-    pub fn with_changes(&self, roster: &Roster) -> Self {
-        let me = roster.members.iter().position(|known| known.name == self.me().0);
-        match me.filter(|_| roster.has_changed) {
+    pub fn with_changes(&self, known_cluster: &KnownCluster) -> Self {
+        let me = known_cluster.members.iter().position(|known| known.name == self.me().0);
+        match me.filter(|_| known_cluster.has_changed) {
             Some(me) => {
-                let members = roster.members.iter().map(|known| (known.name.clone(), known.url.clone())).collect();
+                let members =
+                    known_cluster.members.iter().map(|known| (known.name.clone(), known.url.clone())).collect();
                 Self { token: self.token.clone(), members, are_first: false, me }
             }
             None => self.clone(),
@@ -230,7 +231,7 @@ impl MemberList {
     }
 
     /// All addresses of processes that the flags name.
-    pub fn urls<'a>(&'a self, settings: &'a Settings) -> impl Iterator<Item = &'a Url> {
+    pub fn urls<'a>(&'a self, settings: &'a MemberSettings) -> impl Iterator<Item = &'a Url> {
         self.members
             .iter()
             .map(|(_, url)| url)
@@ -238,46 +239,55 @@ impl MemberList {
             .chain(&settings.initial_advertise_peer_urls)
     }
 
-    pub fn names(&self) -> Names {
-        Names::of(self.members.iter().map(|(name, _)| name.as_str()))
+    pub fn names(&self) -> MemberNames {
+        MemberNames::of(self.members.iter().map(|(name, _)| name.as_str()))
     }
 
     /// The members of a cluster that begins with the flags as they are, under this id.
-    pub fn begun(&self, cluster_id: ClusterId) -> Roster {
+    pub fn new_membership(&self, cluster_id: ClusterId) -> KnownCluster {
         let id = |name: &str, url: &Url| stable([self.token.as_str(), name, url.without_tls().to_string().as_str()]);
         let member =
             |(name, url): &(String, Url)| KnownMember { id: id(name, url), name: name.clone(), url: url.clone() };
         let members = self.members.iter().map(member).collect();
         let token = self.token.clone();
-        Roster { cluster_id, token, members, has_changed: false, is_first: false, is_founded: false, update: None }
+        KnownCluster {
+            cluster_id,
+            token,
+            members,
+            has_changed: false,
+            is_first: false,
+            is_founded: false,
+            update: None,
+        }
     }
 
     /// The same for a cluster that has begun with the flags as they are when ids of clusters were hashes of them.
-    pub fn derived(&self) -> Roster {
+    pub fn derived_membership(&self) -> KnownCluster {
         let texts: Vec<String> =
             self.members.iter().map(|(name, url)| format!("{name}={}", url.without_tls())).collect();
         let parts = std::iter::once(self.token.as_str()).chain(texts.iter().map(String::as_str));
-        self.begun(ClusterId(stable(parts)))
+        self.new_membership(ClusterId(stable(parts)))
     }
 }
 
 impl Membership {
-    /// The members with their ids by `roster` and their URLs by the flags.
-    pub fn new(listed: &MemberList, roster: &Roster) -> Result<Self, MembershipError> {
-        let ClusterId(cluster) = roster.cluster_id;
-        if roster.has_changed {
-            return Self::changed(listed, roster);
+    /// The members with their ids by `known_cluster` and their URLs by the flags.
+    pub fn new(listed: &InitialCluster, known_cluster: &KnownCluster) -> Result<Self, MembershipError> {
+        let ClusterId(cluster) = known_cluster.cluster_id;
+        if known_cluster.has_changed {
+            return Self::changed(listed, known_cluster);
         }
         let member = |(name, url): &(String, Url)| {
-            let known = roster.members.iter().find(|known| known.name == *name)?;
-            Some(Member { id: known.id, name: name.clone(), url: url.clone(), last: known.url.clone() })
+            let known = known_cluster.members.iter().find(|known| known.name == *name)?;
+            Some(MembershipEntry { id: known.id, name: name.clone(), url: url.clone(), last: known.url.clone() })
         };
-        let members: Option<Vec<Member>> = listed.members.iter().map(member).collect();
-        let Some(members) = members.filter(|members| members.len() == roster.members.len()) else {
-            return Err(MembershipError::Names { cluster, known: roster.names(), given: listed.names() });
+        let members: Option<Vec<MembershipEntry>> = listed.members.iter().map(member).collect();
+        let Some(members) = members.filter(|members| members.len() == known_cluster.members.len()) else {
+            return Err(MembershipError::Names { cluster, known: known_cluster.names(), given: listed.names() });
         };
-        refuse_exchanged(&members)?;
-        let (cluster_id, is_founded, token) = (roster.cluster_id, roster.is_founded, roster.token.clone());
+        reject_exchanged(&members)?;
+        let (cluster_id, is_founded, token) =
+            (known_cluster.cluster_id, known_cluster.is_founded, known_cluster.token.clone());
         Ok(Self {
             cluster_id,
             token,
@@ -285,40 +295,41 @@ impl Membership {
             has_changed: false,
             is_first: false,
             is_founded,
-            update: roster.update.clone(),
+            update: known_cluster.update.clone(),
             me: listed.me,
         })
     }
 
     /// The same where members have come or gone: as in etcd, the flags are those of the day when this member came. What they
     /// say of others is a hint where these are.
-    fn changed(listed: &MemberList, roster: &Roster) -> Result<Self, MembershipError> {
+    fn changed(listed: &InitialCluster, known_cluster: &KnownCluster) -> Result<Self, MembershipError> {
         let member = |known: &KnownMember| {
             let flag = listed.members.iter().find(|(name, _)| *name == known.name).map(|(_, url)| url.clone());
             let (last, url) = (known.url.clone(), flag.unwrap_or_else(|| known.url.clone()));
-            Member { id: known.id, name: known.name.clone(), url, last }
+            MembershipEntry { id: known.id, name: known.name.clone(), url, last }
         };
-        let members: Vec<Member> = roster.members.iter().map(member).collect();
+        let members: Vec<MembershipEntry> = known_cluster.members.iter().map(member).collect();
         let Some(me) = members.iter().position(|member| member.name == listed.me().0) else {
-            let (known, given) = (roster.names(), listed.names());
-            return Err(MembershipError::Names { cluster: roster.cluster_id.0, known, given });
+            let (known, given) = (known_cluster.names(), listed.names());
+            return Err(MembershipError::Names { cluster: known_cluster.cluster_id.0, known, given });
         };
-        let (cluster_id, is_founded, token) = (roster.cluster_id, roster.is_founded, roster.token.clone());
+        let (cluster_id, is_founded, token) =
+            (known_cluster.cluster_id, known_cluster.is_founded, known_cluster.token.clone());
         Ok(Self {
             cluster_id,
             token,
             members,
             has_changed: true,
-            is_first: roster.is_first,
+            is_first: known_cluster.is_first,
             is_founded,
-            update: roster.update.clone(),
+            update: known_cluster.update.clone(),
             me,
         })
     }
 
     /// A group of one, whose URL may be another one at each start.
     pub fn alone(cluster_id: ClusterId, name: &str, url: Url) -> Self {
-        let member = Member { id: stable(["alone", name]), name: name.to_owned(), last: url.clone(), url };
+        let member = MembershipEntry { id: stable(["alone", name]), name: name.to_owned(), last: url.clone(), url };
         let (token, members) = (String::new(), vec![member]);
         Self { cluster_id, token, members, has_changed: false, is_first: false, is_founded: false, update: None, me: 0 }
     }
@@ -336,13 +347,16 @@ impl Membership {
         endpoints
     }
 
-    /// What a folder remembers of it.
-    pub fn roster(&self) -> Roster {
-        let known =
-            |member: &Member| KnownMember { id: member.id, name: member.name.clone(), url: member.last.clone() };
+    /// What a directory remembers of it.
+    pub fn roster(&self) -> KnownCluster {
+        let known = |member: &MembershipEntry| KnownMember {
+            id: member.id,
+            name: member.name.clone(),
+            url: member.last.clone(),
+        };
         let members = self.members.iter().map(known).collect();
         let (token, has_changed, is_founded) = (self.token.clone(), self.has_changed, self.is_founded);
-        Roster {
+        KnownCluster {
             cluster_id: self.cluster_id,
             token,
             members,
@@ -354,22 +368,22 @@ impl Membership {
     }
 
     /// The members as placement's group has them now. This process stays as it is, even if it was removed or given a new address.
-    pub fn after(&self, roll: &Roll) -> Self {
-        if roll.members.is_empty() {
+    pub fn after(&self, member_list: &Roll) -> Self {
+        if member_list.members.is_empty() {
             return self.clone();
         }
-        let others = roll.members.iter().filter(|member| member.id != self.me().id);
-        let mut members: Vec<Member> = others.filter_map(|member| self.on_roll(member)).collect();
+        let others = member_list.members.iter().filter(|member| member.id != self.me().id);
+        let mut members: Vec<MembershipEntry> = others.filter_map(|member| self.listed_member(member)).collect();
         members.push(self.me().clone());
         members.sort_by(|one, other| one.name.cmp(&other.name));
         let me = members.iter().position(|member| member.id == self.me().id).expect("it was just added");
         let update =
-            AddressUpdate::of(self.me().id, &roll.members, self.update.as_ref()).or_else(|| self.update.clone());
+            AddressUpdate::of(self.me().id, &member_list.members, self.update.as_ref()).or_else(|| self.update.clone());
         Self { members, has_changed: true, update, me, ..self.clone() }
     }
 
     /// A member that is on the roll, unless it has never been started: then nobody knows its name.
-    fn on_roll(&self, member: &RollMember) -> Option<Member> {
+    fn listed_member(&self, member: &RollMember) -> Option<MembershipEntry> {
         let known = self.members.iter().find(|known| known.id == member.id);
         let listed = member.peer_urls.first().and_then(|url| url.parse::<Url>().ok());
         let url = match known {
@@ -383,15 +397,15 @@ impl Membership {
             // It may have moved once more since somebody has changed it, and then the flags are right.
             Some(known) => known.url.clone(),
         };
-        (!member.name.is_empty()).then(|| Member { id: member.id, name: member.name.clone(), url, last })
+        (!member.name.is_empty()).then(|| MembershipEntry { id: member.id, name: member.name.clone(), url, last })
     }
 
     /// This process.
-    pub fn me(&self) -> &Member {
+    pub fn me(&self) -> &MembershipEntry {
         &self.members[self.me]
     }
 
-    pub fn others(&self) -> impl Iterator<Item = &Member> {
+    pub fn others(&self) -> impl Iterator<Item = &MembershipEntry> {
         let me = self.me().id;
         self.members.iter().filter(move |member| member.id != me)
     }
@@ -399,7 +413,7 @@ impl Membership {
 
 /// Members that take each other's addresses in a ring have most likely exchanged their names. One that takes the
 /// address of another which moves to a new one has not.
-fn refuse_exchanged(members: &[Member]) -> Result<(), MembershipError> {
+fn reject_exchanged(members: &[MembershipEntry]) -> Result<(), MembershipError> {
     let was_at = |url: &Url| members.iter().find(|member| member.last == *url);
     for member in members {
         let mut at = member;
@@ -416,7 +430,7 @@ fn refuse_exchanged(members: &[Member]) -> Result<(), MembershipError> {
 }
 
 /// The URL that the flags tell this member to give out: the one for it alone, else its entry in `--initial-cluster`.
-fn advertised(settings: &Settings, entries: &[(String, Url)]) -> Result<Option<Url>, MembershipError> {
+fn advertised(settings: &MemberSettings, entries: &[(String, Url)]) -> Result<Option<Url>, MembershipError> {
     match &settings.initial_advertise_peer_urls[..] {
         [] => Ok(entries.iter().find(|(name, _)| *name == settings.name).map(|(_, url)| url.clone())),
         [url] => Ok(Some(url.clone())),
@@ -425,7 +439,7 @@ fn advertised(settings: &Settings, entries: &[(String, Url)]) -> Result<Option<U
 }
 
 /// Where a process on the same machine reaches `url`.
-fn dialled(url: &Url) -> Url {
+fn local_dial_url(url: &Url) -> Url {
     match url.addr.rsplit_once(':') {
         Some((_, port)) if url.is_wildcard() => Url { addr: format!("localhost:{port}"), ..url.clone() },
         _ => url.clone(),
@@ -433,7 +447,7 @@ fn dialled(url: &Url) -> Url {
 }
 
 /// The entries of `--initial-cluster`; none without that flag.
-fn entries(settings: &Settings) -> Result<Vec<(String, Url)>, MembershipError> {
+fn entries(settings: &MemberSettings) -> Result<Vec<(String, Url)>, MembershipError> {
     let Some(text) = &settings.initial_cluster else { return Ok(Vec::new()) };
     let mut entries: Vec<(String, Url)> = Vec::new();
     // Tools that build the flag from the member list include proxies.
@@ -462,22 +476,23 @@ mod tests {
 
     const THREE: &str = "n1=http://127.0.0.1:1,n2=http://127.0.0.1:2,n3=http://127.0.0.1:3";
 
-    fn listed(flags: &str) -> Result<MemberList, MembershipError> {
-        MemberList::of(&Settings::of_flags(flags))
+    fn listed(flags: &str) -> Result<InitialCluster, MembershipError> {
+        InitialCluster::of(&MemberSettings::of_flags(flags))
     }
 
-    /// The members as a folder that braid made before there were rosters has them.
+    /// The members as a directory that braid made before there were rosters has them.
     fn of(flags: &str) -> Result<Membership, MembershipError> {
         let listed = listed(flags)?;
-        Membership::new(&listed, &listed.derived())
+        Membership::new(&listed, &listed.derived_membership())
     }
 
-    /// What a folder that was made with [`THREE`] says to these members.
+    /// What a directory that was made with [`THREE`] says to these members.
     fn moved(members: &str) -> Result<Membership, MembershipError> {
-        let roster = listed(&format!("--name n1 --initial-cluster {THREE}")).unwrap().begun(ClusterId(7));
-        let mut settings = Settings::of_flags(&format!("--name n1 --initial-cluster {members}"));
-        restart::continue_as(&mut settings, "n1", roster.clone());
-        Membership::new(&MemberList::of(&settings)?, &roster)
+        let known_cluster =
+            listed(&format!("--name n1 --initial-cluster {THREE}")).unwrap().new_membership(ClusterId(7));
+        let mut settings = MemberSettings::of_flags(&format!("--name n1 --initial-cluster {members}"));
+        restart::continue_as(&mut settings, "n1", known_cluster.clone());
+        Membership::new(&InitialCluster::of(&settings)?, &known_cluster)
     }
 
     #[test]
@@ -529,15 +544,15 @@ mod tests {
         let flags: Vec<String> = (1..=3).map(|port| format!("n{port}={}", on("10.0.0.1", port))).collect();
         let now = moved(&flags.join(",")).unwrap();
         // Somebody had announced another move before.
-        let announced = |(member, port): (&Member, u64)| RollMember {
+        let announced = |(member, port): (&MembershipEntry, u64)| RollMember {
             id: member.id,
             name: member.name.clone(),
             peer_urls: vec![on("10.0.0.9", port)],
             peer_urls_before: vec![on("127.0.0.1", port)],
             ..RollMember::default()
         };
-        let roll = Roll { members: now.members.iter().zip(1..).map(announced).collect(), ..Roll::default() };
-        let after = now.after(&roll).after(&roll);
+        let member_list = Roll { members: now.members.iter().zip(1..).map(announced).collect(), ..Roll::default() };
+        let after = now.after(&member_list).after(&member_list);
         assert_eq!(after.me(), now.me(), "others are told where this one is");
         let places = after.others().map(|member| [member.url.addr.as_str(), member.last.addr.as_str()]);
         assert_eq!(places.collect::<Vec<_>>(), [["10.0.0.9:2", "10.0.0.1:2"], ["10.0.0.9:3", "10.0.0.1:3"]]);

@@ -1,8 +1,8 @@
 //! A member whose flags do not list the others finds them, before it asks them anything: in a running etcd or braid
 //! ([`registry`]), or by SRV records.
 //!
-//! Only a member with a new folder looks for others. Any other knows them by its folder, whatever the flags say. Either way, it does
-//! not go on with a loopback address if others are on other machines. A member that began alone is refused if discovery expects several.
+//! Only a member with a new directory looks for others. Any other knows them by its directory, whatever the flags say. Either way, it does
+//! not go on with a loopback address if others are on other machines. A member that began alone is rejected if discovery expects several.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,20 +12,20 @@ use braid_proto::url::Url;
 use futures::future::join_all;
 use tracing::{info, warn};
 
+use crate::cluster::known_cluster::KnownCluster;
 use crate::cluster::restart::{addresses, began_alone, is_here, is_loopback};
-use crate::cluster::roster::Roster;
-use crate::cluster::source::Source;
-use crate::cluster::{MemberList, MembershipError, Names};
-use crate::folder::Folder;
-use crate::folder::identity::Role;
-use crate::{Settings, meeting};
+use crate::cluster::source::DiscoverySource;
+use crate::cluster::{InitialCluster, MemberNames, MembershipError};
+use crate::data_dir::DataDir;
+use crate::data_dir::identity::DataDirRole;
+use crate::{MemberSettings, join};
 
 mod dns;
-mod records;
 pub mod registry;
+mod srv_records;
 
-use dns::{Resolver, Service};
-use records::{Host, RecordsError};
+use dns::{SrvResolver, SrvTarget};
+use srv_records::{SrvHost, SrvRecordsError};
 
 /// Time limit for asking discovery at a restart, which must also work without it.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,24 +33,24 @@ const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Adds the members that the flags do not list. `register` enters this member under a token, and returns all that are there. `size`
 /// reads how many there should be.
 pub async fn complete(
-    listed: MemberList,
-    settings: &Settings,
-    role: Role,
-    folder: &Folder,
+    listed: InitialCluster,
+    settings: &MemberSettings,
+    role: DataDirRole,
+    data_dir: &DataDir,
     register: impl AsyncFnOnce(&str, &(String, Url)) -> Result<Vec<(String, Url)>>,
     size: impl AsyncFnOnce(&str) -> Result<usize>,
-) -> Result<MemberList> {
-    let source = Source::of(settings)?;
+) -> Result<InitialCluster> {
+    let source = DiscoverySource::of(settings)?;
     // Before others hear of a name: it is for ever.
-    folder.admit(meeting::claim(role, settings, None))?;
-    if folder.identity().is_some() && folder.roster()?.as_ref().is_some_and(began_alone) {
+    data_dir.check_identity(join::claim(role, settings, None))?;
+    if data_dir.identity().is_some() && data_dir.known_cluster()?.as_ref().is_some_and(began_alone) {
         let expected = async {
             match source {
-                Source::Flags => Ok(1),
-                Source::Registry { token } => size(token).await,
-                Source::Records { domain, service } => {
-                    let name = records::name(domain, service, listed.me().1.has_tls());
-                    Ok(BTreeSet::from_iter(Resolver::of_machine()?.services(&name).await?).len())
+                DiscoverySource::Flags => Ok(1),
+                DiscoverySource::Registry { token } => size(token).await,
+                DiscoverySource::Records { domain, service } => {
+                    let name = srv_records::name(domain, service, listed.me().1.has_tls());
+                    Ok(BTreeSet::from_iter(SrvResolver::of_machine()?.services(&name).await?).len())
                 }
             }
         };
@@ -61,40 +61,46 @@ pub async fn complete(
         }
     }
     let all = match source {
-        _ if folder.identity().is_some() => recall(listed, settings, source, folder.roster()?).await,
-        Source::Flags => listed,
-        Source::Registry { token } => {
+        _ if data_dir.identity().is_some() => saved_members(listed, settings, source, data_dir.known_cluster()?).await,
+        DiscoverySource::Flags => listed,
+        DiscoverySource::Registry { token } => {
             let members = register(token, listed.me()).await?;
             log_found(listed.with_others(members.into_iter().filter(|member| member != listed.me()).collect()))
         }
-        Source::Records { domain, service } => {
-            log_found(look_up(&listed, &Resolver::of_machine()?, domain, service).await?)
+        DiscoverySource::Records { domain, service } => {
+            log_found(look_up(&listed, &SrvResolver::of_machine()?, domain, service).await?)
         }
     };
-    refuse_loopback(&all).await?;
+    reject_loopback(&all).await?;
     Ok(all)
 }
 
-fn log_found(found: MemberList) -> MemberList {
+fn log_found(found: InitialCluster) -> InitialCluster {
     let known = |(name, url): &(String, Url)| if name.is_empty() { url.to_string() } else { format!("{name}={url}") };
     let members: Vec<String> = found.members.iter().map(known).collect();
-    let members = Names::of(members.iter().map(String::as_str));
+    let members = MemberNames::of(members.iter().map(String::as_str));
     info!(%members, "discovered the cluster members; using them as --initial-cluster");
     found
 }
 
-/// The members of a process that has its folder. Logs the flags that the folder overrides.
-async fn recall(listed: MemberList, settings: &Settings, source: Source<'_>, roster: Option<Roster>) -> MemberList {
+/// The members of a process that has its directory. Logs the flags that the directory overrides.
+async fn saved_members(
+    listed: InitialCluster,
+    settings: &MemberSettings,
+    source: DiscoverySource<'_>,
+    known_cluster: Option<KnownCluster>,
+) -> InitialCluster {
     let (name, own) = listed.me().clone();
     if listed.token != settings.initial_cluster_token {
         info!("using the token in the data directory; --initial-cluster-token applies only to an empty one");
     }
-    if source != Source::Flags {
+    if source != DiscoverySource::Flags {
         info!("using the member list in the data directory; ignoring discovery flags");
     }
-    let known = roster.and_then(|roster| roster.members.into_iter().find(|known| known.name == name));
+    let known =
+        known_cluster.and_then(|known_cluster| known_cluster.members.into_iter().find(|known| known.name == name));
     // DNS may call it otherwise than its flags do, and the others know it by that.
-    if let (Source::Records { .. }, Some(known)) = (source, known.filter(|known| known.url != own)) {
+    if let (DiscoverySource::Records { .. }, Some(known)) = (source, known.filter(|known| known.url != own)) {
         let (there, here) = (addresses(&known.url).await, addresses(&own).await);
         if there.is_empty() || there.iter().any(|address| here.contains(address)) {
             return listed.at(&known.url);
@@ -103,8 +109,8 @@ async fn recall(listed: MemberList, settings: &Settings, source: Source<'_>, ros
     listed
 }
 
-/// Refuses a loopback address for this member, unless all others are on this machine.
-async fn refuse_loopback(listed: &MemberList) -> Result<(), MembershipError> {
+/// Rejects a loopback address for this member, unless all others are on this machine.
+async fn reject_loopback(listed: &InitialCluster) -> Result<(), MembershipError> {
     let own = &listed.me().1;
     for (_, other) in listed.others() {
         if is_loopback(own) && !is_loopback(other) && !is_here(other).await {
@@ -115,25 +121,30 @@ async fn refuse_loopback(listed: &MemberList) -> Result<(), MembershipError> {
 }
 
 /// The members whose hosts the records of `domain` name.
-async fn look_up(listed: &MemberList, resolver: &Resolver, domain: &str, service: Option<&str>) -> Result<MemberList> {
+async fn look_up(
+    listed: &InitialCluster,
+    resolver: &SrvResolver,
+    domain: &str,
+    service: Option<&str>,
+) -> Result<InitialCluster> {
     let own = &listed.me().1;
-    let [name, other] = [own.has_tls(), !own.has_tls()].map(|has_tls| records::name(domain, service, has_tls));
+    let [name, other] = [own.has_tls(), !own.has_tls()].map(|has_tls| srv_records::name(domain, service, has_tls));
     let mut services = resolver.services(&name).await?;
     services.sort();
     services.dedup();
     if services.is_empty() {
         let has_other = resolver.services(&other).await.is_ok_and(|services| !services.is_empty());
         return Err(match has_other {
-            true => RecordsError::OtherScheme { name, other, own: own.clone() }.into(),
-            false => RecordsError::Nothing { name }.into(),
+            true => SrvRecordsError::OtherScheme { name, other, own: own.clone() }.into(),
+            false => SrvRecordsError::Nothing { name }.into(),
         });
     }
-    let hosts = services.into_iter().map(|Service { host, port }| {
+    let hosts = services.into_iter().map(|SrvTarget { host, port }| {
         let url = Url { addr: format!("{host}:{port}"), ..own.clone() };
-        async move { Host { addresses: addresses(&url).await, url } }
+        async move { SrvHost { addresses: addresses(&url).await, url } }
     });
     let hosts = join_all(hosts).await;
-    let own = records::own_url(&name, own, &addresses(own).await, &hosts)?;
+    let own = srv_records::own_url(&name, own, &addresses(own).await, &hosts)?;
     let urls: Vec<Url> = hosts.into_iter().map(|host| host.url).collect();
     Ok(listed.at_hosts(&own, &urls))
 }
@@ -143,15 +154,15 @@ mod tests {
     use super::*;
     use crate::discovery::dns::tests::serving;
 
-    fn service(host: &str, port: u16) -> Service {
-        Service { host: host.to_owned(), port }
+    fn service(host: &str, port: u16) -> SrvTarget {
+        SrvTarget { host: host.to_owned(), port }
     }
 
     #[tokio::test]
     async fn a_loopback_address_is_announced_only_to_members_on_this_machine() {
         let judge = async |own: &str, other: &str| {
             let others = vec![("n2".to_owned(), Url::of_address(other.to_owned()))];
-            refuse_loopback(&MemberList::alone("n1", Url::of_address(own.to_owned())).with_others(others)).await
+            reject_loopback(&InitialCluster::alone("n1", Url::of_address(own.to_owned())).with_others(others)).await
         };
         for own in ["localhost:1", "127.0.0.2:1", "[::1]:1"] {
             assert!(matches!(judge(own, "192.0.2.1:1").await, Err(MembershipError::Loopback { .. })), "{own}");
@@ -168,7 +179,7 @@ mod tests {
         let zone = [("_etcd-server._tcp.one.test".to_owned(), hosts)];
         let resolver = serving(zone.into(), "").await;
         let look_up = async |own: &str, domain: &str| {
-            let alone = MemberList::alone("n2", own.parse().expect("a URL"));
+            let alone = InitialCluster::alone("n2", own.parse().expect("a URL"));
             look_up(&alone, &resolver, domain, None).await.map_err(|error| error.to_string())
         };
         let listed = look_up("http://127.0.0.1:2", "one.test").await.expect("it is there");

@@ -11,12 +11,12 @@ use braid_proto::pb::{MeetRequest, MeetResponse};
 use braid_tls::error_text;
 use tonic::{Code, Request, Response, Status};
 
-use crate::cluster::admission::Reply;
+use crate::cluster::admission::IdentifyResult;
 
 /// Computes a process's response.
-type Answer = Arc<dyn Fn(&MeetRequest) -> MeetResponse + Send + Sync>;
+type IdentityResponder = Arc<dyn Fn(&MeetRequest) -> MeetResponse + Send + Sync>;
 
-pub struct IdentityService(Answer);
+pub struct IdentityService(IdentityResponder);
 
 impl IdentityService {
     pub fn serving(answer: impl Fn(&MeetRequest) -> MeetResponse + Send + Sync + 'static) -> MeetingServer<Self> {
@@ -34,31 +34,31 @@ impl Meeting for IdentityService {
 /// Asks which member runs at `addr`, for at most `timeout`, or longer if a longer heartbeat interval says that servers are far apart.
 ///
 /// The connection is a new one, because a name may lead to another process by now.
-pub async fn ask(addr: &str, request: MeetRequest, timeout: Duration) -> Reply {
+pub async fn request_identity(addr: &str, request: MeetRequest, timeout: Duration) -> IdentifyResult {
     let asked = async {
         match PoolPeer::at(addr).connect().await {
-            Ok(link) => ask_on(link, request).await,
+            Ok(link) => request_identity_on(link, request).await,
             Err(error) => unreachable(&error),
         }
     };
     within(timeout, asked).await
 }
 
-pub async fn within(timeout: Duration, asked: impl Future<Output = Reply>) -> Reply {
+pub async fn within(timeout: Duration, asked: impl Future<Output = IdentifyResult>) -> IdentifyResult {
     let asked = tokio::time::timeout(plus_round_trips(timeout), asked);
-    asked.await.unwrap_or_else(|_| Reply::Unreachable("no response".to_owned()))
+    asked.await.unwrap_or_else(|_| IdentifyResult::Unreachable("no response".to_owned()))
 }
 
-fn unreachable(error: &dyn std::error::Error) -> Reply {
-    Reply::Unreachable(error_text::of_call(error).unwrap_or_else(|| "no response".to_owned()))
+fn unreachable(error: &dyn std::error::Error) -> IdentifyResult {
+    IdentifyResult::Unreachable(error_text::of_call(error).unwrap_or_else(|| "no response".to_owned()))
 }
 
-/// Like [`ask`], on an existing connection and without a time limit.
-pub async fn ask_on(channel: PeerChannel, request: MeetRequest) -> Reply {
+/// Like [`request_identity`], on an existing connection and without a time limit.
+pub async fn request_identity_on(channel: PeerChannel, request: MeetRequest) -> IdentifyResult {
     match MeetingClient::new(channel).meet(request).await {
-        Ok(answer) => Reply::Member(answer.into_inner()),
+        Ok(answer) => IdentifyResult::Member(answer.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => {
-            Reply::Unreachable("the response is not from a cluster member".to_owned())
+            IdentifyResult::Unreachable("the response is not from a cluster member".to_owned())
         }
         Err(status) => unreachable(&status),
     }

@@ -1,4 +1,4 @@
-//! The placement member of a process: opens, serves, stops. `meeting` has determined before which member of which cluster it is.
+//! The placement member of a process: opens, serves, stops. `join` has determined before which member of which cluster it is.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -14,26 +14,26 @@ use tonic::service::Routes;
 use tracing::info;
 
 use crate::cluster::Membership;
-use crate::cluster::roster::Roster;
-use crate::fabric::Fabric;
-use crate::folder::{Folder, PLACEMENT, founded, generation};
+use crate::cluster::known_cluster::KnownCluster;
+use crate::data_dir::{DataDir, PLACEMENT, founded_marker, generation};
 use crate::member_addresses::{self, MemberAddresses};
+use crate::raft_transport::RaftTransport;
 
 /// The initial configuration of an empty cluster.
-pub struct Layout {
+pub struct InitialLayout {
     /// Replicas of each region at the start.
     pub replicas: usize,
     /// Replicas of each region once the cluster has grown, unless it started with more.
     pub replicas_max: usize,
     /// Internal keys at which the data is split.
-    pub cuts: Vec<Bytes>,
+    pub split_keys: Vec<Bytes>,
 }
 
 /// Fails if the only member of a cluster that has existed has nothing left of placement's data. It would create a second cluster under the
 /// same id, in which the keys of the first one are missing.
-fn refuse_second_cluster(folder: &Folder, membership: &Membership) -> Result<()> {
-    let dir = folder.path().join(PLACEMENT);
-    if folder.knows_cluster() && !braid_host::is_used(&dir) && membership.others().next().is_none() {
+fn reject_second_cluster(data_dir: &DataDir, membership: &Membership) -> Result<()> {
+    let dir = data_dir.path().join(PLACEMENT);
+    if data_dir.knows_cluster() && !braid_host::is_used(&dir) && membership.others().next().is_none() {
         // Says so if only the file with its owner is missing.
         braid_host::owner(&dir)?;
         bail!(
@@ -47,66 +47,66 @@ fn refuse_second_cluster(folder: &Folder, membership: &Membership) -> Result<()>
 
 /// Whether this start may create placement's group if no member has it. Not if the cluster has existed: then its members have lost
 /// their data, or their disks are not mounted. A second group would have the same ids as the first one.
-fn may_begin(is_new: bool, folder: &Folder, membership: &Membership) -> bool {
-    is_new && !membership.has_changed && !membership.is_founded && !folder.knows_cluster()
+fn may_begin(is_new: bool, data_dir: &DataDir, membership: &Membership) -> bool {
+    is_new && !membership.has_changed && !membership.is_founded && !data_dir.knows_cluster()
 }
 
 /// An open placement member.
-pub struct Member {
+pub struct PlacementMember {
     placement: PlacementDriver,
     id: u64,
-    fabric: Arc<Fabric>,
+    raft_transport: Arc<RaftTransport>,
     member_addresses: MemberAddresses,
-    /// Marks the data folder once the member takes part in the group.
+    /// Marks the data directory once the member takes part in the group.
     marking: JoinHandle<()>,
     _remembering: JoinSet<()>,
 }
 
-impl Member {
-    /// Opens this process's member of `membership` in the process's data folder.
+impl PlacementMember {
+    /// Opens this process's member of `membership` in the process's data directory.
     pub async fn open(
         membership: &Membership,
         is_new: bool,
-        layout: Layout,
+        layout: InitialLayout,
         auto_compaction: AutoCompaction,
         replica_check: CheckSchedule,
-        folder: &Folder,
-        fabric: &Arc<Fabric>,
+        data_dir: &DataDir,
+        raft_transport: &Arc<RaftTransport>,
     ) -> Result<Self> {
-        refuse_second_cluster(folder, membership)?;
+        reject_second_cluster(data_dir, membership)?;
         let id = membership.me().id;
-        member_addresses::add_known(membership, &fabric.addresses);
+        member_addresses::add_known(membership, &raft_transport.addresses);
         let members = membership.members.iter().map(|member| MemberConfig {
             id: member.id,
             name: member.name.clone(),
             peer_addr: member.url.addr.clone(),
         });
         let config = PlacementConfig {
-            dir: folder.part(PLACEMENT)?,
+            dir: data_dir.subdir(PLACEMENT)?,
             cluster_id: membership.cluster_id,
             member_id: id,
             members: members.collect(),
-            new: may_begin(is_new, folder, membership),
+            new: may_begin(is_new, data_dir, membership),
             added: membership.is_first,
             replicas: layout.replicas,
             replicas_max: layout.replicas_max,
             has_peer_tls: membership.me().url.has_tls(),
-            split_keys: layout.cuts,
+            split_keys: layout.split_keys,
             auto_compaction,
             replica_check,
         };
-        let remembering = generation::follow(folder, &fabric.generations)?;
-        let (addresses, generations) = (fabric.addresses.clone(), fabric.generations.clone());
-        let placement = PlacementDriver::open(config, fabric.transport(), addresses, generations).await?;
-        if membership.is_founded || folder.knows_cluster() {
+        let remembering = generation::follow(data_dir, &raft_transport.generations)?;
+        let (addresses, generations) = (raft_transport.addresses.clone(), raft_transport.generations.clone());
+        let placement = PlacementDriver::open(config, raft_transport.transport(), addresses, generations).await?;
+        if membership.is_founded || data_dir.knows_cluster() {
             placement.has_existed();
         }
-        fabric.registry.register(Domain::Placement, id, placement.inbound());
+        raft_transport.registry.register(Domain::Placement, id, placement.inbound());
         let member_addresses = MemberAddresses::follow(
             membership,
             is_new,
             placement.is_founded(),
-            &fabric.addresses,
+            &raft_transport.addresses,
             placement.member_list(),
         );
         info!(
@@ -114,19 +114,26 @@ impl Member {
             member = format!("{id:016x}"),
             "placement member opened"
         );
-        let marking = tokio::spawn(founded::mark_after(placement.takes_part(), Arc::from(folder.path())));
-        Ok(Self { placement, id, fabric: Arc::clone(fabric), member_addresses, marking, _remembering: remembering })
+        let marking = tokio::spawn(founded_marker::mark_after(placement.takes_part(), Arc::from(data_dir.path())));
+        Ok(Self {
+            placement,
+            id,
+            raft_transport: Arc::clone(raft_transport),
+            member_addresses,
+            marking,
+            _remembering: remembering,
+        })
     }
 
     /// Carries out `--force-new-cluster`, if it was given. The cluster port must be served meanwhile. Breaks if `stop` has come in
     /// time to cancel it.
-    pub async fn continue_alone_if_wanted(&self, stop: impl Future<Output = ()>) -> Result<ControlFlow<()>> {
+    pub async fn maybe_force_new_cluster(&self, stop: impl Future<Output = ()>) -> Result<ControlFlow<()>> {
         Ok(self.placement.maybe_force_new_cluster(stop).await?)
     }
 
-    /// Saves the members and their addresses in the process's data folder. `known` is what the folder has now.
-    pub fn remember_in(&mut self, folder: &Path, known: Roster) {
-        self.member_addresses.remember_in(folder, known);
+    /// Saves the members and their addresses in the process's data directory. `known` is what the directory has now.
+    pub fn persist_addresses_in(&mut self, data_dir: &Path, known: KnownCluster) {
+        self.member_addresses.persist_in(data_dir, known);
     }
 
     /// Resolves when the member has been removed from the cluster.
@@ -154,7 +161,7 @@ impl Member {
     }
 
     /// The sequencer, for parts of the same process.
-    pub fn number_service(&self) -> Arc<dyn InProcessSequencer> {
+    pub fn revision_service(&self) -> Arc<dyn InProcessSequencer> {
         self.placement.revision_service()
     }
 
@@ -166,7 +173,7 @@ impl Member {
     pub async fn shutdown(self) {
         self.placement.shutdown().await;
         self.marking.abort();
-        self.fabric.registry.unregister(Domain::Placement, self.id);
+        self.raft_transport.registry.unregister(Domain::Placement, self.id);
         info!("placement member stopped");
     }
 }
@@ -176,24 +183,31 @@ mod tests {
     use braid_proto::id::{ClusterId, StoreId};
 
     use super::*;
-    use crate::folder::identity::{Claim, Role};
+    use crate::data_dir::identity::{DataDirRole, IdentityClaim};
 
     #[test]
     fn a_server_does_not_create_its_cluster_twice() {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut folder = Folder::open(dir.path()).expect("it is free");
+        let mut data_dir = DataDir::open(dir.path()).expect("it is free");
         let url = "http://127.0.0.1:1".parse().expect("a URL");
         let membership = Membership::alone(ClusterId(5), "n1", url);
-        refuse_second_cluster(&folder, &membership).expect("there was none");
-        assert!(may_begin(true, &folder, &membership));
+        reject_second_cluster(&data_dir, &membership).expect("there was none");
+        assert!(may_begin(true, &data_dir, &membership));
         let (name, cluster_id, store_id) = ("n1".to_owned(), Some(ClusterId(5)), Some(StoreId(1)));
-        folder
-            .claim(Claim { role: Role::Server, name, cluster_id, member_id: Some(7), store_id, stores: None })
+        data_dir
+            .claim(IdentityClaim {
+                role: DataDirRole::Server,
+                name,
+                cluster_id,
+                member_id: Some(7),
+                store_id,
+                stores: None,
+            })
             .expect("it is new");
-        let error = refuse_second_cluster(&folder, &membership).expect_err("its data is gone").to_string();
+        let error = reject_second_cluster(&data_dir, &membership).expect_err("its data is gone").to_string();
         assert!(error.contains("placement is missing or empty"), "{error}");
-        assert!(!may_begin(true, &folder, &membership), "nor together with others");
-        braid_host::begin_use(&folder.part(PLACEMENT).expect("created")).expect("written");
-        refuse_second_cluster(&folder, &membership).expect("it is there");
+        assert!(!may_begin(true, &data_dir, &membership), "nor together with others");
+        braid_host::begin_use(&data_dir.subdir(PLACEMENT).expect("created")).expect("written");
+        reject_second_cluster(&data_dir, &membership).expect("it is there");
     }
 }

@@ -2,10 +2,10 @@
 //! have different flags. Therefore every member keeps asking the others, and tells them its own address:
 //!
 //! 1. If a member answers at its last known address, that is its address, whatever the flags say.
-//! 2. Otherwise, it is looked for at the address that it has announced, the one in the flags, and the one in the folder.
+//! 2. Otherwise, it is looked for at the address that it has announced, the one in the flags, and the one in the directory.
 //! 3. Only a process that identifies itself as that member of this cluster is accepted.
 //!
-//! The results go into the address book, which raft and placement use, and which is saved in the folder.
+//! The results go into the address book, which raft and placement use, and which is saved in the directory.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,10 +22,10 @@ use tokio::task::{AbortHandle, JoinSet};
 use tracing::{info, warn};
 
 use super::identify::{self, IdentityService};
-use crate::cluster::admission::Reply;
-use crate::cluster::roster::Roster;
-use crate::cluster::{Member, Membership};
-use crate::folder::members;
+use crate::cluster::admission::IdentifyResult;
+use crate::cluster::known_cluster::KnownCluster;
+use crate::cluster::{Membership, MembershipEntry};
+use crate::data_dir::members;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two checks of a member that is at its known address.
@@ -33,12 +33,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause between two attempts to find a missing member.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-struct Directory {
+struct AddressTracker {
     membership: watch::Sender<Membership>,
     begins: bool,
     is_founded: Box<dyn Fn() -> bool + Send + Sync>,
     /// The members according to placement, including those that have not started yet.
-    roll: watch::Receiver<Roll>,
+    member_list: watch::Receiver<Roll>,
     book: AddressBook,
     /// The addresses that members have announced, by id.
     announced: watch::Sender<BTreeMap<u64, String>>,
@@ -46,41 +46,41 @@ struct Directory {
 
 /// Tracks the addresses of the other members until it is dropped.
 pub struct MemberAddresses {
-    directory: Arc<Directory>,
+    directory: Arc<AddressTracker>,
     tasks: JoinSet<()>,
 }
 
 impl MemberAddresses {
-    /// Starts with the last known addresses, and keeps `book` up to date. `roll` has the members that are added and removed.
+    /// Starts with the last known addresses, and keeps `book` up to date. `member_list` has the members that are added and removed.
     pub fn follow(
         membership: &Membership,
         is_new: bool,
         is_founded: impl Fn() -> bool + Send + Sync + 'static,
         book: &AddressBook,
-        roll: watch::Receiver<Roll>,
+        member_list: watch::Receiver<Roll>,
     ) -> Self {
-        let directory = Arc::new(Directory {
+        let directory = Arc::new(AddressTracker {
             membership: watch::Sender::new(membership.clone()),
             begins: is_new,
             is_founded: Box::new(is_founded),
-            roll: roll.clone(),
+            member_list: member_list.clone(),
             book: book.clone(),
             announced: watch::Sender::default(),
         });
         let mut tasks = JoinSet::new();
-        tasks.spawn(Arc::clone(&directory).track_all(roll));
+        tasks.spawn(Arc::clone(&directory).track_all(member_list));
         Self { directory, tasks }
     }
 
-    /// Saves the members and their addresses in `folder`, the process's data folder. `known` is what it has now.
-    pub fn remember_in(&mut self, folder: &Path, known: Roster) {
+    /// Saves the members and their addresses in `data_dir`, the process's data directory. `known` is what it has now.
+    pub fn persist_in(&mut self, data_dir: &Path, known: KnownCluster) {
         let (rosters, book) = (watch::Sender::new(known.clone()), self.directory.book.clone());
-        self.tasks.spawn(members::remember(Arc::from(folder), known, rosters.subscribe(), book));
+        self.tasks.spawn(members::persist_changes(Arc::from(data_dir), known, rosters.subscribe(), book));
         let mut memberships = self.directory.membership.subscribe();
         self.tasks.spawn(async move {
             loop {
-                let roster = memberships.borrow_and_update().roster();
-                rosters.send_replace(roster);
+                let known_cluster = memberships.borrow_and_update().roster();
+                rosters.send_replace(known_cluster);
                 if memberships.changed().await.is_err() {
                     return;
                 }
@@ -91,7 +91,7 @@ impl MemberAddresses {
     /// Tells callers which process this is and where the members are, and receives their own addresses.
     pub fn service(&self) -> MeetingServer<IdentityService> {
         let directory = Arc::clone(&self.directory);
-        IdentityService::serving(move |request| directory.answer(request))
+        IdentityService::serving(move |request| directory.respond(request))
     }
 }
 
@@ -101,13 +101,13 @@ pub fn add_known(membership: &Membership, book: &AddressBook) {
     }
 }
 
-impl Directory {
+impl AddressTracker {
     /// Tracks each member for as long as it is one.
-    async fn track_all(self: Arc<Self>, mut roll: watch::Receiver<Roll>) {
+    async fn track_all(self: Arc<Self>, mut member_list: watch::Receiver<Roll>) {
         let mut trackers = JoinSet::new();
-        let mut known: BTreeMap<u64, (Member, AbortHandle)> = BTreeMap::new();
+        let mut known: BTreeMap<u64, (MembershipEntry, AbortHandle)> = BTreeMap::new();
         loop {
-            let now = self.membership.borrow().after(&roll.borrow_and_update());
+            let now = self.membership.borrow().after(&member_list.borrow_and_update());
             if let Some(update) = now.update.as_ref().filter(|update| update.moves(&now.me().url)) {
                 warn!(
                     announced = now.me().url.addr,
@@ -132,7 +132,7 @@ impl Directory {
                     .or_insert_with(|| (member.clone(), trackers.spawn(Arc::clone(&self).track(member.clone()))));
             }
             self.membership.send_replace(now);
-            if roll.changed().await.is_err() {
+            if member_list.changed().await.is_err() {
                 // Placement has stopped, so no members will be added or removed.
                 trackers.join_all().await;
                 return;
@@ -140,7 +140,7 @@ impl Directory {
         }
     }
 
-    fn answer(&self, request: &MeetRequest) -> MeetResponse {
+    fn respond(&self, request: &MeetRequest) -> MeetResponse {
         let membership = self.membership.borrow().clone();
         let is_other = membership.others().any(|member| member.id == request.member_id);
         if request.cluster_id == membership.cluster_id.0 && is_other && !request.peer_addr.is_empty() {
@@ -150,7 +150,7 @@ impl Directory {
                     .is_none_or(|before| before != request.peer_addr)
             });
         }
-        let member = |member: &Member| ClusterMember {
+        let member = |member: &MembershipEntry| ClusterMember {
             id: member.id,
             name: member.name.clone(),
             peer_addr: member.url.addr.clone(),
@@ -158,7 +158,7 @@ impl Directory {
         };
         let mut members: Vec<ClusterMember> = membership.members.iter().map(member).collect();
         members.extend(self.expected());
-        let mut updated = self.roll.borrow().members.clone();
+        let mut updated = self.member_list.borrow().members.clone();
         updated.retain(|member| !member.peer_urls_before.is_empty());
         MeetResponse {
             name: membership.me().name.clone(),
@@ -174,8 +174,8 @@ impl Directory {
 
     /// Members that were added but have never been started.
     fn expected(&self) -> Vec<ClusterMember> {
-        let roll = self.roll.borrow();
-        let expected = roll.members.iter().filter(|member| member.name.is_empty());
+        let member_list = self.member_list.borrow();
+        let expected = member_list.members.iter().filter(|member| member.name.is_empty());
         let known = |member: &RollMember| {
             let url = member.peer_urls.first().and_then(|url| url.parse::<Url>().ok());
             let addr = url.map(|url| url.addr).unwrap_or_default();
@@ -184,12 +184,12 @@ impl Directory {
         expected.map(known).collect()
     }
 
-    fn addr_of(&self, member: &Member) -> String {
+    fn addr_of(&self, member: &MembershipEntry) -> String {
         let known = self.book.get(Domain::Placement, member.id);
         known.map_or_else(|| member.url.addr.clone(), |addr| addr.to_string())
     }
 
-    async fn track(self: Arc<Self>, member: Member) {
+    async fn track(self: Arc<Self>, member: MembershipEntry) {
         let mut announced = self.announced.subscribe();
         let mut logged = None;
         loop {
@@ -213,7 +213,7 @@ impl Directory {
     }
 
     /// Looks for a member. If it is not found, and another process is at its address, returns a description of that.
-    async fn find(&self, member: &Member, announced: Option<String>) -> Result<(), Option<String>> {
+    async fn find(&self, member: &MembershipEntry, announced: Option<String>) -> Result<(), Option<String>> {
         let (last, cluster) = (self.addr_of(member), self.membership.borrow().cluster_id.0);
         let mut tried: Vec<String> = Vec::new();
         let mut wrong = None;
@@ -223,13 +223,14 @@ impl Directory {
             if tried.contains(&addr) {
                 continue;
             }
-            let reply = self.ask(&addr).await;
-            let is_found = matches!(&reply, Reply::Member(it) if it.cluster_id == cluster && it.name == member.name);
-            if !is_found && matches!(reply, Reply::Member(_)) {
+            let reply = self.request_identity(&addr).await;
+            let is_found =
+                matches!(&reply, IdentifyResult::Member(it) if it.cluster_id == cluster && it.name == member.name);
+            if !is_found && matches!(reply, IdentifyResult::Member(_)) {
                 PoolPeer::at(&addr).reconnect();
             }
             match reply {
-                Reply::Member(_) if is_found => {
+                IdentifyResult::Member(_) if is_found => {
                     if addr != last {
                         info!(member = member.name, from = last, to = addr, "member address changed");
                         self.book.set(Domain::Placement, member.id, &addr);
@@ -237,7 +238,7 @@ impl Directory {
                     return Ok(());
                 }
                 // A process without a cluster is still finding out which one it belongs to.
-                Reply::Member(response) if addr == member.url.addr && response.cluster_id != 0 => {
+                IdentifyResult::Member(response) if addr == member.url.addr && response.cluster_id != 0 => {
                     let of = match response.cluster_id == cluster {
                         true => "",
                         false => " of another cluster",
@@ -254,13 +255,13 @@ impl Directory {
         Err(wrong)
     }
 
-    async fn ask(&self, addr: &str) -> Reply {
+    async fn request_identity(&self, addr: &str) -> IdentifyResult {
         let (me, cluster) = {
             let membership = self.membership.borrow();
             (membership.me().clone(), membership.cluster_id)
         };
         let request = MeetRequest { name: me.name, cluster_id: cluster.0, member_id: me.id, peer_addr: me.url.addr };
-        identify::within(REPLY_TIMEOUT, identify::ask_on(PoolPeer::at(addr).link(), request)).await
+        identify::within(REPLY_TIMEOUT, identify::request_identity_on(PoolPeer::at(addr).link(), request)).await
     }
 }
 
@@ -272,17 +273,17 @@ mod tests {
     use tonic::transport::server::TcpIncoming;
 
     use super::*;
-    use crate::Settings;
-    use crate::cluster::MemberList;
+    use crate::MemberSettings;
+    use crate::cluster::InitialCluster;
 
     fn address(port: &TcpListener) -> String {
         port.local_addr().expect("it listens").to_string()
     }
 
     /// The flags of `name` if n1 and n2 use these ports.
-    fn listed(name: &str, n1: &TcpListener, n2: &TcpListener) -> MemberList {
+    fn listed(name: &str, n1: &TcpListener, n2: &TcpListener) -> InitialCluster {
         let flags = format!("--name {name} --initial-cluster n1=http://{},n2=http://{}", address(n1), address(n2));
-        MemberList::of(&Settings::of_flags(&flags)).expect("correct flags")
+        InitialCluster::of(&MemberSettings::of_flags(&flags)).expect("correct flags")
     }
 
     #[tokio::test]
@@ -290,9 +291,9 @@ mod tests {
         let port = || async { TcpListener::bind("127.0.0.1:0").await.expect("a free port") };
         let (n1, n2, elsewhere) = (port().await, port().await, port().await);
         let old = listed("n1", &n1, &n2);
-        let roster = old.begun(ClusterId(7));
-        let old = Membership::new(&old, &roster).expect("the same members");
-        let new = Membership::new(&listed("n2", &n1, &elsewhere), &roster).expect("the same members");
+        let known_cluster = old.new_membership(ClusterId(7));
+        let old = Membership::new(&old, &known_cluster).expect("the same members");
+        let new = Membership::new(&listed("n2", &n1, &elsewhere), &known_cluster).expect("the same members");
         let (id, addr) = (new.me().id, new.me().url.addr.clone());
 
         let book = AddressBook::default();

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use tonic::Code;
 use tracing::{info, warn};
 
-use crate::folder::identity::{Claim, IDENTITY_FILE};
-use crate::folder::{Folder, STORE};
+use crate::data_dir::identity::{IDENTITY_FILE, IdentityClaim};
+use crate::data_dir::{DataDir, STORE};
 
 /// Duration of one attempt. After each one, the log says why the process is still waiting.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,65 +23,65 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Placement's answer to a store that registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Registered {
+pub struct StoreRegistration {
     /// The cluster that the store now belongs to.
     pub cluster_id: ClusterId,
     pub store_id: StoreId,
 }
 
-impl Registered {
+impl StoreRegistration {
     /// The second registration of a new store, by which it keeps the id that `first` has got it. Until placement has answered this one, it
-    /// gives the same id to the next empty folder with that name and address. So a store must not save the id before.
+    /// gives the same id to the next empty directory with that name and address. So a store must not save the id before.
     pub fn keeping(self, first: RegisterStoreRequest) -> RegisterStoreRequest {
         RegisterStoreRequest { store_id: self.store_id.0, cluster_id: self.cluster_id.0, ..first }
     }
 }
 
-/// The identity with which the store in `folder` continues; `None` at its first start, and if nothing is left of it. In the second case
-/// placement offers a new id if the store may have had replicas, and the folder refuses it. So a store that has forgotten its votes does
+/// The identity with which the store in `data_dir` continues; `None` at its first start, and if nothing is left of it. In the second case
+/// placement offers a new id if the store may have had replicas, and the directory rejects it. So a store that has forgotten its votes does
 /// not start.
-pub fn known(folder: &Folder) -> Option<Registered> {
-    let (cluster_id, store_id) = folder.registered()?;
-    braid_host::is_used(&folder.path().join(STORE)).then_some(Registered { cluster_id, store_id })
+pub fn known(data_dir: &DataDir) -> Option<StoreRegistration> {
+    let (cluster_id, store_id) = data_dir.registered()?;
+    braid_host::is_used(&data_dir.path().join(STORE)).then_some(StoreRegistration { cluster_id, store_id })
 }
 
-/// The id of the store in `folder`. If it has none that is [`known`], gets one and saves it. Placement binds the id before it is saved, so
-/// no later empty folder gets it. After a crash in between, the next start gets another one.
+/// The id of the store in `data_dir`. If it has none that is [`known`], gets one and saves it. Placement binds the id before it is saved, so
+/// no later empty directory gets it. After a crash in between, the next start gets another one.
 pub async fn admit(
     placement: &PlacementClient,
     mut request: RegisterStoreRequest,
-    folder: &mut Folder,
-    process: Claim,
-) -> Result<Registered> {
-    let claim = |Registered { cluster_id, store_id }| Claim {
+    data_dir: &mut DataDir,
+    process: IdentityClaim,
+) -> Result<StoreRegistration> {
+    let claim = |StoreRegistration { cluster_id, store_id }| IdentityClaim {
         cluster_id: Some(cluster_id),
         store_id: Some(store_id),
         ..process.clone()
     };
-    if let Some(known) = known(folder) {
+    if let Some(known) = known(data_dir) {
         // Its regions need not wait for placement's leader.
-        folder.claim(claim(known))?;
+        data_dir.claim(claim(known))?;
         return Ok(known);
     }
     if request.cluster_id == 0 {
         request.cluster_id = cluster_of(placement).await?.0;
     }
-    refuse_second_id(folder)?;
+    reject_second_id(data_dir)?;
     let offered = register(placement, request.clone()).await?;
-    // A folder that refuses the id, or cannot be written to, must not use up one with every start.
-    folder.admit(claim(offered))?;
-    folder.claim(Claim { store_id: None, ..claim(offered) })?;
-    let dir = folder.part(STORE)?;
+    // A directory that rejects the id, or cannot be written to, must not use up one with every start.
+    data_dir.check_identity(claim(offered))?;
+    data_dir.claim(IdentityClaim { store_id: None, ..claim(offered) })?;
+    let dir = data_dir.subdir(STORE)?;
     // Without this, a crash just after the id is saved would look like a store of which nothing is left.
     braid_host::begin_use(&dir).with_context(|| format!("cannot write to {}", dir.display()))?;
     let kept = register(placement, offered.keeping(request)).await?;
-    folder.claim(claim(kept))?;
+    data_dir.claim(claim(kept))?;
     Ok(kept)
 }
 
-/// Fails if the folder has a store whose id was deleted from its identity. That store could not be opened under a new one.
-fn refuse_second_id(folder: &Folder) -> Result<()> {
-    let dir = folder.path().join(STORE);
+/// Fails if the directory has a store whose id was deleted from its identity. That store could not be opened under a new one.
+fn reject_second_id(data_dir: &DataDir) -> Result<()> {
+    let dir = data_dir.path().join(STORE);
     let Some(owner) = braid_host::owner(&dir)? else { return Ok(()) };
     bail!(
         "{} has the data of store {}, but {IDENTITY_FILE} has no store id: add the line `store-id = {owner}` there; or move that \
@@ -98,14 +98,14 @@ pub fn placement_client(endpoints: &[Url]) -> Result<PlacementClient> {
     Ok(PlacementClient::new(endpoints.iter().map(|url| url.addr.clone()).collect()))
 }
 
-pub async fn register(placement: &PlacementClient, request: RegisterStoreRequest) -> Result<Registered> {
+pub async fn register(placement: &PlacementClient, request: RegisterStoreRequest) -> Result<StoreRegistration> {
     let request = RegisterStoreRequest { has_crashed: braid_world::crashes::has_crashed(), ..request };
     loop {
         let begun = Instant::now();
         match placement.register_store(request.clone(), begun + ATTEMPT_TIMEOUT).await {
             Ok(answer) if answer.failed.is_empty() => {
                 let cluster_id = ClusterId(answer.header.unwrap_or_default().cluster_id);
-                return Ok(Registered { cluster_id, store_id: StoreId(answer.store_id) });
+                return Ok(StoreRegistration { cluster_id, store_id: StoreId(answer.store_id) });
             }
             Ok(answer) => bail!("placement rejected this store: {}", answer.failed),
             Err(error) => pause_after(&error, begun).await,
@@ -114,8 +114,12 @@ pub async fn register(placement: &PlacementClient, request: RegisterStoreRequest
 }
 
 /// Registers a store that placement has admitted before, while the store is already opening, and again if placement continues from a copy
-/// that lacks the store or its address. Resolves only if placement refuses it, or knows it by another id.
-pub async fn refused(placement: &PlacementClient, request: RegisterStoreRequest, known: Registered) -> anyhow::Error {
+/// that lacks the store or its address. Resolves only if placement rejects it, or knows it by another id.
+pub async fn wait_for_rejection(
+    placement: &PlacementClient,
+    request: RegisterStoreRequest,
+    known: StoreRegistration,
+) -> anyhow::Error {
     let request = known.keeping(request);
     loop {
         match register(placement, request.clone()).await {
@@ -133,7 +137,7 @@ pub async fn refused(placement: &PlacementClient, request: RegisterStoreRequest,
 }
 
 /// Resolves once another process uses the same store.
-pub async fn copied(placement: &PlacementClient) -> anyhow::Error {
+pub async fn wait_for_duplicate(placement: &PlacementClient) -> anyhow::Error {
     placement.is_copy().await;
     anyhow!(
         "another process is running this store, so this data directory is a copy; only one process may use a data directory or a copy of it"
@@ -198,7 +202,7 @@ fn most_named(reported: &[ClusterId], all: usize, may_answer: bool) -> Option<Cl
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::folder::identity::Role;
+    use crate::data_dir::identity::DataDirRole;
 
     #[test]
     fn most_members_say_which_cluster_it_is() {
@@ -214,15 +218,22 @@ mod tests {
     #[test]
     fn a_store_of_which_nothing_is_left_does_not_continue_under_its_id() {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut folder = Folder::open(dir.path()).expect("it is free");
+        let mut data_dir = DataDir::open(dir.path()).expect("it is free");
         let (name, cluster_id, store_id) = ("n1".to_owned(), Some(ClusterId(5)), Some(StoreId(3)));
-        folder
-            .claim(Claim { role: Role::Store, name, cluster_id, member_id: None, store_id, stores: None })
+        data_dir
+            .claim(IdentityClaim {
+                role: DataDirRole::Store,
+                name,
+                cluster_id,
+                member_id: None,
+                store_id,
+                stores: None,
+            })
             .expect("it is new");
-        assert_eq!(known(&folder), None);
-        let part = folder.part(STORE).expect("created");
-        assert_eq!(known(&folder), None, "like a disk that is not mounted");
+        assert_eq!(known(&data_dir), None);
+        let part = data_dir.subdir(STORE).expect("created");
+        assert_eq!(known(&data_dir), None, "like a disk that is not mounted");
         braid_host::begin_use(&part).expect("written");
-        assert_eq!(known(&folder).map(|known| known.store_id), store_id);
+        assert_eq!(known(&data_dir).map(|known| known.store_id), store_id);
     }
 }

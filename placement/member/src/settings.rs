@@ -4,14 +4,14 @@ use std::path::Path;
 
 use braid_proto::url::Url;
 
+use crate::cluster::known_cluster::KnownCluster;
 use crate::cluster::restart;
-use crate::cluster::roster::Roster;
-use crate::folder::identity::Identity;
-use crate::folder::members;
+use crate::data_dir::identity::DataDirIdentity;
+use crate::data_dir::members;
 
 /// The settings of a member. Errors name the flags that they come from.
 #[derive(Clone, Debug, Default)]
-pub struct Settings {
+pub struct MemberSettings {
     /// Tells it apart from the others, for ever.
     pub name: String,
     /// Its cluster ports. Must not be empty.
@@ -34,23 +34,23 @@ pub struct Settings {
     pub discovery_srv: Option<String>,
     /// The name of the cluster in those records.
     pub discovery_srv_name: Option<String>,
-    /// The members by its data folder. Set only by [`Self::recall`], and then it has `name`.
-    pub roster: Option<Roster>,
-    /// `--name`, if the folder has another one.
+    /// The members by its data directory. Set only by [`Self::load_saved`], and then it has `name`.
+    pub known_cluster: Option<KnownCluster>,
+    /// `--name`, if the directory has another one.
     pub ignored_name: Option<String>,
 }
 
-impl Settings {
-    /// Adds what the data folder at `path` remembers. A folder that cannot be read adds nothing: opening it says what is wrong.
-    pub fn recall(&mut self, path: &Path) {
-        if let (Ok(Some(identity)), Ok(Some(roster))) = (Identity::read(path), members::recall(path)) {
-            restart::continue_as(self, identity.name(), roster);
+impl MemberSettings {
+    /// Adds what the data directory at `path` remembers. A directory that cannot be read adds nothing: opening it says what is wrong.
+    pub fn load_saved(&mut self, path: &Path) {
+        if let (Ok(Some(identity)), Ok(Some(known_cluster))) = (DataDirIdentity::read(path), members::load(path)) {
+            restart::continue_as(self, identity.name(), known_cluster);
         }
     }
 }
 
 #[cfg(test)]
-impl Settings {
+impl MemberSettings {
     /// From pairs of a flag and its value, with the program's defaults.
     pub(crate) fn of_flags(flags: &str) -> Self {
         let words: Vec<&str> = flags.split_whitespace().collect();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use braid_command::client::{AuthDeniedError, CommandClient, EndpointSession, reason};
-use braid_member::discovery::registry::{Entry, Next, Registry};
+use braid_member::discovery::registry::{DiscoveryEntry, DiscoveryRegistry, DiscoveryStep};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -32,21 +32,21 @@ const RETRY: Backoff = Backoff::from_millis(500, 30_000);
 
 /// Registers `me` in the cluster of `token`, and waits until all members are there.
 pub async fn meet(args: &DiscoveryArgs, token: &str, me: &(String, Url)) -> Result<Vec<(String, Url)>> {
-    let registry = Registry::new(token);
-    let folder = registry.folder();
+    let registry = DiscoveryRegistry::new(token);
+    let folder = registry.prefix();
     let client = open(args, &folder)?;
     let limit = args.discovery_request_timeout.unless_zero();
     let mut has_registered = false;
     loop {
         let (entries, revision) = ask(&client, limit, async |session| read(session, &folder).await).await?;
-        match registry.judge(me, has_registered, &entries)? {
-            Next::Begin(members) => return Ok(members),
-            Next::Register { key, value } => {
+        match registry.next_step(me, has_registered, &entries)? {
+            DiscoveryStep::Begin(members) => return Ok(members),
+            DiscoveryStep::Register { key, value } => {
                 ask(&client, limit, async |session| put(session, &key, &value).await).await?;
                 info!(key, value, "registered as a member of a new cluster");
                 has_registered = true;
             }
-            Next::Wait(why) => {
+            DiscoveryStep::Wait(why) => {
                 info!("{why}");
                 ask(&client, None, async |session| changed(session, &folder, revision).await).await?;
             }
@@ -56,8 +56,8 @@ pub async fn meet(args: &DiscoveryArgs, token: &str, me: &(String, Url)) -> Resu
 
 /// The number of members that the cluster of `token` is meant to have.
 pub async fn size(args: &DiscoveryArgs, token: &str) -> Result<usize> {
-    let registry = Registry::new(token);
-    let (folder, limit) = (registry.folder(), args.discovery_request_timeout.unless_zero());
+    let registry = DiscoveryRegistry::new(token);
+    let (folder, limit) = (registry.prefix(), args.discovery_request_timeout.unless_zero());
     let (entries, _) = ask(&open(args, &folder)?, limit, async |session| read(session, &folder).await).await?;
     Ok(registry.size(&entries)?)
 }
@@ -111,13 +111,16 @@ async fn ask<T>(
 }
 
 /// Everything below `folder`, and the revision of that.
-async fn read(session: EndpointSession, folder: &str) -> Result<(Vec<Entry>, i64), Status> {
+async fn read(session: EndpointSession, folder: &str) -> Result<(Vec<DiscoveryEntry>, i64), Status> {
     let key = folder.as_bytes().to_vec();
     let request = RangeRequest { range_end: prefix_end(&key), key: key.into(), ..RangeRequest::default() };
     let answer = KvClient::new(session.channel.clone()).range(session.request(request)).await?.into_inner();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let entries =
-        answer.kvs.iter().map(|kv| Entry { key: text(&kv.key), value: text(&kv.value), created: kv.create_revision });
+    let entries = answer.kvs.iter().map(|kv| DiscoveryEntry {
+        key: text(&kv.key),
+        value: text(&kv.value),
+        created: kv.create_revision,
+    });
     Ok((entries.collect(), answer.header.map_or(0, |header| header.revision)))
 }
 

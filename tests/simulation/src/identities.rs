@@ -60,7 +60,7 @@ impl Identities {
 
 #[cfg(test)]
 mod tests {
-    use braid_member::registration::Registered;
+    use braid_member::registration::StoreRegistration;
 
     use super::*;
 
@@ -69,7 +69,7 @@ mod tests {
         let mut identities = Identities::default();
         for (name, cluster, store) in folders {
             let (cluster_id, store_id) = (ClusterId(*cluster), StoreId(*store));
-            let registered = Some(Registered { cluster_id, store_id });
+            let registered = Some(StoreRegistration { cluster_id, store_id });
             identities.read(&Folder { cluster: Some(cluster_id), registered, ..Folder::new(name.into()) });
         }
         identities.violations().map(|violation| violation.property).collect()

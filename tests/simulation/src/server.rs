@@ -12,12 +12,12 @@ use std::time::Duration;
 use axum::extract::Request;
 use braid_common::pool::PoolPeer;
 use braid_host::memory_disk::MemoryDisk;
-use braid_member::cluster::{MemberList, Membership};
-use braid_member::fabric::Fabric;
-use braid_member::folder::identity::{Claim, IDENTITY_FILE, Role, TEMPORARY_FILE};
-use braid_member::folder::{Folder as DataFolder, PLACEMENT, STORE, generation, neighbours};
-use braid_member::registration::{self, Registered};
-use braid_member::{Layout, Member, Settings, force, meeting};
+use braid_member::cluster::{InitialCluster, Membership};
+use braid_member::data_dir::identity::{DataDirRole, IDENTITY_FILE, IdentityClaim, TEMPORARY_FILE};
+use braid_member::data_dir::{DataDir as DataFolder, PLACEMENT, STORE, generation, store_addresses};
+use braid_member::raft_transport::RaftTransport;
+use braid_member::registration::{self, StoreRegistration};
+use braid_member::{InitialLayout, MemberSettings, PlacementMember, force_new_cluster, join};
 use braid_placement::{AutoCompaction, CheckSchedule};
 use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
 use braid_proto::id::{ClusterId, StoreId};
@@ -128,7 +128,7 @@ pub struct Folder {
     /// Data of its placement member and of its store.
     pub disks: [MemoryDisk; 2],
     /// Its store's registration with placement.
-    pub registered: Option<Registered>,
+    pub registered: Option<StoreRegistration>,
     /// The cluster that a process has run in with this folder.
     pub cluster: Option<ClusterId>,
     /// The id of its member; 0: it has none yet.
@@ -199,13 +199,13 @@ impl Machine {
         let request = self.registration(cluster);
         let mut registered = None;
         if self.has_store() {
-            let claim = Claim::new(self.role(), &request.name);
+            let claim = IdentityClaim::new(self.role(), &request.name);
             registered = Some(registration::admit(&client, request.clone(), &mut folder, claim).await?);
             self.folder.lock().registered = registered;
         }
         let is_store = registered.is_some() && member.is_none();
         let _generation = is_store.then(|| generation::follow(&folder, &fabric.generations)).transpose()?;
-        let sequencer = member.as_ref().map(|member| self.sequencer(member.number_service()));
+        let sequencer = member.as_ref().map(|member| self.sequencer(member.revision_service()));
         let numbers = RevisionClient::start(drawn, Arc::clone(&client), sequencer);
         let regions = RegionClient::connect(cluster, Arc::clone(&client));
         let mut store = None;
@@ -214,9 +214,9 @@ impl Machine {
                 // Simulated stores start together, so a new leader of placement would hear all of them at once.
                 tokio::time::sleep(STAGGER * self.number as u32).await;
             }
-            let (config, book) = (store_config(folder.part(STORE)?, registered), fabric.addresses.clone());
-            neighbours::recall(folder.path(), &book);
-            tokio::spawn(neighbours::remember(Arc::from(folder.path()), book.clone()));
+            let (config, book) = (store_config(folder.subdir(STORE)?, registered), fabric.addresses.clone());
+            store_addresses::load(folder.path(), &book);
+            tokio::spawn(store_addresses::persist_changes(Arc::from(folder.path()), book.clone()));
             let (client, numbers, regions) = (Arc::clone(&client), Arc::clone(&numbers), Arc::clone(&regions));
             store = Some(Store::open(config, client, numbers, regions, fabric.transport(), book).await?);
         }
@@ -244,7 +244,7 @@ impl Machine {
             biased;
             served = serving => served?,
             () = stop.notified() => {}
-            error = registration::copied(&client) => return Err(error.into()),
+            error = registration::wait_for_duplicate(&client) => return Err(error.into()),
             error = self.watch_member(member.as_ref()) => return Err(error.into()),
             () = self.note_refusal(store.as_ref().zip(registered), &client, request) => {}
         }
@@ -284,11 +284,11 @@ impl Machine {
         !self.is_bare && (self.has_member() || !self.has_store())
     }
 
-    fn role(&self) -> Role {
+    fn role(&self) -> DataDirRole {
         match (self.has_member(), self.has_store()) {
-            (true, true) => Role::Server,
-            (true, false) => Role::Placement,
-            (false, _) => Role::Store,
+            (true, true) => DataDirRole::Server,
+            (true, false) => DataDirRole::Placement,
+            (false, _) => DataDirRole::Store,
         }
     }
 
@@ -308,7 +308,7 @@ impl Machine {
         let links = |cluster, id, client: PlacementClient| {
             self.folder.lock().cluster = Some(cluster);
             client.set_cluster_id(cluster);
-            let fabric = Arc::new(Fabric::new(cluster, client.generations().clone()));
+            let fabric = Arc::new(RaftTransport::new(cluster, client.generations().clone()));
             Links {
                 cluster,
                 id,
@@ -341,13 +341,15 @@ impl Machine {
         let ip = addresses::of(self.number).expect("a machine that runs has an address");
         let own = PoolPeer::own(&membership.me().url.addr, vec![(ip, port).into()]);
         let links = links(membership.cluster_id, membership.me().id, PlacementClient::new(membership.endpoints()));
-        let layout = Layout { replicas: self.servers.min(3) as usize, replicas_max: 3, cuts: self.cuts.clone() };
+        let layout =
+            InitialLayout { replicas: self.servers.min(3) as usize, replicas_max: 3, split_keys: self.cuts.clone() };
         let (checks, fabric) = (CheckSchedule::default(), &links.fabric);
-        let mut member = Member::open(&membership, true, layout, AutoCompaction::Off, checks, folder, fabric).await?;
-        member.remember_in(folder.path(), membership.roster());
+        let mut member =
+            PlacementMember::open(&membership, true, layout, AutoCompaction::Off, checks, folder, fabric).await?;
+        member.persist_addresses_in(folder.path(), membership.roster());
         let routes = with_store(member.add_to(fabric.routes()), Arc::clone(&links.store_routes));
         serve(Incoming::at(self.number, port), fabric.guard(routes), pending());
-        _ = member.continue_alone_if_wanted(pending()).await?;
+        _ = member.maybe_force_new_cluster(pending()).await?;
         self.is_member_open.store(true, Ordering::Relaxed);
         Ok(Links { member: Some(member), own: Some(own), ..links })
     }
@@ -369,16 +371,17 @@ impl Machine {
         serve: impl AsyncFnOnce(Routes) -> anyhow::Result<()>,
     ) -> anyhow::Result<Membership> {
         let entry = |number| format!("{}={}", name(number), member_url(number, has_moved && number == self.number));
-        let settings = Settings {
+        let settings = MemberSettings {
             name: name(self.number),
             listen_peer_urls: vec![member_url(self.number, has_moved)],
             initial_cluster: Some((1..=self.servers).map(entry).collect::<Vec<_>>().join(",")),
             is_new: true,
             force_new_cluster: self.is_forced.load(Ordering::Relaxed),
-            ..Settings::default()
+            ..MemberSettings::default()
         };
-        force::record_flag(&settings, folder)?;
-        let settled = meeting::settle(&settings, self.role(), &MemberList::of(&settings)?, folder, serve).await?;
+        force_new_cluster::record_flag(&settings, folder)?;
+        let settled =
+            join::resolve_membership(&settings, self.role(), &InitialCluster::of(&settings)?, folder, serve).await?;
         Ok(settled.expect("the port is served for as long as it takes"))
     }
 
@@ -387,7 +390,7 @@ impl Machine {
         &self,
         store: &Store,
         regions: &Arc<RegionClient>,
-        fabric: &Fabric,
+        fabric: &RaftTransport,
         at_member: &OnceLock<Routes>,
     ) -> Leaves {
         *self.leases.lock() = Some(Box::new(store.leases()));
@@ -419,7 +422,7 @@ impl Machine {
     }
 
     /// Keeps [`Self::leads`] up to date, until placement has gone on without `member`.
-    async fn watch_member(&self, member: Option<&Member>) -> anyhow::Error {
+    async fn watch_member(&self, member: Option<&PlacementMember>) -> anyhow::Error {
         let Some(member) = member else { return pending().await };
         loop {
             self.leads.store(member.leads(), Ordering::Relaxed);
@@ -432,7 +435,7 @@ impl Machine {
     /// Sets [`Self::is_refused`] when placement refuses `store`. Never returns: the faults replace such a process.
     async fn note_refusal(
         &self,
-        store: Option<(&Store, Registered)>,
+        store: Option<(&Store, StoreRegistration)>,
         client: &PlacementClient,
         request: RegisterStoreRequest,
     ) {
@@ -440,7 +443,7 @@ impl Machine {
             let why = tokio::select! {
                 biased;
                 why = store.rejected() => why,
-                error = registration::refused(client, request, registered) => error.to_string(),
+                error = registration::wait_for_rejection(client, request, registered) => error.to_string(),
             };
             tracing::warn!(why, "the store of this server is refused");
             self.is_refused.store(true, Ordering::Relaxed);
@@ -471,11 +474,11 @@ struct Links {
     cluster: ClusterId,
     /// Its id in the clients' member list.
     id: u64,
-    member: Option<Member>,
+    member: Option<PlacementMember>,
     /// Its member, which it reaches without DNS.
     own: Option<PoolPeer>,
     client: Arc<PlacementClient>,
-    fabric: Arc<Fabric>,
+    fabric: Arc<RaftTransport>,
     /// The services of its store at its member's port, once that is open.
     store_routes: Arc<OnceLock<Routes>>,
 }
@@ -490,7 +493,7 @@ impl Drop for Leaves {
     }
 }
 
-fn store_config(dir: PathBuf, registered: Registered) -> StoreConfig {
+fn store_config(dir: PathBuf, registered: StoreRegistration) -> StoreConfig {
     StoreConfig {
         dir,
         cluster_id: registered.cluster_id,

@@ -1,20 +1,20 @@
 //! What follows from who is met at the addresses of `--initial-cluster`. Pure; `meeting` does the asking.
 //!
-//! A member with a new folder has no id yet, and cannot tell whether it is the first one of a new cluster, or has lost
-//! its folder and belongs to one that others know:
+//! A member with a new directory has no id yet, and cannot tell whether it is the first one of a new cluster, or has lost
+//! its directory and belongs to one that others know:
 //!
 //! | The others | The member |
 //! |---|---|
 //! | one has a cluster with these names, and knows this member at its address | belongs to that |
 //! | one has a cluster whose members come and go, and expects one at this address | belongs to that |
 //! | one has another cluster, or this member elsewhere | ends: nothing has been written |
-//! | all are there, and their folders are new | the first one by name gives the cluster an id, the others wait for it |
+//! | all are there, and their directories are new | the first one by name gives the cluster an id, the others wait for it |
 //! | some do not answer, the rest are new | waits |
 //!
 //! The id is drawn. So a cluster that began while the disks of the one before were not mounted is another one, and
-//! nobody takes a folder of the one for a member of the other, although all flags are equal.
+//! nobody takes a directory of the one for a member of the other, although all flags are equal.
 //!
-//! A member whose folder has its cluster asks as well: while a majority has begun another one, there is nobody to go on
+//! A member whose directory has its cluster asks as well: while a majority has begun another one, there is nobody to go on
 //! with.
 //!
 //! A member whose flags name nobody else has nobody to ask. It may have been the first of a cluster that has grown since; then
@@ -25,30 +25,30 @@ use braid_proto::pb::MeetResponse;
 use braid_proto::url::Url;
 use thiserror::Error;
 
-use super::roster::Roster;
-use super::{MemberList, Names};
+use super::known_cluster::KnownCluster;
+use super::{InitialCluster, MemberNames};
 
 /// Who was met at the address of a member.
 #[derive(Clone, Debug)]
-pub enum Reply {
+pub enum IdentifyResult {
     /// A member's process.
     Member(MeetResponse),
     /// Nobody, and why.
     Unreachable(String),
 }
 
-/// What a member with a new folder does next.
+/// What a member with a new directory does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum AdmissionStep {
     /// It belongs to this cluster.
-    Join(Roster),
+    Join(KnownCluster),
     /// It gives the new cluster an id.
     Begin,
     /// It asks again; the text says for whom it waits, and is empty where that is a matter of moments.
     Wait(String),
 }
 
-/// Why a member with a new folder does not belong to those that it was told to belong to.
+/// Why a member with a new directory does not belong to those that it was told to belong to.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum JoinError {
     #[error(
@@ -59,7 +59,7 @@ pub enum JoinError {
         "{name} at {url} belongs to the cluster of {known}, but --initial-cluster has {given}; correct it, or add the new member first: \
          etcdctl member add NAME --peer-urls=URL"
     )]
-    Names { name: String, url: Url, known: Names, given: Names },
+    Names { name: String, url: Url, known: MemberNames, given: MemberNames },
     #[error("--initial-cluster has {name} at {url}, but {found} responds there; correct it")]
     Name { name: String, url: Url, found: String },
     #[error(
@@ -79,36 +79,40 @@ pub enum JoinError {
     Expected { cluster: ClusterId, me: String },
 }
 
-/// What follows for a member with a new folder from whom it has `met` at the addresses of all others, in their order.
+/// What follows for a member with a new directory from whom it has `met` at the addresses of all others, in their order.
 /// `begins`: it may begin a cluster.
-pub fn judge(listed: &MemberList, begins: bool, met: &[Reply]) -> Result<Next, JoinError> {
-    let met: Vec<(&(String, Url), &Reply)> = listed.others().zip(met).collect();
-    let (mut clusters, mut refusal): (Vec<(&str, Roster)>, _) = (Vec::new(), None);
+pub fn decide_admission(
+    listed: &InitialCluster,
+    begins: bool,
+    met: &[IdentifyResult],
+) -> Result<AdmissionStep, JoinError> {
+    let met: Vec<(&(String, Url), &IdentifyResult)> = listed.others().zip(met).collect();
+    let (mut clusters, mut refusal): (Vec<(&str, KnownCluster)>, _) = (Vec::new(), None);
     for ((name, url), met) in &met {
-        if let Reply::Member(answer) = met
-            && let Some(roster) = Roster::of_answer(answer)
+        if let IdentifyResult::Member(answer) = met
+            && let Some(known_cluster) = KnownCluster::from_response(answer)
         {
-            let known = match roster.has_changed {
-                true => admitted(listed, (name, url), answer, &roster),
-                false => refuse_mismatch(listed, (name, url), answer, &roster).map(|()| roster),
+            let known = match known_cluster.has_changed {
+                true => admitted(listed, (name, url), answer, &known_cluster),
+                false => reject_mismatch(listed, (name, url), answer, &known_cluster).map(|()| known_cluster),
             };
             match known {
-                Ok(roster) => clusters.push((name, roster)),
+                Ok(known_cluster) => clusters.push((name, known_cluster)),
                 Err(why) => refusal = refusal.or(Some(why)),
             }
         }
     }
     // Where members come and go, one may have heard of it later than another.
-    clusters.sort_by_key(|(_, roster)| (!roster.has_changed, !roster.is_founded));
-    let is_expected = clusters.first().is_some_and(|(_, roster)| roster.has_changed);
+    clusters.sort_by_key(|(_, known_cluster)| (!known_cluster.has_changed, !known_cluster.is_founded));
+    let is_expected = clusters.first().is_some_and(|(_, known_cluster)| known_cluster.has_changed);
     if let Some(why) = refusal.filter(|_| !is_expected) {
         return Err(why);
     }
-    if let Some((first, roster)) = clusters.first() {
-        let other = clusters.iter().find(|(_, other)| other.cluster_id != roster.cluster_id);
+    if let Some((first, known_cluster)) = clusters.first() {
+        let other = clusters.iter().find(|(_, other)| other.cluster_id != known_cluster.cluster_id);
         return Ok(match other {
-            None => Next::Join(roster.clone()),
-            Some((other, _)) => Next::Wait(format!(
+            None => AdmissionStep::Join(known_cluster.clone()),
+            Some((other, _)) => AdmissionStep::Wait(format!(
                 "{first} and {other} belong to two clusters with the same members: one was bootstrapped while the other's data directories \
                  were missing; start the servers with the data directories of one cluster"
             )),
@@ -121,16 +125,16 @@ pub fn judge(listed: &MemberList, begins: bool, met: &[Reply]) -> Result<Next, J
 ///
 /// Inventories that number hosts by position reuse names, which etcd allows. braid identifies members and stores by name, so a new
 /// member whose name is taken appends its id.
-pub fn with_registered_names(mut listed: MemberList, met: &[Reply]) -> MemberList {
+pub fn with_registered_names(mut listed: InitialCluster, met: &[IdentifyResult]) -> InitialCluster {
     let own = listed.me().1.clone();
     let expecting = met.iter().find_map(|met| {
-        let Reply::Member(answer) = met else { return None };
-        let roster = Roster::of_answer(answer)?;
-        let id = roster.members.iter().find(|known| known.name.is_empty() && known.url == own)?.id;
-        Some((roster, id))
+        let IdentifyResult::Member(answer) = met else { return None };
+        let known_cluster = KnownCluster::from_response(answer)?;
+        let id = known_cluster.members.iter().find(|known| known.name.is_empty() && known.url == own)?.id;
+        Some((known_cluster, id))
     });
-    let Some((roster, id)) = expecting else { return listed };
-    let others = || roster.members.iter().filter(|known| !known.name.is_empty() && known.url != own);
+    let Some((known_cluster, id)) = expecting else { return listed };
+    let others = || known_cluster.members.iter().filter(|known| !known.name.is_empty() && known.url != own);
     for (name, url) in &mut listed.members {
         if let Some(known) = others().find(|known| known.url == *url) {
             name.clone_from(&known.name);
@@ -143,28 +147,29 @@ pub fn with_registered_names(mut listed: MemberList, met: &[Reply]) -> MemberLis
 
 /// The cluster of somebody who looks for a member where this one is, if it is this one: by its name, or because somebody is
 /// expected at its address. `None`: another one had the address before.
-pub fn cluster_of_caller(listed: &MemberList, answer: &MeetResponse) -> Option<Roster> {
-    let roster = Roster::of_answer(answer).filter(|roster| roster.token == listed.token)?;
-    let url = roster.members.iter().find(|known| known.name == answer.name).map(|known| known.url.clone())?;
-    let known = admitted(listed, (&answer.name, &url), answer, &roster).ok()?;
+pub fn cluster_of_caller(listed: &InitialCluster, answer: &MeetResponse) -> Option<KnownCluster> {
+    let known_cluster =
+        KnownCluster::from_response(answer).filter(|known_cluster| known_cluster.token == listed.token)?;
+    let url = known_cluster.members.iter().find(|known| known.name == answer.name).map(|known| known.url.clone())?;
+    let known = admitted(listed, (&answer.name, &url), answer, &known_cluster).ok()?;
     // The flags name this member alone, so they do not say who the others are.
-    Some(Roster { has_changed: true, ..known })
+    Some(KnownCluster { has_changed: true, ..known })
 }
 
-/// Whether somebody else says to be this member, whose folder is of cluster `cluster`: then the folder is a copy.
-pub fn is_duplicate(listed: &MemberList, cluster: ClusterId, met: &Reply) -> bool {
-    matches!(met, Reply::Member(answer) if answer.cluster_id == cluster.0 && answer.name == listed.me().0)
+/// Whether somebody else says to be this member, whose directory is of cluster `cluster`: then the directory is a copy.
+pub fn is_duplicate(listed: &InitialCluster, cluster: ClusterId, met: &IdentifyResult) -> bool {
+    matches!(met, IdentifyResult::Member(answer) if answer.cluster_id == cluster.0 && answer.name == listed.me().0)
 }
 
 /// What follows where nobody who answers has a cluster.
-fn among_new(listed: &MemberList, begins: bool, met: &[(&(String, Url), &Reply)]) -> Next {
+fn among_new(listed: &InitialCluster, begins: bool, met: &[(&(String, Url), &IdentifyResult)]) -> AdmissionStep {
     let silent = met.iter().filter_map(|((name, url), met)| match met {
-        Reply::Unreachable(why) => Some(format!("{name} ({url}): {why}")),
+        IdentifyResult::Unreachable(why) => Some(format!("{name} ({url}): {why}")),
         _ => None,
     });
     let silent: Vec<String> = silent.collect();
     if !silent.is_empty() {
-        return Next::Wait(format!(
+        return AdmissionStep::Wait(format!(
             "the cluster bootstraps when all members of --initial-cluster are up; a member with an empty data directory waits for all of \
              them, or for one that has already bootstrapped; {}",
             silent.join("; ")
@@ -172,21 +177,21 @@ fn among_new(listed: &MemberList, begins: bool, met: &[(&(String, Url), &Reply)]
     }
     let answers = || {
         met.iter().filter_map(|((name, _), met)| match met {
-            Reply::Member(answer) => Some((name.as_str(), answer)),
+            IdentifyResult::Member(answer) => Some((name.as_str(), answer)),
             _ => None,
         })
     };
     if let Some((name, _)) = answers().find(|(name, answer)| !has_same_flags(listed, name, answer)) {
-        return Next::Wait(format!(
+        return AdmissionStep::Wait(format!(
             "{name} was started with a different --initial-cluster or token; use the same on all members"
         ));
     }
     let me = listed.me().0.as_str();
     let first = answers().filter(|(_, answer)| answer.begins).map(|(name, _)| name).chain(begins.then_some(me)).min();
     match first {
-        Some(first) if first == me => Next::Begin,
-        Some(_) => Next::Wait(String::new()),
-        None => Next::Wait(
+        Some(first) if first == me => AdmissionStep::Begin,
+        Some(_) => AdmissionStep::Wait(String::new()),
+        None => AdmissionStep::Wait(
             "no other member of --initial-cluster has bootstrapped the cluster, although --initial-cluster-state is existing"
                 .to_owned(),
         ),
@@ -196,18 +201,18 @@ fn among_new(listed: &MemberList, begins: bool, met: &[(&(String, Url), &Reply)]
 /// The roster of a cluster whose members come and go, if this one is among them. As in etcd, it is known by its URL as long as
 /// it has not been started once, and by its name afterwards.
 fn admitted(
-    listed: &MemberList,
+    listed: &InitialCluster,
     (name, url): (&str, &Url),
     answer: &MeetResponse,
-    roster: &Roster,
-) -> Result<Roster, JoinError> {
+    known_cluster: &KnownCluster,
+) -> Result<KnownCluster, JoinError> {
     let me = listed.me();
-    if roster.members.iter().any(|known| known.name == me.0) {
-        refuse_elsewhere(listed, (name.to_owned(), url.clone()), answer)?;
-        let members = roster.members.iter().filter(|known| !known.name.is_empty()).cloned().collect();
-        return Ok(Roster { members, ..roster.clone() });
+    if known_cluster.members.iter().any(|known| known.name == me.0) {
+        reject_elsewhere(listed, (name.to_owned(), url.clone()), answer)?;
+        let members = known_cluster.members.iter().filter(|known| !known.name.is_empty()).cloned().collect();
+        return Ok(KnownCluster { members, ..known_cluster.clone() });
     }
-    roster.naming(me).ok_or_else(|| JoinError::NotAdded {
+    known_cluster.naming(me).ok_or_else(|| JoinError::NotAdded {
         name: name.to_owned(),
         url: url.clone(),
         me: me.0.clone(),
@@ -215,27 +220,31 @@ fn admitted(
     })
 }
 
-fn refuse_mismatch(
-    listed: &MemberList,
+fn reject_mismatch(
+    listed: &InitialCluster,
     (name, url): (&str, &Url),
     answer: &MeetResponse,
-    roster: &Roster,
+    known_cluster: &KnownCluster,
 ) -> Result<(), JoinError> {
     let (name, url) = (name.to_owned(), url.clone());
     if answer.token != listed.token {
         return Err(JoinError::Token { name, url });
     }
-    if roster.names() != listed.names() {
-        return Err(JoinError::Names { name, url, known: roster.names(), given: listed.names() });
+    if known_cluster.names() != listed.names() {
+        return Err(JoinError::Names { name, url, known: known_cluster.names(), given: listed.names() });
     }
     if answer.name != name {
         return Err(JoinError::Name { name, url, found: answer.name.clone() });
     }
-    refuse_elsewhere(listed, (name, url), answer)
+    reject_elsewhere(listed, (name, url), answer)
 }
 
-/// Refuses a new folder at another address than the others know this member at.
-fn refuse_elsewhere(listed: &MemberList, (name, url): (String, Url), answer: &MeetResponse) -> Result<(), JoinError> {
+/// Rejects a new directory at another address than the others know this member at.
+fn reject_elsewhere(
+    listed: &InitialCluster,
+    (name, url): (String, Url),
+    answer: &MeetResponse,
+) -> Result<(), JoinError> {
     let (me, given) = listed.me();
     let known = answer.members.iter().find(|member| member.name == *me);
     match known.filter(|known| known.peer_addr != given.addr && known.last_addr != given.addr) {
@@ -248,17 +257,16 @@ fn refuse_elsewhere(listed: &MemberList, (name, url): (String, Url), answer: &Me
     }
 }
 
-/// Whether a member with a new folder was started with the same flags.
-fn has_same_flags(listed: &MemberList, name: &str, answer: &MeetResponse) -> bool {
+/// Whether a member with a new directory was started with the same flags.
+fn has_same_flags(listed: &InitialCluster, name: &str, answer: &MeetResponse) -> bool {
     let members = answer.members.iter().map(|member| (member.name.as_str(), member.peer_addr.as_str()));
     let same = members.eq(listed.members.iter().map(|(name, url)| (name.as_str(), url.addr.as_str())));
     same && answer.token == listed.token && answer.name == name
 }
 
-/// Why a member whose folder is of `cluster` cannot go on: so many others are of another one that no majority is left.
-pub fn majority_is_foreign(listed: &MemberList, cluster: ClusterId, met: &[Reply]) -> Option<String> {
-    let is_other =
-        |met: &Reply| matches!(met, Reply::Member(answer) if answer.cluster_id != 0 && answer.cluster_id != cluster.0);
+/// Why a member whose directory is of `cluster` cannot go on: so many others are of another one that no majority is left.
+pub fn majority_is_foreign(listed: &InitialCluster, cluster: ClusterId, met: &[IdentifyResult]) -> Option<String> {
+    let is_other = |met: &IdentifyResult| matches!(met, IdentifyResult::Member(answer) if answer.cluster_id != 0 && answer.cluster_id != cluster.0);
     let others = listed.others().zip(met).filter(|(_, met)| is_other(met));
     let others: Vec<&str> = others.map(|((name, _), _)| name.as_str()).collect();
     (others.len() > (listed.members.len() - 1) / 2).then(|| {
@@ -276,19 +284,19 @@ mod tests {
     use braid_proto::pb::ClusterMember;
 
     use super::*;
-    use crate::cluster::roster::KnownMember;
+    use crate::cluster::known_cluster::KnownMember;
 
-    fn listed(me: usize, members: &[(&str, &str)]) -> MemberList {
+    fn listed(me: usize, members: &[(&str, &str)]) -> InitialCluster {
         let member = |(name, addr): &(&str, &str)| ((*name).to_owned(), Url::of_address((*addr).to_owned()));
-        MemberList { token: "t".to_owned(), members: members.iter().map(member).collect(), are_first: true, me }
+        InitialCluster { token: "t".to_owned(), members: members.iter().map(member).collect(), are_first: true, me }
     }
 
     /// n1, n2 and n3, seen by the first of them.
-    fn three() -> MemberList {
+    fn three() -> InitialCluster {
         listed(0, &[("n1", "a:1"), ("n2", "b:1"), ("n3", "c:1")])
     }
 
-    /// What `name` says, whose folder is of cluster `cluster_id`, or new.
+    /// What `name` says, whose directory is of cluster `cluster_id`, or new.
     fn says(name: &str, cluster_id: u64) -> MeetResponse {
         let id = |at: usize| if cluster_id == 0 { 0 } else { 10 + at as u64 };
         let member = |(at, (name, url)): (usize, (String, Url))| ClusterMember {
@@ -302,18 +310,18 @@ mod tests {
         MeetResponse { name, token, cluster_id, members, begins: true, ..MeetResponse::default() }
     }
 
-    fn met(name: &str, cluster_id: u64) -> Reply {
-        Reply::Member(says(name, cluster_id))
+    fn met(name: &str, cluster_id: u64) -> IdentifyResult {
+        IdentifyResult::Member(says(name, cluster_id))
     }
 
-    fn nobody() -> Reply {
-        Reply::Unreachable("no answer".to_owned())
+    fn nobody() -> IdentifyResult {
+        IdentifyResult::Unreachable("no answer".to_owned())
     }
 
     /// For whom the first one waits.
-    fn waits(met: &[Reply]) -> String {
-        match judge(&three(), true, met) {
-            Ok(Next::Wait(why)) => why,
+    fn waits(met: &[IdentifyResult]) -> String {
+        match decide_admission(&three(), true, met) {
+            Ok(AdmissionStep::Wait(why)) => why,
             other => panic!("it does not wait: {other:?}"),
         }
     }
@@ -321,32 +329,38 @@ mod tests {
     #[test]
     fn the_first_of_all_gives_a_new_cluster_its_id() {
         let new = [met("n2", 0), met("n3", 0)];
-        assert_eq!(judge(&three(), true, &new), Ok(Next::Begin));
+        assert_eq!(decide_admission(&three(), true, &new), Ok(AdmissionStep::Begin));
         assert!(waits(&[met("n2", 0), nobody()]).contains("n3 (http://c:1): no answer"));
-        let second = MemberList { me: 1, ..three() };
-        assert_eq!(judge(&second, true, &[met("n1", 0), met("n3", 0)]), Ok(Next::Wait(String::new())));
+        let second = InitialCluster { me: 1, ..three() };
+        assert_eq!(
+            decide_admission(&second, true, &[met("n1", 0), met("n3", 0)]),
+            Ok(AdmissionStep::Wait(String::new()))
+        );
         // The first one is told that the cluster exists; it is left to the next one.
-        let waiting = Reply::Member(MeetResponse { begins: false, ..says("n1", 0) });
-        assert_eq!(judge(&second, true, &[waiting, met("n3", 0)]), Ok(Next::Begin));
-        assert_eq!(judge(&three(), false, &new), Ok(Next::Wait(String::new())));
-        let other = Reply::Member(MeetResponse { token: "u".to_owned(), ..says("n3", 0) });
+        let waiting = IdentifyResult::Member(MeetResponse { begins: false, ..says("n1", 0) });
+        assert_eq!(decide_admission(&second, true, &[waiting, met("n3", 0)]), Ok(AdmissionStep::Begin));
+        assert_eq!(decide_admission(&three(), false, &new), Ok(AdmissionStep::Wait(String::new())));
+        let other = IdentifyResult::Member(MeetResponse { token: "u".to_owned(), ..says("n3", 0) });
         assert!(waits(&[met("n2", 0), other]).starts_with("n3 was started with a different --initial-cluster"));
     }
 
     #[test]
     fn a_cluster_that_one_knows_is_joined_with_the_ids_that_it_has() {
-        let Ok(Next::Join(roster)) = judge(&three(), true, &[nobody(), met("n3", 7)]) else { panic!("it is let in") };
-        let ids: Vec<u64> = roster.members.iter().map(|member| member.id).collect();
-        assert_eq!((roster.cluster_id, ids), (ClusterId(7), vec![10, 11, 12]));
+        let Ok(AdmissionStep::Join(known_cluster)) = decide_admission(&three(), true, &[nobody(), met("n3", 7)]) else {
+            panic!("it is let in")
+        };
+        let ids: Vec<u64> = known_cluster.members.iter().map(|member| member.id).collect();
+        assert_eq!((known_cluster.cluster_id, ids), (ClusterId(7), vec![10, 11, 12]));
         assert!(waits(&[met("n2", 8), met("n3", 7)]).starts_with("n2 and n3 belong to two clusters"));
     }
 
     #[test]
     fn who_does_not_belong_to_a_cluster_is_told_why() {
         let met = [met("n2", 7), nobody()];
-        let refused =
-            |listed: &MemberList| judge(listed, true, &met).expect_err("it does not belong there").to_string();
-        let other_token = MemberList { token: "u".to_owned(), ..three() };
+        let refused = |listed: &InitialCluster| {
+            decide_admission(listed, true, &met).expect_err("it does not belong there").to_string()
+        };
+        let other_token = InitialCluster { token: "u".to_owned(), ..three() };
         assert!(refused(&other_token).contains("a different --initial-cluster-token"));
         let stranger = listed(2, &[("n2", "b:1"), ("n3", "c:1"), ("n4", "d:1")]);
         assert!(refused(&stranger).contains("cluster of n1, n2, n3, but --initial-cluster has n2, n3, n4"));
@@ -355,8 +369,8 @@ mod tests {
             refused(&elsewhere).contains("has n1 registered at http://a:1, but --initial-cluster has it at http://x:1")
         );
         let exchanged = listed(0, &[("n1", "a:1"), ("n2", "c:1"), ("n3", "b:1")]);
-        let met = [Reply::Member(says("n3", 7)), nobody()];
-        let refused = judge(&exchanged, true, &met).expect_err("the names are swapped").to_string();
+        let met = [IdentifyResult::Member(says("n3", 7)), nobody()];
+        let refused = decide_admission(&exchanged, true, &met).expect_err("the names are swapped").to_string();
         assert!(refused.contains("has n2 at http://c:1, but n3 responds there"), "{refused}");
     }
 
@@ -375,18 +389,21 @@ mod tests {
             last_addr: "e:1".into(),
             ..Default::default()
         });
-        let met = [Reply::Member(answer), nobody()];
+        let met = [IdentifyResult::Member(answer), nobody()];
         // Neither the token nor the rest of the list matters, as in etcd.
-        let new = MemberList { token: "u".to_owned(), ..listed(2, &[("n1", "a:1"), ("n2", "b:1"), ("n4", "d:1")]) };
-        let Ok(Next::Join(roster)) = judge(&new, false, &met[..]) else { panic!("it is let in") };
-        let known: Vec<(&str, u64)> = roster.members.iter().map(|known| (known.name.as_str(), known.id)).collect();
+        let new = InitialCluster { token: "u".to_owned(), ..listed(2, &[("n1", "a:1"), ("n2", "b:1"), ("n4", "d:1")]) };
+        let Ok(AdmissionStep::Join(known_cluster)) = decide_admission(&new, false, &met[..]) else {
+            panic!("it is let in")
+        };
+        let known: Vec<(&str, u64)> =
+            known_cluster.members.iter().map(|known| (known.name.as_str(), known.id)).collect();
         assert_eq!(known, [("n1", 10), ("n2", 11), ("n3", 12), ("n4", 20)]);
-        assert_eq!((roster.token.as_str(), roster.has_changed), ("t", true));
+        assert_eq!((known_cluster.token.as_str(), known_cluster.has_changed), ("t", true));
         let stranger = listed(1, &[("n2", "b:1"), ("n5", "f:1")]);
-        let refused = judge(&stranger, false, &met[..1]).expect_err("nobody expects it").to_string();
+        let refused = decide_admission(&stranger, false, &met[..1]).expect_err("nobody expects it").to_string();
         assert!(refused.contains("etcdctl member add n5 --peer-urls=http://f:1"), "{refused}");
         let elsewhere = listed(0, &[("n1", "x:1"), ("n2", "b:1")]);
-        assert!(judge(&elsewhere, false, &met[..1]).is_err(), "n1 lives at another address");
+        assert!(decide_admission(&elsewhere, false, &met[..1]).is_err(), "n1 lives at another address");
     }
 
     #[test]
@@ -394,24 +411,26 @@ mod tests {
         let mut answer = MeetResponse { has_changed: true, ..says("n1", 7) };
         answer.members[1] =
             ClusterMember { id: 0x2a, name: String::new(), peer_addr: "d:1".into(), last_addr: "d:1".into() };
-        let met = [Reply::Member(answer), nobody()];
+        let met = [IdentifyResult::Member(answer), nobody()];
         let at = |addr: &str| with_registered_names(listed(2, &[("n1", "a:1"), ("n2", "c:1"), ("n3", addr)]), &met);
         assert_eq!(at("d:1"), listed(2, &[("n1", "a:1"), ("n3", "c:1"), ("n3-2a", "d:1")]));
-        let Ok(Next::Join(roster)) = judge(&at("d:1"), false, &met) else { panic!("it is let in") };
-        assert_eq!((roster.members[2].name.as_str(), roster.members[2].id), ("n3-2a", 0x2a));
-        assert!(judge(&at("e:1"), false, &met).is_err(), "this address was not added");
+        let Ok(AdmissionStep::Join(known_cluster)) = decide_admission(&at("d:1"), false, &met) else {
+            panic!("it is let in")
+        };
+        assert_eq!((known_cluster.members[2].name.as_str(), known_cluster.members[2].id), ("n3-2a", 0x2a));
+        assert!(decide_admission(&at("e:1"), false, &met).is_err(), "this address was not added");
     }
 
     #[test]
     fn a_member_alone_belongs_to_those_who_look_for_it() {
         let alone = |name: &str, addr: &str| listed(0, &[(name, addr)]);
-        let Some(roster) = cluster_of_caller(&alone("n1", "a:1"), &says("n2", 7)) else { panic!("it is n1") };
-        let ids: Vec<u64> = roster.members.iter().map(|member| member.id).collect();
-        assert_eq!((roster.cluster_id, ids, roster.has_changed), (ClusterId(7), vec![10, 11, 12], true));
+        let Some(known_cluster) = cluster_of_caller(&alone("n1", "a:1"), &says("n2", 7)) else { panic!("it is n1") };
+        let ids: Vec<u64> = known_cluster.members.iter().map(|member| member.id).collect();
+        assert_eq!((known_cluster.cluster_id, ids, known_cluster.has_changed), (ClusterId(7), vec![10, 11, 12], true));
         assert_eq!(cluster_of_caller(&alone("billing", "a:1"), &says("n2", 7)), None, "n1 had the address before");
         assert_eq!(cluster_of_caller(&alone("n1", "x:1"), &says("n2", 7)), None, "n1 is elsewhere");
         assert_eq!(
-            cluster_of_caller(&MemberList { token: "u".to_owned(), ..alone("n1", "a:1") }, &says("n2", 7)),
+            cluster_of_caller(&InitialCluster { token: "u".to_owned(), ..alone("n1", "a:1") }, &says("n2", 7)),
             None
         );
         assert_eq!(cluster_of_caller(&alone("n1", "a:1"), &says("n2", 0)), None, "it has no cluster itself");
@@ -419,7 +438,7 @@ mod tests {
 
     #[test]
     fn a_folder_waits_while_a_majority_runs_another_cluster() {
-        let alone = |met: &[Reply]| majority_is_foreign(&three(), ClusterId(7), met);
+        let alone = |met: &[IdentifyResult]| majority_is_foreign(&three(), ClusterId(7), met);
         assert!(
             alone(&[met("n2", 8), met("n3", 8)])
                 .is_some_and(|why| why.starts_with("n2 and n3 run a different cluster"))
@@ -431,10 +450,10 @@ mod tests {
 
     #[test]
     fn another_cluster_at_the_addresses_of_those_who_have_left_is_not_waited_for() {
-        let begun = three().begun(ClusterId(7));
+        let begun = three().new_membership(ClusterId(7));
         let stays = |known: &KnownMember| known.name != "n2";
         let members: Vec<KnownMember> = begun.members.iter().filter(|known| stays(known)).cloned().collect();
-        let left = three().with_changes(&Roster { members, has_changed: true, ..begun.clone() });
+        let left = three().with_changes(&KnownCluster { members, has_changed: true, ..begun.clone() });
         assert_eq!(
             left.others().map(|(name, _)| name.as_str()).collect::<Vec<_>>(),
             ["n3"],

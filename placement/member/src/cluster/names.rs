@@ -4,26 +4,26 @@
 use braid_proto::pb::MeetResponse;
 use braid_proto::url::Url;
 
-use super::MemberList;
-use super::admission::Reply;
+use super::InitialCluster;
+use super::admission::IdentifyResult;
 
 /// What a member knows of the others' names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NameLookup {
     All,
     /// More than before: it asks again, with this list.
-    More(MemberList),
+    More(InitialCluster),
     /// It waits; the text says for whom.
     Waits(String),
 }
 
 /// What follows from who was `met` at the addresses of all others, in their order.
-pub fn names(listed: &MemberList, met: &[Reply]) -> NameLookup {
+pub fn names(listed: &InitialCluster, met: &[IdentifyResult]) -> NameLookup {
     if listed.others().all(|(name, _)| !name.is_empty()) {
         return NameLookup::All;
     }
     let answers = met.iter().filter_map(|met| match met {
-        Reply::Member(answer) => Some(answer),
+        IdentifyResult::Member(answer) => Some(answer),
         _ => None,
     });
     if let Some(answer) = answers.clone().find(|answer| answer.cluster_id != 0) {
@@ -39,7 +39,7 @@ pub fn names(listed: &MemberList, met: &[Reply]) -> NameLookup {
     let mut others: Vec<(String, Url)> = listed.others().cloned().collect();
     let mut has_more = false;
     for ((name, _), met) in others.iter_mut().zip(met) {
-        if let Reply::Member(answer) = met
+        if let IdentifyResult::Member(answer) = met
             && name.is_empty()
         {
             name.clone_from(&answer.name);
@@ -57,7 +57,7 @@ pub fn names(listed: &MemberList, met: &[Reply]) -> NameLookup {
         return NameLookup::More(more);
     }
     let silent = listed.others().zip(met).filter_map(|((name, url), met)| match met {
-        Reply::Unreachable(why) if name.is_empty() => Some(format!("{url}: {why}")),
+        IdentifyResult::Unreachable(why) if name.is_empty() => Some(format!("{url}: {why}")),
         _ => None,
     });
     NameLookup::Waits(format!(
@@ -68,7 +68,7 @@ pub fn names(listed: &MemberList, met: &[Reply]) -> NameLookup {
 }
 
 /// The same member among those of a cluster that one of them has told of.
-fn of_cluster(listed: &MemberList, answer: &MeetResponse) -> MemberList {
+fn of_cluster(listed: &InitialCluster, answer: &MeetResponse) -> InitialCluster {
     let (own_name, own) = listed.me();
     let others = answer.members.iter().filter(|member| !member.name.is_empty() && member.name != *own_name);
     let url = |addr: &String| Url { addr: addr.clone(), ..own.clone() };
@@ -86,12 +86,12 @@ mod tests {
     }
 
     /// n1 at a:1, whom DNS has told of b:1 and c:1.
-    fn found() -> MemberList {
-        let alone = MemberList::alone("n1", url("a:1"));
+    fn found() -> InitialCluster {
+        let alone = InitialCluster::alone("n1", url("a:1"));
         alone.at_hosts(&url("a:1"), &[url("c:1"), url("a:1"), url("b:1")])
     }
 
-    fn says(name: &str, cluster_id: u64) -> Reply {
+    fn says(name: &str, cluster_id: u64) -> IdentifyResult {
         let member = |(name, addr): (&str, &str)| ClusterMember {
             name: name.to_owned(),
             peer_addr: addr.to_owned(),
@@ -99,21 +99,21 @@ mod tests {
         };
         // The last one has been added and never been started.
         let members = [("n1", "a:1"), ("n2", "b:1"), ("n3", "c:1"), ("", "d:1")].map(member).to_vec();
-        Reply::Member(MeetResponse { name: name.to_owned(), cluster_id, members, ..MeetResponse::default() })
+        IdentifyResult::Member(MeetResponse { name: name.to_owned(), cluster_id, members, ..MeetResponse::default() })
     }
 
-    fn nobody() -> Reply {
-        Reply::Unreachable("no answer".to_owned())
+    fn nobody() -> IdentifyResult {
+        IdentifyResult::Unreachable("no answer".to_owned())
     }
 
-    fn more(listed: &MemberList, met: &[Reply]) -> MemberList {
+    fn more(listed: &InitialCluster, met: &[IdentifyResult]) -> InitialCluster {
         match names(listed, met) {
             NameLookup::More(listed) => listed,
             other => panic!("nothing new: {other:?}"),
         }
     }
 
-    fn list(listed: &MemberList) -> Vec<(&str, &str)> {
+    fn list(listed: &InitialCluster) -> Vec<(&str, &str)> {
         listed.members.iter().map(|(name, url)| (name.as_str(), url.addr.as_str())).collect()
     }
 
@@ -135,7 +135,7 @@ mod tests {
         let listed = more(&found(), &[nobody(), says("n3", 7)]);
         assert_eq!(list(&listed), [("n1", "a:1"), ("n2", "b:1"), ("n3", "c:1")]);
         // One that has just been added is not among them by its name.
-        let new = MemberList::alone("n4", url("d:1")).at_hosts(&url("d:1"), &[url("c:1"), url("d:1")]);
+        let new = InitialCluster::alone("n4", url("d:1")).at_hosts(&url("d:1"), &[url("c:1"), url("d:1")]);
         assert_eq!(list(&more(&new, &[says("n3", 7)])), [("n1", "a:1"), ("n2", "b:1"), ("n3", "c:1"), ("n4", "d:1")]);
     }
 
@@ -144,7 +144,9 @@ mod tests {
         let only = ClusterMember { name: "n1".to_owned(), peer_addr: "b:1".to_owned(), ..ClusterMember::default() };
         let answer =
             MeetResponse { name: "n1".to_owned(), cluster_id: 7, members: vec![only], ..MeetResponse::default() };
-        let NameLookup::Waits(why) = names(&found(), &[Reply::Member(answer), nobody()]) else { panic!("it is alone") };
+        let NameLookup::Waits(why) = names(&found(), &[IdentifyResult::Member(answer), nobody()]) else {
+            panic!("it is alone")
+        };
         assert!(why.contains("another --name"), "{why}");
     }
 

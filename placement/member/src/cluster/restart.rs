@@ -1,12 +1,12 @@
-//! What a member with a folder makes of its flags. The folder says who it is, and who the others are; flags can only move them.
+//! What a member with a directory makes of its flags. The directory says who it is, and who the others are; flags can only move them.
 //!
 //! | | Comes from |
 //! |---|---|
-//! | Name and token | The folder. Another member's name shows that this is the wrong folder, unless the advertised address is the stored one |
-//! | The others' addresses | `--initial-cluster`, else the folder. Unless this member moves, entries match by address first: inventories renumber hosts |
+//! | Name and token | The directory. Another member's name shows that this is the wrong directory, unless the advertised address is the stored one |
+//! | The others' addresses | `--initial-cluster`, else the directory. Unless this member moves, entries match by address first: inventories renumber hosts |
 //! | Its own address | A flag, else the member list: the address that it last announced, or that `member update` has set since |
 //!
-//! If members have never changed, a stranger in `--initial-cluster` is refused later too. Otherwise servers that have each begun alone,
+//! If members have never changed, a stranger in `--initial-cluster` is rejected later too. Otherwise servers that have each begun alone,
 //! and are then listed together, would serve as several clusters that look like one.
 
 use std::net::{IpAddr, SocketAddr};
@@ -16,13 +16,13 @@ use futures::future::join_all;
 use tokio::net::UdpSocket;
 use tracing::warn;
 
-use super::roster::{AddressUpdate, KnownMember, Roster};
-use super::{Member, MemberList, MembershipError, advertised, dialled, entries};
-use crate::Settings;
+use super::known_cluster::{AddressUpdate, KnownCluster, KnownMember};
+use super::{InitialCluster, MembershipEntry, MembershipError, advertised, entries, local_dial_url};
+use crate::MemberSettings;
 
-/// Gives `settings` the name and the roster of their folder, unless they are meant for another member.
-pub fn continue_as(settings: &mut Settings, name: &str, roster: Roster) {
-    let is_member = |name: &str| roster.members.iter().any(|known| known.name == name);
+/// Gives `settings` the name and the roster of their directory, unless they are meant for another member.
+pub fn continue_as(settings: &mut MemberSettings, name: &str, known_cluster: KnownCluster) {
+    let is_member = |name: &str| known_cluster.members.iter().any(|known| known.name == name);
     if !is_member(name) {
         return;
     }
@@ -32,27 +32,30 @@ pub fn continue_as(settings: &mut Settings, name: &str, roster: Roster) {
         let is_listed = |name: &str| entries.iter().any(|(listed, _)| listed == name);
         // Its entry is under the name that is ignored.
         let Ok(own) = advertised(settings, &entries) else { return };
-        let has_stored_url = roster.members.iter().any(|known| known.name == name && Some(&known.url) == own.as_ref());
+        let has_stored_url =
+            known_cluster.members.iter().any(|known| known.name == name && Some(&known.url) == own.as_ref());
         if !has_stored_url && (is_member(&settings.name) || is_listed(&settings.name) && is_listed(name)) {
             return;
         }
         // These flags describe another cluster.
-        let is_known = |(name, url): &(String, Url)| is_member(name) || roster.members.iter().any(|it| it.url == *url);
-        if entries.len() > 1 && !entries.iter().any(is_known) || uses_discovery(settings) && began_alone(&roster) {
+        let is_known =
+            |(name, url): &(String, Url)| is_member(name) || known_cluster.members.iter().any(|it| it.url == *url);
+        if entries.len() > 1 && !entries.iter().any(is_known) || uses_discovery(settings) && began_alone(&known_cluster)
+        {
             return;
         }
         settings.initial_advertise_peer_urls = Vec::from_iter(own);
         settings.ignored_name = Some(std::mem::replace(&mut settings.name, name.to_owned()));
     }
-    settings.roster = Some(roster);
+    settings.known_cluster = Some(known_cluster);
 }
 
 /// Whether the cluster has never had another member.
-pub(crate) fn began_alone(roster: &Roster) -> bool {
-    roster.members.len() == 1 && !roster.has_changed
+pub(crate) fn began_alone(known_cluster: &KnownCluster) -> bool {
+    known_cluster.members.len() == 1 && !known_cluster.has_changed
 }
 
-fn uses_discovery(settings: &Settings) -> bool {
+fn uses_discovery(settings: &MemberSettings) -> bool {
     settings.has_discovery_endpoints || settings.discovery_srv.is_some()
 }
 
@@ -61,8 +64,8 @@ fn uses_discovery(settings: &Settings) -> bool {
 /// An update applies unless the member does not listen there yet. It overrides a flag whose address it has replaced, because those flags
 /// are never edited for etcd. `--initial-advertise-peer-urls` stays in effect while the machine has only the old address.
 pub(crate) async fn current_url(
-    settings: &Settings,
-    me: &Member,
+    settings: &MemberSettings,
+    me: &MembershipEntry,
     updates: Vec<AddressUpdate>,
 ) -> Result<Url, MembershipError> {
     let is_given = advertised(settings, &entries(settings)?)?.is_some_and(|given| given == me.url);
@@ -88,7 +91,7 @@ pub(crate) async fn current_url(
 }
 
 /// Like [`has_left`], but accepts two spellings of one address.
-pub(crate) async fn listens_elsewhere(settings: &Settings, url: &Url) -> bool {
+pub(crate) async fn listens_elsewhere(settings: &MemberSettings, url: &Url) -> bool {
     if !has_left(url, &settings.listen_peer_urls) {
         return false;
     }
@@ -98,7 +101,7 @@ pub(crate) async fn listens_elsewhere(settings: &Settings, url: &Url) -> bool {
 }
 
 /// Whether `url` leads to one of the member's listeners without any forwarding.
-async fn listens_at(settings: &Settings, url: &Url) -> bool {
+async fn listens_at(settings: &MemberSettings, url: &Url) -> bool {
     let (there, is_local) = (addresses(url).await, is_here(url).await);
     let listeners = join_all(settings.listen_peer_urls.iter().map(addresses)).await;
     listeners.iter().flatten().any(|here| {
@@ -124,50 +127,50 @@ pub(crate) async fn addresses(url: &Url) -> Vec<SocketAddr> {
     }
 }
 
-/// The members of `roster`, where the flags have them: this one at `given`, the others at their `entries`.
+/// The members of `known_cluster`, where the flags have them: this one at `given`, the others at their `entries`.
 pub(super) fn members(
-    settings: &Settings,
-    roster: &Roster,
+    settings: &MemberSettings,
+    known_cluster: &KnownCluster,
     given: Option<Url>,
     entries: &[(String, Url)],
-) -> MemberList {
-    // Folders have addresses without TLS.
+) -> InitialCluster {
+    // Directories have addresses without TLS.
     let saved = |known: &KnownMember| Url { addr: known.url.addr.clone(), ..settings.listen_peer_urls[0].clone() };
-    let (own, others): (Vec<_>, Vec<_>) = roster.members.iter().partition(|known| known.name == settings.name);
+    let (own, others): (Vec<_>, Vec<_>) = known_cluster.members.iter().partition(|known| known.name == settings.name);
     // If others have really taken over each other's addresses, they find this member at its old one, and announce theirs.
     let stays = given.as_ref().is_none_or(|url| *url == own[0].url);
     let listed = |known: &KnownMember| {
         let by_url = entries.iter().find(|(_, url)| stays && *url == known.url);
-        let is_taken = |url: &Url| stays && roster.members.iter().any(|other| other.url == *url);
+        let is_taken = |url: &Url| stays && known_cluster.members.iter().any(|other| other.url == *url);
         let by_name = entries.iter().find(|(name, url)| *name == known.name && !url.is_wildcard() && !is_taken(url));
         (known.name.clone(), by_url.or(by_name).map_or_else(|| saved(known), |(_, url)| url.clone()))
     };
     let mut members: Vec<(String, Url)> = others.into_iter().map(listed).collect();
     let own = own_url(settings, given, saved(own[0]), &members);
     members.push((settings.name.clone(), own));
-    if !roster.has_changed {
+    if !known_cluster.has_changed {
         let is_known = |(name, url): &&(String, Url)| {
             Some(name) == settings.ignored_name.as_ref()
-                || roster.members.iter().any(|known| known.name == *name || known.url == *url)
+                || known_cluster.members.iter().any(|known| known.name == *name || known.url == *url)
         };
         members.extend(entries.iter().filter(|entry| !is_known(entry)).cloned());
     }
     members.sort();
     let me = members.iter().position(|(name, _)| *name == settings.name).expect("it was added");
-    MemberList { token: roster.token.clone(), members, are_first: !roster.has_changed, me }
+    InitialCluster { token: known_cluster.token.clone(), members, are_first: !known_cluster.has_changed, me }
 }
 
 /// The address of the member by its flags, which was `saved` the last time. [`current_url`] has the last word.
-fn own_url(settings: &Settings, given: Option<Url>, saved: Url, others: &[(String, Url)]) -> Url {
+fn own_url(settings: &MemberSettings, given: Option<Url>, saved: Url, others: &[(String, Url)]) -> Url {
     let listens = &settings.listen_peer_urls;
     // Such a member may never have had a flag for its address, or has no cluster in which to update it.
     let begins_unlisted = others.is_empty() || uses_discovery(settings) || settings.force_new_cluster;
     let wanted = match given.filter(|url| !url.is_wildcard()) {
         Some(given) => given,
-        None if begins_unlisted && has_left(&saved, listens) => dialled(&listens[0]),
+        None if begins_unlisted && has_left(&saved, listens) => local_dial_url(&listens[0]),
         None => return saved,
     };
-    // etcd's sample configuration has `localhost`, and etcd reads it only for an empty folder.
+    // etcd's sample configuration has `localhost`, and etcd reads it only for an empty directory.
     let is_cut_off = is_loopback(&wanted) && others.iter().any(|(_, url)| !is_loopback(url));
     if is_cut_off && !is_loopback(&saved) { saved } else { wanted }
 }
@@ -181,7 +184,7 @@ fn has_left(saved: &Url, listens: &[Url]) -> bool {
         has_host && port(url) == port(saved)
     };
     let is_comparable = ip(saved).is_some() || listens.iter().all(|url| ip(url).is_none());
-    let is_replaced = is_loopback(saved) || is_comparable && !is_loopback(&dialled(&listens[0]));
+    let is_replaced = is_loopback(saved) || is_comparable && !is_loopback(&local_dial_url(&listens[0]));
     is_replaced && !listens.iter().any(serves)
 }
 
@@ -203,23 +206,23 @@ mod tests {
 
     const THREE: &str = "n1=http://10.0.0.1:1,n2=http://10.0.0.2:1,n3=http://10.0.0.3:1";
 
-    /// The folder of n1, in a cluster that began with these members.
-    fn folder(members: &str) -> Roster {
+    /// The directory of n1, in a cluster that began with these members.
+    fn folder(members: &str) -> KnownCluster {
         let flags = format!("--name n1 --initial-cluster {members} --initial-cluster-token first");
-        MemberList::of(&Settings::of_flags(&flags)).expect("correct flags").begun(ClusterId(7))
+        InitialCluster::of(&MemberSettings::of_flags(&flags)).expect("correct flags").new_membership(ClusterId(7))
     }
 
-    fn restarted(roster: &Roster, flags: &str) -> MemberList {
-        let mut settings = Settings::of_flags(&format!("--name n1 {flags}"));
-        continue_as(&mut settings, "n1", roster.clone());
-        MemberList::of(&settings).expect(flags)
+    fn restarted(known_cluster: &KnownCluster, flags: &str) -> InitialCluster {
+        let mut settings = MemberSettings::of_flags(&format!("--name n1 {flags}"));
+        continue_as(&mut settings, "n1", known_cluster.clone());
+        InitialCluster::of(&settings).expect(flags)
     }
 
     #[test]
     fn what_no_flag_says_comes_from_the_folder() {
         let renamed = THREE.replace("n1", "a").replace("n2", "b");
         for has_changed in [false, true] {
-            let roster = Roster { has_changed, ..folder(THREE) };
+            let known_cluster = KnownCluster { has_changed, ..folder(THREE) };
             for flags in [
                 "",
                 "--listen-peer-urls http://0.0.0.0:1",
@@ -233,10 +236,10 @@ mod tests {
                 &format!("--name 4f2a --initial-cluster {THREE}"),
                 &format!("--name a --initial-cluster {renamed}"),
             ] {
-                let listed = restarted(&roster, flags);
-                let membership = Membership::new(&listed, &roster).expect(flags);
+                let listed = restarted(&known_cluster, flags);
+                let membership = Membership::new(&listed, &known_cluster).expect(flags);
                 assert_eq!((membership.me().name.as_str(), listed.token.as_str()), ("n1", "first"), "{flags}");
-                let known = roster.members.iter().map(|known| (known.id, &known.url));
+                let known = known_cluster.members.iter().map(|known| (known.id, &known.url));
                 assert!(membership.members.iter().map(|member| (member.id, &member.url)).eq(known), "{flags}");
                 assert_eq!(listed.first_members(), (!has_changed).then_some(3));
             }
@@ -248,12 +251,12 @@ mod tests {
     #[test]
     fn renumbered_members_keep_their_names_and_addresses() {
         for has_changed in [false, true] {
-            let roster = Roster { has_changed, ..folder(THREE) };
+            let known_cluster = KnownCluster { has_changed, ..folder(THREE) };
             for [a, b, c] in [["n3", "n1", "n2"], ["n1", "n3", "n2"], ["n4", "n1", "n2"]] {
                 let all = format!("{a}=http://10.0.0.1:1,{b}=http://10.0.0.2:1,{c}=http://10.0.0.3:1");
-                let listed = restarted(&roster, &format!("--name {a} --initial-cluster {all}"));
-                assert_eq!(listed, restarted(&roster, ""), "{all}");
-                assert_eq!(Membership::new(&listed, &roster).expect("it starts").me().name, "n1");
+                let listed = restarted(&known_cluster, &format!("--name {a} --initial-cluster {all}"));
+                assert_eq!(listed, restarted(&known_cluster, ""), "{all}");
+                assert_eq!(Membership::new(&listed, &known_cluster).expect("it starts").me().name, "n1");
             }
         }
     }
@@ -269,7 +272,7 @@ mod tests {
             let flags = format!("--listen-peer-urls http://0.0.0.0:1 --initial-advertise-peer-urls http://{old}");
             let membership = Membership::alone(ClusterId(7), "n1", Url::of_address(old.to_owned()));
             let update = AddressUpdate { addr: new.to_owned(), replaced: [old.to_owned()].into() };
-            let url = current_url(&Settings::of_flags(&flags), membership.me(), vec![update]).await.unwrap();
+            let url = current_url(&MemberSettings::of_flags(&flags), membership.me(), vec![update]).await.unwrap();
             assert_eq!(url.addr, if moves { new } else { old });
         }
     }
@@ -317,9 +320,9 @@ mod tests {
             "--name n2",
             "--name n4 --initial-cluster n1=http://10.0.0.1:1,n4=http://10.0.0.4:1",
         ] {
-            let mut settings = Settings::of_flags(flags);
+            let mut settings = MemberSettings::of_flags(flags);
             continue_as(&mut settings, "n1", folder(THREE));
-            assert!(settings.name != "n1" && settings.roster.is_none(), "{flags}");
+            assert!(settings.name != "n1" && settings.known_cluster.is_none(), "{flags}");
         }
     }
 
@@ -329,7 +332,7 @@ mod tests {
         let listed = restarted(&alone, &format!("--initial-cluster {THREE}"));
         let refused = Membership::new(&listed, &alone).expect_err("n2 and n3 are strangers").to_string();
         assert!(refused.contains("of n1, but --initial-cluster has n1, n2, n3"), "{refused}");
-        let shrunk = Roster { has_changed: true, ..alone };
+        let shrunk = KnownCluster { has_changed: true, ..alone };
         assert_eq!(restarted(&shrunk, &format!("--initial-cluster {THREE}")).members.len(), 1, "they have left");
     }
 
@@ -337,7 +340,7 @@ mod tests {
     fn a_member_that_began_alone_gets_no_new_name_for_discovery() {
         for flags in ["--discovery-srv x", "--discovery-endpoints http://a:1 --discovery-token t"] {
             for (members, expect) in [("n1=http://10.0.0.1:1", "other"), (THREE, "n1")] {
-                let mut settings = Settings::of_flags(&format!("--name other {flags}"));
+                let mut settings = MemberSettings::of_flags(&format!("--name other {flags}"));
                 continue_as(&mut settings, "n1", folder(members));
                 assert_eq!(settings.name, expect, "{flags} with a folder of {members}");
             }
@@ -363,10 +366,11 @@ mod tests {
             (old, false, new, "", None),
             (old, true, third, "", None),
         ] {
-            let roster = folder(&THREE.replace(old, saved));
-            let mut settings = Settings::of_flags(&format!("--name n1 --listen-peer-urls http://{listens} {flags}"));
-            continue_as(&mut settings, "n1", roster.clone());
-            let membership = Membership::new(&MemberList::of(&settings).unwrap(), &roster).unwrap();
+            let known_cluster = folder(&THREE.replace(old, saved));
+            let mut settings =
+                MemberSettings::of_flags(&format!("--name n1 --listen-peer-urls http://{listens} {flags}"));
+            continue_as(&mut settings, "n1", known_cluster.clone());
+            let membership = Membership::new(&InitialCluster::of(&settings).unwrap(), &known_cluster).unwrap();
             let update = is_updated.then(|| AddressUpdate { addr: new.to_owned(), replaced: [old.to_owned()].into() });
             let url = current_url(&settings, membership.me(), Vec::from_iter(update)).await;
             assert_eq!(url.ok().map(|url| url.addr).as_deref(), expect, "{saved}, {is_updated}, {listens}, {flags}");

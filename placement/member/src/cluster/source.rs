@@ -2,10 +2,10 @@
 
 use thiserror::Error;
 
-use crate::Settings;
+use crate::MemberSettings;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source<'a> {
+pub enum DiscoverySource<'a> {
     /// `--initial-cluster` lists them, or there are none.
     Flags,
     /// They register in a running etcd or braid.
@@ -22,7 +22,7 @@ pub enum Source<'a> {
 }
 
 #[derive(Debug, Error, PartialEq, Eq)]
-pub enum SourceError {
+pub enum DiscoverySourceError {
     #[error("{0} and {1} both define the members; specify only one")]
     Both(&'static str, &'static str),
     #[error("{given} requires {missing}; specify both or neither")]
@@ -35,10 +35,10 @@ const TOKEN: &str = "--discovery-token";
 const RECORDS: &str = "--discovery-srv";
 const SERVICE: &str = "--discovery-srv-name";
 
-impl<'a> Source<'a> {
+impl<'a> DiscoverySource<'a> {
     /// Reads the flags of a placement member.
-    pub fn of(settings: &'a Settings) -> Result<Self, SourceError> {
-        let half = |given, missing| Err(SourceError::Half { given, missing });
+    pub fn of(settings: &'a MemberSettings) -> Result<Self, DiscoverySourceError> {
+        let half = |given, missing| Err(DiscoverySourceError::Half { given, missing });
         let registry = match (&settings.discovery_token, settings.has_discovery_endpoints) {
             (Some(token), true) => Some(Self::Registry { token }),
             (Some(_), false) => return half(TOKEN, ENDPOINTS),
@@ -52,9 +52,9 @@ impl<'a> Source<'a> {
             (None, None) => None,
         };
         match (settings.initial_cluster.is_some(), registry, records) {
-            (true, Some(_), _) => Err(SourceError::Both(LISTED, ENDPOINTS)),
-            (true, _, Some(_)) => Err(SourceError::Both(LISTED, RECORDS)),
-            (_, Some(_), Some(_)) => Err(SourceError::Both(ENDPOINTS, RECORDS)),
+            (true, Some(_), _) => Err(DiscoverySourceError::Both(LISTED, ENDPOINTS)),
+            (true, _, Some(_)) => Err(DiscoverySourceError::Both(LISTED, RECORDS)),
+            (_, Some(_), Some(_)) => Err(DiscoverySourceError::Both(ENDPOINTS, RECORDS)),
             (_, registry, records) => Ok(registry.or(records).unwrap_or(Self::Flags)),
         }
     }

@@ -32,14 +32,14 @@ const PACKET_BYTES: usize = 4096;
 
 /// Who is asked.
 #[derive(Debug)]
-pub struct Resolver {
+pub struct SrvResolver {
     servers: Vec<SocketAddr>,
     config: Config,
 }
 
 /// Where a service is, by a record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Service {
+pub struct SrvTarget {
     /// The host, without a dot at its end.
     pub host: String,
     pub port: u16,
@@ -51,14 +51,14 @@ pub enum DnsError {
     #[error("cannot read {CONFIG}: {0}")]
     Config(io::Error),
     #[error("cannot look up {name} in DNS: {server}: {fault}")]
-    Unanswered { name: String, server: SocketAddr, fault: Fault },
+    Unanswered { name: String, server: SocketAddr, fault: DnsQueryError },
 }
 
 /// Why a server has not answered a question.
 #[derive(Debug, Error)]
-pub enum Fault {
+pub enum DnsQueryError {
     #[error("no response within {0:?}")]
-    Silent(Duration),
+    TimedOut(Duration),
     #[error("{0}")]
     Unreachable(#[from] io::Error),
     #[error("{0}")]
@@ -68,15 +68,15 @@ pub enum Fault {
 }
 
 /// What a packet says.
-enum Answer {
-    Services(Vec<Service>),
+enum DnsResponse {
+    Services(Vec<SrvTarget>),
     /// There are more than it could hold.
-    Cut,
+    Truncated,
     /// It belongs to another question.
     Stray,
 }
 
-impl Resolver {
+impl SrvResolver {
     pub fn of_machine() -> Result<Self, DnsError> {
         let text = match std::fs::read(CONFIG) {
             // Without the file the machine asks itself, as with one that names no server.
@@ -90,7 +90,7 @@ impl Resolver {
     }
 
     /// The records of `name`; none if there are none.
-    pub async fn services(&self, name: &str) -> Result<Vec<Service>, DnsError> {
+    pub async fn services(&self, name: &str) -> Result<Vec<SrvTarget>, DnsError> {
         let mut unanswered = None;
         for name in self.names(name) {
             match self.services_of(&name).await {
@@ -115,13 +115,13 @@ impl Resolver {
         names
     }
 
-    async fn services_of(&self, name: &str) -> Result<Vec<Service>, DnsError> {
+    async fn services_of(&self, name: &str) -> Result<Vec<SrvTarget>, DnsError> {
         let time_limit = Duration::from_secs(u64::from(self.config.timeout.max(1)));
         let rounds = (0..self.config.attempts.max(1)).flat_map(|_| &self.servers);
         let mut unanswered = None;
         for server in rounds {
-            let asked = tokio::time::timeout(time_limit, ask(*server, name)).await;
-            match asked.unwrap_or(Err(Fault::Silent(time_limit))) {
+            let asked = tokio::time::timeout(time_limit, query_server(*server, name)).await;
+            match asked.unwrap_or(Err(DnsQueryError::TimedOut(time_limit))) {
                 Ok(services) => return Ok(services),
                 Err(fault) => unanswered = Some(DnsError::Unanswered { name: name.to_owned(), server: *server, fault }),
             }
@@ -159,9 +159,9 @@ fn address(text: &str) -> Option<SocketAddr> {
     Some(behind.unwrap_or_else(|| SocketAddr::new(ip, PORT)))
 }
 
-async fn ask(server: SocketAddr, name: &str) -> Result<Vec<Service>, Fault> {
+async fn query_server(server: SocketAddr, name: &str) -> Result<Vec<SrvTarget>, DnsQueryError> {
     let id = world::random_u64() as u16;
-    let question = question(id, name)?;
+    let question = encode_query(id, name)?;
     let any: SocketAddr =
         if server.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
     let socket = UdpSocket::bind(any).await?;
@@ -171,26 +171,26 @@ async fn ask(server: SocketAddr, name: &str) -> Result<Vec<Service>, Fault> {
     loop {
         let length = socket.recv(&mut packet).await?;
         match read(id, &packet[..length])? {
-            Answer::Services(services) => return Ok(services),
-            Answer::Cut => return ask_over_tcp(server, id, &question).await,
-            Answer::Stray => {}
+            DnsResponse::Services(services) => return Ok(services),
+            DnsResponse::Truncated => return query_over_tcp(server, id, &question).await,
+            DnsResponse::Stray => {}
         }
     }
 }
 
-async fn ask_over_tcp(server: SocketAddr, id: u16, question: &[u8]) -> Result<Vec<Service>, Fault> {
+async fn query_over_tcp(server: SocketAddr, id: u16, question: &[u8]) -> Result<Vec<SrvTarget>, DnsQueryError> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(question.len()).expect("names are short");
     stream.write_all(&[&length.to_be_bytes(), question].concat()).await?;
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
     match read(id, &answer)? {
-        Answer::Services(services) => Ok(services),
-        Answer::Cut | Answer::Stray => Err(SimpleDnsError::InsufficientData.into()),
+        DnsResponse::Services(services) => Ok(services),
+        DnsResponse::Truncated | DnsResponse::Stray => Err(SimpleDnsError::InsufficientData.into()),
     }
 }
 
-fn question(id: u16, name: &str) -> Result<Vec<u8>, SimpleDnsError> {
+fn encode_query(id: u16, name: &str) -> Result<Vec<u8>, SimpleDnsError> {
     let mut packet = Packet::new_query(id);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
     let (kind, class) = (QTYPE::TYPE(TYPE::SRV), QCLASS::CLASS(CLASS::IN));
@@ -198,27 +198,27 @@ fn question(id: u16, name: &str) -> Result<Vec<u8>, SimpleDnsError> {
     packet.build_bytes_vec()
 }
 
-fn read(id: u16, packet: &[u8]) -> Result<Answer, Fault> {
+fn read(id: u16, packet: &[u8]) -> Result<DnsResponse, DnsQueryError> {
     if header_buffer::id(packet)? != id || !header_buffer::has_flags(packet, PacketFlag::RESPONSE)? {
-        return Ok(Answer::Stray);
+        return Ok(DnsResponse::Stray);
     }
     // Its end may be missing, so that the rest cannot be read.
     if header_buffer::has_flags(packet, PacketFlag::TRUNCATION)? {
-        return Ok(Answer::Cut);
+        return Ok(DnsResponse::Truncated);
     }
     let packet = Packet::parse(packet)?;
     match packet.rcode() {
         RCODE::NoError => {}
-        RCODE::NameError => return Ok(Answer::Services(Vec::new())),
-        other => return Err(Fault::Refused(other)),
+        RCODE::NameError => return Ok(DnsResponse::Services(Vec::new())),
+        other => return Err(DnsQueryError::Refused(other)),
     }
     let service = |record: &simple_dns::ResourceRecord| match &record.rdata {
         // A dot alone says that the service is not there.
-        RData::SRV(found) => Some(Service { host: found.target.to_string(), port: found.port }),
+        RData::SRV(found) => Some(SrvTarget { host: found.target.to_string(), port: found.port }),
         _ => None,
     };
     let services = packet.answers.iter().filter_map(service).filter(|service| !service.host.is_empty());
-    Ok(Answer::Services(services.collect()))
+    Ok(DnsResponse::Services(services.collect()))
 }
 
 #[cfg(test)]
@@ -234,7 +234,7 @@ pub mod tests {
     use super::*;
 
     /// Records by their name.
-    pub type Zone = BTreeMap<String, Vec<Service>>;
+    pub type Zone = BTreeMap<String, Vec<SrvTarget>>;
 
     /// What a DNS server with these records answers; `room`: bytes that its answer may have.
     fn answer(zone: &Zone, question: &[u8], room: usize) -> Vec<u8> {
@@ -243,7 +243,7 @@ pub mod tests {
         let mut reply = question.clone().into_reply();
         match zone.get(&name) {
             Some(services) if services.is_empty() => *reply.rcode_mut() = RCODE::ServerFailure,
-            Some(services) => reply.answers.extend(services.iter().map(|Service { host, port }| {
+            Some(services) => reply.answers.extend(services.iter().map(|SrvTarget { host, port }| {
                 let target = Name::new(host).expect("a name");
                 let record = SRV { priority: 0, weight: 0, port: *port, target };
                 ResourceRecord::new(Name::new(&name).expect("a name"), CLASS::IN, 60, RData::SRV(record))
@@ -272,7 +272,7 @@ pub mod tests {
     }
 
     /// A DNS server on this machine, and a resolver that asks nobody else. It lives as long as the test.
-    pub async fn serving(zone: Zone, config: &str) -> Resolver {
+    pub async fn serving(zone: Zone, config: &str) -> SrvResolver {
         let (packets, streams) = same_port().await;
         let server = packets.local_addr().expect("it is bound");
         let zone = Arc::new(zone);
@@ -292,11 +292,11 @@ pub mod tests {
                 stream.write_all(&answer).await.expect("it is sent");
             }
         });
-        Resolver { servers: vec![server], config: Config::parse(config).expect("a configuration") }
+        SrvResolver { servers: vec![server], config: Config::parse(config).expect("a configuration") }
     }
 
-    fn services(count: u16) -> Vec<Service> {
-        (1..=count).map(|port| Service { host: format!("host-{port}.example.com"), port }).collect()
+    fn services(count: u16) -> Vec<SrvTarget> {
+        (1..=count).map(|port| SrvTarget { host: format!("host-{port}.example.com"), port }).collect()
     }
 
     #[test]

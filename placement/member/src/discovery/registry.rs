@@ -14,7 +14,7 @@ use braid_placement::MEMBERS_MAX;
 use braid_proto::url::Url;
 use thiserror::Error;
 
-use crate::cluster::Names;
+use crate::cluster::MemberNames;
 use crate::hash::stable;
 
 /// Where etcd's members look.
@@ -22,14 +22,14 @@ const ROOT: &str = "/_etcd/registry";
 
 /// The place of one new cluster.
 #[derive(Clone, Debug)]
-pub struct Registry {
+pub struct DiscoveryRegistry {
     /// `--discovery-token`.
     token: String,
 }
 
-/// A key below [`Registry::folder`].
+/// A key below [`DiscoveryRegistry::prefix`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct DiscoveryEntry {
     /// The whole key.
     pub key: String,
     pub value: String,
@@ -38,7 +38,7 @@ pub struct Entry {
 
 /// What a member does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum DiscoveryStep {
     /// It puts this key and looks again: another one may have been faster.
     Register {
         key: String,
@@ -64,7 +64,7 @@ pub enum RegistryError {
         "--discovery-token {token}: this cluster is full: {members}; to add this one, use etcdctl member add there and start it with the \
          settings printed; a new cluster needs a new token"
     )]
-    Full { token: String, members: Names },
+    Full { token: String, members: MemberNames },
     #[error(
         "{url} is registered as {name}, and the cluster of --discovery-token {token} is full; start this one with --name {name}, or with \
          another token"
@@ -90,49 +90,54 @@ pub enum RegistryError {
     Name(String),
 }
 
-struct Registered<'a> {
-    entry: &'a Entry,
+struct RegisteredMember<'a> {
+    entry: &'a DiscoveryEntry,
     name: &'a str,
     url: &'a str,
 }
 
-impl Registry {
+impl DiscoveryRegistry {
     /// The one of `--discovery-token`.
     pub fn new(token: &str) -> Self {
         Self { token: token.to_owned() }
     }
 
     /// What all keys begin with.
-    pub fn folder(&self) -> String {
+    pub fn prefix(&self) -> String {
         // As etcd joins paths: a slash too many is none.
         let parts = ROOT.split('/').chain(self.token.split('/')).filter(|part| !part.is_empty());
         parts.fold(String::new(), |path, part| path + "/" + part) + "/"
     }
 
     fn size_key(&self) -> String {
-        self.folder() + "_config/size"
+        self.prefix() + "_config/size"
     }
 
-    fn members_folder(&self) -> String {
-        self.folder() + "members/"
+    fn members_prefix(&self) -> String {
+        self.prefix() + "members/"
     }
 
     fn key_of(&self, url: &Url) -> String {
-        format!("{}{:x}", self.members_folder(), stable([self.token.as_str(), url.addr.as_str()]))
+        format!("{}{:x}", self.members_prefix(), stable([self.token.as_str(), url.addr.as_str()]))
     }
 
-    /// What follows for `me` from everything below [`Self::folder`]. `has_registered`: it has put its key since it was
+    /// What follows for `me` from everything below [`Self::prefix`]. `has_registered`: it has put its key since it was
     /// started.
-    pub fn judge(&self, me: &(String, Url), has_registered: bool, entries: &[Entry]) -> Result<Next, RegistryError> {
+    pub fn next_step(
+        &self,
+        me: &(String, Url),
+        has_registered: bool,
+        entries: &[DiscoveryEntry],
+    ) -> Result<DiscoveryStep, RegistryError> {
         let size = self.size(entries)?;
         let members = self.members(entries, size);
         let is_full = members.len() == size;
         let own_key = self.key_of(&me.1);
         let own = members.iter().find(|member| member.entry.key == own_key);
 
-        refuse_duplicate_name(me, own, &members)?;
+        reject_duplicate_name(me, own, &members)?;
         if is_full && own.is_none() {
-            let members = Names::of(members.iter().map(|member| member.name));
+            let members = MemberNames::of(members.iter().map(|member| member.name));
             return Err(RegistryError::Full { token: self.token.clone(), members });
         }
         let read = members.iter().map(|member| member.read(&me.1)).collect::<Result<Vec<_>, _>>()?;
@@ -147,13 +152,13 @@ impl Registry {
             }
             Some(own) if own.name == me.0 => {}
             _ if me.0.contains(['=', ',']) => return Err(RegistryError::Name(me.0.clone())),
-            _ => return Ok(Next::Register { key: own_key, value: format!("{}={}", me.0, me.1) }),
+            _ => return Ok(DiscoveryStep::Register { key: own_key, value: format!("{}={}", me.0, me.1) }),
         }
         Ok(self.among_registered(size, read))
     }
 
     /// How many members the cluster has.
-    pub fn size(&self, entries: &[Entry]) -> Result<usize, RegistryError> {
+    pub fn size(&self, entries: &[DiscoveryEntry]) -> Result<usize, RegistryError> {
         let key = self.size_key();
         let Some(entry) = entries.iter().find(|entry| entry.key == key) else {
             return Err(RegistryError::NoSize { token: self.token.clone(), key });
@@ -163,45 +168,45 @@ impl Registry {
     }
 
     /// Those who belong to the cluster, in the order in which they have come. As in etcd, what says no name is passed over.
-    fn members<'a>(&self, entries: &'a [Entry], size: usize) -> Vec<Registered<'a>> {
-        let folder = self.members_folder();
-        let registered = entries.iter().filter(|entry| entry.key.starts_with(&folder)).filter_map(|entry| {
+    fn members<'a>(&self, entries: &'a [DiscoveryEntry], size: usize) -> Vec<RegisteredMember<'a>> {
+        let data_dir = self.members_prefix();
+        let registered = entries.iter().filter(|entry| entry.key.starts_with(&data_dir)).filter_map(|entry| {
             let (name, url) = entry.value.trim().split_once('=')?;
-            Some(Registered { entry, name, url })
+            Some(RegisteredMember { entry, name, url })
         });
-        let mut members: Vec<Registered> = registered.collect();
+        let mut members: Vec<RegisteredMember> = registered.collect();
         members.sort_by_key(|member| member.entry.created);
         members.truncate(size);
         members
     }
 
     /// What follows where this member is among those who belong to the cluster.
-    fn among_registered(&self, size: usize, mut members: Vec<(String, Url)>) -> Next {
-        let names = Names::of(members.iter().map(|(name, _)| name.as_str()));
+    fn among_registered(&self, size: usize, mut members: Vec<(String, Url)>) -> DiscoveryStep {
+        let names = MemberNames::of(members.iter().map(|(name, _)| name.as_str()));
         if members.len() < size {
             let (found, token) = (members.len(), &self.token);
-            return Next::Wait(format!(
+            return DiscoveryStep::Wait(format!(
                 "the cluster bootstraps when all members are up: {found} of {size} have registered with --discovery-token {token}: {names}"
             ));
         }
         members.sort();
         match members.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            Some([(name, one), (_, other)]) => Next::Wait(format!(
+            Some([(name, one), (_, other)]) => DiscoveryStep::Wait(format!(
                 "two members are named {name}, at {one} and {other}: restart one of them with another --name"
             )),
-            _ => Next::Begin(members),
+            _ => DiscoveryStep::Begin(members),
         }
     }
 }
 
-/// Refuses a name that another member has had before. That one goes on.
-fn refuse_duplicate_name(
+/// Rejects a name that another member has had before. That one goes on.
+fn reject_duplicate_name(
     (name, _): &(String, Url),
-    own: Option<&Registered>,
-    members: &[Registered],
+    own: Option<&RegisteredMember>,
+    members: &[RegisteredMember],
 ) -> Result<(), RegistryError> {
     let own = own.filter(|own| own.name == name);
-    let is_before = |member: &&Registered| own.is_none_or(|own| member.entry.created < own.entry.created);
+    let is_before = |member: &&RegisteredMember| own.is_none_or(|own| member.entry.created < own.entry.created);
     match members.iter().filter(is_before).find(|member| member.name == name) {
         Some(other) => {
             let (name, url, key) = (name.clone(), other.url.to_owned(), other.entry.key.clone());
@@ -211,10 +216,10 @@ fn refuse_duplicate_name(
     }
 }
 
-impl Registered<'_> {
+impl RegisteredMember<'_> {
     /// Name and URL, for a member at `own`.
     fn read(&self, own: &Url) -> Result<(String, Url), RegistryError> {
-        let Entry { key, value, .. } = self.entry;
+        let DiscoveryEntry { key, value, .. } = self.entry;
         let url: Url = self.url.parse().map_err(|_| RegistryError::Entry { key: key.clone(), value: value.clone() })?;
         if url.has_tls() != own.has_tls() {
             return Err(RegistryError::Mixed { name: self.name.to_owned(), url, own: own.clone(), key: key.clone() });
@@ -233,14 +238,14 @@ mod tests {
 
     /// A registry as a server would hold it.
     struct Kept {
-        registry: Registry,
-        entries: Vec<Entry>,
+        registry: DiscoveryRegistry,
+        entries: Vec<DiscoveryEntry>,
         revision: i64,
     }
 
     impl Kept {
         fn of(size: &str) -> Self {
-            let mut kept = Self { registry: Registry::new("t"), entries: Vec::new(), revision: 0 };
+            let mut kept = Self { registry: DiscoveryRegistry::new("t"), entries: Vec::new(), revision: 0 };
             kept.put("/_etcd/registry/t/_config/size", size);
             kept
         }
@@ -249,21 +254,23 @@ mod tests {
             self.revision += 1;
             match self.entries.iter_mut().find(|entry| entry.key == key) {
                 Some(entry) => value.clone_into(&mut entry.value),
-                None => {
-                    self.entries.push(Entry { key: key.to_owned(), value: value.to_owned(), created: self.revision })
-                }
+                None => self.entries.push(DiscoveryEntry {
+                    key: key.to_owned(),
+                    value: value.to_owned(),
+                    created: self.revision,
+                }),
             }
         }
 
-        fn judge(&self, me: &(String, Url), has_registered: bool) -> Result<Next, RegistryError> {
-            self.registry.judge(me, has_registered, &self.entries)
+        fn judge(&self, me: &(String, Url), has_registered: bool) -> Result<DiscoveryStep, RegistryError> {
+            self.registry.next_step(me, has_registered, &self.entries)
         }
 
         /// A member that is started: it registers, unless it has before, and looks once more.
-        fn start(&mut self, name: &str, url: &str) -> Result<Next, RegistryError> {
+        fn start(&mut self, name: &str, url: &str) -> Result<DiscoveryStep, RegistryError> {
             let me = member(name, url);
             match self.judge(&me, false)? {
-                Next::Register { key, value } => {
+                DiscoveryStep::Register { key, value } => {
                     self.put(&key, &value);
                     self.judge(&me, true)
                 }
@@ -276,25 +283,27 @@ mod tests {
         }
     }
 
-    fn waits(next: Result<Next, RegistryError>) -> String {
+    fn waits(next: Result<DiscoveryStep, RegistryError>) -> String {
         match next {
-            Ok(Next::Wait(why)) => why,
+            Ok(DiscoveryStep::Wait(why)) => why,
             other => panic!("it does not wait: {other:?}"),
         }
     }
 
     #[test]
     fn keys_are_those_of_etcd() {
-        let registry = Registry::new("t");
-        assert_eq!(registry.folder(), "/_etcd/registry/t/");
+        let registry = DiscoveryRegistry::new("t");
+        assert_eq!(registry.prefix(), "/_etcd/registry/t/");
         assert_eq!(registry.size_key(), "/_etcd/registry/t/_config/size");
         let me = member("n1", "http://a:1");
-        let entries = [Entry { key: registry.size_key(), value: "3\n".to_owned(), created: 1 }];
-        let Ok(Next::Register { key, value }) = registry.judge(&me, false, &entries) else { panic!("it registers") };
+        let entries = [DiscoveryEntry { key: registry.size_key(), value: "3\n".to_owned(), created: 1 }];
+        let Ok(DiscoveryStep::Register { key, value }) = registry.next_step(&me, false, &entries) else {
+            panic!("it registers")
+        };
         let id = key.strip_prefix("/_etcd/registry/t/members/").expect("a member's key");
         assert!(u64::from_str_radix(id, 16).is_ok(), "{id}");
         assert_eq!(value, "n1=http://a:1");
-        assert_eq!(Registry::new("/a//b/").folder(), "/_etcd/registry/a/b/");
+        assert_eq!(DiscoveryRegistry::new("/a//b/").prefix(), "/_etcd/registry/a/b/");
     }
 
     #[test]
@@ -303,10 +312,10 @@ mod tests {
         assert!(waits(kept.start("n2", "http://b:1")).contains("1 of 3 have registered with --discovery-token t: n2"));
         assert!(waits(kept.start("n1", "http://a:1")).ends_with("n2, n1"));
         let all = vec![member("n1", "http://a:1"), member("n2", "http://b:1"), member("n3", "http://c:1")];
-        assert_eq!(kept.start("n3", "http://c:1"), Ok(Next::Begin(all.clone())));
+        assert_eq!(kept.start("n3", "http://c:1"), Ok(DiscoveryStep::Begin(all.clone())));
         for me in &all {
-            assert_eq!(kept.judge(me, true), Ok(Next::Begin(all.clone())), "{me:?}");
-            assert_eq!(kept.judge(me, false), Ok(Next::Begin(all.clone())), "{me:?} has lost its folder");
+            assert_eq!(kept.judge(me, true), Ok(DiscoveryStep::Begin(all.clone())), "{me:?}");
+            assert_eq!(kept.judge(me, false), Ok(DiscoveryStep::Begin(all.clone())), "{me:?} has lost its folder");
         }
     }
 
@@ -316,10 +325,10 @@ mod tests {
         let (first, second) = (member("n1", "http://a:1"), member("n2", "http://b:1"));
         let asked = [&first, &second].map(|me| kept.judge(me, false));
         for next in asked {
-            let Ok(Next::Register { key, value }) = next else { panic!("there is room: {next:?}") };
+            let Ok(DiscoveryStep::Register { key, value }) = next else { panic!("there is room: {next:?}") };
             kept.put(&key, &value);
         }
-        assert_eq!(kept.judge(&first, true), Ok(Next::Begin(vec![first.clone()])));
+        assert_eq!(kept.judge(&first, true), Ok(DiscoveryStep::Begin(vec![first.clone()])));
         let late = kept.judge(&second, true).expect_err("it was second").to_string();
         assert!(late.contains("is full: n1; to add this one, use etcdctl member add"), "{late}");
         assert_eq!(kept.refuses("n3", "http://c:1"), late);
@@ -327,8 +336,10 @@ mod tests {
 
     #[test]
     fn a_cluster_that_nobody_has_set_up_is_not_begun() {
-        let nowhere =
-            Registry::new("u").judge(&member("n1", "http://a:1"), false, &[]).expect_err("no size").to_string();
+        let nowhere = DiscoveryRegistry::new("u")
+            .next_step(&member("n1", "http://a:1"), false, &[])
+            .expect_err("no size")
+            .to_string();
         assert!(nowhere.ends_with("etcdctl put /_etcd/registry/u/_config/size 3"), "{nowhere}");
         for size in ["", "0", "-1", "three", "8"] {
             let why = Kept::of(size).refuses("n1", "http://a:1");
@@ -341,7 +352,7 @@ mod tests {
         let mut kept = Kept::of("2");
         waits(kept.start("default", "http://a:1"));
         assert!(waits(kept.start("n1", "http://a:1")).ends_with(": n1"), "it has another name now");
-        assert!(matches!(kept.start("n2", "http://b:1"), Ok(Next::Begin(_))));
+        assert!(matches!(kept.start("n2", "http://b:1"), Ok(DiscoveryStep::Begin(_))));
         let renamed = kept.refuses("n3", "http://a:1");
         assert!(renamed.contains("http://a:1 is registered as n1") && renamed.contains("--name n1"), "{renamed}");
     }

@@ -7,21 +7,21 @@ use anyhow::{Context as _, Result, bail};
 use braid_placement::force_new_cluster;
 use tracing::warn;
 
-use crate::Settings;
-use crate::folder::{Folder, PLACEMENT};
+use crate::MemberSettings;
+use crate::data_dir::{DataDir, PLACEMENT};
 
-/// Checks for the flag, before anything in the folder is opened.
-pub fn record_flag(settings: &Settings, folder: &Folder) -> Result<()> {
-    let dir = folder.path().join(PLACEMENT);
+/// Checks for the flag, before anything in the directory is opened.
+pub fn record_flag(settings: &MemberSettings, data_dir: &DataDir) -> Result<()> {
+    let dir = data_dir.path().join(PLACEMENT);
     if !settings.force_new_cluster {
         return force_new_cluster::clear_request(&dir)
             .with_context(|| format!("--force-new-cluster: {}", dir.display()));
     }
-    if folder.identity().is_none() || !dir.is_dir() {
+    if data_dir.identity().is_none() || !dir.is_dir() {
         bail!(
             "--force-new-cluster: {} has never been part of a cluster, so there is nothing to recover from; start a member that has its \
              data directory",
-            folder.path().display()
+            data_dir.path().display()
         );
     }
     if !force_new_cluster::record_request(&dir).with_context(|| format!("--force-new-cluster: {}", dir.display()))? {

@@ -1,6 +1,6 @@
-//! `identity.toml`: states what a data folder belongs to.
+//! `identity.toml`: states what a data directory belongs to.
 //!
-//! Read at every start. Replaced atomically (temporary file, fsync, rename, fsync of the folder).
+//! Read at every start. Replaced atomically (temporary file, fsync, rename, fsync of the directory).
 
 use std::fs;
 use std::io;
@@ -15,7 +15,7 @@ use thiserror::Error;
 pub const IDENTITY_FILE: &str = "identity.toml";
 /// Its name while it is being written.
 pub const TEMPORARY_FILE: &str = "identity.toml.tmp";
-/// The version of the folder layout that this program reads and writes.
+/// The version of the directory layout that this program reads and writes.
 pub const FORMAT: u32 = 1;
 
 const HEADER: &str =
@@ -23,7 +23,7 @@ const HEADER: &str =
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum DataDirRole {
     /// A whole cluster.
     Dev,
     /// Placement, store and proxy.
@@ -32,7 +32,7 @@ pub enum Role {
     Store,
 }
 
-impl Role {
+impl DataDirRole {
     fn name(self) -> &'static str {
         match self {
             Self::Dev => "dev",
@@ -45,8 +45,8 @@ impl Role {
 
 /// The identity that a process claims. Fields that it cannot know yet are `None` and are not compared.
 #[derive(Clone, Debug)]
-pub struct Claim {
-    pub role: Role,
+pub struct IdentityClaim {
+    pub role: DataDirRole,
     /// `--name`.
     pub name: String,
     /// The cluster, if the flags determine it.
@@ -59,24 +59,24 @@ pub struct Claim {
     pub stores: Option<u32>,
 }
 
-impl Claim {
+impl IdentityClaim {
     /// A process that knows none of its ids yet.
-    pub fn new(role: Role, name: &str) -> Self {
+    pub fn new(role: DataDirRole, name: &str) -> Self {
         Self { role, name: name.to_owned(), cluster_id: None, member_id: None, store_id: None, stores: None }
     }
 }
 
-/// The identity stored in a folder.
+/// The identity stored in a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub struct Identity {
+pub struct DataDirIdentity {
     format: u32,
-    role: Role,
+    role: DataDirRole,
     name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    cluster_id: Option<Hex>,
+    cluster_id: Option<HexId>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    member_id: Option<Hex>,
+    member_id: Option<HexId>,
     #[serde(skip_serializing_if = "Option::is_none")]
     store_id: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -86,15 +86,15 @@ pub struct Identity {
 /// A 64-bit id as 16 hexadecimal digits, because TOML's numbers are signed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
-pub(super) struct Hex(pub u64);
+pub(super) struct HexId(pub u64);
 
-impl From<Hex> for String {
-    fn from(id: Hex) -> Self {
+impl From<HexId> for String {
+    fn from(id: HexId) -> Self {
         format!("{:016x}", id.0)
     }
 }
 
-impl TryFrom<String> for Hex {
+impl TryFrom<String> for HexId {
     type Error = std::num::ParseIntError;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
@@ -102,7 +102,7 @@ impl TryFrom<String> for Hex {
     }
 }
 
-/// Why the identity of a folder prevents a process from using it.
+/// Why the identity of a directory prevents a process from using it.
 #[derive(Debug, Error)]
 pub enum IdentityError {
     #[error("cannot read {path}: {source}", path = path.display())]
@@ -156,42 +156,42 @@ pub enum IdentityError {
     Stores { path: PathBuf, found: u32 },
 }
 
-impl Identity {
-    /// Reads the identity from `folder`; `None` if the folder is new.
-    pub fn read(folder: &Path) -> Result<Option<Self>, IdentityError> {
-        read_text(&folder.join(IDENTITY_FILE))?.map(|text| Self::parse(&text, folder)).transpose()
+impl DataDirIdentity {
+    /// Reads the identity from `data_dir`; `None` if the directory is new.
+    pub fn read(data_dir: &Path) -> Result<Option<Self>, IdentityError> {
+        read_text(&data_dir.join(IDENTITY_FILE))?.map(|text| Self::parse(&text, data_dir)).transpose()
     }
 
-    fn parse(text: &str, folder: &Path) -> Result<Self, IdentityError> {
-        let damaged = |what: String| IdentityError::Damaged { path: folder.join(IDENTITY_FILE), what };
+    fn parse(text: &str, data_dir: &Path) -> Result<Self, IdentityError> {
+        let damaged = |what: String| IdentityError::Damaged { path: data_dir.join(IDENTITY_FILE), what };
         // The format is checked first, because a newer file may contain anything else.
         let table: toml::Table = text.parse().map_err(|error: toml::de::Error| damaged(one_line(&error)))?;
         match table.get("format").and_then(toml::Value::as_integer) {
             Some(found) if found == i64::from(FORMAT) => {}
             Some(found) if found > i64::from(FORMAT) => {
                 let found = u32::try_from(found).unwrap_or(u32::MAX);
-                return Err(IdentityError::Newer { path: folder.to_owned(), found });
+                return Err(IdentityError::Newer { path: data_dir.to_owned(), found });
             }
             _ => return Err(damaged("the format field is missing".to_owned())),
         }
         table.try_into().map_err(|error: toml::de::Error| damaged(one_line(&error)))
     }
 
-    /// The identity of a new folder. Its name is permanent, so names that look like mistakes are refused.
-    pub fn first(claim: Claim) -> Result<Self, IdentityError> {
+    /// The identity of a new directory. Its name is permanent, so names that look like mistakes are rejected.
+    pub fn first(claim: IdentityClaim) -> Result<Self, IdentityError> {
         match likely_mistake(&claim.name) {
             Some(oddity) => Err(IdentityError::Mistyped { asked: claim.name, oddity }),
             None => Ok(Self::of(claim)),
         }
     }
 
-    fn of(claim: Claim) -> Self {
+    fn of(claim: IdentityClaim) -> Self {
         Self {
             format: FORMAT,
             role: claim.role,
             name: claim.name,
-            cluster_id: claim.cluster_id.map(|id| Hex(id.0)),
-            member_id: claim.member_id.map(Hex),
+            cluster_id: claim.cluster_id.map(|id| HexId(id.0)),
+            member_id: claim.member_id.map(HexId),
             store_id: claim.store_id.map(|id| id.0),
             stores: claim.stores,
         }
@@ -209,14 +209,14 @@ impl Identity {
         self.store_id.map(StoreId)
     }
 
-    /// Number of stores of a `dev` folder.
+    /// Number of stores of a `dev` directory.
     pub fn stores(&self) -> Option<u32> {
         self.stores
     }
 
     /// Compares the identity with a claim. Returns the identity with anything that the claim adds.
-    pub fn admit(&self, claim: Claim, folder: &Path) -> Result<Self, IdentityError> {
-        let path = || folder.to_owned();
+    pub fn admit(&self, claim: IdentityClaim, data_dir: &Path) -> Result<Self, IdentityError> {
+        let path = || data_dir.to_owned();
         if self.role != claim.role {
             let (found, asked) = (self.role.name(), claim.role.name());
             return Err(IdentityError::Role { path: path(), found, asked });
@@ -228,7 +228,7 @@ impl Identity {
             && found.0 != asked
         {
             let flags = match self.role {
-                Role::Store => "--placement-endpoints",
+                DataDirRole::Store => "--placement-endpoints",
                 _ => {
                     "--initial-cluster (if the data directory has no members.toml, copy it from another member, or start once with the \
                      original value), --initial-cluster-token"
@@ -261,10 +261,10 @@ impl Identity {
         })
     }
 
-    /// Writes the identity to `folder` atomically.
-    pub fn write(&self, folder: &Path) -> io::Result<()> {
+    /// Writes the identity to `data_dir` atomically.
+    pub fn write(&self, data_dir: &Path) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
-        durable::replace(folder, IDENTITY_FILE, TEMPORARY_FILE, format!("{HEADER}{text}").as_bytes())
+        durable::replace(data_dir, IDENTITY_FILE, TEMPORARY_FILE, format!("{HEADER}{text}").as_bytes())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Notices that the previous process has stopped uncleanly: it was killed, has ended with an error, or its machine has failed.
 //!
-//! Each start adds its time to the folder's lock file, and an orderly stop empties that. So every start but the first in the file has
+//! Each start adds its time to the directory's lock file, and an orderly stop empties that. So every start but the first in the file has
 //! followed a crash. Versions before 0.3.0 ignore the file's content. It only informs administrators, so a failure to write it stops nothing.
 
 use std::fs::{self, File};
@@ -10,22 +10,22 @@ use std::path::{Path, PathBuf};
 use braid_world::{crashes, world};
 use tracing::warn;
 
-use crate::folder::{Folder, LOCK_FILE};
+use crate::data_dir::{DataDir, LOCK_FILE};
 
 /// How many starts are kept.
 const STARTS_MAX: usize = 100;
 
-/// A run of a process on its folder.
+/// A run of a process on its directory.
 #[derive(Debug)]
 #[must_use = "a run that is not ended counts as a crash"]
-pub struct Run {
+pub struct RunMarker {
     path: PathBuf,
 }
 
-impl Run {
-    /// Notes a start, and tells [`crashes`] about earlier ones. The folder must have admitted the process.
-    pub fn begin(folder: &Folder) -> Self {
-        let (run, crashes_ms) = Self::begin_at(folder.path(), world::unix_ms());
+impl RunMarker {
+    /// Notes a start, and tells [`crashes`] about earlier ones. The directory must have admitted the process.
+    pub fn begin(data_dir: &DataDir) -> Self {
+        let (run, crashes_ms) = Self::begin_at(data_dir.path(), world::unix_ms());
         if !crashes_ms.is_empty() {
             warn!(
                 in_a_row = crashes_ms.len(),
@@ -42,8 +42,8 @@ impl Run {
     }
 
     /// Also returns the times of the starts that followed crashes.
-    fn begin_at(folder: &Path, now_ms: u64) -> (Self, Vec<u64>) {
-        let run = Self { path: folder.join(LOCK_FILE) };
+    fn begin_at(data_dir: &Path, now_ms: u64) -> (Self, Vec<u64>) {
+        let run = Self { path: data_dir.join(LOCK_FILE) };
         let noted = fs::read_to_string(&run.path).unwrap_or_default();
         let mut starts_ms: Vec<u64> = noted.lines().filter_map(|line| line.parse().ok()).collect();
         starts_ms.push(now_ms);
@@ -71,8 +71,8 @@ mod tests {
 
     #[test]
     fn crashes_are_counted_until_an_orderly_stop() {
-        let folder = tempfile::tempdir().unwrap();
-        let start = |now_ms| Run::begin_at(folder.path(), now_ms);
+        let data_dir = tempfile::tempdir().unwrap();
+        let start = |now_ms| RunMarker::begin_at(data_dir.path(), now_ms);
         assert!(start(1).1.is_empty());
         let (run, crashes_ms) = start(2);
         assert_eq!(crashes_ms, [2]);

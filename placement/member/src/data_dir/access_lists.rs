@@ -5,22 +5,22 @@ use std::{fs, io};
 
 use braid_world::durable;
 
-use super::Folder;
+use super::DataDir;
 
 /// A `braid.Guards` message.
 pub const FILE: &str = "guards";
 const TEMPORARY_FILE: &str = "guards.new";
 
-/// The contents of the file; empty if there is none. In a new folder, it is left from a start that never joined a cluster, and is deleted.
-pub fn recall(folder: &Folder) -> io::Result<Vec<u8>> {
-    let path = folder.path().join(FILE);
-    let read = match folder.identity() {
+/// The contents of the file; empty if there is none. In a new directory, it is left from a start that never joined a cluster, and is deleted.
+pub fn load(data_dir: &DataDir) -> io::Result<Vec<u8>> {
+    let path = data_dir.path().join(FILE);
+    let read = match data_dir.identity() {
         Some(_) => fs::read(path),
         None => fs::remove_file(path).map(|()| Vec::new()),
     };
     read.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(Vec::new()) } else { Err(error) })
 }
 
-pub fn write(folder: &Path, contents: &[u8]) -> io::Result<()> {
-    durable::replace(folder, FILE, TEMPORARY_FILE, contents)
+pub fn write(data_dir: &Path, contents: &[u8]) -> io::Result<()> {
+    durable::replace(data_dir, FILE, TEMPORARY_FILE, contents)
 }

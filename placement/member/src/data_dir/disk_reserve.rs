@@ -15,7 +15,7 @@ use braid_world::backoff::Backoff;
 use braid_world::world::{self, DiskBytes};
 use tracing::{error, warn};
 
-/// Its name in the data folder. It may be deleted at any time.
+/// Its name in the data directory. It may be deleted at any time.
 pub const FILE: &str = "RESERVE";
 /// The part that is released only for a start.
 const START_BYTES: u64 = 16 << 20;
@@ -31,11 +31,11 @@ const INTERVAL: Backoff = Backoff::from_millis(500, 60_000);
 
 /// Makes and releases the reserve until it is dropped. It has a thread of its own, because all others may be waiting for the disk.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct DiskReserve {
     _stop: mpsc::Sender<()>,
 }
 
-impl Keeper {
+impl DiskReserve {
     #[allow(clippy::disallowed_methods, reason = "a simulation opens its folders without a reserve")]
     pub fn start(dir: &Path) -> io::Result<Self> {
         let (dir, (stop, stopped)) = (dir.to_owned(), mpsc::channel());

@@ -19,17 +19,17 @@ const TEMPORARY_FILE: &str = "contacts.new";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Contacts {
+pub struct SavedEndpoints {
     /// The store's own port, unless a flag has named it.
     pub port: Option<u16>,
     /// The addresses of placement's members.
     pub members: Vec<String>,
 }
 
-impl Contacts {
-    /// Reads what is saved in `folder`. Damaged lines are skipped.
-    pub fn recall(folder: &Path) -> io::Result<Self> {
-        match fs::read_to_string(folder.join(FILE)) {
+impl SavedEndpoints {
+    /// Reads what is saved in `data_dir`. Damaged lines are skipped.
+    pub fn load(data_dir: &Path) -> io::Result<Self> {
+        match fs::read_to_string(data_dir.join(FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             read => read.map(|text| Self::parse(&text)),
         }
@@ -43,23 +43,23 @@ impl Contacts {
         }
     }
 
-    fn write(&self, folder: &Path) -> io::Result<()> {
+    fn write(&self, data_dir: &Path) -> io::Result<()> {
         let port = self.port.iter().map(|port| format!("port {port}\n"));
         let text: String = port.chain(self.members.iter().map(|member| format!("member {member}\n"))).collect();
-        durable::replace(folder, FILE, TEMPORARY_FILE, text.as_bytes())
+        durable::replace(data_dir, FILE, TEMPORARY_FILE, text.as_bytes())
     }
 }
 
 /// Saves `port`, and the members that `placement` knows whenever they change. Retries if that fails.
-pub async fn remember(folder: Arc<Path>, port: Option<u16>, placement: Arc<PlacementClient>) {
-    let (mut saved, mut retry) = (Contacts::default(), WriteRetry::default());
+pub async fn persist_changes(data_dir: Arc<Path>, port: Option<u16>, placement: Arc<PlacementClient>) {
+    let (mut saved, mut retry) = (SavedEndpoints::default(), WriteRetry::default());
     loop {
-        let now = Contacts { port, members: placement.endpoints() };
+        let now = SavedEndpoints { port, members: placement.endpoints() };
         if now == saved {
             tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         }
-        let (to, contacts) = (Arc::clone(&folder), now.clone());
+        let (to, contacts) = (Arc::clone(&data_dir), now.clone());
         if retry.is_written(FILE, world::off_thread(move || contacts.write(&to)).await) {
             saved = now;
         } else {
@@ -74,12 +74,12 @@ mod tests {
 
     #[test]
     fn what_was_saved_is_recalled_and_damage_is_skipped() {
-        let folder = tempfile::tempdir().expect("a folder");
-        assert_eq!(Contacts::recall(folder.path()).expect("readable"), Contacts::default());
-        let contacts = Contacts { port: Some(2390), members: vec!["a:1".to_owned(), "[::1]:2".to_owned()] };
-        contacts.write(folder.path()).expect("written");
-        assert_eq!(Contacts::recall(folder.path()).expect("readable"), contacts);
-        fs::write(folder.path().join(FILE), "port many\nmember a\nwhat").expect("written");
-        assert_eq!(Contacts::recall(folder.path()).expect("readable"), Contacts::default());
+        let data_dir = tempfile::tempdir().expect("a folder");
+        assert_eq!(SavedEndpoints::load(data_dir.path()).expect("readable"), SavedEndpoints::default());
+        let contacts = SavedEndpoints { port: Some(2390), members: vec!["a:1".to_owned(), "[::1]:2".to_owned()] };
+        contacts.write(data_dir.path()).expect("written");
+        assert_eq!(SavedEndpoints::load(data_dir.path()).expect("readable"), contacts);
+        fs::write(data_dir.path().join(FILE), "port many\nmember a\nwhat").expect("written");
+        assert_eq!(SavedEndpoints::load(data_dir.path()).expect("readable"), SavedEndpoints::default());
     }
 }

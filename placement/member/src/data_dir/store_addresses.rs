@@ -17,9 +17,9 @@ use super::write_retry::WriteRetry;
 pub(super) const FILE: &str = "neighbours";
 const TEMPORARY_FILE: &str = "neighbours.new";
 
-/// Adds the addresses saved in `folder` to `book`.
-pub fn recall(folder: &Path, book: &AddressBook) {
-    let text = match fs::read_to_string(folder.join(FILE)) {
+/// Adds the addresses saved in `data_dir` to `book`.
+pub fn load(data_dir: &Path, book: &AddressBook) {
+    let text = match fs::read_to_string(data_dir.join(FILE)) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return,
         Err(error) => {
@@ -32,14 +32,14 @@ pub fn recall(folder: &Path, book: &AddressBook) {
 }
 
 /// Saves the addresses in `book` whenever they change, and retries if that fails.
-pub async fn remember(folder: Arc<Path>, book: AddressBook) {
+pub async fn persist_changes(data_dir: Arc<Path>, book: AddressBook) {
     let (mut changes, mut retry) = (book.changes(), WriteRetry::default());
     loop {
         // Marked as seen before reading, so that changes in between are saved in the next round.
         changes.borrow_and_update();
         let lines: String =
             book.all(Domain::Store).into_iter().map(|(id, address)| format!("{id} {address}\n")).collect();
-        let to = Arc::clone(&folder);
+        let to = Arc::clone(&data_dir);
         retry.is_written(FILE, world::off_thread(move || write(&to, &lines)).await);
         let changed = tokio::select! {
             changed = changes.changed() => changed,
@@ -51,10 +51,10 @@ pub async fn remember(folder: Arc<Path>, book: AddressBook) {
     }
 }
 
-fn write(folder: &Path, lines: &str) -> io::Result<()> {
-    let temporary = folder.join(TEMPORARY_FILE);
+fn write(data_dir: &Path, lines: &str) -> io::Result<()> {
+    let temporary = data_dir.join(TEMPORARY_FILE);
     fs::write(&temporary, lines)?;
-    fs::rename(temporary, folder.join(FILE))
+    fs::rename(temporary, data_dir.join(FILE))
 }
 
 fn parse(line: &str) -> Option<(u64, &str)> {
@@ -68,25 +68,25 @@ mod tests {
 
     #[test]
     fn what_was_remembered_is_recalled_and_damage_is_passed_over() {
-        let folder = tempfile::tempdir().expect("a folder");
-        recall(folder.path(), &AddressBook::default());
-        write(folder.path(), "3 10.0.0.3:2380\nnot a line\n0 nobody:1\n7 host").expect("written");
+        let data_dir = tempfile::tempdir().expect("a folder");
+        load(data_dir.path(), &AddressBook::default());
+        write(data_dir.path(), "3 10.0.0.3:2380\nnot a line\n0 nobody:1\n7 host").expect("written");
         let book = AddressBook::default();
-        recall(folder.path(), &book);
+        load(data_dir.path(), &book);
         assert_eq!(book.all(Domain::Store), [(3, Arc::from("10.0.0.3:2380"))]);
     }
 
     #[tokio::test]
     async fn changes_are_written_down() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let data_dir = tempfile::tempdir().expect("a folder");
         let book = AddressBook::default();
-        let path = Arc::from(folder.path());
-        let task = tokio::spawn(remember(path, book.clone()));
+        let path = Arc::from(data_dir.path());
+        let task = tokio::spawn(persist_changes(path, book.clone()));
         book.set(Domain::Store, 2, "127.0.0.1:9");
         let recalled = AddressBook::default();
         while recalled.get(Domain::Store, 2).is_none() {
             tokio::task::yield_now().await;
-            recall(folder.path(), &recalled);
+            load(data_dir.path(), &recalled);
         }
         task.abort();
     }

@@ -1,4 +1,4 @@
-//! Who the members of a cluster are: what folders remember, and what members tell those whose folder is new.
+//! Who the members of a cluster are: what directories remember, and what members tell those whose directory is new.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,10 @@ use braid_proto::id::ClusterId;
 use braid_proto::pb::{ClusterMember, MeetResponse, RollMember};
 use braid_proto::url::Url;
 
-use super::Names;
+use super::MemberNames;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Roster {
+pub struct KnownCluster {
     pub cluster_id: ClusterId,
     /// `--initial-cluster-token` when it began.
     pub token: String,
@@ -17,9 +17,9 @@ pub struct Roster {
     pub members: Vec<KnownMember>,
     /// Members have come or gone since the cluster began: these are the members, whatever `--initial-cluster` says.
     pub has_changed: bool,
-    /// This member has just been added, so that its folder is its first one. Not kept.
+    /// This member has just been added, so that its directory is its first one. Not kept.
     pub is_first: bool,
-    /// Placement's group existed when this folder learned the cluster's id. Saved with the id, or new folders could pass that on to each
+    /// Placement's group existed when this directory learned the cluster's id. Saved with the id, or new directories could pass that on to each
     /// other and create a second group under it.
     pub is_founded: bool,
     /// What `member update` has done to this member's address, as far as it knows.
@@ -61,9 +61,9 @@ pub struct KnownMember {
     pub url: Url,
 }
 
-impl Roster {
-    /// What a member says of its cluster; `None`: it has none, as its folder is new.
-    pub fn of_answer(answer: &MeetResponse) -> Option<Self> {
+impl KnownCluster {
+    /// What a member says of its cluster; `None`: it has none, as its directory is new.
+    pub fn from_response(answer: &MeetResponse) -> Option<Self> {
         let known = |member: &ClusterMember| KnownMember {
             id: member.id,
             name: member.name.clone(),
@@ -103,7 +103,7 @@ impl Roster {
         Some(named)
     }
 
-    pub fn names(&self) -> Names {
-        Names::of(self.members.iter().map(|member| member.name.as_str()))
+    pub fn names(&self) -> MemberNames {
+        MemberNames::of(self.members.iter().map(|member| member.name.as_str()))
     }
 }

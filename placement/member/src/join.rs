@@ -1,12 +1,12 @@
 //! Determines which cluster a member's process belongs to, and under which ids, before the process opens anything. The answer is in its
-//! folder, or comes from the members at the addresses in `--initial-cluster` (`cluster::admission`). Until it is known, nothing is written.
+//! directory, or comes from the members at the addresses in `--initial-cluster` (`cluster::admission`). Until it is known, nothing is written.
 //!
 //! While the process waits for others, it answers their requests on the cluster port. After that, the port is served again with everything
 //! else. Members that were found by DNS, whose names are not known yet, exchange them first (`cluster::names`).
 //!
-//! Two cases need other processes to contact this one, or the other way round. If a member has a new folder, and its flags name no other
-//! member, it waits a moment for a cluster that expects it, before it starts a new one. And if the folder or the others have another address
-//! for the member than the flags, the process asks there. If the same member answers, the folder is a copy.
+//! Two cases need other processes to contact this one, or the other way round. If a member has a new directory, and its flags name no other
+//! member, it waits a moment for a cluster that expects it, before it starts a new one. And if the directory or the others have another address
+//! for the member than the flags, the process asks there. If the same member answers, the directory is a copy.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -27,15 +27,16 @@ use tonic::service::Routes;
 use tracing::{info, warn};
 
 use super::identify::{self, IdentityService};
-use crate::Settings;
+use crate::MemberSettings;
 use crate::cluster::admission::{
-    JoinError, Next, Reply, cluster_of_caller, is_duplicate, judge, majority_is_foreign, with_registered_names,
+    AdmissionStep, IdentifyResult, JoinError, cluster_of_caller, decide_admission, is_duplicate, majority_is_foreign,
+    with_registered_names,
 };
+use crate::cluster::known_cluster::{AddressUpdate, KnownCluster};
 use crate::cluster::names::{NameLookup, names};
-use crate::cluster::roster::{AddressUpdate, Roster};
-use crate::cluster::{Member, MemberList, Membership, restart};
-use crate::folder::Folder;
-use crate::folder::identity::{Claim, Role};
+use crate::cluster::{InitialCluster, Membership, MembershipEntry, restart};
+use crate::data_dir::DataDir;
+use crate::data_dir::identity::{DataDirRole, IdentityClaim};
 
 /// Time limit for a member's response.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -62,67 +63,68 @@ const RAFT: &str = "/braid.Raft/";
 /// Determines which member of which cluster the process is, however long that takes.
 ///
 /// If it has to wait for others, `serve` must answer them on the cluster port. If that returns, the wait ends with `None`.
-pub async fn settle(
-    settings: &Settings,
-    role: Role,
-    listed: &MemberList,
-    folder: &mut Folder,
+pub async fn resolve_membership(
+    settings: &MemberSettings,
+    role: DataDirRole,
+    listed: &InitialCluster,
+    data_dir: &mut DataDir,
     serve: impl AsyncFnOnce(Routes) -> Result<()>,
 ) -> Result<Option<Membership>> {
-    folder.admit(claim(role, settings, None))?;
+    data_dir.check_identity(claim(role, settings, None))?;
     if let Some(ignored) = &settings.ignored_name {
         warn!(
             name = settings.name,
             ignored, "using the member name in the data directory; --name applies only to an empty one"
         );
     }
-    let known = match folder.identity() {
-        Some(_) => Some(folder.roster()?.unwrap_or_else(|| listed.derived())),
+    let known = match data_dir.identity() {
+        Some(_) => Some(data_dir.known_cluster()?.unwrap_or_else(|| listed.derived_membership())),
         None => None,
     };
-    let mut meeting = Meeting::new(listed, settings);
+    let mut meeting = ClusterJoiner::new(listed, settings);
     let found = match known {
-        Some(roster) => {
-            // First of all: if the flags contradict the folder, there is no point in waiting for others.
-            let membership = Membership::new(listed, &roster)?;
-            folder.admit(claim(role, settings, Some(&membership)))?;
-            let current = listed.with_changes(&roster);
+        Some(known_cluster) => {
+            // First of all: if the flags contradict the directory, there is no point in waiting for others.
+            let membership = Membership::new(listed, &known_cluster)?;
+            data_dir.check_identity(claim(role, settings, Some(&membership)))?;
+            let current = listed.with_changes(&known_cluster);
             let is_elsewhere = restart::listens_elsewhere(settings, &listed.me().1).await;
-            let met = meeting.ask_all(&current, if is_elsewhere { REPLY_TIMEOUT } else { SHORT_TIMEOUT }).await;
+            let met = meeting.identify_all(&current, if is_elsewhere { REPLY_TIMEOUT } else { SHORT_TIMEOUT }).await;
             let own = restart::current_url(settings, membership.me(), updates(&membership, &met)).await;
             let moved = listed.clone().at(own.as_ref().unwrap_or(&listed.me().1));
             // A copy listens elsewhere too, and must not be advised to move the member.
-            refuse_copy(settings, &moved, &Membership::new(&moved, &roster)?, &met, folder.path()).await?;
+            reject_copy(settings, &moved, &Membership::new(&moved, &known_cluster)?, &met, data_dir.path()).await?;
             let own = own?;
             if !settings.initial_advertise_peer_urls.contains(&own) {
                 info!(url = %own, "advertising this peer address; override it with --initial-advertise-peer-urls");
             }
-            meeting = Meeting::new(&moved, settings);
-            match majority_is_foreign(&current, roster.cluster_id, &met) {
-                None => Found::Roster(roster),
-                Some(_) => {
-                    Found::Waits(Some(Roster { is_founded: roster.is_founded || folder.knows_cluster(), ..roster }))
-                }
+            meeting = ClusterJoiner::new(&moved, settings);
+            match majority_is_foreign(&current, known_cluster.cluster_id, &met) {
+                None => JoinProgress::Roster(known_cluster),
+                Some(_) => JoinProgress::Waits(Some(KnownCluster {
+                    is_founded: known_cluster.is_founded || data_dir.knows_cluster(),
+                    ..known_cluster
+                })),
             }
         }
-        None if listed.members.len() == 1 => Found::Waits(None),
+        None if listed.members.len() == 1 => JoinProgress::Waits(None),
         None => match meeting.next().await? {
-            Next::Join(roster) => Found::Roster(roster),
-            Next::Begin | Next::Wait(_) => Found::Waits(None),
+            AdmissionStep::Join(known_cluster) => JoinProgress::Roster(known_cluster),
+            AdmissionStep::Begin | AdmissionStep::Wait(_) => JoinProgress::Waits(None),
         },
     };
-    let roster = match found {
-        Found::Roster(roster) => roster,
-        Found::Waits(known) => {
+    let known_cluster = match found {
+        JoinProgress::Roster(known_cluster) => known_cluster,
+        JoinProgress::Waits(known) => {
             let serving = serve(meeting.routes());
             tokio::select! {
                 biased;
                 ended = serving => return ended.map(|()| None),
-                roster = meeting.wait(known, |listed, roster| write(settings, role, listed, folder, roster)) => roster?,
+                known_cluster = meeting.wait(known, |listed, known_cluster| write(settings, role, listed, data_dir, known_cluster)) => known_cluster?,
             }
         }
     };
-    let membership = write(settings, role, &meeting.listed(), folder, &roster)?;
+    let membership = write(settings, role, &meeting.listed(), data_dir, &known_cluster)?;
     if membership.me().name != settings.name {
         warn!(
             name = membership.me().name,
@@ -134,9 +136,9 @@ pub async fn settle(
 }
 
 /// What the member list says about this member's address. The others' copies come first: it may have changed while this one was down.
-fn updates(membership: &Membership, met: &[Reply]) -> Vec<AddressUpdate> {
+fn updates(membership: &Membership, met: &[IdentifyResult]) -> Vec<AddressUpdate> {
     let reported = met.iter().filter_map(|met| match met {
-        Reply::Member(answer) if answer.cluster_id == membership.cluster_id.0 => {
+        IdentifyResult::Member(answer) if answer.cluster_id == membership.cluster_id.0 => {
             AddressUpdate::of(membership.me().id, &answer.updated, membership.update.as_ref())
         }
         _ => None,
@@ -144,79 +146,79 @@ fn updates(membership: &Membership, met: &[Reply]) -> Vec<AddressUpdate> {
     reported.chain(membership.update.clone()).collect()
 }
 
-/// Refuses a folder if another process answers as its member, at the address in the folder, or one that the others have. Two
+/// Rejects a directory if another process answers as its member, at the address in the directory, or one that the others have. Two
 /// processes with the same id could break each other's promises.
-async fn refuse_copy(
-    settings: &Settings,
-    listed: &MemberList,
+async fn reject_copy(
+    settings: &MemberSettings,
+    listed: &InitialCluster,
     membership: &Membership,
-    met: &[Reply],
-    folder: &Path,
+    met: &[IdentifyResult],
+    data_dir: &Path,
 ) -> Result<()> {
-    let (Member { id, name, url, last }, cluster) = (membership.me(), membership.cluster_id);
+    let (MembershipEntry { id, name, url, last }, cluster) = (membership.me(), membership.cluster_id);
     let known = met.iter().filter_map(|met| match met {
-        Reply::Member(answer) => answer.members.iter().find(|member| member.id == *id),
+        IdentifyResult::Member(answer) => answer.members.iter().find(|member| member.id == *id),
         _ => None,
     });
     let places: BTreeSet<&String> = known.map(|member| &member.last_addr).chain([&last.addr]).collect();
-    // An address that only the folder has may be the original's. If it is this process's, nobody answers there yet.
+    // An address that only the directory has may be the original's. If it is this process's, nobody answers there yet.
     let is_own = settings.listen_peer_urls.contains(url)
         || settings.initial_advertise_peer_urls.contains(url)
         || settings.initial_cluster.as_ref().is_some_and(|list| list.contains(&url.addr));
     for addr in places.into_iter().filter(|addr| **addr != url.addr || !is_own) {
         let timeout = if *addr == url.addr { SHORT_TIMEOUT } else { REPLY_TIMEOUT };
         let request = MeetRequest { name: name.clone(), ..MeetRequest::default() };
-        if is_duplicate(listed, cluster, &identify::ask(addr, request, timeout).await) {
+        if is_duplicate(listed, cluster, &identify::request_identity(addr, request, timeout).await) {
             bail!(
                 "{name} of cluster {cluster} is running at {}, so the data directory {} is a copy of its directory; only one process may \
                  use a data directory or a copy of it. To experiment, start a cluster with empty data directories and restore a backup",
                 Url::of_address(addr.clone()),
-                folder.display()
+                data_dir.display()
             );
         }
     }
     Ok(())
 }
 
-enum Found {
-    Roster(Roster),
-    /// Other members are needed first. Has the cluster of the folder, if there is one.
-    Waits(Option<Roster>),
+enum JoinProgress {
+    Roster(KnownCluster),
+    /// Other members are needed first. Has the cluster of the directory, if there is one.
+    Waits(Option<KnownCluster>),
 }
 
 /// What the process says it is.
-pub fn claim(role: Role, settings: &Settings, membership: Option<&Membership>) -> Claim {
-    Claim {
+pub fn claim(role: DataDirRole, settings: &MemberSettings, membership: Option<&Membership>) -> IdentityClaim {
+    IdentityClaim {
         cluster_id: membership.map(|membership| membership.cluster_id),
         member_id: membership.map(|membership| membership.me().id),
-        ..Claim::new(role, membership.map_or(&settings.name, |membership| &membership.me().name))
+        ..IdentityClaim::new(role, membership.map_or(&settings.name, |membership| &membership.me().name))
     }
 }
 
-/// Saves in the folder which cluster it belongs to, and the member's current address.
+/// Saves in the directory which cluster it belongs to, and the member's current address.
 fn write(
-    settings: &Settings,
-    role: Role,
-    listed: &MemberList,
-    folder: &mut Folder,
-    roster: &Roster,
+    settings: &MemberSettings,
+    role: DataDirRole,
+    listed: &InitialCluster,
+    data_dir: &mut DataDir,
+    known_cluster: &KnownCluster,
 ) -> Result<Membership> {
-    Membership::new(listed, roster)?;
-    let roster = roster.with(listed.me());
-    if folder.roster()?.as_ref() != Some(&roster) {
-        // CRASH: the members are saved, but the folder has no identity. Safe: the next start begins again.
-        folder.keep(&roster)?;
+    Membership::new(listed, known_cluster)?;
+    let known_cluster = known_cluster.with(listed.me());
+    if data_dir.known_cluster()?.as_ref() != Some(&known_cluster) {
+        // CRASH: the members are saved, but the directory has no identity. Safe: the next start begins again.
+        data_dir.save_members(&known_cluster)?;
     }
-    let membership = Membership::new(listed, &roster)?;
-    folder.claim(claim(role, settings, Some(&membership)))?;
+    let membership = Membership::new(listed, &known_cluster)?;
+    data_dir.claim(claim(role, settings, Some(&membership)))?;
     Ok(membership)
 }
 
 /// What other members learn from this one while it waits.
-struct SharedState {
+struct JoinerState {
     /// The members, as far as their names are known.
-    listed: MemberList,
-    roster: Option<Roster>,
+    listed: InitialCluster,
+    roster: Option<KnownCluster>,
     /// The members that have received the roster.
     informed: BTreeSet<String>,
     /// Addresses of members of a cluster that expect one of theirs here.
@@ -226,22 +228,22 @@ struct SharedState {
 }
 
 /// The state of a member that is waiting for others.
-struct Meeting {
+struct ClusterJoiner {
     /// The members as they were found. Names that others tell are asked for again each time, because they may be corrected.
-    found: MemberList,
+    found: InitialCluster,
     begins: bool,
     /// Whether `--initial-cluster` is given. If not, it may have been dropped after the first start, with the token and the address.
     is_listed: bool,
-    shared: Arc<Mutex<SharedState>>,
+    shared: Arc<Mutex<JoinerState>>,
     /// The reason for waiting and since when, and when it was last logged.
     waits: (String, Instant),
     logged_at: Option<Instant>,
 }
 
-impl Meeting {
-    fn new(listed: &MemberList, settings: &Settings) -> Self {
+impl ClusterJoiner {
+    fn new(listed: &InitialCluster, settings: &MemberSettings) -> Self {
         let (informed, callers) = (BTreeSet::new(), BTreeSet::new());
-        let state = SharedState { listed: listed.clone(), roster: None, informed, callers, is_expected: false };
+        let state = JoinerState { listed: listed.clone(), roster: None, informed, callers, is_expected: false };
         Self {
             found: listed.clone(),
             begins: settings.is_new,
@@ -252,77 +254,79 @@ impl Meeting {
         }
     }
 
-    fn listed(&self) -> MemberList {
+    fn listed(&self) -> InitialCluster {
         self.state().listed.clone()
     }
 
     /// What follows from who is at the addresses of all others now.
-    async fn next(&self) -> Result<Next, JoinError> {
+    async fn next(&self) -> Result<AdmissionStep, JoinError> {
         let mut listed = self.found.clone();
         loop {
-            let met = self.ask_all(&listed, REPLY_TIMEOUT).await;
+            let met = self.identify_all(&listed, REPLY_TIMEOUT).await;
             match names(&listed, &met) {
                 NameLookup::All => {
                     let listed = with_registered_names(listed, &met);
                     self.state().listed = listed.with_others(listed.others().cloned().collect());
-                    return judge(&listed, self.begins, &met);
+                    return decide_admission(&listed, self.begins, &met);
                 }
                 NameLookup::More(more) => listed = more,
-                NameLookup::Waits(why) => return Ok(Next::Wait(why)),
+                NameLookup::Waits(why) => return Ok(AdmissionStep::Wait(why)),
             }
         }
     }
 
     /// Who is at the addresses of all others now, in their order.
-    async fn ask_all(&self, listed: &MemberList, timeout: Duration) -> Vec<Reply> {
+    async fn identify_all(&self, listed: &InitialCluster, timeout: Duration) -> Vec<IdentifyResult> {
         let mut asked = JoinSet::new();
         for (at, (_, url)) in listed.others().enumerate() {
             let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
             let addr = url.addr.clone();
-            asked.spawn(async move { (at, identify::ask(&addr, request, timeout).await) });
+            asked.spawn(async move { (at, identify::request_identity(&addr, request, timeout).await) });
         }
         let mut met = asked.join_all().await;
         met.sort_by_key(|(at, _)| *at);
         met.into_iter().map(|(_, met)| met).collect()
     }
 
-    /// Waits for this member's cluster. `write` saves a new cluster in the folder before any other member learns of it.
+    /// Waits for this member's cluster. `write` saves a new cluster in the directory before any other member learns of it.
     async fn wait(
         &mut self,
-        known: Option<Roster>,
-        mut write: impl FnMut(&MemberList, &Roster) -> Result<Membership>,
-    ) -> Result<Roster> {
-        if let Some(roster) = known {
-            self.state().roster = Some(roster.clone());
-            let current = self.listed().with_changes(&roster);
-            while let Some(why) =
-                majority_is_foreign(&current, roster.cluster_id, &self.ask_all(&current, REPLY_TIMEOUT).await)
-            {
+        known: Option<KnownCluster>,
+        mut write: impl FnMut(&InitialCluster, &KnownCluster) -> Result<Membership>,
+    ) -> Result<KnownCluster> {
+        if let Some(known_cluster) = known {
+            self.state().roster = Some(known_cluster.clone());
+            let current = self.listed().with_changes(&known_cluster);
+            while let Some(why) = majority_is_foreign(
+                &current,
+                known_cluster.cluster_id,
+                &self.identify_all(&current, REPLY_TIMEOUT).await,
+            ) {
                 self.log_wait(&why);
                 tokio::time::sleep(PAUSE).await;
             }
-            return Ok(roster);
+            return Ok(known_cluster);
         }
         if self.listed().members.len() == 1 {
             return Ok(self
                 .await_callers()
                 .await?
-                .unwrap_or_else(|| self.listed().begun(ClusterId(world::random_u64().max(1)))));
+                .unwrap_or_else(|| self.listed().new_membership(ClusterId(world::random_u64().max(1)))));
         }
         loop {
             match self.next().await? {
-                Next::Join(roster) => return Ok(roster),
-                Next::Begin => {
+                AdmissionStep::Join(known_cluster) => return Ok(known_cluster),
+                AdmissionStep::Begin => {
                     let listed = self.listed();
-                    let roster = listed.begun(ClusterId(world::random_u64().max(1)));
-                    write(&listed, &roster)?;
-                    info!(cluster = format!("{:016x}", roster.cluster_id.0), "created a new cluster");
-                    self.state().roster = Some(roster.clone());
+                    let known_cluster = listed.new_membership(ClusterId(world::random_u64().max(1)));
+                    write(&listed, &known_cluster)?;
+                    info!(cluster = format!("{:016x}", known_cluster.cluster_id.0), "created a new cluster");
+                    self.state().roster = Some(known_cluster.clone());
                     self.linger().await;
-                    return Ok(roster);
+                    return Ok(known_cluster);
                 }
-                Next::Wait(why) => match self.successors().await {
-                    Some(roster) => return Ok(roster),
+                AdmissionStep::Wait(why) => match self.successors().await {
+                    Some(known_cluster) => return Ok(known_cluster),
                     None => self.log_wait(&why),
                 },
             }
@@ -331,25 +335,26 @@ impl Meeting {
     }
 
     /// The cluster of a member that looks for this one, and is not in the flags. Those in the flags may all have been replaced.
-    async fn successors(&self) -> Option<Roster> {
+    async fn successors(&self) -> Option<KnownCluster> {
         let listed = self.listed();
         // They call again every few seconds.
         let callers = std::mem::take(&mut self.state().callers);
         for caller in callers {
             let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
             if listed.others().all(|(_, url)| url.addr != caller)
-                && let Reply::Member(response) = identify::ask(&caller, request, REPLY_TIMEOUT).await
-                && let Some(roster) = cluster_of_caller(&listed, &response).filter(|_| response.has_changed)
+                && let IdentifyResult::Member(response) =
+                    identify::request_identity(&caller, request, REPLY_TIMEOUT).await
+                && let Some(known_cluster) = cluster_of_caller(&listed, &response).filter(|_| response.has_changed)
             {
-                info!(cluster = %roster.cluster_id, by = response.name, "a cluster expects this member: rejoining it");
-                return Some(roster);
+                info!(cluster = %known_cluster.cluster_id, by = response.name, "a cluster expects this member: rejoining it");
+                return Some(known_cluster);
             }
         }
         None
     }
 
     /// Waits for a cluster that expects this member. `None` if there is none.
-    async fn await_callers(&mut self) -> Result<Option<Roster>, JoinError> {
+    async fn await_callers(&mut self) -> Result<Option<KnownCluster>, JoinError> {
         let (listed, begun) = (self.listed(), Instant::now());
         let mut known = BTreeSet::new();
         loop {
@@ -359,7 +364,9 @@ impl Meeting {
             };
             for caller in callers {
                 let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
-                let Reply::Member(response) = identify::ask(&caller, request, REPLY_TIMEOUT).await else {
+                let IdentifyResult::Member(response) =
+                    identify::request_identity(&caller, request, REPLY_TIMEOUT).await
+                else {
                     continue;
                 };
                 let (cluster, found) = (ClusterId(response.cluster_id), cluster_of_caller(&listed, &response));
@@ -385,7 +392,7 @@ impl Meeting {
         }
     }
 
-    /// Gives the others time to learn of the cluster now, rather than after this member has opened its folder.
+    /// Gives the others time to learn of the cluster now, rather than after this member has opened its directory.
     async fn linger(&self) {
         let deadline = Instant::now() + LINGER;
         let others = self.listed().others().count();
@@ -396,7 +403,7 @@ impl Meeting {
         tokio::time::sleep(PAUSE / 5).await;
     }
 
-    fn state(&self) -> MutexGuard<'_, SharedState> {
+    fn state(&self) -> MutexGuard<'_, JoinerState> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -438,9 +445,10 @@ impl Meeting {
 }
 
 /// How a member introduces itself, whether it knows a cluster or not.
-fn introduction(listed: &MemberList, roster: Option<&Roster>, begins: bool) -> MeetResponse {
+fn introduction(listed: &InitialCluster, known_cluster: Option<&KnownCluster>, begins: bool) -> MeetResponse {
     let member = |(name, url): &(String, Url)| {
-        let known = roster.and_then(|roster| roster.members.iter().find(|known| known.name == *name));
+        let known =
+            known_cluster.and_then(|known_cluster| known_cluster.members.iter().find(|known| known.name == *name));
         ClusterMember {
             id: known.map_or(0, |known| known.id),
             name: name.clone(),
@@ -451,11 +459,11 @@ fn introduction(listed: &MemberList, roster: Option<&Roster>, begins: bool) -> M
     MeetResponse {
         name: listed.me().0.clone(),
         token: listed.token.clone(),
-        cluster_id: roster.map_or(0, |roster| roster.cluster_id.0),
+        cluster_id: known_cluster.map_or(0, |known_cluster| known_cluster.cluster_id.0),
         members: listed.members.iter().map(member).collect(),
         begins,
-        has_changed: roster.is_some_and(|roster| roster.has_changed),
-        is_founded: roster.is_some_and(|roster| roster.is_founded),
+        has_changed: known_cluster.is_some_and(|known_cluster| known_cluster.has_changed),
+        is_founded: known_cluster.is_some_and(|known_cluster| known_cluster.is_founded),
         updated: Vec::new(),
     }
 }

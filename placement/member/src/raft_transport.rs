@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use tonic::service::Routes;
 
 /// The raft transport of a process.
-pub struct Fabric {
+pub struct RaftTransport {
     /// Hosts of this process.
     pub registry: LocalRegistry,
     /// Where its parts save the addresses of hosts in other processes.
@@ -30,7 +30,7 @@ pub struct Fabric {
     transport: Arc<GrpcTransport>,
 }
 
-impl Fabric {
+impl RaftTransport {
     /// A transport for hosts of cluster `cluster_id`, in this process and others.
     pub fn new(cluster_id: ClusterId, generations: GenerationTracker) -> Self {
         let addresses = AddressBook::default();
@@ -61,7 +61,7 @@ impl Fabric {
         Routes::new(self.raft.clone().into_server())
     }
 
-    /// Makes `routes` refuse calls that are meant for another process, come too late, or follow another generation of placement.
+    /// Makes `routes` reject calls that are meant for another process, come too late, or follow another generation of placement.
     pub fn guard(&self, routes: Routes) -> Routes {
         let (ours, hosts, generations) = (self.cluster_id, self.registry.clone(), self.generations.clone());
         let refuse =
@@ -88,7 +88,7 @@ async fn in_its_generation(generations: &GenerationTracker, request: Request, ne
     if relay::is_wrapped(&request) {
         return next.run(request).await;
     }
-    // Placement refuses such a heartbeat itself, after it has asked the store for confirmation.
+    // Placement rejects such a heartbeat itself, after it has asked the store for confirmation.
     if let Some(refusal) = generations.rejection_of_newer(request.headers())
         && request.uri().path() != braid_placement::STORE_HEARTBEAT
     {

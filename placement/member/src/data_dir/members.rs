@@ -1,7 +1,7 @@
-//! `members.toml`: who the members of the cluster are, and where each was reached last. By this a folder keeps its ids
+//! `members.toml`: who the members of the cluster are, and where each was reached last. By this a directory keeps its ids
 //! when addresses change, and finds members that have not moved yet, or have moved already.
 //!
-//! Written before `identity.toml` says that the folder belongs to the cluster, and anew whenever a member is found
+//! Written before `identity.toml` says that the directory belongs to the cluster, and anew whenever a member is found
 //! elsewhere.
 
 use std::collections::BTreeSet;
@@ -17,9 +17,9 @@ use braid_world::{durable, world};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::identity::{Hex, IdentityError, one_line, read_text};
+use super::identity::{HexId, IdentityError, one_line, read_text};
 use super::write_retry::WriteRetry;
-use crate::cluster::roster::{AddressUpdate, KnownMember, Roster};
+use crate::cluster::known_cluster::{AddressUpdate, KnownCluster, KnownMember};
 
 pub const MEMBERS_FILE: &str = "members.toml";
 /// What it is called while it is being written.
@@ -29,8 +29,8 @@ const HEADER: &str = "# Written by braid: the members of this directory's cluste
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Stored {
-    cluster_id: Hex,
+struct MembersFile {
+    cluster_id: HexId,
     token: String,
     #[serde(default)]
     has_changed: bool,
@@ -47,19 +47,19 @@ struct Stored {
 #[derive(Serialize, Deserialize)]
 struct StoredMember {
     name: String,
-    id: Hex,
+    id: HexId,
     url: String,
 }
 
-/// What `folder` remembers; nothing in a folder that an older braid has made, and in a new one.
-pub fn recall(folder: &Path) -> Result<Option<Roster>, IdentityError> {
-    let path = folder.join(MEMBERS_FILE);
+/// What `data_dir` remembers; nothing in a directory that an older braid has made, and in a new one.
+pub fn load(data_dir: &Path) -> Result<Option<KnownCluster>, IdentityError> {
+    let path = data_dir.join(MEMBERS_FILE);
     let Some(text) = read_text(&path)? else { return Ok(None) };
     parse(&text).map(Some).map_err(|what| IdentityError::Damaged { path, what })
 }
 
-fn parse(text: &str) -> Result<Roster, String> {
-    let stored: Stored = toml::from_str(text).map_err(|error| one_line(&error))?;
+fn parse(text: &str) -> Result<KnownCluster, String> {
+    let stored: MembersFile = toml::from_str(text).map_err(|error| one_line(&error))?;
     let known = |member: StoredMember| -> Result<KnownMember, String> {
         let url: Url = member.url.parse().map_err(|error| format!("{error}"))?;
         Ok(KnownMember { id: member.id.0, name: member.name, url })
@@ -67,7 +67,7 @@ fn parse(text: &str) -> Result<Roster, String> {
     let members = stored.members.into_iter().map(known).collect::<Result<_, _>>()?;
     let (cluster_id, has_changed) = (ClusterId(stored.cluster_id.0), stored.has_changed);
     let update = stored.updated_address.map(|addr| AddressUpdate { addr, replaced: stored.replaced_addresses });
-    Ok(Roster {
+    Ok(KnownCluster {
         cluster_id,
         token: stored.token,
         members,
@@ -78,32 +78,37 @@ fn parse(text: &str) -> Result<Roster, String> {
     })
 }
 
-/// Writes it into `folder`, so that after a crash the folder has the old file or the new one.
-pub fn write(folder: &Path, roster: &Roster) -> io::Result<()> {
+/// Writes it into `data_dir`, so that after a crash the directory has the old file or the new one.
+pub fn write(data_dir: &Path, known_cluster: &KnownCluster) -> io::Result<()> {
     let stored = |known: &KnownMember| StoredMember {
         name: known.name.clone(),
-        id: Hex(known.id),
+        id: HexId(known.id),
         url: known.url.without_tls().to_string(),
     };
-    let members = roster.members.iter().map(stored).collect();
-    let (cluster_id, token) = (Hex(roster.cluster_id.0), roster.token.clone());
-    let (updated_address, replaced) = roster.update.clone().map(|update| (update.addr, update.replaced)).unzip();
-    let stored = Stored {
+    let members = known_cluster.members.iter().map(stored).collect();
+    let (cluster_id, token) = (HexId(known_cluster.cluster_id.0), known_cluster.token.clone());
+    let (updated_address, replaced) = known_cluster.update.clone().map(|update| (update.addr, update.replaced)).unzip();
+    let stored = MembersFile {
         cluster_id,
         token,
-        has_changed: roster.has_changed,
-        is_founded: roster.is_founded,
+        has_changed: known_cluster.has_changed,
+        is_founded: known_cluster.is_founded,
         updated_address,
         replaced_addresses: replaced.unwrap_or_default(),
         members,
     };
     let text = toml::to_string(&stored).map_err(io::Error::other)?;
-    durable::replace(folder, MEMBERS_FILE, TEMPORARY_FILE, format!("{HEADER}{text}").as_bytes())
+    durable::replace(data_dir, MEMBERS_FILE, TEMPORARY_FILE, format!("{HEADER}{text}").as_bytes())
 }
 
 /// Writes down who the members are and where `book` has them, each time that changes, for as long as it is polled, and again where
-/// that fails. `roster` is what the folder says.
-pub async fn remember(folder: Arc<Path>, mut roster: Roster, mut rosters: watch::Receiver<Roster>, book: AddressBook) {
+/// that fails. `known_cluster` is what the directory says.
+pub async fn persist_changes(
+    data_dir: Arc<Path>,
+    mut known_cluster: KnownCluster,
+    mut rosters: watch::Receiver<KnownCluster>,
+    book: AddressBook,
+) {
     let (mut changes, mut retry) = (book.changes(), WriteRetry::default());
     loop {
         // Marked as seen before it is read: what comes in between is written again.
@@ -114,11 +119,11 @@ pub async fn remember(folder: Arc<Path>, mut roster: Roster, mut rosters: watch:
                 member.url = Url::of_address(addr.to_string());
             }
         }
-        if now != roster {
-            let (to, what) = (Arc::clone(&folder), now.clone());
+        if now != known_cluster {
+            let (to, what) = (Arc::clone(&data_dir), now.clone());
             let ended = world::off_thread(move || write(&to, &what)).await;
             if retry.is_written(MEMBERS_FILE, ended) {
-                roster = now;
+                known_cluster = now;
             }
         }
         let changed = tokio::select! {
@@ -138,14 +143,14 @@ mod tests {
 
     use super::*;
 
-    fn roster() -> Roster {
+    fn roster() -> KnownCluster {
         let known = |id: u64, name: &str| KnownMember {
             id: u64::MAX - id,
             name: name.to_owned(),
             url: format!("http://10.0.0.{id}:2380").parse().expect("a URL"),
         };
         let members = vec![known(1, "n1"), known(2, "a \"name\"")];
-        Roster {
+        KnownCluster {
             cluster_id: ClusterId(u64::MAX),
             token: "braid-cluster".to_owned(),
             members,
@@ -158,25 +163,25 @@ mod tests {
 
     #[test]
     fn what_was_written_is_recalled_and_damage_is_named() {
-        let folder = tempfile::tempdir().expect("a folder");
-        assert_eq!(recall(folder.path()).expect("no file"), None);
-        write(folder.path(), &roster()).expect("written");
-        assert_eq!(recall(folder.path()).expect("readable"), Some(roster()));
-        fs::write(folder.path().join(MEMBERS_FILE), "cluster-id = 5").expect("written");
-        let error = recall(folder.path()).expect_err("damaged").to_string();
+        let data_dir = tempfile::tempdir().expect("a folder");
+        assert_eq!(load(data_dir.path()).expect("no file"), None);
+        write(data_dir.path(), &roster()).expect("written");
+        assert_eq!(load(data_dir.path()).expect("readable"), Some(roster()));
+        fs::write(data_dir.path().join(MEMBERS_FILE), "cluster-id = 5").expect("written");
+        let error = load(data_dir.path()).expect_err("damaged").to_string();
         assert!(error.contains("members.toml is damaged") && error.lines().count() == 1, "{error}");
     }
 
     #[tokio::test]
     async fn a_member_that_is_found_elsewhere_is_written_down() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let data_dir = tempfile::tempdir().expect("a folder");
         let (book, rosters) = (AddressBook::default(), watch::Sender::new(roster()));
-        let before = Roster { members: Vec::new(), ..roster() };
-        let task = tokio::spawn(remember(Arc::from(folder.path()), before, rosters.subscribe(), book.clone()));
+        let before = KnownCluster { members: Vec::new(), ..roster() };
+        let task = tokio::spawn(persist_changes(Arc::from(data_dir.path()), before, rosters.subscribe(), book.clone()));
         book.set(Domain::Placement, u64::MAX - 2, "10.0.0.9:1");
         let recalled = loop {
             tokio::task::yield_now().await;
-            let recalled = recall(folder.path()).expect("readable");
+            let recalled = load(data_dir.path()).expect("readable");
             if let Some(recalled) = recalled.filter(|recalled| recalled.members[1] != roster().members[1]) {
                 break recalled;
             }
@@ -188,18 +193,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_cannot_be_written_is_written_later() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let data_dir = tempfile::tempdir().expect("a folder");
         // In the way of the file for a while.
-        let obstacle = folder.path().join(TEMPORARY_FILE);
+        let obstacle = data_dir.path().join(TEMPORARY_FILE);
         fs::create_dir(&obstacle).expect("made");
         let (book, rosters) = (AddressBook::default(), watch::Sender::new(roster()));
-        let before = Roster { members: Vec::new(), ..roster() };
-        let task = tokio::spawn(remember(Arc::from(folder.path()), before, rosters.subscribe(), book.clone()));
+        let before = KnownCluster { members: Vec::new(), ..roster() };
+        let task = tokio::spawn(persist_changes(Arc::from(data_dir.path()), before, rosters.subscribe(), book.clone()));
         tokio::time::sleep(std::time::Duration::from_secs(10)).await;
-        assert_eq!(recall(folder.path()).expect("no file"), None);
+        assert_eq!(load(data_dir.path()).expect("no file"), None);
         fs::remove_dir(&obstacle).expect("removed");
         tokio::time::sleep(std::time::Duration::from_secs(60)).await;
-        assert_eq!(recall(folder.path()).expect("readable"), Some(roster()));
+        assert_eq!(load(data_dir.path()).expect("readable"), Some(roster()));
         task.abort();
     }
 }

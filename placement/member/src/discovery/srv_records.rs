@@ -8,11 +8,11 @@ use braid_placement::MEMBERS_MAX;
 use braid_proto::url::Url;
 use thiserror::Error;
 
-use crate::cluster::Names;
+use crate::cluster::MemberNames;
 
 /// A host that a record names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Host {
+pub struct SrvHost {
     /// Where its member is reached.
     pub url: Url,
     /// What that stands for; nothing if nobody knows now.
@@ -21,7 +21,7 @@ pub struct Host {
 
 /// Why the records do not say who the members are.
 #[derive(Debug, Error, PartialEq, Eq)]
-pub enum RecordsError {
+pub enum SrvRecordsError {
     #[error(
         "--discovery-srv: DNS has no SRV records {name}; create one for each member, or correct --discovery-srv and --discovery-srv-name"
     )]
@@ -37,9 +37,9 @@ pub enum RecordsError {
         "--discovery-srv: this member is at {own}, which matches no host in {name}: {hosts}; correct --initial-advertise-peer-urls or the \
          records"
     )]
-    NotThere { name: String, own: Url, hosts: Names },
+    NotThere { name: String, own: Url, hosts: MemberNames },
     #[error("--discovery-srv: {name} lists this member more than once, as {hosts}; keep only one of these records")]
-    Several { name: String, hosts: Names },
+    Several { name: String, hosts: MemberNames },
 }
 
 /// What the records of members are called that speak TLS with each other, or do not.
@@ -50,25 +50,25 @@ pub fn name(domain: &str, service: Option<&str>, has_tls: bool) -> String {
 }
 
 /// The URL by which the records `name` have the member that is reached at `own`, which stands for `addresses`.
-pub fn own_url(name: &str, own: &Url, addresses: &[SocketAddr], hosts: &[Host]) -> Result<Url, RecordsError> {
+pub fn own_url(name: &str, own: &Url, addresses: &[SocketAddr], hosts: &[SrvHost]) -> Result<Url, SrvRecordsError> {
     if hosts.len() > MEMBERS_MAX {
-        return Err(RecordsError::Count { name: name.to_owned(), count: hosts.len() });
+        return Err(SrvRecordsError::Count { name: name.to_owned(), count: hosts.len() });
     }
     if let Some(host) = hosts.iter().find(|host| host.url.addr.eq_ignore_ascii_case(&own.addr)) {
         return Ok(host.url.clone());
     }
-    let names = |hosts: &[&Host]| {
+    let names = |hosts: &[&SrvHost]| {
         let urls: Vec<String> = hosts.iter().map(|host| host.url.to_string()).collect();
-        Names::of(urls.iter().map(String::as_str))
+        MemberNames::of(urls.iter().map(String::as_str))
     };
-    let is_own = |host: &&Host| host.addresses.iter().any(|address| addresses.contains(address));
+    let is_own = |host: &&SrvHost| host.addresses.iter().any(|address| addresses.contains(address));
     match hosts.iter().filter(is_own).collect::<Vec<_>>()[..] {
         [host] => Ok(host.url.clone()),
         [] => {
             let hosts = names(&hosts.iter().collect::<Vec<_>>());
-            Err(RecordsError::NotThere { name: name.to_owned(), own: own.clone(), hosts })
+            Err(SrvRecordsError::NotThere { name: name.to_owned(), own: own.clone(), hosts })
         }
-        ref several => Err(RecordsError::Several { name: name.to_owned(), hosts: names(several) }),
+        ref several => Err(SrvRecordsError::Several { name: name.to_owned(), hosts: names(several) }),
     }
 }
 
@@ -76,9 +76,9 @@ pub fn own_url(name: &str, own: &Url, addresses: &[SocketAddr], hosts: &[Host]) 
 mod tests {
     use super::*;
 
-    fn host(url: &str, addresses: &[&str]) -> Host {
+    fn host(url: &str, addresses: &[&str]) -> SrvHost {
         let addresses = addresses.iter().map(|address| address.parse().expect("an address")).collect();
-        Host { url: url.parse().expect("a URL"), addresses }
+        SrvHost { url: url.parse().expect("a URL"), addresses }
     }
 
     #[test]

@@ -1,13 +1,13 @@
-//! A process's data folder: creates it, locks it, checks its disk for free space, and ties it to one cluster, role and name.
+//! A process's data directory: creates it, locks it, checks its disk for free space, and ties it to one cluster, role and name.
 //!
-//! 1. [`Folder::open`] creates the folder if needed, rejects etcd's data, takes the lock and checks free space. It does not
-//!    create a folder whose name looks like a mistake.
-//! 2. [`Folder::admit`] compares the process with the folder's identity. [`Folder::claim`] also writes the identity, at the first start and
+//! 1. [`DataDir::open`] creates the directory if needed, rejects etcd's data, takes the lock and checks free space. It does not
+//!    create a directory whose name looks like a mistake.
+//! 2. [`DataDir::check_identity`] compares the process with the directory's identity. [`DataDir::claim`] also writes the identity, at the first start and
 //!    again once the process knows which cluster it belongs to.
 //!
-//! Nothing else in the folder is touched before both have succeeded, so a wrong flag never damages anything.
+//! Nothing else in the directory is touched before both have succeeded, so a wrong flag never damages anything.
 //!
-//! A disk that is not mounted leaves an empty folder, which counts as new. For what follows, see
+//! A disk that is not mounted leaves an empty directory, which counts as new. For what follows, see
 //! `placement/planner/src/namesakes.rs` for stores and `placement/src/membership.rs` for members.
 
 use std::fs::{self, File, TryLockError};
@@ -21,31 +21,31 @@ use braid_world::durable;
 use thiserror::Error;
 use tracing::{info, warn};
 
-pub mod contacts;
-pub mod founded;
+pub mod access_lists;
+mod disk_reserve;
+pub mod founded_marker;
 pub mod generation;
-pub mod guards;
 pub mod identity;
 pub mod members;
-pub mod neighbours;
-mod reserve;
+pub mod saved_endpoints;
+pub mod store_addresses;
 mod write_retry;
 
-use identity::{Claim, IDENTITY_FILE, Identity, IdentityError};
+use identity::{DataDirIdentity, IDENTITY_FILE, IdentityClaim, IdentityError};
 
-use crate::cluster::roster::Roster;
+use crate::cluster::known_cluster::KnownCluster;
 
-/// The lock on this file shows that a process is using the folder.
+/// The lock on this file shows that a process is using the directory.
 pub(crate) const LOCK_FILE: &str = "LOCK";
-/// The subfolder of a placement member.
+/// The subdirectory of a placement member.
 pub const PLACEMENT: &str = "placement";
 pub const STORE: &str = "store";
 /// Names that braid creates only after the identity. A first start would overwrite or adopt them.
 const DATA_NAMES: [&str; 7] =
-    [founded::FILE, PLACEMENT, STORE, "IDENT", contacts::FILE, generation::FILE, neighbours::FILE];
+    [founded_marker::FILE, PLACEMENT, STORE, "IDENT", saved_endpoints::FILE, generation::FILE, store_addresses::FILE];
 
 #[derive(Debug, Error)]
-pub enum FolderError {
+pub enum DataDirError {
     #[error("cannot {what} the data directory {path}: {source}", path = path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
     #[error(
@@ -90,73 +90,73 @@ pub enum FolderError {
     Identity(#[from] IdentityError),
 }
 
-/// An open data folder. Its lock is held until this is dropped.
+/// An open data directory. Its lock is held until this is dropped.
 #[derive(Debug)]
-pub struct Folder {
+pub struct DataDir {
     path: PathBuf,
-    identity: Option<Identity>,
-    _reserve: Option<reserve::Keeper>,
+    identity: Option<DataDirIdentity>,
+    _reserve: Option<disk_reserve::DiskReserve>,
     _lock: File,
 }
 
-impl Folder {
+impl DataDir {
     /// Opens `path` for this process only, and keeps a reserve of disk space in it.
-    pub fn open(path: &Path) -> Result<Self, FolderError> {
-        let folder = Self::open_without_reserve(path)?;
-        let keeper = reserve::Keeper::start(path).map_err(|source| folder.unwritable(source))?;
-        Ok(Self { _reserve: Some(keeper), ..folder })
+    pub fn open(path: &Path) -> Result<Self, DataDirError> {
+        let data_dir = Self::open_without_reserve(path)?;
+        let keeper = disk_reserve::DiskReserve::start(path).map_err(|source| data_dir.unwritable(source))?;
+        Ok(Self { _reserve: Some(keeper), ..data_dir })
     }
 
-    /// Opens a folder inside of another one, or on a simulated disk.
-    pub fn open_without_reserve(path: &Path) -> Result<Self, FolderError> {
-        let failed = |what| move |source| FolderError::Io { what, path: path.to_owned(), source };
-        refuse_mistyped(path)?;
+    /// Opens a directory inside of another one, or on a simulated disk.
+    pub fn open_without_reserve(path: &Path) -> Result<Self, DataDirError> {
+        let failed = |what| move |source| DataDirError::Io { what, path: path.to_owned(), source };
+        reject_mistyped(path)?;
         make(path)?;
-        let identity = Identity::read(path)?;
+        let identity = DataDirIdentity::read(path)?;
         // At every start, because etcd's restore procedure puts `member/` beside existing data. With `--wal-dir` it has no `wal/`.
         if ["member/wal", "member/snap"].iter().any(|name| path.join(name).is_dir()) {
-            return Err(FolderError::Etcds(path.to_owned()));
+            return Err(DataDirError::Etcds(path.to_owned()));
         }
         if identity.is_none() {
             check_new(path)?;
         }
         let lock = File::options().create(true).append(true).open(path.join(LOCK_FILE)).map_err(failed("write to"))?;
         lock.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => FolderError::InUse(path.to_owned()),
+            TryLockError::WouldBlock => DataDirError::InUse(path.to_owned()),
             TryLockError::Error(source) => failed("lock")(source),
         })?;
-        reserve::release_for_start(path).map_err(failed("release the reserve of"))?;
+        disk_reserve::release_for_start(path).map_err(failed("release the reserve of"))?;
         let space = braid_world::world::disk(path).map_err(failed("determine the free space of"))?;
         // Read again under the lock, because another process may have written it in the meantime.
-        let identity = Identity::read(path)?;
+        let identity = DataDirIdentity::read(path)?;
         let needed = if identity.is_some() { free_space::RESTART } else { free_space::STORE.puts };
         check_space(path, space.available, needed)?;
         Ok(Self { path: path.to_owned(), identity, _reserve: None, _lock: lock })
     }
 
-    /// The folder's identity; `None` before its first start.
-    pub fn identity(&self) -> Option<&Identity> {
+    /// The directory's identity; `None` before its first start.
+    pub fn identity(&self) -> Option<&DataDirIdentity> {
         self.identity.as_ref()
     }
 
-    /// The cluster and the id of the store in the folder, once placement has assigned them.
+    /// The cluster and the id of the store in the directory, once placement has assigned them.
     pub fn registered(&self) -> Option<(ClusterId, StoreId)> {
         let identity = self.identity.as_ref()?;
         Some((identity.cluster_id()?, identity.store_id()?))
     }
 
-    /// Whether the folder shows that its cluster has existed: it has had a store, or its member has taken part in placement's group.
+    /// Whether the directory shows that its cluster has existed: it has had a store, or its member has taken part in placement's group.
     pub fn knows_cluster(&self) -> bool {
-        self.registered().is_some() || founded::is_marked(&self.path)
+        self.registered().is_some() || founded_marker::is_marked(&self.path)
     }
 
-    /// The members of the folder's cluster. `None` in a new folder, whatever an interrupted start has left there, and in a folder from an
+    /// The members of the directory's cluster. `None` in a new directory, whatever an interrupted start has left there, and in a directory from an
     /// older braid.
-    pub fn roster(&self) -> Result<Option<Roster>, FolderError> {
+    pub fn known_cluster(&self) -> Result<Option<KnownCluster>, DataDirError> {
         let Some(identity) = &self.identity else { return Ok(None) };
-        let roster = members::recall(&self.path)?;
-        match roster.as_ref().map(|roster| roster.cluster_id) {
-            found if found.is_none() || found == identity.cluster_id() => Ok(roster),
+        let known_cluster = members::load(&self.path)?;
+        match known_cluster.as_ref().map(|known_cluster| known_cluster.cluster_id) {
+            found if found.is_none() || found == identity.cluster_id() => Ok(known_cluster),
             _ => {
                 let what = format!("its cluster id does not match {IDENTITY_FILE}");
                 Err(IdentityError::Damaged { path: self.path.join(members::MEMBERS_FILE), what }.into())
@@ -164,25 +164,25 @@ impl Folder {
         }
     }
 
-    /// Saves the members of the cluster. Must be called before [`Self::claim`], which ties the folder to the cluster.
-    pub fn keep(&self, roster: &Roster) -> Result<(), FolderError> {
-        members::write(&self.path, roster).map_err(|source| self.unwritable(source))
+    /// Saves the members of the cluster. Must be called before [`Self::claim`], which ties the directory to the cluster.
+    pub fn save_members(&self, known_cluster: &KnownCluster) -> Result<(), DataDirError> {
+        members::write(&self.path, known_cluster).map_err(|source| self.unwritable(source))
     }
 
-    /// Checks that the folder belongs to this process, or to none yet. Writes nothing.
-    pub fn admit(&self, claim: Claim) -> Result<(), FolderError> {
+    /// Checks that the directory belongs to this process, or to none yet. Writes nothing.
+    pub fn check_identity(&self, claim: IdentityClaim) -> Result<(), DataDirError> {
         match &self.identity {
             Some(known) => known.admit(claim, &self.path).map(drop)?,
-            None => Identity::first(claim).map(drop)?,
+            None => DataDirIdentity::first(claim).map(drop)?,
         }
         Ok(())
     }
 
-    /// Checks that the folder belongs to this process, and saves whatever the folder's identity did not include yet.
-    pub fn claim(&mut self, claim: Claim) -> Result<&Identity, FolderError> {
+    /// Checks that the directory belongs to this process, and saves whatever the directory's identity did not include yet.
+    pub fn claim(&mut self, claim: IdentityClaim) -> Result<&DataDirIdentity, DataDirError> {
         let identity = match &self.identity {
             Some(known) => known.admit(claim, &self.path)?,
-            None => Identity::first(claim)?,
+            None => DataDirIdentity::first(claim)?,
         };
         if self.identity.as_ref() != Some(&identity) {
             identity.write(&self.path).map_err(|source| self.unwritable(source))?;
@@ -191,51 +191,51 @@ impl Folder {
         Ok(self.identity.insert(identity))
     }
 
-    fn unwritable(&self, source: io::Error) -> FolderError {
-        FolderError::Io { what: "write to", path: self.path.clone(), source }
+    fn unwritable(&self, source: io::Error) -> DataDirError {
+        DataDirError::Io { what: "write to", path: self.path.clone(), source }
     }
 
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// A subfolder, created if needed.
-    pub fn part(&self, name: &str) -> Result<PathBuf, FolderError> {
+    /// A subdirectory, created if needed.
+    pub fn subdir(&self, name: &str) -> Result<PathBuf, DataDirError> {
         let path = self.path.join(name);
         make(&path)?;
         Ok(path)
     }
 }
 
-/// Starting without an existing folder means a new store or a new cluster. If the name is a mistake, that would hide the right folder.
-fn refuse_mistyped(path: &Path) -> Result<(), FolderError> {
+/// Starting without an existing directory means a new store or a new cluster. If the name is a mistake, that would hide the right directory.
+fn reject_mistyped(path: &Path) -> Result<(), DataDirError> {
     match likely_mistake(&path.to_string_lossy()) {
-        Some(oddity) if !path.exists() => Err(FolderError::Mistyped { path: path.to_owned(), oddity }),
+        Some(oddity) if !path.exists() => Err(DataDirError::Mistyped { path: path.to_owned(), oddity }),
         _ => Ok(()),
     }
 }
 
-fn make(path: &Path) -> Result<(), FolderError> {
+fn make(path: &Path) -> Result<(), DataDirError> {
     if path.is_file() {
-        return Err(FolderError::File(path.to_owned()));
+        return Err(DataDirError::File(path.to_owned()));
     }
     if let Some(target) = fs::read_link(path).ok().filter(|_| path.try_exists().is_ok_and(|exists| !exists)) {
-        return Err(FolderError::Dangling { path: path.to_owned(), target });
+        return Err(DataDirError::Dangling { path: path.to_owned(), target });
     }
-    durable::create_private_dir(path).map_err(|source| FolderError::Io { what: "make", path: path.to_owned(), source })
+    durable::create_private_dir(path).map_err(|source| DataDirError::Io { what: "make", path: path.to_owned(), source })
 }
 
 /// Checks a directory that has no identity. Unrelated files are allowed, as in etcd, but may indicate a wrong `--data-dir`.
-fn check_new(path: &Path) -> Result<(), FolderError> {
+fn check_new(path: &Path) -> Result<(), DataDirError> {
     if let Some(found) = DATA_NAMES.into_iter().find(|name| path.join(name).exists()) {
-        return Err(FolderError::Nameless { path: path.to_owned(), found });
+        return Err(DataDirError::Nameless { path: path.to_owned(), found });
     }
     let entries =
-        fs::read_dir(path).map_err(|source| FolderError::Io { what: "read", path: path.to_owned(), source })?;
+        fs::read_dir(path).map_err(|source| DataDirError::Io { what: "read", path: path.to_owned(), source })?;
     let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).filter(|name| name != "lost+found").collect();
     // A server that is given the parent of its data directory must not start an empty cluster.
     if let Some(inner) = names.iter().map(|name| path.join(name)).find(|inner| inner.join(IDENTITY_FILE).exists()) {
-        return Err(FolderError::Nested(inner));
+        return Err(DataDirError::Nested(inner));
     }
     // An interrupted first start has logged the warning, and left files of its own.
     if let Some(example) = names.first().filter(|_| !path.join(LOCK_FILE).exists()) {
@@ -244,11 +244,11 @@ fn check_new(path: &Path) -> Result<(), FolderError> {
     Ok(())
 }
 
-fn check_space(path: &Path, free: u64, needed: u64) -> Result<(), FolderError> {
+fn check_space(path: &Path, free: u64, needed: u64) -> Result<(), DataDirError> {
     if free >= needed {
         return Ok(());
     }
-    Err(FolderError::NoSpace { path: path.to_owned(), free_mib: free >> 20, need_mib: needed >> 20 })
+    Err(DataDirError::NoSpace { path: path.to_owned(), free_mib: free >> 20, need_mib: needed >> 20 })
 }
 
 #[cfg(test)]
