@@ -3,7 +3,7 @@
 //! Pure. The leader's shell allocates the ids, commits the result, and creates the peers. Stores are chosen as schedulers choose them,
 //! first by labels, then by teams, weight and the hash ring, so that the schedulers find nothing to move afterwards.
 
-use braid_planner::{Config, RegionMap, RegionNews, choose};
+use braid_planner::{PlannerConfig, RegionMap, ReportedRegion, select_store};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 use bytes::Bytes;
@@ -39,14 +39,14 @@ pub fn stores_missing(plan: &BootstrapPlan, stores: usize) -> usize {
 pub fn first_regions(
     plan: &BootstrapPlan,
     mut view: RegionMap,
-    config: &Config,
+    config: &PlannerConfig,
     own: Option<StoreId>,
     first_id: u64,
 ) -> Vec<Region> {
     let stores = view.stores().count();
     assert!(plan.replicas >= 1 && stores_missing(plan, stores) == 0, "{plan:?} on {stores} stores");
     view.weigh();
-    view.form_teams(plan.replicas, |_| true);
+    view.form_copysets(plan.replicas, |_| true);
     let mut ids = first_id..;
     let mut next_id = || ids.next().expect("ids do not run out");
     let mut regions = Vec::with_capacity(plan.split_keys.len() + 1);
@@ -57,7 +57,7 @@ pub fn first_regions(
         let own = own.filter(|own| position == 0 && view.store(*own).is_some());
         let mut chosen = Vec::from_iter(own);
         while chosen.len() < plan.replicas {
-            let next = choose::first(&view, config, RegionId(id), &chosen);
+            let next = select_store::first(&view, config, RegionId(id), &chosen);
             chosen.push(next.expect("there are as many stores as replicas"));
         }
         let leader = own.unwrap_or_else(|| least_leading(&view, &chosen));
@@ -66,7 +66,7 @@ pub fn first_regions(
         let region = Region { id, start, end, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), peers };
         let leader = PeerId(region.peers[0].id);
         // Recorded, so that the next region goes to stores that have less.
-        view.take(RegionNews { region: region.clone(), leader, ..RegionNews::default() }, 0);
+        view.on_leader_report(ReportedRegion { region: region.clone(), leader, ..ReportedRegion::default() }, 0);
         regions.push(region);
     }
     regions
@@ -74,7 +74,7 @@ pub fn first_regions(
 
 fn least_leading(view: &RegionMap, chosen: &[StoreId]) -> StoreId {
     let stores = chosen.iter().filter_map(|id| view.store(*id));
-    let least = stores.min_by(|a, b| a.led().total_cmp(&b.led()).then(a.id.cmp(&b.id)));
+    let least = stores.min_by(|a, b| a.leader_score().total_cmp(&b.leader_score()).then(a.id.cmp(&b.id)));
     least.expect("at least one replica").id
 }
 
@@ -93,7 +93,7 @@ fn bounds(split_keys: &[Bytes]) -> Vec<(Bytes, Bytes)> {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use braid_planner::ring::{VNODES, spread};
+    use braid_planner::hash_ring::{VNODES, spread};
     use consistent_hash_ring::{Ring, RingBuilder};
 
     use super::*;
@@ -119,7 +119,7 @@ mod tests {
 
     /// With placement's leader colocated with s2.
     fn first_regions(plan: &BootstrapPlan, view: RegionMap, first_id: u64) -> Vec<Region> {
-        super::first_regions(plan, view, &Config::default(), Some(StoreId(2)), first_id)
+        super::first_regions(plan, view, &PlannerConfig::default(), Some(StoreId(2)), first_id)
     }
 
     fn many(replicas: usize) -> BootstrapPlan {
@@ -197,12 +197,12 @@ mod tests {
         let (regions, mut view) = (first_regions(&many(3), labelled(&stores), 1), labelled(&stores));
         for region in regions {
             let leader = PeerId(region.peers[0].id);
-            view.take(RegionNews { region, leader, ..RegionNews::default() }, 0);
+            view.on_leader_report(ReportedRegion { region, leader, ..ReportedRegion::default() }, 0);
         }
-        let config = Config { balance_tolerance: 0.1, leader_tolerance: 0.1, ..Config::default() };
-        for kind in braid_planner::Kind::ALL {
+        let config = PlannerConfig { balance_tolerance: 0.1, leader_tolerance: 0.1, ..PlannerConfig::default() };
+        for kind in braid_planner::SchedulerKind::ALL {
             let proposal = kind.propose(&view, &config, 1_000_000);
-            assert!(!proposal.wants() && !proposal.stays, "{kind}: {}", proposal.message);
+            assert!(!proposal.has_work() && !proposal.stays, "{kind}: {}", proposal.message);
         }
     }
 

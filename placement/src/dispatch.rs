@@ -20,9 +20,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use braid_planner::namesakes::Namesakes;
+use braid_planner::replaced_stores::ReplacedStores;
 use braid_planner::{
-    Answer, Change, Config, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
+    OperatorId, OperatorOrder, OperatorPlan, OperatorStats, OrderResponse, Planner, PlannerConfig, RegionMapChange,
+    ReportedRegion, ScatterOutcome, SchedulerKind, SchedulerSettings,
 };
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::frozen_text::TOO_EARLY;
@@ -60,7 +61,7 @@ const LONELY_MAX: usize = 1_000;
 #[derive(Clone, Debug)]
 pub struct DispatchConfig {
     /// The settings that apply if no administrator has changed them.
-    pub defaults: Settings,
+    pub defaults: SchedulerSettings,
     /// Schedulers that are paused in a new cluster.
     pub paused: Vec<String>,
     /// Time between two runs of the schedulers.
@@ -74,11 +75,11 @@ pub struct DispatchConfig {
 impl DispatchConfig {
     /// The usual configuration, with this number of replicas for each region.
     pub fn new(replicas: usize) -> Self {
-        let mut defaults = Settings::default();
+        let mut defaults = SchedulerSettings::default();
         defaults.config.replicas = replicas;
         Self {
             defaults,
-            paused: vec![Kind::Merge.name().to_owned()],
+            paused: vec![SchedulerKind::Merge.name().to_owned()],
             tick: TICK,
             stores_wait_max: STORES_WAIT_MAX,
             replica_check: CheckSchedule::default(),
@@ -89,13 +90,13 @@ impl DispatchConfig {
 /// Orders waiting to be sent, at most one for each operator. So their number is limited by that of operators.
 #[derive(Debug, Default)]
 pub struct OrderQueue {
-    waiting: VecDeque<Order>,
+    waiting: VecDeque<OperatorOrder>,
     /// Operators with an order that is waiting or being sent.
     busy: BTreeSet<OperatorId>,
 }
 
 impl OrderQueue {
-    fn push(&mut self, order: Order) {
+    fn push(&mut self, order: OperatorOrder) {
         // If the order is dropped here, its operator repeats it later.
         if self.busy.insert(order.operator) {
             self.waiting.push_back(order);
@@ -107,8 +108,8 @@ impl OrderQueue {
     }
 }
 
-impl Extend<Order> for OrderQueue {
-    fn extend<T: IntoIterator<Item = Order>>(&mut self, orders: T) {
+impl Extend<OperatorOrder> for OrderQueue {
+    fn extend<T: IntoIterator<Item = OperatorOrder>>(&mut self, orders: T) {
         orders.into_iter().for_each(|order| self.push(order));
     }
 }
@@ -117,7 +118,7 @@ impl Extend<Order> for OrderQueue {
 pub struct OperatorDispatcher {
     planner: Planner,
     queue: OrderQueue,
-    settings: Settings,
+    settings: SchedulerSettings,
     kept: state::SchedulingRecord,
     /// How many replicas regions can have, if the members of the cluster have changed.
     copies: Option<usize>,
@@ -127,7 +128,7 @@ pub struct OperatorDispatcher {
     unknown_since: Option<Instant>,
     began: Instant,
     began_ms: u64,
-    counted: Tally,
+    counted: OperatorStats,
 }
 
 impl OperatorDispatcher {
@@ -141,7 +142,8 @@ impl OperatorDispatcher {
             .unwrap_or_else(|error| panic!("the default settings cannot be used: {error}"));
         first.into_iter().for_each(|region| planner.map_mut().begin_with(region));
         let began_ms = world::unix_ms();
-        let (queue, kept, counted) = (OrderQueue::default(), state::SchedulingRecord::default(), Tally::default());
+        let (queue, kept, counted) =
+            (OrderQueue::default(), state::SchedulingRecord::default(), OperatorStats::default());
         Self {
             planner,
             queue,
@@ -167,7 +169,7 @@ impl OperatorDispatcher {
         &self.planner
     }
 
-    pub fn settings(&self) -> &Settings {
+    pub fn settings(&self) -> &SchedulerSettings {
         &self.settings
     }
 
@@ -194,7 +196,7 @@ impl OperatorDispatcher {
     ///
     /// # Errors
     /// Why it cannot be started.
-    pub fn start(&mut self, plan: Plan) -> Result<OperatorId, String> {
+    pub fn start(&mut self, plan: OperatorPlan) -> Result<OperatorId, String> {
         self.ready()?;
         let now_ms = self.now_ms();
         let (id, order) = self.planner.start(plan, now_ms)?;
@@ -212,19 +214,19 @@ impl OperatorDispatcher {
     ///
     /// # Errors
     /// Why they cannot be.
-    pub fn scatter(&mut self, regions: &[RegionId]) -> Result<Scattered, String> {
+    pub fn scatter(&mut self, regions: &[RegionId]) -> Result<ScatterOutcome, String> {
         self.ready()?;
         let mut scattered = self.planner.scatter(regions)?;
-        if scattered.moving > 0 && self.planner.is_paused(Kind::Scatter) {
+        if scattered.moving > 0 && self.planner.is_paused(SchedulerKind::Scatter) {
             scattered.message += "; nothing moves until you run `braid admin scheduler resume scatter`";
         }
         Ok(scattered)
     }
 
-    /// Takes the part of a store's heartbeat that must be processed first, see `RegionMap::listen`.
+    /// Takes the part of a store's heartbeat that must be processed first, see `RegionMap::begin_heartbeat`.
     pub fn begin_heartbeat(&mut self, beat: &mut StoreHeartbeatRequest) {
         let now_ms = self.now_ms();
-        self.planner.map_mut().listen(beat, now_ms);
+        self.planner.map_mut().begin_heartbeat(beat, now_ms);
     }
 
     /// Takes a store's reports on regions. Returns peers on that store that no longer belong to a region, each with the proof.
@@ -234,18 +236,18 @@ impl OperatorDispatcher {
             let led = beat.leaders.iter().filter_map(|report| report.region.as_ref().map(Region::region_id)).collect();
             self.planner.map_mut().leads_only(store, &led, now_ms);
         }
-        for news in beat.leaders.into_iter().filter_map(RegionNews::of) {
-            self.queue.extend(self.planner.report(news, now_ms));
+        for news in beat.leaders.into_iter().filter_map(ReportedRegion::of) {
+            self.queue.extend(self.planner.on_region_report(news, now_ms));
         }
         let unled = beat.unled;
         sabotage!(K2, let unled = Vec::new());
-        unled.into_iter().for_each(|replica| self.planner.unled(replica, now_ms));
+        unled.into_iter().for_each(|replica| self.planner.on_leaderless_replica(replica, now_ms));
         for AbsorbedRegion { region_id, into } in beat.absorbed {
-            self.planner.ended(RegionId(region_id), RegionId(into), now_ms);
+            self.planner.on_region_merged(RegionId(region_id), RegionId(into), now_ms);
         }
         let lonely = beat.lonely.iter().take(world::limit(LONELY_MAX));
-        let mut gone: Vec<LonelyPeer> = lonely.filter_map(|peer| self.planner.judge_lonely(peer, now_ms)).collect();
-        gone.extend(self.planner.map_mut().tell_removed(store, now_ms));
+        let mut gone: Vec<LonelyPeer> = lonely.filter_map(|peer| self.planner.check_stale_peer(peer, now_ms)).collect();
+        gone.extend(self.planner.map_mut().removed_peers_to_send(store, now_ms));
         gone
     }
 
@@ -256,11 +258,11 @@ impl OperatorDispatcher {
     /// Regions that a store is asked about: whether they have been merged into a region that has a replica there.
     pub fn suspected_merged(&mut self) -> Vec<u64> {
         let now_ms = self.now_ms();
-        self.planner.map_mut().doubted(now_ms).into_iter().map(|id| id.0).collect()
+        self.planner.map_mut().suspected_merged(now_ms).into_iter().map(|id| id.0).collect()
     }
 
     /// What has happened to regions since the last call.
-    pub fn take_changes(&mut self) -> Vec<(RegionId, Change)> {
+    pub fn take_changes(&mut self) -> Vec<(RegionId, RegionMapChange)> {
         self.planner.map_mut().take_changes()
     }
 
@@ -270,14 +272,14 @@ impl OperatorDispatcher {
         self.planner.learn(region, now_ms);
     }
 
-    fn on_order_response(&mut self, order: &Order, answer: Answer) {
+    fn on_order_response(&mut self, order: &OperatorOrder, answer: OrderResponse) {
         self.queue.done(order.operator);
         let now_ms = self.now_ms();
-        self.queue.extend(self.planner.answered(order, answer, now_ms));
+        self.queue.extend(self.planner.on_order_response(order, answer, now_ms));
     }
 
     /// Updates stores and settings from the replicated state, and which stores are up.
-    pub fn sync(&mut self, state: &PlacementState, liveness: &LivenessTracker, defaults: &Settings) {
+    pub fn sync(&mut self, state: &PlacementState, liveness: &LivenessTracker, defaults: &SchedulerSettings) {
         self.sync_settings(state, defaults);
         self.sync_stores(state, liveness);
         self.planner.map_mut().is_restoring = state.member_list().alarms.contains(&UNFINISHED_RESTORE);
@@ -295,17 +297,17 @@ impl OperatorDispatcher {
         }
     }
 
-    fn sync_settings(&mut self, state: &PlacementState, defaults: &Settings) {
+    fn sync_settings(&mut self, state: &PlacementState, defaults: &SchedulerSettings) {
         let kept = state.scheduling();
         let (copies, learning) = (member_list::replica_count(state), member_list::learner_stores(state));
         if *kept == self.kept && copies == self.copies && learning == self.settings.config.learning {
             return;
         }
-        let (mut settings, unused) = defaults.with_kept(pairs(&kept.settings));
+        let (mut settings, unused) = defaults.with_stored(pairs(&kept.settings));
         for why in unused {
             tracing::warn!(why, "invalid stored scheduler setting; using the nearest valid value or the default");
         }
-        for kind in Kind::ALL {
+        for kind in SchedulerKind::ALL {
             match kept.paused.contains(kind.name()) {
                 true => self.planner.pause(kind),
                 false => self.planner.resume(kind),
@@ -324,14 +326,14 @@ impl OperatorDispatcher {
     }
 
     /// Applies the settings to the planner, together with the stores that replace others of the same name.
-    fn configure(&mut self, namesakes: Namesakes) {
-        let configured = self.planner.configure(Config { namesakes, ..self.settings.config.clone() });
+    fn configure(&mut self, namesakes: ReplacedStores) {
+        let configured = self.planner.configure(PlannerConfig { namesakes, ..self.settings.config.clone() });
         configured.unwrap_or_else(|error| panic!("validated settings cannot be used: {error}"));
     }
 
     /// Does what depends on time.
     fn tick(&mut self) {
-        self.unknown_since = match self.planner.map().whole() {
+        self.unknown_since = match self.planner.map().complete_map() {
             Ok(_) => None,
             Err(_) => self.unknown_since.or_else(|| Some(Instant::now())),
         };
@@ -342,7 +344,7 @@ impl OperatorDispatcher {
     }
 
     /// The next order to send whose operator is still in progress.
-    fn next_order(&mut self) -> Option<Order> {
+    fn next_order(&mut self) -> Option<OperatorOrder> {
         while let Some(order) = self.queue.waiting.pop_front() {
             if self.planner.operators().under_way(order.operator).is_some() {
                 return Some(order);

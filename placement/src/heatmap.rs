@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 
-use braid_planner::{Load, RegionMap};
+use braid_planner::{RegionMap, ReportedLoad};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{HeatLook, HeatSpan};
 use bytes::Bytes;
@@ -50,7 +50,7 @@ impl HeatmapHistory {
     }
 
     /// Adds a sample of these regions, which are in key order.
-    fn add(&mut self, regions: &[(&Bytes, Load)], at_ms: u64) {
+    fn add(&mut self, regions: &[(&Bytes, ReportedLoad)], at_ms: u64) {
         let weight = all(regions);
         self.recent.push_back(HeatmapSample { at_ms, weight, spans: spans(regions, weight) });
         if self.recent.len() <= RECENT_MAX {
@@ -88,20 +88,20 @@ impl HeatmapHistory {
 }
 
 /// The load of each region, in key order.
-fn loads(map: &RegionMap) -> Vec<(&Bytes, Load)> {
-    map.overlapping(&KeyRange::default()).map(|region| (&region.news.region.start, region.news.load)).collect()
+fn loads(map: &RegionMap) -> Vec<(&Bytes, ReportedLoad)> {
+    map.overlapping(&KeyRange::default()).map(|region| (&region.reported.region.start, region.reported.load)).collect()
 }
 
-fn all(regions: &[(&Bytes, Load)]) -> u64 {
+fn all(regions: &[(&Bytes, ReportedLoad)]) -> u64 {
     regions.iter().map(|(_, load)| weight(*load)).sum()
 }
 
 /// The load of a region as one number: an operation counts as much as a kilobyte written.
-fn weight(load: Load) -> u64 {
+fn weight(load: ReportedLoad) -> u64 {
     load.ops + load.written / 1_024
 }
 
-fn spans(regions: &[(&Bytes, Load)], all: u64) -> Vec<HeatSpan> {
+fn spans(regions: &[(&Bytes, ReportedLoad)], all: u64) -> Vec<HeatSpan> {
     let share = (all / SHARES).max(1);
     let mut spans: Vec<HeatSpan> = Vec::new();
     // The load of the last span.
@@ -133,8 +133,8 @@ mod tests {
         (0..count).map(|number| Bytes::from(format!("{number:08}"))).collect()
     }
 
-    fn load(ops: u64) -> Load {
-        Load { ops, written: 0 }
+    fn load(ops: u64) -> ReportedLoad {
+        ReportedLoad { ops, written: 0 }
     }
 
     #[test]

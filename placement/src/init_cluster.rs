@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use braid_planner::{Config, RegionMap};
+use braid_planner::{PlannerConfig, RegionMap};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{CreateRegionsRequest, FirstRegions, FoundCluster, Region, RegionsStarted, SetScheduling, Store};
@@ -127,7 +127,7 @@ fn plan_after(shared: &PlacementContext, stores: usize, waited: Duration) -> Boo
 /// Makes the plan's number of replicas a setting of the cluster if it is more than the default. A setting that is there already stays.
 async fn keep_replicas(shared: &PlacementContext, term: Term) -> Result<(), CommitError> {
     // The leader's own default may already be this number, because it has the flag.
-    if shared.plan.replicas <= Config::default().replicas {
+    if shared.plan.replicas <= PlannerConfig::default().replicas {
         return Ok(());
     }
     let turn = shared.lock_changes().await.map_err(CommitError::Refused)?;
@@ -140,7 +140,7 @@ async fn keep_replicas(shared: &PlacementContext, term: Term) -> Result<(), Comm
 }
 
 /// The stores as schedulers see them, and the schedulers' configuration.
-fn scheduler_view(shared: &PlacementContext, term: Term, stores: &[Store]) -> (RegionMap, Config) {
+fn scheduler_view(shared: &PlacementContext, term: Term, stores: &[Store]) -> (RegionMap, PlannerConfig) {
     shared.resync(term);
     let records: Vec<StoreRecord> = stores.iter().filter_map(|store| shared.record(StoreId(store.id))).collect();
     let leader_cache = shared.leader_cache(term);
@@ -180,8 +180,9 @@ fn stores_up(shared: &PlacementContext, term: Term) -> Vec<Store> {
 fn leaderless(shared: &PlacementContext, term: Term) -> Vec<Region> {
     let regions: Vec<Region> = shared.replica.read(|state| state.first_regions().cloned().collect());
     let leader_cache = shared.leader_cache(term);
-    let is_led =
-        |region: &Region| leader_cache.map().get(region.region_id()).is_some_and(|known| known.news.leader.is_valid());
+    let is_led = |region: &Region| {
+        leader_cache.map().get(region.region_id()).is_some_and(|known| known.reported.leader.is_valid())
+    };
     regions.into_iter().filter(|region| !is_led(region)).collect()
 }
 

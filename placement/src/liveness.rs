@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use braid_common::backup_status::BackupTracker;
-use braid_planner::StoreState;
+use braid_planner::StoreAvailability;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{
     CertificateEnd, ClientBound, ProxyHeartbeatRequest, ProxyMember, StoreHeartbeatRequest, StoreLink, StorePace,
@@ -320,13 +320,13 @@ impl LivenessTracker {
 
     /// The state of a store for the planner, whose clock shows `now_ms`. Stricter than [`Self::state`]: a store that has not sent a
     /// heartbeat to this leader yet gets nothing to do.
-    pub fn planner_state(&self, store: StoreId, removed: bool, now: Instant, now_ms: u64) -> StoreState {
+    pub fn planner_state(&self, store: StoreId, removed: bool, now: Instant, now_ms: u64) -> StoreAvailability {
         let since_ms = now_ms.saturating_sub(self.unresponsive_across_terms(store, now).as_millis() as u64);
         match (self.is_heartbeating(store, now), self.is_down(store, now)) {
-            (true, _) => StoreState::Up,
-            _ if removed => StoreState::Removed,
-            (false, false) => StoreState::Disconnected { since_ms },
-            (false, true) => StoreState::Down { since_ms },
+            (true, _) => StoreAvailability::Up,
+            _ if removed => StoreAvailability::Removed,
+            (false, false) => StoreAvailability::Disconnected { since_ms },
+            (false, true) => StoreAvailability::Down { since_ms },
         }
     }
 

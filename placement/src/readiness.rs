@@ -19,8 +19,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_planner::choose::accepts;
-use braid_planner::{Config, RegionMap, RegionView, Removal, StoreView};
+use braid_planner::select_store::accepts;
+use braid_planner::{PlannerConfig, RegionMap, RegionView, StoreRemovalState, StoreView};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::readiness::Known;
 use braid_proto::pb::{Readiness, RollMember};
@@ -140,25 +140,27 @@ fn newest_server_store(state: &PlacementState) -> Option<StoreId> {
 
 /// What a store lacks that should have a learner of every region.
 fn missing_learners(map: &RegionMap, store: StoreId) -> Option<String> {
-    let has = |region: &RegionView| region.news.region.peer_on(store).is_some_and(|peer| region.is_well(map, peer));
+    let has = |region: &RegionView| {
+        region.reported.region.peer_on(store).is_some_and(|peer| region.is_peer_healthy(map, peer))
+    };
     let missing = map.regions().filter(|region| !has(region)).count();
     (missing > 0).then(|| format!("this server has yet to receive {}", counted(missing, "region", "regions")))
 }
 
 /// Names a region that has too few voters without those on removed or leaving stores. Regions that have no quorum, or no store to move to,
 /// do not count: their recovery may need the new server.
-fn pending_rebuilds(map: &RegionMap, config: &Config) -> Option<String> {
-    let stays = |id: &&StoreId| map.store(**id).is_some_and(|store| store.removal == Removal::None);
+fn pending_rebuilds(map: &RegionMap, config: &PlannerConfig) -> Option<String> {
+    let stays = |id: &&StoreId| map.store(**id).is_some_and(|store| store.removal == StoreRemovalState::None);
     let is_pending = |region: &&RegionView| {
         let voters = region.voter_stores();
         // A store that is receiving replicas has their space reserved already.
         let has_space =
-            |store: &StoreView| store.receiving > 0 || store.has_space(region.news.bytes, config.space_reserve);
+            |store: &StoreView| store.receiving > 0 || store.has_space(region.reported.bytes, config.space_reserve);
         voters.iter().filter(stays).count() < config.replicas.min(voters.len())
             && region.voters().filter(|peer| region.responds(map, peer)).count() >= region.quorum()
             && map.in_service().any(|store| !voters.contains(&store.id) && has_space(store))
     };
-    let leaving = map.stores().filter(|store| store.removal != Removal::None);
+    let leaving = map.stores().filter(|store| store.removal != StoreRemovalState::None);
     let region = leaving.flat_map(|store| &store.replicas).filter_map(|id| map.region(*id)).find(is_pending)?;
     Some(format!("the replicas of a removed server are still being rebuilt, for example that of {}", region.id()))
 }
@@ -203,7 +205,7 @@ fn oldest_report_age(map: &RegionMap, overview: &StoreOverview, stores: &ServerS
 }
 
 /// What a server lacks, as a text; `None`: nothing.
-fn missing_data(map: &RegionMap, config: &Config, stores: &ServerStores) -> Option<String> {
+fn missing_data(map: &RegionMap, config: &PlannerConfig, stores: &ServerStores) -> Option<String> {
     let held = |ids: &[StoreId]| ids.iter().filter_map(|id| map.store(*id)).collect::<Vec<&StoreView>>();
     let lost = held(&stores.lost).into_iter().flat_map(|store| &store.replicas).filter_map(|id| map.region(*id));
     let lost: Vec<&RegionView> =
@@ -213,7 +215,7 @@ fn missing_data(map: &RegionMap, config: &Config, stores: &ServerStores) -> Opti
         return Some(format!("this server has lost its replicas of {}, which are being rebuilt{waits}", named(&lost)));
     }
     let ill =
-        |store: &StoreView| -> Vec<RegionId> { store.replicas.intersection(&map.index().unwell).copied().collect() };
+        |store: &StoreView| -> Vec<RegionId> { store.replicas.intersection(&map.index().unhealthy).copied().collect() };
     let here = held(&stores.own).into_iter().flat_map(|store| ill(store).into_iter().map(|id| (id, store.id)));
     let here = here.filter_map(|(id, store)| Some((map.region(id)?, store)));
     let behind: Vec<&RegionView> =
@@ -223,7 +225,7 @@ fn missing_data(map: &RegionMap, config: &Config, stores: &ServerStores) -> Opti
     }
     let due = due(map, config, &stores.own);
     due.first().map(|first| {
-        let takes = held(&stores.own).into_iter().try_for_each(|store| accepts(store, first.news.bytes, config));
+        let takes = held(&stores.own).into_iter().try_for_each(|store| accepts(store, first.reported.bytes, config));
         let waits = takes.err().map(|why| format!(": {why}")).unwrap_or_default();
         format!("this server has yet to receive replicas of {}{waits}", named(&due))
     })
@@ -240,7 +242,7 @@ fn named(regions: &[&RegionView]) -> String {
 }
 
 /// Why a lost replica is not rebuilt yet, if that has to wait, or needs a decision.
-fn waits(config: &Config, region: &RegionView, stores: &ServerStores) -> Option<String> {
+fn waits(config: &PlannerConfig, region: &RegionView, stores: &ServerStores) -> Option<String> {
     let mut voters = region.voter_stores();
     voters.retain(|id| !stores.lost.contains(id));
     voters.extend(stores.own.first());
@@ -248,18 +250,20 @@ fn waits(config: &Config, region: &RegionView, stores: &ServerStores) -> Option<
 }
 
 /// Whether the replica on `store` lacks data that its region needs there.
-fn is_behind(map: &RegionMap, config: &Config, region: &RegionView, store: StoreId) -> bool {
-    let Some(peer) = region.news.region.peer_on(store) else { return false };
+fn is_behind(map: &RegionMap, config: &PlannerConfig, region: &RegionView, store: StoreId) -> bool {
+    let Some(peer) = region.reported.region.peer_on(store) else { return false };
     if peer.learner {
-        return region.voters_well(map) < config.replicas;
+        return region.healthy_voters(map) < config.replicas;
     }
     let id = PeerId(peer.id);
     let is_led = map.store(region.leader_store()).is_some_and(StoreView::is_up);
-    is_led && region.news.keys > 0 && (region.news.catching_up.contains(&id) || region.news.down.contains(&id))
+    is_led
+        && region.reported.keys > 0
+        && (region.reported.catching_up.contains(&id) || region.reported.down.contains(&id))
 }
 
 /// The regions with too few voters whose next one goes to one of these stores.
-fn due<'a>(map: &'a RegionMap, config: &Config, own: &[StoreId]) -> Vec<&'a RegionView> {
+fn due<'a>(map: &'a RegionMap, config: &PlannerConfig, own: &[StoreId]) -> Vec<&'a RegionView> {
     let index = map.index();
     let few = index.by_voters.range(..config.replicas).map(|(_, ids)| ids);
     let largest = index.by_bytes.last().map_or(0, |(bytes, _)| *bytes);
@@ -274,13 +278,13 @@ fn due<'a>(map: &'a RegionMap, config: &Config, own: &[StoreId]) -> Vec<&'a Regi
 
 /// Whether the next voter of a region with too few goes to one of these stores: because an operator brings it there, or because no other
 /// store is left.
-fn is_due(map: &RegionMap, config: &Config, region: &RegionView, own: &[StoreId]) -> bool {
+fn is_due(map: &RegionMap, config: &PlannerConfig, region: &RegionView, own: &[StoreId]) -> bool {
     // A late heartbeat does not matter, because the store still gets its replicas.
     let is_open = |store: &&StoreView| {
-        let votes = region.news.region.peer_on(store.id).is_some_and(|peer| !peer.learner);
+        let votes = region.reported.region.peer_on(store.id).is_some_and(|peer| !peer.learner);
         !votes && store.is_in_service()
     };
-    let has_space = |store: &&StoreView| store.has_space(region.news.bytes, config.space_reserve);
+    let has_space = |store: &&StoreView| store.has_space(region.reported.bytes, config.space_reserve);
     if region.voter_stores().iter().any(|id| own.contains(id)) {
         return false;
     }

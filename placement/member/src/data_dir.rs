@@ -8,7 +8,7 @@
 //! Nothing else in the directory is touched before both have succeeded, so a wrong flag never damages anything.
 //!
 //! A disk that is not mounted leaves an empty directory, which counts as new. For what follows, see
-//! `placement/planner/src/namesakes.rs` for stores and `placement/src/membership.rs` for members.
+//! `placement/planner/src/replaced_stores.rs` for stores and `placement/src/membership.rs` for members.
 
 use std::fs::{self, File, TryLockError};
 use std::io;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use braid_proto::id::StoreId;
 
 use super::map::StoreView;
-use super::namesakes::Namesakes;
+use super::replaced_stores::ReplacedStores;
 
 const MIB: u64 = 1 << 20;
 /// A minute in milliseconds.
@@ -14,10 +14,10 @@ const MINUTE: u64 = 60_000;
 
 /// The configuration. Times are in milliseconds.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Config {
+pub struct PlannerConfig {
     /// Voters of each region.
     pub replicas: usize,
-    /// How long a store may be silent before its replicas are rebuilt elsewhere. If this is shorter than a restart, everything is copied
+    /// How long a store may be unresponsive before its replicas are rebuilt elsewhere. If this is shorter than a restart, everything is copied
     /// for nothing. If it is longer, regions run with one replica less for longer.
     pub store_down_ms_max: u64,
     /// How long a store that replaces a silent one of the same name must have existed before a majority of a region may be on such stores.
@@ -84,12 +84,12 @@ pub struct Config {
     /// Operators that one scheduler may start in one round.
     pub plans_per_round: usize,
     /// Which stores replace which. This is not a setting: it follows from the stores' names and from which of them respond.
-    pub namesakes: Namesakes,
+    pub namesakes: ReplacedStores,
     /// Stores that get a learner of every region. This is not a setting: their servers are about to be promoted.
     pub learning: BTreeSet<StoreId>,
 }
 
-impl Default for Config {
+impl Default for PlannerConfig {
     fn default() -> Self {
         Self {
             replicas: 3,
@@ -124,15 +124,15 @@ impl Default for Config {
             regions_per_store_min: 8,
             space_reserve: 0.1,
             plans_per_round: 16,
-            namesakes: Namesakes::default(),
+            namesakes: ReplacedStores::default(),
             learning: BTreeSet::new(),
         }
     }
 }
 
-impl Config {
-    /// Whether the replicas of a store are rebuilt elsewhere: it has been silent for too long, was removed, or another store has its name.
-    pub fn gives_up(&self, store: &StoreView, now_ms: u64) -> bool {
+impl PlannerConfig {
+    /// Whether the replicas of a store are rebuilt elsewhere: it has been unresponsive for too long, was removed, or another store has its name.
+    pub fn should_replace_store(&self, store: &StoreView, now_ms: u64) -> bool {
         let replaced = !store.is_up() && self.namesakes.replaced.contains_key(&store.id);
         replaced || store.is_lost(now_ms, self.store_down_ms_max)
     }
@@ -167,9 +167,9 @@ mod tests {
 
     #[test]
     fn the_default_is_sound_and_contradictions_are_named() {
-        Config::default().check().unwrap();
-        let named = |change: fn(&mut Config)| {
-            let mut config = Config::default();
+        PlannerConfig::default().check().unwrap();
+        let named = |change: fn(&mut PlannerConfig)| {
+            let mut config = PlannerConfig::default();
             change(&mut config);
             config.check().unwrap_err()
         };

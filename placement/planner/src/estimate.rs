@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::map::REGION_BYTES_MIN;
-use super::{Ended, OperatorOutcome, Planner};
+use super::{EndedOperator, OperatorOutcome, Planner};
 
 /// Copies that ended longer ago say little about the present, unless they took so long that few can have ended since.
 const RECENT_MS: u64 = 5 * 60_000;
@@ -15,7 +15,7 @@ const STEPS_MS: u64 = 1_000;
 impl Planner {
     /// Seconds for copying `bytes` of replicas; `None` if too few have been copied lately to know.
     pub fn seconds_for(&self, bytes: u64, now_ms: u64) -> Option<u64> {
-        let is_recent = |ended: &&Ended| {
+        let is_recent = |ended: &&EndedOperator| {
             let took_ms = ended.at_ms.saturating_sub(ended.operator.started_ms);
             now_ms.saturating_sub(ended.at_ms) <= RECENT_MS.max(took_ms * COPIES_MIN as u64)
         };

@@ -10,71 +10,59 @@
 //!                 └───────── reports, and what the answer reveals ◄────────────────┘
 //! ```
 //!
-//! 1. `Planner::report` processes the report of a region's leader and advances the region's operator. `Planner::answered` does the same
+//! 1. `Planner::on_region_report` processes the report of a region's leader and advances the region's operator. `Planner::on_order_response` does the same
 //!    with a store's answer to an order.
 //! 2. `Planner::tick` advances all operators, even if nothing was reported, and then asks the schedulers, those that protect data first. A
 //!    plan changes at once where its region counts, so the next plan takes it into account.
-//! 3. A step of an operator is done when reports show it. A new placement leader resumes the moves in its predecessor's `notes`, and
+//! 3. A step of an operator is done when reports show it. A new placement leader resumes the moves in its predecessor's `handover_notes`, and
 //!    repairs whatever else was left half done.
 //!
 //! Balancing always comes to an end: bytes, leaders and load move only if that reduces a sum of squares over all stores, replicas never
-//! move closer together, and only `load` moves hot regions. There are deliberately no clocks, randomness or I/O but logs.
+//! move closer together, and only `schedulers::load` moves hot regions. There are deliberately no clocks, randomness or I/O but logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::{LonelyPeer, Region, UnledReplica};
 
-pub mod answer;
-pub mod choose;
-mod condition;
 mod config;
-mod drain;
 mod estimate;
-mod evict;
-mod intent;
-mod labels;
-mod load;
+pub mod failure_domains;
+pub mod handover_notes;
+pub mod hash_ring;
 pub mod map;
-mod merge;
-pub mod namesakes;
-pub mod notes;
 pub mod operator;
 pub mod operators;
-pub mod places;
+pub mod order_response;
 pub mod plan;
 pub mod preference;
 mod priority;
-mod propose;
-mod removal;
-mod repair;
-mod replicas;
-pub mod ring;
-pub mod room;
-pub mod scatter;
+pub mod replaced_stores;
+mod scatter_state;
 pub mod scheduler;
+pub mod schedulers;
+pub mod select_store;
 pub mod settings;
-pub mod slow;
-mod split;
 pub mod step;
-mod teams;
+mod store_condition;
+mod store_removal;
 #[cfg(test)]
 mod tests;
-pub mod zones;
 
-pub use answer::Answer;
-pub use config::Config;
-pub use load::Left;
+pub use config::PlannerConfig;
 pub use map::{
-    Change, Gap, Gaps, Goal, Load, RegionMap, RegionNews, RegionView, Removal, StoreState, StoreView, Whole,
+    CompleteMap, RegionMap, RegionMapChange, RegionView, ReportedLoad, ReportedRegion, StoreAvailability,
+    StoreRemovalState, StoreView, TargetPlacement, UnreportedRange, UnreportedRanges,
 };
-pub use operator::{Operator, OperatorId, Order};
-pub use operators::{Ended, OperatorOutcome, Operators, Tally};
-pub use plan::{By, Plan, Priority};
-pub use scatter::Scattered;
-pub use scheduler::{Kind, Proposal};
-pub use settings::{Setting, Settings};
-pub use step::{SplitAt, Step};
+pub use operator::{Operator, OperatorId, OperatorOrder};
+pub use operators::{EndedOperator, OperatorController, OperatorOutcome, OperatorStats};
+pub use order_response::OrderResponse;
+pub use plan::{OperatorPlan, PlanOrigin, PlanPriority};
+pub use scheduler::{SchedulerKind, SchedulerProposal};
+pub use schedulers::load::RemainingMoves;
+pub use schedulers::scatter::ScatterOutcome;
+pub use settings::{SchedulerSettings, SettingSpec};
+pub use step::{OperatorStep, SplitAt};
 
 /// The most replicas that a region can have. More would slow down writes without better protection.
 pub const REPLICAS_MAX: usize = 7;
@@ -94,11 +82,11 @@ pub struct SchedulerStatus {
 #[derive(Debug)]
 pub struct Planner {
     map: RegionMap,
-    config: Config,
-    operators: Operators,
-    paused: BTreeSet<Kind>,
-    statuses: BTreeMap<Kind, SchedulerStatus>,
-    slow: slow::Judge,
+    config: PlannerConfig,
+    operators: OperatorController,
+    paused: BTreeSet<SchedulerKind>,
+    statuses: BTreeMap<SchedulerKind, SchedulerStatus>,
+    slow: schedulers::slow_stores::SlowStoreDetector,
 }
 
 impl Planner {
@@ -106,10 +94,10 @@ impl Planner {
     ///
     /// # Errors
     /// The configuration is invalid; the message says why.
-    pub fn new(config: Config, location_labels: Vec<String>) -> Result<Self, String> {
+    pub fn new(config: PlannerConfig, location_labels: Vec<String>) -> Result<Self, String> {
         config.check()?;
-        let (operators, paused, statuses) = (Operators::default(), BTreeSet::new(), BTreeMap::new());
-        let slow = slow::Judge::default();
+        let (operators, paused, statuses) = (OperatorController::default(), BTreeSet::new(), BTreeMap::new());
+        let slow = schedulers::slow_stores::SlowStoreDetector::default();
         Ok(Self { map: RegionMap::new(location_labels), config, operators, paused, statuses, slow })
     }
 
@@ -123,11 +111,11 @@ impl Planner {
     }
 
     /// Operators in progress and ended ones.
-    pub fn operators(&self) -> &Operators {
+    pub fn operators(&self) -> &OperatorController {
         &self.operators
     }
 
-    pub fn config(&self) -> &Config {
+    pub fn config(&self) -> &PlannerConfig {
         &self.config
     }
 
@@ -135,7 +123,7 @@ impl Planner {
     ///
     /// # Errors
     /// The configuration is invalid; the message says why.
-    pub fn configure(&mut self, config: Config) -> Result<(), String> {
+    pub fn configure(&mut self, config: PlannerConfig) -> Result<(), String> {
         config.check()?;
         self.config = config;
         Ok(())
@@ -153,30 +141,30 @@ impl Planner {
     }
 
     /// Stops a scheduler from starting operators. Those in progress continue.
-    pub fn pause(&mut self, kind: Kind) {
+    pub fn pause(&mut self, kind: SchedulerKind) {
         self.paused.insert(kind);
     }
 
     /// Lets a scheduler start operators again.
-    pub fn resume(&mut self, kind: Kind) {
+    pub fn resume(&mut self, kind: SchedulerKind) {
         self.paused.remove(&kind);
     }
 
-    pub fn is_paused(&self, kind: Kind) -> bool {
+    pub fn is_paused(&self, kind: SchedulerKind) -> bool {
         self.paused.contains(&kind)
     }
 
     /// The last message of each scheduler.
-    pub fn statuses(&self) -> impl Iterator<Item = (Kind, SchedulerStatus)> + '_ {
-        Kind::ALL.into_iter().map(|kind| (kind, self.statuses.get(&kind).cloned().unwrap_or_default()))
+    pub fn statuses(&self) -> impl Iterator<Item = (SchedulerKind, SchedulerStatus)> + '_ {
+        SchedulerKind::ALL.into_iter().map(|kind| (kind, self.statuses.get(&kind).cloned().unwrap_or_default()))
     }
 
     /// Processes the report of a region's leader. Returns the next order if there is one.
-    pub fn report(&mut self, news: RegionNews, now_ms: u64) -> Option<Order> {
+    pub fn on_region_report(&mut self, news: ReportedRegion, now_ms: u64) -> Option<OperatorOrder> {
         let id = news.region.region_id();
-        let was_reported = self.map.region(id).is_some() && !self.map.index().unsure.contains(&id);
-        let covered = self.map.take(news, now_ms)?;
-        self.end_in(&covered, id, now_ms);
+        let was_reported = self.map.region(id).is_some() && !self.map.index().unconfirmed.contains(&id);
+        let covered = self.map.on_leader_report(news, now_ms)?;
+        self.end_covered_operators(&covered, id, now_ms);
         if self.operators.active().len() == 0 {
             return None;
         }
@@ -194,64 +182,72 @@ impl Planner {
     pub fn learn(&mut self, region: Region, now_ms: u64) -> Option<RegionId> {
         let id = region.region_id();
         let covered = self.map.learn(region, now_ms)?;
-        self.end_in(&covered, id, now_ms);
+        self.end_covered_operators(&covered, id, now_ms);
         Some(id)
     }
 
     /// Processes the report of a replica on `store` that knows no leader.
-    pub fn unled(&mut self, replica: UnledReplica, now_ms: u64) {
+    pub fn on_leaderless_replica(&mut self, replica: UnledReplica, now_ms: u64) {
         let id = replica.region.as_ref().map(Region::region_id).unwrap_or_default();
-        let covered = self.map.take_unled(replica, now_ms).unwrap_or_default();
-        self.end_in(&covered, id, now_ms);
+        let covered = self.map.on_leaderless_replica(replica, now_ms).unwrap_or_default();
+        self.end_covered_operators(&covered, id, now_ms);
     }
 
     /// A region was merged into another one, according to a replica of the latter.
-    pub fn ended(&mut self, region: RegionId, into: RegionId, now_ms: u64) {
-        if self.map.take_end(region, into) {
-            self.end_in(&[region], into, now_ms);
+    pub fn on_region_merged(&mut self, region: RegionId, into: RegionId, now_ms: u64) {
+        if self.map.on_merged(region, into) {
+            self.end_covered_operators(&[region], into, now_ms);
         }
     }
 
     /// Checks a peer that knows no leader. Returns it with the proof that it no longer belongs to any region, if there is one. Otherwise,
     /// unless the leader of its region has reported, the stores are asked about that region. A peer that an operator is just adding is left
     /// alone.
-    pub fn judge_lonely(&mut self, peer: &LonelyPeer, now_ms: u64) -> Option<LonelyPeer> {
+    pub fn check_stale_peer(&mut self, peer: &LonelyPeer, now_ms: u64) -> Option<LonelyPeer> {
         let operator = self.operators.on(RegionId(peer.region_id));
-        let brings = |step: &Step| matches!(step, Step::AddLearner { peer: added, .. } if added.0 == peer.peer_id);
+        let brings = |step: &OperatorStep| matches!(step, OperatorStep::AddLearner { peer: added, .. } if added.0 == peer.peer_id);
         if operator.is_some_and(|operator| operator.plan.steps.iter().any(brings)) {
             return None;
         }
         let gone = self.map.prove_gone(peer);
         if gone.is_none() {
-            self.map.doubt(peer, now_ms);
+            self.map.suspect_merged(peer, now_ms);
         }
         gone
     }
 
     /// Ends the operators of regions whose keys all belong to `id` now.
-    fn end_in(&mut self, covered: &[RegionId], id: RegionId, now_ms: u64) {
-        covered.iter().for_each(|region| self.operators.gone(*region, id, &mut self.map, &self.config, now_ms));
+    fn end_covered_operators(&mut self, covered: &[RegionId], id: RegionId, now_ms: u64) {
+        covered
+            .iter()
+            .for_each(|region| self.operators.on_region_merged(*region, id, &mut self.map, &self.config, now_ms));
     }
 
     /// Advances a region's operator.
-    fn drive(&mut self, region: RegionId, now_ms: u64) -> Option<Order> {
+    fn drive(&mut self, region: RegionId, now_ms: u64) -> Option<OperatorOrder> {
         self.operators.drive(region, &mut self.map, &self.config, now_ms)
     }
 
     /// Does the periodic work. Call it about once a second.
-    pub fn tick(&mut self, now_ms: u64) -> Vec<Order> {
-        self.judge_slow(now_ms);
-        zones::judge(&mut self.map, &self.config, self.paused.contains(&Kind::Zones));
-        load::strain::judge(&mut self.map, &self.config, now_ms);
+    pub fn tick(&mut self, now_ms: u64) -> Vec<OperatorOrder> {
+        self.detect_slow_stores(now_ms);
+        schedulers::leader_zones::update_exclusions(
+            &mut self.map,
+            &self.config,
+            self.paused.contains(&SchedulerKind::Zones),
+        );
+        schedulers::load::utilisation::update(&mut self.map, &self.config, now_ms);
         self.map.forget_lost_choices();
-        let has_teams = !self.is_paused(Kind::Teams);
-        self.map.form_teams(self.config.replicas, |store| has_teams && !self.config.gives_up(store, now_ms));
-        room::judge(&mut self.map, &self.config, now_ms);
+        let has_copysets = !self.is_paused(SchedulerKind::Teams);
+        self.map.form_copysets(self.config.replicas, |store| {
+            has_copysets && !self.config.should_replace_store(store, now_ms)
+        });
+        schedulers::low_space::update_limits(&mut self.map, &self.config, now_ms);
         self.resume_moves(now_ms);
         let mut orders = self.operators.drive_all(&mut self.map, &self.config, now_ms);
-        for kind in Kind::ALL {
+        for kind in SchedulerKind::ALL {
             if self.is_paused(kind) {
-                self.say(kind, "paused".to_owned(), 0, now_ms);
+                self.set_status(kind, "paused".to_owned(), 0, now_ms);
                 continue;
             }
             orders.extend(self.run(kind, now_ms));
@@ -260,9 +256,9 @@ impl Planner {
     }
 
     /// Finds out which stores are slow. While the scheduler that moves leaders off slow stores is paused, no store counts as slow.
-    fn judge_slow(&mut self, now_ms: u64) {
-        if self.is_paused(Kind::Slow) {
-            self.slow = slow::Judge::default();
+    fn detect_slow_stores(&mut self, now_ms: u64) {
+        if self.is_paused(SchedulerKind::Slow) {
+            self.slow = schedulers::slow_stores::SlowStoreDetector::default();
             self.map.set_slow(&BTreeMap::new());
         } else {
             let slow = self.slow.check(&self.map, now_ms);
@@ -274,7 +270,7 @@ impl Planner {
     ///
     /// # Errors
     /// Why it cannot start.
-    pub fn start(&mut self, plan: Plan, now_ms: u64) -> Result<(OperatorId, Option<Order>), String> {
+    pub fn start(&mut self, plan: OperatorPlan, now_ms: u64) -> Result<(OperatorId, Option<OperatorOrder>), String> {
         let region = plan.region;
         let id = self.operators.start(plan, &mut self.map, &self.config, now_ms)?;
         Ok((id, self.drive(region, now_ms)))
@@ -286,19 +282,21 @@ impl Planner {
     }
 
     /// What a scheduler would start now.
-    pub fn propose(&self, kind: Kind, now_ms: u64) -> Proposal {
+    pub fn propose(&self, kind: SchedulerKind, now_ms: u64) -> SchedulerProposal {
         kind.propose(&self.map, &self.config, now_ms)
     }
 
     /// What the scheduler for load will still move, beyond the operators in progress. No moves only if it wants nothing.
-    pub fn load_left(&self, now_ms: u64) -> Left {
-        let left = |kind| load::left(&scheduler::Pass { map: &self.map, config: &self.config, now_ms, kind });
-        let (hot, leaders) = (left(Kind::Hot), left(Kind::Leaders));
-        Left { moves: hot.moves + leaders.moves, bytes: hot.bytes + leaders.bytes }
+    pub fn load_left(&self, now_ms: u64) -> RemainingMoves {
+        let left = |kind| {
+            schedulers::load::left(&scheduler::SchedulerPass { map: &self.map, config: &self.config, now_ms, kind })
+        };
+        let (hot, leaders) = (left(SchedulerKind::Hot), left(SchedulerKind::Leaders));
+        RemainingMoves { moves: hot.moves + leaders.moves, bytes: hot.bytes + leaders.bytes }
     }
 
     /// Why none of these plans can start now; `None` if one can, or if there are none.
-    pub fn refuses(&self, plans: &[Plan]) -> Option<String> {
+    pub fn rejection_reason(&self, plans: &[OperatorPlan]) -> Option<String> {
         let mut refusals = plans.iter().map(|plan| self.operators.may_start(plan, &self.map, &self.config).err());
         refusals.next()?.filter(|_| refusals.all(|why| why.is_some()))
     }
@@ -307,14 +305,14 @@ impl Planner {
     ///
     /// # Errors
     /// Why they cannot be.
-    pub fn scatter(&mut self, regions: &[RegionId]) -> Result<Scattered, String> {
-        scatter::wish(&mut self.map, &self.config, regions)
+    pub fn scatter(&mut self, regions: &[RegionId]) -> Result<ScatterOutcome, String> {
+        schedulers::scatter::request(&mut self.map, &self.config, regions)
     }
 
     /// Lets a scheduler start operators until none of its plans can start, or until it has reached its limit for one round.
-    fn run(&mut self, kind: Kind, now_ms: u64) -> Vec<Order> {
-        if kind == Kind::Scatter {
-            scatter::tidy(&mut self.map, &self.config);
+    fn run(&mut self, kind: SchedulerKind, now_ms: u64) -> Vec<OperatorOrder> {
+        if kind == SchedulerKind::Scatter {
+            schedulers::scatter::begin_round(&mut self.map, &self.config);
         }
         let (mut orders, mut started, mut text, mut waits) = (Vec::new(), 0, String::new(), None);
         while started < self.config.plans_per_round {
@@ -328,8 +326,8 @@ impl Planner {
                 match self.operators.start(plan, &mut self.map, &self.config, now_ms) {
                     Ok(_) => {
                         started += 1;
-                        if kind == Kind::Scatter {
-                            self.map.wishes.remove(&region);
+                        if kind == SchedulerKind::Scatter {
+                            self.map.scatter.remove(&region);
                         }
                         orders.extend(self.drive(region, now_ms));
                     }
@@ -346,11 +344,11 @@ impl Planner {
             (Some(why), 0) => format!("waiting: {why}"),
             (Some(why), _) => format!("{text}; the first is waiting: {why}"),
         };
-        self.say(kind, text, started as u64, now_ms);
+        self.set_status(kind, text, started as u64, now_ms);
         orders
     }
 
-    fn say(&mut self, kind: Kind, text: String, started: u64, now_ms: u64) {
+    fn set_status(&mut self, kind: SchedulerKind, text: String, started: u64, now_ms: u64) {
         let status = self.statuses.entry(kind).or_default();
         (status.text, status.at_ms, status.started) = (text, now_ms, status.started + started);
     }

@@ -12,10 +12,10 @@
 //! 2. News is accepted unless something newer is known about the region, or about another region with some of its keys.
 //! 3. The keys of an accepted region are taken away from older regions, which keep the rest. So a split leaves no gap while only one half
 //!    has been reported. If a region has no keys left, nothing is known about it any more: it may have ended, or have other keys by now.
-//!    Only the region that has absorbed it can say that it has ended (`ended`).
+//!    Only the region that has absorbed it can say that it has ended (`merged`).
 //! 4. Regions without a leader are reported by their replicas, with range and peers, so that they do not disappear. Even so, the map has
-//!    gaps at times. Code that draws conclusions from something missing has to ask for the [`Whole`].
-//! 5. When a region changes, its part of every index and sum is removed and added again (`link`). That takes a few tree operations, however
+//!    gaps at times. Code that draws conclusions from something missing has to ask for the [`CompleteMap`].
+//! 5. When a region changes, its part of every index and sum is removed and added again (`accounting`). That takes a few tree operations, however
 //!    many regions there are.
 //! 6. An operator sets a goal for its region. From then on, the planned sums count the region where it will be.
 //!
@@ -29,45 +29,45 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{LonelyPeer, Region, StoreHeartbeatRequest, UnledReplica};
 use bytes::Bytes;
 
+mod accounting;
+mod backoff;
 mod changes;
-mod ended;
+mod completeness;
+mod copysets;
 mod index;
 mod keys;
-mod lacking;
-mod link;
-mod news;
-mod parts;
+mod leader_churn;
+mod load_shares;
+mod merged;
+mod partial_reports;
 mod region;
-mod removed;
-mod rest;
-mod shares;
+mod removed_peers;
+mod reports;
+mod space_trend;
 mod store;
 mod stores;
-mod teams;
 #[cfg(test)]
 mod tests;
-mod trend;
-mod turnover;
+mod under_replicated;
 mod weights;
-mod whole;
 
-pub use changes::Change;
-use ended::Ended;
-pub use index::{Index, around};
-pub use lacking::LAGS_LONG_MS;
-pub use news::{Load, RegionNews, Source};
-use parts::Parts;
-pub use region::{Goal, REGION_BYTES_MIN, RegionView};
-use removed::Removed;
-pub use rest::Rest;
-pub use store::{Removal, StoreState, StoreView, Sums};
+pub use backoff::RegionBackoff;
+pub use changes::RegionMapChange;
+pub use completeness::{CompleteMap, UnreportedRange, UnreportedRanges};
+pub use copysets::{Copysets, FREE_STORES_MAX};
+pub use index::{RegionIndexes, around};
+use merged::KnownMerges;
+use partial_reports::PartialReports;
+pub use region::{REGION_BYTES_MIN, RegionView, TargetPlacement};
+use removed_peers::RemovedPeers;
+pub use reports::{ReportSource, ReportedLoad, ReportedRegion};
+pub use space_trend::{SpaceForecast, SpaceTrend};
+pub use store::{StoreAvailability, StoreRemovalState, StoreTotals, StoreView};
 pub use stores::{LOCATION_LABELS_MAX, WEIGHT_MIN};
-pub use teams::{FREE_STORES_MAX, Teams};
-pub use trend::{Forecast, Trend};
-pub use whole::{Gap, Gaps, Whole};
+pub use under_replicated::LAGS_LONG_MS;
 
-use super::preference::Preference;
-use super::priority::Priority;
+use super::preference::StorePreference;
+use super::priority::PlanPriority;
 
 /// Most leaders that stay where administrators have put them. All are stored in one row of placement's state.
 const CHOSEN_LEADERS_MAX: usize = 4_096;
@@ -79,18 +79,18 @@ pub struct RegionMap {
     regions: BTreeMap<RegionId, RegionView>,
     /// Regions that are known only from other sources.
     unreported: BTreeMap<RegionId, RegionView>,
-    index: Index,
+    index: RegionIndexes,
     /// Every store that has joined, or that a region names.
     stores: BTreeMap<StoreId, StoreView>,
     /// The store in the same process as placement's leader.
     colocated_with_leader: Option<StoreId>,
     location_labels: Vec<String>,
-    preference: Preference,
-    teams: Teams,
-    ended: Ended,
-    removed: Removed,
-    parts: Parts,
-    changes: Vec<(RegionId, Change)>,
+    preference: StorePreference,
+    copysets: Copysets,
+    ended: KnownMerges,
+    removed: RemovedPeers,
+    parts: PartialReports,
+    changes: Vec<(RegionId, RegionMapChange)>,
     /// The highest id of a region or peer that was ever reported.
     newest_id: u64,
     /// The first keys of the regions that the cluster started with.
@@ -98,16 +98,16 @@ pub struct RegionMap {
     /// Whether a restore is unfinished. It may have created regions hours before it fills them.
     pub is_restoring: bool,
     /// Regions that an administrator wants scattered.
-    pub wishes: super::intent::Wishes,
+    pub scatter: super::scatter_state::ScatterState,
     /// The stores that administrators have made leaders of regions, as long as they lead them.
     pub(super) chosen_leaders: BTreeMap<RegionId, StoreId>,
     /// Moves of an earlier leader of placement that are not resumed yet, each with the name of its origin.
-    pub(super) interrupted: BTreeMap<RegionId, (String, Goal)>,
+    pub(super) interrupted: BTreeMap<RegionId, (String, TargetPlacement)>,
     /// The load of all regions that have too little to report it.
-    thin: Load,
+    thin: ReportedLoad,
     /// Whether leaders gather, or load is spread.
-    pub(super) balance: super::condition::Balance,
-    shares: shares::Shares,
+    pub(super) balance: super::store_condition::LoadBalanceState,
+    shares: load_shares::LoadShares,
     /// How often a region was looked up. This should grow with the work to do, not with the number of regions.
     #[cfg(test)]
     pub lookups: std::sync::atomic::AtomicU64,
@@ -133,7 +133,7 @@ impl RegionMap {
     }
 
     /// The number of regions, whatever the source.
-    pub fn known(&self) -> usize {
+    pub fn region_count(&self) -> usize {
         self.regions.len() + self.unreported.len()
     }
 
@@ -143,11 +143,11 @@ impl RegionMap {
         self.newest_id
     }
 
-    pub fn index(&self) -> &Index {
+    pub fn index(&self) -> &RegionIndexes {
         &self.index
     }
 
-    /// Regions that have no leader as far as is known: their last leader or a replica has said so, or the leader's store is silent.
+    /// Regions that have no leader as far as is known: their last leader or a replica has said so, or the leader's store is unresponsive.
     pub fn leaderless(&self) -> impl Iterator<Item = RegionId> {
         let silent = self.stores().filter(|store| !store.is_up());
         let reported = self.index.leaderless.iter().filter(|id| self.regions.contains_key(id));
@@ -156,7 +156,7 @@ impl RegionMap {
 
     /// Replicas that respond, but have lacked much of their region's log for at least `duration_ms_min`, and for how long.
     pub fn lagging(&self, duration_ms_min: u64, now_ms: u64) -> impl Iterator<Item = (&RegionView, PeerId, u64)> {
-        let unwell = self.index.unwell.iter().filter_map(move |id| self.regions.get(id));
+        let unwell = self.index.unhealthy.iter().filter_map(move |id| self.regions.get(id));
         let lagging = unwell.flat_map(move |region| {
             let since = region.lagging_since.iter();
             since.map(move |(peer, since_ms)| (region, *peer, now_ms.saturating_sub(*since_ms)))
@@ -179,30 +179,30 @@ impl RegionMap {
         if let Some(into) = self.ended.target(id) {
             return Some(LonelyPeer { taken_in_by: into.0, ..peer.clone() });
         }
-        let known = self.get(id).filter(|known| known.source != Source::Beginning)?;
-        let proven = LonelyPeer { now: Some(known.news.region.clone()), ..peer.clone() };
+        let known = self.get(id).filter(|known| known.source != ReportSource::Beginning)?;
+        let proven = LonelyPeer { now: Some(known.reported.region.clone()), ..peer.clone() };
         proven.is_proven_gone().then_some(proven)
     }
 
     /// Peers that were removed from their regions while `store` may have been away, each with its proof. The store is told about each of
     /// them a few times.
-    pub fn tell_removed(&mut self, store: StoreId, now_ms: u64) -> Vec<LonelyPeer> {
-        let peers = self.removed.tell(store, now_ms);
+    pub fn removed_peers_to_send(&mut self, store: StoreId, now_ms: u64) -> Vec<LonelyPeer> {
+        let peers = self.removed.peers_to_send(store, now_ms);
         peers.iter().filter_map(|peer| self.prove_gone(peer)).collect()
     }
 
     /// Nothing proves that this peer, which knows no leader, was removed. Unless the leader of its region has reported, the stores are
     /// asked whether that region has ended.
-    pub fn doubt(&mut self, peer: &LonelyPeer, now_ms: u64) {
+    pub fn suspect_merged(&mut self, peer: &LonelyPeer, now_ms: u64) {
         let id = RegionId(peer.region_id);
-        if self.get(id).is_none_or(|known| known.source != Source::Leader) {
-            self.ended.doubt(id, now_ms);
+        if self.get(id).is_none_or(|known| known.source != ReportSource::Leader) {
+            self.ended.suspect(id, now_ms);
         }
     }
 
     /// Regions of which stores are asked whether they were merged into others.
-    pub fn doubted(&mut self, now_ms: u64) -> Vec<RegionId> {
-        self.ended.doubted(now_ms)
+    pub fn suspected_merged(&mut self, now_ms: u64) -> Vec<RegionId> {
+        self.ended.suspected(now_ms)
     }
 }
 
@@ -210,14 +210,14 @@ impl RegionMap {
 impl RegionMap {
     /// Adds a region that the cluster started with.
     pub fn begin_with(&mut self, region: Region) {
-        let news = RegionNews { region, ..RegionNews::default() };
-        self.place(news, Source::Beginning, 0);
+        let news = ReportedRegion { region, ..ReportedRegion::default() };
+        self.place(news, ReportSource::Beginning, 0);
     }
 
     /// Prepares a heartbeat; call this before anything else in it is used. If a full report has several parts, only the last one is `full`
     /// afterwards, and only if all have arrived. Regions that have lost their leader on this store have no known leader from now on.
-    pub fn listen(&mut self, beat: &mut StoreHeartbeatRequest, now_ms: u64) {
-        self.parts.take(beat);
+    pub fn begin_heartbeat(&mut self, beat: &mut StoreHeartbeatRequest, now_ms: u64) {
+        self.parts.on_heartbeat(beat);
         for id in beat.leaderless.iter().copied().map(RegionId) {
             // The new leader may have reported first.
             if self.get(id).is_some_and(|known| known.leader_store() == StoreId(beat.store_id)) {
@@ -242,77 +242,77 @@ impl RegionMap {
     /// Processes a leader's report. Returns `None` if something newer is known: a higher epoch of the same region, a higher term in the
     /// same epoch, or a region with some of the same keys and a version that is not lower. Otherwise returns the regions about which
     /// nothing is known any more, because this one has all their keys.
-    pub fn take(&mut self, news: RegionNews, now_ms: u64) -> Option<Vec<RegionId>> {
+    pub fn on_leader_report(&mut self, news: ReportedRegion, now_ms: u64) -> Option<Vec<RegionId>> {
         match self.regions.get(&news.region.region_id()).is_some_and(|known| known.differs_only_in_amounts(&news)) {
             true => {
                 self.measure(news, now_ms);
                 Some(Vec::new())
             }
-            false => self.place(news, Source::Leader, now_ms),
+            false => self.place(news, ReportSource::Leader, now_ms),
         }
     }
 
-    /// Processes the report of a replica that knows no leader. Returns the same as [`RegionMap::take`], and also `None` if something at
+    /// Processes the report of a replica that knows no leader. Returns the same as [`RegionMap::on_leader_report`], and also `None` if something at
     /// least as new is known about the region.
-    pub fn take_unled(&mut self, replica: UnledReplica, now_ms: u64) -> Option<Vec<RegionId>> {
+    pub fn on_leaderless_replica(&mut self, replica: UnledReplica, now_ms: u64) -> Option<Vec<RegionId>> {
         let region = replica.region?;
         let id = region.region_id();
         let known = self.get(id);
         let news = match known {
-            Some(known) => known.news.with(region),
-            None => RegionNews { joint: region.is_joint(), region, ..RegionNews::default() },
+            Some(known) => known.reported.with(region),
+            None => ReportedRegion { joint: region.is_joint(), region, ..ReportedRegion::default() },
         };
-        let is_news = known.is_none_or(|known| !known.is_counted() || known.news.age() < news.age());
-        if is_news { self.place(news, Source::Replica, now_ms) } else { None }
+        let is_news = known.is_none_or(|known| !known.is_counted() || known.reported.age() < news.age());
+        if is_news { self.place(news, ReportSource::Replica, now_ms) } else { None }
     }
 
     /// Processes the report of a peer that has lost data. It counts as down if its region has no leader that could say so.
-    pub fn take_missed(&mut self, replica: &UnledReplica, now_ms: u64) {
+    pub fn on_peer_data_lost(&mut self, replica: &UnledReplica, now_ms: u64) {
         let peer = PeerId(replica.peer_id);
         let Some(known) = replica.region.as_ref().and_then(|region| self.region(region.region_id())) else { return };
         let has_leader = self.store(known.leader_store()).is_some_and(StoreView::is_up);
-        if !has_leader && known.news.region.peer(peer).is_some() && !known.news.down.contains(&peer) {
-            let (id, mut news) = (known.id(), known.news.clone());
+        if !has_leader && known.reported.region.peer(peer).is_some() && !known.reported.down.contains(&peer) {
+            let (id, mut news) = (known.id(), known.reported.clone());
             news.down.push(peer);
-            self.change_region(id, |region| region.renew(news, now_ms));
+            self.change_region(id, |region| region.update(news, now_ms));
         }
     }
 
     /// A region was merged into another one, according to a replica that has applied the merge. Returns whether that was news.
-    pub fn take_end(&mut self, id: RegionId, into: RegionId) -> bool {
+    pub fn on_merged(&mut self, id: RegionId, into: RegionId) -> bool {
         self.newest_id = self.newest_id.max(id.0);
         let is_news = self.ended.insert(id, into);
         if is_news {
             self.unlink(id);
-            self.wishes.remove(&id);
+            self.scatter.remove(&id);
         }
         is_news
     }
 
     /// Processes what a store that does not lead a region says about its range, peers and epoch. The known leader stays. Returns the same
-    /// as [`RegionMap::take`], and also `None` if exactly this is already known.
+    /// as [`RegionMap::on_leader_report`], and also `None` if exactly this is already known.
     pub fn learn(&mut self, region: Region, now_ms: u64) -> Option<Vec<RegionId>> {
         let Some(known) = self.get(region.region_id()) else {
-            let news = RegionNews { joint: region.is_joint(), region, ..RegionNews::default() };
-            return self.place(news, Source::Store, now_ms);
+            let news = ReportedRegion { joint: region.is_joint(), region, ..ReportedRegion::default() };
+            return self.place(news, ReportSource::Store, now_ms);
         };
-        if known.news.region == region {
+        if known.reported.region == region {
             return None;
         }
-        let news = known.news.with(region);
-        self.place(news, Source::Store, now_ms)
+        let news = known.reported.with(region);
+        self.place(news, ReportSource::Store, now_ms)
     }
 
     /// A store says who leads a region; an invalid id means nobody. This is only a hint, and the next report overrides it. Returns whether
     /// it was news. Peers that are not known are ignored, because the region's own report will name them.
     pub fn learn_leader(&mut self, id: RegionId, leader: PeerId, now_ms: u64) -> bool {
         let Some(known) = self.get(id) else { return false };
-        let is_peer = known.news.region.peer(leader).is_some();
-        if known.news.leader == leader || (leader.is_valid() && !is_peer) {
+        let is_peer = known.reported.region.peer(leader).is_some();
+        if known.reported.leader == leader || (leader.is_valid() && !is_peer) {
             return false;
         }
-        let news = known.news.led_by(leader);
-        self.change_region(id, |region| region.renew(news, now_ms));
+        let news = known.reported.led_by(leader);
+        self.change_region(id, |region| region.update(news, now_ms));
         true
     }
 
@@ -324,26 +324,26 @@ impl RegionMap {
             self.learn(right, now_ms);
             return;
         };
-        let (source, store) = (known.source.max(Source::Store), known.leader_store());
+        let (source, store) = (known.source.max(ReportSource::Store), known.leader_store());
         // The leader may have reported the left half already.
-        let is_whole = known.news.version() < left.region_epoch().version;
-        let half = if is_whole { known.news.halved() } else { known.news.clone() };
+        let is_whole = known.reported.version() < left.region_epoch().version;
+        let half = if is_whole { known.reported.halved() } else { known.reported.clone() };
         let leader = right.peer_on(store).map_or(PeerId::INVALID, |peer| PeerId(peer.id));
         self.place(half.with(left), source, now_ms);
-        let right = RegionNews { leader, term: 0, catching_up: Vec::new(), ..half.with(right) };
+        let right = ReportedRegion { leader, term: 0, catching_up: Vec::new(), ..half.with(right) };
         self.place(right, source, now_ms);
     }
 
     /// Sets where the operator in progress moves a region; `None`: there is no operator.
-    pub fn set_goal(&mut self, id: RegionId, goal: Option<Goal>) {
+    pub fn set_goal(&mut self, id: RegionId, goal: Option<TargetPlacement>) {
         self.change_region(id, |region| region.goal = goal);
     }
 
     /// An operator on a region has succeeded, so earlier failures no longer count.
-    pub fn ended_well(&mut self, id: RegionId) {
+    pub fn on_operator_done(&mut self, id: RegionId) {
         if let Some(region) = self.regions.get_mut(&id) {
-            region.rest = Rest::default();
-            region.turnover.excuse_one();
+            region.backoff = RegionBackoff::default();
+            region.leader_churn.discount_planned_change();
         }
     }
 
@@ -357,28 +357,28 @@ impl RegionMap {
 
     /// Forgets the chosen leaders of regions that have another one now, or have ended.
     pub(super) fn forget_lost_choices(&mut self) {
-        let (is_whole, regions) = (self.whole().is_ok(), &self.regions);
+        let (is_whole, regions) = (self.complete_map().is_ok(), &self.regions);
         self.chosen_leaders.retain(|id, store| {
             regions.get(id).map_or(!is_whole, |region| [*store, StoreId::INVALID].contains(&region.leader_store()))
         });
     }
 
     /// An operator of this priority on a region has failed. The region rests for a while, longer each time.
-    pub fn failed(&mut self, id: RegionId, priority: Priority, rest_ms: u64, now_ms: u64) {
+    pub fn on_operator_failed(&mut self, id: RegionId, priority: PlanPriority, rest_ms: u64, now_ms: u64) {
         if let Some(region) = self.regions.get_mut(&id) {
-            region.rest.fail(priority, rest_ms, now_ms);
+            region.backoff.fail(priority, rest_ms, now_ms);
         }
     }
 
     /// A region could not be split. No split is tried for a while, longer each time. Everything else continues.
-    pub fn not_cut(&mut self, id: RegionId, priority: Priority, rest_ms: u64, now_ms: u64) {
+    pub fn on_split_failed(&mut self, id: RegionId, priority: PlanPriority, rest_ms: u64, now_ms: u64) {
         if let Some(region) = self.regions.get_mut(&id) {
-            region.rest_from_cuts.fail(priority, rest_ms, now_ms);
+            region.split_backoff.fail(priority, rest_ms, now_ms);
         }
     }
 
     /// Checks news, and replaces what it makes outdated.
-    fn place(&mut self, mut news: RegionNews, source: Source, now_ms: u64) -> Option<Vec<RegionId>> {
+    fn place(&mut self, mut news: ReportedRegion, source: ReportSource, now_ms: u64) -> Option<Vec<RegionId>> {
         // A key of a decoded message keeps that message's whole buffer in memory.
         for key in [&mut news.region.start, &mut news.region.end] {
             *key = key.to_vec().into();
@@ -389,24 +389,24 @@ impl RegionMap {
         if range.is_empty() || self.ended.target(id).is_some() {
             return None;
         }
-        if self.get(id).is_some_and(|known| known.news.age() > news.age()) {
+        if self.get(id).is_some_and(|known| known.reported.age() > news.age()) {
             return None;
         }
         let others: Vec<&RegionView> = self.overlapping(&range).filter(|other| other.id() != id).collect();
-        if others.iter().any(|other| other.news.version() >= news.version()) {
+        if others.iter().any(|other| other.reported.version() >= news.version()) {
             return None;
         }
         let others: Vec<RegionId> = others.into_iter().map(RegionView::id).collect();
-        let covered = others.into_iter().filter(|other| !self.cut(*other, &range, now_ms)).collect();
+        let covered = others.into_iter().filter(|other| !self.trim_overlap(*other, &range, now_ms)).collect();
         let region = match self.unlink(id) {
             Some(mut region) => {
-                self.removed.compare(&region.news.region, &news.region, now_ms);
+                self.removed.compare(&region.reported.region, &news.region, now_ms);
                 self.note_changes(&region, &news);
-                self.count_moves(&region.news.region, &news, now_ms);
+                self.count_moves(&region.reported.region, &news, now_ms);
                 // A replica without a leader may know more than the last report, but may itself be outdated.
-                let is_hint = source == Source::Replica && region.news.region != news.region;
+                let is_hint = source == ReportSource::Replica && region.reported.region != news.region;
                 region.source = if is_hint { source } else { region.source.max(source) };
-                region.renew(news, now_ms);
+                region.update(news, now_ms);
                 region.cut = false;
                 region
             }
@@ -417,16 +417,16 @@ impl RegionMap {
     }
 
     /// Takes the keys in `taken` away from an older region. Returns false if no known keys are left.
-    fn cut(&mut self, id: RegionId, taken: &KeyRange, now_ms: u64) -> bool {
+    fn trim_overlap(&mut self, id: RegionId, taken: &KeyRange, now_ms: u64) -> bool {
         let Some(mut region) = self.unlink(id) else { return true };
-        let Some(left) = outside(region.news.region.range(), taken) else {
-            self.wishes.remove(&id);
+        let Some(left) = outside(region.reported.region.range(), taken) else {
+            self.scatter.remove(&id);
             return false;
         };
-        (region.news.region.start, region.news.region.end) = (left.start, left.end);
+        (region.reported.region.start, region.reported.region.end) = (left.start, left.end);
         region.cut = true;
         region.empty_since_ms = region.empty_since_ms.map(|_| now_ms);
-        region.recut(now_ms);
+        region.on_range_changed(now_ms);
         self.link(region);
         true
     }

@@ -6,17 +6,17 @@ use std::fmt;
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::RegionId;
 
-use super::Config;
-use super::map::{Goal, RegionMap};
-use super::operator::{Operator, OperatorId, Order, Progress};
-use super::plan::{By, Plan, Priority};
-use super::scheduler::Kind;
+use super::PlannerConfig;
+use super::map::{RegionMap, TargetPlacement};
+use super::operator::{Operator, OperatorAction, OperatorId, OperatorOrder};
+use super::plan::{OperatorPlan, PlanOrigin, PlanPriority};
+use super::scheduler::SchedulerKind;
 
-mod tally;
+mod stats;
 #[cfg(test)]
 mod tests;
 
-pub use tally::Tally;
+pub use stats::OperatorStats;
 
 /// Ids kept in stock. When fewer than half of them are left, the shell gets new ones from the replicated counter.
 pub const IDS_AT_HAND: u64 = 1_024;
@@ -57,7 +57,7 @@ impl fmt::Display for OperatorOutcome {
 }
 
 #[derive(Clone, Debug)]
-pub struct Ended {
+pub struct EndedOperator {
     /// The operator when it ended.
     pub operator: Operator,
     pub outcome: OperatorOutcome,
@@ -66,16 +66,16 @@ pub struct Ended {
 
 /// Operators in progress and ended ones.
 #[derive(Debug, Default)]
-pub struct Operators {
+pub struct OperatorController {
     active: BTreeMap<RegionId, Operator>,
-    history: VecDeque<Ended>,
+    history: VecDeque<EndedOperator>,
     last_id: u64,
     /// Ids that the placement group has assigned for this.
     ids: BTreeSet<u64>,
-    tally: Tally,
+    stats: OperatorStats,
 }
 
-impl Operators {
+impl OperatorController {
     /// Operators in progress, by region.
     pub fn active(&self) -> impl ExactSizeIterator<Item = &Operator> {
         self.active.values()
@@ -86,7 +86,7 @@ impl Operators {
     }
 
     /// Ended operators, newest first.
-    pub fn history(&self) -> impl ExactSizeIterator<Item = &Ended> {
+    pub fn history(&self) -> impl ExactSizeIterator<Item = &EndedOperator> {
         self.history.iter().rev()
     }
 
@@ -96,7 +96,7 @@ impl Operators {
     }
 
     /// The operator with this id, if it has ended and is still remembered.
-    pub fn ended(&self, id: OperatorId) -> Option<&Ended> {
+    pub fn ended(&self, id: OperatorId) -> Option<&EndedOperator> {
         self.history.iter().rev().find(|ended| ended.operator.id == id)
     }
 
@@ -108,8 +108,8 @@ impl Operators {
     }
 
     /// Totals of what operators have done.
-    pub fn tally(&self) -> &Tally {
-        &self.tally
+    pub fn stats(&self) -> &OperatorStats {
+        &self.stats
     }
 
     /// How many ids to request, so that enough ids above `newest` are in stock.
@@ -136,7 +136,7 @@ impl Operators {
     ///
     /// # Errors
     /// Why not, for administrators.
-    pub fn may_start(&self, plan: &Plan, map: &RegionMap, config: &Config) -> Result<(), String> {
+    pub fn may_start(&self, plan: &OperatorPlan, map: &RegionMap, config: &PlannerConfig) -> Result<(), String> {
         let present = self.active.get(&plan.region).map(|present| (present.id, present.plan.priority));
         let merged_into = self.active.values().find(|other| other.plan.with == Some(plan.region));
         if let Some(other) = merged_into {
@@ -154,31 +154,33 @@ impl Operators {
 
     /// A region whose repair is copying data, if `plan` copies data too and can wait. Relieving an overloaded store cannot. Repairs that
     /// have stalled or failed before do not count: they might never end.
-    fn competing_repair(&self, plan: &Plan, map: &RegionMap) -> Option<RegionId> {
-        let can_wait = plan.priority <= Priority::Balance
-            && plan.by != By::Scheduler(Kind::Hot)
+    fn competing_repair(&self, plan: &OperatorPlan, map: &RegionMap) -> Option<RegionId> {
+        let can_wait = plan.priority <= PlanPriority::Balance
+            && plan.by != PlanOrigin::Scheduler(SchedulerKind::Hot)
             && !map.interrupted.contains_key(&plan.region);
         if !can_wait || plan.receivers().next().is_none() || map.region(plan.region)?.has_no_data(map) {
             return None;
         }
-        self.active().filter(|operator| operator.plan.priority == Priority::Repair).find_map(|repair| {
+        self.active().filter(|operator| operator.plan.priority == PlanPriority::Repair).find_map(|repair| {
             let region = map.region(repair.plan.region)?;
             let is_copying = repair.receivers(region, map).next().is_some();
-            (is_copying && repair.stalled_ms() < REPAIR_STALL_MS && region.rest.failures() == 0).then_some(region.id())
+            (is_copying && repair.stalled_ms() < REPAIR_STALL_MS && region.backoff.failures() == 0)
+                .then_some(region.id())
         })
     }
 
     /// Whether one more operator of this priority may be in progress. Repair and all other work leave a quarter of the places to each
     /// other: after the loss of a store, repair is busy for hours, while other stores fill up and regions grow.
-    fn has_place(&self, priority: Priority, operators_max: usize) -> Result<(), String> {
-        let repairs = priority == Priority::Repair;
-        let alike = self.active.values().filter(|other| (other.plan.priority == Priority::Repair) == repairs).count();
-        let part = if priority == Priority::Admin { operators_max } else { (operators_max * 3 / 4).max(1) };
+    fn has_place(&self, priority: PlanPriority, operators_max: usize) -> Result<(), String> {
+        let repairs = priority == PlanPriority::Repair;
+        let alike =
+            self.active.values().filter(|other| (other.plan.priority == PlanPriority::Repair) == repairs).count();
+        let part = if priority == PlanPriority::Admin { operators_max } else { (operators_max * 3 / 4).max(1) };
         if self.active.len() < operators_max && alike < part {
             return Ok(());
         }
         let kept = match (priority, repairs) {
-            (Priority::Admin, _) => "",
+            (PlanPriority::Admin, _) => "",
             (_, true) => ", partly reserved for other work",
             (_, false) => ", partly reserved for repair",
         };
@@ -194,9 +196,9 @@ impl Operators {
     /// Why not, for administrators.
     pub fn start(
         &mut self,
-        mut plan: Plan,
+        mut plan: OperatorPlan,
         map: &mut RegionMap,
-        config: &Config,
+        config: &PlannerConfig,
         now_ms: u64,
     ) -> Result<OperatorId, String> {
         self.may_start(&plan, map, config)?;
@@ -209,7 +211,7 @@ impl Operators {
             return Err(format!("ids for new peers are still being fetched; {TOO_EARLY}"));
         }
         let mut next_id = || self.ids.pop_first().expect("enough ids are left");
-        plan.steps.iter_mut().for_each(|step| step.name(peers, &mut next_id));
+        plan.steps.iter_mut().for_each(|step| step.assign_ids(peers, &mut next_id));
         self.last_id += 1;
         let id = OperatorId(self.last_id);
         let (goal, with) = (plan.goal.clone(), plan.with);
@@ -227,15 +229,21 @@ impl Operators {
     }
 
     /// Advances a region's operator. Call this when the region has been reported.
-    pub fn drive(&mut self, region: RegionId, map: &mut RegionMap, config: &Config, now_ms: u64) -> Option<Order> {
+    pub fn drive(
+        &mut self,
+        region: RegionId,
+        map: &mut RegionMap,
+        config: &PlannerConfig,
+        now_ms: u64,
+    ) -> Option<OperatorOrder> {
         let operator = self.active.get_mut(&region)?;
         let outcome = match map.region(region).map(|known| operator.step(known, map, config, now_ms)) {
-            Some(Progress::Wait(_)) => return None,
-            Some(Progress::Order(order)) => return Some(*order),
-            Some(Progress::Done) => OperatorOutcome::Done,
-            Some(Progress::Failed(why)) => OperatorOutcome::Failed(why),
-            Some(Progress::Cancelled(why)) => {
-                map.failed(region, operator.plan.priority, config.failed_rest_ms, now_ms);
+            Some(OperatorAction::Wait(_)) => return None,
+            Some(OperatorAction::Order(order)) => return Some(*order),
+            Some(OperatorAction::Done) => OperatorOutcome::Done,
+            Some(OperatorAction::Failed(why)) => OperatorOutcome::Failed(why),
+            Some(OperatorAction::Cancelled(why)) => {
+                map.on_operator_failed(region, operator.plan.priority, config.failed_rest_ms, now_ms);
                 OperatorOutcome::Cancelled(why)
             }
             None => OperatorOutcome::Failed("the region no longer exists".to_owned()),
@@ -246,7 +254,7 @@ impl Operators {
 
     /// Advances all operators, and counts their copies by the latest reports. Call this regularly, for timeouts and for orders that had no
     /// effect.
-    pub fn drive_all(&mut self, map: &mut RegionMap, config: &Config, now_ms: u64) -> Vec<Order> {
+    pub fn drive_all(&mut self, map: &mut RegionMap, config: &PlannerConfig, now_ms: u64) -> Vec<OperatorOrder> {
         let regions: Vec<RegionId> = self.active.keys().copied().collect();
         let orders = regions.into_iter().filter_map(|region| self.drive(region, map, config, now_ms)).collect();
         self.count_copies(map);
@@ -254,7 +262,14 @@ impl Operators {
     }
 
     /// A region is gone: it was merged into `by`. If that was its operator's last step, this is success.
-    pub fn gone(&mut self, region: RegionId, by: RegionId, map: &mut RegionMap, config: &Config, now_ms: u64) {
+    pub fn on_region_merged(
+        &mut self,
+        region: RegionId,
+        by: RegionId,
+        map: &mut RegionMap,
+        config: &PlannerConfig,
+        now_ms: u64,
+    ) {
         let outcome = match self.on(region).is_some_and(|operator| operator.only_merges_into(by)) {
             true => OperatorOutcome::Done,
             false => OperatorOutcome::Failed(format!("the region was merged into {by}")),
@@ -263,7 +278,7 @@ impl Operators {
     }
 
     /// The operator that has given an order, if it is still in progress.
-    pub(super) fn author(&mut self, order: &Order) -> Option<&mut Operator> {
+    pub(super) fn operator_of_order(&mut self, order: &OperatorOrder) -> Option<&mut Operator> {
         self.active.get_mut(&order.region.region_id()).filter(|operator| operator.id == order.operator)
     }
 
@@ -273,7 +288,7 @@ impl Operators {
         region: RegionId,
         outcome: OperatorOutcome,
         map: &mut RegionMap,
-        config: &Config,
+        config: &PlannerConfig,
         now_ms: u64,
     ) -> bool {
         let Some(operator) = self.active.remove(&region) else { return false };
@@ -281,7 +296,7 @@ impl Operators {
         if let Some(target) = operator.plan.with {
             map.set_goal(target, None);
         }
-        self.tally.count(&operator, &outcome);
+        self.stats.count(&operator, &outcome);
         tracing::info!(
             operator = %operator.id,
             %region,
@@ -293,16 +308,20 @@ impl Operators {
             outcome = outcome.to_string(),
             "operator ended"
         );
-        if let (OperatorOutcome::Done, By::Admin | By::Scheduler(Kind::Scatter), Some(leader)) =
-            (&outcome, operator.plan.by, operator.plan.goal.leader)
+        if let (
+            OperatorOutcome::Done,
+            PlanOrigin::Admin | PlanOrigin::Scheduler(SchedulerKind::Scatter),
+            Some(leader),
+        ) = (&outcome, operator.plan.by, operator.plan.goal.leader)
         {
             map.choose_leader(region, leader);
         }
         match outcome {
-            OperatorOutcome::Done => map.ended_well(region),
+            OperatorOutcome::Done => map.on_operator_done(region),
             // A failed request of an administrator says nothing about the plans of schedulers.
-            OperatorOutcome::Failed(_) if operator.plan.by != By::Admin => {
-                let fail = if operator.cuts() { RegionMap::not_cut } else { RegionMap::failed };
+            OperatorOutcome::Failed(_) if operator.plan.by != PlanOrigin::Admin => {
+                let fail =
+                    if operator.splits_next() { RegionMap::on_split_failed } else { RegionMap::on_operator_failed };
                 fail(map, region, operator.plan.priority, config.failed_rest_ms, now_ms);
             }
             OperatorOutcome::Failed(_) | OperatorOutcome::Cancelled(_) | OperatorOutcome::Replaced(_) => {}
@@ -310,7 +329,7 @@ impl Operators {
         while self.history.len() >= config.history_max.max(1) {
             self.history.pop_front();
         }
-        self.history.push_back(Ended { operator, outcome, at_ms: now_ms });
+        self.history.push_back(EndedOperator { operator, outcome, at_ms: now_ms });
         self.count_copies(map);
         true
     }
@@ -323,7 +342,7 @@ impl Operators {
         for operator in self.active.values() {
             let region = map.region(operator.plan.region).filter(|region| !region.has_no_data(map));
             let Some(region) = region else { continue };
-            let (bytes, sender) = (region.news.bytes, region.leader_store());
+            let (bytes, sender) = (region.reported.bytes, region.leader_store());
             let receivers: Vec<_> = operator.receivers(region, map).collect();
             if sender.is_valid() && !receivers.is_empty() {
                 map.store_mut(sender).sending += 1;
@@ -339,6 +358,6 @@ impl Operators {
 
 /// Keeps a region where it is while another one is merged into it.
 fn hold(map: &mut RegionMap, region: RegionId) {
-    let goal = map.region(region).map(|known| Goal { stores: known.stores().collect(), leader: None });
+    let goal = map.region(region).map(|known| TargetPlacement { stores: known.stores().collect(), leader: None });
     map.set_goal(region, goal);
 }

@@ -5,19 +5,19 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::RegionEpoch;
 use braid_proto::text::counted;
 
-use super::map::{Goal, RegionMap, RegionView};
-pub use super::priority::Priority;
-use super::scheduler::Kind;
-use super::step::{SplitAt, Step};
+use super::map::{RegionMap, RegionView, TargetPlacement};
+pub use super::priority::PlanPriority;
+use super::scheduler::SchedulerKind;
+use super::step::{OperatorStep, SplitAt};
 
 /// The origin of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum By {
-    Scheduler(Kind),
+pub enum PlanOrigin {
+    Scheduler(SchedulerKind),
     Admin,
 }
 
-impl std::fmt::Display for By {
+impl std::fmt::Display for PlanOrigin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Scheduler(kind) => kind.fmt(f),
@@ -28,49 +28,52 @@ impl std::fmt::Display for By {
 
 /// A planned change of a region.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Plan {
+pub struct OperatorPlan {
     pub region: RegionId,
     /// The region's epoch when the plan was made. At any other epoch, the plan does not start.
     pub epoch: RegionEpoch,
-    pub by: By,
-    pub priority: Priority,
+    pub by: PlanOrigin,
+    pub priority: PlanPriority,
     /// The reason, for administrators.
     pub why: String,
-    pub steps: Vec<Step>,
+    pub steps: Vec<OperatorStep>,
     /// Where the region will be.
-    pub goal: Goal,
+    pub goal: TargetPlacement,
     /// The region that it is merged into. That one is left alone meanwhile.
     pub with: Option<RegionId>,
 }
 
-impl Plan {
+impl OperatorPlan {
     /// Plans to move a region's voters to exactly these stores, and its leader to one of them if `leader` is given. Stores without a peer
     /// get a learner first. Then a single change promotes the learners and demotes the voters that leave, whose peers are removed last.
     /// `None` if there is nothing to do.
     pub fn towards(region: &RegionView, stores: &[StoreId], leader: Option<StoreId>) -> Option<Self> {
-        let has = |store: &StoreId| region.news.region.peer_on(*store);
+        let has = |store: &StoreId| region.reported.region.peer_on(*store);
         let votes = |store: &StoreId| has(store).is_some_and(|peer| !peer.learner);
-        let mut steps: Vec<Step> = stores.iter().filter(|store| has(store).is_none()).map(|s| Step::add(*s)).collect();
+        let mut steps: Vec<OperatorStep> =
+            stores.iter().filter(|store| has(store).is_none()).map(|s| OperatorStep::add(*s)).collect();
         let promote: Vec<StoreId> = stores.iter().filter(|store| !votes(store)).copied().collect();
         let demote: Vec<StoreId> = region.voter_stores().into_iter().filter(|s| !stores.contains(s)).collect();
         let stays = region.voter_stores().iter().any(|store| stores.contains(store));
-        let transfer =
-            leader.filter(|leader| region.leader_store() != *leader).map(|store| Step::TransferLeader { store });
+        let transfer = leader
+            .filter(|leader| region.leader_store() != *leader)
+            .map(|store| OperatorStep::TransferLeader { store });
         if !promote.is_empty() && !demote.is_empty() && !stays {
             // None of the current voters stays to lead during the change. So the new voters are added first, and one of them takes over.
             let store = leader.unwrap_or(promote[0]);
-            steps.push(Step::ChangePeers { promote, demote: Vec::new() });
-            steps.push(Step::TransferLeader { store });
-            steps.push(Step::ChangePeers { promote: Vec::new(), demote });
+            steps.push(OperatorStep::ChangePeers { promote, demote: Vec::new() });
+            steps.push(OperatorStep::TransferLeader { store });
+            steps.push(OperatorStep::ChangePeers { promote: Vec::new(), demote });
         } else {
             if !promote.is_empty() || !demote.is_empty() {
-                steps.push(Step::ChangePeers { promote, demote });
+                steps.push(OperatorStep::ChangePeers { promote, demote });
             }
             steps.extend(transfer);
         }
         let goes = region.stores().filter(|store| !stores.contains(store));
-        steps.extend(goes.map(|store| Step::RemovePeer { store }));
-        (!steps.is_empty()).then(|| Self::with_steps(region, steps, Goal { stores: stores.to_vec(), leader }))
+        steps.extend(goes.map(|store| OperatorStep::RemovePeer { store }));
+        (!steps.is_empty())
+            .then(|| Self::with_steps(region, steps, TargetPlacement { stores: stores.to_vec(), leader }))
     }
 
     pub fn replace(region: &RegionView, from: StoreId, to: StoreId, leader: Option<StoreId>) -> Option<Self> {
@@ -78,27 +81,27 @@ impl Plan {
     }
 
     /// Plans a replica on `store` that gets no vote.
-    pub fn learn(region: &RegionView, store: StoreId) -> Self {
-        let goal = Goal { stores: region.stores().chain([store]).collect(), leader: None };
-        Self::with_steps(region, vec![Step::add(store)], goal)
+    pub fn add_learner(region: &RegionView, store: StoreId) -> Self {
+        let goal = TargetPlacement { stores: region.stores().chain([store]).collect(), leader: None };
+        Self::with_steps(region, vec![OperatorStep::add(store)], goal)
     }
 
     pub fn transfer(region: &RegionView, to: StoreId) -> Self {
-        let goal = Goal { stores: region.stores().collect(), leader: Some(to) };
-        Self::with_steps(region, vec![Step::TransferLeader { store: to }], goal)
+        let goal = TargetPlacement { stores: region.stores().collect(), leader: Some(to) };
+        Self::with_steps(region, vec![OperatorStep::TransferLeader { store: to }], goal)
     }
 
     pub fn split(region: &RegionView, at: SplitAt) -> Self {
-        let goal = Goal { stores: region.stores().collect(), leader: None };
-        Self::with_steps(region, vec![Step::split(at)], goal)
+        let goal = TargetPlacement { stores: region.stores().collect(), leader: None };
+        Self::with_steps(region, vec![OperatorStep::split(at)], goal)
     }
 
     /// Plans to move a region to its neighbour's stores and leader, and then to merge it into the neighbour.
     pub fn merge(source: &RegionView, target: &RegionView) -> Self {
         let (stores, leader) = (target.voter_stores(), target.leader_store());
         let mut plan = Self::towards(source, &stores, Some(leader))
-            .unwrap_or_else(|| Self::with_steps(source, Vec::new(), Goal { stores, leader: Some(leader) }));
-        plan.steps.push(Step::Merge { target: target.id() });
+            .unwrap_or_else(|| Self::with_steps(source, Vec::new(), TargetPlacement { stores, leader: Some(leader) }));
+        plan.steps.push(OperatorStep::Merge { target: target.id() });
         plan.with = Some(target.id());
         plan
     }
@@ -110,7 +113,9 @@ impl Plan {
     /// stays as it is.
     pub(super) fn hand_over_directly(&mut self, region: &RegionView, map: &RegionMap) {
         let Some(at) = self.steps.iter().position(|step| step.demotes(region.leader_store())) else { return };
-        let [Step::ChangePeers { promote, demote }, Step::TransferLeader { store }, ..] = &self.steps[at..] else {
+        let [OperatorStep::ChangePeers { promote, demote }, OperatorStep::TransferLeader { store }, ..] =
+            &self.steps[at..]
+        else {
             return;
         };
         let before = region.voter_stores();
@@ -125,27 +130,27 @@ impl Plan {
         if !promote.contains(store) || map.location_labels().iter().any(is_riskier) {
             return;
         }
-        let demotion = Step::ChangePeers { promote: Vec::new(), demote: demote.clone() };
-        self.steps[at] = Step::ChangePeers { promote: promote.clone(), demote: Vec::new() };
+        let demotion = OperatorStep::ChangePeers { promote: Vec::new(), demote: demote.clone() };
+        self.steps[at] = OperatorStep::ChangePeers { promote: promote.clone(), demote: Vec::new() };
         self.steps.insert(at + 2, demotion);
     }
 
     /// Sets the origin, the priority and the reason.
-    pub fn because(mut self, by: By, priority: Priority, why: String) -> Self {
+    pub fn with_reason(mut self, by: PlanOrigin, priority: PlanPriority, why: String) -> Self {
         (self.by, self.priority, self.why) = (by, priority, why);
         self
     }
 
-    fn with_steps(region: &RegionView, steps: Vec<Step>, goal: Goal) -> Self {
-        let epoch = region.news.region.region_epoch();
-        let (by, priority, why) = (By::Admin, Priority::Admin, String::new());
+    fn with_steps(region: &RegionView, steps: Vec<OperatorStep>, goal: TargetPlacement) -> Self {
+        let epoch = region.reported.region.region_epoch();
+        let (by, priority, why) = (PlanOrigin::Admin, PlanPriority::Admin, String::new());
         Self { region: region.id(), epoch, by, priority, why, steps, goal, with: None }
     }
 
     /// Stores that get a copy of the region.
     pub fn receivers(&self) -> impl Iterator<Item = StoreId> + '_ {
         self.steps.iter().filter_map(|step| match step {
-            Step::AddLearner { store, .. } => Some(*store),
+            OperatorStep::AddLearner { store, .. } => Some(*store),
             _ => None,
         })
     }
@@ -160,9 +165,9 @@ impl Plan {
     ///
     /// # Errors
     /// Why not, for administrators.
-    pub fn may_start(&self, map: &RegionMap, config: &super::Config) -> Result<(), String> {
+    pub fn may_start(&self, map: &RegionMap, config: &super::PlannerConfig) -> Result<(), String> {
         let region = map.region(self.region).ok_or_else(|| format!("there is no region {}", self.region))?;
-        let epoch = region.news.region.region_epoch();
+        let epoch = region.reported.region.region_epoch();
         if epoch != self.epoch {
             return Err(format!(
                 "{} has changed: the plan is for {}, and it is at {epoch} now",
@@ -175,7 +180,7 @@ impl Plan {
                 return Err(format!("an operator is in progress on {}", target.id()));
             }
         }
-        if self.steps.iter().any(Step::changes_voters) {
+        if self.steps.iter().any(OperatorStep::changes_voters) {
             config.namesakes.may_vote(region, &self.goal.stores)?;
         }
         // A move that is resumed has passed the limits before.
@@ -183,8 +188,8 @@ impl Plan {
         if !self.receivers().any(|_| true) || region.has_no_data(map) || is_resumed {
             return Ok(());
         }
-        let urgent = self.priority >= Priority::Repair;
-        if !urgent && !region.can_send(map, region.news.bytes) {
+        let urgent = self.priority >= PlanPriority::Repair;
+        if !urgent && !region.can_send(map, region.reported.bytes) {
             let (leader, id) = (region.leader_store(), self.region);
             return Err(format!(
                 "the disk of {leader} has no space to prepare a raft snapshot of {id}: free some space, or split {id}"

@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 use braid_proto::id::{RegionId, StoreId};
 use consistent_hash_ring::{Ring, RingBuilder};
 
-use crate::ring::{VNODES, spread};
+use crate::hash_ring::{VNODES, spread};
 
 /// Most points of one store. A weight far above the others needs no finer ring.
 const VNODES_MAX: f64 = 4_096.0;
@@ -22,13 +22,13 @@ const POINTS_MAX: usize = 8_192;
 
 /// The ring, and the orders that follow from it.
 #[derive(Debug, Default)]
-pub struct Preference {
+pub struct StorePreference {
     stores: Vec<(u64, usize)>,
     /// The ends of the stores' arcs on the ring, in order.
     arcs: OnceLock<Vec<(u64, StoreId)>>,
 }
 
-impl Preference {
+impl StorePreference {
     /// Sets the stores and their weights.
     pub fn set(&mut self, stores: impl Iterator<Item = (StoreId, f64)>) {
         let points = |weight: f64| (VNODES as f64 * weight).round().clamp(1.0, VNODES_MAX) as usize;
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn the_ring_is_built_when_it_is_used_and_stays_small() {
         for (stores, weight) in [(0, 1.0), (20, 32.0), (1_000, 1.0)] {
-            let mut preference = Preference::default();
+            let mut preference = StorePreference::default();
             preference.set((1..=stores).map(|id| (StoreId(id), weight)));
             assert!(preference.arcs.get().is_none());
             assert_eq!(preference.order(RegionId(7)).count() as u64, stores);

@@ -5,22 +5,22 @@ use std::fmt;
 
 use braid_proto::id::RegionId;
 
-use super::Config;
+use super::PlannerConfig;
 use super::map::{RegionMap, RegionView, around};
-use super::plan::{By, Plan, Priority};
-use super::step::Step;
+use super::plan::{OperatorPlan, PlanOrigin, PlanPriority};
+use super::step::OperatorStep;
 
 /// Regions of a set that one pass checks, unless its scheduler has a reason for another number.
 pub(super) const CHECKED_MAX: usize = 128;
 
 /// The schedulers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Kind {
+pub enum SchedulerKind {
     /// Gives every region the configured number of replicas, on stores that are available.
     Repair,
     /// Moves leaders off stores that are much slower than the others.
     Slow,
-    /// Moves leaders off stores that refuse puts for lack of space, or are about to.
+    /// Moves leaders off stores that reject puts for lack of space, or are about to.
     Full,
     /// Moves leaders into the preferred zones, and off stores that should have none.
     Zones,
@@ -48,7 +48,7 @@ pub enum Kind {
     Teams,
 }
 
-impl Kind {
+impl SchedulerKind {
     /// All schedulers, in the order in which they run: those that protect data first, housekeeping last. Those from `Slow` to `Split` copy
     /// nothing and take a moment. They run before `Room`, `Labels` and `Drain`, which can use every free place for an operator for hours.
     pub const ALL: [Self; 15] = [
@@ -94,9 +94,9 @@ impl Kind {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    pub fn priority(self) -> Priority {
+    pub fn priority(self) -> PlanPriority {
         match self {
-            Self::Repair => Priority::Repair,
+            Self::Repair => PlanPriority::Repair,
             Self::Labels
             | Self::Drain
             | Self::Slow
@@ -104,23 +104,23 @@ impl Kind {
             | Self::Zones
             | Self::Room
             | Self::Split
-            | Self::Scatter => Priority::Wanted,
-            Self::Hot | Self::Replicas | Self::Leaders => Priority::Balance,
-            Self::Merge | Self::MergeEmpty | Self::Teams => Priority::Low,
+            | Self::Scatter => PlanPriority::Wanted,
+            Self::Hot | Self::Replicas | Self::Leaders => PlanPriority::Balance,
+            Self::Merge | Self::MergeEmpty | Self::Teams => PlanPriority::Low,
         }
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for SchedulerKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Proposal {
+pub struct SchedulerProposal {
     /// Plans to start. If there are none, `message` has the reason.
-    pub plans: Vec<Plan>,
+    pub plans: Vec<OperatorPlan>,
     /// There is something to do that cannot start now.
     pub waits: bool,
     /// Something is not as it should be, and as things are, nothing can be done about it.
@@ -129,7 +129,7 @@ pub struct Proposal {
     pub message: String,
 }
 
-impl Proposal {
+impl SchedulerProposal {
     /// No plans, for this reason.
     pub fn nothing(why: impl Into<String>) -> Self {
         Self { plans: Vec::new(), waits: false, stays: false, message: why.into() }
@@ -146,29 +146,29 @@ impl Proposal {
     }
 
     /// Whether there is something to do.
-    pub fn wants(&self) -> bool {
+    pub fn has_work(&self) -> bool {
         self.waits || !self.plans.is_empty()
     }
 
     /// One plan, whose reason is also the message.
-    pub fn one(plan: Plan) -> Self {
+    pub fn one(plan: OperatorPlan) -> Self {
         Self { message: format!("{}: {}", plan.region, plan.why), waits: false, stays: false, plans: vec![plan] }
     }
 }
 
 /// The input of a scheduler.
 #[derive(Clone, Copy)]
-pub(super) struct Pass<'a> {
+pub(super) struct SchedulerPass<'a> {
     pub map: &'a RegionMap,
-    pub config: &'a Config,
+    pub config: &'a PlannerConfig,
     pub now_ms: u64,
-    pub kind: Kind,
+    pub kind: SchedulerKind,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> SchedulerPass<'a> {
     /// Differs in each round, so that other regions are checked than the last time.
     pub fn seed(&self) -> u64 {
-        crate::ring::spread(self.now_ms ^ self.kind as u64)
+        crate::hash_ring::spread(self.now_ms ^ self.kind as u64)
     }
 
     /// Some of these regions, and others in the next round.
@@ -182,25 +182,28 @@ impl<'a> Pass<'a> {
     }
 
     /// Why it may not; `None` if it may.
-    pub fn held(&self, region: &RegionView) -> Option<String> {
-        region.held(self.kind.priority(), self.now_ms)
+    pub fn blocked_reason(&self, region: &RegionView) -> Option<String> {
+        region.blocked_reason(self.kind.priority(), self.now_ms)
     }
 
     /// Sets the origin and reason of a plan. Fails with a reason if the plan could not start now.
-    pub fn ready(&self, plan: Plan, why: String) -> Result<Plan, String> {
-        let plan = plan.because(By::Scheduler(self.kind), self.kind.priority(), why);
+    pub fn ready(&self, plan: OperatorPlan, why: String) -> Result<OperatorPlan, String> {
+        let plan = plan.with_reason(PlanOrigin::Scheduler(self.kind), self.kind.priority(), why);
         plan.may_start(self.map, self.config)?;
         let warming_up = plan.steps.iter().find_map(|step| match step {
-            Step::AddLearner { store, .. } | Step::TransferLeader { store } => {
+            OperatorStep::AddLearner { store, .. } | OperatorStep::TransferLeader { store } => {
                 self.map.store(*store).filter(|target| target.is_warming_up)
             }
             _ => None,
         });
-        if let Some(target) = warming_up.filter(|_| plan.priority <= Priority::Balance) {
+        if let Some(target) = warming_up.filter(|_| plan.priority <= PlanPriority::Balance) {
             return Err(format!("{} has only just reconnected", target.id));
         }
-        let can_wait = self.kind != Kind::Full && matches!(plan.steps[..], [Step::TransferLeader { .. }, ..]);
-        if can_wait && self.map.region(plan.region).is_some_and(|region| region.news.copying && !region.all_well()) {
+        let can_wait =
+            self.kind != SchedulerKind::Full && matches!(plan.steps[..], [OperatorStep::TransferLeader { .. }, ..]);
+        if can_wait
+            && self.map.region(plan.region).is_some_and(|region| region.reported.copying && !region.all_peers_healthy())
+        {
             return Err(format!("{} is sending a raft snapshot, which a leader transfer would restart", plan.region));
         }
         Ok(plan)
@@ -208,24 +211,24 @@ impl<'a> Pass<'a> {
 }
 
 /// A plan, or why it has to wait; `None` if there is nothing to do.
-pub(super) type Found = Option<Result<Plan, String>>;
+pub(super) type PlanCandidate = Option<Result<OperatorPlan, String>>;
 
 /// The first plan that can start, or else what the first one waits for.
-pub(super) fn first_ready(mut plans: impl Iterator<Item = Result<Plan, String>>) -> Found {
+pub(super) fn first_ready(mut plans: impl Iterator<Item = Result<OperatorPlan, String>>) -> PlanCandidate {
     plans.next().map(|first| first.or_else(|why| plans.find_map(Result::ok).ok_or(why)))
 }
 
 /// Collects plans of a pass, and the first reason why something could not be done.
 #[derive(Default)]
-pub(super) struct Findings {
-    plans: Vec<Plan>,
+pub(super) struct PlanCollector {
+    plans: Vec<OperatorPlan>,
     waits: Option<String>,
     waiting: usize,
 }
 
-impl Findings {
+impl PlanCollector {
     /// Adds a plan, or the reason why there is none. Returns whether there are `enough` plans.
-    pub fn take(&mut self, found: Result<Plan, String>, enough: usize) -> bool {
+    pub fn push(&mut self, found: Result<OperatorPlan, String>, enough: usize) -> bool {
         match found {
             Ok(plan) => self.plans.push(plan),
             Err(why) => {
@@ -237,7 +240,7 @@ impl Findings {
     }
 
     /// The result of the pass. `what` is the word for one item, and `idle` says why there was nothing to do.
-    pub fn proposal(self, what: &str, idle: impl FnOnce() -> String) -> Proposal {
+    pub fn proposal(self, what: &str, idle: impl FnOnce() -> String) -> SchedulerProposal {
         let waits = self.waits.is_some();
         let message = match (self.plans.first(), self.waits) {
             (Some(first), _) if self.plans.len() == 1 => format!("{}: {}", first.region, first.why),
@@ -246,6 +249,6 @@ impl Findings {
             (None, Some(why)) => format!("{} {what}s are waiting, the first: {why}", self.waiting),
             (None, None) => idle(),
         };
-        Proposal { plans: self.plans, waits, stays: false, message }
+        SchedulerProposal { plans: self.plans, waits, stays: false, message }
     }
 }

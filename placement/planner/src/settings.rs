@@ -8,7 +8,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use super::Config;
+use super::PlannerConfig;
 use super::map::LOCATION_LABELS_MAX;
 use crate::REPLICAS_MAX;
 
@@ -21,7 +21,7 @@ const BYTES_MAX: u64 = 1 << 50;
 const COUNT_MAX: u64 = 1_000_000_000_000;
 /// Below this, stores never count as even.
 const TOLERANCE_MIN: f64 = 0.01;
-/// A store that is silent for less may only be slow.
+/// A store that is unresponsive for less may only be slow.
 const STORE_DOWN_MS_MIN: u64 = 5_000;
 /// Every operator is checked once a second.
 const OPERATORS_MAX: usize = 10_000;
@@ -45,34 +45,34 @@ const ONCE_UNLIMITED: [&str; 11] = [
 ];
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Settings {
+pub struct SchedulerSettings {
     /// The configuration of schedulers and operators.
-    pub config: Config,
+    pub config: PlannerConfig,
     /// Labels that say where a store is, widest place first.
     pub location_labels: Vec<String>,
 }
 
-impl Default for Settings {
+impl Default for SchedulerSettings {
     fn default() -> Self {
         let location_labels = ["zone", "rack", "host"].map(str::to_owned).to_vec();
-        Self { config: Config::default(), location_labels }
+        Self { config: PlannerConfig::default(), location_labels }
     }
 }
 
-pub struct Setting {
+pub struct SettingSpec {
     /// Its name, in kebab case.
     pub name: &'static str,
     about: &'static str,
-    print: fn(&Settings) -> String,
-    parse: fn(&mut Settings, &str) -> Result<(), String>,
+    print: fn(&SchedulerSettings) -> String,
+    parse: fn(&mut SchedulerSettings, &str) -> Result<(), String>,
     /// Its range, for people; empty if it is not a number.
     range: fn() -> String,
     /// Replaces a number outside of the range by the nearest possible one.
-    limit: fn(&mut Settings),
+    limit: fn(&mut SchedulerSettings),
 }
 
-impl Setting {
-    pub fn value(&self, settings: &Settings) -> String {
+impl SettingSpec {
+    pub fn value(&self, settings: &SchedulerSettings) -> String {
         (self.print)(settings)
     }
 
@@ -86,18 +86,18 @@ impl Setting {
 
     /// A stored value as this version can use it; `None` if it cannot be read.
     fn nearest(&self, value: &str) -> Option<String> {
-        let mut settings = Settings::default();
+        let mut settings = SchedulerSettings::default();
         (self.parse)(&mut settings, value).ok()?;
         (self.limit)(&mut settings);
         Some(self.value(&settings))
     }
 
-    pub fn named(name: &str) -> Option<&'static Setting> {
+    pub fn named(name: &str) -> Option<&'static SettingSpec> {
         TABLE.iter().find(|setting| setting.name == name)
     }
 }
 
-impl Settings {
+impl SchedulerSettings {
     /// Returns these settings with `values` changed.
     ///
     /// # Errors
@@ -112,11 +112,11 @@ impl Settings {
     /// The same with stored values. Each was valid for the version that set it, which may have been a newer one. This uses as many of them
     /// as possible, and also returns why the others cannot be used as they are. One unknown setting must not invalidate the rest: with
     /// another number of replicas, or other labels, everything would move.
-    pub fn with_kept<'a>(&self, values: impl IntoIterator<Item = (&'a str, &'a str)>) -> (Self, Vec<String>) {
+    pub fn with_stored<'a>(&self, values: impl IntoIterator<Item = (&'a str, &'a str)>) -> (Self, Vec<String>) {
         let (mut settings, mut unused, mut left) = (self.clone(), Vec::new(), Vec::new());
         for (name, value) in values {
             unused.extend(self.clone().read((name, value)).err());
-            left.extend(Setting::named(name).and_then(|setting| setting.nearest(value)).map(|value| (name, value)));
+            left.extend(SettingSpec::named(name).and_then(|setting| setting.nearest(value)).map(|value| (name, value)));
         }
         if let Ok(all) = self.with(left.iter().map(pair)) {
             return (all, unused);
@@ -133,7 +133,7 @@ impl Settings {
 
     /// Sets one value, without comparing it with the others.
     fn read(&mut self, (name, value): (&str, &str)) -> Result<(), String> {
-        let setting = Setting::named(name)
+        let setting = SettingSpec::named(name)
             .ok_or_else(|| format!("there is no setting {name}; `braid admin scheduler settings` shows them"))?;
         (setting.parse)(self, value).map_err(|why| format!("{name} cannot be {value:?}: {why}"))?;
         let given = setting.value(self);
@@ -148,8 +148,8 @@ impl Settings {
 
     /// How to store the value of a setting, after it has become part of these settings: as it is printed, because every version can read
     /// that, whatever unit people write. An empty value is stored as it is, and means the default.
-    pub fn kept(&self, name: &str, value: String) -> String {
-        match Setting::named(name) {
+    pub fn stored_value(&self, name: &str, value: String) -> String {
+        match SettingSpec::named(name) {
             Some(setting) if !value.is_empty() => setting.value(self),
             _ => value,
         }
@@ -162,7 +162,7 @@ fn pair<'a>((name, value): &'a (&str, String)) -> (&'a str, &'a str) {
 
 macro_rules! setting {
     ($name:literal, $about:literal, $field:ident as $kind:ident, $least:tt to $most:tt) => {
-        Setting {
+        SettingSpec {
             name: $name,
             about: $about,
             print: |settings| $kind::print(settings.config.$field),
@@ -174,7 +174,7 @@ macro_rules! setting {
 }
 
 /// Every setting, sorted by name.
-pub const TABLE: &[Setting] = &[
+pub const TABLE: &[SettingSpec] = &[
     setting!(
         "balance-tolerance",
         "tolerated difference in bytes between stores, relative to the mean, before replicas move",
@@ -204,7 +204,7 @@ pub const TABLE: &[Setting] = &[
         "tolerated difference in load between stores, relative to the mean, before hot regions move",
         hot_tolerance as number, TOLERANCE_MIN to 1.0
     ),
-    Setting {
+    SettingSpec {
         name: "leader-members",
         about: "preferred placement leaders, for members that run without a store; empty: any",
         print: |settings| settings.config.leader_members.join(","),
@@ -217,7 +217,7 @@ pub const TABLE: &[Setting] = &[
         "tolerated difference in leaders between stores, relative to the mean, before leaders move",
         leader_tolerance as number, TOLERANCE_MIN to 1.0
     ),
-    Setting {
+    SettingSpec {
         name: "leader-zones",
         about: "preferred zones for region and placement leaders, while a store there is up; empty: any",
         print: |settings| settings.config.leader_zones.join(","),
@@ -230,7 +230,7 @@ pub const TABLE: &[Setting] = &[
         "how long load is measured before it is used, after a region was split, merged or first reported",
         load_settle_ms as seconds, 0 to TIME_MS_MAX
     ),
-    Setting {
+    SettingSpec {
         name: "location-labels",
         about: "topology labels by which replicas are isolated, largest failure domain first",
         print: |settings| settings.location_labels.join(","),
@@ -400,7 +400,7 @@ mod tests {
 
     #[test]
     fn every_setting_is_parsed_as_it_is_printed_and_the_table_is_in_order() {
-        let settings = Settings::default();
+        let settings = SchedulerSettings::default();
         assert!(TABLE.is_sorted_by_key(|setting| setting.name));
         for setting in TABLE {
             let printed = setting.value(&settings);
@@ -418,17 +418,17 @@ mod tests {
             ("store-down-seconds-max", "7.5"),
             ("location-labels", "dc, host"),
         ];
-        let settings = Settings::default().with(values).unwrap();
+        let settings = SchedulerSettings::default().with(values).unwrap();
         assert_eq!((settings.config.split_bytes, settings.config.store_down_ms_max), (1 << 30, 7_500));
-        assert_eq!(settings.kept("merge-bytes", "8MB".to_owned()), "8000000", "older versions know no MB");
-        assert_eq!(settings.kept("merge-bytes", String::new()), "", "the default again");
+        assert_eq!(settings.stored_value("merge-bytes", "8MB".to_owned()), "8000000", "older versions know no MB");
+        assert_eq!(settings.stored_value("merge-bytes", String::new()), "", "the default again");
         assert_eq!(settings.location_labels, ["dc", "host"]);
-        assert_eq!(Setting::named("store-down-seconds-max").unwrap().value(&settings), "7.5");
+        assert_eq!(SettingSpec::named("store-down-seconds-max").unwrap().value(&settings), "7.5");
     }
 
     #[test]
     fn wrong_settings_are_refused_with_what_would_do() {
-        let settings = Settings::default();
+        let settings = SchedulerSettings::default();
         let wrong = |name: &str, value: &str| settings.with([(name, value)]).unwrap_err();
         assert!(wrong("split-byte", "1").contains("no setting split-byte; `braid admin scheduler settings`"));
         assert!(wrong("split-bytes", "many").contains("split-bytes cannot be \"many\": expected a number of bytes"));
@@ -448,7 +448,7 @@ mod tests {
             ("store-down-seconds-max", "4.9", "5 to 315360000"),
         ] {
             assert_eq!(wrong(name, value), format!("{name} cannot be {value:?}: expected {range}"));
-            assert!(Setting::named(name).unwrap().about().ends_with(&format!(" ({range})")), "{name}");
+            assert!(SettingSpec::named(name).unwrap().about().ends_with(&format!(" ({range})")), "{name}");
         }
         assert!(wrong("hot-factor", "NaN").contains("a number of at least 0"));
         assert!(wrong("merge-bytes", "1GiB").contains("at most a quarter"));
@@ -461,8 +461,8 @@ mod tests {
     #[test]
     fn numbers_that_had_no_limit_stand_for_the_largest_possible_one() {
         for name in ONCE_UNLIMITED.into_iter().filter(|name| !name.starts_with("merge")) {
-            let settings = Settings::default().with([(name, "18446744073709551615")]).expect(name);
-            let kept = settings.kept(name, "18446744073709551615".to_owned());
+            let settings = SchedulerSettings::default().with([(name, "18446744073709551615")]).expect(name);
+            let kept = settings.stored_value(name, "18446744073709551615".to_owned());
             assert_eq!(settings.with([(name, kept.as_str())]), Ok(settings.clone()), "{name} = {kept}");
             assert!(kept.len() < 20, "{name} = {kept}");
         }
@@ -471,14 +471,15 @@ mod tests {
     #[test]
     fn what_cannot_be_used_of_kept_settings_leaves_the_others_as_they_are() {
         let with = |values: &[(&'static str, &'static str)]| {
-            let (settings, unused) = Settings::default().with_kept(values.iter().copied());
+            let (settings, unused) = SchedulerSettings::default().with_stored(values.iter().copied());
             (settings.config.replicas, settings.config.merge_bytes, settings.config.split_bytes, unused)
         };
-        let Config { merge_bytes, split_bytes, .. } = Config::default();
+        let PlannerConfig { merge_bytes, split_bytes, .. } = PlannerConfig::default();
         assert_eq!(with(&[("merge-bytes", "5"), ("replicas", "5")]), (5, 5, split_bytes, vec![]));
         let (replicas, _, _, unused) = with(&[("of-a-newer-version", "7"), ("replicas", "5"), ("split-keys", "many")]);
         assert_eq!((replicas, unused.len()), (5, 2), "{unused:?}");
-        let (settings, unused) = Settings::default().with_kept([("regions-per-store-min", "18446744073709551615")]);
+        let (settings, unused) =
+            SchedulerSettings::default().with_stored([("regions-per-store-min", "18446744073709551615")]);
         assert_eq!((settings.config.regions_per_store_min, unused), (1_000_000, vec![]));
         // As many contradictory values as possible are used. The first one depends on the last.
         let sound = [("merge-bytes", "1GiB"), ("replicas", "5"), ("split-bytes", "4GiB")];

@@ -22,7 +22,7 @@ pub enum SplitAt {
 
 /// A step. Its ids are invalid until the operator starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum OperatorStep {
     /// Adds a peer without a vote. Done when the peer has caught up.
     AddLearner {
         /// The store of the new peer.
@@ -55,7 +55,7 @@ pub enum Step {
     },
 }
 
-impl Step {
+impl OperatorStep {
     /// A step that adds a peer. Its id is assigned when the operator starts.
     pub fn add(store: StoreId) -> Self {
         Self::AddLearner { store, peer: PeerId::INVALID }
@@ -76,7 +76,7 @@ impl Step {
     }
 
     /// Assigns its ids.
-    pub fn name(&mut self, peers: usize, next: &mut impl FnMut() -> u64) {
+    pub fn assign_ids(&mut self, peers: usize, next: &mut impl FnMut() -> u64) {
         match self {
             Self::AddLearner { peer, .. } => *peer = PeerId(next()),
             Self::Split { child, child_peers, .. } => {
@@ -114,9 +114,9 @@ impl Step {
 
 /// A region's peers, in an order that does not depend on the source of the list.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Shape(pub Vec<Peer>);
+pub struct PeerSet(pub Vec<Peer>);
 
-impl Shape {
+impl PeerSet {
     /// The peers of a region as it was reported.
     pub fn of(region: &RegionView) -> Self {
         let mut peers = region.peers().to_vec();
@@ -124,27 +124,27 @@ impl Shape {
         Self(peers)
     }
 
-    pub fn after(&self, step: &Step) -> Self {
+    pub fn after(&self, step: &OperatorStep) -> Self {
         let mut peers = self.0.clone();
         match step {
-            Step::AddLearner { store, peer } => {
+            OperatorStep::AddLearner { store, peer } => {
                 peers.push(Peer::learner(peer.0, store.0));
                 peers.sort_unstable_by_key(|peer| peer.id);
             }
-            Step::ChangePeers { promote, demote } => {
+            OperatorStep::ChangePeers { promote, demote } => {
                 for peer in &mut peers {
                     let store = StoreId(peer.store_id);
                     peer.learner = (peer.learner && !promote.contains(&store)) || demote.contains(&store);
                 }
             }
-            Step::RemovePeer { store } => peers.retain(|peer| peer.store_id != store.0),
-            Step::TransferLeader { .. } | Step::Split { .. } | Step::Merge { .. } => {}
+            OperatorStep::RemovePeer { store } => peers.retain(|peer| peer.store_id != store.0),
+            OperatorStep::TransferLeader { .. } | OperatorStep::Split { .. } | OperatorStep::Merge { .. } => {}
         }
         Self(peers)
     }
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for OperatorStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AddLearner { store, peer } if peer.is_valid() => write!(f, "{STEP_ADD_LEARNER} {peer} on {store}"),

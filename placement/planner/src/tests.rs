@@ -1,23 +1,23 @@
 //! All schedulers together on simulated clusters, from many starting states, with lost orders and stores that die.
 
+mod convergence;
+mod copysets;
 mod drain;
 mod empty;
-mod flat;
+mod failure_domains;
 mod full;
-mod gather;
 mod growth;
 mod idle;
+mod idle_cost;
+mod leader_colocation;
 mod load;
+mod low_space;
 mod moves;
-mod places;
 mod removal;
 mod repair;
-mod rest;
-mod room;
 mod scripts;
 mod sim;
 mod spread;
-mod teams;
 mod zones;
 
 use sim::Sim;

@@ -1,7 +1,7 @@
 //! Stores the planner's notes for the next leader. They are kept among the names of paused schedulers: members of every version store any
 //! name there, and ignore those that they do not know.
 
-use braid_planner::notes;
+use braid_planner::handover_notes;
 use braid_proto::frozen_text::NOTE_PREFIX;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::SetScheduling;
@@ -16,7 +16,7 @@ impl OperatorDispatcher {
     pub(super) fn read_notes(&mut self) {
         let now_ms = self.now_ms();
         for note in stored(&self.kept) {
-            if notes::read(self.planner.map_mut(), note, now_ms).is_none() {
+            if handover_notes::read(self.planner.map_mut(), note, now_ms).is_none() {
                 tracing::info!(note, "dropping unrecognised scheduler state from a previous leader");
             }
         }
@@ -29,7 +29,7 @@ impl OperatorDispatcher {
 
     /// The change after which `kept` has the notes that hold now; `None` if it has them.
     fn unsaved_notes(&self, kept: &SchedulingRecord) -> Option<SetScheduling> {
-        let wanted = self.ready.then(|| notes::write(&self.planner))?;
+        let wanted = self.ready.then(|| handover_notes::write(&self.planner))?;
         let pause: Vec<String> = wanted.difference(&kept.paused).cloned().collect();
         let resume: Vec<String> = stored(kept).filter(|note| !wanted.contains(*note)).cloned().collect();
         (!pause.is_empty() || !resume.is_empty()).then(|| SetScheduling { pause, resume, ..SetScheduling::default() })

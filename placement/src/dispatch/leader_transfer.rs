@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use braid_planner::{Kind, RegionMap, StoreView};
+use braid_planner::{RegionMap, SchedulerKind, StoreView};
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::{Peer, Store};
 
@@ -26,7 +26,8 @@ pub fn check(shared: &PlacementContext, term: Term) {
         let colocated = |member| map.store(at(&shared.addr_of(member), &stores, map)?);
         let planner = leader_cache.dispatch.planner();
         let named = members.iter().filter(|member| planner.config().leader_members.contains(&member.name));
-        let named: Vec<u64> = named.filter(|_| !planner.is_paused(Kind::Zones)).map(|member| member.id).collect();
+        let named: Vec<u64> =
+            named.filter(|_| !planner.is_paused(SchedulerKind::Zones)).map(|member| member.id).collect();
         choose_successor(&peers, shared.member, &named, colocated).map(|peer| peer.id)
     };
     if let Some(successor) = successor {
@@ -44,7 +45,7 @@ pub fn colocated_store(shared: &PlacementContext, map: &RegionMap) -> Option<Sto
 fn at(addr: &str, stores: &[Store], map: &RegionMap) -> Option<StoreId> {
     let there = stores.iter().filter(|store| store.peer_addr == addr).map(|store| StoreId(store.id));
     // Of several stores in one process, it is always the same one, or leaders would gather on each in turn.
-    let silence = |known: &StoreView| if known.is_fresh() { 0 } else { known.silent_ms };
+    let silence = |known: &StoreView| if known.is_fresh() { 0 } else { known.unresponsive_ms };
     there.min_by_key(|id| (map.store(*id).map_or(u64::MAX, silence), Reverse(*id)))
 }
 
@@ -60,7 +61,7 @@ fn choose_successor<'a, 'p>(
         (
             store.is_some_and(|store| store.slow.is_some()),
             !named.contains(&member),
-            store.and_then(|store| store.aversion),
+            store.and_then(|store| store.leader_exclusion),
         )
     };
     let is_well = |member: u64| {
@@ -76,7 +77,7 @@ fn choose_successor<'a, 'p>(
 mod tests {
     use std::collections::BTreeMap;
 
-    use braid_planner::slow::Judge;
+    use braid_planner::schedulers::slow_stores::SlowStoreDetector;
     use braid_proto::pb::StorePace;
 
     use super::*;
@@ -88,9 +89,9 @@ mod tests {
         let mut map = RegionMap::new(Vec::new());
         [1, 2, 4].into_iter().for_each(|id| map.put_store(StoreId(id), BTreeMap::new(), 1.0));
         assert_eq!(at("a:1", &stores, &map), Some(StoreId(4)), "none was heard, and this one is newer");
-        map.store_mut(StoreId(1)).silent_ms = 90_000;
+        map.store_mut(StoreId(1)).unresponsive_ms = 90_000;
         assert_eq!(at("a:1", &stores, &map), Some(StoreId(4)));
-        map.store_mut(StoreId(4)).silent_ms = 95_000;
+        map.store_mut(StoreId(4)).unresponsive_ms = 95_000;
         assert_eq!(at("a:1", &stores, &map), Some(StoreId(1)), "the old folder is back");
         assert_eq!(at("c:1", &stores, &map), Some(StoreId(5)), "the schedulers do not know it yet");
         assert_eq!(at("d:1", &stores, &map), None);
@@ -118,13 +119,13 @@ mod tests {
         };
         assert_eq!(successor(&map, 11), None);
         map.store_mut(StoreId(1)).pace = StorePace { sync_ms: 300, ..StorePace::default() };
-        let mut judge = Judge::default();
+        let mut judge = SlowStoreDetector::default();
         for now_ms in [0, 5_000] {
             let slow = judge.check(&map, now_ms);
             map.set_slow(&slow);
         }
         assert_eq!((successor(&map, 11), successor(&map, 12)), (Some(2), None));
-        map.store_mut(StoreId(2)).silent_ms = 4_000;
+        map.store_mut(StoreId(2)).unresponsive_ms = 4_000;
         assert_eq!(successor(&map, 11), Some(3));
         map.store_mut(StoreId(3)).draining = true;
         assert_eq!(successor(&map, 11), None);

@@ -1,7 +1,7 @@
 //! Metrics of placement's leader about regions, stores, moves and backups. Gauges are set to 0 when it stops leading.
 
 use braid_common::backup_status::BackupTracker;
-use braid_planner::{By, Kind, StoreState, StoreView, Tally};
+use braid_planner::{OperatorStats, PlanOrigin, SchedulerKind, StoreAvailability, StoreView};
 use braid_world::world;
 use metrics::{counter, gauge};
 use tokio::time::Instant;
@@ -51,11 +51,11 @@ impl SchedulingMetrics {
         // Until the leader is ready, the regions without a report may be fine.
         let unheard = dispatch.ready().ok().and_then(|()| map.gaps(|id| map.region(id).is_none()));
         let leaderless = map.leaderless().count() + unheard.map_or(0, |gaps| gaps.count);
-        let counts = [map.known(), leaderless, map.lacking(right, dispatch.now_ms()), off];
+        let counts = [map.region_count(), leaderless, map.under_replicated(right, dispatch.now_ms()), off];
         for (state, count) in REGION_STATES.into_iter().zip(counts) {
             gauge!("braid_placement_regions", "state" => state).set(count as f64);
         }
-        let tally = operators.tally().clone();
+        let tally = operators.stats().clone();
         count(&dispatch.counted, &tally);
         dispatch.counted = tally;
     }
@@ -70,26 +70,29 @@ impl Drop for SchedulingMetrics {
     }
 }
 
-fn wanting() -> impl Iterator<Item = (By, &'static str)> {
-    Kind::ALL.into_iter().map(|kind| (By::Scheduler(kind), kind.name())).chain([(By::Admin, "admin")])
+fn wanting() -> impl Iterator<Item = (PlanOrigin, &'static str)> {
+    SchedulerKind::ALL
+        .into_iter()
+        .map(|kind| (PlanOrigin::Scheduler(kind), kind.name()))
+        .chain([(PlanOrigin::Admin, "admin")])
 }
 
-fn name(state: &StoreState) -> &'static str {
+fn name(state: &StoreAvailability) -> &'static str {
     match state {
-        StoreState::Up => "up",
-        StoreState::Disconnected { .. } => "disconnected",
-        StoreState::Down { .. } => "down",
-        StoreState::Removed => "removed",
+        StoreAvailability::Up => "up",
+        StoreAvailability::Disconnected { .. } => "disconnected",
+        StoreAvailability::Down { .. } => "down",
+        StoreAvailability::Removed => "removed",
     }
 }
 
-type Count = fn(&Tally) -> u64;
+type Count = fn(&OperatorStats) -> u64;
 
 /// Adds what has changed since the last call.
-fn count(before: &Tally, now: &Tally) {
+fn count(before: &OperatorStats, now: &OperatorStats) {
     for (by, name) in wanting() {
         for how in ["done", "failed", "cancelled", "replaced"] {
-            let of = |tally: &Tally| tally.ended.get(&(by, how)).copied().unwrap_or(0);
+            let of = |tally: &OperatorStats| tally.ended.get(&(by, how)).copied().unwrap_or(0);
             if of(now) > of(before) {
                 counter!("braid_placement_operators_ended_total", "by" => name, "end" => how)
                     .increment(of(now) - of(before));

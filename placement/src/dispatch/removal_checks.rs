@@ -1,13 +1,13 @@
 //! Whether the cluster still needs a store. However long a store was away, its data is valid when it comes back: peer ids are never reused,
 //! and a peer that was removed from its region is told so. So a store is rejected only if it is no longer needed.
 //!
-//! Every question whether a store may go is answered here. A map with gaps can say no; only a [`Whole`] says yes (rule K2).
+//! Every question whether a store may go is answered here. A map with gaps can say no; only a [`CompleteMap`] says yes (rule K2).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_host::votes_old;
-use braid_planner::{Operator, RegionView, Whole};
+use braid_planner::{CompleteMap, Operator, RegionView};
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Peer, RemoveStore, UnledReplica};
 use tokio::time::Instant;
@@ -30,9 +30,9 @@ impl OperatorDispatcher {
     ///
     /// # Errors
     /// Which keys are unknown, and what to do.
-    pub fn complete_map(&self) -> Result<Whole<'_>, String> {
+    pub fn complete_map(&self) -> Result<CompleteMap<'_>, String> {
         self.ready()?;
-        self.planner.map().whole().map_err(|gaps| {
+        self.planner.map().complete_map().map_err(|gaps| {
             format!("no leader has reported the {gaps}: start the unresponsive stores, which may hold these keys")
         })
     }
@@ -40,7 +40,7 @@ impl OperatorDispatcher {
     /// A store says that this peer never votes again, because it has lost data.
     pub fn on_peer_lost(&mut self, replica: &UnledReplica) {
         let now_ms = self.now_ms();
-        self.planner.map_mut().take_missed(replica, now_ms);
+        self.planner.map_mut().on_peer_data_lost(replica, now_ms);
     }
 
     /// How long some region has been unknown without interruption. A split or merge leaves a gap until both halves, or the merged region,
@@ -57,7 +57,7 @@ impl OperatorDispatcher {
     /// Whether a region may depend on this store: one does, or not every region has been reported. A region without a majority reports
     /// nothing, and may be waiting for just this store.
     pub fn may_need(&self, store: StoreId) -> bool {
-        !self.complete_map().is_ok_and(|whole| whole.does_without(store))
+        !self.complete_map().is_ok_and(|whole| whole.is_store_unused(store))
     }
 
     /// Checks that every region with a voter on `store` has a quorum of healthy voters without it, and without all that are `gone`.
@@ -85,7 +85,7 @@ impl OperatorDispatcher {
     fn depends_on(&self, region: &RegionView, stores: &[StoreId], gone: &BTreeSet<StoreId>) -> bool {
         let stays = |peer: &Peer| {
             let store = StoreId(peer.store_id);
-            !gone.contains(&store) && !stores.contains(&store) && region.is_well(self.planner.map(), peer)
+            !gone.contains(&store) && !stores.contains(&store) && region.is_peer_healthy(self.planner.map(), peer)
         };
         let outgoing = region.peers().iter().filter(|peer| votes_old(peer)).map(|peer| StoreId(peer.store_id));
         let ordered = self.planner.operators().on(region.id()).and_then(Operator::ordered_voters);
@@ -93,7 +93,7 @@ impl OperatorDispatcher {
         configurations.any(|voters| lacks_quorum(region, &voters, stores, stays))
     }
 
-    /// Like [`Whole::none_needs`], but also names regions while others are unknown.
+    /// Like [`CompleteMap::none_needs`], but also names regions while others are unknown.
     fn none_needs(&self, stores: &[StoreId], needs: impl Fn(&RegionView) -> bool) -> Result<(), RemovalBlocker> {
         match self.complete_map() {
             Ok(whole) => whole.none_needs(stores, needs).map_err(RemovalBlocker::By),
@@ -124,6 +124,6 @@ impl OperatorDispatcher {
 
 /// Whether some of the `voters` are on `stores`, and those that count are too few for a quorum.
 fn lacks_quorum(region: &RegionView, voters: &[StoreId], stores: &[StoreId], counts: impl Fn(&Peer) -> bool) -> bool {
-    let counted = voters.iter().filter(|store| region.news.region.peer_on(**store).is_some_and(&counts));
+    let counted = voters.iter().filter(|store| region.reported.region.peer_on(**store).is_some_and(&counts));
     voters.iter().any(|voter| stores.contains(voter)) && counted.count() <= voters.len() / 2
 }

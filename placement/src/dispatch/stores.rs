@@ -3,8 +3,8 @@
 //! If an unresponsive store responds again, it keeps the replicas that regions still have there: operators that were started because of its
 //! silence are cancelled. Operators that would bring a replica to an unresponsive store are cancelled if another store has its name.
 
-use braid_planner::namesakes::{Named, Namesakes};
-use braid_planner::{By, Kind, Operator, Removal, StoreView};
+use braid_planner::replaced_stores::{NamedStore, ReplacedStores};
+use braid_planner::{Operator, PlanOrigin, SchedulerKind, StoreRemovalState, StoreView};
 use braid_proto::id::{RegionId, StoreId};
 use tokio::time::Instant;
 
@@ -32,15 +32,15 @@ impl OperatorDispatcher {
         let named = there.map(|record| {
             let id = StoreId(record.store.id);
             let (speaks, silent) = (liveness.is_heartbeating(id, now), !liveness.is_up(id, now));
-            Named {
+            NamedStore {
                 id,
                 name: &record.name,
-                speaks,
-                silent,
+                is_heartbeating: speaks,
+                unresponsive: silent,
                 lived_ms: liveness.known_across_terms(id, now).as_millis() as u64,
             }
         });
-        let found = Namesakes::among(named, self.settings.config.store_proven_ms_min);
+        let found = ReplacedStores::among(named, self.settings.config.store_proven_ms_min);
         let known = &self.planner.config().namesakes;
         if found == *known {
             return;
@@ -50,7 +50,7 @@ impl OperatorDispatcher {
         self.configure(found);
         for (old, new) in replaced {
             tracing::info!(store = %old, by = %new, "replacing an unresponsive store immediately, because another store has the same name");
-            let brings = |operator: &Operator| operator.left().iter().any(|step| step.brings(old));
+            let brings = |operator: &Operator| operator.remaining_steps().iter().any(|step| step.brings(old));
             self.end(&format!("{old} is unresponsive, and {new} has the same name"), brings);
         }
     }
@@ -68,24 +68,24 @@ impl OperatorDispatcher {
         let (store, speaks, removed) = (map.store_mut(id), liveness.is_heartbeating(id, now), record.removed.is_some());
         store.name.clone_from(&record.name);
         store.state = liveness.planner_state(id, removed, now, now_ms);
-        store.silent_ms = liveness.unresponsive_for(id, now).as_millis() as u64;
+        store.unresponsive_ms = liveness.unresponsive_for(id, now).as_millis() as u64;
         store.pace = liveness.pace(id);
         store.is_warming_up = liveness.is_warming_up(id, now);
         store.streams_snapshots = !matches!(record.store.version.get(..4), Some("0.1." | "0.2." | "0.3."));
         // A removed store that comes back serves as long as regions depend on it, and is drained meanwhile.
         store.draining = if removed { speaks } else { emptied || record.drain.is_some() };
         store.removal = match (removed, emptied) {
-            (true, _) => Removal::Done,
-            (false, true) => Removal::Pending,
-            (false, false) => Removal::None,
+            (true, _) => StoreRemovalState::Done,
+            (false, true) => StoreRemovalState::Pending,
+            (false, false) => StoreRemovalState::None,
         };
         if let Some(stats) = liveness.stats(id) {
             map.set_space(id, stats.capacity_bytes, stats.available_bytes);
             map.set_full(id, &stats);
         }
         if speaks && !was_up && !removed && !emptied && record.drain.is_none() {
-            let repairs = |operator: &Operator| operator.plan.by == By::Scheduler(Kind::Repair);
-            let demotes = |operator: &Operator| operator.left().iter().any(|step| step.demotes(id));
+            let repairs = |operator: &Operator| operator.plan.by == PlanOrigin::Scheduler(SchedulerKind::Repair);
+            let demotes = |operator: &Operator| operator.remaining_steps().iter().any(|step| step.demotes(id));
             self.end(&format!("{id} is reachable again"), |operator| repairs(operator) && demotes(operator));
         }
     }

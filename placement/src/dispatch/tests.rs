@@ -42,7 +42,7 @@ fn with_region(peers: Vec<Peer>) -> OperatorDispatcher {
     let (leader, joint) = (PeerId(peers[0].id), peers.iter().any(|peer| peer.changing));
     let region = Region { id: 9, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), peers, ..Region::default() };
     let now_ms = dispatch.now_ms();
-    dispatch.planner.report(RegionNews { region, leader, joint, ..RegionNews::default() }, now_ms);
+    dispatch.planner.on_region_report(ReportedRegion { region, leader, joint, ..ReportedRegion::default() }, now_ms);
     dispatch.ready = true;
     dispatch
 }
@@ -53,7 +53,7 @@ fn store_is_needed_by_a_change_of_voters_that_is_already_ordered() {
     let can_spare =
         |dispatch: &OperatorDispatcher| [1, 2].map(|id| dispatch.can_spare(&[StoreId(id)], &BTreeSet::new()).is_ok());
     assert_eq!(can_spare(&dispatch), [true, true]);
-    let plan = Plan::towards(dispatch.planner.map().region(RegionId(9)).unwrap(), &[StoreId(1)], None);
+    let plan = OperatorPlan::towards(dispatch.planner.map().region(RegionId(9)).unwrap(), &[StoreId(1)], None);
     dispatch.start(plan.unwrap()).unwrap();
     assert_eq!(can_spare(&dispatch), [false, true]);
 }

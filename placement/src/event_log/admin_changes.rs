@@ -1,6 +1,6 @@
 //! Makes events of what administrators have changed. They are recorded at once: a change may move placement's leader.
 
-use braid_planner::zones::EVICT_LABEL;
+use braid_planner::schedulers::leader_zones::EVICT_LABEL;
 use braid_proto::alarm::{UNFINISHED_MOVE, UNFINISHED_RESTORE};
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::{StoreId, Term};

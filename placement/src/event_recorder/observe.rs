@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use braid_host::explain_leader;
-use braid_planner::Change;
+use braid_planner::RegionMapChange;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::store_stats::Full;
@@ -175,30 +175,30 @@ impl<'a> EventObserver<'a> {
         self.late = late;
     }
 
-    fn record_change(&self, state: &PlacementState, region: RegionId, change: Change) {
+    fn record_change(&self, state: &PlacementState, region: RegionId, change: RegionMapChange) {
         let (kind, store, other) = match change {
-            Change::Elected {
+            RegionMapChange::Elected {
                 store,
                 after,
                 cause: LeaderCause::Unknown | LeaderCause::Elected | LeaderCause::First,
             } => (Kind::Election, Some(store), after),
-            Change::Elected { store, after, .. } => (Kind::Handover, Some(store), after),
-            Change::Split => (Kind::Split, None, None),
-            Change::Merged => (Kind::Merge, None, None),
-            Change::Moved { from, to } => (Kind::Move, to, from),
+            RegionMapChange::Elected { store, after, .. } => (Kind::Handover, Some(store), after),
+            RegionMapChange::Split => (Kind::Split, None, None),
+            RegionMapChange::Merged => (Kind::Merge, None, None),
+            RegionMapChange::Moved { from, to } => (Kind::Move, to, from),
         };
         let [store_id, other_store_id] = [store, other].map(|store| store.map_or(0, |store| store.0));
         let event = ClusterEvent { region_id: region.0, store_id, other_store_id, ..event(self.term, kind) };
         let name = |id: StoreId| id.with_name(state.store(id).map_or("", |record| record.name.as_str()));
         self.event_log.record(event, || match (change, store.map(name), other.map(name)) {
-            (Change::Elected { cause, .. }, Some(store), other) => {
+            (RegionMapChange::Elected { cause, .. }, Some(store), other) => {
                 let after = other.map(|other| format!(", after {other}")).unwrap_or_default();
                 format!("{store} leads {region}{after}: {}", explain_leader(cause))
             }
             (_, Some(to), Some(from)) => format!("a replica of {region} has moved from {from} to {to}"),
             (_, Some(to), None) => format!("{region} has a new replica on {to}"),
             (_, None, Some(from)) => format!("the replica of {region} on {from} was removed"),
-            (Change::Merged, None, None) => format!("{region} was merged with its neighbour"),
+            (RegionMapChange::Merged, None, None) => format!("{region} was merged with its neighbour"),
             (_, None, None) => format!("{region} was split"),
         });
     }

@@ -76,7 +76,7 @@ fn obstacle(state: &PlacementState, member_list: &Roll, dispatch: &OperatorDispa
 /// Whether a store has space for all replicas that it lacks, and at least for the largest region.
 fn can_hold_all(map: &RegionMap, store: &StoreView, reserve: f64) -> bool {
     let largest = map.index().by_bytes.last().map_or(0, |(bytes, _)| *bytes);
-    let all: u64 = map.regions().map(|region| region.news.bytes).sum();
+    let all: u64 = map.regions().map(|region| region.reported.bytes).sum();
     let missing = all.saturating_sub(store.held.reported_bytes.max(store.planned.reported_bytes));
     store.has_space(missing.max(largest), reserve)
 }
@@ -93,7 +93,7 @@ fn is_copying(dispatch: &OperatorDispatcher) -> bool {
 mod tests {
     use std::collections::BTreeMap;
 
-    use braid_planner::RegionNews;
+    use braid_planner::ReportedRegion;
     use braid_proto::id::PeerId;
     use braid_proto::pb::{Peer, Region, RegionEpoch};
 
@@ -109,7 +109,10 @@ mod tests {
         for (id, start, end) in [(1, "", "m"), (2, "m", "")] {
             let (epoch, peers) = (Some(RegionEpoch { conf_ver: 1, version: 1 }), vec![Peer::voter(id, 1)]);
             let region = Region { id, start: start.into(), end: end.into(), epoch, peers };
-            map.take(RegionNews { leader: PeerId(id), region, bytes: 2 << 30, ..RegionNews::default() }, 0);
+            map.on_leader_report(
+                ReportedRegion { leader: PeerId(id), region, bytes: 2 << 30, ..ReportedRegion::default() },
+                0,
+            );
         }
         let fits: Vec<bool> = map.stores().map(|store| can_hold_all(&map, store, 0.0)).collect();
         assert_eq!(fits, [true, false, true]);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_planner::Kind;
+use braid_planner::SchedulerKind;
 use braid_proto::pb::placement_server::Placement as _;
 use braid_proto::pb::{
     PlacementHeader, RegisterStoreRequest, RegisterStoreResponse, RouteRequest, RouteResponse, StatusRequest,
@@ -94,7 +94,7 @@ impl Group {
         let mut tuning = PlacementTuning::default();
         tuning.timing.tick = Duration::from_millis(20);
         // Regions move by themselves only in tests of the schedulers.
-        tuning.setup = |setup| setup.paused = Kind::ALL.map(|kind| kind.name().to_owned()).to_vec();
+        tuning.setup = |setup| setup.paused = SchedulerKind::ALL.map(|kind| kind.name().to_owned()).to_vec();
         change(&mut config, &mut tuning);
         let dirs = (1..=members).map(|id| (id, TempDir::new().expect("a folder")));
         let mut group = Self {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use braid_planner::{Goal, RegionNews};
+use braid_planner::{ReportedRegion, TargetPlacement};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AdmitStore, Peer, Region, RegionEpoch, StoreHeartbeatRequest};
 
@@ -10,7 +10,7 @@ use super::*;
 
 /// A map of stores 1 to `stores`, and one region, r7, with keys and these peers: voters, and learners as negative store ids. The first one
 /// leads. The id of each peer is that of its store plus 70.
-fn map(stores: u64, peers: &[i64], change: impl FnOnce(&mut RegionNews)) -> RegionMap {
+fn map(stores: u64, peers: &[i64], change: impl FnOnce(&mut ReportedRegion)) -> RegionMap {
     let mut map = RegionMap::new(Vec::new());
     (1..=stores).for_each(|id| map.put_store(StoreId(id), BTreeMap::new(), 1.0));
     let peer = |store: &i64| match *store > 0 {
@@ -23,9 +23,9 @@ fn map(stores: u64, peers: &[i64], change: impl FnOnce(&mut RegionNews)) -> Regi
         peers: peers.iter().map(peer).collect(),
         ..Region::default()
     };
-    let mut news = RegionNews { leader: PeerId(region.peers[0].id), region, keys: 5, ..RegionNews::default() };
+    let mut news = ReportedRegion { leader: PeerId(region.peers[0].id), region, keys: 5, ..ReportedRegion::default() };
     change(&mut news);
-    map.take(news, 0);
+    map.on_leader_report(news, 0);
     map
 }
 
@@ -34,12 +34,12 @@ fn lacking(map: &RegionMap, lost: Option<(u64, u64)>) -> Vec<u64> {
     let ids = map.stores().map(|store| store.id.0).filter(|id| Some(*id) != lost.map(|(old, _)| old));
     let lacks = |id: &u64| {
         let lost = lost.filter(|(_, new)| new == id).map(|(old, _)| StoreId(old)).into_iter().collect();
-        missing_data(map, &Config::default(), &ServerStores { own: vec![StoreId(*id)], lost }).is_some()
+        missing_data(map, &PlannerConfig::default(), &ServerStores { own: vec![StoreId(*id)], lost }).is_some()
     };
     ids.filter(lacks).collect()
 }
 
-fn as_it_is(_: &mut RegionNews) {}
+fn as_it_is(_: &mut ReportedRegion) {}
 
 #[test]
 fn a_server_lacks_what_it_has_lost_and_no_other_does() {
@@ -52,13 +52,13 @@ fn a_server_lacks_what_it_has_lost_and_no_other_does() {
 
 #[test]
 fn a_replica_that_lacks_data_counts_and_one_that_moves_for_balance_does_not() {
-    let behind = |news: &mut RegionNews| news.catching_up = vec![PeerId(72)];
+    let behind = |news: &mut ReportedRegion| news.catching_up = vec![PeerId(72)];
     assert_eq!(lacking(&map(3, &[1, 2, 3], behind), None), [2]);
-    let empty = |news: &mut RegionNews| (news.catching_up, news.keys) = (vec![PeerId(72)], 0);
+    let empty = |news: &mut ReportedRegion| (news.catching_up, news.keys) = (vec![PeerId(72)], 0);
     assert_eq!(lacking(&map(3, &[1, 2, 3], empty), None), [0; 0], "there is no data to lack");
     assert_eq!(lacking(&map(4, &[1, 2, 3, -4], as_it_is), None), [0; 0]);
     let mut leaderless = map(3, &[1, 2, 3], behind);
-    leaderless.store_mut(StoreId(1)).state = braid_planner::StoreState::Down { since_ms: 0 };
+    leaderless.store_mut(StoreId(1)).state = braid_planner::StoreAvailability::Down { since_ms: 0 };
     assert_eq!(lacking(&leaderless, None), [0; 0], "without a leader it is not known how far it is");
 }
 
@@ -67,10 +67,10 @@ fn a_region_with_too_few_voters_is_waited_for_where_it_goes() {
     assert_eq!(lacking(&map(3, &[1, 2], as_it_is), None), [3], "no other store is left");
     let mut open = map(4, &[1, 2], as_it_is);
     assert_eq!(lacking(&open, None), [0; 0], "either of two may get it");
-    open.set_goal(RegionId(7), Some(Goal { stores: [1, 2, 4].map(StoreId).to_vec(), leader: None }));
+    open.set_goal(RegionId(7), Some(TargetPlacement { stores: [1, 2, 4].map(StoreId).to_vec(), leader: None }));
     assert_eq!(lacking(&open, None), [4]);
     let mut late = map(3, &[1, 2], as_it_is);
-    late.store_mut(StoreId(3)).silent_ms = 4_000;
+    late.store_mut(StoreId(3)).unresponsive_ms = 4_000;
     assert_eq!(lacking(&late, None), [3], "a late heartbeat does not matter");
     let full = |peers: &[i64], store| {
         let mut map = map(4, peers, as_it_is);
@@ -89,8 +89,8 @@ fn a_region_with_too_few_voters_is_waited_for_where_it_goes() {
 #[test]
 fn rebuild_of_a_removed_store_is_awaited_only_if_it_can_finish() {
     let is_awaited = |mut map: RegionMap| {
-        map.store_mut(StoreId(3)).removal = Removal::Done;
-        pending_rebuilds(&map, &Config::default()).is_some()
+        map.store_mut(StoreId(3)).removal = StoreRemovalState::Done;
+        pending_rebuilds(&map, &PlannerConfig::default()).is_some()
     };
     assert!(is_awaited(map(4, &[1, 2, 3], as_it_is)));
     assert!(!is_awaited(map(5, &[1, 2, 3, 4], as_it_is)), "it has three other voters");

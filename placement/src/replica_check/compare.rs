@@ -188,8 +188,13 @@ impl<'a> ReplicaComparer<'a> {
 
     /// The part of `keys` in their first region, or in the gap before it.
     pub fn first_part(&self, keys: &KeyRange) -> KeyRange {
-        let first =
-            self.shared.leader_cache(self.term).map().overlapping(keys).next().map(|first| first.news.region.range());
+        let first = self
+            .shared
+            .leader_cache(self.term)
+            .map()
+            .overlapping(keys)
+            .next()
+            .map(|first| first.reported.region.range());
         match first {
             Some(first) if first.start > keys.start => KeyRange { start: keys.start.clone(), end: first.start },
             Some(first) => first.intersect(keys),
@@ -326,7 +331,7 @@ impl<'a> ReplicaComparer<'a> {
     /// The region that has `key`, and its peers in the order of their stores, without learners that are still being filled.
     fn replicas_at(&self, key: &[u8]) -> Option<(Region, Vec<Peer>)> {
         let leader_cache = self.shared.leader_cache(self.term);
-        let news = &leader_cache.map().at(key)?.news;
+        let news = &leader_cache.map().at(key)?.reported;
         let mut peers = news.region.peers.clone();
         peers.retain(|peer| !(peer.learner && news.catching_up.contains(&PeerId(peer.id))));
         peers.sort_by_key(|peer| peer.store_id);

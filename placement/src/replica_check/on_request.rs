@@ -55,7 +55,7 @@ async fn check_regions(
     let mut rest = Some(KeyRange::default());
     if only.is_valid() {
         let leader_cache = comparer.shared.leader_cache(comparer.term);
-        rest = Some(leader_cache.map().region(only).ok_or(NO_SUCH_REGION)?.news.region.range());
+        rest = Some(leader_cache.map().region(only).ok_or(NO_SUCH_REGION)?.reported.region.range());
     }
     let mut parts = Vec::new();
     while let Some(keys) = rest {

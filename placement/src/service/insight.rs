@@ -5,7 +5,7 @@ use std::sync::Arc;
 use braid_insight::view::InsightQueries;
 use braid_insight::vitals::SlowStore;
 use braid_planner::RegionMap;
-use braid_planner::slow::{self, Measure, Slowness};
+use braid_planner::schedulers::slow_stores::{self, LatencyKind, Slowness};
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::insight_server::Insight;
 use braid_proto::pb::suspect::Kind;
@@ -55,15 +55,15 @@ fn slow_stores(map: &RegionMap) -> Vec<SlowStore> {
     let shown = |(store, slowness): (StoreId, Slowness)| {
         let kind = match (slowness.cause, slowness.measure) {
             // The other ends may be the ones that lack CPU. Their own vitals name them.
-            (Measure::Processor, Measure::Network) => return None,
-            (Measure::Processor, _) => Kind::ShortOfCpu,
-            (Measure::Disk, _) => Kind::SlowDisk,
-            (Measure::Network, _) => Kind::SlowNetwork,
+            (LatencyKind::Processor, LatencyKind::Network) => return None,
+            (LatencyKind::Processor, _) => Kind::ShortOfCpu,
+            (LatencyKind::Disk, _) => Kind::SlowDisk,
+            (LatencyKind::Network, _) => Kind::SlowNetwork,
         };
         let (evidence, stands_out) = (slowness.figure(), slowness.stands_out());
         Some(SlowStore { store_id: store.0, kind, evidence, ms: slowness.ms, stands_out })
     };
-    slow::suspects(map).into_iter().filter_map(shown).collect()
+    slow_stores::suspects(map).into_iter().filter_map(shown).collect()
 }
 
 fn reporters(state: &PlacementState) -> Vec<Reporter> {

@@ -118,11 +118,11 @@ pub fn superseded(recovery: &Recovery, map: &RegionMap, replica: &UnledReplica) 
     let region = replica.region.as_ref().filter(|_| !recovery.revisions.is_empty())?;
     let (keys, version) = (region.range(), region.region_epoch().version);
     let has_left = match map.get(region.region_id()) {
-        Some(known) => known.news.region.peer(PeerId(replica.peer_id)).is_none(),
-        None => revision_of(recovery, region.id).is_some() || map.whole().is_ok(),
+        Some(known) => known.reported.region.peer(PeerId(replica.peer_id)).is_none(),
+        None => revision_of(recovery, region.id).is_some() || map.complete_map().is_ok(),
     };
     let is_led = |successor: &&RegionView| map.store(successor.leader_store()).is_some_and(StoreView::is_up);
-    let heirs = map.overlapping(&keys).filter(is_led).map(|successor| &successor.news.region);
+    let heirs = map.overlapping(&keys).filter(is_led).map(|successor| &successor.reported.region);
     let heirs: Vec<&Region> = heirs.filter(|successor| successor.region_epoch().version > version).collect();
     let served = KeyRange { start: heirs.first()?.start.clone(), end: heirs.last()?.end.clone() };
     let is_served = served.contains_range(&keys) && heirs.windows(2).all(|pair| pair[0].end == pair[1].start);

@@ -1,7 +1,7 @@
 //! `braid admin store drain`: starts or stops draining a store, and can follow the drain.
 
 use anyhow::{Result, anyhow, bail};
-use braid_planner::places;
+use braid_planner::failure_domains;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{SchedulerListRequest, Setting, StoreSetRequest};
 
@@ -83,12 +83,12 @@ fn setting<'a>(settings: &'a [Setting], name: &str) -> Result<&'a str> {
 fn risk_to_failure_domains(stores: &StoreList, ids: &[u64], replicas: usize, location_labels: &str) -> Option<String> {
     let serving = || stores.stores.iter().filter(|store| !store.is_removed() && store.drain.is_none());
     let location_labels: Vec<String> = location_labels.split(',').map(str::to_owned).collect();
-    let label = places::widest(&location_labels, &serving().map(|store| &store.labels).collect::<Vec<_>>())?;
+    let label = failure_domains::widest(&location_labels, &serving().map(|store| &store.labels).collect::<Vec<_>>())?;
     let is_worse_among = |counts: &dyn Fn(&StoreStateView) -> bool| {
         let (drained, others): (Vec<_>, Vec<_>) = serving().partition(|store| ids.contains(&store.id));
         let after: Vec<_> = others.into_iter().filter(|store| counts(store)).map(|store| &store.labels).collect();
         let before: Vec<_> = drained.into_iter().map(|store| &store.labels).chain(after.iter().copied()).collect();
-        let can_spread = |stores| places::can_spread(label, stores, replicas);
+        let can_spread = |stores| failure_domains::can_spread(label, stores, replicas);
         after.len() >= replicas && can_spread(&before) && !can_spread(&after)
     };
     let outcome =

@@ -1,8 +1,8 @@
 //! `braid admin store evict-leaders`: sets or removes the label with which a store gives its leaders away, and can follow them.
 
 use anyhow::{Context as _, Result, ensure};
-use braid_planner::Kind;
-use braid_planner::zones::EVICT_LABEL;
+use braid_planner::SchedulerKind;
+use braid_planner::schedulers::leader_zones::EVICT_LABEL;
 use braid_proto::pb::{SchedulerListRequest, SchedulerState, StoreSetRequest};
 
 use super::list;
@@ -53,6 +53,6 @@ async fn label(connection: &mut AdminSession, store: &StoreStateView, value: &st
 
 async fn scheduler(connection: &mut AdminSession) -> Result<SchedulerState> {
     let schedulers = connection.query(SchedulerListRequest {}).await?.schedulers;
-    let found = schedulers.into_iter().find(|scheduler| scheduler.name == Kind::Zones.name());
+    let found = schedulers.into_iter().find(|scheduler| scheduler.name == SchedulerKind::Zones.name());
     found.context("the placement leader runs a version that cannot evict leaders; upgrade it first")
 }

@@ -3,14 +3,14 @@
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{LeaderCause, Region};
 
-use super::{RegionMap, RegionNews, RegionView, Source};
+use super::{RegionMap, RegionView, ReportSource, ReportedRegion};
 
 /// Changes that wait to be taken. Further ones are dropped.
 const CHANGES_MAX: usize = 1 << 17;
 
 /// What has happened to a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum RegionMapChange {
     /// It has a leader of a new term.
     Elected {
         /// The leader's store.
@@ -34,12 +34,15 @@ pub enum Change {
 
 impl RegionMap {
     /// The changes since the last call.
-    pub fn take_changes(&mut self) -> Vec<(RegionId, Change)> {
+    pub fn take_changes(&mut self) -> Vec<(RegionId, RegionMapChange)> {
         std::mem::take(&mut self.changes)
     }
 
-    pub(super) fn note_changes(&mut self, known: &RegionView, news: &RegionNews) {
-        if known.source == Source::Beginning || known.news.age() == news.age() || self.changes.len() >= CHANGES_MAX {
+    pub(super) fn note_changes(&mut self, known: &RegionView, news: &ReportedRegion) {
+        if known.source == ReportSource::Beginning
+            || known.reported.age() == news.age()
+            || self.changes.len() >= CHANGES_MAX
+        {
             return;
         }
         let changes = [of_range(known, news), of_voters(known, &news.region), of_leader(known, news)];
@@ -47,15 +50,17 @@ impl RegionMap {
     }
 }
 
-fn of_range(known: &RegionView, news: &RegionNews) -> Option<Change> {
-    let (before, after) = (known.news.region.range(), news.region.range());
+fn of_range(known: &RegionView, news: &ReportedRegion) -> Option<RegionMapChange> {
+    let (before, after) = (known.reported.region.range(), news.region.range());
     // If the other half of a split was reported first, the known range is cut already.
-    let has_changed = known.news.version() < news.version() && (known.cut || before != after);
-    has_changed.then(|| if known.cut || before.contains_range(&after) { Change::Split } else { Change::Merged })
+    let has_changed = known.reported.version() < news.version() && (known.cut || before != after);
+    has_changed.then(|| {
+        if known.cut || before.contains_range(&after) { RegionMapChange::Split } else { RegionMapChange::Merged }
+    })
 }
 
-fn of_voters(known: &RegionView, after: &Region) -> Option<Change> {
-    let before = &known.news.region;
+fn of_voters(known: &RegionView, after: &Region) -> Option<RegionMapChange> {
+    let before = &known.reported.region;
     let only_in = |one: &Region, other: &Region| {
         let mut voters = one.peers.iter().filter(|peer| !peer.learner).map(|peer| StoreId(peer.store_id));
         voters.find(|store| other.peer_on(*store).is_none_or(|peer| peer.learner))
@@ -64,17 +69,17 @@ fn of_voters(known: &RegionView, after: &Region) -> Option<Change> {
     // A replica that takes its leader along gets its vote before the old one loses its own. That is one move, noted at its end.
     match (from, to, known.goal.as_ref().and_then(|goal| goal.leader)) {
         (None, None, _) | (None, Some(_), Some(_)) => None,
-        (Some(_), None, leader) => Some(Change::Moved { from, to: leader }),
-        _ => Some(Change::Moved { from, to }),
+        (Some(_), None, leader) => Some(RegionMapChange::Moved { from, to: leader }),
+        _ => Some(RegionMapChange::Moved { from, to }),
     }
 }
 
-fn of_leader(known: &RegionView, news: &RegionNews) -> Option<Change> {
+fn of_leader(known: &RegionView, news: &ReportedRegion) -> Option<RegionMapChange> {
     let store = StoreId(news.region.peer(news.leader)?.store_id);
     let after = Some(known.leader_store()).filter(|before| before.is_valid() && *before != store);
     // Without a term, the region is either new, or was reported by a replica that knew no leader.
-    let is_old = known.news.term > 0 || known.source == Source::Replica;
-    (is_old && known.news.term < news.term).then_some(Change::Elected { store, after, cause: news.cause })
+    let is_old = known.reported.term > 0 || known.source == ReportSource::Replica;
+    (is_old && known.reported.term < news.term).then_some(RegionMapChange::Elected { store, after, cause: news.cause })
 }
 
 #[cfg(test)]
@@ -90,29 +95,30 @@ mod tests {
         keys: [&'static str; 2],
         (version, conf_ver, term): (u64, u64, u64),
         stores: &[u64],
-    ) -> RegionNews {
+    ) -> ReportedRegion {
         let peers = stores.iter().map(|store| Peer::voter(id * 10 + store, *store)).collect();
         let epoch = Some(RegionEpoch { conf_ver, version });
         let region = Region { id, start: keys[0].into(), end: keys[1].into(), epoch, peers };
-        RegionNews { region, leader: PeerId(id * 10 + stores[0]), term, ..RegionNews::default() }
+        ReportedRegion { region, leader: PeerId(id * 10 + stores[0]), term, ..ReportedRegion::default() }
     }
 
     #[test]
     fn each_change_is_noted_once() {
         let mut map = RegionMap::default();
-        let mut report = |news: RegionNews| {
-            map.take(news.clone(), 0);
-            map.take(news, 0);
+        let mut report = |news: ReportedRegion| {
+            map.on_leader_report(news.clone(), 0);
+            map.on_leader_report(news, 0);
             map.take_changes().into_iter().map(|(_, change)| change).collect::<Vec<_>>()
         };
         assert_eq!(report(news(1, ["a", "z"], (1, 1, 1), &[1, 2])), []);
-        let elected = Change::Elected { store: StoreId(2), after: Some(StoreId(1)), cause: LeaderCause::Unknown };
+        let elected =
+            RegionMapChange::Elected { store: StoreId(2), after: Some(StoreId(1)), cause: LeaderCause::Unknown };
         assert_eq!(report(news(1, ["a", "z"], (1, 1, 2), &[2, 1])), [elected]);
-        let moved = Change::Moved { from: Some(StoreId(1)), to: Some(StoreId(3)) };
+        let moved = RegionMapChange::Moved { from: Some(StoreId(1)), to: Some(StoreId(3)) };
         assert_eq!(report(news(1, ["a", "z"], (1, 4, 2), &[2, 3])), [moved]);
         assert_eq!(report(news(2, ["m", "z"], (2, 4, 1), &[2, 3])), []);
-        assert_eq!(report(news(1, ["a", "m"], (2, 4, 2), &[2, 3])), [Change::Split]);
-        assert_eq!(report(news(1, ["a", "z"], (4, 4, 2), &[2, 3])), [Change::Merged]);
-        assert_eq!(report(news(1, ["a", "g"], (5, 4, 2), &[2, 3])), [Change::Split]);
+        assert_eq!(report(news(1, ["a", "m"], (2, 4, 2), &[2, 3])), [RegionMapChange::Split]);
+        assert_eq!(report(news(1, ["a", "z"], (4, 4, 2), &[2, 3])), [RegionMapChange::Merged]);
+        assert_eq!(report(news(1, ["a", "g"], (5, 4, 2), &[2, 3])), [RegionMapChange::Split]);
     }
 }

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use braid_proto::id::RegionId;
 use bytes::Bytes;
 
-use super::news::RegionNews;
 use super::region::RegionView;
+use super::reports::ReportedRegion;
 
 /// Indexes and sums. Only the first four include regions that no leader or replica has reported.
 #[derive(Debug, Default)]
-pub struct Index {
+pub struct RegionIndexes {
     /// By first key.
     pub by_start: BTreeMap<Bytes, RegionId>,
     pub leaderless: BTreeSet<RegionId>,
     /// Regions about which something is known that their leader has not said.
-    pub unsure: BTreeSet<RegionId>,
+    pub unconfirmed: BTreeSet<RegionId>,
     /// Keys at which a region begins, but none ends: there is a gap before them.
     pub holes: BTreeSet<Bytes>,
     pub by_bytes: BTreeSet<(u64, RegionId)>,
@@ -30,7 +30,7 @@ pub struct Index {
     /// By how close together their voters are.
     pub by_crowding: BTreeMap<u64, BTreeSet<RegionId>>,
     /// Regions that need repair, or are being changed: those that are not calm.
-    pub unwell: BTreeSet<RegionId>,
+    pub unhealthy: BTreeSet<RegionId>,
     /// Regions with an operator in progress.
     pub moving: BTreeSet<RegionId>,
     pub frozen: BTreeSet<RegionId>,
@@ -42,16 +42,16 @@ pub struct Index {
     pub written: u64,
 }
 
-impl Index {
+impl RegionIndexes {
     pub(super) fn add(&mut self, region: &RegionView) {
-        let (id, news) = (region.id(), &region.news);
+        let (id, news) = (region.id(), &region.reported);
         let before = self.by_start.insert(news.region.start.clone(), id);
         assert!(before.is_none(), "two regions begin at the same key: {id} and {before:?}");
         if !news.leader.is_valid() {
             self.leaderless.insert(id);
         }
-        if !region.is_sure() {
-            self.unsure.insert(id);
+        if !region.is_confirmed() {
+            self.unconfirmed.insert(id);
         }
         if !region.is_counted() {
             return;
@@ -59,8 +59,8 @@ impl Index {
         self.add_amounts(news);
         self.by_voters.entry(region.voters().count()).or_default().insert(id);
         self.by_crowding.entry(region.crowding).or_default().insert(id);
-        if !region.is_calm() {
-            self.unwell.insert(id);
+        if !region.is_healthy() {
+            self.unhealthy.insert(id);
         }
         if region.goal.is_some() {
             self.moving.insert(id);
@@ -71,22 +71,22 @@ impl Index {
     }
 
     pub(super) fn remove(&mut self, region: &RegionView) {
-        let (id, news) = (region.id(), &region.news);
+        let (id, news) = (region.id(), &region.reported);
         self.by_start.remove(&news.region.start);
         self.leaderless.remove(&id);
-        self.unsure.remove(&id);
+        self.unconfirmed.remove(&id);
         if !region.is_counted() {
             return;
         }
         self.remove_amounts(news);
         take(&mut self.by_voters, region.voters().count(), id);
         take(&mut self.by_crowding, region.crowding, id);
-        self.unwell.remove(&id);
+        self.unhealthy.remove(&id);
         self.moving.remove(&id);
         self.frozen.remove(&id);
     }
 
-    pub(super) fn add_amounts(&mut self, news: &RegionNews) {
+    pub(super) fn add_amounts(&mut self, news: &ReportedRegion) {
         let id = news.region.region_id();
         self.by_bytes.insert((news.bytes, id));
         self.by_keys.insert((news.keys, id));
@@ -104,7 +104,7 @@ impl Index {
         self.written += news.load.written;
     }
 
-    pub(super) fn remove_amounts(&mut self, news: &RegionNews) {
+    pub(super) fn remove_amounts(&mut self, news: &ReportedRegion) {
         let id = news.region.region_id();
         self.by_bytes.remove(&(news.bytes, id));
         self.by_keys.remove(&(news.keys, id));

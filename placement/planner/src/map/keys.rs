@@ -15,7 +15,7 @@ const ROUTES_BYTES: usize = 4 << 20;
 impl RegionMap {
     pub fn at(&self, key: &[u8]) -> Option<&RegionView> {
         let (_, id) = self.index.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
-        self.get(*id).filter(|known| known.news.region.range().contains(key))
+        self.get(*id).filter(|known| known.reported.region.range().contains(key))
     }
 
     /// The regions that have keys in `range`, in key order.
@@ -25,17 +25,18 @@ impl RegionMap {
         let from = first.map_or_else(|| range.start.clone(), |(start, _)| start.clone());
         let (range, end) = (range.clone(), range.end.clone());
         let near = by_start.range(from..).take_while(move |(start, _)| end.is_empty() || **start < end);
-        near.filter_map(move |(_, id)| self.get(*id)).filter(move |known| known.news.region.range().overlaps(&range))
+        near.filter_map(move |(_, id)| self.get(*id))
+            .filter(move |known| known.reported.region.range().overlaps(&range))
     }
 
     /// At most `limit` regions in key order, from the one that has `key` up to the first gap. Fewer if their boundaries are long.
     pub fn routes(&self, key: &[u8], limit: usize) -> Vec<Route> {
         let Some(first) = self.at(key) else { return Vec::new() };
-        let mut next = &first.news.region.start;
+        let mut next = &first.reported.region.start;
         let following = self.index.by_start.range::<Bytes, _>(next..).take(limit).map_while(|(_, id)| self.get(*id));
         let mut bytes = 0;
         let adjoining = following.take_while(|known| {
-            let region = &known.news.region;
+            let region = &known.reported.region;
             let (adjoins, fits) = (region.start == *next, bytes < ROUTES_BYTES);
             next = &region.end;
             bytes += region.start.len() + region.end.len();
@@ -46,15 +47,15 @@ impl RegionMap {
 
     /// The region that begins where `region` ends.
     pub fn next(&self, region: &RegionView) -> Option<&RegionView> {
-        let end = &region.news.region.end;
+        let end = &region.reported.region.end;
         let next = self.index.by_start.get(end).filter(|_| !end.is_empty())?;
         self.regions.get(next)
     }
 
     /// The region that ends where `region` begins.
     pub fn previous(&self, region: &RegionView) -> Option<&RegionView> {
-        let start = &region.news.region.start;
+        let start = &region.reported.region.start;
         let (_, previous) = self.index.by_start.range::<Bytes, _>(..start).next_back()?;
-        self.regions.get(previous).filter(|previous| previous.news.region.end == *start)
+        self.regions.get(previous).filter(|previous| previous.reported.region.end == *start)
     }
 }

@@ -3,12 +3,12 @@
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::{Peer, RegionState, Route};
 
-use super::super::priority::Priority;
+use super::super::priority::PlanPriority;
 use super::RegionMap;
-use super::news::{Load, RegionNews, Source};
-use super::rest::Rest;
-use super::store::StoreState;
-use super::turnover::Turnover;
+use super::backoff::RegionBackoff;
+use super::leader_churn::LeaderChurn;
+use super::reports::{ReportSource, ReportedLoad, ReportedRegion};
+use super::store::StoreAvailability;
 
 /// The least that a region counts in sums of bytes. Even an empty region costs its store something, and empty regions should be spread,
 /// too.
@@ -18,7 +18,7 @@ const NO_DATA_BYTES_MAX: u64 = 64 << 10;
 
 /// Where a region will be when its operator has succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Goal {
+pub struct TargetPlacement {
     pub stores: Vec<StoreId>,
     /// The store that leads; `None`: the current one, if it stays.
     pub leader: Option<StoreId>,
@@ -28,10 +28,10 @@ pub struct Goal {
 #[derive(Clone, Debug)]
 pub struct RegionView {
     /// The last report.
-    pub news: RegionNews,
+    pub reported: ReportedRegion,
     /// The best source that has reported it. If a replica without a leader knows something newer than the last report, the source is that
     /// replica.
-    pub source: Source,
+    pub source: ReportSource,
     /// Peers that do not respond, and since when.
     pub down_since: Vec<(PeerId, u64)>,
     /// Peers that have not caught up, and since when.
@@ -39,110 +39,112 @@ pub struct RegionView {
     /// Since when it is frozen, to be merged; `None`: it is not.
     pub frozen_since_ms: Option<u64>,
     /// How often its leader has changed lately.
-    pub turnover: Turnover,
+    pub leader_churn: LeaderChurn,
     /// Since when it has its current range.
     pub range_since_ms: u64,
     /// Since when it has its current leader.
     pub led_since_ms: u64,
     /// Its load by its share of the cluster's, while that is followed: see `shares`.
-    pub(super) steady: Option<Load>,
+    pub(super) steady: Option<ReportedLoad>,
     /// Since when it has had no keys and was not split. A merge does not restart this, or a long row of empty regions would need a rest
     /// for each halving.
     pub empty_since_ms: Option<u64>,
     /// A newer region has taken some of its keys, and the rest has not been reported since.
     pub cut: bool,
     /// Where the operator in progress moves it. Only a more urgent operator may start meanwhile.
-    pub goal: Option<Goal>,
+    pub goal: Option<TargetPlacement>,
     /// The rest after a failed operator. Until it is over, the region is left alone.
-    pub rest: Rest,
+    pub backoff: RegionBackoff,
     /// The rest after a failed split. Until it is over, no other split is tried.
-    pub rest_from_cuts: Rest,
+    pub split_backoff: RegionBackoff,
     /// How close together its voters are, see `RegionMap::crowding`.
     pub crowding: u64,
 }
 
 impl RegionView {
-    pub(super) fn new(news: RegionNews, source: Source, now_ms: u64) -> Self {
+    pub(super) fn new(news: ReportedRegion, source: ReportSource, now_ms: u64) -> Self {
         Self {
             down_since: since(&[], &news.down, now_ms),
             lagging_since: since(&[], &news.catching_up, now_ms),
             frozen_since_ms: news.is_frozen().then_some(now_ms),
             empty_since_ms: (news.keys == 0).then_some(now_ms),
-            news,
+            reported: news,
             source,
-            turnover: Turnover::default(),
+            leader_churn: LeaderChurn::default(),
             range_since_ms: now_ms,
             led_since_ms: now_ms,
             steady: None,
             cut: false,
             goal: None,
-            rest: Rest::default(),
-            rest_from_cuts: Rest::default(),
+            backoff: RegionBackoff::default(),
+            split_backoff: RegionBackoff::default(),
             crowding: 0,
         }
     }
 
     /// Replaces what is known about it.
-    pub(super) fn renew(&mut self, mut news: RegionNews, now_ms: u64) {
+    pub(super) fn update(&mut self, mut news: ReportedRegion, now_ms: u64) {
         if news.uncounted {
             // A new leader has not measured the load yet. Until then, the region counts as busy as before.
-            news.load = self.news.load;
+            news.load = self.reported.load;
         }
         self.down_since = since(&self.down_since, &news.down, now_ms);
         self.lagging_since = since(&self.lagging_since, &news.catching_up, now_ms);
         self.frozen_since_ms = news.is_frozen().then(|| self.frozen_since_ms.unwrap_or(now_ms));
-        if 0 < self.news.term && self.news.term < news.term {
-            self.turnover.change(now_ms);
+        if 0 < self.reported.term && self.reported.term < news.term {
+            self.leader_churn.change(now_ms);
         }
-        if news.leader != self.news.leader {
+        if news.leader != self.reported.leader {
             self.led_since_ms = now_ms;
         }
-        let (range, before) = (news.region.range(), self.news.region.range());
+        let (range, before) = (news.region.range(), self.reported.region.range());
         let has_shrunk = range.intersect(&before) != before;
         self.empty_since_ms = (news.keys == 0).then(|| self.empty_since_ms.filter(|_| !has_shrunk).unwrap_or(now_ms));
         if range != before {
-            self.recut(now_ms);
+            self.on_range_changed(now_ms);
         }
-        self.news = news;
+        self.reported = news;
     }
 
     /// Whether its leader's report has no news but sizes and loads, as nearly all reports do.
-    pub(super) fn differs_only_in_amounts(&self, news: &RegionNews) -> bool {
-        let RegionNews { bytes, keys, load, .. } = self.news;
-        self.source == Source::Leader && !self.cut && self.news == RegionNews { bytes, keys, load, ..news.clone() }
+    pub(super) fn differs_only_in_amounts(&self, news: &ReportedRegion) -> bool {
+        let ReportedRegion { bytes, keys, load, .. } = self.reported;
+        self.source == ReportSource::Leader
+            && !self.cut
+            && self.reported == ReportedRegion { bytes, keys, load, ..news.clone() }
     }
 
     /// Its range has changed, and nobody has tried to split the new one.
-    pub(super) fn recut(&mut self, now_ms: u64) {
-        (self.range_since_ms, self.rest_from_cuts) = (now_ms, Rest::default());
+    pub(super) fn on_range_changed(&mut self, now_ms: u64) {
+        (self.range_since_ms, self.split_backoff) = (now_ms, RegionBackoff::default());
     }
 
     /// Whether schedulers, sums and indexes include it: one of its replicas has reported it to this leader of placement.
     pub fn is_counted(&self) -> bool {
-        self.source >= Source::Replica
+        self.source >= ReportSource::Replica
     }
 
     /// Its route, for clients that look for its keys.
     pub fn route(&self) -> Route {
-        Route { region: Some(self.news.region.clone()), leader_store: self.leader_store().0 }
+        Route { region: Some(self.reported.region.clone()), leader_store: self.leader_store().0 }
     }
 
     /// Everything known about it, for administrators.
     pub fn state(&self) -> RegionState {
-        RegionState { report: Some(self.news.report()), leader_store: self.leader_store().0, operator: None }
+        RegionState { report: Some(self.reported.report()), leader_store: self.leader_store().0, operator: None }
     }
 
     /// The load by which it is spread.
-    pub fn steady_load(&self) -> Load {
-        self.steady.unwrap_or(self.news.load)
+    pub fn steady_load(&self) -> ReportedLoad {
+        self.steady.unwrap_or(self.reported.load)
     }
 
     pub fn id(&self) -> RegionId {
-        self.news.region.region_id()
+        self.reported.region.region_id()
     }
 
     pub fn peers(&self) -> &[Peer] {
-        &self.news.region.peers
+        &self.reported.region.peers
     }
 
     pub fn voters(&self) -> impl Iterator<Item = &Peer> + Clone {
@@ -164,7 +166,7 @@ impl RegionView {
 
     /// The leader's store; invalid if it is unknown.
     pub fn leader_store(&self) -> StoreId {
-        let leader = self.news.region.peer(self.news.leader);
+        let leader = self.reported.region.peer(self.reported.leader);
         leader.map_or(StoreId::INVALID, |peer| StoreId(peer.store_id))
     }
 
@@ -179,39 +181,39 @@ impl RegionView {
     /// only if heartbeats arrive from its leader's store, and show no writes there. Then it has at most the writes of a few seconds.
     pub fn has_no_data(&self, map: &RegionMap) -> bool {
         let is_quiet = map.store(self.leader_store()).is_some_and(|store| store.is_fresh() && store.held.written == 0);
-        is_quiet && self.is_sure() && self.news.keys == 0 && self.news.bytes <= NO_DATA_BYTES_MAX
+        is_quiet && self.is_confirmed() && self.reported.keys == 0 && self.reported.bytes <= NO_DATA_BYTES_MAX
     }
 
     /// Its size in sums of bytes.
     pub fn weight_bytes(&self) -> u64 {
-        self.news.bytes.max(REGION_BYTES_MIN)
+        self.reported.bytes.max(REGION_BYTES_MIN)
     }
 
     /// Whether a peer responds to its leader, as far as is known, and its store is up.
     pub fn responds(&self, map: &RegionMap, peer: &Peer) -> bool {
-        let heard = map.store(StoreId(peer.store_id)).is_some_and(|store| store.state == StoreState::Up);
-        heard && !self.news.down.contains(&PeerId(peer.id))
+        let heard = map.store(StoreId(peer.store_id)).is_some_and(|store| store.state == StoreAvailability::Up);
+        heard && !self.reported.down.contains(&PeerId(peer.id))
     }
 
     /// Whether a peer is healthy: it responds and has caught up, and its store is up.
-    pub fn is_well(&self, map: &RegionMap, peer: &Peer) -> bool {
-        self.responds(map, peer) && !self.news.catching_up.contains(&PeerId(peer.id))
+    pub fn is_peer_healthy(&self, map: &RegionMap, peer: &Peer) -> bool {
+        self.responds(map, peer) && !self.reported.catching_up.contains(&PeerId(peer.id))
     }
 
     /// Whether a peer does not respond to its leader, or has lagged for at least `lags_ms`.
     pub fn is_behind(&self, peer: &Peer, lags_ms: u64, now_ms: u64) -> bool {
         let lags = |(id, since_ms): &(PeerId, u64)| id.0 == peer.id && now_ms.saturating_sub(*since_ms) >= lags_ms;
-        self.news.down.contains(&PeerId(peer.id)) || self.lagging_since.iter().any(lags)
+        self.reported.down.contains(&PeerId(peer.id)) || self.lagging_since.iter().any(lags)
     }
 
     /// Whether the peer on `store` could lead: it has a vote and is healthy.
     pub fn can_lead(&self, map: &RegionMap, store: StoreId) -> bool {
-        self.news.region.peer_on(store).is_some_and(|peer| !peer.learner && self.is_well(map, peer))
+        self.reported.region.peer_on(store).is_some_and(|peer| !peer.learner && self.is_peer_healthy(map, peer))
     }
 
     /// The number of healthy voters.
-    pub fn voters_well(&self, map: &RegionMap) -> usize {
-        self.voters().filter(|peer| self.is_well(map, peer)).count()
+    pub fn healthy_voters(&self, map: &RegionMap) -> usize {
+        self.voters().filter(|peer| self.is_peer_healthy(map, peer)).count()
     }
 
     /// How many voters form a majority.
@@ -220,49 +222,49 @@ impl RegionView {
     }
 
     /// Whether it has a leader, and all its peers, including learners, are healthy according to the last report.
-    pub fn all_well(&self) -> bool {
-        let news = &self.news;
+    pub fn all_peers_healthy(&self) -> bool {
+        let news = &self.reported;
         news.leader.is_valid() && !news.joint && news.down.is_empty() && news.catching_up.is_empty()
     }
 
     /// Whether nothing needs repair according to the last report: there is a leader, and all peers are healthy voters.
-    pub fn is_calm(&self) -> bool {
-        self.all_well() && self.peers().iter().all(|peer| !peer.learner)
+    pub fn is_healthy(&self) -> bool {
+        self.all_peers_healthy() && self.peers().iter().all(|peer| !peer.learner)
     }
 
     /// Whether an operator of this priority may start on it without replacing another one.
-    pub fn is_free(&self, priority: Priority, now_ms: u64) -> bool {
-        let rests = self.rest.left(priority, now_ms).is_some();
-        self.goal.is_none() && !rests && self.news.leader.is_valid() && !self.news.joint
+    pub fn is_free(&self, priority: PlanPriority, now_ms: u64) -> bool {
+        let rests = self.backoff.remaining_ms(priority, now_ms).is_some();
+        self.goal.is_none() && !rests && self.reported.leader.is_valid() && !self.reported.joint
     }
 
     /// Whether an operator of this priority may split it.
-    pub fn may_be_cut(&self, priority: Priority, now_ms: u64) -> bool {
-        self.is_free(priority, now_ms) && self.rest_from_cuts.left(priority, now_ms).is_none()
+    pub fn may_be_split(&self, priority: PlanPriority, now_ms: u64) -> bool {
+        self.is_free(priority, now_ms) && self.split_backoff.remaining_ms(priority, now_ms).is_none()
     }
 
     /// Why an operator of this priority may not start on it now; `None` if it may, see [`RegionView::is_free`].
-    pub fn held(&self, priority: Priority, now_ms: u64) -> Option<String> {
+    pub fn blocked_reason(&self, priority: PlanPriority, now_ms: u64) -> Option<String> {
         let id = self.id();
         if self.goal.is_some() {
             return Some(format!("an operator is in progress on {id}"));
         }
-        if let Some(left) = self.rest.left(priority, now_ms) {
-            let (seconds, failures) = (left.div_ceil(1_000), self.rest.failures());
+        if let Some(left) = self.backoff.remaining_ms(priority, now_ms) {
+            let (seconds, failures) = (left.div_ceil(1_000), self.backoff.failures());
             return Some(format!(
                 "{id} is backing off for {seconds} s after {failures} unsuccessful operators: see `braid admin operator list --ended`"
             ));
         }
-        if !self.news.leader.is_valid() {
+        if !self.reported.leader.is_valid() {
             return Some(format!("no leader of {id} is known"));
         }
-        self.news.joint.then(|| format!("{id} has a membership change in progress"))
+        self.reported.joint.then(|| format!("{id} has a membership change in progress"))
     }
 
     /// What has to be repaired before the region may move for better balance; `None`: nothing.
-    pub fn ailment(&self, map: &RegionMap, replicas: usize) -> Option<String> {
+    pub fn unhealthy_reason(&self, map: &RegionMap, replicas: usize) -> Option<String> {
         let (id, voters) = (self.id(), self.voters().count());
-        let ill = self.peers().iter().find(|peer| !self.is_well(map, peer)).map(|peer| {
+        let ill = self.peers().iter().find(|peer| !self.is_peer_healthy(map, peer)).map(|peer| {
             let (what, store) = (if peer.learner { "learner" } else { "replica" }, StoreId(peer.store_id));
             let how = match self.responds(map, peer) {
                 true => "has not caught up",

@@ -7,17 +7,17 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{StorePace, StoreStats};
 
-use super::{Load, RegionMap, Trend};
-use crate::condition::{Aversion, Slowness, Strain};
+use super::{RegionMap, ReportedLoad, SpaceTrend};
+use crate::store_condition::{LeaderExclusion, Slowness, Utilisation};
 
-/// A store that has been silent for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
+/// A store that has been unresponsive for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
 const FRESH_MS: u64 = 2_500;
 /// No replica takes more than this many times its reported size.
 const COST_FACTOR_MAX: u64 = 8;
 
 /// Whether a store responds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum StoreState {
+pub enum StoreAvailability {
     /// It has responded recently.
     #[default]
     Up,
@@ -37,7 +37,7 @@ pub enum StoreState {
 
 /// How far the removal of a store has progressed, whether or not its process still runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Removal {
+pub enum StoreRemovalState {
     /// The store stays, although it may be drained.
     None,
     /// Its member is leaving or is a learner. It can be removed as soon as no region needs it.
@@ -48,7 +48,7 @@ pub enum Removal {
 
 /// The sums over the regions on a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sums {
+pub struct StoreTotals {
     /// Replicas, including learners.
     pub replicas: u64,
     pub leaders: u64,
@@ -60,7 +60,7 @@ pub struct Sums {
     pub ops: u64,
     /// Bytes written per second to all replicas.
     pub written: u64,
-    /// The work of its leaders and replicas, see `Load`.
+    /// The work of its leaders and replicas, see `ReportedLoad`.
     pub work: u64,
     /// Like `ops`, but by steady loads, as `work` is.
     pub steady_ops: u64,
@@ -87,7 +87,7 @@ pub struct StoreView {
     /// How many more bytes it may hold.
     pub available_bytes: u64,
     /// How fast that changes.
-    pub trend: Trend,
+    pub trend: SpaceTrend,
     /// The largest region that it can send as a leader, if it has to write the raft snapshot to its own disk first.
     pub sendable_bytes: u64,
     /// Whether it can send and receive raft snapshots without that, as all stores can since 0.4.0.
@@ -95,18 +95,18 @@ pub struct StoreView {
     /// It may have restarted in the last seconds, so balancing gives it nothing yet.
     pub is_warming_up: bool,
     /// Whether it responds.
-    pub state: StoreState,
+    pub state: StoreAvailability,
     /// How long it has been silent.
-    pub silent_ms: u64,
+    pub unresponsive_ms: u64,
     /// How fast it does its own work.
     pub pace: StorePace,
     /// How near it is to the limit of what it can bear.
-    pub strain: Strain,
+    pub utilisation: Utilisation,
     /// Set while it counts as slow. Other stores then lead its regions.
     pub slow: Option<Slowness>,
     /// Set while an administrator wants leaders elsewhere.
-    pub aversion: Option<Aversion>,
-    /// It refuses puts, or is about to. Other stores then lead its regions, and it receives no more replicas.
+    pub leader_exclusion: Option<LeaderExclusion>,
+    /// It rejects puts, or is about to. Other stores then lead its regions, and it receives no more replicas.
     pub full: bool,
     /// It has set all its replicas aside, and regions still miss them. They could not come back beside new ones, so it takes none.
     pub is_set_aside: bool,
@@ -124,14 +124,14 @@ pub struct StoreView {
     /// When a replica last left it.
     pub replica_left_ms: Option<u64>,
     pub draining: bool,
-    pub removal: Removal,
+    pub removal: StoreRemovalState,
     /// Regions with a peer on this store.
     pub replicas: BTreeSet<RegionId>,
     /// Regions led by this store.
     pub leaders: BTreeSet<RegionId>,
-    pub held: Sums,
+    pub held: StoreTotals,
     /// The sums after all operators in progress have succeeded. Balancing uses these, so that nothing is moved twice.
-    pub planned: Sums,
+    pub planned: StoreTotals,
     /// Peers that operators still have to copy to this store.
     pub receiving: usize,
     /// Their size.
@@ -139,7 +139,7 @@ pub struct StoreView {
     /// Operators that copy a peer from this store.
     pub sending: usize,
     /// Its load from regions that have too little to report it, which the sums lack.
-    pub(super) thin: Load,
+    pub(super) thin: ReportedLoad,
     /// One value for each location label. Two stores have the same value if they agree in this label and all before it.
     pub(super) location: Vec<u64>,
 }
@@ -159,13 +159,13 @@ impl StoreView {
             sendable_bytes: u64::MAX,
             streams_snapshots: true,
             is_warming_up: false,
-            trend: Trend::default(),
-            state: StoreState::Up,
-            silent_ms: 0,
+            trend: SpaceTrend::default(),
+            state: StoreAvailability::Up,
+            unresponsive_ms: 0,
             pace: StorePace::default(),
-            strain: Strain::default(),
+            utilisation: Utilisation::default(),
             slow: None,
-            aversion: None,
+            leader_exclusion: None,
             full: false,
             is_set_aside: false,
             is_stopping: false,
@@ -175,15 +175,15 @@ impl StoreView {
             has_received: false,
             replica_left_ms: None,
             draining: false,
-            removal: Removal::None,
+            removal: StoreRemovalState::None,
             replicas: BTreeSet::new(),
             leaders: BTreeSet::new(),
-            held: Sums::default(),
-            planned: Sums::default(),
+            held: StoreTotals::default(),
+            planned: StoreTotals::default(),
             receiving: 0,
             receiving_bytes: 0,
             sending: 0,
-            thin: Load::default(),
+            thin: ReportedLoad::default(),
             location: Vec::new(),
         }
     }
@@ -195,12 +195,12 @@ impl StoreView {
 
     /// Whether it responds.
     pub fn is_up(&self) -> bool {
-        self.state == StoreState::Up
+        self.state == StoreAvailability::Up
     }
 
     /// Whether it responds, or did until recently.
     pub fn may_come_back(&self) -> bool {
-        matches!(self.state, StoreState::Up | StoreState::Disconnected { .. })
+        matches!(self.state, StoreAvailability::Up | StoreAvailability::Disconnected { .. })
     }
 
     /// Whether it may receive leaders and replicas, apart from limits and space.
@@ -210,7 +210,7 @@ impl StoreView {
 
     /// Whether it may receive leaders, apart from limits.
     pub fn may_lead(&self) -> bool {
-        self.is_fit_to_lead() && self.aversion.is_none()
+        self.is_fit_to_lead() && self.leader_exclusion.is_none()
     }
 
     /// Whether it could lead well, wherever an administrator wants leaders.
@@ -221,19 +221,19 @@ impl StoreView {
     /// Whether its last heartbeats have arrived. A store that has just died would delay an operator until its time limit. So a store is not
     /// chosen for anything new long before it counts as disconnected. Neither is one that has announced its shutdown.
     pub fn is_fresh(&self) -> bool {
-        self.is_up() && self.silent_ms <= FRESH_MS && !self.is_stopping
+        self.is_up() && self.unresponsive_ms <= FRESH_MS && !self.is_stopping
     }
 
     /// Whether its replicas should be rebuilt elsewhere.
     pub fn is_lost(&self, now_ms: u64, store_down_ms_max: u64) -> bool {
         match self.state {
-            StoreState::Up => false,
+            StoreAvailability::Up => false,
             // If it was being drained anyway, nobody waits for it.
-            StoreState::Down { .. } if self.draining => true,
-            StoreState::Disconnected { since_ms } | StoreState::Down { since_ms } => {
+            StoreAvailability::Down { .. } if self.draining => true,
+            StoreAvailability::Disconnected { since_ms } | StoreAvailability::Down { since_ms } => {
                 now_ms.saturating_sub(since_ms) > store_down_ms_max
             }
-            StoreState::Removed => true,
+            StoreAvailability::Removed => true,
         }
     }
 
@@ -248,8 +248,8 @@ impl StoreView {
     }
 
     /// The operations of all regions that it leads, and the bytes written to all its replicas.
-    pub fn load(&self) -> Load {
-        Load { ops: self.held.ops + self.thin.ops, written: self.held.written + self.thin.written }
+    pub fn load(&self) -> ReportedLoad {
+        ReportedLoad { ops: self.held.ops + self.thin.ops, written: self.held.written + self.thin.written }
     }
 
     /// The work of all its leaders and replicas.
@@ -258,22 +258,22 @@ impl StoreView {
     }
 
     /// Planned bytes per unit of data weight.
-    pub fn fill(&self) -> f64 {
+    pub fn bytes_score(&self) -> f64 {
         self.planned.bytes as f64 / self.data_weight
     }
 
     /// Its share of the work relative to other stores.
-    pub fn power(&self) -> f64 {
-        self.weight * self.strain.strength
+    pub fn load_weight(&self) -> f64 {
+        self.weight * self.utilisation.strength
     }
 
     /// Planned work per unit of power.
-    pub fn level(&self) -> f64 {
-        self.planned.work as f64 / self.power()
+    pub fn load_score(&self) -> f64 {
+        self.planned.work as f64 / self.load_weight()
     }
 
     /// Planned leaders per unit of weight.
-    pub fn led(&self) -> f64 {
+    pub fn leader_score(&self) -> f64 {
         self.planned.leaders as f64 / self.weight
     }
 
@@ -307,7 +307,7 @@ impl StoreView {
 impl RegionMap {
     /// Whether there are more stores than replicas of a region. Stores that are down count.
     pub fn is_wide(&self, replicas: usize) -> bool {
-        self.stores().filter(|store| store.state != StoreState::Removed).nth(replicas).is_some()
+        self.stores().filter(|store| store.state != StoreAvailability::Removed).nth(replicas).is_some()
     }
 
     /// A store, for changes on which no sum or index depends. If it is unknown, it is added as one that has not joined.
@@ -320,13 +320,13 @@ impl RegionMap {
         self.stores.values_mut()
     }
 
-    pub fn load(&self) -> Load {
-        Load { ops: self.index.ops + self.thin.ops, written: self.index.written + self.thin.written }
+    pub fn load(&self) -> ReportedLoad {
+        ReportedLoad { ops: self.index.ops + self.thin.ops, written: self.index.written + self.thin.written }
     }
 
     /// Takes the load that stores report only as a sum. Only leaders count it, so its writes are assumed to be even over all regions.
     pub fn set_thin_load(&mut self, stats: impl Fn(StoreId) -> Option<StoreStats>) {
-        self.thin = Load::default();
+        self.thin = ReportedLoad::default();
         for store in self.stores.values_mut() {
             let stats = stats(store.id).filter(|_| store.is_up()).unwrap_or_default();
             store.thin.ops = stats.thin_ops_per_second;

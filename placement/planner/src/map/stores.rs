@@ -7,9 +7,9 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::Region;
 
 use super::store::StoreView;
-use super::{RegionMap, RegionNews};
-use crate::condition::Slowness;
-use crate::preference::Preference;
+use super::{RegionMap, ReportedRegion};
+use crate::preference::StorePreference;
+use crate::store_condition::Slowness;
 
 /// Most location labels that can be told apart: each takes one byte of the measure of crowding.
 pub const LOCATION_LABELS_MAX: usize = 7;
@@ -56,7 +56,7 @@ impl RegionMap {
         self.store(self.colocated_with_leader?)
     }
 
-    pub fn preference(&self) -> &Preference {
+    pub fn preference(&self) -> &StorePreference {
         &self.preference
     }
 
@@ -102,7 +102,7 @@ impl RegionMap {
     }
 
     /// Records which stores have gained or lost a replica, when a region has changed from `before` to `after`.
-    pub(super) fn count_moves(&mut self, before: &Region, after: &RegionNews, now_ms: u64) {
+    pub(super) fn count_moves(&mut self, before: &Region, after: &ReportedRegion, now_ms: u64) {
         let bytes = after.bytes as i64;
         for id in before.peers.iter().chain(&after.region.peers).map(|peer| StoreId(peer.store_id)) {
             let Some(store) = self.stores.get_mut(&id) else { continue };

@@ -20,9 +20,9 @@ fn region(id: u64, start: &'static str, end: &'static str, version: u64) -> Regi
 }
 
 /// A report of a region that is led by the peer on s2.
-fn report(id: u64, start: &'static str, end: &'static str, version: u64, term: u64) -> RegionNews {
+fn report(id: u64, start: &'static str, end: &'static str, version: u64, term: u64) -> ReportedRegion {
     let region = region(id, start, end, version);
-    RegionNews { leader: PeerId(id * 10 + 2), region, term, keys: 7, ..Default::default() }
+    ReportedRegion { leader: PeerId(id * 10 + 2), region, term, keys: 7, ..Default::default() }
 }
 
 fn begun_with(regions: impl IntoIterator<Item = Region>) -> RegionMap {
@@ -32,8 +32,8 @@ fn begun_with(regions: impl IntoIterator<Item = Region>) -> RegionMap {
 }
 
 /// Gives the map a report. Returns whether it was news.
-fn take(map: &mut RegionMap, news: RegionNews) -> bool {
-    map.take(news, 0).is_some()
+fn take(map: &mut RegionMap, news: ReportedRegion) -> bool {
+    map.on_leader_report(news, 0).is_some()
 }
 
 fn leader_store(map: &RegionMap, region: u64) -> Option<StoreId> {
@@ -75,25 +75,25 @@ fn a_region_that_moves_lacks_nothing_and_one_with_a_silent_or_lagging_voter_does
     let mut map = RegionMap::default();
     (1..=3).for_each(|store| map.put_store(StoreId(store), BTreeMap::new(), 1.0));
     assert!(take(&mut map, report(1, "", "", 1, 5)));
-    assert_eq!((map.lacking(2, 0), map.lacking(3, 0)), (0, 1), "it has two voters");
+    assert_eq!((map.under_replicated(2, 0), map.under_replicated(3, 0)), (0, 1), "it has two voters");
 
     let mut moves = report(1, "", "", 1, 5);
     moves.region.epoch = Some(RegionEpoch { conf_ver: 2, version: 1 });
     moves.region.peers.push(Peer::learner(13, 3));
     moves.catching_up = vec![PeerId(13)];
     assert!(take(&mut map, moves.clone()));
-    assert_eq!((map.index().unwell.len(), map.lacking(2, LAGS_LONG_MS)), (1, 0));
+    assert_eq!((map.index().unhealthy.len(), map.under_replicated(2, LAGS_LONG_MS)), (1, 0));
 
-    let lags = RegionNews { catching_up: vec![PeerId(11)], term: 6, ..moves.clone() };
+    let lags = ReportedRegion { catching_up: vec![PeerId(11)], term: 6, ..moves.clone() };
     assert!(take(&mut map, lags));
-    assert_eq!((map.lacking(2, LAGS_LONG_MS - 1), map.lacking(2, LAGS_LONG_MS)), (0, 1));
+    assert_eq!((map.under_replicated(2, LAGS_LONG_MS - 1), map.under_replicated(2, LAGS_LONG_MS)), (0, 1));
 
-    assert!(take(&mut map, RegionNews { term: 7, ..moves.clone() }));
-    map.store_mut(StoreId(2)).state = StoreState::Disconnected { since_ms: 0 };
-    assert_eq!(map.lacking(2, 0), 1, "nobody else has reported that its leader is silent");
-    map.store_mut(StoreId(2)).state = StoreState::Up;
-    assert!(take(&mut map, RegionNews { term: 8, down: vec![PeerId(11)], ..moves }));
-    assert_eq!(map.lacking(2, 0), 1);
+    assert!(take(&mut map, ReportedRegion { term: 7, ..moves.clone() }));
+    map.store_mut(StoreId(2)).state = StoreAvailability::Disconnected { since_ms: 0 };
+    assert_eq!(map.under_replicated(2, 0), 1, "nobody else has reported that its leader is silent");
+    map.store_mut(StoreId(2)).state = StoreAvailability::Up;
+    assert!(take(&mut map, ReportedRegion { term: 8, down: vec![PeerId(11)], ..moves }));
+    assert_eq!(map.under_replicated(2, 0), 1);
 }
 
 #[test]
@@ -101,20 +101,20 @@ fn a_region_lacks_no_replica_for_which_there_is_no_store() {
     let mut map = RegionMap::default();
     (1..=2).for_each(|store| map.put_store(StoreId(store), BTreeMap::new(), 1.0));
     assert!(take(&mut map, report(1, "", "", 1, 5)));
-    assert_eq!(map.lacking(3, 0), 0, "it is on both stores");
+    assert_eq!(map.under_replicated(3, 0), 0, "it is on both stores");
     map.put_store(StoreId(3), BTreeMap::new(), 1.0);
-    assert_eq!(map.lacking(3, 0), 1);
-    map.store_mut(StoreId(3)).state = StoreState::Removed;
-    assert_eq!(map.lacking(3, 0), 0);
-    map.store_mut(StoreId(2)).state = StoreState::Removed;
-    assert_eq!(map.lacking(3, 0), 1, "it has lost one of its voters");
+    assert_eq!(map.under_replicated(3, 0), 1);
+    map.store_mut(StoreId(3)).state = StoreAvailability::Removed;
+    assert_eq!(map.under_replicated(3, 0), 0);
+    map.store_mut(StoreId(2)).state = StoreAvailability::Removed;
+    assert_eq!(map.under_replicated(3, 0), 1, "it has lost one of its voters");
 }
 
 #[test]
 fn a_frozen_region_is_found_after_a_while_whatever_else_is_reported_of_it() {
     let mut map = RegionMap::default();
     let mut frozen = |version, frozen, now_ms| {
-        map.take(RegionNews { frozen, ..report(1, "", "", version, 5) }, now_ms);
+        map.on_leader_report(ReportedRegion { frozen, ..report(1, "", "", version, 5) }, now_ms);
         map.frozen(30, now_ms).map(RegionView::id).collect::<Vec<_>>()
     };
     assert_eq!(frozen(1, Some(false), 100), []);
@@ -129,8 +129,8 @@ fn a_frozen_region_is_found_after_a_while_whatever_else_is_reported_of_it() {
 fn a_region_whose_leaders_do_not_last_is_noticed() {
     let mut map = RegionMap::default();
     let mut is_constant = |term, now_ms| {
-        assert!(map.take(report(1, "", "", 1, term), now_ms).is_some());
-        map.region(RegionId(1)).expect("reported").turnover.is_constant(now_ms)
+        assert!(map.on_leader_report(report(1, "", "", 1, term), now_ms).is_some());
+        map.region(RegionId(1)).expect("reported").leader_churn.is_constant(now_ms)
     };
     let every = |pause_ms: u64, first: u64| (0..6).map(move |n| (first + n, 1_000_000 * first + pause_ms * n));
     let slow: Vec<bool> = every(20_000, 3).map(|(term, now_ms)| is_constant(term, now_ms)).collect();
@@ -145,13 +145,13 @@ fn a_region_whose_leaders_do_not_last_is_noticed() {
 fn a_region_is_as_busy_as_before_until_its_new_leader_has_counted() {
     let mut map = RegionMap::default();
     let news = |term, ops, uncounted| {
-        let load = Load { ops, written: 10 * ops };
-        RegionNews { load, uncounted, ..report(1, "", "", 1, term) }
+        let load = ReportedLoad { ops, written: 10 * ops };
+        ReportedRegion { load, uncounted, ..report(1, "", "", 1, term) }
     };
     for (news, ops) in [(news(5, 900, false), 900), (news(6, 0, true), 900), (news(6, 0, false), 0)] {
         assert!(take(&mut map, news));
-        let load = map.region(RegionId(1)).expect("reported").news.load;
-        assert_eq!((load, map.index().ops), (Load { ops, written: 10 * ops }, ops));
+        let load = map.region(RegionId(1)).expect("reported").reported.load;
+        assert_eq!((load, map.index().ops), (ReportedLoad { ops, written: 10 * ops }, ops));
     }
 }
 
@@ -167,7 +167,7 @@ fn what_is_left_of_an_older_region_lies_before_or_after_the_newer_one() {
     assert_eq!(routes(&map, "b", 10), ["r3 [b, e)", "r1 [e, g)", "r4 [g, h)"], "[h, p) waits for its region's report");
     take(&mut map, report(5, "a", "z", 9, 1));
     assert_eq!(routes(&map, "b", 10), ["r5 [a, z)"]);
-    assert_eq!(map.known(), 1);
+    assert_eq!(map.region_count(), 1);
 }
 
 #[test]
@@ -178,9 +178,9 @@ fn older_terms_and_epochs_are_refused() {
     assert!(!take(&mut map, report(1, "a", "z", 2, 9)));
     assert!(!take(&mut map, report(2, "b", "z", 3, 9)), "an equal version cannot overlap");
     assert!(take(&mut map, report(1, "a", "c", 3, 7)), "the same again changes nothing");
-    assert_eq!(RegionNews::of(RegionReport::default()), None, "a report without a region");
+    assert_eq!(ReportedRegion::of(RegionReport::default()), None, "a report without a region");
     assert!(!take(&mut map, report(4, "x", "w", 9, 9)), "a region without keys");
-    assert_eq!(map.known(), 1);
+    assert_eq!(map.region_count(), 1);
 }
 
 #[test]
@@ -285,9 +285,9 @@ fn a_store_that_says_in_parts_what_it_leads_loses_only_what_none_of_them_names()
     };
     let named = RegionReport { region: Some(region(1, "a", "c", 1)), ..RegionReport::default() };
     let (mut first, mut last) = (beat(0, true, true, vec![named]), beat(1, false, false, vec![]));
-    map.listen(&mut first, 0);
+    map.begin_heartbeat(&mut first, 0);
     assert!(!first.full && map.index().leaderless.is_empty());
-    map.listen(&mut last, 0);
+    map.begin_heartbeat(&mut last, 0);
     assert!(last.full, "now the report is complete");
     assert_eq!(map.leads_only(StoreId(2), &BTreeSet::from([RegionId(3)]), 0), [RegionId(2)]);
 }
@@ -299,7 +299,7 @@ fn a_leader_that_is_none_any_more_is_forgotten_unless_another_one_has_reported()
     take(&mut map, report(2, "m", "", 1, 5));
     map.learn_leader(RegionId(2), PeerId(21), 0);
     let leaderless = vec![1, 2, 99];
-    map.listen(&mut StoreHeartbeatRequest { store_id: 2, leaderless, ..StoreHeartbeatRequest::default() }, 0);
+    map.begin_heartbeat(&mut StoreHeartbeatRequest { store_id: 2, leaderless, ..StoreHeartbeatRequest::default() }, 0);
     assert_eq!(map.index().leaderless.iter().copied().collect::<Vec<_>>(), [RegionId(1)]);
 }
 
@@ -312,7 +312,7 @@ fn a_region_whose_leader_is_silent_has_none_until_another_one_is_known() {
     let leaderless = |map: &RegionMap| map.leaderless().collect::<BTreeSet<_>>();
     map.learn_leader(RegionId(2), PeerId::INVALID, 0);
     assert_eq!(leaderless(&map), BTreeSet::from([RegionId(2)]));
-    map.store_mut(StoreId(2)).state = StoreState::Disconnected { since_ms: 0 };
+    map.store_mut(StoreId(2)).state = StoreAvailability::Disconnected { since_ms: 0 };
     assert_eq!(leaderless(&map), BTreeSet::from([RegionId(1), RegionId(2)]));
     map.learn_leader(RegionId(1), PeerId(11), 0);
     assert_eq!(leaderless(&map), BTreeSet::from([RegionId(2)]));
@@ -338,55 +338,60 @@ fn a_peer_is_gone_only_if_a_member_has_said_so_in_this_leaders_time() {
 }
 
 #[test]
-fn a_region_whose_keys_others_have_has_not_ended_before_one_of_them_says_so() {
+fn covered_region_is_not_merged_until_reported() {
     // r1 has absorbed its left neighbour, and was then split at its old first key. It has not reported since: other regions have its old
     // keys.
     let mut map = begun_with([region(9, "", "m", 1), region(1, "m", "", 1)]);
     take(&mut map, report(3, "m", "", 4, 5));
     assert_eq!(map.get(RegionId(1)).map(RegionView::id), None, "nobody has reported where it is");
     assert_eq!(map.prove_gone(&lonely(1, 11, 0)), None);
-    map.doubt(&lonely(1, 11, 0), 7);
-    assert_eq!(map.doubted(7), [RegionId(1)]);
+    map.suspect_merged(&lonely(1, 11, 0), 7);
+    assert_eq!(map.suspected_merged(7), [RegionId(1)]);
 
     // Its last replica reports it. So it has not disappeared, and r9 has no keys left.
     let left = UnledReplica { region: Some(region(1, "", "m", 4)), peer_id: 11, last_index: 70, ..Default::default() };
-    assert_eq!(map.take_unled(left, 8), Some(vec![RegionId(9)]));
+    assert_eq!(map.on_leaderless_replica(left, 8), Some(vec![RegionId(9)]));
     assert_eq!((routes(&map, "", 9).len(), map.leaderless().collect::<Vec<_>>()), (2, vec![RegionId(1)]));
     assert_eq!(map.prove_gone(&lonely(1, 11, 0)), None);
 
     // r9 was merged into r1, and a replica of r1 says so.
-    assert!(map.take_end(RegionId(9), RegionId(1)));
+    assert!(map.on_merged(RegionId(9), RegionId(1)));
     let proven = map.prove_gone(&lonely(9, 91, 50)).expect("its target has said so");
     assert_eq!((proven.taken_in_by, proven.is_proven_gone()), (1, true));
     assert!(!take(&mut map, report(9, "", "m", 9, 9)), "leftover replicas of it prove nothing");
 }
 
 #[test]
-fn all_is_known_only_while_every_key_is_in_a_region_that_its_leader_has_reported() {
+fn map_is_complete_only_when_leaders_report_all_keys() {
     let mut map = begun_with([region(1, "", "m", 1), region(2, "m", "", 1)]);
-    let unknown = |map: &RegionMap| map.whole().map(|_| ()).map_err(|gaps| gaps.to_string());
+    let unknown = |map: &RegionMap| map.complete_map().map(|_| ()).map_err(|gaps| gaps.to_string());
     assert_eq!(unknown(&RegionMap::default()), Err("all keys".to_owned()));
-    assert_eq!(map.whole().unwrap_err().count, 2);
+    assert_eq!(map.complete_map().unwrap_err().count, 2);
     take(&mut map, report(1, "", "m", 1, 5));
-    assert_eq!(map.whole().unwrap_err().first, [Gap { start: "m".into(), end: "".into(), region: Some(RegionId(2)) }]);
+    assert_eq!(
+        map.complete_map().unwrap_err().first,
+        [UnreportedRange { start: "m".into(), end: "".into(), region: Some(RegionId(2)) }]
+    );
     take(&mut map, report(2, "m", "", 1, 5));
-    assert!(map.whole().is_ok_and(|whole| whole.does_without(StoreId(3)) && !whole.does_without(StoreId(1))));
-    map.set_goal(RegionId(1), Some(Goal { stores: vec![StoreId(2), StoreId(3)], leader: None }));
-    assert!(map.whole().is_ok_and(|whole| !whole.does_without(StoreId(3))), "a replica is on its way there");
+    assert!(
+        map.complete_map().is_ok_and(|whole| whole.is_store_unused(StoreId(3)) && !whole.is_store_unused(StoreId(1)))
+    );
+    map.set_goal(RegionId(1), Some(TargetPlacement { stores: vec![StoreId(2), StoreId(3)], leader: None }));
+    assert!(map.complete_map().is_ok_and(|whole| !whole.is_store_unused(StoreId(3))), "a replica is on its way there");
 
     // A new region in the middle of another one leaves a part of that one unknown.
     take(&mut map, report(3, "p", "q", 2, 5));
     assert_eq!(map.gaps(|_| false).map(|gaps| (gaps.count, gaps.first[0].start.clone())), Some((1, "q".into())));
-    assert_eq!(map.whole().unwrap_err().count, 2);
+    assert_eq!(map.complete_map().unwrap_err().count, 2);
     take(&mut map, report(4, "q", "", 2, 5));
     take(&mut map, report(2, "m", "p", 2, 5));
     assert_eq!(unknown(&map), Ok(()));
     // A replica knows more than the last report of a leader that is gone.
     let newer = UnledReplica { region: Some(region(2, "m", "p", 3)), ..UnledReplica::default() };
-    map.take_unled(newer.clone(), 0);
-    assert_eq!(map.whole().unwrap_err().count, 1);
+    map.on_leaderless_replica(newer.clone(), 0);
+    assert_eq!(map.complete_map().unwrap_err().count, 1);
     take(&mut map, report(2, "m", "p", 3, 6));
-    map.take_unled(newer, 0);
+    map.on_leaderless_replica(newer, 0);
     assert_eq!(unknown(&map), Ok(()), "it is merely cut off from its leader");
 }
 
@@ -394,13 +399,13 @@ fn all_is_known_only_while_every_key_is_in_a_region_that_its_leader_has_reported
 fn the_halves_of_a_region_count_half_until_they_are_reported() {
     for (is_reported, bytes) in [(false, 40), (true, 30)] {
         let mut map = RegionMap::default();
-        take(&mut map, RegionNews { bytes: 80, ..report(1, "", "", 1, 5) });
+        take(&mut map, ReportedRegion { bytes: 80, ..report(1, "", "", 1, 5) });
         if is_reported {
-            take(&mut map, RegionNews { bytes: 30, ..report(1, "", "m", 2, 5) });
+            take(&mut map, ReportedRegion { bytes: 30, ..report(1, "", "m", 2, 5) });
         }
         map.learn_split(region(1, "", "m", 2), region(2, "m", "", 2), 0);
         for half in [1, 2].map(|id| map.region(RegionId(id)).expect("it counts")) {
-            assert_eq!((half.leader_store(), half.news.bytes), (StoreId(2), bytes));
+            assert_eq!((half.leader_store(), half.reported.bytes), (StoreId(2), bytes));
         }
     }
 }
@@ -411,7 +416,7 @@ fn who_lags_does_so_since_it_was_said_first() {
     let mut set = |id: u64, lagging: &[u64], now_ms| {
         let range = if id == 7 { ("a", "b") } else { ("b", "c") };
         let catching_up = lagging.iter().copied().map(PeerId).collect();
-        map.take(RegionNews { catching_up, ..report(id, range.0, range.1, 1, 1) }, now_ms);
+        map.on_leader_report(ReportedRegion { catching_up, ..report(id, range.0, range.1, 1, 1) }, now_ms);
         let long = |duration_ms_min, now_ms| -> Vec<(u64, u64)> {
             map.lagging(duration_ms_min, now_ms).map(|(_, peer, lasts)| (peer.0, lasts)).collect()
         };

@@ -7,7 +7,7 @@
 
 use braid_proto::id::StoreId;
 
-use super::store::{StoreState, StoreView};
+use super::store::{StoreAvailability, StoreView};
 use super::{RegionMap, WEIGHT_MIN};
 
 /// Capacities count as equal if they differ by at most one part in this many. That covers a terabyte beside a tebibyte.
@@ -28,7 +28,7 @@ impl RegionMap {
     /// Computes the data weight of every store, and the ring from them. This sorts all stores, so call it once after updating them.
     pub fn weigh(&mut self) {
         let by_capacity = |store: &&StoreView| {
-            store.follows_capacity() && store.weighed_bytes > 0 && store.state != StoreState::Removed
+            store.follows_capacity() && store.weighed_bytes > 0 && store.state != StoreAvailability::Removed
         };
         let mut sizes: Vec<(u64, StoreId)> =
             self.stores().filter(by_capacity).map(|store| (store.weighed_bytes, store.id)).collect();
@@ -46,7 +46,7 @@ impl RegionMap {
             let hundredths = (*bytes as f64 / median as f64 * 100.0).round();
             self.stores.entry(*id).and_modify(|store| store.data_weight = (hundredths / 100.0).max(WEIGHT_MIN));
         }
-        let lasts = |store: &&StoreView| store.joined && !store.draining && store.state != StoreState::Removed;
+        let lasts = |store: &&StoreView| store.joined && !store.draining && store.state != StoreAvailability::Removed;
         self.preference.set(self.stores.values().filter(lasts).map(|store| (store.id, store.data_weight)));
     }
 }

@@ -3,7 +3,7 @@
 use braid_proto::id::PeerId;
 
 use crate::map::{RegionMap, RegionView, StoreView};
-use crate::{Config, Plan, Step};
+use crate::{OperatorPlan, OperatorStep, PlannerConfig};
 
 /// Progress counts as ongoing for this long after its report: a few heartbeats.
 const PROGRESS_GRACE_MS: u64 = 3_000;
@@ -12,7 +12,7 @@ const INSTALL_BYTES_PER_MS: u64 = 1_049;
 
 /// The timers of one step.
 #[derive(Clone, Debug)]
-pub(super) struct Stall {
+pub(super) struct StepTimers {
     /// Time without progress.
     stalled_ms: u64,
     /// The part of it in which all peers were healthy, so that there was nothing to wait for.
@@ -23,15 +23,15 @@ pub(super) struct Stall {
     progresses_until_ms: u64,
 }
 
-impl Stall {
+impl StepTimers {
     pub fn new(region: &RegionView, now_ms: u64) -> Self {
-        let counter = (region.news.leader, region.news.catch_up_progress);
+        let counter = (region.reported.leader, region.reported.catch_up_progress);
         Self { stalled_ms: 0, healthy_ms: 0, observed_ms: now_ms, counter, progresses_until_ms: 0 }
     }
 
     /// Advances the timers according to the region's last report.
     pub fn observe(&mut self, region: &RegionView, map: &RegionMap, now_ms: u64) {
-        let news = &region.news;
+        let news = &region.reported;
         let passed_ms = now_ms.saturating_sub(std::mem::replace(&mut self.observed_ms, now_ms));
         let (leader, progress) = std::mem::replace(&mut self.counter, (news.leader, news.catch_up_progress));
         if leader == news.leader && progress != news.catch_up_progress {
@@ -47,7 +47,7 @@ impl Stall {
             return;
         }
         self.stalled_ms += passed_ms;
-        if has_leader && region.peers().iter().all(|peer| region.is_well(map, peer)) {
+        if has_leader && region.peers().iter().all(|peer| region.is_peer_healthy(map, peer)) {
             self.healthy_ms += passed_ms;
         }
     }
@@ -57,7 +57,13 @@ impl Stall {
     }
 
     /// The timeout that `step` has exceeded, if any. A move waits longer for peers that catch up or restart, as it has a copy to lose.
-    pub fn exceeded(&self, plan: &Plan, step: &Step, bytes: u64, config: &Config) -> Option<u64> {
+    pub fn exceeded(
+        &self,
+        plan: &OperatorPlan,
+        step: &OperatorStep,
+        bytes: u64,
+        config: &PlannerConfig,
+    ) -> Option<u64> {
         let timeout_ms = match step.copies() || plan.promoted().next().is_some() {
             true if step.copies() || self.healthy_ms <= config.step_ms_max => {
                 config.snapshot_ms_max + bytes / INSTALL_BYTES_PER_MS

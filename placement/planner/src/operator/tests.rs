@@ -4,62 +4,62 @@ use braid_proto::id::PeerId;
 use braid_proto::pb::{Peer, StoreStats};
 
 use super::*;
-use crate::condition::{Measure, Slowness};
-use crate::map::RegionNews;
+use crate::map::ReportedRegion;
+use crate::store_condition::{LatencyKind, Slowness};
 
 fn peer(id: u64, learner: bool) -> Peer {
     Peer { learner, ..Peer::voter(10 + id, id) }
 }
 
-fn news(conf_ver: u64, peers: &[Peer], leader: u64) -> RegionNews {
+fn news(conf_ver: u64, peers: &[Peer], leader: u64) -> ReportedRegion {
     let epoch = Some(RegionEpoch { conf_ver, version: 1 });
     let region = Region { id: 7, start: "a".into(), end: "m".into(), epoch, peers: peers.to_vec() };
-    RegionNews { region, leader: PeerId(10 + leader), bytes: 5 << 20, ..RegionNews::default() }
+    ReportedRegion { region, leader: PeerId(10 + leader), bytes: 5 << 20, ..ReportedRegion::default() }
 }
 
 struct Bench {
     map: RegionMap,
-    config: Config,
+    config: PlannerConfig,
     operator: Operator,
 }
 
 impl Bench {
     /// The replica on s1, which leads, moves to s4.
     fn new() -> Self {
-        Self::with(|region, _| Plan::replace(region, StoreId(1), StoreId(4), None).unwrap())
+        Self::with(|region, _| OperatorPlan::replace(region, StoreId(1), StoreId(4), None).unwrap())
     }
 
-    fn with(plan: impl Fn(&RegionView, &RegionMap) -> Plan) -> Self {
+    fn with(plan: impl Fn(&RegionView, &RegionMap) -> OperatorPlan) -> Self {
         let mut map = RegionMap::new(Vec::new());
         (1..=5).for_each(|id| map.put_store(StoreId(id), Default::default(), 1.0));
-        map.take(news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1), 0);
+        map.on_leader_report(news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1), 0);
         let mut right = news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
         (right.region.id, right.region.start, right.region.end) = (8, "m".into(), "z".into());
-        map.take(right, 0);
+        map.on_leader_report(right, 0);
         let region = map.region(RegionId(7)).unwrap();
         let mut plan = plan(region, &map);
-        plan.steps.iter_mut().for_each(|step| step.name(3, &mut || 14));
+        plan.steps.iter_mut().for_each(|step| step.assign_ids(3, &mut || 14));
         let operator = Operator::new(OperatorId(1), plan, region, 0);
-        Self { map, config: Config::default(), operator }
+        Self { map, config: PlannerConfig::default(), operator }
     }
 
-    fn report(&mut self, news: RegionNews, now_ms: u64) -> Progress {
-        self.map.take(news, now_ms);
+    fn report(&mut self, news: ReportedRegion, now_ms: u64) -> OperatorAction {
+        self.map.on_leader_report(news, now_ms);
         self.check(now_ms)
     }
 
-    fn check(&mut self, now_ms: u64) -> Progress {
+    fn check(&mut self, now_ms: u64) -> OperatorAction {
         self.operator.step(self.map.region(RegionId(7)).unwrap(), &self.map, &self.config, now_ms)
     }
 }
 
-fn ordered(progress: &Progress) -> String {
+fn ordered(progress: &OperatorAction) -> String {
     match progress {
-        Progress::Order(order) => format!("{}: {}", order.leader, order.step),
-        Progress::Wait(_) => "wait".to_owned(),
-        Progress::Done => "done".to_owned(),
-        Progress::Failed(why) => format!("failed: {why}"),
-        Progress::Cancelled(why) => format!("cancelled: {why}"),
+        OperatorAction::Order(order) => format!("{}: {}", order.leader, order.step),
+        OperatorAction::Wait(_) => "wait".to_owned(),
+        OperatorAction::Done => "done".to_owned(),
+        OperatorAction::Failed(why) => format!("failed: {why}"),
+        OperatorAction::Cancelled(why) => format!("cancelled: {why}"),
     }
 }
 
@@ -70,8 +70,8 @@ fn schedule_moves_a_leaders_replica_step_by_step() {
     assert_eq!(ordered(&bench.check(0)), "s1: add learner p14 on s4");
     assert_eq!(ordered(&bench.check(100)), "wait", "an order is not repeated at once");
     assert_eq!(ordered(&bench.check(6_000)), "s1: add learner p14 on s4");
-    bench.operator.not_yet("the store is starting", &bench.config, 6_100);
-    let Progress::Wait(why) = bench.check(6_200) else { panic!("it was refused a moment ago") };
+    bench.operator.retry_later("the store is starting", &bench.config, 6_100);
+    let OperatorAction::Wait(why) = bench.check(6_200) else { panic!("it was refused a moment ago") };
     assert!(why.ends_with("add learner p14 on s4: the store is starting"), "{why}");
     assert_eq!(ordered(&bench.check(7_100)), "s1: add learner p14 on s4", "a refused order is repeated sooner");
     assert_eq!(ordered(&bench.check(8_200)), "wait");
@@ -119,7 +119,7 @@ fn a_copy_takes_as_long_as_its_leader_works_on_it() {
     const HOUR_MS: u64 = 3_600_000;
     let report = |copying| {
         let added = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 1);
-        RegionNews { catching_up: vec![PeerId(14)], copying, ..added }
+        ReportedRegion { catching_up: vec![PeerId(14)], copying, ..added }
     };
     let copying = || {
         let mut bench = Bench::new();
@@ -127,25 +127,29 @@ fn a_copy_takes_as_long_as_its_leader_works_on_it() {
         assert_eq!(ordered(&bench.check(5 * HOUR_MS)), "wait");
         bench
     };
-    let late_ms = 5 * HOUR_MS + Config::default().snapshot_ms_max + 10_000;
+    let late_ms = 5 * HOUR_MS + PlannerConfig::default().snapshot_ms_max + 10_000;
     let mut stalled = copying();
     assert_eq!(ordered(&stalled.report(report(false), 5 * HOUR_MS + 60_000)), "wait");
     assert!(ordered(&stalled.check(late_ms)).starts_with("failed: no progress for"));
     let mut silent = copying();
-    silent.map.store_mut(StoreId(1)).state = crate::StoreState::Down { since_ms: 5 * HOUR_MS };
+    silent.map.store_mut(StoreId(1)).state = crate::StoreAvailability::Down { since_ms: 5 * HOUR_MS };
     assert!(ordered(&silent.check(late_ms)).starts_with("failed: no progress for"), "its last report proves nothing");
 }
 
 /// The region with its new peer, which is catching up.
-fn catching_up(is_learner: bool, catch_up_progress: u64) -> RegionNews {
+fn catching_up(is_learner: bool, catch_up_progress: u64) -> ReportedRegion {
     let peers = [peer(1, false), peer(2, false), peer(3, false), peer(4, is_learner)];
-    RegionNews { catching_up: vec![PeerId(14)], catch_up_progress, ..news(if is_learner { 2 } else { 4 }, &peers, 1) }
+    ReportedRegion {
+        catching_up: vec![PeerId(14)],
+        catch_up_progress,
+        ..news(if is_learner { 2 } else { 4 }, &peers, 1)
+    }
 }
 
 #[test]
 fn every_step_of_a_move_waits_while_its_peer_makes_progress() {
     let mut bench = Bench::with(|region, map| {
-        let mut plan = Plan::replace(region, StoreId(1), StoreId(4), Some(StoreId(4))).unwrap();
+        let mut plan = OperatorPlan::replace(region, StoreId(1), StoreId(4), Some(StoreId(4))).unwrap();
         plan.hand_over_directly(region, map);
         plan
     });
@@ -153,11 +157,11 @@ fn every_step_of_a_move_waits_while_its_peer_makes_progress() {
     for (at, is_learner) in [(0, true), (1, true), (2, false)] {
         for _ in 0..10 {
             now_ms += 300_000;
-            assert!(!matches!(bench.check(now_ms - 1), Progress::Failed(_)));
+            assert!(!matches!(bench.check(now_ms - 1), OperatorAction::Failed(_)));
             assert_eq!(ordered(&bench.report(catching_up(is_learner, now_ms), now_ms)), "wait");
         }
         assert_eq!(bench.operator.at, at);
-        bench.report(RegionNews { catching_up: Vec::new(), ..catching_up(is_learner, now_ms) }, now_ms);
+        bench.report(ReportedRegion { catching_up: Vec::new(), ..catching_up(is_learner, now_ms) }, now_ms);
         bench.report(catching_up(is_learner, now_ms), now_ms);
     }
     assert!(ordered(&bench.check(now_ms + 700_000)).starts_with("failed: no progress for 604 s: transfer leader"));
@@ -168,26 +172,26 @@ fn a_copy_that_fails_again_and_again_is_no_progress() {
     let mut bench = Bench::new();
     let failed_snapshots = vec![(PeerId(14), "the disk is full".to_owned())];
     let fails = (1..=20).any(|minute| {
-        let news = RegionNews { failed_snapshots: failed_snapshots.clone(), ..catching_up(true, minute) };
+        let news = ReportedRegion { failed_snapshots: failed_snapshots.clone(), ..catching_up(true, minute) };
         bench.check(minute * 60_000);
-        matches!(bench.report(news, minute * 60_000), Progress::Failed(_))
+        matches!(bench.report(news, minute * 60_000), OperatorAction::Failed(_))
     });
     assert!(fails);
 }
 
 #[test]
 fn a_learner_that_an_older_leader_does_not_list_has_not_caught_up() {
-    let unlisted = |copying| RegionNews { catching_up: Vec::new(), copying, ..catching_up(true, 0) };
+    let unlisted = |copying| ReportedRegion { catching_up: Vec::new(), copying, ..catching_up(true, 0) };
     let mut bench = Bench::new();
     assert_eq!(ordered(&bench.report(unlisted(true), 0)), "wait");
-    bench.map.store_mut(StoreId(4)).silent_ms = 3_000;
+    bench.map.store_mut(StoreId(4)).unresponsive_ms = 3_000;
     assert_eq!(ordered(&bench.report(unlisted(false), 0)), "wait");
     assert_eq!(bench.operator.at, 0);
 }
 
 #[test]
 fn schedule_waits_for_a_frozen_region_to_be_merged() {
-    let bench = || Bench::with(|region, map| Plan::merge(region, map.region(RegionId(8)).unwrap()));
+    let bench = || Bench::with(|region, map| OperatorPlan::merge(region, map.region(RegionId(8)).unwrap()));
     let frozen = |version| {
         let mut news = news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
         news.region.epoch = Some(RegionEpoch { conf_ver: 1, version });
@@ -215,11 +219,11 @@ fn schedule_merges_a_region_that_was_thawed_since_it_was_planned() {
     let report = |version, frozen| {
         let mut news = news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
         news.region.epoch = Some(RegionEpoch { conf_ver: 1, version });
-        RegionNews { frozen, ..news }
+        ReportedRegion { frozen, ..news }
     };
-    let plan = |region: &RegionView, map: &RegionMap| Plan::merge(region, map.region(RegionId(8)).unwrap());
+    let plan = |region: &RegionView, map: &RegionMap| OperatorPlan::merge(region, map.region(RegionId(8)).unwrap());
     let mut bench = Bench::with(plan);
-    bench.map.take(report(2, Some(true)), 0);
+    bench.map.on_leader_report(report(2, Some(true)), 0);
     let region = bench.map.region(RegionId(7)).unwrap();
     bench.operator = Operator::new(OperatorId(2), plan(region, &bench.map), region, 0);
     assert_eq!(ordered(&bench.check(0)), "s1: merge into r8");
@@ -241,9 +245,9 @@ fn schedule_holds_back_a_change_that_would_cost_the_quorum() {
 
 #[test]
 fn schedule_moves_a_leader_once_and_to_no_store_that_must_not_lead() {
-    let heir = |leader: Option<u64>, full: u64| {
+    let successor = |leader: Option<u64>, full: u64| {
         let leader = leader.map(StoreId);
-        let mut bench = Bench::with(|region, _| Plan::replace(region, StoreId(1), StoreId(4), leader).unwrap());
+        let mut bench = Bench::with(|region, _| OperatorPlan::replace(region, StoreId(1), StoreId(4), leader).unwrap());
         let stats = StoreStats { refuses_leaders: true, ..StoreStats::default() };
         bench.map.set_full(StoreId(full), &stats);
         let peers = [peer(1, false), peer(2, false), peer(3, false), peer(4, true)];
@@ -251,10 +255,10 @@ fn schedule_moves_a_leader_once_and_to_no_store_that_must_not_lead() {
         bench.check(6_000);
         bench.operator.message
     };
-    assert_eq!(heir(None, 5), "requested s1: transfer leader to s2");
-    assert_eq!(heir(Some(3), 5), "requested s1: transfer leader to s3", "it will lead in the end");
-    assert_eq!(heir(None, 2), "requested s1: transfer leader to s3", "s2 is full");
-    assert_eq!(heir(Some(4), 2), "requested s1: transfer leader to s3", "s4 has no vote yet");
+    assert_eq!(successor(None, 5), "requested s1: transfer leader to s2");
+    assert_eq!(successor(Some(3), 5), "requested s1: transfer leader to s3", "it will lead in the end");
+    assert_eq!(successor(None, 2), "requested s1: transfer leader to s3", "s2 is full");
+    assert_eq!(successor(Some(4), 2), "requested s1: transfer leader to s3", "s4 has no vote yet");
 }
 
 #[test]
@@ -263,9 +267,12 @@ fn a_slow_leader_finishes_its_copy_but_a_full_one_does_not() {
     for (copying, full, expected) in [(false, false, transfer), (true, false, "wait"), (true, true, transfer)] {
         let mut bench = Bench::new();
         let store = bench.map.store_mut(StoreId(1));
-        store.slow = Some(Slowness { measure: Measure::Disk, cause: Measure::Disk, ms: 200, usual_ms: 2 });
+        store.slow = Some(Slowness { measure: LatencyKind::Disk, cause: LatencyKind::Disk, ms: 200, usual_ms: 2 });
         store.full = full;
         let added = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 1);
-        assert_eq!(ordered(&bench.report(RegionNews { catching_up: vec![PeerId(14)], copying, ..added }, 0)), expected);
+        assert_eq!(
+            ordered(&bench.report(ReportedRegion { catching_up: vec![PeerId(14)], copying, ..added }, 0)),
+            expected
+        );
     }
 }

@@ -3,16 +3,17 @@
 use braid_proto::id::RegionId;
 
 use super::sim::{Sim, config, key};
-use crate::{Config, Kind, Load, Plan, SplitAt};
+use crate::{OperatorPlan, PlannerConfig, ReportedLoad, SchedulerKind, SplitAt};
 
 const REST_TICKS: u64 = 100;
 
 /// Regions of these sizes in KiB, with one key for each KiB.
 fn cluster(kib: &[u64]) -> Sim {
-    let mut sim = Sim::new(Config { regions_per_store_min: 0, merge_rest_ms: REST_TICKS * 1_000, ..config() }, 1);
-    sim.planner.pause(Kind::Merge);
+    let mut sim =
+        Sim::new(PlannerConfig { regions_per_store_min: 0, merge_rest_ms: REST_TICKS * 1_000, ..config() }, 1);
+    sim.planner.pause(SchedulerKind::Merge);
     sim.add_stores(1..=3);
-    sim.add_regions(kib.len(), |_, at| (vec![1, 2, 3], kib[at] << 10, Load::default()));
+    sim.add_regions(kib.len(), |_, at| (vec![1, 2, 3], kib[at] << 10, ReportedLoad::default()));
     sim
 }
 
@@ -33,7 +34,7 @@ fn a_row_of_empty_regions_needs_only_one_rest() {
 fn replicas_are_not_balanced_during_a_restore() {
     let mut sim = cluster(&[0; 4]);
     sim.planner.map_mut().is_restoring = true;
-    for kind in [Kind::Hot, Kind::Replicas] {
+    for kind in [SchedulerKind::Hot, SchedulerKind::Replicas] {
         assert_eq!(sim.planner.propose(kind, 0).message, "a backup is being restored");
     }
 }
@@ -64,7 +65,7 @@ fn a_split_lasts_for_the_rest_and_a_first_border_for_good() {
     let mut sim = cluster(&[0, 0]);
     sim.planner.map_mut().first_borders.insert(key(1));
     assert_eq!(regions_after(&mut sim, 2 * REST_TICKS), 2);
-    let plan = Plan::split(sim.planner.map().region(RegionId(2)).expect("it is known"), SplitAt::Key(key(5)));
+    let plan = OperatorPlan::split(sim.planner.map().region(RegionId(2)).expect("it is known"), SplitAt::Key(key(5)));
     let (_, order) = sim.planner.start(plan, sim.now_ms).expect("it may start");
     sim.at(10, order.expect("it is ordered"));
     assert_eq!(regions_after(&mut sim, REST_TICKS - 1), 3);

@@ -5,7 +5,7 @@ use braid_proto::pb::StoreStats;
 use braid_proto::pb::store_stats::Full;
 
 use super::sim::{Sim, config};
-use crate::{Answer, By, Config, Kind, Load, Plan, Priority};
+use crate::{OperatorPlan, OrderResponse, PlanOrigin, PlanPriority, PlannerConfig, ReportedLoad, SchedulerKind};
 
 const MIB: u64 = 1 << 20;
 
@@ -16,7 +16,7 @@ fn even() -> Sim {
     sim.add_regions(6, |_, number| {
         let mut stores = vec![1, 2, 3];
         stores.rotate_left(number % 3);
-        (stores, MIB, Load::default())
+        (stores, MIB, ReportedLoad::default())
     });
     sim
 }
@@ -54,15 +54,15 @@ fn a_store_of_an_older_version_is_full_once_it_refuses_puts() {
 
 /// A region on s1 to s3, led by s1. Its replica on s3 moves to s4, which takes minutes. `now` is called just before that.
 fn copying(now: impl FnOnce(&mut Sim)) -> Sim {
-    let mut sim = Sim::new(Config { snapshot_ms_max: 600_000, ..config() }, 1);
+    let mut sim = Sim::new(PlannerConfig { snapshot_ms_max: 600_000, ..config() }, 1);
     sim.add_stores(1..=4);
-    sim.add_regions(1, |_, _| (vec![1, 2, 3], 200 * MIB, Load::default()));
+    sim.add_regions(1, |_, _| (vec![1, 2, 3], 200 * MIB, ReportedLoad::default()));
     sim.copy_ms_per_mib = 1_000;
-    Kind::ALL.into_iter().filter(|kind| *kind != Kind::Full).for_each(|kind| sim.planner.pause(kind));
+    SchedulerKind::ALL.into_iter().filter(|kind| *kind != SchedulerKind::Full).for_each(|kind| sim.planner.pause(kind));
     sim.tick();
     let region = sim.planner.map().region(RegionId(1)).expect("it is known");
-    let plan = Plan::replace(region, StoreId(3), StoreId(4), None).expect("s4 has none");
-    let plan = plan.because(By::Scheduler(Kind::Replicas), Priority::Balance, String::new());
+    let plan = OperatorPlan::replace(region, StoreId(3), StoreId(4), None).expect("s4 has none");
+    let plan = plan.with_reason(PlanOrigin::Scheduler(SchedulerKind::Replicas), PlanPriority::Balance, String::new());
     now(&mut sim);
     let now_ms = sim.now_ms;
     let order = sim.planner.start(plan, now_ms).expect("it may start").1.expect("ordered");
@@ -113,7 +113,7 @@ fn a_replica_is_copied_although_no_store_takes_over_from_a_full_one() {
 fn a_refused_transfer_from_a_full_store_is_tried_again_during_the_copy() {
     for failed_rest_ms in [0, config().failed_rest_ms] {
         let mut sim = copying(full_without_relief);
-        sim.planner.configure(Config { failed_rest_ms, ..sim.planner.config().clone() }).expect("it is sound");
+        sim.planner.configure(PlannerConfig { failed_rest_ms, ..sim.planner.config().clone() }).expect("it is sound");
         (0..10).for_each(|_| sim.tick());
         assert_eq!((leader(&sim), sim.counts.copies), (StoreId(1), 1));
         sim.refuses_transfers = false;
@@ -130,7 +130,7 @@ fn a_transfer_that_is_refused_after_the_copy_does_not_end_the_move() {
         sim.tick();
     }
     let late = sim.orders.iter().flatten().rfind(|order| order.relieves).cloned().expect("it was tried again");
-    sim.planner.answered(&late, Answer::NotTaken("the target lags".to_owned()), sim.now_ms);
+    sim.planner.on_order_response(&late, OrderResponse::TransferFailed("the target lags".to_owned()), sim.now_ms);
     assert!(sim.planner.operators().on(RegionId(1)).is_some());
 }
 
@@ -138,8 +138,11 @@ fn a_transfer_that_is_refused_after_the_copy_does_not_end_the_move() {
 fn nothing_is_scattered_to_a_store_that_is_full_or_would_be() {
     let mut sim = Sim::new(config(), 1);
     sim.add_stores(1..=5);
-    sim.add_regions(30, |_, _| (vec![1, 2, 3], 20 * MIB, Load::default()));
-    Kind::ALL.into_iter().filter(|kind| *kind != Kind::Scatter).for_each(|kind| sim.planner.pause(kind));
+    sim.add_regions(30, |_, _| (vec![1, 2, 3], 20 * MIB, ReportedLoad::default()));
+    SchedulerKind::ALL
+        .into_iter()
+        .filter(|kind| *kind != SchedulerKind::Scatter)
+        .for_each(|kind| sim.planner.pause(kind));
     let stats = StoreStats { full: Full::Disk.into(), ..StoreStats::default() };
     sim.planner.map_mut().set_full(StoreId(4), &stats);
     // It has space for five of the regions, above its reserve of a tenth.
@@ -163,5 +166,5 @@ fn leaders_that_schedulers_move_do_not_count_as_lost() {
         assert_ne!(leader(&sim), full);
         sim.change(RegionId(1), |news| news.term = term);
     }
-    assert!(!sim.planner.map().region(RegionId(1)).expect("it is known").turnover.is_constant(sim.now_ms));
+    assert!(!sim.planner.map().region(RegionId(1)).expect("it is known").leader_churn.is_constant(sim.now_ms));
 }

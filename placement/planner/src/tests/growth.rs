@@ -6,7 +6,7 @@ use braid_proto::id::{RegionId, StoreId};
 
 use super::sim::{config, labels};
 use super::*;
-use crate::{Load, RegionMap, StoreView};
+use crate::{RegionMap, ReportedLoad, StoreView};
 
 const REGIONS: u64 = 10_000;
 
@@ -69,7 +69,7 @@ fn schedule_moves_close_to_the_least_possible_when_a_store_is_added() {
         sim.add_stores(1..=from);
         sim.add_regions(regions, |sim, at| {
             let chosen = preferred(sim.planner.map(), RegionId(at as u64 + 1), 3);
-            (chosen.iter().map(|store| store.0).collect(), 16 << 20, Load::default())
+            (chosen.iter().map(|store| store.0).collect(), 16 << 20, ReportedLoad::default())
         });
         sim.run_to_rest(1_000);
         sim.counts = super::sim::Counts::default();
@@ -96,7 +96,7 @@ fn schedule_gives_heavier_stores_more() {
         sim.add_store(id, BTreeMap::new(), weight);
     }
     sim.add_regions(400, |_, at| {
-        (vec![at as u64 % 3 + 1, (at as u64 + 1) % 3 + 1, (at as u64 + 2) % 3 + 1], 16 << 20, Load::default())
+        (vec![at as u64 % 3 + 1, (at as u64 + 1) % 3 + 1, (at as u64 + 2) % 3 + 1], 16 << 20, ReportedLoad::default())
     });
     sim.run_to_rest(1_500);
     let held = |id| sim.planner.map().store(StoreId(id)).unwrap().replicas.len() as f64;

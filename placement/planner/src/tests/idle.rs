@@ -5,41 +5,44 @@ use std::collections::BTreeMap;
 use braid_proto::id::{PeerId, RegionId, StoreId};
 
 use super::sim::{Sim, config, labels};
-use crate::choose;
-use crate::{Config, Kind, Load, Plan, Priority, Proposal, StoreState};
+use crate::select_store;
+use crate::{
+    OperatorPlan, PlanPriority, PlannerConfig, ReportedLoad, SchedulerKind, SchedulerProposal, StoreAvailability,
+};
 
 const MIB: u64 = 1 << 20;
 
 /// Regions with one replica, all on s1. The other stores are empty.
 fn lopsided(stores: u64, regions: usize, mib: u64) -> Sim {
-    let mut sim = Sim::new(Config { replicas: 1, ..config() }, 1);
+    let mut sim = Sim::new(PlannerConfig { replicas: 1, ..config() }, 1);
     sim.add_stores(1..=stores);
-    sim.add_regions(regions, |_, _| (vec![1], mib * MIB, Load::default()));
+    sim.add_regions(regions, |_, _| (vec![1], mib * MIB, ReportedLoad::default()));
     sim.planner.feed_ids(1_000_000, 100);
     sim
 }
 
-fn proposal(sim: &Sim, kind: Kind) -> Proposal {
+fn proposal(sim: &Sim, kind: SchedulerKind) -> SchedulerProposal {
     sim.planner.propose(kind, sim.now_ms)
 }
 
-fn waits(proposal: &Proposal, why: &str) {
+fn waits(proposal: &SchedulerProposal, why: &str) {
     assert!(
         proposal.waits && proposal.plans.is_empty() && proposal.message.contains(why),
         "{proposal:?} lacks {why:?}"
     );
 }
 
-fn stays(proposal: &Proposal, why: &str) {
-    assert!(proposal.stays && !proposal.wants() && proposal.message.contains(why), "{proposal:?} lacks {why:?}");
+fn stays(proposal: &SchedulerProposal, why: &str) {
+    assert!(proposal.stays && !proposal.has_work() && proposal.message.contains(why), "{proposal:?} lacks {why:?}");
 }
 
 #[test]
 fn balancing_waits_for_a_restarted_store_but_a_drain_does_not() {
     let mut replicated = Sim::new(config(), 1);
     replicated.add_stores(1..=3);
-    replicated.add_regions(12, |_, at| (if at < 6 { vec![1, 2, 3] } else { vec![3, 2, 1] }, MIB, Load::default()));
-    for (mut sim, kind) in [(replicated, Kind::Leaders), (lopsided(2, 8, 16), Kind::Replicas)] {
+    replicated
+        .add_regions(12, |_, at| (if at < 6 { vec![1, 2, 3] } else { vec![3, 2, 1] }, MIB, ReportedLoad::default()));
+    for (mut sim, kind) in [(replicated, SchedulerKind::Leaders), (lopsided(2, 8, 16), SchedulerKind::Replicas)] {
         assert!(!proposal(&sim, kind).plans.is_empty(), "{kind}");
         sim.planner.map_mut().store_mut(StoreId(2)).is_warming_up = true;
         waits(&proposal(&sim, kind), "s2 has only just reconnected");
@@ -47,33 +50,33 @@ fn balancing_waits_for_a_restarted_store_but_a_drain_does_not() {
     let mut sim = lopsided(2, 8, 16);
     sim.planner.map_mut().store_mut(StoreId(1)).draining = true;
     sim.planner.map_mut().store_mut(StoreId(2)).is_warming_up = true;
-    assert!(!proposal(&sim, Kind::Drain).plans.is_empty());
+    assert!(!proposal(&sim, SchedulerKind::Drain).plans.is_empty());
 }
 
 #[test]
 fn empty_regions_report_no_bytes_and_are_not_too_large() {
     let sim = lopsided(2, 1, 0);
     assert_eq!(sim.planner.map().store(StoreId(1)).unwrap().held.reported_bytes, 0);
-    stays(&proposal(&sim, Kind::Replicas), "1 nearly empty and balanced by count");
+    stays(&proposal(&sim, SchedulerKind::Replicas), "1 nearly empty and balanced by count");
 }
 
 #[test]
 fn schedule_says_which_bytes_nothing_can_move() {
     let sim = lopsided(2, 1, 90);
-    stays(&proposal(&sim, Kind::Replicas), "of 1 region examined on s1, 1 too large to reduce the difference");
-    let leaders = proposal(&sim, Kind::Leaders);
+    stays(&proposal(&sim, SchedulerKind::Replicas), "of 1 region examined on s1, 1 too large to reduce the difference");
+    let leaders = proposal(&sim, SchedulerKind::Leaders);
     assert!(
-        !leaders.wants()
+        !leaders.has_work()
             && !leaders.stays
             && leaders.message.contains("a leader transfer would not improve the balance"),
         "{leaders:?}"
     );
 
     let mut sim = lopsided(2, 8, 10);
-    stays(&proposal(&sim, Kind::Leaders), "every region led by s1 either has no eligible replica");
-    assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
+    stays(&proposal(&sim, SchedulerKind::Leaders), "every region led by s1 either has no eligible replica");
+    assert!(!proposal(&sim, SchedulerKind::Replicas).plans.is_empty());
     sim.planner.map_mut().set_space(StoreId(2), 1 << 40, 50 * MIB);
-    stays(&proposal(&sim, Kind::Replicas), "8 without a target, as s2 has no space above its reserve of 10 %");
+    stays(&proposal(&sim, SchedulerKind::Replicas), "8 without a target, as s2 has no space above its reserve of 10 %");
 }
 
 #[test]
@@ -81,31 +84,31 @@ fn schedule_says_what_passes_that_keeps_regions_where_they_are() {
     let mut sim = lopsided(2, 4, 10);
     let now_ms = sim.now_ms;
     for id in 1..=4 {
-        sim.planner.map_mut().failed(RegionId(id), Priority::Balance, 7_000, now_ms);
+        sim.planner.map_mut().on_operator_failed(RegionId(id), PlanPriority::Balance, 7_000, now_ms);
     }
-    waits(&proposal(&sim, Kind::Replicas), "is backing off for 7 s after 1 unsuccessful operators");
+    waits(&proposal(&sim, SchedulerKind::Replicas), "is backing off for 7 s after 1 unsuccessful operators");
     sim.now_ms += 7_000;
-    assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
-    sim.planner.map_mut().store_mut(StoreId(2)).silent_ms = 3_100;
-    waits(&proposal(&sim, Kind::Replicas), "s2 has sent no heartbeat for 3 s");
-    sim.planner.map_mut().store_mut(StoreId(2)).silent_ms = 900;
-    assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
+    assert!(!proposal(&sim, SchedulerKind::Replicas).plans.is_empty());
+    sim.planner.map_mut().store_mut(StoreId(2)).unresponsive_ms = 3_100;
+    waits(&proposal(&sim, SchedulerKind::Replicas), "s2 has sent no heartbeat for 3 s");
+    sim.planner.map_mut().store_mut(StoreId(2)).unresponsive_ms = 900;
+    assert!(!proposal(&sim, SchedulerKind::Replicas).plans.is_empty());
     for id in 1..=4 {
         sim.planner.map_mut().learn_leader(RegionId(id), PeerId::INVALID, now_ms);
     }
-    waits(&proposal(&sim, Kind::Replicas), "no leader of r");
+    waits(&proposal(&sim, SchedulerKind::Replicas), "no leader of r");
 }
 
 #[test]
 fn schedule_names_the_limit_at_which_plans_wait() {
     let mut sim = lopsided(3, 9, 10);
-    sim.planner.configure(Config { operators_max: 2, ..sim.planner.config().clone() }).unwrap();
-    let plans = proposal(&sim, Kind::Replicas).plans;
-    assert_eq!(sim.planner.refuses(&plans), None);
-    assert_eq!(sim.planner.refuses(&[]), None);
+    sim.planner.configure(PlannerConfig { operators_max: 2, ..sim.planner.config().clone() }).unwrap();
+    let plans = proposal(&sim, SchedulerKind::Replicas).plans;
+    assert_eq!(sim.planner.rejection_reason(&plans), None);
+    assert_eq!(sim.planner.rejection_reason(&[]), None);
     sim.planner.start(plans[0].clone(), sim.now_ms).unwrap();
-    let plans = proposal(&sim, Kind::Replicas).plans;
-    let why = sim.planner.refuses(&plans).expect("one of the two places is reserved for repair");
+    let plans = proposal(&sim, SchedulerKind::Replicas).plans;
+    let why = sim.planner.rejection_reason(&plans).expect("one of the two places is reserved for repair");
     assert_eq!(why, "1 operators are in progress, which is the limit (operators-max is 2, partly reserved for repair)");
 }
 
@@ -114,11 +117,11 @@ fn schedule_says_what_it_starts_though_the_first_plan_waits() {
     let mut sim = Sim::new(config(), 1);
     sim.add_stores(1..=4);
     // The first region lacks a replica, which needs an id, and none has been fetched yet. The second one has too many.
-    sim.add_regions(2, |_, at| ((1..=[2, 4][at]).collect(), 20 * MIB, Load::default()));
+    sim.add_regions(2, |_, at| ((1..=[2, 4][at]).collect(), 20 * MIB, ReportedLoad::default()));
     let now_ms = sim.now_ms;
     sim.planner.tick(now_ms);
     assert!(sim.planner.operators().on(RegionId(2)).is_some());
-    let message = sim.status(Kind::Repair);
+    let message = sim.status(SchedulerKind::Repair);
     assert!(
         message.starts_with("2 plans, the first for r1: 2 of 3 replicas; the first is waiting: ids for new peers"),
         "{message}"
@@ -134,7 +137,7 @@ fn three(regions: usize, zones: &[&str]) -> Sim {
     }
     sim.add_regions(regions, |_, at| {
         let first = at as u64 % 3;
-        ([first, first + 1, first + 2].map(|store| store % 3 + 1).to_vec(), 20 * MIB, Load::default())
+        ([first, first + 1, first + 2].map(|store| store % 3 + 1).to_vec(), 20 * MIB, ReportedLoad::default())
     });
     sim
 }
@@ -142,37 +145,40 @@ fn three(regions: usize, zones: &[&str]) -> Sim {
 #[test]
 fn schedule_says_which_labels_and_which_space_are_missing() {
     let sim = three(6, &["a", "a", "b"]);
-    let labels = proposal(&sim, Kind::Labels);
+    let labels = proposal(&sim, SchedulerKind::Labels);
     assert!(
-        !labels.wants() && !labels.stays && labels.message.contains("(2 locations by zone for 3 replicas)"),
+        !labels.has_work() && !labels.stays && labels.message.contains("(2 locations by zone for 3 replicas)"),
         "{labels:?}"
     );
     let sim = three(6, &["a", "b", ""]);
-    let message = proposal(&sim, Kind::Labels).message;
+    let message = proposal(&sim, SchedulerKind::Labels).message;
     assert!(message.ends_with("; s3 without a label zone count as one location"), "{message}");
     let mut sim = three(6, &["a", "a", "b", "c"]);
-    assert!(!proposal(&sim, Kind::Labels).plans.is_empty());
+    assert!(!proposal(&sim, SchedulerKind::Labels).plans.is_empty());
     sim.planner.map_mut().set_space(StoreId(4), 100 * MIB, 5 * MIB);
-    stays(&proposal(&sim, Kind::Labels), "insufficiently isolated: s4 has no space above its reserve of 10 %");
+    stays(&proposal(&sim, SchedulerKind::Labels), "insufficiently isolated: s4 has no space above its reserve of 10 %");
 }
 
 #[test]
 fn schedule_says_for_which_silent_stores_and_resting_regions_repair_and_drains_wait() {
     let mut sim = three(3, &["", "", "", ""]);
     let now_ms = sim.now_ms;
-    sim.planner.map_mut().store_mut(StoreId(2)).state = StoreState::Down { since_ms: now_ms };
-    waits(&proposal(&sim, Kind::Repair), "s2 may still recover: replicas are rebuilt after 30 s without a heartbeat");
+    sim.planner.map_mut().store_mut(StoreId(2)).state = StoreAvailability::Down { since_ms: now_ms };
+    waits(
+        &proposal(&sim, SchedulerKind::Repair),
+        "s2 may still recover: replicas are rebuilt after 30 s without a heartbeat",
+    );
     sim.now_ms += 31_000;
-    assert!(!proposal(&sim, Kind::Repair).plans.is_empty());
+    assert!(!proposal(&sim, SchedulerKind::Repair).plans.is_empty());
     let now_ms = sim.now_ms;
     for id in 1..=3 {
-        sim.planner.map_mut().failed(RegionId(id), Priority::Repair, 9_000, now_ms);
+        sim.planner.map_mut().on_operator_failed(RegionId(id), PlanPriority::Repair, 9_000, now_ms);
     }
-    waits(&proposal(&sim, Kind::Repair), "3 regions are waiting, the first: r1 is backing off for 9 s");
-    sim.planner.map_mut().store_mut(StoreId(2)).state = StoreState::Up;
-    assert_eq!(proposal(&sim, Kind::Repair).message, "every region has its 3 replicas");
+    waits(&proposal(&sim, SchedulerKind::Repair), "3 regions are waiting, the first: r1 is backing off for 9 s");
+    sim.planner.map_mut().store_mut(StoreId(2)).state = StoreAvailability::Up;
+    assert_eq!(proposal(&sim, SchedulerKind::Repair).message, "every region has its 3 replicas");
     sim.planner.map_mut().store_mut(StoreId(3)).draining = true;
-    waits(&proposal(&sim, Kind::Drain), "is backing off for 9 s");
+    waits(&proposal(&sim, SchedulerKind::Drain), "is backing off for 9 s");
 }
 
 #[test]
@@ -181,17 +187,17 @@ fn schedule_chooses_no_store_that_has_missed_heartbeats() {
     let region = sim.planner.map().region(RegionId(1)).unwrap().clone();
     let staying = [StoreId(1), StoreId(2)];
     for silent in [4, 5] {
-        sim.planner.map_mut().store_mut(StoreId(4)).silent_ms = if silent == 4 { 2_600 } else { 0 };
-        sim.planner.map_mut().store_mut(StoreId(5)).silent_ms = if silent == 5 { 2_600 } else { 0 };
-        let target = choose::target(sim.planner.map(), sim.planner.config(), &region, &staying).unwrap();
+        sim.planner.map_mut().store_mut(StoreId(4)).unresponsive_ms = if silent == 4 { 2_600 } else { 0 };
+        sim.planner.map_mut().store_mut(StoreId(5)).unresponsive_ms = if silent == 5 { 2_600 } else { 0 };
+        let target = select_store::target(sim.planner.map(), sim.planner.config(), &region, &staying).unwrap();
         assert_ne!(target, StoreId(silent));
     }
-    let next = choose::next_leader(sim.planner.map(), &region, StoreId(1)).unwrap();
-    sim.planner.map_mut().store_mut(next).silent_ms = 2_600;
-    let other = choose::next_leader(sim.planner.map(), &region, StoreId(1)).unwrap();
+    let next = select_store::next_leader(sim.planner.map(), &region, StoreId(1)).unwrap();
+    sim.planner.map_mut().store_mut(next).unresponsive_ms = 2_600;
+    let other = select_store::next_leader(sim.planner.map(), &region, StoreId(1)).unwrap();
     assert_ne!(other, next);
-    sim.planner.map_mut().store_mut(other).silent_ms = 2_600;
-    assert_eq!(choose::next_leader(sim.planner.map(), &region, StoreId(1)), None);
+    sim.planner.map_mut().store_mut(other).unresponsive_ms = 2_600;
+    assert_eq!(select_store::next_leader(sim.planner.map(), &region, StoreId(1)), None);
 }
 
 #[test]
@@ -200,7 +206,7 @@ fn schedule_chooses_a_slow_store_only_if_labels_leave_no_other() {
         let mut sim = three(3, zones);
         sim.count_as_slow(slow);
         let region = sim.planner.map().region(RegionId(1)).unwrap();
-        choose::target(sim.planner.map(), sim.planner.config(), region, &[StoreId(1), StoreId(2)]).unwrap()
+        select_store::target(sim.planner.map(), sim.planner.config(), region, &[StoreId(1), StoreId(2)]).unwrap()
     };
     assert_eq!(target(&["a", "b", "c", "c", "c"], 4), StoreId(5));
     assert_eq!(target(&["a", "b", "c", "c", "c"], 5), StoreId(4));
@@ -212,11 +218,11 @@ fn schedule_balances_no_bytes_to_a_slow_store() {
     let mut sim = lopsided(3, 8, 10);
     for (slow, other) in [(2, 3), (3, 2)] {
         sim.count_as_slow(slow);
-        assert_eq!(proposal(&sim, Kind::Replicas).plans[0].goal.stores, [StoreId(other)]);
+        assert_eq!(proposal(&sim, SchedulerKind::Replicas).plans[0].goal.stores, [StoreId(other)]);
     }
     let mut sim = lopsided(2, 8, 10);
     sim.count_as_slow(2);
-    stays(&proposal(&sim, Kind::Replicas), "8 without a target, as s2 is slow");
+    stays(&proposal(&sim, SchedulerKind::Replicas), "8 without a target, as s2 is slow");
 }
 
 #[test]
@@ -224,8 +230,8 @@ fn schedule_gives_up_a_transfer_to_a_store_that_is_gone() {
     let mut sim = three(3, &["", "", ""]);
     let region = sim.planner.map().region(RegionId(1)).unwrap();
     let to = *region.voter_stores().iter().find(|store| **store != region.leader_store()).unwrap();
-    let (id, _) = sim.planner.start(Plan::transfer(region, to), sim.now_ms).unwrap();
-    sim.planner.map_mut().store_mut(to).state = StoreState::Disconnected { since_ms: sim.now_ms - 5_001 };
+    let (id, _) = sim.planner.start(OperatorPlan::transfer(region, to), sim.now_ms).unwrap();
+    sim.planner.map_mut().store_mut(to).state = StoreAvailability::Disconnected { since_ms: sim.now_ms - 5_001 };
     sim.tick();
     let ended = sim.planner.operators().ended(id).expect("it does not wait for its time limit");
     assert_eq!(ended.outcome.to_string(), format!("failed: {to} is not up and cannot take over leadership"));

@@ -3,19 +3,19 @@
 use braid_proto::id::{PeerId, RegionId, StoreId};
 
 use super::sim::{Sim, config};
-use crate::{Config, Kind, Load, OperatorOutcome, Plan, Removal};
+use crate::{OperatorOutcome, OperatorPlan, PlannerConfig, ReportedLoad, SchedulerKind, StoreRemovalState};
 
 const REGION: RegionId = RegionId(1);
 
 /// Five stores, and one region with these voters. The first one leads, and the last one is the newest.
 fn cluster(voters: &[u64], replicas: usize) -> Sim {
-    let mut sim = Sim::new(Config { replicas, ..config() }, 1);
+    let mut sim = Sim::new(PlannerConfig { replicas, ..config() }, 1);
     sim.add_stores(1..=5);
-    sim.add_regions(1, |_, _| (voters.to_vec(), 1 << 20, Load::default()));
+    sim.add_regions(1, |_, _| (voters.to_vec(), 1 << 20, ReportedLoad::default()));
     sim
 }
 
-fn drain(sim: &mut Sim, store: u64, removal: Removal) {
+fn drain(sim: &mut Sim, store: u64, removal: StoreRemovalState) {
     let store = sim.planner.map_mut().store_mut(StoreId(store));
     (store.draining, store.removal) = (true, removal);
 }
@@ -34,7 +34,11 @@ fn run_without_needing(sim: &mut Sim, store: u64) {
 
 #[test]
 fn lower_replication_factor_drops_the_voter_whose_removal_is_most_advanced() {
-    let stages = [(Removal::Done, Removal::Pending), (Removal::Done, Removal::None), (Removal::Pending, Removal::None)];
+    let stages = [
+        (StoreRemovalState::Done, StoreRemovalState::Pending),
+        (StoreRemovalState::Done, StoreRemovalState::None),
+        (StoreRemovalState::Pending, StoreRemovalState::None),
+    ];
     for (first, others) in stages {
         for (replicas, order) in [(2, [1, 2, 3]), (1, [3, 2, 1])] {
             let mut sim = cluster(&order, replicas);
@@ -50,7 +54,7 @@ fn lower_replication_factor_drops_the_voter_whose_removal_is_most_advanced() {
 
 #[test]
 fn lagging_voter_is_not_dropped_in_favour_of_a_removed_or_leaving_store() {
-    for removal in [Removal::Done, Removal::Pending] {
+    for removal in [StoreRemovalState::Done, StoreRemovalState::Pending] {
         let mut sim = cluster(&[1, 2, 3], 2);
         drain(&mut sim, 3, removal);
         sim.change(REGION, |news| news.catching_up.push(PeerId(news.region.peers[1].id)));
@@ -64,7 +68,7 @@ fn lagging_voter_is_not_dropped_in_favour_of_a_removed_or_leaving_store() {
 #[test]
 fn extra_voter_on_a_removed_store_is_dropped_while_another_store_is_down() {
     let mut sim = cluster(&[1, 2, 3, 4], 3);
-    drain(&mut sim, 4, Removal::Done);
+    drain(&mut sim, 4, StoreRemovalState::Done);
     sim.kill(2);
     (0..10).for_each(|_| sim.tick());
     assert_eq!(voters(&sim), [1, 2, 3]);
@@ -73,24 +77,27 @@ fn extra_voter_on_a_removed_store_is_dropped_while_another_store_is_down() {
 #[test]
 fn learner_replaces_the_voter_on_a_removed_store_without_another_copy() {
     let mut sim = cluster(&[1, 2, 3], 3);
-    drain(&mut sim, 4, Removal::Pending);
-    sim.planner.configure(Config { learning: [StoreId(4)].into(), ..config() }).unwrap();
+    drain(&mut sim, 4, StoreRemovalState::Pending);
+    sim.planner.configure(PlannerConfig { learning: [StoreId(4)].into(), ..config() }).unwrap();
     (0..60).for_each(|_| sim.tick());
     let promoted = sim.planner.map_mut().store_mut(StoreId(4));
-    (promoted.draining, promoted.removal) = (false, Removal::None);
+    (promoted.draining, promoted.removal) = (false, StoreRemovalState::None);
     sim.planner.configure(config()).unwrap();
-    drain(&mut sim, 3, Removal::Done);
+    drain(&mut sim, 3, StoreRemovalState::Done);
     run_without_needing(&mut sim, 3);
     assert_eq!((voters(&sim), sim.counts.copies), (vec![1, 2, 4], 1));
 }
 
 #[test]
 fn surplus_of_a_surge_is_also_dropped_from_the_new_store() {
-    let mut sim = Sim::new(Config { plans_per_round: 2, ..config() }, 1);
-    Kind::ALL.into_iter().filter(|kind| *kind != Kind::Repair).for_each(|kind| sim.planner.pause(kind));
+    let mut sim = Sim::new(PlannerConfig { plans_per_round: 2, ..config() }, 1);
+    SchedulerKind::ALL
+        .into_iter()
+        .filter(|kind| *kind != SchedulerKind::Repair)
+        .for_each(|kind| sim.planner.pause(kind));
     sim.add_stores(1..=4);
     let voters = [[1, 2, 3, 4], [2, 3, 1, 4], [3, 1, 2, 4]];
-    sim.add_regions(48, |_, at| (voters[at % 3].to_vec(), 8 << 20, Load::default()));
+    sim.add_regions(48, |_, at| (voters[at % 3].to_vec(), 8 << 20, ReportedLoad::default()));
     sim.run_to_rest(1_000);
     sim.check_replicas(3);
     let held: Vec<usize> = sim.planner.map().stores().map(|store| store.replicas.len()).collect();
@@ -99,10 +106,10 @@ fn surplus_of_a_surge_is_also_dropped_from_the_new_store() {
 
 #[test]
 fn move_fails_if_its_target_is_removed_during_the_copy() {
-    for removal in [Removal::Done, Removal::Pending] {
+    for removal in [StoreRemovalState::Done, StoreRemovalState::Pending] {
         let mut sim = cluster(&[1], 1);
         sim.tick();
-        let plan = Plan::replace(sim.planner.map().region(REGION).unwrap(), StoreId(1), StoreId(2), None);
+        let plan = OperatorPlan::replace(sim.planner.map().region(REGION).unwrap(), StoreId(1), StoreId(2), None);
         let (id, order) = sim.planner.start(plan.unwrap(), sim.now_ms).unwrap();
         sim.at(1, order.unwrap());
         drain(&mut sim, 2, removal);

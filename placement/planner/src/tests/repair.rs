@@ -7,8 +7,8 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 use super::growth::preferred;
 use super::sim::{Faults, config, labels};
 use super::*;
-use crate::namesakes::Namesakes;
-use crate::{By, Config, Kind, Load, Plan, StoreState};
+use crate::replaced_stores::ReplacedStores;
+use crate::{OperatorPlan, PlanOrigin, PlannerConfig, ReportedLoad, SchedulerKind, StoreAvailability};
 
 fn even(stores: u64, regions: usize, seed: u64) -> Sim {
     let mut sim = Sim::new(config(), seed);
@@ -17,7 +17,7 @@ fn even(stores: u64, regions: usize, seed: u64) -> Sim {
     }
     sim.add_regions(regions, |sim, at| {
         let chosen = preferred(sim.planner.map(), RegionId(at as u64 + 1), 3);
-        (chosen.iter().map(|store| store.0).collect(), 16 << 20, Load::default())
+        (chosen.iter().map(|store| store.0).collect(), 16 << 20, ReportedLoad::default())
     });
     sim.run_to_rest(500);
     sim.counts = super::sim::Counts::default();
@@ -34,7 +34,7 @@ fn schedule_rebuilds_the_replicas_of_a_dead_store_and_uses_it_again() {
     }
     assert_eq!(sim.counts.copies, 0, "it may still come back");
     assert_eq!(
-        sim.status(Kind::Repair),
+        sim.status(SchedulerKind::Repair),
         "s2 may still recover: replicas are rebuilt after 30 s without a heartbeat (store-down-seconds-max)"
     );
     sim.run_to_rest(800);
@@ -67,23 +67,27 @@ fn schedule_lets_a_store_be_that_comes_back_in_time() {
 fn schedule_replaces_a_wiped_store_by_the_new_one_that_it_is() {
     let mut sim = even(3, 150, 5);
     sim.kill(1);
-    sim.planner.map_mut().store_mut(StoreId(1)).state = StoreState::Removed;
+    sim.planner.map_mut().store_mut(StoreId(1)).state = StoreAvailability::Removed;
     (0..10).for_each(|_| sim.tick());
     assert_eq!(sim.counts.copies, 0, "no store takes the third replica");
-    assert!(sim.status(Kind::Repair).contains("no store can accept a replica"), "{}", sim.status(Kind::Repair));
+    assert!(
+        sim.status(SchedulerKind::Repair).contains("no store can accept a replica"),
+        "{}",
+        sim.status(SchedulerKind::Repair)
+    );
     sim.add_store(4, labels(&[("zone", "z1".into())]), 1.0);
     sim.run_to_rest(400);
     sim.check_replicas(3);
     assert_eq!(sim.counts.copies, 150);
 }
 
-/// In each pair, the second store is new and has the name of the first. The first stores are silent, or with `back` the second ones.
+/// In each pair, the second store is new and has the name of the first. The first stores are unresponsive, or with `back` the second ones.
 fn stand_in(sim: &mut Sim, pairs: &[(u64, u64)], back: bool) {
     let pairs = || pairs.iter().map(|(old, new)| (StoreId(*old), StoreId(*new)));
     let replaced = if back { pairs().map(|(old, new)| (new, old)).collect() } else { pairs().collect() };
     let stand_ins = pairs().map(|(old, new)| (new, old)).collect();
-    let namesakes = Namesakes { replaced, stand_ins, ..Namesakes::default() };
-    sim.planner.configure(Config { namesakes, ..config() }).unwrap();
+    let replaced_stores = ReplacedStores { replaced, provisional: stand_ins, ..ReplacedStores::default() };
+    sim.planner.configure(PlannerConfig { namesakes: replaced_stores, ..config() }).unwrap();
 }
 
 #[test]
@@ -94,8 +98,11 @@ fn schedule_does_not_wait_for_a_silent_store_whose_name_another_one_has() {
     stand_in(&mut sim, &[(2, 4)], false);
     (0..20).for_each(|_| sim.tick());
     assert_eq!(sim.counts.copies, 60, "long before 30 s are over");
-    let repaired =
-        sim.planner.operators().history().filter(|ended| ended.operator.plan.by == By::Scheduler(Kind::Repair));
+    let repaired = sim
+        .planner
+        .operators()
+        .history()
+        .filter(|ended| ended.operator.plan.by == PlanOrigin::Scheduler(SchedulerKind::Repair));
     let why: BTreeSet<&str> = repaired.map(|ended| ended.operator.plan.why.as_str()).collect();
     assert_eq!(why, BTreeSet::from(["s2 is unresponsive, and s4 has the same name"]));
     sim.run_to_rest(100);
@@ -114,9 +121,13 @@ fn schedule_lets_no_region_depend_on_stores_that_may_vanish_together() {
     stand_in(&mut sim, &[(2, 4), (3, 5)], false);
     (0..60).for_each(|_| sim.tick());
     assert_eq!(sim.counts.copies, 60, "the second store's replicas are not replaced yet");
-    assert!(sim.status(Kind::Repair).contains("would depend on s4, s5"), "{}", sim.status(Kind::Repair));
+    assert!(
+        sim.status(SchedulerKind::Repair).contains("would depend on s4, s5"),
+        "{}",
+        sim.status(SchedulerKind::Repair)
+    );
 
-    // Both old folders are back at the same time.
+    // Both old directories are back at the same time.
     [4, 5].into_iter().for_each(|store| sim.kill(store));
     [2, 3].into_iter().for_each(|store| sim.revive(store));
     assert!(sim.regions.values().all(|news| news.leader.is_valid()), "every region has its quorum");
@@ -185,7 +196,11 @@ fn schedule_leaves_a_region_without_quorum_alone_and_says_so() {
     let without = sim.regions.values().filter(|news| !news.leader.is_valid()).count();
     assert!(without > 0, "some regions have two of three replicas on the dead stores");
     (0..200).for_each(|_| sim.tick());
-    assert!(sim.status(Kind::Repair).contains("has lost its quorum, 1 of 3 voters"), "{}", sim.status(Kind::Repair));
+    assert!(
+        sim.status(SchedulerKind::Repair).contains("has lost its quorum, 1 of 3 voters"),
+        "{}",
+        sim.status(SchedulerKind::Repair)
+    );
     sim.revive(1);
     sim.run_to_rest(600);
     sim.check_replicas(3);
@@ -211,7 +226,7 @@ fn schedule_drains_a_store_to_nothing_with_progress_and_fills_it_again() {
     }
     assert_eq!((last.replicas, last.leaders), (0, 0));
     sim.run_to_rest(300);
-    assert_eq!(sim.status(Kind::Drain), "s4 is empty and can be removed");
+    assert_eq!(sim.status(SchedulerKind::Drain), "s4 is empty and can be removed");
     sim.check_replicas(3);
     sim.planner.map_mut().store_mut(StoreId(4)).draining = false;
     sim.run_to_rest(500);
@@ -223,18 +238,22 @@ fn schedule_drains_a_store_to_nothing_with_progress_and_fills_it_again() {
 fn schedule_removes_the_replica_whose_server_leaves_and_not_one_that_lags_for_a_moment() {
     let mut sim = Sim::new(config(), 1);
     sim.add_stores(1..=3);
-    sim.add_regions(1, |_, _| (vec![1, 2, 3], 16 << 20, Load::default()));
+    sim.add_regions(1, |_, _| (vec![1, 2, 3], 16 << 20, ReportedLoad::default()));
     sim.change(RegionId(1), |news| {
         let lags = news.region.peer_on(StoreId(2)).expect("it has a replica").id;
         news.catching_up.push(PeerId(lags));
     });
     let now_ms = sim.now_ms;
     sim.planner.map_mut().store_mut(StoreId(3)).draining = true;
-    sim.planner.configure(Config { replicas: 2, ..config() }).unwrap();
-    assert_eq!(sim.planner.propose(Kind::Repair, now_ms).plans, [], "no healthy voter goes in favour of it either");
+    sim.planner.configure(PlannerConfig { replicas: 2, ..config() }).unwrap();
+    assert_eq!(
+        sim.planner.propose(SchedulerKind::Repair, now_ms).plans,
+        [],
+        "no healthy voter goes in favour of it either"
+    );
     for (after_ms, goes) in [(11_000, 2), (1_000, 3)] {
-        let proposal = sim.planner.propose(Kind::Repair, now_ms + after_ms);
-        let goes = |plan: &Plan| plan.steps.iter().any(|step| step.demotes(StoreId(goes)));
+        let proposal = sim.planner.propose(SchedulerKind::Repair, now_ms + after_ms);
+        let goes = |plan: &OperatorPlan| plan.steps.iter().any(|step| step.demotes(StoreId(goes)));
         assert!(proposal.plans.len() == 1 && goes(&proposal.plans[0]), "after {after_ms} ms: {proposal:?}");
         sim.change(RegionId(1), |news| news.catching_up.clear());
     }
@@ -245,14 +264,14 @@ fn schedule_removes_the_replica_whose_server_leaves_and_not_one_that_lags_for_a_
 fn schedule_removes_a_replica_that_lags_before_one_that_does_not() {
     let mut sim = Sim::new(config(), 1);
     sim.add_stores(1..=3);
-    sim.add_regions(1, |_, _| (vec![1, 2, 3], 16 << 20, Load::default()));
+    sim.add_regions(1, |_, _| (vec![1, 2, 3], 16 << 20, ReportedLoad::default()));
     sim.change(RegionId(1), |news| {
         let lags = news.region.peer_on(StoreId(3)).expect("it has a replica").id;
         news.catching_up.push(PeerId(lags));
     });
-    sim.planner.configure(Config { replicas: 2, ..config() }).unwrap();
-    let proposal = sim.planner.propose(Kind::Repair, sim.now_ms);
-    let goes = |plan: &Plan| plan.steps.iter().any(|step| step.demotes(StoreId(3)));
+    sim.planner.configure(PlannerConfig { replicas: 2, ..config() }).unwrap();
+    let proposal = sim.planner.propose(SchedulerKind::Repair, sim.now_ms);
+    let goes = |plan: &OperatorPlan| plan.steps.iter().any(|step| step.demotes(StoreId(3)));
     assert!(proposal.plans.len() == 1 && goes(&proposal.plans[0]), "{proposal:?}");
 }
 
@@ -262,7 +281,11 @@ fn schedule_says_why_a_drain_cannot_end() {
     sim.planner.map_mut().store_mut(StoreId(2)).draining = true;
     sim.run_to_rest(200);
     assert!(sim.planner.map().store(StoreId(2)).unwrap().leaders.is_empty());
-    assert!(sim.status(Kind::Drain).contains("no store can accept a replica of"), "{}", sim.status(Kind::Drain));
+    assert!(
+        sim.status(SchedulerKind::Drain).contains("no store can accept a replica of"),
+        "{}",
+        sim.status(SchedulerKind::Drain)
+    );
     assert_eq!(sim.counts.copies, 0);
 }
 
@@ -294,11 +317,11 @@ fn schedule_gives_a_learning_store_every_region_and_no_vote_until_it_is_promoted
     let mut sim = even(3, 200, 9);
     sim.add_store(4, labels(&[]), 1.0);
     sim.planner.map_mut().store_mut(StoreId(4)).draining = true;
-    sim.planner.configure(Config { learning: [StoreId(4)].into(), ..config() }).unwrap();
+    sim.planner.configure(PlannerConfig { learning: [StoreId(4)].into(), ..config() }).unwrap();
     (0..600).for_each(|_| sim.tick());
     assert!(sim.regions.values().all(|news| news.region.peer_on(StoreId(4)).is_some_and(|peer| peer.learner)));
     sim.planner.map_mut().store_mut(StoreId(4)).draining = false;
-    sim.planner.configure(Config { replicas: 4, ..config() }).unwrap();
+    sim.planner.configure(PlannerConfig { replicas: 4, ..config() }).unwrap();
     sim.run_to_rest(800);
     sim.check_replicas(4);
     assert_eq!(sim.counts.copies, 200, "nothing is copied twice");

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use super::sim::config;
 use super::*;
-use crate::{Config, Kind, Load};
+use crate::{PlannerConfig, ReportedLoad, SchedulerKind};
 
 #[test]
 fn the_scripts_say_what_happens() {
@@ -23,7 +23,7 @@ fn the_scripts_say_what_happens() {
 
 /// An empty cluster. In larger ones, a few regions for each store would be too few to be merged.
 fn start() -> Sim {
-    let mut sim = Sim::new(Config { regions_per_store_min: 0, ..config() }, 1);
+    let mut sim = Sim::new(PlannerConfig { regions_per_store_min: 0, ..config() }, 1);
     sim.orders = Some(Vec::new());
     sim
 }
@@ -37,12 +37,12 @@ fn step(sim: &mut Sim, line: &str) -> Vec<String> {
         ["regions", "of", mib, "MiB:", ref places @ ..] => {
             let stores = |place: &str| place.split(',').map(number).collect::<Vec<u64>>();
             let bytes = number(mib) << 20;
-            sim.add_regions(places.len(), |_, at| (stores(places[at]), bytes, Load::default()));
+            sim.add_regions(places.len(), |_, at| (stores(places[at]), bytes, ReportedLoad::default()));
         }
         [store, "dies"] => sim.kill(number(store)),
         [seconds, "s", "pass"] => (0..number(seconds)).for_each(|_| sim.tick()),
         ["what", "about", kind] => {
-            let kind = Kind::named(kind.trim_end_matches('?')).expect("a scheduler");
+            let kind = SchedulerKind::named(kind.trim_end_matches('?')).expect("a scheduler");
             return vec![format!("{kind}: {}", sim.status(kind))];
         }
         _ => panic!("there is no step {line}"),

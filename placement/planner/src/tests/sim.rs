@@ -1,6 +1,6 @@
 //! A cluster as the planner sees it: stores die and come back, and regions carry out orders late, twice or never. It keeps raft's promises:
 //! nothing is decided without a quorum of live voters, only live voters lead, a learner gets a vote only when it has caught up and is
-//! promoted, and orders for another epoch are refused.
+//! promoted, and orders for another epoch are rejected.
 //!
 //! Every change is checked: no store has two peers of a region, and a region that had a quorum of live voters keeps it.
 
@@ -11,15 +11,18 @@ use braid_proto::pb::{Peer, Region, RegionEpoch};
 use braid_scripts::dice::Dice;
 use bytes::Bytes;
 
-use crate::slow::{Measure, Slowness};
-use crate::{Answer, Config, Load, Order, Planner, RegionNews, SplitAt, Step, StoreState, notes};
+use crate::schedulers::slow_stores::{LatencyKind, Slowness};
+use crate::{
+    OperatorOrder, OperatorStep, OrderResponse, Planner, PlannerConfig, ReportedLoad, ReportedRegion, SplitAt,
+    StoreAvailability, handover_notes,
+};
 
 pub const TICK_MS: u64 = 1_000;
 /// The first id that the planner assigns, above all ids that a test starts with.
 const DRIVER_IDS: u64 = 1_000_000;
 
 enum Event {
-    Order(Box<Order>),
+    Order(Box<OperatorOrder>),
     CaughtUp(RegionId, PeerId),
     LeaveJoint(RegionId),
 }
@@ -45,7 +48,7 @@ pub struct Sim {
     pub dice: Dice,
     pub faults: Faults,
     pub counts: Counts,
-    pub regions: BTreeMap<RegionId, RegionNews>,
+    pub regions: BTreeMap<RegionId, ReportedRegion>,
     pub now_ms: u64,
     live: BTreeMap<StoreId, bool>,
     events: BTreeMap<(u64, u64), Event>,
@@ -60,12 +63,12 @@ pub struct Sim {
     /// No store takes over leadership when it is asked to.
     pub refuses_transfers: bool,
     /// What the planner has ordered, if somebody wants to know.
-    pub orders: Option<Vec<Order>>,
+    pub orders: Option<Vec<OperatorOrder>>,
 }
 
 /// Times are short enough for simulated minutes, and limits high enough for thousands of regions.
-pub fn config() -> Config {
-    Config {
+pub fn config() -> PlannerConfig {
+    PlannerConfig {
         store_down_ms_max: 30_000,
         operators_max: 400,
         snapshots_receiving_max: 64,
@@ -78,7 +81,7 @@ pub fn config() -> Config {
         load_settle_ms: 3_000,
         merge_rest_ms: 10_000,
         plans_per_round: 100,
-        ..Config::default()
+        ..PlannerConfig::default()
     }
 }
 
@@ -91,7 +94,7 @@ pub fn key(number: usize) -> Bytes {
 }
 
 impl Sim {
-    pub fn new(config: Config, seed: u64) -> Self {
+    pub fn new(config: PlannerConfig, seed: u64) -> Self {
         let location = ["zone", "rack", "host"].map(str::to_owned).to_vec();
         Self {
             planner: Planner::new(config, location).unwrap(),
@@ -124,7 +127,11 @@ impl Sim {
     }
 
     /// Adds regions from `key(0)` on. `place` returns the stores, bytes and load of each, and the first of its stores leads it.
-    pub fn add_regions(&mut self, count: usize, mut place: impl FnMut(&mut Self, usize) -> (Vec<u64>, u64, Load)) {
+    pub fn add_regions(
+        &mut self,
+        count: usize,
+        mut place: impl FnMut(&mut Self, usize) -> (Vec<u64>, u64, ReportedLoad),
+    ) {
         for number in 0..count {
             let (stores, bytes, load) = place(self, number);
             let id = number as u64 + 1;
@@ -132,13 +139,13 @@ impl Sim {
             let peers: Vec<Peer> = stores.iter().enumerate().map(peer).collect();
             let end = if number + 1 == count { Bytes::new() } else { key(number + 1) };
             let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
-            let news = RegionNews {
+            let news = ReportedRegion {
                 leader: PeerId(peers[0].id),
                 region: Region { id, start: key(number), end, epoch, peers },
                 bytes,
                 keys: bytes / 1_024,
                 load,
-                ..RegionNews::default()
+                ..ReportedRegion::default()
             };
             self.regions.insert(RegionId(id), news.clone());
             self.report(news);
@@ -156,25 +163,25 @@ impl Sim {
             let known = map.store_mut(store.id);
             (known.pace, known.state, known.draining) = (store.pace, store.state, store.draining);
         }
-        self.regions.values().for_each(|news| _ = map.take(news.clone(), self.now_ms));
-        notes::write(&last).iter().for_each(|note| notes::read(map, note, self.now_ms).unwrap());
+        self.regions.values().for_each(|news| _ = map.on_leader_report(news.clone(), self.now_ms));
+        handover_notes::write(&last).iter().for_each(|note| handover_notes::read(map, note, self.now_ms).unwrap());
     }
 
     pub fn kill(&mut self, store: u64) {
         self.live.insert(StoreId(store), false);
-        self.planner.map_mut().store_mut(StoreId(store)).state = StoreState::Down { since_ms: self.now_ms };
+        self.planner.map_mut().store_mut(StoreId(store)).state = StoreAvailability::Down { since_ms: self.now_ms };
         self.elect_all();
     }
 
     pub fn revive(&mut self, store: u64) {
         self.live.insert(StoreId(store), true);
-        self.planner.map_mut().store_mut(StoreId(store)).state = StoreState::Up;
+        self.planner.map_mut().store_mut(StoreId(store)).state = StoreAvailability::Up;
         self.elect_all();
     }
 
     /// Lets only this store count as slow, until the next tick.
     pub fn count_as_slow(&mut self, store: u64) {
-        let slowness = Slowness { measure: Measure::Disk, cause: Measure::Disk, ms: 200, usual_ms: 2 };
+        let slowness = Slowness { measure: LatencyKind::Disk, cause: LatencyKind::Disk, ms: 200, usual_ms: 2 };
         self.planner.map_mut().set_slow(&BTreeMap::from([(StoreId(store), slowness)]));
     }
 
@@ -221,7 +228,7 @@ impl Sim {
     }
 
     /// Changes a region, and reports it.
-    pub fn change(&mut self, id: RegionId, change: impl FnOnce(&mut RegionNews)) {
+    pub fn change(&mut self, id: RegionId, change: impl FnOnce(&mut ReportedRegion)) {
         let Some(mut news) = self.regions.get(&id).cloned() else { return };
         let had_quorum = self.has_quorum(&news.region);
         change(&mut news);
@@ -235,8 +242,8 @@ impl Sim {
         self.report(news);
     }
 
-    fn report(&mut self, news: RegionNews) {
-        if let Some(order) = self.planner.report(news, self.now_ms) {
+    fn report(&mut self, news: ReportedRegion) {
+        if let Some(order) = self.planner.on_region_report(news, self.now_ms) {
             self.send(order);
         }
     }
@@ -254,7 +261,7 @@ impl Sim {
     }
 
     /// Sets the leader, and the peers that do not respond.
-    fn elect(&self, news: &mut RegionNews) {
+    fn elect(&self, news: &mut ReportedRegion) {
         let dead = |peer: &&Peer| !self.is_live(peer.store_id);
         news.down = news.region.peers.iter().filter(dead).map(|peer| PeerId(peer.id)).collect();
         let leads = |peer: &Peer| !peer.learner && self.is_live(peer.store_id);
@@ -272,7 +279,7 @@ impl Sim {
         live > voters.count() / 2
     }
 
-    pub fn at(&mut self, after_ms: u64, event_of: Order) {
+    pub fn at(&mut self, after_ms: u64, event_of: OperatorOrder) {
         self.push(after_ms, Event::Order(Box::new(event_of)));
     }
 
@@ -281,7 +288,7 @@ impl Sim {
         self.events.insert((self.now_ms + after_ms, self.events_made), event);
     }
 
-    fn send(&mut self, order: Order) {
+    fn send(&mut self, order: OperatorOrder) {
         if let Some(orders) = &mut self.orders {
             orders.push(order.clone());
         }
@@ -289,7 +296,7 @@ impl Sim {
             return;
         }
         if self.dice.one_in(self.faults.order_refused) {
-            self.planner.answered(&order, Answer::Never("the store refuses".to_owned()), self.now_ms);
+            self.planner.on_order_response(&order, OrderResponse::Never("the store refuses".to_owned()), self.now_ms);
             return;
         }
         let after = 10 + self.dice.roll(400) as u64;
@@ -301,7 +308,7 @@ impl Sim {
         self.at(after, order);
     }
 
-    fn carry_out(&mut self, order: Order) {
+    fn carry_out(&mut self, order: OperatorOrder) {
         let id = order.region.region_id();
         let Some(news) = self.regions.get(&id).cloned() else { return };
         let leads = news.region.peer(news.leader).map(|peer| StoreId(peer.store_id)) == Some(order.leader);
@@ -309,7 +316,7 @@ impl Sim {
             return;
         }
         match order.step {
-            Step::AddLearner { store, peer } => {
+            OperatorStep::AddLearner { store, peer } => {
                 self.counts.copies += 1;
                 self.change(id, |news| {
                     news.region.peers.push(Peer::learner(peer.0, store.0));
@@ -322,7 +329,7 @@ impl Sim {
                     self.push(after, Event::CaughtUp(id, peer));
                 }
             }
-            Step::ChangePeers { promote, demote } => {
+            OperatorStep::ChangePeers { promote, demote } => {
                 let leader = news.region.peer(news.leader).map(|peer| StoreId(peer.store_id));
                 assert!(!demote.iter().any(|store| leader == Some(*store)), "the leader was to lose its vote");
                 let joint = self.dice.one_in(2);
@@ -339,16 +346,20 @@ impl Sim {
                     self.push(300, Event::LeaveJoint(id));
                 }
             }
-            Step::RemovePeer { store } => self.change(id, |news| {
+            OperatorStep::RemovePeer { store } => self.change(id, |news| {
                 let peer = news.region.peer_on(store).expect("the region has a peer there at this epoch");
                 assert!(peer.learner, "a voter was to be removed: {:?}", news.region);
                 news.region.peers.retain(|peer| peer.store_id != store.0);
                 conf_changed(news, 1);
             }),
-            Step::TransferLeader { .. } if self.refuses_transfers => {
-                self.planner.answered(&order, Answer::NotTaken("the target lags".to_owned()), self.now_ms);
+            OperatorStep::TransferLeader { .. } if self.refuses_transfers => {
+                self.planner.on_order_response(
+                    &order,
+                    OrderResponse::TransferFailed("the target lags".to_owned()),
+                    self.now_ms,
+                );
             }
-            Step::TransferLeader { store } => {
+            OperatorStep::TransferLeader { store } => {
                 self.counts.transfers += 1;
                 let peer =
                     news.region.peer_on(store).filter(|peer| !peer.learner && self.is_live(store.0)).map(|p| p.id);
@@ -356,11 +367,15 @@ impl Sim {
                     self.change(id, |news| news.leader = PeerId(peer));
                 }
             }
-            Step::Split { at: SplitAt::Load, .. } if self.one_key_each => {
-                self.planner.answered(&order, Answer::Never("all load is on one key".to_owned()), self.now_ms);
+            OperatorStep::Split { at: SplitAt::Load, .. } if self.one_key_each => {
+                self.planner.on_order_response(
+                    &order,
+                    OrderResponse::Never("all load is on one key".to_owned()),
+                    self.now_ms,
+                );
             }
-            Step::Split { at, child, child_peers } => self.split(id, &at, child, &child_peers),
-            Step::Merge { target } => self.merge(id, target, order.target.expect("a merge names its target")),
+            OperatorStep::Split { at, child, child_peers } => self.split(id, &at, child, &child_peers),
+            OperatorStep::Merge { target } => self.merge(id, target, order.target.expect("a merge names its target")),
         }
     }
 
@@ -403,7 +418,7 @@ impl Sim {
             return;
         }
         let stores =
-            |news: &RegionNews| news.region.peers.iter().map(|p| (p.store_id, p.learner)).collect::<BTreeSet<_>>();
+            |news: &ReportedRegion| news.region.peers.iter().map(|p| (p.store_id, p.learner)).collect::<BTreeSet<_>>();
         assert_eq!(stores(&from), stores(&into), "a merge of regions on different stores");
         self.counts.merges += 1;
         self.regions.remove(&source);
@@ -432,7 +447,7 @@ impl Sim {
         assert!(by_start.windows(2).all(|pair| pair[0].end == pair[1].start), "a gap or an overlap");
         assert_eq!(self.planner.map().regions().len(), self.regions.len());
         for (id, news) in &self.regions {
-            assert_eq!(self.planner.map().region(*id).map(|region| &region.news), Some(news));
+            assert_eq!(self.planner.map().region(*id).map(|region| &region.reported), Some(news));
         }
     }
 
@@ -447,23 +462,23 @@ impl Sim {
         }
     }
 
-    pub fn status(&self, kind: crate::Kind) -> String {
+    pub fn status(&self, kind: crate::SchedulerKind) -> String {
         self.planner.statuses().find(|(other, _)| *other == kind).map(|(_, status)| status.text).unwrap()
     }
 }
 
-fn conf_changed(news: &mut RegionNews, by: u64) {
+fn conf_changed(news: &mut ReportedRegion, by: u64) {
     let epoch = news.region.epoch.as_mut().unwrap();
     epoch.conf_ver += by;
 }
 
-fn version_changed(news: &mut RegionNews, by: u64) {
+fn version_changed(news: &mut ReportedRegion, by: u64) {
     let epoch = news.region.epoch.as_mut().unwrap();
     epoch.version += by;
 }
 
 /// Halves everything that is counted. The left half gets the remainder.
-fn halve(news: &mut RegionNews, left: bool) {
+fn halve(news: &mut ReportedRegion, left: bool) {
     let half = |amount: &mut u64| *amount = if left { *amount - *amount / 2 } else { *amount / 2 };
     half(&mut news.bytes);
     half(&mut news.keys);

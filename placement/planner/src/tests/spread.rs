@@ -6,7 +6,7 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::StorePace;
 
 use super::sim::{Sim, labels};
-use crate::{Config, Kind, Load};
+use crate::{PlannerConfig, ReportedLoad, SchedulerKind};
 
 /// A region's share of the puts is its share of these bytes.
 const BYTES: u64 = 64 << 20;
@@ -35,11 +35,11 @@ struct Model {
 
 impl Model {
     fn new(seed: u64, stores: u64, leader_cost: f64) -> Self {
-        let mut sim = Sim::new(Config::default(), seed);
+        let mut sim = Sim::new(PlannerConfig::default(), seed);
         sim.copy_ms_per_mib = 300;
         sim.uneven_percent = 12;
         sim.add_stores(1..=stores);
-        sim.add_regions(1, |_, _| (vec![1, 2, 3], BYTES, Load::default()));
+        sim.add_regions(1, |_, _| (vec![1, 2, 3], BYTES, ReportedLoad::default()));
         let (places, left, puts_max) = (BTreeSet::new(), BTreeSet::new(), f64::INFINITY);
         Self {
             sim,
@@ -70,7 +70,8 @@ impl Model {
 
     fn is_balanced(&self) -> bool {
         let (planner, now_ms) = (&self.sim.planner, self.sim.now_ms);
-        let wants = [Kind::Hot, Kind::Leaders].iter().any(|kind| planner.propose(*kind, now_ms).wants());
+        let wants =
+            [SchedulerKind::Hot, SchedulerKind::Leaders].iter().any(|kind| planner.propose(*kind, now_ms).has_work());
         assert_eq!(planner.load_left(now_ms).moves > 0, wants);
         !wants && planner.operators().active().len() == 0
     }
@@ -81,7 +82,7 @@ impl Model {
             self.second();
             self.is_balanced()
         });
-        assert!(settles, "{:?}; {}", self.sim.counts, self.sim.status(Kind::Hot));
+        assert!(settles, "{:?}; {}", self.sim.counts, self.sim.status(SchedulerKind::Hot));
         let counts = self.sim.counts;
         self.run(150);
         assert_eq!((self.sim.counts, self.undone), (counts, 0));
@@ -135,7 +136,7 @@ impl Model {
         for id in sim.regions.keys().copied().collect::<Vec<RegionId>>() {
             let noise = 0.96 + sim.dice.roll(9) as f64 / 100.0;
             let ops = (noise * swing(id.0 % 5) * puts * sim.regions[&id].bytes as f64 / BYTES as f64) as u64;
-            sim.change(id, |news| news.load = Load { ops, written: ops * put_bytes });
+            sim.change(id, |news| news.load = ReportedLoad { ops, written: ops * put_bytes });
         }
         sim.tick();
         puts * (self.leader_cost + 2.0) / costs.keys().map(|store| capacity(*store)).sum::<f64>()
@@ -143,15 +144,15 @@ impl Model {
 
     fn must_reach(&mut self, share: f64, seconds: usize) {
         let reached = self.run(seconds);
-        let (counts, status) = (self.sim.counts, self.sim.status(Kind::Hot));
+        let (counts, status) = (self.sim.counts, self.sim.status(SchedulerKind::Hot));
         assert!(reached >= share, "{reached:.2} with leaders at {}: {counts:?}; {status}", self.leader_cost);
     }
 
     fn must_rest(&mut self) {
-        let before = self.sim.planner.operators().tally().done();
+        let before = self.sim.planner.operators().stats().done();
         self.run(120);
-        let more = self.sim.planner.operators().tally().done() - before;
-        assert!(more <= 6, "{more} more operators: {}", self.sim.status(Kind::Hot));
+        let more = self.sim.planner.operators().stats().done() - before;
+        assert!(more <= 6, "{more} more operators: {}", self.sim.status(SchedulerKind::Hot));
     }
 }
 
@@ -179,14 +180,18 @@ fn new_stores_relieve_first_and_no_move_is_undone() {
         let began_ms = model.sim.now_ms;
         while (4..=6).all(|store| model.led(store) == 0) {
             model.second();
-            assert!(!model.is_balanced() && model.sim.now_ms <= began_ms + 22_000, "{}", model.sim.status(Kind::Hot));
+            assert!(
+                !model.is_balanced() && model.sim.now_ms <= began_ms + 22_000,
+                "{}",
+                model.sim.status(SchedulerKind::Hot)
+            );
             assert_eq!((model.led(2), model.led(3)), (0, 0));
         }
         assert!(model.sim.counts.copies <= 2, "{:?}", model.sim.counts);
         let left = model.sim.planner.load_left(model.sim.now_ms);
         assert!(left.moves >= 2 && (BYTES / 4..=2 * BYTES).contains(&left.bytes), "{left:?}");
         model.settle(180);
-        let (counts, copied) = (model.sim.counts, model.sim.planner.operators().tally().copied_bytes);
+        let (counts, copied) = (model.sim.counts, model.sim.planner.operators().stats().copied_bytes);
         // An even balance of bytes would copy as much.
         assert!(counts.splits < 8 && copied <= 3 * BYTES / 2, "{counts:?}, {copied} bytes");
     }
@@ -199,7 +204,7 @@ fn a_new_leader_of_placement_goes_on_where_the_last_one_was() {
         model.run(after_seconds);
         model.sim.change_leader();
         model.settle(180);
-        assert!(model.sim.planner.map().stores().all(|store| store.strain.usage < 60.0), "seed {seed}");
+        assert!(model.sim.planner.map().stores().all(|store| store.utilisation.usage < 60.0), "seed {seed}");
         let counts = model.sim.counts;
         // The stores are calm now, and uneven in bytes and leaders.
         model.sim.change_leader();
@@ -216,7 +221,7 @@ fn a_load_that_swings_moves_nothing_back_and_forth() {
     model.must_rest();
     model.must_rest();
     assert!(model.sim.counts.copies < 60, "{:?}", model.sim.counts);
-    assert!(model.sim.planner.map().stores().all(|store| store.strain.strength > 0.99));
+    assert!(model.sim.planner.map().stores().all(|store| store.utilisation.strength > 0.99));
 }
 
 #[test]
@@ -247,7 +252,7 @@ fn a_restarted_store_soon_leads_again() {
         });
     }
     model.must_reach(0.8, 30);
-    assert!(model.led(restarted.id.0) > 0, "{}", model.sim.status(Kind::Hot));
+    assert!(model.led(restarted.id.0) > 0, "{}", model.sim.status(SchedulerKind::Hot));
 }
 
 #[test]
@@ -281,7 +286,7 @@ fn the_only_region_is_split_by_its_operations_if_there_are_stores_without_it() {
     let leading = |stores| {
         let mut sim = Sim::new(super::sim::config(), 1);
         sim.add_stores(1..=stores);
-        sim.add_regions(1, |_, _| (vec![1, 2, 3], BYTES, Load { ops: 22_500, written: 0 }));
+        sim.add_regions(1, |_, _| (vec![1, 2, 3], BYTES, ReportedLoad { ops: 22_500, written: 0 }));
         sim.run_to_rest(300);
         sim.planner.map().stores().filter(|store| store.held.ops > 0).count()
     };

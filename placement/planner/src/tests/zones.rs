@@ -4,15 +4,15 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::StoreStats;
 
 use super::sim::{Sim, config, labels};
-use crate::zones::EVICT_LABEL;
-use crate::{Config, Kind, Load};
+use crate::schedulers::leader_zones::EVICT_LABEL;
+use crate::{PlannerConfig, ReportedLoad, SchedulerKind};
 
 /// One store in each of the zones 1, 2 and 3. The last one leads everything.
 fn cluster(zones: &[&str]) -> Sim {
     let leader_zones = zones.iter().map(|zone| (*zone).to_owned()).collect();
-    let mut sim = Sim::new(Config { leader_zones, ..config() }, 1);
+    let mut sim = Sim::new(PlannerConfig { leader_zones, ..config() }, 1);
     (1..=3).for_each(|id| sim.add_store(id, labels(&[("zone", id.to_string())]), 1.0));
-    sim.add_regions(12, |_, _| (vec![3, 2, 1], 20 << 20, Load::default()));
+    sim.add_regions(12, |_, _| (vec![3, 2, 1], 20 << 20, ReportedLoad::default()));
     sim
 }
 
@@ -43,7 +43,7 @@ fn an_eviction_outranks_the_zone_and_leaders_stay_if_all_stores_evict() {
         sim.add_store(id, evicts, 1.0);
         assert_eq!(led(&mut sim), expected);
     }
-    assert!(sim.planner.propose(Kind::Zones, sim.now_ms).stays);
-    sim.planner.pause(Kind::Zones);
+    assert!(sim.planner.propose(SchedulerKind::Zones, sim.now_ms).stays);
+    sim.planner.pause(SchedulerKind::Zones);
     assert_eq!(led(&mut sim), [4, 4, 4]);
 }

@@ -142,7 +142,7 @@ async fn a_cluster_of_five_does_not_wait_for_ever_for_those_that_do_not_come() {
     let mut group = Group::start_with(1, |config, tuning| {
         config.replicas = 5;
         tuning.setup = |setup| {
-            setup.paused = Kind::ALL.map(|kind| kind.name().to_owned()).to_vec();
+            setup.paused = SchedulerKind::ALL.map(|kind| kind.name().to_owned()).to_vec();
             setup.stores_wait_max = Duration::ZERO;
         };
     })

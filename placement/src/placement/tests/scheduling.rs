@@ -29,7 +29,7 @@ pub fn lively(setup: &mut DispatchConfig) {
 /// The same, but with all schedulers paused.
 pub fn paused(setup: &mut DispatchConfig) {
     lively(setup);
-    setup.paused = Kind::ALL.map(|kind| kind.name().to_owned()).to_vec();
+    setup.paused = SchedulerKind::ALL.map(|kind| kind.name().to_owned()).to_vec();
 }
 
 impl World {
@@ -349,8 +349,9 @@ async fn a_leader_that_an_administrator_has_placed_stays_when_placement_has_anot
     world.group.kill(first).await;
     world.until_ready().await;
     let shared = Arc::clone(&world.group.leader().await.shared);
-    let notes =
-        braid_planner::notes::write(shared.leader_cache(shared.leader_term().expect("it leads")).dispatch.planner());
+    let notes = braid_planner::handover_notes::write(
+        shared.leader_cache(shared.leader_term().expect("it leads")).dispatch.planner(),
+    );
     assert_eq!(Vec::from_iter(notes), [format!("note leader {region_id} {to_store}")]);
     world.group.stop_all().await;
 }

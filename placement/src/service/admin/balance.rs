@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use braid_planner::map::REGION_BYTES_MIN;
-use braid_planner::{By, Kind, Operator, Planner, StoreState, StoreView, room};
+use braid_planner::schedulers::low_space;
+use braid_planner::{Operator, PlanOrigin, Planner, SchedulerKind, StoreAvailability, StoreView};
 use braid_proto::pb::BalanceResponse;
 
 use super::texts;
@@ -14,7 +15,14 @@ use crate::liveness::DISCONNECTED;
 const NAMED_MAX: usize = 5;
 
 /// Schedulers that find out only as they go how much they will copy. While one of them is at work, no time is known.
-const OPEN_ENDED: [Kind; 6] = [Kind::Hot, Kind::Labels, Kind::Scatter, Kind::Merge, Kind::MergeEmpty, Kind::Teams];
+const OPEN_ENDED: [SchedulerKind; 6] = [
+    SchedulerKind::Hot,
+    SchedulerKind::Labels,
+    SchedulerKind::Scatter,
+    SchedulerKind::Merge,
+    SchedulerKind::MergeEmpty,
+    SchedulerKind::Teams,
+];
 
 /// How much a store has of something, and its weight for that.
 type Amount = fn(&StoreView) -> (u64, f64);
@@ -28,15 +36,16 @@ pub fn balance(dispatch: &OperatorDispatcher, defaults_paused: &[String]) -> Bal
     let mut moves = operators.active().len() > 0;
     // Administrators see such a store as up from its registration on, but schedulers use it only after its first heartbeat.
     let starting = map.stores().find(|store| {
-        matches!(store.state, StoreState::Disconnected { .. }) && u128::from(store.silent_ms) < DISCONNECTED.as_millis()
+        matches!(store.state, StoreAvailability::Disconnected { .. })
+            && u128::from(store.unresponsive_ms) < DISCONNECTED.as_millis()
     });
     waits_for.extend(starting.map(|store| format!("{} has not sent its first heartbeat yet", store.title())));
-    for kind in Kind::ALL {
+    for kind in SchedulerKind::ALL {
         let proposal = planner.propose(kind, now_ms);
         if proposal.stays {
             stays.push(format!("{kind}: {}", proposal.message));
         }
-        if !proposal.wants() {
+        if !proposal.has_work() {
             continue;
         }
         if planner.is_paused(kind) {
@@ -48,7 +57,7 @@ pub fn balance(dispatch: &OperatorDispatcher, defaults_paused: &[String]) -> Bal
             waits_for.push(paused);
         } else if proposal.plans.is_empty() {
             waits_for.push(format!("{kind}: {}", proposal.message));
-        } else if let Some(why) = planner.refuses(&proposal.plans) {
+        } else if let Some(why) = planner.rejection_reason(&proposal.plans) {
             waits_for.push(format!("{kind}: {}, waiting: {why}", proposal.message));
         }
         wanted.insert(kind);
@@ -64,21 +73,24 @@ pub fn balance(dispatch: &OperatorDispatcher, defaults_paused: &[String]) -> Bal
         false => 0,
     };
     let bytes_to_move =
-        beyond(Kind::Replicas, |store| (store.planned.bytes, store.data_weight), config.balance_tolerance);
-    let excess: u64 = map.in_service().filter(|_| wanted.contains(&Kind::Room)).map(room::excess).sum();
-    let leaders_to_move = beyond(Kind::Leaders, |store| (store.planned.leaders, store.weight), config.leader_tolerance);
+        beyond(SchedulerKind::Replicas, |store| (store.planned.bytes, store.data_weight), config.balance_tolerance);
+    let excess: u64 = map.in_service().filter(|_| wanted.contains(&SchedulerKind::Room)).map(low_space::excess).sum();
+    let leaders_to_move =
+        beyond(SchedulerKind::Leaders, |store| (store.planned.leaders, store.weight), config.leader_tolerance);
     let bytes_to_move = bytes_to_move.max(excess);
     let (copies, bytes) = copies_left(planner, bytes_to_move, now_ms);
     let load = planner.load_left(now_ms);
     let bytes_left = bytes + load.bytes + map.stores().map(|store| store.receiving_bytes).sum::<u64>();
-    let misplaced = map.stores().filter(|store| store.aversion.is_some() && wanted.contains(&Kind::Zones));
+    let misplaced =
+        map.stores().filter(|store| store.leader_exclusion.is_some() && wanted.contains(&SchedulerKind::Zones));
     let misplaced: u64 = misplaced.map(|store| store.planned.leaders).sum();
     let leaders_to_move = leaders_to_move.max(misplaced);
     let not_begun = (copies + load.moves + misplaced).max((!wanted.is_empty()).into());
-    let is_at_work =
-        |kind: &Kind| wanted.contains(kind) || operators.active().any(|one| one.plan.by == By::Scheduler(*kind));
+    let is_at_work = |kind: &SchedulerKind| {
+        wanted.contains(kind) || operators.active().any(|one| one.plan.by == PlanOrigin::Scheduler(*kind))
+    };
     let has_time = moves && !OPEN_ENDED.iter().any(is_at_work);
-    let rests = wanted.is_empty() && draining == 0 && map.wishes.is_empty() && replicas_to_repair == 0;
+    let rests = wanted.is_empty() && draining == 0 && map.scatter.is_empty() && replicas_to_repair == 0;
     BalanceResponse {
         header: None,
         balanced: dispatch.complete_map().is_ok() && count == 0 && rests && starting.is_none(),
@@ -86,8 +98,8 @@ pub fn balance(dispatch: &OperatorDispatcher, defaults_paused: &[String]) -> Bal
         leaders_to_move: leaders_to_move as u32,
         replicas_to_repair: replicas_to_repair as u32,
         operators: count as u32,
-        operators_done: operators.tally().done(),
-        bytes_moved: operators.tally().copied_bytes,
+        operators_done: operators.stats().done(),
+        bytes_moved: operators.stats().copied_bytes,
         waits_for,
         stays,
         seconds_left: planner.seconds_for(bytes_left, now_ms).filter(|_| has_time).unwrap_or(0),
@@ -105,7 +117,7 @@ fn copies_left(planner: &Planner, bytes_to_move: u64, now_ms: u64) -> (u64, u64)
         (total(|store| store.held.bytes) / total(|store| store.held.replicas).max(1)).max(REGION_BYTES_MIN);
     let wanted = (map.regions().len() * config.replicas) as u64;
     let lacking = wanted.saturating_sub(total(|store| store.planned.replicas));
-    let leaving = map.stores().filter(|store| store.draining || config.gives_up(store, now_ms));
+    let leaving = map.stores().filter(|store| store.draining || config.should_replace_store(store, now_ms));
     let (copies, bytes) = leaving.fold((lacking, lacking * mean_bytes), |(copies, bytes), store| {
         (copies + store.planned.replicas, bytes + store.planned.bytes)
     });
@@ -146,9 +158,9 @@ fn replicas_to_repair(dispatch: &OperatorDispatcher, now_ms: u64) -> usize {
     let (map, config) = (planner.map(), planner.config());
     let off: usize =
         map.index().by_voters.iter().map(|(voters, regions)| voters.abs_diff(config.replicas) * regions.len()).sum();
-    let lost = map.stores().filter(|store| config.gives_up(store, now_ms));
+    let lost = map.stores().filter(|store| config.should_replace_store(store, now_ms));
     let lost: usize = lost.map(|store| store.replicas.len()).sum();
-    let unwell = map.index().unwell.iter().filter_map(|id| map.region(*id));
+    let unwell = map.index().unhealthy.iter().filter_map(|id| map.region(*id));
     let learners = unwell.filter(|region| region.goal.is_none() && region.peers().iter().any(|peer| peer.learner));
     off.saturating_sub(planner.operators().with_extra_voters(map, config.replicas)) + lost + learners.count()
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use braid_insight::calls::HighFailureRate;
-use braid_planner::{RegionMap, RegionView, Settings, StoreState, StoreView};
+use braid_planner::{RegionMap, RegionView, SchedulerSettings, StoreAvailability, StoreView};
 use braid_proto::election_timing;
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::{HealthFinding, HealthResponse, MemberState, Peer};
@@ -176,7 +176,7 @@ impl ClusterView<'_> {
 
     /// Whether a peer responds, as far as nobody has reported otherwise.
     fn responds(&self, region: &RegionView, peer: &Peer) -> bool {
-        !self.is_unresponsive(StoreId(peer.store_id)) && !region.news.down.contains(&PeerId(peer.id))
+        !self.is_unresponsive(StoreId(peer.store_id)) && !region.reported.down.contains(&PeerId(peer.id))
     }
 
     /// Whether a store is in the process of a member: they share an address.
@@ -186,7 +186,8 @@ impl ClusterView<'_> {
 
     /// The stores in the process of a member. There are two if it has lost its directory.
     fn colocated(&self, member: &MemberState) -> Vec<&StoreView> {
-        let there = |store: &&StoreView| store.state != StoreState::Removed && self.is_colocated(store.id, member);
+        let there =
+            |store: &&StoreView| store.state != StoreAvailability::Removed && self.is_colocated(store.id, member);
         self.map().stores().filter(there).collect()
     }
 
@@ -203,7 +204,7 @@ impl ClusterView<'_> {
         self.leader_cache.map()
     }
 
-    fn settings(&self) -> &Settings {
+    fn settings(&self) -> &SchedulerSettings {
         self.dispatch().settings()
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_planner::{By, Kind, OperatorId, Plan, Priority, RegionView, Scattered};
+use braid_planner::{OperatorId, OperatorPlan, PlanOrigin, PlanPriority, RegionView, ScatterOutcome, SchedulerKind};
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
@@ -43,12 +43,12 @@ pub fn list(shared: &PlacementContext, term: Term, request: &RegionListRequest) 
     let silent: BTreeSet<StoreId> =
         leader_cache.map().stores().map(|store| store.id).filter(|id| !leader_cache.liveness.is_up(*id, now)).collect();
     let lags = |known: &RegionView| {
-        !known.news.down.is_empty()
-            || !known.news.catching_up.is_empty()
+        !known.reported.down.is_empty()
+            || !known.reported.catching_up.is_empty()
             || known.peers().iter().any(|peer| silent.contains(&StoreId(peer.store_id)))
     };
     let range = KeyRange { start: request.start.clone(), end: request.end.clone() };
-    let wanted = leader_cache.map().overlapping(&range).filter(|known| here(&known.news.region));
+    let wanted = leader_cache.map().overlapping(&range).filter(|known| here(&known.reported.region));
     wanted
         .filter(|known| !request.lagging || lags(known))
         .take(limit)
@@ -99,14 +99,18 @@ pub async fn plan(
 async fn caught_up(shared: &PlacementContext, term: Term, regions: &[RegionId]) {
     let deadline = Instant::now() + ANSWERS;
     let lags = |leader_cache: &LeaderCache, id| {
-        leader_cache.map().region(id).is_some_and(|known| !known.news.catching_up.is_empty())
+        leader_cache.map().region(id).is_some_and(|known| !known.reported.catching_up.is_empty())
     };
     while regions.iter().any(|id| lags(&shared.leader_cache(term), *id)) && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn begin(shared: &PlacementContext, leader_cache: &mut LeaderCache, plan: Plan) -> Result<OperatorState, AdminFailure> {
+fn begin(
+    shared: &PlacementContext,
+    leader_cache: &mut LeaderCache,
+    plan: OperatorPlan,
+) -> Result<OperatorState, AdminFailure> {
     let id = start(shared, leader_cache, plan)?;
     let (operators, now_ms) = (leader_cache.dispatch.planner().operators(), leader_cache.dispatch.now_ms());
     let running = operators.under_way(id).map(|operator| texts::running(operator, now_ms));
@@ -115,11 +119,15 @@ fn begin(shared: &PlacementContext, leader_cache: &mut LeaderCache, plan: Plan) 
 }
 
 /// Starts an operator for an administrator's plan, if there is no other one on the region.
-fn start(shared: &PlacementContext, leader_cache: &mut LeaderCache, plan: Plan) -> Result<OperatorId, AdminFailure> {
+fn start(
+    shared: &PlacementContext,
+    leader_cache: &mut LeaderCache,
+    plan: OperatorPlan,
+) -> Result<OperatorId, AdminFailure> {
     if let Some(busy) = leader_cache.dispatch.planner().operators().busy(plan.region) {
         return Err(busy);
     }
-    let plan = plan.because(By::Admin, Priority::Admin, "requested by an administrator".to_owned());
+    let plan = plan.with_reason(PlanOrigin::Admin, PlanPriority::Admin, "requested by an administrator".to_owned());
     let id = leader_cache.dispatch.start(plan)?;
     shared.work.notify_one();
     Ok(id)
@@ -134,7 +142,7 @@ fn region(leader_cache: &LeaderCache, id: RegionId) -> Result<&RegionView, Admin
 }
 
 fn holds(region: &RegionView, store: StoreId) -> Result<(), AdminFailure> {
-    match region.news.region.peer_on(store) {
+    match region.reported.region.peer_on(store) {
         Some(_) => Ok(()),
         None => Err(format!(
             "{store} holds no peer of {}: its peers are on {}",
@@ -157,12 +165,12 @@ fn check_accepts_peer(
     if let Some(why) = record.removed {
         return Err(format!("{id} has been removed: {why}"));
     }
-    if region.news.region.peer_on(id).is_some() {
+    if region.reported.region.peer_on(id).is_some() {
         return Err(format!("{id} already holds a peer of {}", region.id()));
     }
     let planner = leader_cache.dispatch.planner();
     let store = planner.map().store(id).ok_or_else(|| format!("{id} has only just joined; {TOO_EARLY}"))?;
-    braid_planner::choose::accepts(store, region.news.bytes, planner.config())
+    braid_planner::select_store::accepts(store, region.reported.bytes, planner.config())
 }
 
 fn add(
@@ -170,22 +178,26 @@ fn add(
     leader_cache: &LeaderCache,
     id: RegionId,
     store: StoreId,
-) -> Result<Plan, AdminFailure> {
+) -> Result<OperatorPlan, AdminFailure> {
     let region = region(leader_cache, id)?;
     check_accepts_peer(shared, leader_cache, region, store)?;
     let planner = leader_cache.dispatch.planner();
     let replicas = planner.config().replicas;
-    if region.voters().count() >= replicas && !planner.is_paused(Kind::Repair) {
+    if region.voters().count() >= replicas && !planner.is_paused(SchedulerKind::Repair) {
         return Err(format!(
             "{id} has its {replicas} replicas, and the repair scheduler would remove an extra one: move a peer instead, set `replicas` \
              higher, or pause repair"
         ));
     }
     let stores: Vec<StoreId> = region.voter_stores().into_iter().chain([store]).collect();
-    Plan::towards(region, &stores, None).ok_or_else(|| format!("{id} is already on {store}"))
+    OperatorPlan::towards(region, &stores, None).ok_or_else(|| format!("{id} is already on {store}"))
 }
 
-fn move_peer(shared: &PlacementContext, leader_cache: &LeaderCache, wanted: &MovePeer) -> Result<Plan, AdminFailure> {
+fn move_peer(
+    shared: &PlacementContext,
+    leader_cache: &LeaderCache,
+    wanted: &MovePeer,
+) -> Result<OperatorPlan, AdminFailure> {
     let (from, to) = (StoreId(wanted.from_store), StoreId(wanted.to_store));
     let region = region(leader_cache, RegionId(wanted.region_id))?;
     holds(region, from)?;
@@ -194,10 +206,11 @@ fn move_peer(shared: &PlacementContext, leader_cache: &LeaderCache, wanted: &Mov
         return Err(format!("the peer of {} on {from} is a learner: remove it instead", region.id()));
     }
     let leads = region.leader_store() == from;
-    Plan::replace(region, from, to, leads.then_some(to)).ok_or_else(|| format!("{} is already on {to}", region.id()))
+    OperatorPlan::replace(region, from, to, leads.then_some(to))
+        .ok_or_else(|| format!("{} is already on {to}", region.id()))
 }
 
-fn drop_peer(leader_cache: &LeaderCache, id: RegionId, store: StoreId) -> Result<Plan, AdminFailure> {
+fn drop_peer(leader_cache: &LeaderCache, id: RegionId, store: StoreId) -> Result<OperatorPlan, AdminFailure> {
     let region = region(leader_cache, id)?;
     holds(region, store)?;
     let planner = leader_cache.dispatch.planner();
@@ -207,7 +220,7 @@ fn drop_peer(leader_cache: &LeaderCache, id: RegionId, store: StoreId) -> Result
     if staying.is_empty() {
         return Err(format!("{store} holds the only replica of {id}: move it to another store instead"));
     }
-    if votes && staying.len() < replicas && !planner.is_paused(Kind::Repair) {
+    if votes && staying.len() < replicas && !planner.is_paused(SchedulerKind::Repair) {
         return Err(format!(
             "{id} would have {} of {replicas} replicas, and the repair scheduler would add one again: move the peer to \
              another store instead, set `replicas` lower, or pause repair",
@@ -216,19 +229,19 @@ fn drop_peer(leader_cache: &LeaderCache, id: RegionId, store: StoreId) -> Result
     }
     let well = staying.iter().filter(|other| region.can_lead(planner.map(), **other)).count();
     if votes && well < staying.len() / 2 + 1 {
-        let ailment = region.ailment(planner.map(), region.voters().count()).unwrap_or_default();
+        let ailment = region.unhealthy_reason(planner.map(), region.voters().count()).unwrap_or_default();
         return Err(format!(
             "{id} would have {well} healthy voters of {}, which is not a quorum: bring their stores back first, or let them catch up \
              ({ailment})",
             staying.len()
         ));
     }
-    Plan::towards(region, &staying, None).ok_or_else(|| format!("there is nothing to change in {id}"))
+    OperatorPlan::towards(region, &staying, None).ok_or_else(|| format!("there is nothing to change in {id}"))
 }
 
-fn merge(leader_cache: &LeaderCache, id: RegionId, target: RegionId) -> Result<Plan, AdminFailure> {
+fn merge(leader_cache: &LeaderCache, id: RegionId, target: RegionId) -> Result<OperatorPlan, AdminFailure> {
     let (source, into) = (region(leader_cache, id)?, region(leader_cache, target)?);
-    let (one, other) = (&source.news.region, &into.news.region);
+    let (one, other) = (&source.reported.region, &into.reported.region);
     let adjoin = |left: &Region, right: &Region| !left.end.is_empty() && left.end == right.start;
     if id == target || !(adjoin(one, other) || adjoin(other, one)) {
         return Err(format!("{target} is not adjacent to {id}: only adjacent regions can be merged"));
@@ -238,18 +251,22 @@ fn merge(leader_cache: &LeaderCache, id: RegionId, target: RegionId) -> Result<P
     }
     // A learner that an earlier plan has left with the source does not matter: this plan moves the source's peers to the target's stores.
     let map = leader_cache.map();
-    let unwell = [(source, source.all_well()), (into, into.is_calm())].into_iter().find(|(_, well)| !well);
+    let unwell = [(source, source.all_peers_healthy()), (into, into.is_healthy())].into_iter().find(|(_, well)| !well);
     if let Some((region, _)) = unwell {
-        let ailment = region.ailment(map, region.voters().count());
+        let ailment = region.unhealthy_reason(map, region.voters().count());
         let ailment =
             ailment.unwrap_or_else(|| format!("{} has no leader, or a membership change is in progress", region.id()));
         return Err(format!("{id} cannot be merged into {target} in their current state: {ailment}"));
     }
-    Ok(Plan::merge(source, into))
+    Ok(OperatorPlan::merge(source, into))
 }
 
 /// Requests that regions be scattered: the listed ones, or those that have keys in a range.
-pub fn scatter(shared: &PlacementContext, term: Term, request: &ScatterRequest) -> Result<Scattered, AdminFailure> {
+pub fn scatter(
+    shared: &PlacementContext,
+    term: Term,
+    request: &ScatterRequest,
+) -> Result<ScatterOutcome, AdminFailure> {
     let mut leader_cache = shared.leader_cache(term);
     let ids: Vec<RegionId> = match request.region_ids.is_empty() {
         false => request.region_ids.iter().copied().map(RegionId).collect(),

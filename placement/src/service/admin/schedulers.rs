@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use braid_planner::{Kind, Planner, Settings, settings, zones};
+use braid_planner::schedulers::leader_zones;
+use braid_planner::{Planner, SchedulerKind, SchedulerSettings, settings};
 use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
@@ -45,7 +46,7 @@ pub fn list(shared: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec<
 }
 
 /// Says that a scheduler is paused, and what it would do otherwise.
-fn describe_paused(planner: &Planner, kind: Kind, defaults_paused: &[String], now_ms: u64) -> String {
+fn describe_paused(planner: &Planner, kind: SchedulerKind, defaults_paused: &[String], now_ms: u64) -> String {
     format!("{}; if resumed: {}", texts::paused(kind, defaults_paused), planner.propose(kind, now_ms).message)
 }
 
@@ -59,16 +60,19 @@ pub async fn set(shared: &PlacementContext, term: Term, request: SchedulerSetReq
     shared.resync(term);
     let (now, repairs) = {
         let leader_cache = shared.leader_cache(term);
-        (leader_cache.dispatch.settings().config.replicas, !leader_cache.dispatch.planner().is_paused(Kind::Repair))
+        (
+            leader_cache.dispatch.settings().config.replicas,
+            !leader_cache.dispatch.planner().is_paused(SchedulerKind::Repair),
+        )
     };
     // What other versions have stored is kept, but the change is checked against what this one makes of it.
     let stored = shared.replica.read(|state| state.scheduling().settings.clone());
     let pairs = stored.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    let (in_use, _) = shared.setup.defaults.with_kept(pairs);
-    let usable = |name: &String| Some((name.clone(), settings::Setting::named(name)?.value(&in_use)));
+    let (in_use, _) = shared.setup.defaults.with_stored(pairs);
+    let usable = |name: &String| Some((name.clone(), settings::SettingSpec::named(name)?.value(&in_use)));
     let mut settings: BTreeMap<String, String> = stored.keys().filter_map(usable).collect();
     for (name, value) in &request.settings {
-        if settings::Setting::named(name).is_none() {
+        if settings::SettingSpec::named(name).is_none() {
             return Err(format!("there is no setting {name}; `braid admin scheduler settings` shows them"));
         }
         match value.is_empty() {
@@ -78,7 +82,7 @@ pub async fn set(shared: &PlacementContext, term: Term, request: SchedulerSetReq
     }
     let then = shared.setup.defaults.with(settings.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
     check_leaders(shared, term, &request, &then)?;
-    let is_repair = |names: &[String]| names.iter().any(|name| name == Kind::Repair.name());
+    let is_repair = |names: &[String]| names.iter().any(|name| name == SchedulerKind::Repair.name());
     // Without the setting, the number follows that of the servers, not the one with which the cluster started.
     let is_chosen = settings.contains_key("replicas") || request.settings.contains_key("replicas");
     check_replicas(&ReplicaCountChange {
@@ -88,7 +92,7 @@ pub async fn set(shared: &PlacementContext, term: Term, request: SchedulerSetReq
         deletes: !is_repair(&pause) && (repairs || is_repair(&resume)),
     })?;
     let kept = |(name, value): (String, String)| {
-        let value = then.kept(&name, value);
+        let value = then.stored_value(&name, value);
         (name, value)
     };
     let settings = request.settings.into_iter().map(kept).collect();
@@ -104,12 +108,16 @@ fn check_leaders(
     shared: &PlacementContext,
     term: Term,
     request: &SchedulerSetRequest,
-    then: &Settings,
+    then: &SchedulerSettings,
 ) -> Result<(), AdminFailure> {
     let members: Vec<String> = shared.members().into_iter().map(|member| member.name).collect();
     let leader_cache = shared.leader_cache(term);
-    let zones: Vec<String> =
-        leader_cache.map().stores().filter_map(|store| zones::zone_of(store, &then.location_labels)).cloned().collect();
+    let zones: Vec<String> = leader_cache
+        .map()
+        .stores()
+        .filter_map(|store| leader_zones::zone_of(store, &then.location_labels))
+        .cloned()
+        .collect();
     for (setting, wanted, known, hint) in [
         (
             "leader-zones",
@@ -169,13 +177,13 @@ fn check_replicas(change: &ReplicaCountChange) -> Result<(), AdminFailure> {
 }
 
 fn named(names: &[String]) -> Result<Vec<String>, AdminFailure> {
-    let mut kinds: Vec<Kind> = Vec::new();
+    let mut kinds: Vec<SchedulerKind> = Vec::new();
     for name in names {
-        match Kind::named(name) {
+        match SchedulerKind::named(name) {
             Some(kind) => kinds.push(kind),
-            None if name == ALL => kinds.extend(Kind::ALL),
+            None if name == ALL => kinds.extend(SchedulerKind::ALL),
             None => {
-                let known = Kind::ALL.map(Kind::name).join(", ");
+                let known = SchedulerKind::ALL.map(SchedulerKind::name).join(", ");
                 return Err(format!("there is no scheduler {name}; choose from {known}, or {ALL} for all of them"));
             }
         }

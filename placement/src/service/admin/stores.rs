@@ -1,7 +1,7 @@
 //! Stores: the list, their settings, and removing them.
 
 use braid_planner::map::WEIGHT_MIN;
-use braid_planner::{Kind, StoreView};
+use braid_planner::{SchedulerKind, StoreView};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
@@ -41,8 +41,9 @@ fn state(leader_cache: &LeaderCache, record: StoreRecord, unknown: &str) -> Stor
     let left = seen.map_or(0, StoreView::counted_on) as u32;
     let planner = leader_cache.dispatch.planner();
     let load = seen.map(StoreView::load).unwrap_or_default();
-    let moves = || !planner.propose(Kind::Drain, now_ms).plans.is_empty();
-    let goes_on = || seen.is_some_and(|seen| seen.planned != seen.held) || (!planner.is_paused(Kind::Drain) && moves());
+    let moves = || !planner.propose(SchedulerKind::Drain, now_ms).plans.is_empty();
+    let goes_on =
+        || seen.is_some_and(|seen| seen.planned != seen.held) || (!planner.is_paused(SchedulerKind::Drain) && moves());
     let drain = record.drain.filter(|_| record.removed.is_none()).map(|drain| DrainProgress {
         seconds: now_ms.saturating_sub(drain.since_ms) / 1_000,
         replicas_at_start: drain.replicas as u32,

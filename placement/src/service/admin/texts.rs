@@ -1,6 +1,6 @@
 //! Texts for administrators about operators, stores and regions.
 
-use braid_planner::{Ended, Kind, Operator};
+use braid_planner::{EndedOperator, Operator, SchedulerKind};
 use braid_proto::id::StoreId;
 use braid_proto::pb::OperatorState;
 use braid_proto::text::counted;
@@ -43,17 +43,17 @@ pub fn line(operator: &Operator, now_ms: u64) -> String {
 }
 
 /// Whether a scheduler is paused in new clusters.
-pub fn begins_paused(kind: Kind, defaults_paused: &[String]) -> bool {
+pub fn begins_paused(kind: SchedulerKind, defaults_paused: &[String]) -> bool {
     defaults_paused.iter().any(|name| name == kind.name())
 }
 
 /// Says that a scheduler is paused, and how to resume it.
-pub fn paused(kind: Kind, defaults_paused: &[String]) -> String {
+pub fn paused(kind: SchedulerKind, defaults_paused: &[String]) -> String {
     let default = if begins_paused(kind, defaults_paused) { ", as in every new cluster" } else { "" };
     format!("{kind} is paused{default}; `braid admin scheduler resume {kind}` resumes it")
 }
 
-pub fn ended(ended: &Ended) -> OperatorState {
+pub fn ended(ended: &EndedOperator) -> OperatorState {
     OperatorState {
         said: ended.outcome.to_string(),
         state: ended.outcome.name().to_owned(),
@@ -82,7 +82,7 @@ pub fn drain_waits(dispatch: &OperatorDispatcher, store: StoreId) -> String {
     let (planner, now_ms) = (dispatch.planner(), dispatch.now_ms());
     let Some(map) = planner.map().store(store).filter(|store| store.draining) else { return String::new() };
     let leaves = |operator: &&Operator| {
-        planner.map().region(operator.plan.region).is_some_and(|region| region.news.region.peer_on(store).is_some())
+        planner.map().region(operator.plan.region).is_some_and(|region| region.reported.region.peer_on(store).is_some())
     };
     if planner.operators().active().any(|operator| leaves(&operator)) {
         return String::new();
@@ -93,9 +93,9 @@ pub fn drain_waits(dispatch: &OperatorDispatcher, store: StoreId) -> String {
     if let Err(why) = dispatch.ready() {
         return why;
     }
-    if planner.is_paused(Kind::Drain) {
+    if planner.is_paused(SchedulerKind::Drain) {
         return "the drain scheduler is paused; `braid admin scheduler resume drain` resumes it".to_owned();
     }
-    let proposal = planner.propose(Kind::Drain, now_ms);
+    let proposal = planner.propose(SchedulerKind::Drain, now_ms);
     if proposal.plans.is_empty() { proposal.message } else { String::new() }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_planner::{Gap, Gaps, RegionView};
+use braid_planner::{RegionView, UnreportedRange, UnreportedRanges};
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
@@ -283,7 +283,7 @@ fn entry(
     next_id: &mut u64,
 ) -> Recovery {
     let held = inventory.values().flat_map(|all| all.values()).filter_map(|held| held.region.as_ref()?.epoch);
-    let known = held.chain(leader_cache.map().regions().filter_map(|known| known.news.region.epoch));
+    let known = held.chain(leader_cache.map().regions().filter_map(|known| known.reported.region.epoch));
     let given = before.copies.iter().filter_map(|chosen| chosen.epoch).chain(before.epoch);
     let epoch = decision::epoch_after(known.chain(given));
     let mut copies: Vec<ChosenCopy> = choices.iter().map(|choice| decision::chosen(choice, epoch, next_id)).collect();
@@ -411,8 +411,8 @@ fn why_not_needed(
 
 /// Names the first few of these ranges.
 fn in_words(gaps: &[KeyRange]) -> String {
-    let gap = |keys: &KeyRange| Gap { start: keys.start.clone(), end: keys.end.clone(), region: None };
-    Gaps { first: gaps.iter().take(3).map(gap).collect(), count: gaps.len() }.to_string()
+    let gap = |keys: &KeyRange| UnreportedRange { start: keys.start.clone(), end: keys.end.clone(), region: None };
+    UnreportedRanges { first: gaps.iter().take(3).map(gap).collect(), count: gaps.len() }.to_string()
 }
 
 /// `n3 (s3)`.

@@ -207,34 +207,34 @@ impl Cluster {
             let served = now.filter(|now| now.peer(PeerId(own.id)).is_some() && self.has_quorum(now));
             match served {
                 Some(now) if self.up_of(now)[0] == store => {
-                    let news = RegionNews {
+                    let news = ReportedRegion {
                         region: now.clone(),
                         leader: PeerId(own.id),
                         term: self.term,
                         ..Default::default()
                     };
-                    self.map.take(news, self.now_ms);
+                    self.map.on_leader_report(news, self.now_ms);
                 }
                 Some(_) => {}
                 None => alone.push((region.clone(), own.id)),
             }
         }
-        for id in self.map.doubted(self.now_ms) {
+        for id in self.map.suspected_merged(self.now_ms) {
             if let Some(target) = held.iter().find(|replica| replica.absorbed.contains(&id.0)) {
-                self.map.take_end(id, target.region.region_id());
+                self.map.on_merged(id, target.region.region_id());
             }
         }
         for (region, peer_id) in alone {
             let (region_id, epoch) = (region.id, region.epoch);
             let replica = UnledReplica { region: Some(region), peer_id, ..UnledReplica::default() };
-            self.map.take_unled(replica, self.now_ms);
+            self.map.on_leaderless_replica(replica, self.now_ms);
             let lonely = LonelyPeer { region_id, peer_id, epoch, ..LonelyPeer::default() };
             match self.map.prove_gone(&lonely) {
                 Some(_) => self.destroy(store, &lonely),
-                None => self.map.doubt(&lonely, self.now_ms),
+                None => self.map.suspect_merged(&lonely, self.now_ms),
             }
         }
-        self.map.tell_removed(StoreId(store), self.now_ms).iter().for_each(|gone| self.destroy(store, gone));
+        self.map.removed_peers_to_send(StoreId(store), self.now_ms).iter().for_each(|gone| self.destroy(store, gone));
     }
 
     fn destroy(&mut self, store: u64, gone: &LonelyPeer) {
@@ -254,9 +254,9 @@ impl Cluster {
             .into_iter()
             .for_each(|id| self.beat(id));
         let served = self.regions.values().all(|region| self.has_quorum(&region.region));
-        match self.map.whole() {
+        match self.map.complete_map() {
             Ok(whole) => {
-                for store in (1..=STORES).filter(|store| whole.does_without(StoreId(*store))) {
+                for store in (1..=STORES).filter(|store| whole.is_store_unused(StoreId(*store))) {
                     let counting = self.regions.values().find(|now| now.region.peer_on(StoreId(store)).is_some());
                     assert!(
                         counting.is_none(),
@@ -279,7 +279,7 @@ impl Cluster {
             self.now_ms += 6_000;
             (1..=STORES).for_each(|store| self.beat(store));
         }
-        assert!(self.map.whole().is_ok());
+        assert!(self.map.complete_map().is_ok());
         let left: Vec<_> = self
             .held
             .iter()
@@ -297,7 +297,7 @@ fn raise(region: &mut Region, conf_ver: u64, version: u64) {
 }
 
 #[test]
-fn no_member_is_destroyed_and_no_store_spared_that_is_needed_whatever_happens() {
+fn random_histories_never_remove_needed_peer_or_store() {
     for seed in 1..=400 {
         let history = std::panic::catch_unwind(|| {
             let mut cluster = Cluster::new(seed);

@@ -5,7 +5,7 @@ use braid_scripts::dice::Dice;
 
 use super::*;
 
-fn random_news(dice: &mut Dice, id: u64, version: u64) -> RegionNews {
+fn random_news(dice: &mut Dice, id: u64, version: u64) -> ReportedRegion {
     let first = dice.below(5);
     let peers: Vec<Peer> = (0..3)
         .map(|at| Peer { learner: at == 2 && dice.below(4) == 0, ..Peer::voter(id * 10 + at, (first + at) % 5 + 1) })
@@ -13,26 +13,26 @@ fn random_news(dice: &mut Dice, id: u64, version: u64) -> RegionNews {
     let epoch = Some(RegionEpoch { conf_ver: 1, version });
     let region = Region { id, start: format!("{id:03}").into(), end: format!("{:03}", id + 1).into(), epoch, peers };
     let (bytes, keys) = (dice.below(100) << 20, dice.below(1_000));
-    let load = Load { ops: dice.below(50), written: dice.below(500) };
+    let load = ReportedLoad { ops: dice.below(50), written: dice.below(500) };
     let leader = if dice.below(5) == 0 { PeerId::INVALID } else { PeerId(id * 10) };
-    RegionNews { region, leader, bytes, keys, load, ..RegionNews::default() }
+    ReportedRegion { region, leader, bytes, keys, load, ..ReportedRegion::default() }
 }
 
 fn check(map: &RegionMap) {
-    let (mut held, mut planned) = (BTreeMap::<StoreId, Sums>::new(), BTreeMap::<StoreId, Sums>::new());
+    let (mut held, mut planned) = (BTreeMap::<StoreId, StoreTotals>::new(), BTreeMap::<StoreId, StoreTotals>::new());
     for region in map.regions() {
-        let add = |sums: &mut BTreeMap<StoreId, Sums>, stores: Vec<StoreId>, leader: StoreId| {
+        let add = |sums: &mut BTreeMap<StoreId, StoreTotals>, stores: Vec<StoreId>, leader: StoreId| {
             for store in stores {
                 let sum = sums.entry(store).or_default();
                 let leads = u64::from(store == leader);
                 sum.replicas += 1;
                 sum.bytes += region.weight_bytes();
-                sum.reported_bytes += region.news.bytes;
-                sum.written += region.news.load.written;
+                sum.reported_bytes += region.reported.bytes;
+                sum.written += region.reported.load.written;
                 sum.leaders += leads;
-                sum.steady_ops += leads * region.news.load.ops;
-                sum.work += region.news.load.replica_work() + leads * region.news.load.leader_work();
-                sum.ops += leads * region.news.load.ops;
+                sum.steady_ops += leads * region.reported.load.ops;
+                sum.work += region.reported.load.replica_work() + leads * region.reported.load.leader_work();
+                sum.ops += leads * region.reported.load.ops;
             }
         };
         add(&mut held, region.stores().collect(), region.leader_store());
@@ -49,8 +49,8 @@ fn check(map: &RegionMap) {
     assert_eq!([index.by_start.len(), index.by_bytes.len(), index.by_keys.len()], [regions; 3]);
     assert_eq!(index.by_voters.values().map(|set| set.len()).sum::<usize>(), regions);
     assert_eq!(index.by_crowding.values().map(|set| set.len()).sum::<usize>(), regions);
-    assert_eq!(index.unwell.len(), map.regions().filter(|region| !region.is_calm()).count());
-    assert_eq!(index.ops, map.regions().map(|region| region.news.load.ops).sum::<u64>());
+    assert_eq!(index.unhealthy.len(), map.regions().filter(|region| !region.is_healthy()).count());
+    assert_eq!(index.ops, map.regions().map(|region| region.reported.load.ops).sum::<u64>());
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn the_map_counts_as_if_counted_anew() {
                 0 => _ = map.unlink(RegionId(id)),
                 1 => _ = map.learn_leader(RegionId(id), PeerId::INVALID, step),
                 2 => {
-                    let goal = Goal { stores: vec![StoreId(1), StoreId(2)], leader: Some(StoreId(2)) };
+                    let goal = TargetPlacement { stores: vec![StoreId(1), StoreId(2)], leader: Some(StoreId(2)) };
                     map.set_goal(RegionId(id), (dice.below(2) == 0).then_some(goal));
                 }
                 // A store may join after regions on it are known, or get another label.
@@ -71,7 +71,7 @@ fn the_map_counts_as_if_counted_anew() {
                     let zone = format!("z{}", dice.below(2));
                     map.put_store(StoreId(1 + dice.below(5)), [("zone".to_owned(), zone)].into(), 1.0);
                 }
-                _ => _ = map.take(random_news(&mut dice, id, step + 1), step),
+                _ => _ = map.on_leader_report(random_news(&mut dice, id, step + 1), step),
             }
         }
         check(&map);
@@ -81,15 +81,15 @@ fn the_map_counts_as_if_counted_anew() {
 #[test]
 fn the_map_forgets_what_a_newer_region_covers_and_refuses_older_reports() {
     let (mut dice, mut map) = (Dice(5), RegionMap::new(Vec::new()));
-    (1..=4).for_each(|id| _ = map.take(random_news(&mut dice, id, 3), 0));
+    (1..=4).for_each(|id| _ = map.on_leader_report(random_news(&mut dice, id, 3), 0));
     let mut merged = random_news(&mut dice, 2, 4);
     merged.region.end = "004".into();
-    assert_eq!(map.take(merged, 1), Some(vec![RegionId(3)]));
-    assert_eq!(map.take(random_news(&mut dice, 3, 3), 2), None, "a late report of a merged region");
-    assert_eq!(map.take(random_news(&mut dice, 2, 3), 2), None);
+    assert_eq!(map.on_leader_report(merged, 1), Some(vec![RegionId(3)]));
+    assert_eq!(map.on_leader_report(random_news(&mut dice, 3, 3), 2), None, "a late report of a merged region");
+    assert_eq!(map.on_leader_report(random_news(&mut dice, 2, 3), 2), None);
     let mut over = random_news(&mut dice, 9, 2);
     (over.region.start, over.region.end) = ("001".into(), "002".into());
-    assert_eq!(map.take(over, 2), None, "an older region with some of a newer one's keys");
+    assert_eq!(map.on_leader_report(over, 2), None, "an older region with some of a newer one's keys");
 }
 
 #[test]
@@ -109,7 +109,15 @@ fn new_amounts_are_counted_and_no_message_stays_in_memory() {
     (1..=5).for_each(|id| map.put_store(StoreId(id), BTreeMap::new(), 1.0));
     let first = random_news(&mut dice, 1, 1);
     for keys in [5, 0, 7] {
-        map.take(RegionNews { keys, bytes: keys << 30, load: Load { ops: keys, written: keys }, ..first.clone() }, 0);
+        map.on_leader_report(
+            ReportedRegion {
+                keys,
+                bytes: keys << 30,
+                load: ReportedLoad { ops: keys, written: keys },
+                ..first.clone()
+            },
+            0,
+        );
         check(&map);
         assert_eq!((map.index().ops, map.index().empty.len()), (keys, usize::from(keys == 0)));
         assert!(first.region.start.is_unique());

@@ -1,6 +1,6 @@
 //! Stores whose disks have damaged or lost some of their data, and copies that a recovery has set aside.
 
-use braid_planner::StoreState;
+use braid_planner::StoreAvailability;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::CopyRevision;
 use braid_proto::text::counted;
@@ -10,7 +10,7 @@ use crate::service::admin::texts::listed;
 use crate::unsafe_recovery::decision::revision_of;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    for store in cluster_view.map().stores().filter(|store| store.state != StoreState::Removed) {
+    for store in cluster_view.map().stores().filter(|store| store.state != StoreAvailability::Removed) {
         let damaged = cluster_view.leader_cache.liveness.stats(store.id).map_or(0, |stats| stats.damaged_replicas);
         let fenced = cluster_view.leader_cache.inventory.report(store.id).map_or(0, |report| report.fenced);
         newer_aside(cluster_view, store.id, found);

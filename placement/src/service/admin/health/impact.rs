@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use braid_planner::{StoreState, StoreView};
+use braid_planner::{StoreAvailability, StoreView};
 use braid_proto::id::RegionId;
 use braid_proto::text::counted;
 
@@ -45,7 +45,8 @@ impl OutageImpact {
             others_stop: !stopped.is_subset(&held),
             is_unknown: regions::awaited(cluster_view).is_some(),
             full: cluster_view.names(map.stores().filter(shares).map(|store| store.id)),
-            is_long: silent.iter().any(|store| matches!(store.state, StoreState::Down { .. })) && !held.is_empty(),
+            is_long: silent.iter().any(|store| matches!(store.state, StoreAvailability::Down { .. }))
+                && !held.is_empty(),
             is_given_up: false,
             since: since(cluster_view, &silent, held.len()),
         }

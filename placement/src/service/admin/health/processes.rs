@@ -63,7 +63,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     for proxy in cluster_view.leader_cache.liveness.proxies(cluster_view.now) {
         if let Some((region, waited)) = proxy.held_back.filter(|(_, waited)| *waited >= held_back_min) {
             let who = &proxy.member.name;
-            match cluster_view.map().region(region).and_then(|region| region.news.running_delete) {
+            match cluster_view.map().region(region).and_then(|region| region.reported.running_delete) {
                 Some(delete) => found.warning(Kind::WatchesDelayed, format!(
                     "watches at {who} have waited {} s for region {region}, which is applying {}: they continue when it is done",
                     waited.as_secs(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_planner::{Gap, RegionView};
+use braid_planner::{RegionView, UnreportedRange};
 use braid_proto::id::RegionId;
 use braid_proto::key::user_key;
 use braid_proto::pb::cluster_event;
@@ -44,12 +44,13 @@ fn empty_ranges(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
         without_copy.map(|copy| RegionId(copy.region_id)).collect()
     });
     let if_empty = |region: &RegionView| {
-        let range = region.news.region.range();
+        let range = region.reported.region.range();
         let is_for_leases = !range.end.is_empty() && range.end <= user_key(b"");
-        let is_empty = region.news.leader.is_valid() && region.news.keys == 0 && !is_for_leases;
-        is_empty.then(|| Gap { start: range.start, end: range.end, region: Some(region.id()) })
+        let is_empty = region.reported.leader.is_valid() && region.reported.keys == 0 && !is_for_leases;
+        is_empty.then(|| UnreportedRange { start: range.start, end: range.end, region: Some(region.id()) })
     };
-    let empty: Vec<Gap> = created.into_iter().filter_map(|id| if_empty(cluster_view.map().region(id)?)).collect();
+    let empty: Vec<UnreportedRange> =
+        created.into_iter().filter_map(|id| if_empty(cluster_view.map().region(id)?)).collect();
     if !empty.is_empty() {
         let ranges = listed(empty.iter());
         found.add(Kind::RangesEmpty, FindingSeverity::Notice, format!(

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_planner::{Gaps, RegionMap, RegionView};
+use braid_planner::{RegionMap, RegionView, UnreportedRanges};
 use braid_proto::election_timing;
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::Peer;
@@ -77,7 +77,7 @@ fn is_lasting(cluster_view: &ClusterView<'_>, age: Duration) -> bool {
 /// Regions that have a quorum, but no known leader.
 fn no_leader(cluster_view: &ClusterView<'_>, ids: &BTreeSet<RegionId>, found: &mut HealthFindings) {
     let is_awaited = |region: &RegionView| {
-        !region.news.leader.is_valid()
+        !region.reported.leader.is_valid()
             && age(cluster_view, region.led_since_ms) < election_timing::plus_round_trips(HANDOVER)
     };
     let (awaited, unled): (Vec<RegionId>, Vec<RegionId>) =
@@ -109,7 +109,7 @@ fn age(cluster_view: &ClusterView<'_>, since_ms: u64) -> Duration {
 fn leader_churn(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let now_ms = cluster_view.dispatch().now_ms();
     let restless: Vec<&RegionView> =
-        cluster_view.map().regions().filter(|region| region.turnover.is_constant(now_ms)).collect();
+        cluster_view.map().regions().filter(|region| region.leader_churn.is_constant(now_ms)).collect();
     if restless.is_empty() {
         return;
     }
@@ -150,7 +150,7 @@ fn frozen(cluster_view: &ClusterView<'_>, ill: &BTreeSet<RegionId>, found: &mut 
 
 /// Keys that no store that is up has reported for longer than a split, a merge or an election takes. Leaves out regions that are `known` to
 /// be ill. Before the leader is ready, it returns nothing: see [`awaited`].
-pub fn gaps(cluster_view: &ClusterView<'_>, known: impl Fn(RegionId) -> bool) -> Option<Gaps> {
+pub fn gaps(cluster_view: &ClusterView<'_>, known: impl Fn(RegionId) -> bool) -> Option<UnreportedRanges> {
     let dispatch = cluster_view.dispatch();
     let is_long = dispatch.ready().is_ok() && dispatch.unknown_for() >= election_timing::plus_elections(GAP);
     cluster_view.map().gaps(|id| !known(id)).filter(|_| is_long)
@@ -158,7 +158,7 @@ pub fn gaps(cluster_view: &ClusterView<'_>, known: impl Fn(RegionId) -> bool) ->
 
 /// Keys whose leaders have not reported to a new leader of placement yet. It takes every store for up at first, so it cannot tell a report
 /// that is on its way from a region without a quorum. Even if the leader is ready, they are awaited until [`gaps`] names them.
-pub fn awaited(cluster_view: &ClusterView<'_>) -> Option<Gaps> {
+pub fn awaited(cluster_view: &ClusterView<'_>) -> Option<UnreportedRanges> {
     let dispatch = cluster_view.dispatch();
     let is_new = dispatch.has_never_known_all() && dispatch.unknown_for() < election_timing::plus_elections(GAP);
     cluster_view.map().gaps(|_| true).filter(|_| dispatch.ready().is_err() || is_new)
@@ -166,7 +166,7 @@ pub fn awaited(cluster_view: &ClusterView<'_>) -> Option<Gaps> {
 
 /// The regions that may have a problem, so that not all have to be checked.
 pub fn candidates(map: &RegionMap) -> impl Iterator<Item = &RegionView> {
-    let mut ids: BTreeSet<RegionId> = map.index().unwell.clone();
+    let mut ids: BTreeSet<RegionId> = map.index().unhealthy.clone();
     let silent = map.stores().filter(|store| !store.is_up());
     ids.extend(silent.flat_map(|store| store.replicas.iter().copied()));
     ids.into_iter().filter_map(|id| map.region(id))
@@ -181,7 +181,7 @@ pub fn without_quorum(cluster_view: &ClusterView<'_>) -> BTreeSet<RegionId> {
 /// Those whose leader is unknown or unresponsive.
 pub fn leaderless(cluster_view: &ClusterView<'_>) -> BTreeSet<RegionId> {
     let is_led =
-        |region: &RegionView| region.news.leader.is_valid() && !cluster_view.is_unresponsive(region.leader_store());
+        |region: &RegionView| region.reported.leader.is_valid() && !cluster_view.is_unresponsive(region.leader_store());
     cluster_view.map().leaderless().filter(|id| !cluster_view.map().region(*id).is_some_and(is_led)).collect()
 }
 

@@ -30,7 +30,7 @@ pub fn findings(
             counted(count, "region", "regions")
         )
     });
-    let twins = config.namesakes.twins.iter().map(|(new, old)| {
+    let twins = config.namesakes.duplicates.iter().map(|(new, old)| {
         format!(
             "{} and {} are both up with the same name: both serve, but store names must be unique; drain the one that you do not need with \
              `braid admin store drain`, and remove it",

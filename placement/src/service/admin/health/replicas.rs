@@ -74,9 +74,9 @@ fn not_replaced(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 fn stuck(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let map = cluster_view.map();
     let mut on: BTreeMap<StoreId, (BTreeSet<RegionId>, &str)> = BTreeMap::new();
-    for region in map.index().unwell.iter().filter_map(|id| map.region(*id)) {
-        for (id, why) in &region.news.failed_snapshots {
-            if let Some(peer) = region.news.region.peer(*id) {
+    for region in map.index().unhealthy.iter().filter_map(|id| map.region(*id)) {
+        for (id, why) in &region.reported.failed_snapshots {
+            if let Some(peer) = region.reported.region.peer(*id) {
                 on.entry(StoreId(peer.store_id)).or_insert((BTreeSet::new(), why)).0.insert(region.id());
             }
         }
@@ -94,7 +94,7 @@ fn stuck(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 fn lagging(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let mut on: BTreeMap<StoreId, (BTreeSet<RegionId>, u64)> = BTreeMap::new();
     for (region, peer, lasts_ms) in cluster_view.map().lagging(LAGS_LONG_MS, cluster_view.dispatch().now_ms()) {
-        if let Some(voter) = region.news.region.peer(peer).filter(|peer| !peer.learner) {
+        if let Some(voter) = region.reported.region.peer(peer).filter(|peer| !peer.learner) {
             let (regions, longest_ms) = on.entry(StoreId(voter.store_id)).or_default();
             regions.insert(region.id());
             *longest_ms = lasts_ms.max(*longest_ms);

@@ -1,6 +1,6 @@
 //! Paused schedulers, and drains that are waiting.
 
-use braid_planner::{Kind as Scheduler, StoreState, StoreView};
+use braid_planner::{SchedulerKind as Scheduler, StoreAvailability, StoreView};
 
 use super::{ClusterView, HealthFindings, Kind};
 use crate::service::admin::texts::{begins_paused, drain_waits};
@@ -26,7 +26,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     for store in planner.map().stores().filter(|store| store.draining) {
         let why = drain_waits(cluster_view.dispatch(), store.id);
         let (name, id, now_ms) = (cluster_view.name(store.id), store.id, cluster_view.dispatch().now_ms());
-        if !why.is_empty() && store.state != StoreState::Removed {
+        if !why.is_empty() && store.state != StoreAvailability::Removed {
             let advice = if store.is_up() { ", so keep it running" } else { "" };
             found.warning(Kind::Drain, format!("the drain of {name} is waiting{advice}: {why}"));
         } else if cluster_view.shared.record(id).is_some_and(|record| is_forgotten(store, &record, now_ms)) {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use braid_planner::map::Forecast;
-use braid_planner::{RegionView, StoreState};
+use braid_planner::map::SpaceForecast;
+use braid_planner::{RegionView, StoreAvailability};
 use braid_proto::byte_size::rounded as bytes;
 use braid_proto::id::StoreId;
 use braid_proto::pb::StoreStats;
@@ -21,7 +21,7 @@ const DELETE: &str = "delete keys and compact (`etcdctl del PREFIX --prefix -w j
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let (reserve, label) = (cluster_view.settings().config.space_reserve, zones::widest(cluster_view));
     let mut full = BTreeSet::new();
-    for store in cluster_view.map().stores().filter(|store| store.state != StoreState::Removed) {
+    for store in cluster_view.map().stores().filter(|store| store.state != StoreAvailability::Removed) {
         let Some(stats) = cluster_view.leader_cache.liveness.stats(store.id) else { continue };
         full.extend((stats.full() != Full::NotFull).then_some(store.id));
         let forecast = store.trend.forecast(stats.available_bytes).filter(|_| store.is_in_service());
@@ -58,7 +58,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 }
 
 /// The severity, and the text about the store.
-fn evaluate(stats: &StoreStats, reserve: f64, forecast: Option<Forecast>) -> Option<(FindingSeverity, String)> {
+fn evaluate(stats: &StoreStats, reserve: f64, forecast: Option<SpaceForecast>) -> Option<(FindingSeverity, String)> {
     let &StoreStats { capacity_bytes: capacity, available_bytes: available, disk_free_bytes: disk_free, .. } = stats;
     let (of, left, used) = (bytes(capacity), bytes(available), bytes(stats.used_bytes));
     match stats.full() {
@@ -81,7 +81,7 @@ fn evaluate(stats: &StoreStats, reserve: f64, forecast: Option<Forecast>) -> Opt
     if share < NEARLY_FULL || stats.refuses_leaders {
         return Some((FindingSeverity::Error, format!("{has} and is about to reject puts")));
     }
-    if let Some(Forecast { minutes, bytes_per_hour }) = forecast {
+    if let Some(SpaceForecast { minutes, bytes_per_hour }) = forecast {
         let (rate, time) = (bytes(bytes_per_hour), time(minutes));
         return Some((
             FindingSeverity::Warning,
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn growth_is_reported_while_there_is_still_room() {
         let stats = StoreStats { capacity_bytes: 200 * MIB, available_bytes: 80 * MIB, ..StoreStats::default() };
-        let forecast = Forecast { minutes: 80 * 60, bytes_per_hour: MIB };
+        let forecast = SpaceForecast { minutes: 80 * 60, bytes_per_hour: MIB };
         let text = "has 80.0 MiB of 200.0 MiB left (40.0 % of its disk), grows by 1.0 MiB an hour, and at this rate will be full in 3 days";
         assert_eq!(evaluate(&stats, 0.1, Some(forecast)), Some((FindingSeverity::Warning, text.to_owned())));
     }

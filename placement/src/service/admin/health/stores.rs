@@ -1,6 +1,6 @@
 //! Unresponsive, removed, slow and lagging stores, and too few stores.
 
-use braid_planner::{StoreState, StoreView};
+use braid_planner::{StoreAvailability, StoreView};
 use braid_proto::text::counted;
 
 use super::impact::OutageImpact;
@@ -49,9 +49,9 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 fn unresponsive(cluster_view: &ClusterView<'_>, store: &StoreView, found: &mut HealthFindings) {
     let (id, name, held) = (store.id, cluster_view.name(store.id), store.replicas.len());
     match store.state {
-        StoreState::Up => {}
-        StoreState::Removed if held == 0 => {}
-        StoreState::Removed => {
+        StoreAvailability::Up => {}
+        StoreAvailability::Removed if held == 0 => {}
+        StoreAvailability::Removed => {
             found.warning(
                 Kind::StoreRemoved,
                 format!(

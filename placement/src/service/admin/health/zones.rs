@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use braid_planner::places::{self, Labels};
-use braid_planner::{StoreState, StoreView};
+use braid_planner::failure_domains::{self, Labels};
+use braid_planner::{StoreAvailability, StoreView};
 use braid_proto::id::RegionId;
 
 use super::{ClusterView, HealthFindings, Kind};
@@ -14,9 +14,9 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let Some(label) = widest(cluster_view) else { return };
     let mut exposed: BTreeMap<&str, Vec<RegionId>> = BTreeMap::new();
     // While a replica is being replaced, both the old and the new one may be listed as voters.
-    for region in map.regions().filter(|region| !region.news.joint) {
+    for region in map.regions().filter(|region| !region.reported.joint) {
         let voters = region.voter_stores().into_iter().filter_map(|id| map.store(id));
-        if let Some(place) = places::critical(label, &labels(voters)) {
+        if let Some(place) = failure_domains::critical(label, &labels(voters)) {
             exposed.entry(place).or_default().push(region.id());
         }
     }
@@ -40,12 +40,12 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 
 /// The widest label by which stores differ.
 pub fn widest<'a>(cluster_view: &'a ClusterView<'_>) -> Option<&'a String> {
-    places::widest(cluster_view.map().location_labels(), &labels(present(cluster_view)))
+    failure_domains::widest(cluster_view.map().location_labels(), &labels(present(cluster_view)))
 }
 
 fn advice(cluster_view: &ClusterView<'_>, label: &str) -> String {
     let replicas = cluster_view.settings().config.replicas;
-    if places::can_spread(label, &labels(cluster_view.map().in_service()), replicas) {
+    if failure_domains::can_spread(label, &labels(cluster_view.map().in_service()), replicas) {
         format!("they move once another {label} has free space; see `braid admin rebalance`")
     } else {
         format!("add a store in a {label} that has none in service (`--labels {label}=NAME`)")
@@ -53,7 +53,7 @@ fn advice(cluster_view: &ClusterView<'_>, label: &str) -> String {
 }
 
 fn present<'a>(cluster_view: &'a ClusterView<'_>) -> impl Iterator<Item = &'a StoreView> {
-    cluster_view.map().stores().filter(|store| store.state != StoreState::Removed)
+    cluster_view.map().stores().filter(|store| store.state != StoreAvailability::Removed)
 }
 
 fn labels<'a>(stores: impl Iterator<Item = &'a StoreView>) -> Vec<&'a Labels> {

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use braid_planner::{Ended, OperatorId, OperatorOutcome, Plan};
+use braid_planner::{EndedOperator, OperatorId, OperatorOutcome, OperatorPlan};
 use braid_proto::id::Term;
 use tokio::time::Instant;
 
@@ -32,7 +32,7 @@ pub trait AdminOperation {
     fn next(
         &self,
         leader_cache: &LeaderCache,
-        last: Option<&Ended>,
+        last: Option<&EndedOperator>,
     ) -> Result<AdminOperationStep<Self::Done>, AdminFailure>;
 
     /// The error if it was not done in time. `waits_for`: what was missing.
@@ -42,7 +42,7 @@ pub trait AdminOperation {
 /// The next step towards a request.
 pub enum AdminOperationStep<T> {
     Done(T),
-    Begin(Plan),
+    Begin(OperatorPlan),
     /// Nothing can be started yet, for this reason.
     Wait(String),
 }
@@ -98,7 +98,7 @@ fn check<W: AdminOperation>(
     };
     let plan = &ended.operator.plan;
     let is_same =
-        leader_cache.map().region(plan.region).is_some_and(|known| known.news.region.epoch == Some(plan.epoch));
+        leader_cache.map().region(plan.region).is_some_and(|known| known.reported.region.epoch == Some(plan.epoch));
     match &ended.outcome {
         OperatorOutcome::Failed(why) if is_same => Err(why.clone()),
         OperatorOutcome::Cancelled(_) | OperatorOutcome::Replaced(_) => Err(ended.outcome.to_string()),
@@ -107,7 +107,11 @@ fn check<W: AdminOperation>(
 }
 
 /// Starts an operator for a plan, or returns why that has to wait.
-async fn begin(shared: &PlacementContext, term: Term, plan: Plan) -> Result<Result<OperatorId, String>, AdminFailure> {
+async fn begin(
+    shared: &PlacementContext,
+    term: Term,
+    plan: OperatorPlan,
+) -> Result<Result<OperatorId, String>, AdminFailure> {
     id_pool::refill(shared, term).await.map_err(not_committed)?;
     shared.resync(term);
     Ok(start(shared, &mut shared.leader_cache(term), plan))

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use braid_planner::{Ended, OperatorOutcome, Plan, SplitAt, Step};
+use braid_planner::{EndedOperator, OperatorOutcome, OperatorPlan, OperatorStep, SplitAt};
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::TAG_USER;
 use braid_proto::pb::split_region_request::By as SplitBy;
@@ -51,19 +51,19 @@ impl AdminOperation for SplitAtKey {
     fn next(
         &self,
         leader_cache: &LeaderCache,
-        last: Option<&Ended>,
+        last: Option<&EndedOperator>,
     ) -> Result<AdminOperationStep<SplitHalves>, AdminFailure> {
         let (map, Self(key)) = (leader_cache.map(), self);
         let unknown = || AdminOperationStep::Wait("no leader of that key's region is known".to_owned());
         let Some(known) = map.at(key) else { return Ok(unknown()) };
-        if known.news.region.start != *key {
-            let plan = |known| AdminOperationStep::Begin(Plan::split(known, SplitAt::Key(key.clone())));
+        if known.reported.region.start != *key {
+            let plan = |known| AdminOperationStep::Begin(OperatorPlan::split(known, SplitAt::Key(key.clone())));
             return Ok(map.region(known.id()).map_or_else(unknown, plan));
         }
         if last.and_then(child) != Some(known.id()) {
             return Err(format!("{} already starts at that key; there is nothing to split", known.id()));
         }
-        let halves = map.previous(known).map(|left| (left.news.region.clone(), known.news.region.clone()));
+        let halves = map.previous(known).map(|left| (left.reported.region.clone(), known.reported.region.clone()));
         Ok(halves.map_or_else(unheard, AdminOperationStep::Done))
     }
 
@@ -85,15 +85,18 @@ impl AdminOperation for SplitInHalf {
     fn next(
         &self,
         leader_cache: &LeaderCache,
-        last: Option<&Ended>,
+        last: Option<&EndedOperator>,
     ) -> Result<AdminOperationStep<SplitHalves>, AdminFailure> {
         let Some(last) = last else {
-            return Ok(AdminOperationStep::Begin(Plan::split(region(leader_cache, self.region)?, self.at.clone())));
+            return Ok(AdminOperationStep::Begin(OperatorPlan::split(
+                region(leader_cache, self.region)?,
+                self.at.clone(),
+            )));
         };
         if let OperatorOutcome::Failed(why) = &last.outcome {
             return Err(why.clone());
         }
-        let known = |id: RegionId| leader_cache.map().get(id).map(|known| known.news.region.clone());
+        let known = |id: RegionId| leader_cache.map().get(id).map(|known| known.reported.region.clone());
         let halves = known(self.region).zip(child(last).and_then(known));
         Ok(halves.map_or_else(unheard, AdminOperationStep::Done))
     }
@@ -109,9 +112,9 @@ fn unheard() -> AdminOperationStep<SplitHalves> {
 }
 
 /// The right half that an operator has created, or should have.
-fn child(ended: &Ended) -> Option<RegionId> {
+fn child(ended: &EndedOperator) -> Option<RegionId> {
     ended.operator.plan.steps.iter().find_map(|step| match step {
-        Step::Split { child, .. } => Some(*child),
+        OperatorStep::Split { child, .. } => Some(*child),
         _ => None,
     })
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_planner::{Ended, OperatorOutcome, Plan, RegionMap, RegionView, StoreView};
+use braid_planner::{EndedOperator, OperatorOutcome, OperatorPlan, RegionMap, RegionView, StoreView};
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::Region;
 
@@ -41,23 +41,29 @@ impl AdminOperation for TransferLeaderOperation {
     type Done = ();
     const TIMEOUT: Duration = Duration::from_secs(15);
 
-    fn next(&self, leader_cache: &LeaderCache, last: Option<&Ended>) -> Result<AdminOperationStep<()>, AdminFailure> {
+    fn next(
+        &self,
+        leader_cache: &LeaderCache,
+        last: Option<&EndedOperator>,
+    ) -> Result<AdminOperationStep<()>, AdminFailure> {
         if last.is_some_and(|last| last.outcome == OperatorOutcome::Done) {
             return Ok(AdminOperationStep::Done(()));
         }
         let (map, id) = (leader_cache.map(), self.region);
         let known = map.get(id);
         let known = known.ok_or_else(|| format!("no region {id}; `braid admin region list` shows the regions"))?;
-        check_target(&known.news.region, self.to)?;
+        check_target(&known.reported.region, self.to)?;
         if let Some(next) = led_by(map, known, self.to) {
             return Ok(next);
         }
-        let aversion = |store| map.store(store)?.aversion;
+        let aversion = |store| map.store(store)?.leader_exclusion;
         if let Some(reason) = aversion(self.to).filter(|reason| Some(*reason) > aversion(known.leader_store())) {
             return Err(format!("{} {}, so the leader would move back immediately", self.to, reason.text()));
         }
         let unknown = || AdminOperationStep::Wait(format!("no leader of {id} is known"));
-        Ok(map.region(id).map_or_else(unknown, |known| AdminOperationStep::Begin(Plan::transfer(known, self.to))))
+        Ok(map
+            .region(id)
+            .map_or_else(unknown, |known| AdminOperationStep::Begin(OperatorPlan::transfer(known, self.to))))
     }
 
     fn timeout_error(&self, waits_for: &str) -> AdminFailure {
@@ -91,7 +97,7 @@ fn check_target(region: &Region, to: StoreId) -> Result<(), AdminFailure> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use braid_planner::{RegionNews, StoreState};
+    use braid_planner::{ReportedRegion, StoreAvailability};
     use braid_proto::id::PeerId;
     use braid_proto::pb::Peer;
 
@@ -102,11 +108,11 @@ mod tests {
         let mut map = RegionMap::new(Vec::new());
         (1..=2).for_each(|store| map.put_store(StoreId(store), BTreeMap::new(), 1.0));
         let region = Region { id: 7, peers: vec![Peer::voter(11, 1), Peer::voter(12, 2)], ..Region::default() };
-        map.take(RegionNews { region, leader: PeerId(11), term: 5, ..RegionNews::default() }, 0);
+        map.on_leader_report(ReportedRegion { region, leader: PeerId(11), term: 5, ..ReportedRegion::default() }, 0);
         let next = |map: &RegionMap, to| led_by(map, map.region(RegionId(7)).expect("it was reported"), StoreId(to));
         assert!(matches!(next(&map, 1), Some(AdminOperationStep::Done(()))));
         assert!(next(&map, 2).is_none());
-        map.store_mut(StoreId(1)).state = StoreState::Disconnected { since_ms: 0 };
+        map.store_mut(StoreId(1)).state = StoreAvailability::Disconnected { since_ms: 0 };
         assert!(matches!(next(&map, 1), Some(AdminOperationStep::Wait(_))));
     }
 }

@@ -1,0 +1,87 @@
+//! What the map records about the condition of the stores. The modules `schedulers::slow_stores`, `schedulers::load` and `schedulers::leader_zones` determine it.
+
+use braid_proto::id::StoreId;
+
+/// What a store is slow at.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LatencyKind {
+    /// Synced writes of its log.
+    Disk,
+    /// Waking up its raft thread.
+    Processor,
+    /// The responses of other stores.
+    Network,
+}
+
+/// How a store is slow. The printed text follows the store's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Slowness {
+    /// What it is slow at.
+    pub measure: LatencyKind,
+    /// What is to blame. Everything that is measured also waits for a CPU, and the raft thread for the disk.
+    pub cause: LatencyKind,
+    /// How many milliseconds that takes.
+    pub ms: u32,
+    /// Half of the stores take at most this many milliseconds.
+    pub usual_ms: u32,
+}
+
+/// What is remembered about the usage of one store.
+#[derive(Clone, Copy, Debug)]
+pub struct Utilisation {
+    /// Its usage in per cent, smoothed.
+    pub usage: f64,
+    /// The same over a time that is longer than a flush or a compaction.
+    pub(crate) lasting: f64,
+    /// What it can bear, relative to the strongest stores: above 0, at most 1.
+    pub strength: f64,
+    pub(crate) high_since_ms: Option<u64>,
+    pub(crate) saturated_since_ms: Option<u64>,
+    pub(crate) strained_until_ms: u64,
+    /// Since when its strength has stayed the same, and nothing has moved; 0 before the first tick.
+    pub(crate) steady_since_ms: u64,
+}
+
+impl Default for Utilisation {
+    fn default() -> Self {
+        Self {
+            usage: 0.0,
+            lasting: 0.0,
+            strength: 1.0,
+            high_since_ms: None,
+            saturated_since_ms: None,
+            strained_until_ms: 0,
+            steady_since_ms: 0,
+        }
+    }
+}
+
+/// Whether leaders gather, load is spread, or neither. Never both.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LoadBalanceState {
+    pub gathers_on: Option<StoreId>,
+    /// Until when the load counts as high enough for the leaders of many regions to gather.
+    pub loaded_until_ms: u64,
+    /// Set while load is spread: until when, if the stores stay calm.
+    pub spreads_until_ms: Option<u64>,
+    /// Whether load is spread and a store is still busy. Only then is load a reason to copy a replica.
+    pub copies: bool,
+    /// When an operator was last in progress while load was spread.
+    pub moved_ms: u64,
+    /// The mean level of the stores at the last tick.
+    pub mean_work: f64,
+}
+
+impl LoadBalanceState {
+    pub fn spreads(&self) -> bool {
+        self.spreads_until_ms.is_some()
+    }
+}
+
+/// Why a store should not lead, the weaker reason first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LeaderExclusion {
+    /// It is in none of the leader zones, and a store there could lead.
+    Zone,
+    Evicted,
+}
