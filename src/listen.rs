@@ -1,5 +1,5 @@
 //! Ports, bound before anything else happens, and served with gRPC and HTTP together. Requests that nobody may send are refused
-//! ([`braid_proxy::port::guard`]).
+//! ([`braid_proxy::port::request_filter`]).
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,8 +14,8 @@ use axum::response::Response;
 use braid_common::pool::FRAME_BYTES_MAX;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proxy::paths;
-use braid_proxy::port::guard;
-use braid_proxy::port::serve::arrivals::Arrivals;
+use braid_proxy::port::request_filter;
+use braid_proxy::port::serve::accept::ClientAcceptor;
 use braid_proxy::port::serve::descriptor_limit::DescriptorLimit;
 use braid_proxy::port::serve::{ACCEPT_PAUSE, CANCELLED_MAX, STRAY_FRAMES_MAX};
 use braid_tls::{Acceptor, Socket, SocketListener};
@@ -69,19 +69,19 @@ pub enum ListenError {
 
 /// The ports of one flag.
 pub struct Ports {
-    kind: paths::Port,
+    kind: paths::PortKind,
     bound: Vec<Port>,
 }
 
 /// Ports whose proxy is not ready yet.
 pub struct Waiting {
-    ports: Vec<JoinHandle<Arrivals>>,
+    ports: Vec<JoinHandle<ClientAcceptor>>,
     begun: watch::Sender<bool>,
 }
 
 impl Waiting {
     /// The proxy is ready: passes on the connections that are waiting and all later ones.
-    pub fn begin(self) -> impl Iterator<Item = impl Future<Output = Arrivals> + Send> {
+    pub fn begin(self) -> impl Iterator<Item = impl Future<Output = ClientAcceptor> + Send> {
         self.begun.send_replace(true);
         self.ports.into_iter().map(|port| async move {
             match port.await {
@@ -125,13 +125,16 @@ impl Ports {
             bound.push(Port { url: url.clone(), listeners, tls });
         }
         bound.sort_by_key(|port| urls.iter().position(|url| *url == port.url));
-        Ok(Self { kind: paths::Port::of(flag), bound })
+        Ok(Self { kind: paths::PortKind::of(flag), bound })
     }
 
     pub async fn bind_any() -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = Url::of_address(listener.local_addr()?.to_string());
-        Ok(Self { kind: paths::Port::Cluster, bound: vec![Port { url, listeners: vec![listener.into()], tls: None }] })
+        Ok(Self {
+            kind: paths::PortKind::Cluster,
+            bound: vec![Port { url, listeners: vec![listener.into()], tls: None }],
+        })
     }
 
     pub fn urls(&self) -> Vec<Url> {
@@ -159,7 +162,7 @@ impl Ports {
     pub fn wait(self, pages: &Router) -> Waiting {
         let begun = watch::Sender::new(false);
         let listeners = self.bound.into_iter().flat_map(|Port { listeners, tls, .. }| {
-            listeners.into_iter().map(move |listener| Arrivals::at(listener, tls.clone()))
+            listeners.into_iter().map(move |listener| ClientAcceptor::at(listener, tls.clone()))
         });
         let ports = listeners.map(|arrivals| {
             let mut begins = begun.subscribe();
@@ -215,8 +218,8 @@ impl Port {
     }
 }
 
-async fn guarded(port: paths::Port, request: Request, next: Next) -> Response {
-    match guard::refusal(port, &request) {
+async fn guarded(port: paths::PortKind, request: Request, next: Next) -> Response {
+    match request_filter::rejection(port, &request) {
         Some(refusal) => refusal.map(axum::body::Body::new),
         None => next.run(request).await,
     }

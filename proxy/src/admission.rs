@@ -3,15 +3,15 @@
 //!
 //! ```text
 //!            ┌─ below the `limit` ─────────► in progress ─► it ends or waits for a lock ─► its slot is free
-//!   enter ───┴─ `queue` ─┬─ its turn ───────────┘
+//!   enter ───┴─ `fair_queue` ─┬─ its turn ───────────┘
 //!                        └─ its deadline nears: rejected
 //! ```
 //!
-//! Each store has a *lane* for each [`Class`] of calls, so a flooded store or a slow class delays no other. Only measured [`Saturation`]
+//! Each store has a *lane* for each [`CallClass`] of calls, so a flooded store or a slow class delays no other. Only measured [`Saturation`]
 //! closes a lane; the latency of calls is no input (`docs/decisions/0009-flow-control.md`).
 
+mod fair_queue;
 mod limit;
-mod queue;
 #[cfg(test)]
 mod tests;
 
@@ -29,10 +29,10 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use limit::{CallOutcome, LIMIT_MIN, Limit};
+pub use fair_queue::FlowKey;
+use fair_queue::{FairQueue, QueuePosition};
+use limit::{CallOutcome, ConcurrencyLimit, LIMIT_MIN};
 pub use limit::{OVERLOAD_MEMORY, PERIOD};
-pub use queue::Flow;
-use queue::{FairQueue, Place};
 
 /// So many gets or small writes are no significant load.
 pub const BURST: usize = 256;
@@ -45,7 +45,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Calls of one class cost about the same, and need the same resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Class {
+pub enum CallClass {
     Write,
     /// Writes that may have to wait for memory.
     LargeWrite,
@@ -64,20 +64,20 @@ pub enum Rejected {
 
 type SaturationSource = Arc<dyn Fn(StoreId) -> Saturation + Send + Sync>;
 
-pub struct Admission {
-    lanes: RwLock<BTreeMap<(StoreId, Class), Arc<Lane>>>,
+pub struct AdmissionControl {
+    lanes: RwLock<BTreeMap<(StoreId, CallClass), Arc<AdmissionLane>>>,
     saturation: SaturationSource,
 }
 
-pub struct Lane {
+pub struct AdmissionLane {
     store: StoreId,
-    class: Class,
+    class: CallClass,
     saturation: SaturationSource,
-    state: Mutex<State>,
+    state: Mutex<LaneState>,
 }
 
-struct State {
-    limit: Limit,
+struct LaneState {
+    limit: ConcurrencyLimit,
     /// Each call is sent the period in which it begins.
     queue: FairQueue<oneshot::Sender<u64>>,
     next_check: Instant,
@@ -86,13 +86,13 @@ struct State {
     /// When the lane last served a call or was idle, and when a call was last rejected.
     served: Option<Instant>,
     rejected: Option<Instant>,
-    /// Since when calls have been queued, and [`Lane::tick`] has run.
+    /// Since when calls have been queued, and [`AdmissionLane::tick`] has run.
     queued_since: Option<Instant>,
 }
 
 /// A call in progress.
-pub struct Slot {
-    lane: Arc<Lane>,
+pub struct AdmissionSlot {
+    lane: Arc<AdmissionLane>,
     period: u64,
     /// `None` if the lane was open, where slots soon expire anyway.
     early_release: Option<Arc<EarlyRelease>>,
@@ -103,19 +103,19 @@ pub struct Slot {
 
 /// Releases a slot when its call begins to wait for a lock.
 struct EarlyRelease {
-    lane: Arc<Lane>,
+    lane: Arc<AdmissionLane>,
     period: u64,
     is_released: AtomicBool,
 }
 
 /// A call in the queue. Dropping it takes the call out.
-struct Queued<'a> {
-    lane: &'a Lane,
-    place: Place,
+struct QueuedCall<'a> {
+    lane: &'a AdmissionLane,
+    position: QueuePosition,
     turn: oneshot::Receiver<u64>,
 }
 
-impl Class {
+impl CallClass {
     fn needs(self, saturated: Saturation) -> bool {
         let own = match self {
             Self::Write | Self::LargeWrite => saturated.writes,
@@ -126,15 +126,15 @@ impl Class {
     }
 }
 
-impl Admission {
+impl AdmissionControl {
     /// `saturation` returns what calls to a store lack, there or in this process.
     pub fn new(saturation: impl Fn(StoreId) -> Saturation + Send + Sync + 'static) -> Self {
         Self { lanes: RwLock::default(), saturation: Arc::new(saturation) }
     }
 
-    pub fn lane(&self, store: StoreId, class: Class) -> Arc<Lane> {
+    pub fn lane(&self, store: StoreId, class: CallClass) -> Arc<AdmissionLane> {
         let known = self.lanes.read().get(&(store, class)).cloned();
-        let create = || Lane::new(store, class, Arc::clone(&self.saturation));
+        let create = || AdmissionLane::new(store, class, Arc::clone(&self.saturation));
         known.unwrap_or_else(|| Arc::clone(self.lanes.write().entry((store, class)).or_insert_with(create)))
     }
 
@@ -150,7 +150,7 @@ impl Admission {
     }
 
     /// How many more calls of a flooding `flow` and of `class` fill the free slots, and a queue of `stretch` times the shortest length.
-    pub fn room(&self, flow: Flow, stretch: usize, class: Class) -> usize {
+    pub fn room(&self, flow: FlowKey, stretch: usize, class: CallClass) -> usize {
         let (mut slots, mut free, mut ahead, now) = (0, 0, 0, Instant::now());
         for lane in self.lanes.read().values().filter(|lane| lane.class == class) {
             let state = lane.state.lock();
@@ -166,11 +166,11 @@ impl Admission {
     }
 }
 
-impl Lane {
-    fn new(store: StoreId, class: Class, saturation: SaturationSource) -> Arc<Self> {
+impl AdmissionLane {
+    fn new(store: StoreId, class: CallClass, saturation: SaturationSource) -> Arc<Self> {
         let now = batch::now();
-        let state = State {
-            limit: Limit::new(class, now),
+        let state = LaneState {
+            limit: ConcurrencyLimit::new(class, now),
             queue: FairQueue::default(),
             next_check: now,
             last_store: store,
@@ -182,20 +182,25 @@ impl Lane {
     }
 
     /// A slot, if one is free. A connection with few `calls` in progress need not wait for the batch of a flood to end.
-    pub fn try_enter(self: &Arc<Self>, calls: usize, deadline: Instant) -> Option<Slot> {
+    pub fn try_enter(self: &Arc<Self>, calls: usize, deadline: Instant) -> Option<AdmissionSlot> {
         let mut state = self.state.lock();
         let now = batch::now();
         if state.limit.running() == 0 {
             state.served = Some(now);
         }
         self.advance(&mut state, now);
-        let may_pass = |limit: &mut Limit| limit.has_room_within((deadline - now) / 2) || limit.take_extra();
+        let may_pass = |limit: &mut ConcurrencyLimit| limit.has_room_within((deadline - now) / 2) || limit.take_extra();
         let has_room = state.limit.has_room() || (calls <= LIMIT_MIN && may_pass(&mut state.limit));
         has_room.then(|| self.slot(state.limit.begin(), deadline, state.limit.is_closed(now)))
     }
 
     /// Waits for a slot. If the proxy `is_crowded`, its last places are kept for flows that have few calls queued.
-    pub async fn enter(self: &Arc<Self>, flow: Flow, deadline: Instant, is_crowded: bool) -> Result<Slot, Rejected> {
+    pub async fn enter(
+        self: &Arc<Self>,
+        flow: FlowKey,
+        deadline: Instant,
+        is_crowded: bool,
+    ) -> Result<AdmissionSlot, Rejected> {
         let (mut queued, last_start) = {
             let (mut state, now) = (self.state.lock(), Instant::now());
             self.advance(&mut state, now);
@@ -217,7 +222,7 @@ impl Lane {
                 state.queued_since = Some(now);
                 tokio::spawn(Arc::clone(self).tick());
             }
-            (Queued { lane: self, place, turn }, last_start)
+            (QueuedCall { lane: self, position: place, turn }, last_start)
         };
         if let Ok(Ok(period)) = timeout_at(last_start, &mut queued.turn).await {
             return Ok(self.slot(period, deadline, true));
@@ -245,7 +250,7 @@ impl Lane {
     }
 
     /// Updates the limit, and gives the free slots to queued calls.
-    fn advance(&self, state: &mut State, now: Instant) {
+    fn advance(&self, state: &mut LaneState, now: Instant) {
         if now >= state.next_check {
             state.next_check = now + CHECK_INTERVAL;
             if [self.store, state.last_store].into_iter().any(|store| self.class.needs((self.saturation)(store))) {
@@ -256,17 +261,17 @@ impl Lane {
         state.admit();
     }
 
-    fn slot(self: &Arc<Self>, period: u64, deadline: Instant, is_scarce: bool) -> Slot {
+    fn slot(self: &Arc<Self>, period: u64, deadline: Instant, is_scarce: bool) -> AdmissionSlot {
         let early_release = is_scarce.then(|| {
             let release = Arc::new(EarlyRelease { lane: Arc::clone(self), period, is_released: false.into() });
             trace::with(|trace| trace.on_lock_wait = Some(Arc::clone(&release).into()));
             release
         });
-        Slot { lane: Arc::clone(self), period, early_release, begun: batch::now(), deadline, is_served: false }
+        AdmissionSlot { lane: Arc::clone(self), period, early_release, begun: batch::now(), deadline, is_served: false }
     }
 }
 
-impl State {
+impl LaneState {
     /// Gives the free slots to queued calls.
     fn admit(&mut self) {
         while self.limit.has_room()
@@ -283,14 +288,14 @@ impl State {
     }
 }
 
-impl Slot {
+impl AdmissionSlot {
     /// Ends a call that was answered.
     pub fn finish(mut self) {
         self.is_served = true;
     }
 }
 
-impl Drop for Slot {
+impl Drop for AdmissionSlot {
     fn drop(&mut self) {
         let (now, allowed) = (batch::now(), self.deadline - self.begun);
         let is_released = self.early_release.as_ref().is_some_and(|it| it.is_released.swap(true, Ordering::Relaxed));
@@ -326,10 +331,10 @@ impl Wake for EarlyRelease {
     }
 }
 
-impl Drop for Queued<'_> {
+impl Drop for QueuedCall<'_> {
     fn drop(&mut self) {
         let mut state = self.lane.state.lock();
-        if state.queue.remove(self.place).is_none()
+        if state.queue.remove(self.position).is_none()
             && let Ok(period) = self.turn.try_recv()
         {
             state.limit.release(period);

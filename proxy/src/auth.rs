@@ -12,15 +12,15 @@
 //! 4. The proxy may only decide while placement allows it to (rule A1). After that, requests wait until it may again; serializable reads
 //!    and watches continue with the last known rights, as in etcd. Administrators can still log in, to ask about the state of the cluster.
 //!
-//! This module depends on no service. Rights to leases need their keys, so [`crate::lease::rights`] checks them.
+//! This module depends on no service. Rights to leases need their keys, so [`crate::lease::permissions`] checks them.
 
 pub mod config;
 pub mod jwt;
 pub mod passwords;
 pub mod tokens;
-pub mod viewer;
+pub mod watch_authorizer;
 
-mod follow;
+mod long_poll;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -46,7 +46,7 @@ use tonic::{Request, Status};
 use crate::audit;
 use config::AuthConfig;
 use passwords::Passwords;
-use tokens::{Refused, Tokens};
+use tokens::{IdentifyError, TokenProvider};
 
 /// How long a token waits if this proxy does not know its key yet.
 const NEW_KEY_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -77,13 +77,13 @@ pub enum RightsAge {
 
 /// What a request provides to identify its user.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Shown<'r> {
+pub struct CredentialsRef<'r> {
     token: Option<&'r str>,
     /// From a verified client certificate.
     common_name: Option<&'r Arc<str>>,
 }
 
-impl<'r> Shown<'r> {
+impl<'r> CredentialsRef<'r> {
     /// From the token in a request's metadata, or otherwise from the name in the client's certificate.
     pub fn by<T>(request: &'r Request<T>) -> Self {
         Self::new(request.metadata().as_ref(), request.extensions().get())
@@ -99,28 +99,28 @@ impl<'r> Shown<'r> {
 
 /// An owned version, for use after the request.
 #[derive(Clone, Debug, Default)]
-pub struct Credentials {
+pub struct UserCredentials {
     token: Option<Arc<str>>,
     common_name: Option<Arc<str>>,
 }
 
-impl Credentials {
+impl UserCredentials {
     pub fn of<T>(request: &Request<T>) -> Self {
-        Shown::by(request).into()
+        CredentialsRef::by(request).into()
     }
 
     /// The same for a request that was taken apart.
     pub fn new(metadata: &MetadataMap, common_name: Option<&CommonName>) -> Self {
-        Shown::new(metadata.as_ref(), common_name).into()
+        CredentialsRef::new(metadata.as_ref(), common_name).into()
     }
 
-    fn shown(&self) -> Shown<'_> {
-        Shown { token: self.token.as_deref(), common_name: self.common_name.as_ref() }
+    fn borrowed(&self) -> CredentialsRef<'_> {
+        CredentialsRef { token: self.token.as_deref(), common_name: self.common_name.as_ref() }
     }
 }
 
-impl From<Shown<'_>> for Credentials {
-    fn from(Shown { token, common_name }: Shown<'_>) -> Self {
+impl From<CredentialsRef<'_>> for UserCredentials {
+    fn from(CredentialsRef { token, common_name }: CredentialsRef<'_>) -> Self {
         Self { token: token.map(Arc::from), common_name: common_name.map(Arc::clone) }
     }
 }
@@ -128,7 +128,7 @@ impl From<Shown<'_>> for Credentials {
 /// Users and roles as this proxy knows them.
 pub struct Auth {
     gate: AtomicU8,
-    state: RwLock<State>,
+    state: RwLock<AuthCache>,
     /// The version of the book, for callers that only check whether it has changed.
     version: AtomicU64,
     /// Notifies of every response from placement, even if nothing has changed.
@@ -137,13 +137,13 @@ pub struct Auth {
     changed: watch::Sender<()>,
     /// Tracks writes that earlier books have allowed, one sender for each book.
     older: Mutex<Vec<watch::Sender<()>>>,
-    tokens: Tokens,
+    tokens: TokenProvider,
     passwords: Passwords,
 }
 
 #[derive(Default)]
-struct State {
-    book: AuthStore,
+struct AuthCache {
+    store: AuthStore,
     /// Every write that this book has allowed holds a receiver until it ends.
     writing: watch::Sender<()>,
     /// This proxy may make decisions by this book until then.
@@ -152,7 +152,7 @@ struct State {
     rate: CycleRate,
 }
 
-impl State {
+impl AuthCache {
     fn decides(&self) -> bool {
         self.until.is_some_and(|until| !until.is_reached())
     }
@@ -168,7 +168,7 @@ impl Auth {
             heard: watch::Sender::new(()),
             changed: watch::Sender::new(()),
             older: Mutex::default(),
-            tokens: Tokens::new(config),
+            tokens: TokenProvider::new(config),
             passwords: Passwords::new(config.bcrypt_cost),
         })
     }
@@ -184,24 +184,28 @@ impl Auth {
     /// The request names no user, or its token is void; or placement did not answer in time.
     pub async fn caller(
         self: &Arc<Self>,
-        credentials: &Credentials,
+        credentials: &UserCredentials,
         rights: RightsAge,
         timeouts: Timeouts,
     ) -> Result<Caller, Status> {
         loop {
             self.heard(rights, timeouts).await?;
             let name = match self.name(credentials, rights) {
-                Err(Refused::NewKey) => self.name_by_new_key(credentials, rights, timeouts).await,
+                Err(IdentifyError::NewKey) => self.name_by_new_key(credentials, rights, timeouts).await,
                 name => name,
             };
-            if name != Err(Refused::UsersUnknown) {
+            if name != Err(IdentifyError::UsersUnknown) {
                 return self.named(name);
             }
         }
     }
 
     /// The same for requests that can be decided immediately. `None` if they have to wait.
-    pub fn caller_now(self: &Arc<Self>, shown: Shown<'_>, rights: RightsAge) -> Option<Result<Caller, Status>> {
+    pub fn caller_now(
+        self: &Arc<Self>,
+        shown: CredentialsRef<'_>,
+        rights: RightsAge,
+    ) -> Option<Result<Caller, Status>> {
         let gate = self.gate.load(Ordering::Acquire);
         if gate != ON {
             // Not read again: this proxy may learn at this moment that authentication is on.
@@ -212,7 +216,7 @@ impl Auth {
             return None;
         }
         match self.name_in(&state, shown, rights) {
-            Err(Refused::NewKey) => None,
+            Err(IdentifyError::NewKey) => None,
             name => Some(self.named(name.map(Some))),
         }
     }
@@ -220,13 +224,16 @@ impl Auth {
     /// The user of a call, as far as this proxy can tell at once. It decides about the call's turn, not about its rights.
     pub(crate) fn known_user(&self, headers: &HeaderMap, common_name: Option<&CommonName>) -> Option<Arc<str>> {
         let is_on = self.gate.load(Ordering::Acquire) == ON;
-        is_on.then(|| self.name_in(&self.state.read(), Shown::new(headers, common_name), RightsAge::Any).ok()).flatten()
+        is_on
+            .then(|| self.name_in(&self.state.read(), CredentialsRef::new(headers, common_name), RightsAge::Any).ok())
+            .flatten()
     }
 
     /// Checks a password against the users that this proxy knows. Returns the revision of their book.
     pub(crate) async fn check_password(&self, name: &str, password: String) -> Result<u64, Status> {
-        let known =
-            self.read(|book| book.user(name).map(|user| (user.no_password, user.password.clone(), book.revision())));
+        let known = self.read(|auth_store| {
+            auth_store.user(name).map(|user| (user.no_password, user.password.clone(), auth_store.revision()))
+        });
         audit::login(known.is_some().then_some(name));
         let (no_password, hash, revision) = known.ok_or(error::AUTH_FAILED)?;
         if no_password {
@@ -245,7 +252,7 @@ impl Auth {
         self.named(Ok(Some(name.into())))
     }
 
-    fn named(self: &Arc<Self>, name: Result<Option<Arc<str>>, Refused>) -> Result<Caller, Status> {
+    fn named(self: &Arc<Self>, name: Result<Option<Arc<str>>, IdentifyError>) -> Result<Caller, Status> {
         let name = name.map_err(EtcdStatus::from)?;
         audit::with(|record| record.remote.user.clone_from(&name));
         Ok(Caller(name.map(|name| AuthenticatedUser { auth: Arc::clone(self), name })))
@@ -254,15 +261,15 @@ impl Auth {
     /// Like [`Self::name`], after waiting for the key with which the token was signed.
     async fn name_by_new_key(
         &self,
-        credentials: &Credentials,
+        credentials: &UserCredentials,
         rights: RightsAge,
         timeouts: Timeouts,
-    ) -> Result<Option<Arc<str>>, Refused> {
+    ) -> Result<Option<Arc<str>>, IdentifyError> {
         let until = timeouts.deadline.min(Instant::now() + NEW_KEY_WAIT_MAX);
         let mut heard = self.heard.subscribe();
         loop {
             match self.name(credentials, rights) {
-                Err(Refused::NewKey) if matches!(timeout_at(until, heard.changed()).await, Ok(Ok(()))) => {}
+                Err(IdentifyError::NewKey) if matches!(timeout_at(until, heard.changed()).await, Ok(Ok(()))) => {}
                 name => return name,
             }
         }
@@ -287,7 +294,7 @@ impl Auth {
     }
 
     /// Waits briefly until any rights are known.
-    pub(crate) async fn heard_once(&self) -> Result<(), Status> {
+    pub(crate) async fn wait_until_loaded(&self) -> Result<(), Status> {
         let heard = self.heard(RightsAge::Known, Timeouts::within(FIRST_USERS_TIMEOUT)).await;
         heard.map_err(|_| Status::unavailable(USERS_UNKNOWN))
     }
@@ -303,20 +310,25 @@ impl Auth {
     }
 
     /// The user with these credentials; `None` if authentication is off.
-    fn name(&self, credentials: &Credentials, rights: RightsAge) -> Result<Option<Arc<str>>, Refused> {
+    fn name(&self, credentials: &UserCredentials, rights: RightsAge) -> Result<Option<Arc<str>>, IdentifyError> {
         match self.gate.load(Ordering::Acquire) {
-            ON => self.name_in(&self.state.read(), credentials.shown(), rights).map(Some),
+            ON => self.name_in(&self.state.read(), credentials.borrowed(), rights).map(Some),
             gate if gate == OFF || rights == RightsAge::Any => Ok(None),
-            _ => Err(Refused::UsersUnknown),
+            _ => Err(IdentifyError::UsersUnknown),
         }
     }
 
-    fn name_in(&self, state: &State, shown: Shown<'_>, rights: RightsAge) -> Result<Arc<str>, Refused> {
+    fn name_in(
+        &self,
+        state: &AuthCache,
+        shown: CredentialsRef<'_>,
+        rights: RightsAge,
+    ) -> Result<Arc<str>, IdentifyError> {
         match (shown.token, shown.common_name) {
-            (Some(token), _) if rights == RightsAge::Any => self.tokens.check_limited(token, &state.book),
-            (Some(token), _) => self.tokens.check(token, &state.book),
+            (Some(token), _) if rights == RightsAge::Any => self.tokens.check_limited(token, &state.store),
+            (Some(token), _) => self.tokens.check(token, &state.store),
             (None, Some(name)) => Ok(Arc::clone(name)),
-            (None, None) => Err(Refused::Nobody),
+            (None, None) => Err(IdentifyError::Nobody),
         }
     }
 
@@ -326,7 +338,7 @@ impl Auth {
     }
 
     pub fn read<T>(&self, reader: impl FnOnce(&AuthStore) -> T) -> T {
-        reader(&self.state.read().book)
+        reader(&self.state.read().store)
     }
 
     pub fn passwords(&self) -> &Passwords {
@@ -338,20 +350,20 @@ impl Auth {
     /// # Errors
     /// There is no key to sign it with.
     pub fn issue(&self, name: &str, revision: u64) -> Result<String, Status> {
-        self.tokens.issue(name, revision, &self.state.read().book)
+        self.tokens.issue(name, revision, &self.state.read().store)
     }
 
     /// The same while placement has no leader: only for administrators, and only for calls with [`RightsAge::Any`].
     pub(crate) fn issue_limited(&self, name: &str, revision: u64) -> Result<String, Status> {
         let state = self.state.read();
-        state.book.administers(name).map_err(|_| error::NO_LEADER)?;
-        self.tokens.issue_limited(name, revision, &state.book)
+        state.store.administers(name).map_err(|_| error::NO_LEADER)?;
+        self.tokens.issue_limited(name, revision, &state.store)
     }
 
     fn may(&self, name: &str, ranges: &[(Access, Keys)]) -> Result<(), EtcdStatus> {
         let state = self.state.read();
-        let may = ranges.iter().all(|(access, keys)| state.book.may(name, *access, &keys.key, &keys.range_end));
-        if may || !state.book.is_enabled() { Ok(()) } else { Err(error::PERMISSION_DENIED) }
+        let may = ranges.iter().all(|(access, keys)| state.store.may(name, *access, &keys.key, &keys.range_end));
+        if may || !state.store.is_enabled() { Ok(()) } else { Err(error::PERMISSION_DENIED) }
     }
 }
 
@@ -368,17 +380,17 @@ struct AuthenticatedUser {
 /// What a caller was allowed to do. It is checked again if rights change before the request is done. Keep it until then, because a change
 /// of rights waits for running writes.
 #[must_use = "a change of rights waits for a write only while this is kept"]
-pub struct AllowedRequest(Option<Box<Allowed>>);
+pub struct AllowedRequest(Option<Box<GrantedAccess>>);
 
-struct Allowed {
+struct GrantedAccess {
     known: AuthenticatedUser,
     needs: Needs,
     version: u64,
-    writing: Option<Writing>,
+    writing: Option<AuthWriteGuard>,
 }
 
-/// A write in progress. See [`Caller::writes`].
-pub struct Writing {
+/// A write in progress. See [`Caller::begin_write`].
+pub struct AuthWriteGuard {
     _listens: watch::Receiver<()>,
 }
 
@@ -390,37 +402,38 @@ impl Caller {
     ///
     /// # Errors
     /// Permission is denied, or `needs` fails.
-    pub fn asks(&self, needs: impl FnOnce() -> Result<Needs, EtcdStatus>) -> Result<AllowedRequest, Status> {
+    pub fn authorize(&self, needs: impl FnOnce() -> Result<Needs, EtcdStatus>) -> Result<AllowedRequest, Status> {
         let Some(known) = &self.0 else { return Ok(AllowedRequest(None)) };
         let needs = needs()?;
-        let writing = needs.ranges.iter().any(|(access, _)| *access == Access::Write).then(|| self.writes()).flatten();
+        let writing =
+            needs.ranges.iter().any(|(access, _)| *access == Access::Write).then(|| self.begin_write()).flatten();
         let version = known.auth.version();
         known.auth.may(&known.name, &needs.ranges).inspect_err(|_| audit::denied(&needs.ranges))?;
-        Ok(AllowedRequest(Some(Box::new(Allowed { known: known.clone(), needs, version, writing }))))
+        Ok(AllowedRequest(Some(Box::new(GrantedAccess { known: known.clone(), needs, version, writing }))))
     }
 
     /// Call this before checking the caller's rights, and keep the result until the write is done. A change of rights waits for it.
-    pub fn writes(&self) -> Option<Writing> {
+    pub fn begin_write(&self) -> Option<AuthWriteGuard> {
         let known = self.0.as_ref()?;
-        Some(Writing { _listens: known.auth.state.read().writing.subscribe() })
+        Some(AuthWriteGuard { _listens: known.auth.state.read().writing.subscribe() })
     }
 
     /// Fails unless the caller may run `braid admin`.
     ///
     /// # Errors
     /// Permission is denied.
-    pub fn administers(&self) -> Result<(), Status> {
+    pub fn require_admin(&self) -> Result<(), Status> {
         let Some(known) = &self.0 else { return Ok(()) };
-        known.auth.state.read().book.administers(&known.name).map_err(Status::from)
+        known.auth.state.read().store.administers(&known.name).map_err(Status::from)
     }
 
     /// Fails unless the caller has all rights.
     ///
     /// # Errors
     /// Permission is denied.
-    pub fn root(&self) -> Result<(), Status> {
+    pub fn require_root(&self) -> Result<(), Status> {
         let Some(known) = &self.0 else { return Ok(()) };
-        known.auth.state.read().book.root(&known.name).map_err(Status::from)
+        known.auth.state.read().store.root(&known.name).map_err(Status::from)
     }
 
     /// Fails unless the caller has this access to all of `keys`.
@@ -430,7 +443,7 @@ impl Caller {
     pub fn may_all<'a>(&self, access: Access, keys: impl IntoIterator<Item = &'a [u8]>) -> Result<(), Status> {
         let Some(known) = &self.0 else { return Ok(()) };
         let state = known.auth.state.read();
-        let may = keys.into_iter().all(|key| state.book.may(&known.name, access, key, b""));
+        let may = keys.into_iter().all(|key| state.store.may(&known.name, access, key, b""));
         if may { Ok(()) } else { Err(error::PERMISSION_DENIED.into()) }
     }
 
@@ -438,12 +451,12 @@ impl Caller {
     pub fn permitted(&self, access: Access) -> Vec<KeyRange> {
         self.0
             .as_ref()
-            .map_or_else(Vec::new, |known| known.auth.state.read().book.permitted(&known.name, access).to_vec())
+            .map_or_else(Vec::new, |known| known.auth.state.read().store.permitted(&known.name, access).to_vec())
     }
 
     /// Whether the caller may read all keys of etcd's `(key, range_end)`.
     pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.0.as_ref().is_none_or(|known| known.auth.state.read().book.may(&known.name, Access::Read, key, range_end))
+        self.0.as_ref().is_none_or(|known| known.auth.state.read().store.may(&known.name, Access::Read, key, range_end))
     }
 
     /// Whether authentication is off for this caller.
@@ -454,7 +467,7 @@ impl Caller {
     /// Attributes the current call to this caller.
     pub(crate) fn note_user(&self) {
         if let Some(known) = &self.0 {
-            crate::requests::note::user(&known.name);
+            crate::request_recorder::annotate::user(&known.name);
         }
     }
 
@@ -475,8 +488,8 @@ impl AllowedRequest {
     ///
     /// # Errors
     /// Permission is denied.
-    pub fn still_may(&self) -> Result<(), Status> {
-        let Some(Allowed { known, needs, version, writing }) = self.0.as_deref() else { return Ok(()) };
+    pub fn recheck(&self) -> Result<(), Status> {
+        let Some(GrantedAccess { known, needs, version, writing }) = self.0.as_deref() else { return Ok(()) };
         if writing.is_some() || known.auth.version() == *version {
             return Ok(());
         }

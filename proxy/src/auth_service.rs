@@ -21,14 +21,14 @@ use futures::future::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 
 use crate::auth::{Caller, LOG_TARGET, RightsAge};
-use crate::shared::Shared;
+use crate::context::ProxyContext;
 
 pub struct AuthService {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyContext>,
 }
 
 impl AuthService {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<ProxyContext>) -> Self {
         Self { shared }
     }
 
@@ -54,7 +54,7 @@ impl AuthService {
     }
 
     /// Reads from the book after this proxy has caught up.
-    async fn read_book<T>(&self, timeouts: Timeouts, reader: impl FnOnce(&AuthStore) -> T) -> Result<T, Status> {
+    async fn read_auth_store<T>(&self, timeouts: Timeouts, reader: impl FnOnce(&AuthStore) -> T) -> Result<T, Status> {
         self.shared.auth.catch_up(&self.shared.placement, timeouts).await?;
         Ok(self.shared.auth.read(reader))
     }
@@ -65,15 +65,16 @@ impl AuthService {
     }
 
     /// Only root and the user itself may query a user or its roles.
-    async fn concerned(
+    async fn require_root_or_self(
         &self,
         request: &Request<impl Sync>,
         is_own: impl FnOnce(&AuthStore, &str) -> bool,
     ) -> Result<Timeouts, Status> {
         let timeouts = self.shared.timeouts(request.metadata());
         let caller: Caller = self.shared.caller(request, RightsAge::Newest, timeouts).await?;
-        match caller.root() {
-            Err(_) if caller.name().is_some_and(|name| self.shared.auth.read(|book| is_own(book, name))) => {}
+        match caller.require_root() {
+            Err(_)
+                if caller.name().is_some_and(|name| self.shared.auth.read(|auth_store| is_own(auth_store, name))) => {}
             may => may?,
         }
         Ok(timeouts)
@@ -88,7 +89,7 @@ macro_rules! changes {
             Self: 'f,
         {
             Box::pin(async move {
-                let timeouts = self.shared.root(&request).await?;
+                let timeouts = self.shared.require_root(&request).await?;
                 let header = self.change(Change::$change(request.into_inner()), timeouts).await?;
                 Ok(Response::new($response { header }))
             })
@@ -112,8 +113,8 @@ impl EtcdAuth for AuthService {
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
         let timeouts = self.shared.timeouts(request.metadata());
-        let reader = |book: &AuthStore| (book.is_enabled(), book.revision());
-        let (enabled, auth_revision) = self.read_book(timeouts, reader).await?;
+        let reader = |auth_store: &AuthStore| (auth_store.is_enabled(), auth_store.revision());
+        let (enabled, auth_revision) = self.read_auth_store(timeouts, reader).await?;
         Ok(Response::new(AuthStatusResponse { header: self.header().await, enabled, auth_revision }))
     }
 
@@ -125,7 +126,7 @@ impl EtcdAuth for AuthService {
         let auth = &self.shared.auth;
         // etcd's clients never ask for a limited token. They would take it for a full one.
         let is_limited = match request.metadata().contains_key(DIAGNOSIS_LOGIN) {
-            true => auth.heard_once().await.map(|()| !auth.knows(RightsAge::Newest))?,
+            true => auth.wait_until_loaded().await.map(|()| !auth.knows(RightsAge::Newest))?,
             false => auth.heard(RightsAge::Newest, timeouts).await.map(|()| false)?,
         };
         if auth.is_off() {
@@ -139,7 +140,7 @@ impl EtcdAuth for AuthService {
     }
 
     async fn user_add(&self, request: Request<AuthUserAddRequest>) -> Result<Response<AuthUserAddResponse>, Status> {
-        let timeouts = self.shared.root(&request).await?;
+        let timeouts = self.shared.require_root(&request).await?;
         let mut add = request.into_inner();
         let password = std::mem::take(&mut add.password);
         if !add.options.is_some_and(|options| options.no_password) && !add.name.is_empty() {
@@ -154,7 +155,7 @@ impl EtcdAuth for AuthService {
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        let timeouts = self.shared.root(&request).await?;
+        let timeouts = self.shared.require_root(&request).await?;
         let mut change = request.into_inner();
         let password = std::mem::take(&mut change.password);
         if !password.is_empty() {
@@ -166,28 +167,29 @@ impl EtcdAuth for AuthService {
 
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Result<Response<AuthUserGetResponse>, Status> {
         let user = request.get_ref().name.clone();
-        let timeouts = self.concerned(&request, |_, name| name == user).await?;
-        let roles = self.read_book(timeouts, |book| book.roles_of(&user)).await??;
+        let timeouts = self.require_root_or_self(&request, |_, name| name == user).await?;
+        let roles = self.read_auth_store(timeouts, |auth_store| auth_store.roles_of(&user)).await??;
         Ok(Response::new(AuthUserGetResponse { header: self.header().await, roles }))
     }
 
     async fn user_list(&self, request: Request<AuthUserListRequest>) -> Result<Response<AuthUserListResponse>, Status> {
-        let timeouts = self.shared.root(&request).await?;
-        let users = self.read_book(timeouts, AuthStore::user_names).await?;
+        let timeouts = self.shared.require_root(&request).await?;
+        let users = self.read_auth_store(timeouts, AuthStore::user_names).await?;
         Ok(Response::new(AuthUserListResponse { header: self.header().await, users }))
     }
 
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Result<Response<AuthRoleGetResponse>, Status> {
         let role = request.get_ref().role.clone();
-        let has = |book: &AuthStore, name: &str| book.user(name).is_some_and(|user| user.roles.contains(&role));
-        let timeouts = self.concerned(&request, has).await?;
-        let perm = self.read_book(timeouts, |book| book.permissions(&role)).await??;
+        let has =
+            |auth_store: &AuthStore, name: &str| auth_store.user(name).is_some_and(|user| user.roles.contains(&role));
+        let timeouts = self.require_root_or_self(&request, has).await?;
+        let perm = self.read_auth_store(timeouts, |auth_store| auth_store.permissions(&role)).await??;
         Ok(Response::new(AuthRoleGetResponse { header: self.header().await, perm }))
     }
 
     async fn role_list(&self, request: Request<AuthRoleListRequest>) -> Result<Response<AuthRoleListResponse>, Status> {
-        let timeouts = self.shared.root(&request).await?;
-        let roles = self.read_book(timeouts, AuthStore::role_names).await?;
+        let timeouts = self.shared.require_root(&request).await?;
+        let roles = self.read_auth_store(timeouts, AuthStore::role_names).await?;
         Ok(Response::new(AuthRoleListResponse { header: self.header().await, roles }))
     }
 }

@@ -10,7 +10,7 @@
 //! 2. Read all versions of all keys up to R, from several regions in parallel and from any replica. Changes of the regions do not matter,
 //!    because a read at R returns the same everywhere.
 //! 3. etcd sorts versions by revision, so they are sorted on disk (`spool`), with memory for a single run.
-//! 4. Write the file while it is being sent (`file`).
+//! 4. Write the file while it is being sent (`snapshot_file`).
 //!
 //! If a compaction overtakes R anyway, because it was requested with `--physical` or because a disk is full, the backup fails rather than
 //! having gaps.
@@ -38,21 +38,21 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
+use crate::context::ProxyContext;
+use crate::context::alarms;
 use crate::lease::list;
-use crate::shared::Shared;
-use crate::shared::alarms;
 use crate::store_response::unexpected;
 
 pub mod archival;
-mod book;
-mod file;
-pub(crate) mod hold;
+mod auth_changes;
+pub(crate) mod history_hold;
 pub(crate) mod settings;
+mod snapshot_file;
 
-use file::Contents;
+use snapshot_file::SnapshotFileMetadata;
 
 /// The messages for the client.
-pub type Answers = BoxStream<'static, Result<SnapshotResponse, Status>>;
+pub type SnapshotResponses = BoxStream<'static, Result<SnapshotResponse, Status>>;
 
 /// See [`timeouts`].
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,17 +71,17 @@ pub(crate) fn timeouts() -> Timeouts {
 }
 
 /// Makes a backup and sends it. Stops if the client disconnects.
-pub fn serve(shared: Arc<Shared>) -> Answers {
-    let (answers, sent) = mpsc::channel(ANSWERS_READY);
+pub fn serve(shared: Arc<ProxyContext>) -> SnapshotResponses {
+    let (responses, sent) = mpsc::channel(ANSWERS_READY);
     tokio::spawn(async move {
         let made = tokio::select! {
             biased;
-            () = answers.closed() => return,
-            made = make(&shared, answers.clone()) => made,
+            () = responses.closed() => return,
+            made = make(&shared, responses.clone()) => made,
         };
         if let Err(why) = made {
             tracing::warn!(why = why.message(), "backup failed");
-            _ = answers.send(Err(without_retry(why))).await;
+            _ = responses.send(Err(without_retry(why))).await;
         }
     });
     ReceiverStream::new(sent).boxed()
@@ -100,9 +100,9 @@ pub(crate) fn without_retry(why: Status) -> Status {
 }
 
 /// Fails during a restore or a move from etcd, or if that was not completed: a backup would have only a part of the keys. And `braid
-/// backup follow` would watch the regions, which then refuse the rest of the restore.
-async fn must_be_whole(shared: &Shared) -> Result<(), Status> {
-    let status = shared.presence.news().await;
+/// backup follow` would watch the regions, which then reject the rest of the restore.
+async fn must_be_whole(shared: &ProxyContext) -> Result<(), Status> {
+    let status = shared.heartbeater.fresh_or_last_status().await;
     if status.alarms.contains(&UNFINISHED_MOVE) {
         return Err(Status::unavailable(
             "braid: this cluster is being filled by braid migrate, and the cut-over has not happened yet",
@@ -111,23 +111,23 @@ async fn must_be_whole(shared: &Shared) -> Result<(), Status> {
     if status.restoring { Err(alarms::RESTORING.into()) } else { Ok(()) }
 }
 
-async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, Status>>) -> Result<(), Status> {
+async fn make(shared: &ProxyContext, responses: mpsc::Sender<Result<SnapshotResponse, Status>>) -> Result<(), Status> {
     // With the code UNAVAILABLE, etcd's clients would repeat the request for ever.
     must_be_whole(shared).await.map_err(|why| Status::failed_precondition(why.message()))?;
     let _charge = shared.budget().take(run_bytes(shared) + MERGE_BYTES)?;
     let leaderless = async {
         // After a restart of the whole cluster, the first election may still be running.
-        if !shared.presence.status().is_heard() {
+        if !shared.heartbeater.status().has_response() {
             tokio::time::sleep(lost_after()).await;
         }
-        shared.presence.leaderless().await;
+        shared.heartbeater.leaderless().await;
     };
     let bound = tokio::select! {
         biased;
-        bound = read_revision::take(&shared.numbers, timeouts()) => bound?,
+        bound = read_revision::take(&shared.sequencer, timeouts()) => bound?,
         () = leaderless => return Err(error::NO_LEADER.into()),
     };
-    shared.presence.begin_backup(bound.revision);
+    shared.heartbeater.begin_backup(bound.revision);
     let read = async {
         // Leases and users have no revisions, so they are read as close to the bound as possible.
         let (leases, users) = (leases(shared, HashSet::new()).await?, users(shared).await?);
@@ -136,7 +136,7 @@ async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, St
     let (mut leases, users, spooled) = tokio::select! {
         biased;
         read = read => read?,
-        never = hold::keep(shared, bound.revision, false) => match never {},
+        never = history_hold::keep(shared, bound.revision, false) => match never {},
     };
     for id in spooled.leases() {
         leases.entry(id as u64).or_insert(ENDED_TTL);
@@ -146,21 +146,21 @@ async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, St
     if compacted > bound.revision {
         return Err(overtaken(bound.revision, compacted));
     }
-    let contents = Contents { revision: bound.revision, compacted, leases, users, member };
+    let contents = SnapshotFileMetadata { revision: bound.revision, compacted, leases, users, member };
     let header = shared.header(bound.revision);
-    let written = at_low_priority(move || file::send(contents, spooled, header, &answers)).await;
+    let written = at_low_priority(move || snapshot_file::send(contents, spooled, header, &responses)).await;
     written.flatten().map_err(|error| not_spooled(&error))
 }
 
 /// How much of a backup is sorted in memory at a time.
-fn run_bytes(shared: &Shared) -> usize {
+fn run_bytes(shared: &ProxyContext) -> usize {
     RUN_BYTES.min(shared.budget().limit() / 8)
 }
 
 /// Reads everything into a spool.
-async fn collect(shared: &Shared, bound: ReadBound) -> Result<Spooled, Status> {
+async fn collect(shared: &ProxyContext, bound: ReadBound) -> Result<Spooled, Status> {
     let (sender, mut read) = mpsc::channel(PAGES_READY);
-    let pages = Pages { sender, block_compacted: None };
+    let pages = PageSink { sender, block_compacted: None };
     let mut spool =
         Spool::new(shared.config.spool.clone().unwrap_or_else(std::env::temp_dir)).with_runs_of(run_bytes(shared));
     let spooling = at_low_priority(move || {
@@ -181,7 +181,7 @@ async fn collect(shared: &Shared, bound: ReadBound) -> Result<Spooled, Status> {
 }
 
 /// Where pages go, and in which form.
-struct Pages {
+struct PageSink {
     sender: mpsc::Sender<VersionsResponse>,
     /// See [`VersionsRequest::block_compacted`].
     block_compacted: Option<i64>,
@@ -189,10 +189,10 @@ struct Pages {
 
 /// Reads all versions in `span`. Returns the revision up to which compaction has removed some.
 fn versions<'a>(
-    shared: &'a Shared,
+    shared: &'a ProxyContext,
     span: KeyRange,
     revision: i64,
-    pages: &'a Pages,
+    pages: &'a PageSink,
 ) -> BoxFuture<'a, Result<i64, Status>> {
     Box::pin(async move {
         let found = shared.regions.split_by_region(&span, timeouts()).await?;
@@ -205,11 +205,11 @@ fn versions<'a>(
 /// The same for `piece`, which belonged to a single region when it was looked up. `before` applies to its first key: only older versions
 /// are read.
 async fn read_piece(
-    shared: &Shared,
+    shared: &ProxyContext,
     mut piece: KeyRange,
     mut before: Option<VersionPlace>,
     revision: i64,
-    pages: &Pages,
+    pages: &PageSink,
 ) -> Result<i64, Status> {
     let mut floor = 0;
     loop {
@@ -248,11 +248,11 @@ async fn read_piece(
 
 /// Reads one region after the other, so that versions arrive in key order. `before` is as in [`read_piece`].
 fn read_in_order<'a>(
-    shared: &'a Shared,
+    shared: &'a ProxyContext,
     piece: KeyRange,
     before: Option<VersionPlace>,
     revision: i64,
-    pages: &'a Pages,
+    pages: &'a PageSink,
 ) -> BoxFuture<'a, Result<i64, Status>> {
     Box::pin(async move {
         let mut floor = 0;
@@ -267,29 +267,29 @@ fn read_in_order<'a>(
 
 /// All leases with their TTLs. `used` are the leases of keys in the backup, including those that have ended since the bound,
 /// because otherwise their keys would stay for ever.
-async fn leases(shared: &Shared, used: HashSet<i64>) -> Result<BTreeMap<u64, i64>, Status> {
-    let answers = list::list_in(shared, all_leases(), timeouts()).await?;
-    let listed = answers.into_iter().flat_map(|answer| answer.leases);
+async fn leases(shared: &ProxyContext, used: HashSet<i64>) -> Result<BTreeMap<u64, i64>, Status> {
+    let responses = list::list_in(shared, all_leases(), timeouts()).await?;
+    let listed = responses.into_iter().flat_map(|response| response.leases);
     let mut all: BTreeMap<u64, i64> = used.into_iter().map(|id| (id as u64, ENDED_TTL)).collect();
     all.extend(listed.map(|lease| (lease.id as u64, lease.ttl)));
     Ok(all)
 }
 
 /// The current users and roles.
-pub(crate) async fn users(shared: &Shared) -> Result<AuthStore, Status> {
+pub(crate) async fn users(shared: &ProxyContext) -> Result<AuthStore, Status> {
     let request = FollowUsersRequest { at_once: true, ..FollowUsersRequest::default() };
     let timeouts = timeouts();
-    let mut book = AuthStore::default();
-    let answer = shared.placement.follow_users(request, timeouts.deadline).await;
-    let answer = answer.map_err(|_| Status::from(read_revision::no_leader(timeouts)))?;
-    for row in &answer.rows {
+    let mut auth_store = AuthStore::default();
+    let response = shared.placement.follow_users(request, timeouts.deadline).await;
+    let response = response.map_err(|_| Status::from(read_revision::no_leader(timeouts)))?;
+    for row in &response.rows {
         let name = Name::from_key(&row.name);
-        let taken = name.is_some_and(|name| book.take(&name, row.value.as_deref()).is_ok());
+        let taken = name.is_some_and(|name| auth_store.take(&name, row.value.as_deref()).is_ok());
         if !taken {
             return Err(Status::internal("braid: cannot read users and roles; is this server older than the others?"));
         }
     }
-    Ok(book)
+    Ok(auth_store)
 }
 
 fn overtaken(revision: i64, compacted: i64) -> Status {

@@ -3,7 +3,7 @@
 use tonic::codec::CompressionEncoding;
 
 /// The version of etcd whose API this is. Clients choose features by it, so it is a plain x.y.z. It is a version that has all calls served
-/// here: RangeStream came with 3.7, whose clients refuse servers below 3.6 if they are told to refuse old ones.
+/// here: RangeStream came with 3.7, whose clients reject servers below 3.6 if they are told to reject old ones.
 pub const ETCD_VERSION: &str = "3.7.1";
 /// The same without the patch number, which is what the members of a cluster have in common.
 pub const CLUSTER_VERSION: &str = "3.7";

@@ -25,24 +25,24 @@ use braid_store_client::deadline::Timeouts;
 use tonic::{Request, Response, Status};
 
 use crate::auth::RightsAge;
-use crate::metrics::meters;
-use crate::presence::ClusterStatus;
-use crate::shared::Shared;
+use crate::context::ProxyContext;
+use crate::heartbeat::ClusterStatus;
+use crate::metrics::member_metrics;
 
 pub struct ClusterService {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyContext>,
 }
 
 impl ClusterService {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<ProxyContext>) -> Self {
         Self { shared }
     }
 }
 
 impl ClusterService {
     /// The current member list from placement.
-    async fn ask(&self, timeouts: Timeouts) -> Result<Arc<ClusterStatus>, Status> {
-        self.shared.presence.ask(timeouts.deadline).await.map_err(|why| {
+    async fn fetch_members(&self, timeouts: Timeouts) -> Result<Arc<ClusterStatus>, Status> {
+        self.shared.heartbeater.fetch_status(timeouts.deadline).await.map_err(|why| {
             tracing::debug!(%why, "cannot get the member list");
             Status::from(error::TIMEOUT)
         })
@@ -56,9 +56,9 @@ impl Cluster for ClusterService {
     /// take the list to be complete, so a proxy that only knows itself returns no list.
     async fn member_list(&self, request: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
         let timeouts = self.shared.timeouts(request.metadata());
-        let status = match request.get_ref().linearizable || !self.shared.presence.status().knows_others() {
-            true => self.ask(timeouts).await?,
-            false => self.shared.presence.news().await,
+        let status = match request.get_ref().linearizable || !self.shared.heartbeater.status().knows_others() {
+            true => self.fetch_members(timeouts).await?,
+            false => self.shared.heartbeater.fresh_or_last_status().await,
         };
         self.shared.caller(&request, RightsAge::Any, timeouts).await?;
         Ok(Response::new(MemberListResponse { header: self.shared.header(0), members: listed(&status) }))
@@ -66,10 +66,10 @@ impl Cluster for ClusterService {
 
     /// Adds a member, which joins when its process is started.
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
-        let timeouts = self.shared.root(&request).await?;
+        let timeouts = self.shared.require_root(&request).await?;
         let MemberAddRequest { peer_ur_ls: peer_urls, is_learner: learner } = request.into_inner();
         let id = members::change(&self.shared, Change::Add(AddMember { peer_urls, learner }), timeouts).await?;
-        let status = self.ask(timeouts).await?;
+        let status = self.fetch_members(timeouts).await?;
         // Tools build `--initial-cluster` from this list, so it omits proxies.
         let members: Vec<Member> =
             status.members.iter().filter(|known| !known.peer_urls.is_empty()).map(member).collect();
@@ -82,10 +82,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         let (timeouts, id) = (members::removal_timeout(request.metadata()), request.get_ref().id);
         members::change(&self.shared, Change::Remove(id), timeouts).await?;
-        let status = self.ask(self.shared.timeouts(request.metadata())).await?;
+        let status = self.fetch_members(self.shared.timeouts(request.metadata())).await?;
         Ok(Response::new(MemberRemoveResponse { header: self.shared.header(0), members: listed(&status) }))
     }
 
@@ -93,10 +93,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        let timeouts = self.shared.root(&request).await?;
+        let timeouts = self.shared.require_root(&request).await?;
         let MemberUpdateRequest { id: member_id, peer_ur_ls: peer_urls } = request.into_inner();
         members::change(&self.shared, Change::Update(UpdateMember { member_id, peer_urls }), timeouts).await?;
-        let members = listed(&*self.ask(timeouts).await?);
+        let members = listed(&*self.fetch_members(timeouts).await?);
         Ok(Response::new(MemberUpdateResponse { header: self.shared.header(0), members }))
     }
 
@@ -104,10 +104,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let timeouts = self.shared.root(&request).await?;
+        let timeouts = self.shared.require_root(&request).await?;
         members::change(&self.shared, Change::Promote(request.get_ref().id), timeouts).await?;
-        meters::promoted();
-        let members = listed(&*self.ask(timeouts).await?);
+        member_metrics::promoted();
+        let members = listed(&*self.fetch_members(timeouts).await?);
         Ok(Response::new(MemberPromoteResponse { header: self.shared.header(0), members }))
     }
 }

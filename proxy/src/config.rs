@@ -14,10 +14,10 @@ use braid_store_client::deadline::request_timeout;
 use crate::auth::config::AuthConfig;
 use origin_policy::OriginPolicy;
 
+mod connection;
 pub mod origin_policy;
-mod terms;
 
-pub use terms::Terms;
+pub use connection::ConnectionConfig;
 
 /// etcd's default for `--max-request-bytes`.
 pub const MAX_REQUEST_BYTES: usize = 1_572_864;
@@ -42,7 +42,7 @@ pub const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The state of the stores in a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Database {
+pub struct LocalStoreStatus {
     /// Size of their data.
     pub bytes: u64,
     /// Space that they may use.
@@ -96,18 +96,18 @@ pub struct ProxyConfig {
     /// The member list of this process's placement member, used until placement's leader answers. Empty if there is none.
     pub members: Vec<ProxyMember>,
     /// Returns the state of the stores in this process. `None` if it has none; then placement's figures for all stores are used.
-    pub database: Option<Arc<dyn Fn() -> Database + Send + Sync>>,
+    pub database: Option<Arc<dyn Fn() -> LocalStoreStatus + Send + Sync>>,
     /// Checks whether this process's placement member takes part in its group. `None` if there is no member.
     pub member: Option<MemberCheck>,
     /// Settings for all client connections.
-    pub connections: Terms,
+    pub connections: ConnectionConfig,
     /// Calls that take longer are logged. `None` logs none.
     pub slow_call: Option<Duration>,
     /// Whether slow calls and the sources of load are recorded.
     pub record_requests: bool,
     /// Calls that take longer are recorded as slow.
     pub slow_request: Duration,
-    /// The folder in which backups are sorted; `None` means the system's folder for temporary files.
+    /// The directory in which backups are sorted; `None` means the system's directory for temporary files.
     pub spool: Option<PathBuf>,
     /// Only add and remove members if a responding majority remains.
     pub strict_reconfig_check: bool,
@@ -147,7 +147,7 @@ impl ProxyConfig {
             members: Vec::new(),
             database: None,
             member: None,
-            connections: Terms::default(),
+            connections: ConnectionConfig::default(),
             slow_call: None,
             record_requests: true,
             slow_request: Duration::from_millis(100),

@@ -2,8 +2,8 @@
 //!
 //! 1. [`crate::config::origin_policy`] has decided which hosts and web pages are served.
 //! 2. The body is converted to the body of a gRPC call, which goes to the same service, with the same metrics and limits (`requests`).
-//! 3. The responses are converted back to JSON: a single one as it is, those of a stream with one line each (`answers`).
-//! 4. If the client requests it, both directions use the messages of a websocket (`socket`).
+//! 3. The responses are converted back to JSON: a single one as it is, those of a stream with one line each (`responses`).
+//! 4. If the client requests it, both directions use the messages of a websocket (`websocket`).
 //!
 //! `braid_gateway` defines the JSON format of messages, and maps paths to methods.
 
@@ -23,13 +23,13 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::console;
-use crate::port::front::Front;
-use answers::{Answers, Lines, Text};
-use requests::Requests;
+use crate::port::dispatch::ClientService;
+use requests::JsonRequestBody;
+use responses::{GrpcResponses, JsonChunks, JsonLines};
 
-mod answers;
 mod requests;
-pub mod socket;
+mod responses;
+pub mod websocket;
 
 /// Prefix of all paths.
 const PREFIX: &str = "/v3/";
@@ -56,9 +56,9 @@ pub fn renew_path(uri: &mut Uri) {
     }
 }
 
-/// Handles `request` by calling `front`. Messages of more than `receive_bytes_max` are refused.
-pub async fn answer(
-    front: Front,
+/// Handles `request` by calling `client_service`. Messages of more than `receive_bytes_max` are rejected.
+pub async fn handle(
+    client_service: ClientService,
     request: Request<Incoming>,
     receive_bytes_max: usize,
     budget: MemoryBudget,
@@ -70,23 +70,27 @@ pub async fn answer(
         return failed(&Status::not_found("Not Found"));
     };
     let text_max = receive_bytes_max.saturating_mul(TEXT_FACTOR);
-    if admin.is_none() && socket::is_wanted(request.headers()) {
-        return socket::open(front, route, request, text_max, budget);
+    if admin.is_none() && websocket::is_wanted(request.headers()) {
+        return websocket::open(client_service, route, request, text_max, budget);
     }
     if request.method() != Method::POST {
         return failed(&Status::unimplemented("Method Not Allowed"));
     }
     let (head, body) = request.into_parts();
-    let requests = Requests::new(body, route, text_max, budget.clone());
+    let requests = JsonRequestBody::new(body, route, text_max, budget.clone());
     let call = call(route, &head.headers, axum::body::Body::new(requests));
     let deadline = deadline(call.headers());
-    let mut answers = Answers::new(front.grpc(call), deadline, budget.clone());
-    let first = std::future::poll_fn(|context| answers.poll_next(context)).await;
-    let response = if route.gives_stream { lines(route, first, answers) } else { whole(route, first, budget) };
+    let mut responses = GrpcResponses::new(client_service.grpc(call), deadline, budget.clone());
+    let first = std::future::poll_fn(|context| responses.poll_next(context)).await;
+    let response = if route.gives_stream {
+        stream_response(route, first, responses)
+    } else {
+        unary_response(route, first, budget)
+    };
     // A response of known length is a single chunk.
     let is_chunked = hyper::body::Body::size_hint(response.body()).exact().is_none();
     match deadline {
-        Some(deadline) if is_chunked => response.map(|body| front.client().expiry.add(body, None, deadline)),
+        Some(deadline) if is_chunked => response.map(|body| client_service.client().expiry.add(body, None, deadline)),
         _ => response,
     }
 }
@@ -119,13 +123,17 @@ fn deadline(headers: &HeaderMap) -> Option<Instant> {
 }
 
 /// The response of a unary call.
-fn whole(route: &'static Route, answer: Option<Result<Bytes, Status>>, budget: MemoryBudget) -> Response<Body> {
+fn unary_response(
+    route: &'static Route,
+    answer: Option<Result<Bytes, Status>>,
+    budget: MemoryBudget,
+) -> Response<Body> {
     let message = match answer {
         Some(Ok(message)) => message,
         Some(Err(status)) => return failed(&status),
         None => return failed(&Status::internal("braid: the call ended without a response")),
     };
-    let mut text = Text::new(route, Ok(message), budget);
+    let mut text = JsonChunks::new(route, Ok(message), budget);
     let first = text.next().unwrap_or_default();
     if text.is_over() {
         return json(StatusCode::OK, text_body(first));
@@ -135,12 +143,16 @@ fn whole(route: &'static Route, answer: Option<Result<Bytes, Status>>, budget: M
 }
 
 /// The responses of a stream, of which the first is known. If a stream fails immediately, the HTTP status shows it.
-fn lines(route: &'static Route, first: Option<Result<Bytes, Status>>, answers: Answers) -> Response<Body> {
+fn stream_response(
+    route: &'static Route,
+    first: Option<Result<Bytes, Status>>,
+    responses: GrpcResponses,
+) -> Response<Body> {
     let status = match &first {
         Some(Err(status)) => status_of(status),
         _ => StatusCode::OK,
     };
-    json(status, Body::new(Lines::new(route, first, answers)))
+    json(status, Body::new(JsonLines::new(route, first, responses)))
 }
 
 /// An error as JSON.

@@ -13,8 +13,8 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tonic::Status;
 
+use crate::context::ProxyContext;
 use crate::kv::range::range;
-use crate::shared::Shared;
 use crate::user_range::user_range;
 
 /// How long to wait before reading other keys.
@@ -26,20 +26,20 @@ const OTHERS_MAX: usize = 16;
 ///
 /// # Errors
 /// The error of the first read, if the others do not succeed either.
-pub async fn read(shared: &Shared, request: RangeRequest, timeouts: Timeouts) -> Result<(), Status> {
+pub async fn read(shared: &ProxyContext, request: RangeRequest, timeouts: Timeouts) -> Result<(), Status> {
     let mut first = std::pin::pin!(range(shared, request.clone(), timeouts));
-    if let Ok(answer) = tokio::time::timeout(ALONE, &mut first).await {
-        return answer.map(|_| ());
+    if let Ok(response) = tokio::time::timeout(ALONE, &mut first).await {
+        return response.map(|_| ());
     }
     tokio::select! {
         biased;
-        answer = first => answer.map(|_| ()),
+        response = first => response.map(|_| ()),
         () = others(shared, &request, timeouts) => Ok(()),
     }
 }
 
 /// Returns when a key of some region has been read.
-async fn others(shared: &Shared, request: &RangeRequest, timeouts: Timeouts) {
+async fn others(shared: &ProxyContext, request: &RangeRequest, timeouts: Timeouts) {
     if let Ok(pieces) = shared.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts).await {
         // Healthy regions come first.
         let (well, troubled): (Vec<_>, Vec<_>) = pieces.iter().partition(|(route, _)| !route.health.has_outage());
@@ -48,8 +48,8 @@ async fn others(shared: &Shared, request: &RangeRequest, timeouts: Timeouts) {
         let keys = firsts.map(|key| if key.is_empty() { Bytes::from_static(&[0]) } else { key });
         let reads = keys.map(|key| range(shared, RangeRequest { key, ..request.clone() }, timeouts));
         let mut reads: FuturesUnordered<_> = reads.collect();
-        while let Some(answer) = reads.next().await {
-            if answer.is_ok() {
+        while let Some(response) = reads.next().await {
+            if response.is_ok() {
                 return;
             }
         }

@@ -23,17 +23,17 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::capabilities::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
+use crate::context::{ProxyContext, alarms};
 use crate::health_read;
-use crate::metrics::meters;
-use crate::port::guard::is_grpc;
+use crate::metrics::member_metrics;
+use crate::port::request_filter::is_grpc;
 use crate::ready::HEALTH_KEY;
-use crate::shared::{Shared, alarms};
 use checks::{LIVE, READY};
 
 mod checks;
 
 /// Adds the HTTP pages to `router`, and handles all unknown paths.
-pub fn add_to(router: Router, shared: Arc<Shared>) -> Router {
+pub fn add_to(router: Router, shared: Arc<ProxyContext>) -> Router {
     let http = Router::new()
         .route("/version", any(version))
         .route("/health", any(health))
@@ -48,7 +48,7 @@ pub fn add_to(router: Router, shared: Arc<Shared>) -> Router {
     router.merge(http).fallback(not_found)
 }
 
-/// Like etcd, refuses methods that do not read, and sets the content type of plain text. Unlike etcd, also answers HEAD requests, for load
+/// Like etcd, rejects methods that do not read, and sets the content type of plain text. Unlike etcd, also answers HEAD requests, for load
 /// balancers.
 async fn as_etcd(request: Request, next: Next) -> Response {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
@@ -71,9 +71,9 @@ async fn version() -> Response {
     ([(CONTENT_TYPE, "application/json")], versions).into_response()
 }
 
-async fn health(State(shared): State<Arc<Shared>>, RawQuery(query): RawQuery) -> Response {
+async fn health(State(shared): State<Arc<ProxyContext>>, RawQuery(query): RawQuery) -> Response {
     let serializable = query_values(query.as_deref(), "serializable").any(|value| value == "true");
-    let status = shared.presence.status();
+    let status = shared.heartbeater.status();
     let is_excluded = |alarm: &str| query_values(query.as_deref(), "exclude").any(|name| name == alarm);
     let raised = alarms::raised(&status, shared.config.member_id);
     let alarm = raised.iter().map(|alarm| alarm.alarm().as_str_name()).find(|alarm| !is_excluded(alarm));
@@ -86,7 +86,7 @@ async fn health(State(shared): State<Arc<Shared>>, RawQuery(query): RawQuery) ->
     } else {
         read(&shared, serializable).await.err().map(|status| format!("RANGE ERROR:{}", status.message()))
     };
-    meters::was_healthy(reason.is_none());
+    member_metrics::was_healthy(reason.is_none());
     // JSON with the content type of plain text, like etcd.
     match reason {
         None => json!({"health": "true", "reason": ""}).to_string().into_response(),
@@ -97,24 +97,24 @@ async fn health(State(shared): State<Arc<Shared>>, RawQuery(query): RawQuery) ->
     }
 }
 
-async fn livez(State(shared): State<Arc<Shared>>, RawQuery(query): RawQuery) -> Response {
+async fn livez(State(shared): State<Arc<ProxyContext>>, RawQuery(query): RawQuery) -> Response {
     LIVE.all_but_well(&shared, query.as_deref()).await
 }
 
 async fn livez_check(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<ProxyContext>>,
     Path(check): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response {
     LIVE.one(&shared, &check, query.as_deref()).await
 }
 
-async fn readyz(State(shared): State<Arc<Shared>>, RawQuery(query): RawQuery) -> Response {
+async fn readyz(State(shared): State<Arc<ProxyContext>>, RawQuery(query): RawQuery) -> Response {
     READY.all(&shared, query.as_deref()).await
 }
 
 async fn readyz_check(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<ProxyContext>>,
     Path(check): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response {
@@ -122,8 +122,8 @@ async fn readyz_check(
 }
 
 /// The variables that Go programs publish at this path, as far as braid has them.
-async fn vars(State(shared): State<Arc<Shared>>) -> Response {
-    let (status, myself) = (shared.presence.status(), shared.config.member_id);
+async fn vars(State(shared): State<Arc<ProxyContext>>) -> Response {
+    let (status, myself) = (shared.heartbeater.status(), shared.config.member_id);
     let leader = status.leader();
     let vars = json!({
         "cmdline": shared.config.command_line,
@@ -139,7 +139,7 @@ async fn vars(State(shared): State<Arc<Shared>>) -> Response {
     ([(CONTENT_TYPE, "application/json; charset=utf-8")], vars.to_string()).into_response()
 }
 
-async fn metrics(State(shared): State<Arc<Shared>>) -> Response {
+async fn metrics(State(shared): State<Arc<ProxyContext>>) -> Response {
     metrics::gauge!("braid_proxy_queued").set(shared.admission.waiting() as f64);
     metrics::gauge!("braid_proxy_queued_bytes").set(shared.inbox.held() as f64);
     let resting = shared.resting.count();
@@ -161,7 +161,7 @@ fn no_page() -> Response {
 }
 
 /// Reads a key like a client.
-async fn read(shared: &Shared, serializable: bool) -> Result<(), Status> {
+async fn read(shared: &ProxyContext, serializable: bool) -> Result<(), Status> {
     let request = RangeRequest {
         key: Bytes::from_static(HEALTH_KEY),
         limit: 1,

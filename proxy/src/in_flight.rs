@@ -18,16 +18,16 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::admission::Flow;
+use crate::admission::FlowKey;
 use crate::config::ProxyConfig;
 
 pub(crate) mod expiry;
 mod flood;
 pub(crate) mod unsent;
 
-use expiry::Expiry;
+use expiry::ResponseExpiry;
 use flood::FloodScore;
-use unsent::Unsent;
+use unsent::UnsentTracker;
 
 /// What an idle watch takes in proxy and store. All watches may take as much as the budget, besides it.
 pub(crate) const WATCH_BYTES: usize = 1_400;
@@ -38,30 +38,30 @@ const CAUSE_SHARE: usize = 32;
 
 /// A counter of requests in progress, with a limit.
 #[derive(Debug)]
-pub struct InFlight {
+pub struct InFlightLimit {
     count: AtomicUsize,
     max: usize,
 }
 
 /// One request in progress. It ends when this is dropped.
 #[derive(Debug)]
-pub struct Ticket {
-    of: Arc<InFlight>,
+pub struct InFlightPermit {
+    of: Arc<InFlightLimit>,
 }
 
-impl InFlight {
+impl InFlightLimit {
     /// Allows at most `max` at a time.
     pub fn new(max: usize) -> Arc<Self> {
         Arc::new(Self { count: AtomicUsize::new(0), max })
     }
 
     /// Starts one; `None` if there are too many.
-    pub fn begin(self: &Arc<Self>) -> Option<Ticket> {
+    pub fn begin(self: &Arc<Self>) -> Option<InFlightPermit> {
         self.begin_below(self.max)
     }
 
-    /// The same, but it may use the reserve. [`Client::may_rest`] must have allowed it.
-    pub fn begin_with_reserve(self: &Arc<Self>) -> Option<Ticket> {
+    /// The same, but it may use the reserve. [`ClientInFlight::may_rest`] must have allowed it.
+    pub fn begin_with_reserve(self: &Arc<Self>) -> Option<InFlightPermit> {
         self.begin_below(self.max_with_reserve())
     }
 
@@ -69,9 +69,9 @@ impl InFlight {
         self.max.saturating_add(self.max / RESERVE_SHARE)
     }
 
-    fn begin_below(self: &Arc<Self>, max: usize) -> Option<Ticket> {
-        let ticket = Ticket { of: Arc::clone(self) };
-        // Dropping the ticket of a refused request corrects the count.
+    fn begin_below(self: &Arc<Self>, max: usize) -> Option<InFlightPermit> {
+        let ticket = InFlightPermit { of: Arc::clone(self) };
+        // Dropping the ticket of a rejected request corrects the count.
         (self.count.fetch_add(1, Ordering::Relaxed) < max).then_some(ticket)
     }
 
@@ -89,7 +89,7 @@ impl InFlight {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for InFlightPermit {
     fn drop(&mut self) {
         self.of.count.fetch_sub(1, Ordering::Relaxed);
     }
@@ -97,12 +97,12 @@ impl Drop for Ticket {
 
 /// Counts a watch for its connection and its proxy until it is dropped.
 #[derive(Debug)]
-pub struct WatchTicket {
-    of: [Arc<InFlight>; 2],
+pub struct WatchPermit {
+    of: [Arc<InFlightLimit>; 2],
     weight: usize,
 }
 
-impl Drop for WatchTicket {
+impl Drop for WatchPermit {
     fn drop(&mut self) {
         for watches in &self.of {
             watches.count.fetch_sub(self.weight, Ordering::Relaxed);
@@ -112,28 +112,28 @@ impl Drop for WatchTicket {
 
 /// The requests in progress of one client, which is one connection.
 #[derive(Debug)]
-pub struct Client {
-    requests: Arc<InFlight>,
-    resting: Arc<InFlight>,
+pub struct ClientInFlight {
+    requests: Arc<InFlightLimit>,
+    resting: Arc<InFlightLimit>,
     /// Its watches on all streams.
-    watches: Arc<InFlight>,
+    watches: Arc<InFlightLimit>,
     /// Its address.
     pub(crate) from: String,
     /// Its requests without a user.
-    pub(crate) flow: Flow,
-    pub(crate) unsent: Arc<Unsent>,
-    pub(crate) expiry: Arc<Expiry>,
+    pub(crate) flow: FlowKey,
+    pub(crate) unsent: Arc<UnsentTracker>,
+    pub(crate) expiry: Arc<ResponseExpiry>,
     score: Mutex<FloodScore>,
 }
 
-impl Client {
+impl ClientInFlight {
     /// A client at `from`, without requests.
     pub fn new(config: &ProxyConfig, budget: &MemoryBudget, from: String) -> Arc<Self> {
-        let requests = InFlight::new(config.max_in_flight_of_client);
-        let flow = Flow::new(from.rsplit_once(':').map_or(&from, |(host, _)| host), world::random_u64());
-        let resting = InFlight::new(config.max_resting_of_client);
-        let watches = InFlight::new(usize::MAX);
-        let (unsent, expiry) = (Unsent::new(budget.clone()), Expiry::new(budget.clone()));
+        let requests = InFlightLimit::new(config.max_in_flight_of_client);
+        let flow = FlowKey::new(from.rsplit_once(':').map_or(&from, |(host, _)| host), world::random_u64());
+        let resting = InFlightLimit::new(config.max_resting_of_client);
+        let watches = InFlightLimit::new(usize::MAX);
+        let (unsent, expiry) = (UnsentTracker::new(budget.clone()), ResponseExpiry::new(budget.clone()));
         Arc::new(Self { requests, resting, watches, from, flow, unsent, expiry, score: Mutex::default() })
     }
 
@@ -156,22 +156,22 @@ impl Client {
     ///
     /// # Errors
     /// The client has reached its limit.
-    pub fn begin(&self, rests: bool) -> Result<Ticket, Status> {
+    pub fn begin(&self, rests: bool) -> Result<InFlightPermit, Status> {
         let (own, bound) = match rests {
             true => (&self.resting, ClientBound::RestingOfOne),
             false => (&self.requests, ClientBound::RequestsOfOne),
         };
-        own.begin().ok_or_else(|| self.refuses(bound, own.max))
+        own.begin().ok_or_else(|| self.rejects(bound, own.max))
     }
 
     /// Whether it may add an idle stream to `all`. Records a rejection.
-    pub fn may_rest(&self, all: &InFlight) -> bool {
+    pub fn may_rest(&self, all: &InFlightLimit) -> bool {
         self.may_add(1, self.resting.count(), all, ClientBound::Resting, None)
     }
 
     /// Counts a watch of `user` here and in `all`, or records a rejection. A watch with long keys counts as several. Concurrent calls can
     /// exceed the limit by one watch per thread.
-    pub fn begin_watch(&self, all: &Arc<InFlight>, range_bytes: usize, user: Option<&str>) -> Option<WatchTicket> {
+    pub fn begin_watch(&self, all: &Arc<InFlightLimit>, range_bytes: usize, user: Option<&str>) -> Option<WatchPermit> {
         // The range is kept in the proxy and at its source.
         let weight = 1 + 2 * range_bytes / WATCH_BYTES;
         if !self.may_add(weight, self.watches.count(), all, ClientBound::Memory, user) {
@@ -181,11 +181,11 @@ impl Client {
         for watches in &of {
             watches.count.fetch_add(weight, Ordering::Relaxed);
         }
-        Some(WatchTicket { of, weight })
+        Some(WatchPermit { of, weight })
     }
 
     /// Whether it may add `more` to its `own` of `all`. A rejection that it has not caused is recorded as `bound`.
-    fn may_add(&self, more: usize, own: usize, all: &InFlight, bound: ClientBound, user: Option<&str>) -> bool {
+    fn may_add(&self, more: usize, own: usize, all: &InFlightLimit, bound: ClientBound, user: Option<&str>) -> bool {
         let count = all.count() + more;
         if count <= all.max || count + own <= all.max_with_reserve() {
             return true;
@@ -201,9 +201,9 @@ impl Client {
         false
     }
 
-    fn refuses(&self, bound: ClientBound, max: usize) -> Status {
+    fn rejects(&self, bound: ClientBound, max: usize) -> Status {
         if bound == ClientBound::RequestsOfOne {
-            self.score().note_refused(Instant::now());
+            self.score().note_rejected(Instant::now());
         } else {
             limits_reached::note_leaking_client(&self.from, None, max);
         }
@@ -227,10 +227,10 @@ mod tests {
 
     #[test]
     fn each_client_that_leaks_watches_leaves_some_for_the_next() {
-        let (config, all) = (ProxyConfig::new(ClusterId(1), 1, "p1"), InFlight::new(800));
-        let clients = [(); 3].map(|()| Client::new(&config, &MemoryBudget::default(), String::new()));
+        let (config, all) = (ProxyConfig::new(ClusterId(1), 1, "p1"), InFlightLimit::new(800));
+        let clients = [(); 3].map(|()| ClientInFlight::new(&config, &MemoryBudget::default(), String::new()));
         for (range_bytes, counts) in [(10, [800, 50, 25]), (2 * WATCH_BYTES, [160, 10, 5])] {
-            let leak = |client: &Arc<Client>| {
+            let leak = |client: &Arc<ClientInFlight>| {
                 std::iter::from_fn(|| client.begin_watch(&all, range_bytes, None)).collect::<Vec<_>>()
             };
             let leaked = clients.each_ref().map(leak);
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn counts_and_refuses_beyond_the_bound() {
-        let in_flight = InFlight::new(2);
+        let in_flight = InFlightLimit::new(2);
         let first = in_flight.begin();
         let second = in_flight.begin();
         assert!(first.is_some() && second.is_some());

@@ -1,16 +1,16 @@
 //! etcd's KV service. Each RPC has its own file; this one unpacks requests and completes headers.
 
+mod batch_get;
 pub mod compact;
 pub mod delete_range;
-mod gets;
-pub mod large;
+pub mod large_response;
 pub mod put;
 pub mod range;
 pub mod range_stream;
-pub(crate) mod replicas;
-mod reread;
-pub mod single;
+mod read_retry;
+pub(crate) mod serializable;
 pub mod txn;
+pub mod unary_fast_path;
 
 use std::sync::Arc;
 
@@ -37,13 +37,13 @@ use tonic::{Request, Response, Status};
 use crate::audit;
 use crate::auth::{AllowedRequest, Caller, RightsAge};
 use crate::capabilities::GZIP;
+use crate::context::ProxyContext;
+use crate::context::admit::{Admitted, CallDemand, CallOrigin};
 use crate::lease;
-use crate::metrics::operations::{Count, Operations};
+use crate::metrics::operations::{OperationCount, OperationMetrics};
 use crate::ready;
-use crate::requests::note;
-use crate::shared::Shared;
-use crate::shared::admit::{Admitted, Demand, Origin};
-use reread::{Reread, with_room};
+use crate::request_recorder::annotate;
+use read_retry::{ReadRetry, retry_until_fits};
 
 /// The gRPC service. Messages can have at most `bytes_max`.
 pub fn server(kv: Arc<KvService>, bytes_max: usize) -> KvServer<KvService> {
@@ -51,25 +51,25 @@ pub fn server(kv: Arc<KvService>, bytes_max: usize) -> KvServer<KvService> {
 }
 
 pub struct KvService {
-    shared: Arc<Shared>,
-    operations: Operations,
+    shared: Arc<ProxyContext>,
+    operations: OperationMetrics,
 }
 
 impl KvService {
-    pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, operations: Operations::default() }
+    pub fn new(shared: Arc<ProxyContext>) -> Self {
+        Self { shared, operations: OperationMetrics::default() }
     }
 
     async fn may_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<AllowedRequest, Status> {
         let range = request.get_ref();
         let rights = if range.serializable { RightsAge::Known } else { RightsAge::Newest };
         let caller = self.shared.caller(request, rights, timeouts).await?;
-        caller.asks(|| validate::range(range).map(|()| Needs::range(range)))
+        caller.authorize(|| validate::range(range).map(|()| Needs::range(range)))
     }
 
     /// If a key is attached to a lease, all keys of that lease end with it. So the caller must be allowed to write those, too.
     async fn may_attach(&self, caller: &Caller, asked: &AllowedRequest, timeouts: Timeouts) -> Result<(), Status> {
-        lease::rights::may_all(&self.shared, caller, Access::Write, asked.leases(), timeouts).await
+        lease::permissions::may_all(&self.shared, caller, Access::Write, asked.leases(), timeouts).await
     }
 
     async fn try_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<RangeResponse, Status> {
@@ -77,17 +77,17 @@ impl KvService {
         let asked = self.may_range(request, timeouts).await?;
         if ready::is_probe(request.get_ref()) {
             // A rejection is the correct response to a probe.
-            Box::pin(ready::probe(&self.shared)).await.inspect_err(|_| note::discard())?;
+            Box::pin(ready::probe(&self.shared)).await.inspect_err(|_| annotate::discard())?;
         }
         let answer = range::range(&self.shared, request.get_ref().clone(), timeouts.reporting_shortage()).await?;
-        asked.still_may().and(Ok(answer))
+        asked.recheck().and(Ok(answer))
     }
 
     async fn serve_range(&self, mut request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        note::read(&request.get_ref().key, &request.get_ref().range_end);
-        let mut reread = Reread::default();
+        annotate::read(&request.get_ref().key, &request.get_ref().range_end);
+        let mut reread = ReadRetry::default();
         let mut answer = loop {
-            let demand = Demand::range(request.get_ref());
+            let demand = CallDemand::range(request.get_ref());
             let admitted = self.shared.admit(&mut request, demand).await?;
             let begun = batch::now();
             let answer = self.try_range(&request, admitted.timeouts).await;
@@ -100,21 +100,21 @@ impl KvService {
         if request.get_ref().keys_only {
             forget_leases(request.get_ref(), &mut answer.kvs);
         }
-        answer.header = self.shared.complete(answer.header);
-        self.operations.add(Count::RANGE);
-        note::range_response(&answer);
-        Ok(large::response(answer, Done::ResponseRange, false, self.shared.budget()))
+        answer.header = self.shared.complete_header(answer.header);
+        self.operations.add(OperationCount::RANGE);
+        annotate::range_response(&answer);
+        Ok(large_response::response(answer, Done::ResponseRange, false, self.shared.budget()))
     }
 
     async fn serve_put(&self, mut request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let size = request.get_ref().encoded_len();
-        note::write(&request.get_ref().key, &Bytes::new(), size);
-        let demand = Demand::write(&request.get_ref().key, size);
+        annotate::write(&request.get_ref().key, &Bytes::new(), size);
+        let demand = CallDemand::write(&request.get_ref().key, size);
         let mut admitted = self.shared.admit(&mut request, demand).await?;
         let timeouts = admitted.timeouts;
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let put = request.get_ref();
-        let asked = caller.asks(|| validate::put(put).map(|()| Needs::put(put)))?;
+        let asked = caller.authorize(|| validate::put(put).map(|()| Needs::put(put)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
         let _changing = self.shared.may_change(|| true, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
@@ -123,9 +123,9 @@ impl KvService {
         let mut answer = admitted.memory.write(&self.shared, timeouts, attempt).await?;
         admitted.finish();
         audit::written(answer.header.as_ref());
-        self.operations.add(Count::PUT);
-        answer.header = self.shared.complete(answer.header);
-        Ok(large::response(answer, Done::ResponsePut, true, self.shared.budget()))
+        self.operations.add(OperationCount::PUT);
+        answer.header = self.shared.complete_header(answer.header);
+        Ok(large_response::response(answer, Done::ResponsePut, true, self.shared.budget()))
     }
 
     async fn serve_delete_range(
@@ -133,24 +133,24 @@ impl KvService {
         mut request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let size = request.get_ref().encoded_len();
-        note::write(&request.get_ref().key, &request.get_ref().range_end, size);
-        let demand = Demand::write(&request.get_ref().key, size);
+        annotate::write(&request.get_ref().key, &request.get_ref().range_end, size);
+        let demand = CallDemand::write(&request.get_ref().key, size);
         let mut admitted = self.shared.admit(&mut request, demand).await?;
         let timeouts = admitted.timeouts;
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let delete = request.get_ref();
-        let _asked = caller.asks(|| validate::delete_range(delete).map(|()| Needs::delete_range(delete)))?;
+        let _asked = caller.authorize(|| validate::delete_range(delete).map(|()| Needs::delete_range(delete)))?;
         let _changing = self.shared.may_change(|| false, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
         audit::write(|record| record.key("delete", &delete.key, &delete.range_end));
         let attempt = |timeouts| delete_range::delete_range(&self.shared, delete.clone(), timeouts);
         let mut answer = admitted.memory.write(&self.shared, timeouts, attempt).await?;
         admitted.finish();
-        note::delete_response(&answer);
+        annotate::delete_response(&answer);
         audit::written(answer.header.as_ref());
-        self.operations.add(Count::DELETE);
-        answer.header = self.shared.complete(answer.header);
-        Ok(large::response(answer, Done::ResponseDeleteRange, true, self.shared.budget()))
+        self.operations.add(OperationCount::DELETE);
+        answer.header = self.shared.complete_header(answer.header);
+        Ok(large_response::response(answer, Done::ResponseDeleteRange, true, self.shared.budget()))
     }
 
     async fn try_txn(
@@ -162,7 +162,7 @@ impl KvService {
         let timeouts = range_timeouts(request, admitted.timeouts, reads_pages(request.get_ref()));
         let caller = self.shared.caller(request, RightsAge::Newest, timeouts).await?;
         let (txn, ops_max) = (request.get_ref(), self.shared.config.max_txn_ops);
-        let asked = caller.asks(|| validate::txn(txn, ops_max).map(|()| Needs::txn(txn)))?;
+        let asked = caller.authorize(|| validate::txn(txn, ops_max).map(|()| Needs::txn(txn)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
         let _changing = match is_write {
             true => Some(self.shared.may_change(|| eval::EvalRequest::Txn(txn.clone()).has_puts(), timeouts).await?),
@@ -180,7 +180,7 @@ impl KvService {
         if is_write {
             audit::write(|record| audit::describe_txn(record, txn, Some(&answer)));
         }
-        asked.still_may()?;
+        asked.recheck()?;
         if asks_for_keys(txn) {
             forget_leases_in(txn, &mut answer);
         }
@@ -189,10 +189,10 @@ impl KvService {
 
     async fn serve_txn(&self, mut request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let (size, is_write) = (request.get_ref().encoded_len(), txn_writes(request.get_ref()));
-        note::txn(request.get_ref(), size);
-        let mut reread = Reread::default();
+        annotate::txn(request.get_ref(), size);
+        let mut reread = ReadRetry::default();
         let mut answer = loop {
-            let demand = Demand::txn(request.get_ref(), size);
+            let demand = CallDemand::txn(request.get_ref(), size);
             let mut admitted = self.shared.admit(&mut request, demand).await?;
             let begun = batch::now();
             let answer = self.try_txn(&request, is_write, &mut admitted).await;
@@ -202,10 +202,10 @@ impl KvService {
             drop(admitted);
             Box::pin(reread.wait(&self.shared, answer.err(), begun, request.metadata_mut())).await?;
         };
-        note::txn_response(&answer);
+        annotate::txn_response(&answer);
         self.operations.add_txn(&answer);
-        answer.header = self.shared.complete(answer.header);
-        Ok(large::response(answer, Done::ResponseTxn, is_write, self.shared.budget()))
+        answer.header = self.shared.complete_header(answer.header);
+        Ok(large_response::response(answer, Done::ResponseTxn, is_write, self.shared.budget()))
     }
 }
 
@@ -225,35 +225,36 @@ impl Kv for KvService {
         &self,
         mut request: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        note::read(&request.get_ref().key, &request.get_ref().range_end);
-        let demand = Demand::range(request.get_ref());
+        annotate::read(&request.get_ref().key, &request.get_ref().range_end);
+        let demand = CallDemand::range(request.get_ref());
         let admitted = self.shared.admit(&mut request, demand).await?;
         let timeouts = range_timeouts(&request, admitted.timeouts, !request.get_ref().serializable);
         let asked = self.may_range(&request, timeouts).await?;
         let shared = Arc::clone(&self.shared);
         let (unsent, wait_max) =
-            (Origin::with(|origin| Arc::clone(&origin.client.unsent)), timeouts.client_deadline() - batch::now());
+            (CallOrigin::with(|origin| Arc::clone(&origin.client.unsent)), timeouts.client_deadline() - batch::now());
         // Boxed: it needs much space, also while it waits.
         let first = Box::pin(range_stream::range_stream(Arc::clone(&shared), request.into_inner(), timeouts));
         // A client that does not read keeps no slot.
         let admitted = unsent.as_ref().is_none_or(|unsent| unsent.allows_large_read()).then_some(admitted);
-        let stream = with_room(&shared, unsent.as_deref(), timeouts.client_deadline(), first).await??;
+        let stream = retry_until_fits(&shared, unsent.as_deref(), timeouts.client_deadline(), first).await??;
         admitted.into_iter().for_each(Admitted::finish);
         let stream =
             futures::stream::try_unfold((stream, shared, unsent), move |(mut stream, shared, unsent)| async move {
-                let chunk =
-                    with_room(&shared, unsent.as_deref(), batch::now() + wait_max, stream.next()).await?.transpose()?;
+                let chunk = retry_until_fits(&shared, unsent.as_deref(), batch::now() + wait_max, stream.next())
+                    .await?
+                    .transpose()?;
                 Ok::<_, Status>(chunk.map(|chunk| (chunk, (stream, shared, unsent))))
             });
-        self.operations.add(Count::RANGE);
-        let count = note::chunk_counter();
+        self.operations.add(OperationCount::RANGE);
+        let count = annotate::chunk_counter();
         let stream = stream.inspect(move |chunk| {
             if let Ok(RangeStreamResponse { range_response: Some(chunk) }) = chunk {
                 count(chunk);
             }
         });
         // Checked again before each chunk.
-        Ok(Response::new(stream.map(move |chunk| asked.still_may().and(chunk)).boxed()))
+        Ok(Response::new(stream.map(move |chunk| asked.recheck().and(chunk)).boxed()))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
@@ -272,7 +273,7 @@ impl Kv for KvService {
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
-        let timeouts = self.shared.root(&request).await?;
+        let timeouts = self.shared.require_root(&request).await?;
         // Nobody has to wait for it, because it changes no key.
         drop(self.shared.may_change(|| false, timeouts).await?);
         let (metadata, _, request) = request.into_parts();

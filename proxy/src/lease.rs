@@ -12,13 +12,13 @@
 //! If a call needs a region that is lost, the error names it. Clients would take a timeout for a temporary problem, and repeat reads for
 //! many minutes.
 
-pub mod allowed;
-mod collected;
 pub mod grant;
 pub mod keep_alive;
+pub mod keep_alive_auth;
 pub mod keys;
 pub mod list;
-pub mod rights;
+mod list_charge;
+pub mod permissions;
 
 use std::sync::Arc;
 
@@ -39,24 +39,24 @@ use braid_store_client::regions::{CallError, RegionCall};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::admission::Class;
+use crate::admission::CallClass;
 use crate::audit;
-use crate::auth::{Credentials, RightsAge};
+use crate::auth::{RightsAge, UserCredentials};
+use crate::context::ProxyContext;
+use crate::context::admit::CallDemand;
 use crate::in_flight::too_many;
-use crate::shared::Shared;
-use crate::shared::admit::Demand;
 use crate::store_response::unexpected;
-use allowed::Allowed;
 use keep_alive::KeepAlives;
+use keep_alive_auth::AuthorizedKeepAlives;
 
 pub struct LeaseService {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyContext>,
     stopped: watch::Receiver<bool>,
 }
 
 impl LeaseService {
     /// Creates the service. Its streams end when `stopped` becomes true.
-    pub fn new(shared: Arc<Shared>, stopped: watch::Receiver<bool>) -> Self {
+    pub fn new(shared: Arc<ProxyContext>, stopped: watch::Receiver<bool>) -> Self {
         Self { shared, stopped }
     }
 }
@@ -69,7 +69,7 @@ impl Lease for LeaseService {
         &self,
         mut request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        let admitted = self.shared.admit(&mut request, Demand::of(Class::Write)).await?;
+        let admitted = self.shared.admit(&mut request, CallDemand::of(CallClass::Write)).await?;
         let timeouts = admitted.timeouts;
         self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let _changing = self.shared.may_change(|| true, timeouts).await?;
@@ -83,13 +83,13 @@ impl Lease for LeaseService {
         &self,
         mut request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let admitted = self.shared.admit(&mut request, Demand::of(Class::Write)).await?;
+        let admitted = self.shared.admit(&mut request, CallDemand::of(CallClass::Write)).await?;
         let timeouts = admitted.timeouts.reporting_lost_regions();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         audit::with(|record| _ = record.text("lease", format!("{:016x}", request.get_ref().id)));
-        let _writing = caller.writes();
+        let _writing = caller.begin_write();
         let reading = timeouts.reading(request.metadata());
-        rights::may_all(&self.shared, &caller, Access::Write, &[request.get_ref().id], reading).await?;
+        permissions::may_all(&self.shared, &caller, Access::Write, &[request.get_ref().id], reading).await?;
         let timeouts = Timeouts { deadline: reading.renewed().deadline, ..timeouts };
         let _changing = self.shared.may_change(|| false, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
@@ -105,12 +105,12 @@ impl Lease for LeaseService {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let require_leader = self.shared.timeouts(request.metadata()).require_leader;
-        if require_leader && !self.shared.presence.has_leader().await {
+        if require_leader && !self.shared.heartbeater.has_leader().await {
             return Err(error::NO_LEADER.into());
         }
         let ticket = self.shared.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
-        let credentials = Credentials::of(&request);
-        let requests = Allowed::new(request.into_inner(), Arc::clone(&self.shared), credentials);
+        let credentials = UserCredentials::of(&request);
+        let requests = AuthorizedKeepAlives::new(request.into_inner(), Arc::clone(&self.shared), credentials);
         Ok(Response::new(keep_alive::open(&self.shared, requests, require_leader, self.stopped.clone(), ticket)))
     }
 
@@ -118,15 +118,15 @@ impl Lease for LeaseService {
         &self,
         mut request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let class = if request.get_ref().keys { Class::Scan } else { Class::Get };
-        let admitted = self.shared.admit(&mut request, Demand::of(class)).await?;
+        let class = if request.get_ref().keys { CallClass::Scan } else { CallClass::Get };
+        let admitted = self.shared.admit(&mut request, CallDemand::of(class)).await?;
         let timeouts = admitted.timeouts.reporting_lost_regions();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let reading = timeouts.reading(request.metadata());
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let state = state(&self.shared, id, false, timeouts).await?;
         // The lease's region only knows the revisions that it was involved in; other regions may have returned newer ones (rule R5).
-        let header = self.shared.header(read_revision::take(&self.shared.numbers, timeouts).await?.revision);
+        let header = self.shared.header(read_revision::take(&self.shared.sequencer, timeouts).await?.revision);
         if state.granted_ttl == 0 {
             admitted.finish();
             return Ok(Response::new(LeaseTimeToLiveResponse {
@@ -151,13 +151,14 @@ impl Lease for LeaseService {
         &self,
         mut request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let admitted = self.shared.admit(&mut request, Demand::of(Class::Scan)).await?;
+        let admitted = self.shared.admit(&mut request, CallDemand::of(CallClass::Scan)).await?;
         let timeouts = admitted.timeouts.reporting_lost_regions();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let list = list::list(&self.shared, timeouts).await?;
-        if caller.root().is_err() {
+        if caller.require_root().is_err() {
             let ids: Vec<i64> = list.leases.iter().map(|lease| lease.id).collect();
-            rights::may_all(&self.shared, &caller, Access::Read, &ids, timeouts.reading(request.metadata())).await?;
+            permissions::may_all(&self.shared, &caller, Access::Read, &ids, timeouts.reading(request.metadata()))
+                .await?;
         }
         admitted.finish();
         Ok(Response::new(list))
@@ -168,10 +169,10 @@ impl Lease for LeaseService {
 ///
 /// A revocation with an unknown outcome is not retried: if the first one is late, it could hit a lease that was granted again with the same
 /// id.
-async fn revoke(shared: &Shared, id: i64, timeouts: Timeouts) -> Result<i64, Status> {
+async fn revoke(shared: &ProxyContext, id: i64, timeouts: Timeouts) -> Result<i64, Status> {
     let op = region_request::Op::RevokeLease(RevokeLeaseRequest { id });
-    match ask(shared, id, &op, timeouts).await? {
-        region_response::Result::RevokeLease(answer) => Ok(answer.revision),
+    match call_lease_region(shared, id, &op, timeouts).await? {
+        region_response::Result::RevokeLease(response) => Ok(response.revision),
         other => Err(unexpected(other)),
     }
 }
@@ -180,22 +181,27 @@ async fn revoke(shared: &Shared, id: i64, timeouts: Timeouts) -> Result<i64, Sta
 ///
 /// # Errors
 /// The region does not respond in time.
-pub async fn state(shared: &Shared, id: i64, at_once: bool, timeouts: Timeouts) -> Result<LeaseStateResponse, Status> {
+pub async fn state(
+    shared: &ProxyContext,
+    id: i64,
+    at_once: bool,
+    timeouts: Timeouts,
+) -> Result<LeaseStateResponse, Status> {
     let op = region_request::Op::LeaseState(LeaseStateRequest { id, at_once });
-    match ask(shared, id, &op, timeouts).await? {
+    match call_lease_region(shared, id, &op, timeouts).await? {
         region_response::Result::LeaseState(state) => Ok(state),
         other => Err(unexpected(other)),
     }
 }
 
 /// Sends a request to the region that holds the record of lease `id`.
-pub(crate) async fn ask(
-    shared: &Shared,
+pub(crate) async fn call_lease_region(
+    shared: &ProxyContext,
     id: i64,
     op: &region_request::Op,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
-    let anchor = anchor(id);
+    let anchor = inline_lease_key(id);
     let ask = RegionCall { anchor: &anchor, within: |_: &KeyRange| true, op };
     shared.regions.call(ask, timeouts).await.map_err(|failed| match failed {
         CallError::Failed(status) => status,
@@ -204,7 +210,7 @@ pub(crate) async fn ask(
 }
 
 /// [`braid_proto::key::lease_key`] without an allocation.
-fn anchor(id: i64) -> [u8; 9] {
+fn inline_lease_key(id: i64) -> [u8; 9] {
     let mut key = [TAG_LEASE; 9];
     key[1..].copy_from_slice(&id.to_be_bytes());
     key
@@ -219,7 +225,7 @@ mod tests {
     #[test]
     fn a_lease_is_asked_for_where_its_record_lies() {
         for id in [1, -1, i64::MAX, i64::MIN] {
-            assert_eq!(anchor(id)[..], lease_key(id)[..]);
+            assert_eq!(inline_lease_key(id)[..], lease_key(id)[..]);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The proxy: speaks etcd's v3 API to unmodified clients, and braid's own protocol to stores and placement.
 //!
-//! It is the source of no data. It only has caches, which are corrected when a request is refused, and requests in progress. It can fail at
+//! It is the source of no data. It only has caches, which are corrected when a request is rejected, and requests in progress. It can fail at
 //! any time without losing anything except its connections.
 //!
 //! ```text
@@ -15,7 +15,7 @@
 //! |---|---|
 //! | [`proxy`] | puts everything together |
 //! | [`port`], `in_flight` | the client port: connections, limits, metrics |
-//! | [`paths`], [`port::guard`] | the table of all paths and who may use them; refuses everything else, on every port |
+//! | [`paths`], [`port::request_filter`] | the table of all paths and who may use them; rejects everything else, on every port |
 //! | [`gateway`] | converts JSON over HTTP to gRPC calls |
 //! | [`kv`] | Range, RangeStream, Put, DeleteRange, Txn, Compact |
 //! | [`lease`] | leases: requests to their regions, keep-alive streams |
@@ -23,11 +23,11 @@
 //! | [`watch`] | combines events of many regions into one ordered stream per client |
 //! | [`recipe`] | locks and elections, run by the server |
 //! | [`auth`] | authentication and authorisation |
-//! | `presence`, `shared` | the heartbeat, and what all services share |
+//! | `heartbeat`, `context` | the heartbeat, and what all services share |
 //! | [`backup`], [`restore`] | writes and reads etcd's snapshots |
 //! | `cluster` | members, maintenance, admin calls, comparing replicas |
 //! | `auth_service`, `http`, `console` | the other services |
-//! | `requests` | records slow calls, and the sources of load |
+//! | `request_recorder` | records slow calls, and the sources of load |
 //! | `audit` | the audit record of each call |
 //! | `metrics` | metrics with etcd's names |
 
@@ -38,17 +38,17 @@
 pub mod auth;
 pub mod backup;
 pub mod config;
+pub mod context;
 pub mod gateway;
+pub mod heartbeat;
 pub mod in_flight;
 pub mod kv;
 pub mod lease;
 pub mod paths;
 pub mod port;
-pub mod presence;
 pub mod proxy;
 pub mod recipe;
 pub mod restore;
-pub mod shared;
 mod transact;
 pub mod watch;
 
@@ -62,7 +62,7 @@ mod health_read;
 mod http;
 mod metrics;
 mod ready;
-mod requests;
+mod request_recorder;
 mod store_response;
 mod user_range;
 

@@ -1,6 +1,6 @@
 //! Metrics with etcd's names.
 
 pub mod call_metrics;
+pub mod member_metrics;
 pub mod message_counter;
-pub mod meters;
 pub mod operations;

@@ -1,15 +1,15 @@
 //! Every path that a port serves, and who may use it.
 //!
-//! The guards decide by this table ([`crate::port::guard`], [`crate::port::front`]), so nothing is served over HTTP without a row. Services check the
+//! The guards decide by this table ([`crate::port::request_filter`], [`crate::port::dispatch`]), so nothing is served over HTTP without a row. Services check the
 //! rights of users themselves, because most rights depend on the keys in the request; tests compare each service with its row.
 
-use Pages::{Allowed, Opened, Own, Read, Refused};
-use Port::{Clients, Cluster, Metrics};
-use Right::{Administrator, Keys, Nothing, OfCall, Root, User};
+use BrowserAccess::{Allowed, Opened, Own, Read, Rejected};
+use PortKind::{Clients, Cluster, Metrics};
+use RequiredAccess::{Administrator, Keys, Nothing, OfCall, Root, User};
 
 /// The ports, by the flags that set them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Port {
+pub enum PortKind {
     /// `--listen-client-urls`.
     Clients,
     /// `--listen-peer-urls`.
@@ -18,7 +18,7 @@ pub enum Port {
     Metrics,
 }
 
-impl Port {
+impl PortKind {
     /// The port of `flag`.
     pub fn of(flag: &str) -> Self {
         match flag {
@@ -31,9 +31,9 @@ impl Port {
 
 /// The web pages that may use a path. All other programs may use it as well.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pages {
+pub enum BrowserAccess {
     /// None: it is for gRPC.
-    Refused,
+    Rejected,
     /// This server's own.
     Own,
     /// This server's own, and those that `--cors` allows.
@@ -46,7 +46,7 @@ pub enum Pages {
 
 /// What a request needs once authentication is on. Between the processes of a cluster there are no users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Right {
+pub enum RequiredAccess {
     /// No user.
     Nothing,
     /// Any user.
@@ -62,60 +62,60 @@ pub enum Right {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Row {
+pub struct PathRule {
     /// A path. If it ends with a slash, also everything below, except for paths with rows of their own.
     pub path: &'static str,
     /// The ports that serve it.
-    pub ports: &'static [Port],
+    pub ports: &'static [PortKind],
     /// The web pages that may use it.
-    pub pages: Pages,
+    pub pages: BrowserAccess,
     /// What it needs on a client port.
-    pub right: Right,
+    pub right: RequiredAccess,
 }
 
-const fn row(path: &'static str, ports: &'static [Port], pages: Pages, right: Right) -> Row {
-    Row { path, ports, pages, right }
+const fn row(path: &'static str, ports: &'static [PortKind], pages: BrowserAccess, right: RequiredAccess) -> PathRule {
+    PathRule { path, ports, pages, right }
 }
 
-const ALL: &[Port] = &[Clients, Cluster, Metrics];
+const ALL: &[PortKind] = &[Clients, Cluster, Metrics];
 
-pub const ROWS: &[Row] = &[
-    row("/etcdserverpb.KV/", &[Clients], Refused, Keys),
-    row("/etcdserverpb.KV/Compact", &[Clients], Refused, Root),
-    row("/etcdserverpb.Watch/", &[Clients], Refused, Keys),
-    row("/etcdserverpb.Lease/", &[Clients], Refused, Keys),
-    row("/etcdserverpb.Lease/LeaseGrant", &[Clients], Refused, User),
-    row("/v3lockpb.Lock/", &[Clients], Refused, Keys),
-    row("/v3electionpb.Election/", &[Clients], Refused, Keys),
-    row("/etcdserverpb.Cluster/", &[Clients], Refused, Root),
-    row("/etcdserverpb.Cluster/MemberList", &[Clients], Refused, User),
-    row("/etcdserverpb.Maintenance/", &[Clients], Refused, Root),
-    row("/etcdserverpb.Maintenance/Status", &[Clients], Refused, User),
+pub const ROWS: &[PathRule] = &[
+    row("/etcdserverpb.KV/", &[Clients], Rejected, Keys),
+    row("/etcdserverpb.KV/Compact", &[Clients], Rejected, Root),
+    row("/etcdserverpb.Watch/", &[Clients], Rejected, Keys),
+    row("/etcdserverpb.Lease/", &[Clients], Rejected, Keys),
+    row("/etcdserverpb.Lease/LeaseGrant", &[Clients], Rejected, User),
+    row("/v3lockpb.Lock/", &[Clients], Rejected, Keys),
+    row("/v3electionpb.Election/", &[Clients], Rejected, Keys),
+    row("/etcdserverpb.Cluster/", &[Clients], Rejected, Root),
+    row("/etcdserverpb.Cluster/MemberList", &[Clients], Rejected, User),
+    row("/etcdserverpb.Maintenance/", &[Clients], Rejected, Root),
+    row("/etcdserverpb.Maintenance/Status", &[Clients], Rejected, User),
     // Only to list alarms; to raise or disarm one takes root.
-    row("/etcdserverpb.Maintenance/Alarm", &[Clients], Refused, User),
+    row("/etcdserverpb.Maintenance/Alarm", &[Clients], Rejected, User),
     // Users can also query themselves and their roles.
-    row("/etcdserverpb.Auth/", &[Clients], Refused, Root),
-    row("/etcdserverpb.Auth/Authenticate", &[Clients], Refused, Nothing),
-    row("/etcdserverpb.Auth/AuthStatus", &[Clients], Refused, Nothing),
-    row("/grpc.health.v1.Health/", &[Clients], Refused, Nothing),
-    row("/braid.Admin/", &[Clients, Cluster], Refused, Administrator),
-    row("/braid.Inspect/", &[Clients], Refused, Administrator),
-    row("/braid.Bundle/", &[Clients, Cluster], Refused, Root),
-    row("/braid.Archival/", &[Clients], Refused, Root),
-    row("/braid.Restoration/", &[Clients], Refused, Root),
-    row("/braid.Restoration/ReportRestore", &[Clients], Refused, Keys),
-    row("/braid.Raft/", &[Cluster], Refused, Nothing),
-    row("/braid.RegionStore/", &[Cluster], Refused, Nothing),
-    row("/braid.RegionWatch/", &[Cluster], Refused, Nothing),
-    row("/braid.Sequencer/", &[Cluster], Refused, Nothing),
-    row("/braid.Placement/", &[Cluster], Refused, Nothing),
-    row("/braid.Insight/", &[Cluster], Refused, Nothing),
-    row("/braid.BackupState/", &[Cluster], Refused, Nothing),
-    row("/braid.Comparison/", &[Cluster], Refused, Nothing),
-    row("/braid.Users/", &[Cluster], Refused, Nothing),
-    row("/braid.Members/", &[Cluster], Refused, Nothing),
-    row("/braid.Meeting/", &[Cluster], Refused, Nothing),
-    row("/braid.Relay/", &[Cluster], Refused, Nothing),
+    row("/etcdserverpb.Auth/", &[Clients], Rejected, Root),
+    row("/etcdserverpb.Auth/Authenticate", &[Clients], Rejected, Nothing),
+    row("/etcdserverpb.Auth/AuthStatus", &[Clients], Rejected, Nothing),
+    row("/grpc.health.v1.Health/", &[Clients], Rejected, Nothing),
+    row("/braid.Admin/", &[Clients, Cluster], Rejected, Administrator),
+    row("/braid.Inspect/", &[Clients], Rejected, Administrator),
+    row("/braid.Bundle/", &[Clients, Cluster], Rejected, Root),
+    row("/braid.Archival/", &[Clients], Rejected, Root),
+    row("/braid.Restoration/", &[Clients], Rejected, Root),
+    row("/braid.Restoration/ReportRestore", &[Clients], Rejected, Keys),
+    row("/braid.Raft/", &[Cluster], Rejected, Nothing),
+    row("/braid.RegionStore/", &[Cluster], Rejected, Nothing),
+    row("/braid.RegionWatch/", &[Cluster], Rejected, Nothing),
+    row("/braid.Sequencer/", &[Cluster], Rejected, Nothing),
+    row("/braid.Placement/", &[Cluster], Rejected, Nothing),
+    row("/braid.Insight/", &[Cluster], Rejected, Nothing),
+    row("/braid.BackupState/", &[Cluster], Rejected, Nothing),
+    row("/braid.Comparison/", &[Cluster], Rejected, Nothing),
+    row("/braid.Users/", &[Cluster], Rejected, Nothing),
+    row("/braid.Members/", &[Cluster], Rejected, Nothing),
+    row("/braid.Meeting/", &[Cluster], Rejected, Nothing),
+    row("/braid.Relay/", &[Cluster], Rejected, Nothing),
     row("/v3/", &[Clients], Allowed, OfCall),
     row("/v3beta/", &[Clients], Allowed, OfCall),
     row("/console/api/", &[Clients], Own, OfCall),
@@ -134,8 +134,8 @@ pub const ROWS: &[Row] = &[
 ];
 
 /// The row for a path on a port: the longest that covers it. `None` if the port does not serve it.
-pub fn find(port: Port, path: &str) -> Option<&'static Row> {
-    let covers = |row: &&Row| path == row.path || row.path.ends_with('/') && path.starts_with(row.path);
+pub fn find(port: PortKind, path: &str) -> Option<&'static PathRule> {
+    let covers = |row: &&PathRule| path == row.path || row.path.ends_with('/') && path.starts_with(row.path);
     ROWS.iter().filter(covers).max_by_key(|row| row.path.len()).filter(|row| row.ports.contains(&port))
 }
 
@@ -164,14 +164,14 @@ mod tests {
 
     #[test]
     fn the_manual_has_every_row() {
-        for Row { path, ports, pages, right } in ROWS {
-            let port = |port: &Port| match port {
+        for PathRule { path, ports, pages, right } in ROWS {
+            let port = |port: &PortKind| match port {
                 Clients => "client",
                 Cluster => "peer",
                 Metrics => "metrics",
             };
             let pages = match pages {
-                Refused => "none",
+                Rejected => "none",
                 Own => "own",
                 Allowed => "own, `--cors`",
                 Read => "all, `--cors` reads",

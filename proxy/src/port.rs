@@ -2,11 +2,11 @@
 
 mod authority;
 mod connection_executor;
-pub mod front;
-pub mod guard;
+pub mod dispatch;
 mod http2;
-pub(crate) mod paid;
+mod load_shed;
+pub(crate) mod memory_charge;
 mod poll_budget;
+pub mod request_filter;
 pub mod serve;
-mod shed;
 mod write_buffer;

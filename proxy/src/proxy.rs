@@ -27,46 +27,46 @@ use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
-use crate::admission::Admission;
+use crate::admission::AdmissionControl;
 use crate::auth::Auth;
 use crate::auth_service::AuthService;
 use crate::backup::archival::ArchivalService;
 use crate::capabilities::GZIP;
 use crate::cluster::ClusterService;
-use crate::cluster::admin::AdminService;
+use crate::cluster::admin::AdminForwarder;
 use crate::cluster::bundle::BundleService;
 use crate::cluster::inspect::InspectService;
 use crate::cluster::maintenance::MaintenanceService;
 use crate::config::ProxyConfig;
 use crate::console;
+use crate::context::ProxyContext;
+use crate::context::watch_starts::WatchStarts;
+use crate::heartbeat::Heartbeater;
 use crate::http;
-use crate::in_flight::InFlight;
+use crate::in_flight::InFlightLimit;
 use crate::kv::KvService;
 use crate::lease::LeaseService;
 use crate::metrics::call_metrics::CallMetrics;
-use crate::metrics::meters;
-use crate::port::front::Front;
-use crate::port::serve::arrivals::Arrivals;
-use crate::port::serve::{converse, serve};
-use crate::presence::Presence;
-use crate::recipe::Recipes;
+use crate::metrics::member_metrics;
+use crate::port::dispatch::ClientService;
+use crate::port::serve::accept::ClientAcceptor;
+use crate::port::serve::{serve, serve_client};
+use crate::recipe::RecipeContext;
 use crate::recipe::election::ElectionService;
 use crate::recipe::lock::LockService;
-use crate::requests::Requests;
+use crate::request_recorder::RequestRecorder;
 use crate::restore::{PART_BYTES_MAX, RestoreService};
-use crate::shared::Shared;
-use crate::shared::watch_starts::WatchStarts;
-use crate::watch::Source;
+use crate::watch::EventSource;
 use crate::watch::service::WatchService;
-use crate::watch::shards::Shards;
+use crate::watch::shards::WatchShards;
 use braid_store_client::RegionClient;
 use braid_store_client::locks::{LastAgents, LockHints};
 
 /// A running proxy. It serves clients wherever [`Proxy::serve`] is called.
 pub struct Proxy {
-    shared: Arc<Shared>,
-    watches: Arc<Shards>,
-    front: Front,
+    shared: Arc<ProxyContext>,
+    watches: Arc<WatchShards>,
+    client_service: ClientService,
     stop: watch::Sender<bool>,
     heartbeat: JoinHandle<()>,
     /// Keeps users and roles up to date.
@@ -83,52 +83,57 @@ impl Proxy {
         numbers: Arc<RevisionClient>,
         regions: Arc<RegionClient>,
     ) -> Self {
-        meters::introduce(config.member_id);
+        member_metrics::set_identity(config.member_id);
         let seen = Arc::default();
-        let presence = Presence::new(Arc::clone(&placement), Arc::clone(&regions), &config);
+        let heartbeater = Heartbeater::new(Arc::clone(&placement), Arc::clone(&regions), &config);
         let inbox = MemoryBudget::new(Self::inbox_bytes(regions.budget().limit()));
         let request_share = MemoryBudget::new(regions.budget().limit() / 2);
-        let in_flight = InFlight::new(config.max_in_flight);
+        let in_flight = InFlightLimit::new(config.max_in_flight);
         let admission = admission(&config, Arc::clone(&regions), Arc::clone(&in_flight));
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ProxyContext {
             regions,
             lock_terms: LockHints::default(),
             last_agents: LastAgents::default(),
             write_streak: Default::default(),
-            crowd: Default::default(),
+            txn_concurrency: Default::default(),
             get_bounds: Default::default(),
             page_counts: Default::default(),
             placement: Arc::clone(&placement),
             auth: Auth::new(&config.auth),
-            presence,
-            requests: Requests::new(&config),
+            heartbeater,
+            requests: RequestRecorder::new(&config),
             admission,
             inbox,
             request_share,
             rereads: Arc::default(),
             measuring: tokio::sync::Mutex::default(),
             in_flight,
-            resting: InFlight::new(config.max_resting),
+            resting: InFlightLimit::new(config.max_resting),
             watch_starts: WatchStarts::new(Arc::clone(&numbers), Arc::clone(&seen)),
             seen,
-            numbers,
+            sequencer: numbers,
             changing: watch::Sender::new(()),
             config,
         });
         let (stop, stopped) = watch::channel(false);
-        let watches =
-            Shards::start(shared.config.watch_shards, &shared.regions, &shared.numbers, shared.config.cluster_id);
+        let watches = WatchShards::start(
+            shared.config.watch_shards,
+            &shared.regions,
+            &shared.sequencer,
+            shared.config.cluster_id,
+        );
         let source = Arc::clone(&watches);
-        shared.presence.set_held_back(move || source.held_back());
-        let watch = WatchService::of(&shared, Arc::clone(&watches) as Arc<dyn Source>, stopped.clone());
-        let recipes = Recipes::new(Arc::clone(&shared), Arc::clone(&watches) as Arc<dyn Source>, stopped.clone());
-        let front = front(&shared, placement, watch, recipes, stopped.clone());
+        shared.heartbeater.set_held_back(move || source.held_back());
+        let watch = WatchService::of(&shared, Arc::clone(&watches) as Arc<dyn EventSource>, stopped.clone());
+        let recipes =
+            RecipeContext::new(Arc::clone(&shared), Arc::clone(&watches) as Arc<dyn EventSource>, stopped.clone());
+        let front = client_service(&shared, placement, watch, recipes, stopped.clone());
         let beating = Arc::clone(&shared);
-        let heartbeat = tokio::spawn(async move { beating.presence.run(stopped).await });
+        let heartbeat = tokio::spawn(async move { beating.heartbeater.run(stopped).await });
         let (auth, placement) = (Arc::clone(&shared.auth), Arc::clone(&shared.placement));
         let following = tokio::spawn(auth.follow(placement, shared.config.cluster_id, shared.config.member_id));
         let reporting = tokio::spawn(report(Arc::clone(&shared), front.call_metrics()));
-        Self { shared, watches, front, stop, heartbeat, following, reporting }
+        Self { shared, watches, client_service: front, stop, heartbeat, following, reporting }
     }
 
     /// The memory for incoming and queued requests, which a proxy takes in addition to a budget of `budget_bytes`.
@@ -140,23 +145,24 @@ impl Proxy {
     /// `grace` to finish.
     ///
     /// Boxed, because a future is compiled in the crate that polls it.
-    pub fn serve(&self, arrivals: BoxFuture<'static, Arrivals>, grace: Duration) -> BoxFuture<'static, ()> {
-        let (front, mut stopped, terms) = (self.front.clone(), self.stop.subscribe(), self.shared.config.connections);
+    pub fn serve(&self, arrivals: BoxFuture<'static, ClientAcceptor>, grace: Duration) -> BoxFuture<'static, ()> {
+        let (client_service, mut stopped, terms) =
+            (self.client_service.clone(), self.stop.subscribe(), self.shared.config.connections);
         Box::pin(async move {
             let stop = async move { _ = stopped.wait_for(|stop| *stop).await };
-            serve(front, terms, arrivals.await, stop, grace).await;
+            serve(client_service, terms, arrivals.await, stop, grace).await;
         })
     }
 
     /// Serves one client, on any kind of connection, until it ends.
-    pub fn converse<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    pub fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         &self,
         stream: S,
     ) -> impl Future<Output = ()> + Send + use<S> {
-        let front = self.front.for_client("this process".to_owned());
+        let client_service = self.client_service.for_client("this process".to_owned());
         let (graceful, terms) = (GracefulShutdown::new(), self.shared.config.connections);
         async move {
-            converse(stream, front, terms, graceful.watcher()).await;
+            serve_client(stream, client_service, terms, graceful.watcher()).await;
             // Dropping it earlier would end the connection.
             drop(graceful);
         }
@@ -196,7 +202,7 @@ impl Drop for Proxy {
     }
 }
 
-async fn report(shared: Arc<Shared>, calls: Arc<CallMetrics>) {
+async fn report(shared: Arc<ProxyContext>, calls: Arc<CallMetrics>) {
     let reporter = Reporter { store_id: 0, member_id: shared.config.member_id, name: shared.config.name.clone() };
     // In a server, the store reports the vitals of the process.
     let mut meter = shared.config.peer_urls.is_empty().then(|| ProcessSampler::start("proxy"));
@@ -214,11 +220,11 @@ async fn report(shared: Arc<Shared>, calls: Arc<CallMetrics>) {
 }
 
 /// Admission control that acts on this process's CPU and memory for calls, and on what the stores report.
-fn admission(config: &ProxyConfig, regions: Arc<RegionClient>, in_flight: Arc<InFlight>) -> Admission {
+fn admission(config: &ProxyConfig, regions: Arc<RegionClient>, in_flight: Arc<InFlightLimit>) -> AdmissionControl {
     if !config.admission_control {
-        return Admission::new(|_| Default::default());
+        return AdmissionControl::new(|_| Default::default());
     }
-    Admission::new(move |store| {
+    AdmissionControl::new(move |store| {
         let mut saturation = regions.saturation(store);
         // Every class needs both. Closed lanes keep the last places from calls that pile up at an unresponsive store.
         saturation.cpu |= braid_world::cpu_saturation::is_saturated() || in_flight.is_nearly_full();
@@ -226,20 +232,25 @@ fn admission(config: &ProxyConfig, regions: Arc<RegionClient>, in_flight: Arc<In
     })
 }
 
-fn front(
-    shared: &Arc<Shared>,
+fn client_service(
+    shared: &Arc<ProxyContext>,
     placement: Arc<PlacementClient>,
     watch: WatchService,
-    recipes: Arc<Recipes>,
+    recipes: Arc<RecipeContext>,
     stopped: watch::Receiver<bool>,
-) -> Front {
+) -> ClientService {
     let kv = Arc::new(KvService::new(Arc::clone(shared)));
     let lease = LeaseServer::new(LeaseService::new(Arc::clone(shared), stopped)).accept_compressed(GZIP);
-    Front::new(kv, lease, rest(shared, placement, watch, recipes), Arc::clone(shared))
+    ClientService::new(kv, lease, other_services(shared, placement, watch, recipes), Arc::clone(shared))
 }
 
 /// All services except KV and Lease.
-fn rest(shared: &Arc<Shared>, placement: Arc<PlacementClient>, watch: WatchService, recipes: Arc<Recipes>) -> Router {
+fn other_services(
+    shared: &Arc<ProxyContext>,
+    placement: Arc<PlacementClient>,
+    watch: WatchService,
+    recipes: Arc<RecipeContext>,
+) -> Router {
     let cluster = ClusterServer::new(ClusterService::new(Arc::clone(shared))).accept_compressed(GZIP);
     let bytes_max = shared.config.receive_bytes_max();
     let lock = LockServer::new(LockService::new(Arc::clone(&recipes))).max_decoding_message_size(bytes_max);
@@ -250,7 +261,7 @@ fn rest(shared: &Arc<Shared>, placement: Arc<PlacementClient>, watch: WatchServi
         .add_service(watch)
         .add_service(lock.accept_compressed(GZIP))
         .add_service(election.accept_compressed(GZIP))
-        .add_service(AdminServer::new(AdminService::new(Arc::clone(shared), placement)).accept_compressed(GZIP))
+        .add_service(AdminServer::new(AdminForwarder::new(Arc::clone(shared), placement)).accept_compressed(GZIP))
         .add_service(InspectServer::new(InspectService::new(Arc::clone(shared))).accept_compressed(GZIP))
         .add_service(BundleServer::new(BundleService::new(Arc::clone(shared))).accept_compressed(GZIP))
         .add_service(ArchivalServer::new(ArchivalService::new(Arc::clone(shared))).accept_compressed(GZIP))

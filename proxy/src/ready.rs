@@ -4,7 +4,7 @@
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use tonic::Status;
 
-use crate::shared::Shared;
+use crate::context::ProxyContext;
 
 /// The key read by health checks. It need not exist.
 pub const HEALTH_KEY: &[u8] = b"health";
@@ -13,8 +13,8 @@ pub const HEALTH_KEY: &[u8] = b"health";
 ///
 /// # Errors
 /// What is missing.
-pub async fn takes_part(shared: &Shared) -> Result<(), String> {
-    if shared.presence.status().is_learner(shared.config.member_id) {
+pub async fn takes_part(shared: &ProxyContext) -> Result<(), String> {
+    if shared.heartbeater.status().is_learner(shared.config.member_id) {
         return Err("not supported for learner".to_owned());
     }
     has_caught_up(shared).await
@@ -24,18 +24,18 @@ pub async fn takes_part(shared: &Shared) -> Result<(), String> {
 ///
 /// # Errors
 /// What is missing.
-pub async fn has_caught_up(shared: &Shared) -> Result<(), String> {
+pub async fn has_caught_up(shared: &ProxyContext) -> Result<(), String> {
     if let Some(member) = &shared.config.member {
         member().await?;
     }
     has_data(shared).await
 }
 
-async fn has_data(shared: &Shared) -> Result<(), String> {
-    match shared.presence.status().has_data() {
+async fn has_data(shared: &ProxyContext) -> Result<(), String> {
+    match shared.heartbeater.status().has_data() {
         Ok(()) => Ok(()),
         // It may have the data by now, so placement is queried.
-        Err(_) => shared.presence.news().await.has_data(),
+        Err(_) => shared.heartbeater.fresh_or_last_status().await.has_data(),
     }
 }
 
@@ -48,6 +48,6 @@ pub fn is_probe(request: &RangeRequest) -> bool {
 ///
 /// # Errors
 /// The server lacks data.
-pub async fn probe(shared: &Shared) -> Result<(), Status> {
+pub async fn probe(shared: &ProxyContext) -> Result<(), Status> {
     has_data(shared).await.map_err(|why| Status::unavailable(format!("braid: {why}")))
 }

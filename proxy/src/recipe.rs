@@ -13,9 +13,9 @@
 //! If a caller disconnects before it has an answer, its key is deleted. An owner is not monitored, only its lease is.
 
 pub mod election;
-mod follow;
+mod local_watch;
 pub mod lock;
-mod place;
+mod waiter;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,12 +40,12 @@ use tokio::sync::watch;
 use tonic::{Request, Status};
 
 use crate::audit::AuditContext;
-use crate::auth::{AllowedRequest, Caller, Credentials, RightsAge};
+use crate::auth::{AllowedRequest, Caller, RightsAge, UserCredentials};
+use crate::context::ProxyContext;
 use crate::kv::{range, txn};
 use crate::lease::{self, grant};
-use crate::shared::Shared;
-use crate::watch::{Source, SubscriptionId, Wanted};
-use follow::Follow;
+use crate::watch::{EventSource, SubscriptionId, SubscriptionSpec};
+use local_watch::LocalWatch;
 
 /// TTL in seconds of the lease for callers that bring none.
 const LEASE_TTL: i64 = 60;
@@ -54,8 +54,8 @@ const NAMES: u64 = 1 << 63;
 
 /// The caller for whom a recipe runs.
 #[derive(Clone)]
-struct By {
-    credentials: Credentials,
+struct RecipeCaller {
+    credentials: UserCredentials,
     /// Determined once, because its token may expire while it waits.
     caller: Caller,
     /// The metadata `hasleader`.
@@ -64,26 +64,26 @@ struct By {
 }
 
 /// What both services need.
-pub struct Recipes {
-    shared: Arc<Shared>,
-    source: Arc<dyn Source>,
+pub struct RecipeContext {
+    shared: Arc<ProxyContext>,
+    source: Arc<dyn EventSource>,
     stopped: watch::Receiver<bool>,
     names: AtomicU64,
 }
 
-impl Recipes {
+impl RecipeContext {
     /// Recipes that receive events from `source`. Waiting callers are notified when `stopped` becomes true.
-    pub fn new(shared: Arc<Shared>, source: Arc<dyn Source>, stopped: watch::Receiver<bool>) -> Arc<Self> {
+    pub fn new(shared: Arc<ProxyContext>, source: Arc<dyn EventSource>, stopped: watch::Receiver<bool>) -> Arc<Self> {
         Arc::new(Self { shared, source, stopped, names: AtomicU64::new(NAMES) })
     }
 
     /// The timeout of a single step. Only the caller limits the time for waiting in a queue.
-    fn timeouts(&self, by: &By) -> Timeouts {
+    fn timeouts(&self, by: &RecipeCaller) -> Timeouts {
         Timeouts { require_leader: by.require_leader, ..Timeouts::within(self.shared.config.request_timeout) }
     }
 
     /// The caller's lease, or a new one that is not renewed.
-    async fn lease(&self, lease: i64, by: &By) -> Result<i64, Status> {
+    async fn lease(&self, lease: i64, by: &RecipeCaller) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);
         }
@@ -93,17 +93,17 @@ impl Recipes {
     }
 
     /// Identifies the caller of a request.
-    async fn by<T: Sync>(&self, request: &Request<T>) -> Result<By, Status> {
+    async fn identify<T: Sync>(&self, request: &Request<T>) -> Result<RecipeCaller, Status> {
         let timeouts = self.shared.timeouts(request.metadata());
-        let (credentials, require_leader) = (Credentials::of(request), timeouts.require_leader);
+        let (credentials, require_leader) = (UserCredentials::of(request), timeouts.require_leader);
         let caller = self.shared.auth.caller(&credentials, RightsAge::Newest, timeouts).await?;
-        Ok(By { credentials, caller, require_leader, audit: AuditContext::current() })
+        Ok(RecipeCaller { credentials, caller, require_leader, audit: AuditContext::current() })
     }
 
     /// Fails unless the caller may do this. If authentication was off when it started to wait, it is identified now.
-    async fn ask(&self, needs: Needs, by: &By) -> Result<AllowedRequest, Status> {
+    async fn authorize(&self, needs: Needs, by: &RecipeCaller) -> Result<AllowedRequest, Status> {
         if self.shared.auth.is_off() {
-            return Caller::ANYBODY.asks(|| Ok(needs));
+            return Caller::ANYBODY.authorize(|| Ok(needs));
         }
         let timeouts = self.timeouts(by);
         let caller = match by.caller.is_anybody() {
@@ -111,17 +111,17 @@ impl Recipes {
             false => by.caller.clone(),
         };
         self.shared.auth.heard(RightsAge::Newest, timeouts).await?;
-        let asked = caller.asks(|| Ok(needs))?;
-        lease::rights::may_all(&self.shared, &caller, Access::Write, asked.leases(), timeouts).await?;
+        let asked = caller.authorize(|| Ok(needs))?;
+        lease::permissions::may_all(&self.shared, &caller, Access::Write, asked.leases(), timeouts).await?;
         Ok(asked)
     }
 
-    async fn txn(&self, request: TxnRequest, by: &By) -> Result<TxnResponse, Status> {
+    async fn txn(&self, request: TxnRequest, by: &RecipeCaller) -> Result<TxnResponse, Status> {
         let size = request.encoded_len();
         let received = self.shared.receive(size)?;
         let _charge = self.shared.budget().take_for_write(size, self.timeouts(by).deadline).await?;
         drop(received);
-        let _asked = self.ask(Needs::txn(&request), by).await?;
+        let _asked = self.authorize(Needs::txn(&request), by).await?;
         let timeouts = self.timeouts(by);
         let _changing = self.shared.may_change(|| eval::EvalRequest::Txn(request.clone()).has_puts(), timeouts).await?;
         let audited = by.audit.begin_txn(&request);
@@ -130,21 +130,21 @@ impl Recipes {
         result
     }
 
-    async fn range(&self, request: RangeRequest, by: &By) -> Result<RangeResponse, Status> {
-        let asked = self.ask(Needs::range(&request), by).await?;
+    async fn range(&self, request: RangeRequest, by: &RecipeCaller) -> Result<RangeResponse, Status> {
+        let asked = self.authorize(Needs::range(&request), by).await?;
         let answer = range::range(&self.shared, request, self.timeouts(by)).await?;
-        asked.still_may()?;
+        asked.recheck()?;
         Ok(answer)
     }
 
     /// The oldest key of a prefix, and the revision of the read.
-    async fn first(&self, prefix: &Bytes, by: &By) -> Result<(Option<KeyValue>, i64), Status> {
+    async fn first(&self, prefix: &Bytes, by: &RecipeCaller) -> Result<(Option<KeyValue>, i64), Status> {
         let answer = self.range(first(prefix), by).await?;
         Ok((answer.kvs.into_iter().next(), answer.header.unwrap_or_default().revision))
     }
 
     /// Waits until `prefix` has no keys that were created before `own`.
-    async fn wait_for_turn(&self, prefix: &Bytes, own: i64, by: &By) -> Result<(), Status> {
+    async fn wait_for_turn(&self, prefix: &Bytes, own: i64, by: &RecipeCaller) -> Result<(), Status> {
         loop {
             let request = RangeRequest {
                 sort_order: SortOrder::Descend as i32,
@@ -166,14 +166,14 @@ impl Recipes {
     }
 
     /// Follows the events of a range after revision `after`, which comes from a response.
-    async fn follow(&self, key: &[u8], range_end: &[u8], after: i64, by: &By) -> Result<Follow, Status> {
-        if self.shared.numbers.max_seen_revision().1 < after {
+    async fn follow(&self, key: &[u8], range_end: &[u8], after: i64, by: &RecipeCaller) -> Result<LocalWatch, Status> {
+        if self.shared.sequencer.max_seen_revision().1 < after {
             // A source must not be asked for revisions that this process has not heard of.
-            read_revision::take(&self.shared.numbers, self.timeouts(by)).await?;
+            read_revision::take(&self.shared.sequencer, self.timeouts(by)).await?;
         }
         let id = SubscriptionId(self.names.fetch_add(1, Ordering::Relaxed));
-        let wanted = Wanted { range: KeyRange::user(key, range_end), start: after + 1, prev_kv: false };
-        Ok(Follow::begin(Arc::clone(&self.source), id, wanted))
+        let wanted = SubscriptionSpec { range: KeyRange::user(key, range_end), start: after + 1, prev_kv: false };
+        Ok(LocalWatch::begin(Arc::clone(&self.source), id, wanted))
     }
 
     async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, Status> {

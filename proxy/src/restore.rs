@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  is it empty? ─► keys, at their own revisions ─► users ─► no foreign writes? ─► the sequencer goes beyond them ─► compaction
-//!                    │ regions in parallel ([`lanes`])                                                                    │
+//!                    │ regions in parallel ([`region_queues`])                                                                    │
 //!                    └ which regions have keys of which lease ───────────────────────► leases, with their full time ◄─────┘
 //! ```
 //!
@@ -14,7 +14,7 @@
 //! placement's leader. Reads have been told then that there is nothing up to there. So the cluster always continues above it. Until then,
 //! reads may see a part of the keys, and regions accept writes. The leader can also change after a restore has ended early, and the crash
 //! that ends it often causes that. So before the first key is sent, placement always stores that a restore is unfinished. Until it is
-//! complete, all proxies refuse changes and backups, and `/health` refuses clients.
+//! complete, all proxies reject changes and backups, and `/health` rejects clients.
 //!
 //! `braid restore` does this in many calls, with a checkpoint in placement ([`resumable`]); before 0.5.0 it made a single one.
 //! `braid migrate` does the same step by step while the other cluster is in use ([`RestoreService::restore_steps`]).
@@ -60,25 +60,25 @@ use crate::auth::RightsAge;
 use crate::backup::settings;
 use crate::backup::timeouts;
 use crate::cluster::members;
+use crate::context::ProxyContext;
 use crate::kv::range;
 use crate::lease::{self, grant, list};
-use crate::shared::Shared;
 use crate::store_response::unexpected;
 
-mod blank;
-mod divide;
-mod groups;
-mod lanes;
+mod leftover_check;
+mod pre_split;
+mod region_queues;
 mod resumable;
+mod route_groups;
 
-use groups::Groups;
-use lanes::{Lanes, Load, Next};
+use region_queues::{ReadyRestoreBatch, RestoreBatch, RestoreQueues};
+use route_groups::RouteGroups;
 
 /// How often a request is sent if its outcome stays unknown, because leaders keep changing.
 const ATTEMPTS: u32 = 5;
 /// Pause before a change is repeated. It grows by this much each time.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Placement does not enable authentication until a server that has stopped was silent for ten seconds. The restore waits for longer.
+/// Placement does not enable authentication until a server that has stopped was unresponsive for ten seconds. The restore waits for longer.
 const SILENT: Duration = Duration::from_secs(15);
 /// Maximum size of a part. That is several times the usual size, because a single value may be large.
 pub const PART_BYTES_MAX: usize = braid_proto::validate::REQUEST_BYTES_MAX + (1 << 20);
@@ -90,43 +90,43 @@ const WRITTEN: &str = "braid: there were writes to the cluster during the restor
                        directories, and keep clients disconnected until the restore completes";
 
 pub struct RestoreService {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyContext>,
     /// Held for [`REPORT_INTERVAL`]. The limit on requests in flight bounds its queue.
     report_turn: Mutex<()>,
 }
 
 impl RestoreService {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<ProxyContext>) -> Self {
         Self { shared, report_turn: Mutex::default() }
     }
 
     /// Restores everything that a client sends.
     async fn receive(&self, mut parts: Streaming<RestorePart>) -> Result<RestoreDone, Status> {
-        let mut restoring = Restoring::begin(&self.shared).await?;
-        let _restores = self.shared.presence.restores();
-        self.shared.presence.news().await;
+        let mut restoring = RestoreSession::begin(&self.shared).await?;
+        let _restores = self.shared.heartbeater.restores();
+        self.shared.heartbeater.fresh_or_last_status().await;
         loop {
             let part = tokio::select! {
                 biased;
-                Some(sent) = restoring.under_way.join_next() => {
-                    restoring.heed(sent).await?;
+                Some(sent) = restoring.in_flight.join_next() => {
+                    restoring.on_part_sent(sent).await?;
                     continue;
                 }
                 part = parts.message(), if restoring.lanes.has_room(restoring.shared.budget().limit()) => part?,
             };
             let Some(part) = part else { return Err(Status::aborted("braid: the backup is incomplete")) };
             if !part.cuts.is_empty() {
-                divide::divide(&self.shared.placement, &part.cuts).await;
+                pre_split::split_at_keys(&self.shared.placement, &part.cuts).await;
             }
             if !part.txns.is_empty() {
                 restoring.close().await?;
             }
-            restoring.spread(Load { txns: internal(part.txns), by_key: part.by_key, once_more: false }).await?;
+            restoring.spread(RestoreBatch { txns: internal(part.txns), by_key: part.by_key, once_more: false }).await?;
             restoring.leases.extend(part.leases);
             restoring.users.extend(part.users);
             restoring.settings.extend(part.settings);
             if let Some(end) = part.end {
-                restoring.arrive().await?;
+                restoring.wait_for_delivery().await?;
                 must_be_unwritten(&self.shared, restoring.begun).await?;
                 return restoring.end(end).await;
             }
@@ -145,7 +145,7 @@ impl Restoration for RestoreService {
         &self,
         request: Request<BeginRestoreRequest>,
     ) -> Result<Response<BeginRestoreResponse>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         resumable::begin(&self.shared, request.into_inner()).await.map(Response::new)
     }
 
@@ -153,7 +153,7 @@ impl Restoration for RestoreService {
         &self,
         request: Request<LoadRestoreRequest>,
     ) -> Result<Response<LoadRestoreResponse>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         resumable::load(&self.shared, request.into_inner()).await?;
         Ok(Response::new(LoadRestoreResponse {}))
     }
@@ -162,17 +162,17 @@ impl Restoration for RestoreService {
         &self,
         request: Request<Streaming<FinishRestoreRequest>>,
     ) -> Result<Response<RestoreDone>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         let restored = Box::pin(resumable::finish(&self.shared, request.into_inner())).await?;
-        self.shared.presence.news().await;
+        self.shared.heartbeater.fresh_or_last_status().await;
         Ok(Response::new(restored))
     }
 
     async fn restore(&self, request: Request<Streaming<RestorePart>>) -> Result<Response<RestoreDone>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         let restored = Box::pin(self.receive(request.into_inner())).await?;
         // Placement hears at once that it is done.
-        self.shared.presence.news().await;
+        self.shared.heartbeater.fresh_or_last_status().await;
         Ok(Response::new(restored))
     }
 
@@ -184,12 +184,12 @@ impl Restoration for RestoreService {
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let ReportRestoreRequest { key, range_end, revision, puts, deletes, succeeded } = request.into_inner();
         // A restore reads the whole range, but needs write permission only for the keys that differ.
-        _ = caller.asks(|| Ok(Needs::read(&key, &range_end)))?;
+        _ = caller.authorize(|| Ok(Needs::read(&key, &range_end)))?;
         audit::with(move |record| {
             record.text("key", key).text("range_end", range_end);
             record.display("revision", revision).display("puts", puts).display("deletes", deletes);
         });
-        if caller.root().is_err() {
+        if caller.require_root().is_err() {
             let _turn = self.report_turn.lock().await;
             sleep(REPORT_INTERVAL).await;
         }
@@ -201,35 +201,35 @@ impl Restoration for RestoreService {
         &self,
         request: Request<Streaming<RestoreStep>>,
     ) -> Result<Response<Self::RestoreStepsStream>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         let (shared, mut steps) = (Arc::clone(&self.shared), request.into_inner());
-        let (answers, sent) = mpsc::channel(ANSWERS_READY);
+        let (responses, sent) = mpsc::channel(ANSWERS_READY);
         tokio::spawn(async move {
             let taken = async {
                 let mut restoring = None;
                 while let Some(RestoreStep { part, again }) = steps.message().await? {
                     let restoring = match &mut restoring {
                         Some(begun) => begun,
-                        None if again => restoring.insert(Restoring::again(&shared)),
-                        None => restoring.insert(Restoring::begin(&shared).await?),
+                        None if again => restoring.insert(RestoreSession::again(&shared)),
+                        None => restoring.insert(RestoreSession::begin(&shared).await?),
                     };
                     let done = restoring.step(part.unwrap_or_default()).await?;
-                    if answers.send(Ok(done)).await.is_err() {
+                    if responses.send(Ok(done)).await.is_err() {
                         break;
                     }
                 }
                 Ok(())
             };
             if let Err(why) = taken.await {
-                _ = answers.send(Err(why)).await;
+                _ = responses.send(Err(why)).await;
             }
         });
         Ok(Response::new(ReceiverStream::new(sent).boxed()))
     }
 }
 
-struct Restoring<'s> {
-    shared: &'s Arc<Shared>,
+struct RestoreSession<'s> {
+    shared: &'s Arc<ProxyContext>,
     /// Whether parts may have been received before.
     again: bool,
     /// The sequencer's epoch and newest revision at the start.
@@ -241,23 +241,23 @@ struct Restoring<'s> {
     leases: Vec<RestoredLease>,
     users: Vec<UserChange>,
     settings: Vec<RestoredSetting>,
-    lanes: Lanes,
-    under_way: JoinSet<Result<SentPart, Status>>,
+    lanes: RestoreQueues,
+    in_flight: JoinSet<Result<SentPart, Status>>,
 }
 
 /// The result of sending a part to a region.
 struct SentPart {
     lane: Bytes,
     /// The load, if the region no longer has all of these keys.
-    left: Option<Load>,
+    left: Option<RestoreBatch>,
 }
 
-impl<'s> Restoring<'s> {
+impl<'s> RestoreSession<'s> {
     /// Starts in an empty cluster.
-    async fn begin(shared: &'s Arc<Shared>) -> Result<Self, Status> {
+    async fn begin(shared: &'s Arc<ProxyContext>) -> Result<Self, Status> {
         let begun = must_be_empty(shared).await?;
         resumable::clear(shared).await?;
-        if shared.presence.status().alarms.contains(&UNFINISHED_RESTORE) {
+        if shared.heartbeater.status().alarms.contains(&UNFINISHED_RESTORE) {
             // An earlier restore ended before any key had arrived.
             mark_unfinished(shared, MembersChange::Lower).await?;
         }
@@ -265,7 +265,7 @@ impl<'s> Restoring<'s> {
     }
 
     /// Continues in a cluster that has received some parts.
-    fn again(shared: &'s Arc<Shared>) -> Self {
+    fn again(shared: &'s Arc<ProxyContext>) -> Self {
         Self {
             shared,
             again: true,
@@ -275,12 +275,12 @@ impl<'s> Restoring<'s> {
             leases: Vec::new(),
             users: Vec::new(),
             settings: Vec::new(),
-            lanes: Lanes::default(),
-            under_way: JoinSet::new(),
+            lanes: RestoreQueues::default(),
+            in_flight: JoinSet::new(),
         }
     }
 
-    /// Has proxies refuse changes until the restore is complete.
+    /// Has proxies reject changes until the restore is complete.
     async fn close(&mut self) -> Result<(), Status> {
         if self.is_closed {
             return Ok(());
@@ -289,18 +289,18 @@ impl<'s> Restoring<'s> {
         self.is_closed = true;
         let timeouts = timeouts();
         // This proxy hears of it now, the others with their next heartbeats.
-        let heard = self.shared.presence.ask(timeouts.deadline).await;
+        let heard = self.shared.heartbeater.fetch_status(timeouts.deadline).await;
         heard.map(drop).map_err(|why| placement_unavailable(why, timeouts))
     }
 
     async fn step(&mut self, part: RestorePart) -> Result<RestoreDone, Status> {
-        self.spread(Load { txns: internal(part.txns), ..Load::default() }).await?;
-        self.arrive().await?;
+        self.spread(RestoreBatch { txns: internal(part.txns), ..RestoreBatch::default() }).await?;
+        self.wait_for_delivery().await?;
         // Clients that send separate steps also send the keys of leases, so this is only needed for the current call.
         self.ranges.clear();
-        let mut revision = self.shared.numbers.max_seen_revision().1;
+        let mut revision = self.shared.sequencer.max_seen_revision().1;
         if let Some(end) = part.end {
-            revision = self.show(end).await?;
+            revision = self.make_visible(end).await?;
         }
         self.grant_all(part.leases).await?;
         for change in &part.users {
@@ -310,9 +310,9 @@ impl<'s> Restoring<'s> {
     }
 
     /// Sends transactions with internal keys to their regions.
-    async fn spread(&mut self, Load { txns, by_key, once_more }: Load) -> Result<(), Status> {
+    async fn spread(&mut self, RestoreBatch { txns, by_key, once_more }: RestoreBatch) -> Result<(), Status> {
         for (route, txns) in self.by_region(txns).await?.in_order() {
-            self.lanes.add(&route.range, Load { txns, by_key, once_more });
+            self.lanes.add(&route.range, RestoreBatch { txns, by_key, once_more });
         }
         self.send();
         Ok(())
@@ -320,15 +320,15 @@ impl<'s> Restoring<'s> {
 
     /// Sends the next part to every region that is not busy.
     fn send(&mut self) {
-        while let Some(Next { lane, load, again }) = self.lanes.next() {
-            let Load { txns, by_key, once_more } = load;
+        while let Some(ReadyRestoreBatch { lane, load, again }) = self.lanes.next() {
+            let RestoreBatch { txns, by_key, once_more } = load;
             let request = RestoreRequest { txns, again: self.again || again, by_key, once_more };
-            self.under_way.spawn(put_in(Arc::clone(&self.shared.regions), lane, request, self.again));
+            self.in_flight.spawn(put_in(Arc::clone(&self.shared.regions), lane, request, self.again));
         }
     }
 
     /// Continues after a region has responded.
-    async fn heed(&mut self, sent: Result<Result<SentPart, Status>, JoinError>) -> Result<(), Status> {
+    async fn on_part_sent(&mut self, sent: Result<Result<SentPart, Status>, JoinError>) -> Result<(), Status> {
         let SentPart { lane, left } = sent.map_err(|error| Status::internal(format!("braid: {error}")))??;
         let mut anew = Vec::new();
         match left {
@@ -344,16 +344,16 @@ impl<'s> Restoring<'s> {
     }
 
     /// Waits until the regions have received everything.
-    async fn arrive(&mut self) -> Result<(), Status> {
-        while let Some(sent) = self.under_way.join_next().await {
-            self.heed(sent).await?;
+    async fn wait_for_delivery(&mut self) -> Result<(), Status> {
+        while let Some(sent) = self.in_flight.join_next().await {
+            self.on_part_sent(sent).await?;
         }
         Ok(())
     }
 
     /// Finds the route of each change.
-    async fn by_region(&mut self, txns: Vec<RestoredTxn>) -> Result<Groups, Status> {
-        let mut groups = Groups::default();
+    async fn by_region(&mut self, txns: Vec<RestoredTxn>) -> Result<RouteGroups, Status> {
+        let mut groups = RouteGroups::default();
         let mut last: Option<Arc<Route>> = None;
         for RestoredTxn { revision, changes } in txns {
             for change in changes {
@@ -382,8 +382,8 @@ impl<'s> Restoring<'s> {
         for change in &self.users {
             self.change_users(change).await?;
         }
-        let bound = read_revision::take(&self.shared.numbers, timeouts()).await?;
-        let revision = self.show(RestoreEnd { revision: end.revision.max(bound.revision + 1), ..end }).await?;
+        let bound = read_revision::take(&self.shared.sequencer, timeouts()).await?;
+        let revision = self.make_visible(RestoreEnd { revision: end.revision.max(bound.revision + 1), ..end }).await?;
         let leases = std::mem::take(&mut self.leases);
         self.grant_all(leases).await?;
         let settings = std::mem::take(&mut self.settings);
@@ -396,12 +396,12 @@ impl<'s> Restoring<'s> {
     }
 
     /// Makes the data visible to reads. Returns the newest revision.
-    async fn show(&self, end: RestoreEnd) -> Result<i64, Status> {
-        let before = read_revision::take(&self.shared.numbers, timeouts()).await?.revision;
+    async fn make_visible(&self, end: RestoreEnd) -> Result<i64, Status> {
+        let before = read_revision::take(&self.shared.sequencer, timeouts()).await?.revision;
         // If this is repeated, the newest revision is `end.revision` already.
         let revision = if before > end.revision { before + 1 } else { end.revision };
-        until_known(false, |_| skip_to(&self.shared.numbers, revision)).await?;
-        let newest = read_revision::take(&self.shared.numbers, timeouts()).await?;
+        until_known(false, |_| skip_to(&self.shared.sequencer, revision)).await?;
+        let newest = read_revision::take(&self.shared.sequencer, timeouts()).await?;
         if end.compacted > newest.compacted {
             self.compact(end.compacted).await?;
         }
@@ -415,8 +415,8 @@ impl<'s> Restoring<'s> {
     /// `again`: an earlier request may have done it. The same applies to the other changes.
     async fn compact_once(&self, revision: i64, again: bool) -> Result<(), Status> {
         let timeouts = timeouts();
-        let answer = self.shared.placement.compact(CompactRequest { revision }, timeouts.deadline).await;
-        match answer.map_err(|error| placement_unavailable(error, timeouts))?.error {
+        let response = self.shared.placement.compact(CompactRequest { revision }, timeouts.deadline).await;
+        match response.map_err(|error| placement_unavailable(error, timeouts))?.error {
             Some(error) if again && error.message == error::COMPACTED.message => Ok(()),
             Some(error) => Err(error.into()),
             None => Ok(()),
@@ -444,7 +444,7 @@ impl<'s> Restoring<'s> {
     }
 
     async fn grant_once(&self, id: i64, op: &region_request::Op, again: bool) -> Result<(), Status> {
-        match lease::ask(self.shared, id, op, timeouts()).await? {
+        match lease::call_lease_region(self.shared, id, op, timeouts()).await? {
             region_response::Result::GrantLease(_) => Ok(()),
             region_response::Result::Error(error) if again && error.message == error::LEASE_EXISTS.message => Ok(()),
             other => Err(unexpected(other)),
@@ -462,9 +462,9 @@ impl<'s> Restoring<'s> {
     async fn change_users_once(&self, change: UserChange, again: bool) -> Result<(), Status> {
         let timeouts = timeouts();
         let request = ChangeUsersRequest { change: Some(change) };
-        let answer = until_accepted(|| self.shared.placement.change_users(request.clone(), timeouts.deadline)).await;
+        let response = until_accepted(|| self.shared.placement.change_users(request.clone(), timeouts.deadline)).await;
         let is_there = |text: &str| [error::USER_EXISTS, error::ROLE_EXISTS].iter().any(|it| it.message == text);
-        match answer.map_err(|error| placement_unavailable(error, timeouts))?.error {
+        match response.map_err(|error| placement_unavailable(error, timeouts))?.error {
             Some(error) if again && is_there(&error.message) => Ok(()),
             Some(error) => Err(error.into()),
             None => Ok(()),
@@ -473,15 +473,15 @@ impl<'s> Restoring<'s> {
 }
 
 /// Fails unless the cluster is new. Returns the sequencer's epoch and newest revision.
-async fn must_be_empty(shared: &Arc<Shared>) -> Result<(u64, i64), Status> {
+async fn must_be_empty(shared: &Arc<ProxyContext>) -> Result<(u64, i64), Status> {
     let timeouts = timeouts();
-    let bound = read_revision::take(&shared.numbers, timeouts).await?;
-    let begun = (shared.numbers.max_seen_revision().0, bound.revision);
+    let bound = read_revision::take(&shared.sequencer, timeouts).await?;
+    let begun = (shared.sequencer.max_seen_revision().0, bound.revision);
     let everything =
         RangeRequest { key: vec![0].into(), range_end: vec![0].into(), count_only: true, ..RangeRequest::default() };
     let keys = range::range(shared, everything, timeouts).await?.count;
     let leases: usize =
-        list::list_in(shared, all_leases(), timeouts).await?.iter().map(|answer| answer.leases.len()).sum();
+        list::list_in(shared, all_leases(), timeouts).await?.iter().map(|response| response.leases.len()).sum();
     let users = crate::backup::users(shared).await?.user_names().len();
     // At the first revision there is nothing yet that a compaction could discard.
     let is_compacted = bound.compacted > Revision::INITIAL.0;
@@ -494,15 +494,15 @@ async fn must_be_empty(shared: &Arc<Shared>) -> Result<(u64, i64), Status> {
             if is_compacted { ", and earlier history was compacted" } else { "" }
         )));
     }
-    blank::must_be_blank(shared, bound.revision).await?;
+    leftover_check::must_be_blank(shared, bound.revision).await?;
     Ok(begun)
 }
 
 /// Fails if a client has written since [`must_be_empty`] returned these.
-async fn must_be_unwritten(shared: &Shared, (epoch, revision): (u64, i64)) -> Result<(), Status> {
-    let bound = read_revision::take(&shared.numbers, timeouts()).await?;
+async fn must_be_unwritten(shared: &ProxyContext, (epoch, revision): (u64, i64)) -> Result<(), Status> {
+    let bound = read_revision::take(&shared.sequencer, timeouts()).await?;
     // A new sequencer starts above the previous one, even if there were no writes.
-    if shared.numbers.max_seen_revision().0 == epoch && bound.revision != revision {
+    if shared.sequencer.max_seen_revision().0 == epoch && bound.revision != revision {
         return Err(Status::aborted(WRITTEN));
     }
     Ok(())
@@ -522,7 +522,7 @@ async fn skip_to(numbers: &RevisionClient, revision: i64) -> Result<(), Status> 
         return Ok(());
     }
     let (sender, receiver) = oneshot::channel();
-    numbers.request_above(revision - 1, 1, Box::new(move |answer| _ = sender.send(answer)));
+    numbers.request_above(revision - 1, 1, Box::new(move |response| _ = sender.send(response)));
     match receiver.await {
         Ok(Ok(_)) => Ok(()),
         // The sequencer did not respond within the time limit. It may have skipped them all the same.
@@ -561,7 +561,7 @@ async fn put_in(
             Err(CallError::Spread | CallError::TooLarge) => {
                 tracing::debug!("a region was split during the restore");
                 let RestoreRequest { txns, by_key, once_more, .. } = std::mem::take(request);
-                let left = Load { txns, by_key, once_more };
+                let left = RestoreBatch { txns, by_key, once_more };
                 return Ok(SentPart { lane, left: Some(left) });
             }
             Err(CallError::Failed(status)) if is_unknown(&status) && attempt < ATTEMPTS => {
@@ -594,12 +594,12 @@ where
 }
 
 /// Has placement store that a restore is unfinished, or that none is.
-async fn mark_unfinished(shared: &Shared, change: fn(RaisedAlarm) -> MembersChange) -> Result<(), Status> {
+async fn mark_unfinished(shared: &ProxyContext, change: fn(RaisedAlarm) -> MembersChange) -> Result<(), Status> {
     until_confirmed(|| members::change(shared, change(UNFINISHED_RESTORE), timeouts())).await
 }
 
 /// Makes a change of placement's alarms, and repeats it if placement has not confirmed it: the second time changes nothing. If the last one
-/// were lost, the cluster would refuse all changes although it has all of its data.
+/// were lost, the cluster would reject all changes although it has all of its data.
 async fn until_confirmed<F>(change: impl Fn() -> F) -> Result<(), Status>
 where
     F: Future<Output = Result<u64, Status>>,
@@ -607,7 +607,7 @@ where
     let mut attempt = 1;
     loop {
         match change().await {
-            Err(status) if range::is(&status, error::TIMEOUT) && attempt < ATTEMPTS => {
+            Err(status) if range::is_etcd_error(&status, error::TIMEOUT) && attempt < ATTEMPTS => {
                 tracing::info!(attempt, "retrying a change that placement has not confirmed");
                 sleep(PAUSE * attempt).await;
                 attempt += 1;
@@ -643,7 +643,7 @@ fn is_unknown(status: &Status) -> bool {
         // Placement has not answered, or does not know whether its group has accepted the change.
         Code::Cancelled | Code::DeadlineExceeded | Code::Unknown => true,
         // A broken connection is the only error of this kind that has a cause.
-        Code::Unavailable => status.source().is_some() || lost.iter().any(|lost| range::is(status, *lost)),
+        Code::Unavailable => status.source().is_some() || lost.iter().any(|lost| range::is_etcd_error(status, *lost)),
         _ => false,
     }
 }
@@ -728,7 +728,7 @@ mod tests {
             std::future::ready(Err::<(), Status>(error::LEASE_EXISTS.into()))
         };
         let status = until_known(false, refused).await.expect_err("it is refused");
-        assert!(range::is(&status, error::LEASE_EXISTS) && *asked.lock() == 1, "{status}");
+        assert!(range::is_etcd_error(&status, error::LEASE_EXISTS) && *asked.lock() == 1, "{status}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,8 +4,8 @@ use braid_proto::pb::region_response;
 use tonic::Status;
 
 /// The error for a response of the wrong type, or for one that is an error itself.
-pub(crate) fn unexpected(answer: region_response::Result) -> Status {
-    match answer {
+pub(crate) fn unexpected(response: region_response::Result) -> Status {
+    match response {
         region_response::Result::Error(error) => error.into(),
         other => {
             tracing::error!(?other, "a store sent a response of the wrong type");

@@ -18,16 +18,16 @@
 //! regions, so that others need not wait for the locks to time out. The transaction runs in a task of its own, so a client that disconnects
 //! leaves no locks behind.
 
-mod alone;
-mod apart;
-mod attach;
-mod attempt;
-mod compared;
-mod fetched;
+mod delete_range;
 mod last_agent;
+mod lease_attach;
 mod locks;
 mod plan;
-mod wipe;
+mod range_compare;
+mod range_reads;
+mod read_set;
+mod single_region;
+mod two_phase;
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -44,33 +44,33 @@ use braid_store_core::eval::{EFFECT_BYTES_MAX, EvalRequest};
 use prost::Message as _;
 use tonic::Status;
 
-use self::plan::Plan;
+use self::plan::TxnPlan;
+use crate::context::ProxyContext;
 use crate::in_flight::too_many;
-use crate::shared::Shared;
 use crate::store_response::unexpected;
 
-enum Failed {
+enum TxnAttemptError {
     /// The client receives this error.
-    With(Status),
+    Final(Status),
     /// Something has changed in the meantime: try again.
-    Again(&'static str),
+    Retry(&'static str),
 }
 
-impl From<Status> for Failed {
+impl From<Status> for TxnAttemptError {
     fn from(status: Status) -> Self {
-        Self::With(status)
+        Self::Final(status)
     }
 }
 
-impl From<error::EtcdStatus> for Failed {
+impl From<error::EtcdStatus> for TxnAttemptError {
     fn from(error: error::EtcdStatus) -> Self {
-        Self::With(error.into())
+        Self::Final(error.into())
     }
 }
 
-impl From<EtcdError> for Failed {
+impl From<EtcdError> for TxnAttemptError {
     fn from(error: EtcdError) -> Self {
-        Self::With(error.into())
+        Self::Final(error.into())
     }
 }
 
@@ -79,7 +79,7 @@ impl From<EtcdError> for Failed {
 /// # Errors
 /// The same as etcd's.
 pub async fn run(
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyContext>,
     request: EvalRequest,
     mut timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
@@ -100,13 +100,13 @@ pub async fn run(
 }
 
 /// A call has paid for its request. If it ends before its task, this lets the task pay instead.
-struct Handover<'a> {
+struct ChargeHandover<'a> {
     budget: &'a MemoryBudget,
     bytes: usize,
     to: Weak<OnceLock<MemoryCharge>>,
 }
 
-impl Drop for Handover<'_> {
+impl Drop for ChargeHandover<'_> {
     fn drop(&mut self) {
         if let Some(charge) = self.to.upgrade() {
             charge.get_or_init(|| self.budget.take_anyway(self.bytes));
@@ -115,7 +115,7 @@ impl Drop for Handover<'_> {
 }
 
 async fn in_a_task(
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyContext>,
     request: Arc<EvalRequest>,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
@@ -123,7 +123,7 @@ async fn in_a_task(
     let ticket = shared.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
     let size = if let EvalRequest::Txn(txn) = &*request { txn.encoded_len() } else { 0 };
     let charge = Arc::new(OnceLock::new());
-    let _handover = Handover { budget: shared.budget(), bytes: size * WRITE_COPIES, to: Arc::downgrade(&charge) };
+    let _handover = ChargeHandover { budget: shared.budget(), bytes: size * WRITE_COPIES, to: Arc::downgrade(&charge) };
     let shared = Arc::clone(shared);
     let work = tokio::spawn(trace::traced(move || async move {
         let _tickets = (ticket, charge);
@@ -141,30 +141,30 @@ async fn in_a_task(
 /// # Errors
 /// The same as etcd's.
 pub async fn delete(
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyContext>,
     request: EvalRequest,
     timeouts: Timeouts,
 ) -> Result<DeleteRangeResponse, Status> {
     match run(shared, request, timeouts).await? {
-        region_response::Result::DeleteRange(answer) => Ok(answer),
+        region_response::Result::DeleteRange(response) => Ok(response),
         other => Err(unexpected(other)),
     }
 }
 
 async fn attempts(
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyContext>,
     request: &EvalRequest,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     metrics::counter!("braid_proxy_spread_txns_total").increment(1);
-    let _entered = shared.crowd.enter();
+    let _entered = shared.txn_concurrency.enter();
     let mut attempt = 0;
     loop {
-        match alone_or_locked(shared, request, attempt > 0, timeouts).await {
-            Ok(answer) => return Ok(answer),
-            Err(Failed::With(status)) => return Err(status),
-            Err(Failed::Again(_)) if timeouts.is_over() => return Err(error::TIMEOUT.into()),
-            Err(Failed::Again(reason)) => {
+        match single_region_or_two_phase(shared, request, attempt > 0, timeouts).await {
+            Ok(response) => return Ok(response),
+            Err(TxnAttemptError::Final(status)) => return Err(status),
+            Err(TxnAttemptError::Retry(_)) if timeouts.is_over() => return Err(error::TIMEOUT.into()),
+            Err(TxnAttemptError::Retry(reason)) => {
                 let _wait = trace::wait(RequestPhase::Retry);
                 metrics::counter!("braid_proxy_spread_retries_total", "reason" => reason).increment(1);
                 let pause = retry::pause(attempt);
@@ -179,19 +179,19 @@ async fn attempts(
 }
 
 /// One attempt at a request.
-async fn alone_or_locked(
-    shared: &Arc<Shared>,
+async fn single_region_or_two_phase(
+    shared: &Arc<ProxyContext>,
     request: &EvalRequest,
     again: bool,
     timeouts: Timeouts,
-) -> Result<region_response::Result, Failed> {
-    let plan = Plan::of(request);
+) -> Result<region_response::Result, TxnAttemptError> {
+    let plan = TxnPlan::of(request);
     if let EvalRequest::Txn(txn) = request
-        && let Some(answer) = alone::run(shared, txn, &plan, timeouts).await?
+        && let Some(response) = single_region::run(shared, txn, &plan, timeouts).await?
     {
-        return Ok(region_response::Result::Txn(answer));
+        return Ok(region_response::Result::Txn(response));
     }
-    Box::pin(attempt::run(shared, request, &plan, again, timeouts)).await
+    Box::pin(two_phase::run(shared, request, &plan, again, timeouts)).await
 }
 
 /// The error for a transaction that names too much. ResourceExhausted, as gRPC uses for messages that are too large: a retry

@@ -2,7 +2,7 @@
 //! why.
 //!
 //! The service speaks etcd's protocol with clients and knows nothing about regions. The hub knows the regions and nothing about clients'
-//! streams. [`Source`] is the interface between them.
+//! streams. [`EventSource`] is the interface between them.
 
 pub mod batch;
 pub mod hub;
@@ -18,8 +18,8 @@ use std::sync::Arc;
 use braid_proto::key::KeyRange;
 use futures::future::BoxFuture;
 
-pub use crate::presence::held_back::{HeldBack, Why};
-use batch::Batch;
+pub use crate::heartbeat::watch_delay::{WatchDelay, WatchDelayReason};
+use batch::EventBatch;
 
 /// Identifies a subscription of one source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -27,7 +27,7 @@ pub struct SubscriptionId(pub u64);
 
 /// What a client's stream subscribes to.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct SubscriptionSpec {
     /// Internal keys; not empty.
     pub range: KeyRange,
     /// The first revision. At most one above the newest; for later ones, the caller has to wait.
@@ -37,26 +37,26 @@ pub struct Wanted {
 }
 
 /// Receives the events of subscriptions: all events of a revision together, in revision order, without gaps. Must not block.
-pub trait Receiver: Send + Sync + 'static {
+pub trait EventReceiver: Send + Sync + 'static {
     /// Accepts the moments of `batch` from index `from` on, which is within it. Returns the index of the first one that does not fit, or
-    /// the batch's length if all do. The rest is offered again after [`Source::resume`], and nothing else until then.
-    fn take(&self, id: SubscriptionId, batch: &Batch, from: usize) -> usize;
+    /// the batch's length if all do. The rest is offered again after [`EventSource::resume`], and nothing else until then.
+    fn take(&self, id: SubscriptionId, batch: &EventBatch, from: usize) -> usize;
 
     /// The subscription has ended, because history that it needs is compacted: history starts at `begin`. Returns false if there is no
-    /// room; then this is called again after [`Source::resume`].
+    /// room; then this is called again after [`EventSource::resume`].
     fn end(&self, id: SubscriptionId, begin: i64) -> bool;
 
     /// There is no memory for the events of the subscription. `too_large` is a revision that will never fit. If this returns true, nothing
-    /// is offered until [`Source::resume`], and the events are then fetched again.
+    /// is offered until [`EventSource::resume`], and the events are then fetched again.
     fn lacks_memory(&self, _: SubscriptionId, _too_large: Option<i64>) -> bool {
         false
     }
 }
 
 /// Provides events.
-pub trait Source: Send + Sync + 'static {
+pub trait EventSource: Send + Sync + 'static {
     /// Starts sending the events of `wanted` to `receiver`. They may arrive before this returns.
-    fn subscribe(&self, id: SubscriptionId, wanted: Wanted, receiver: Arc<dyn Receiver>);
+    fn subscribe(&self, id: SubscriptionId, wanted: SubscriptionSpec, receiver: Arc<dyn EventReceiver>);
 
     /// Ends a subscription. After this returns, it receives nothing more.
     fn unsubscribe(&self, id: SubscriptionId);
@@ -80,7 +80,7 @@ pub trait Source: Send + Sync + 'static {
 
     /// What delays subscriptions although there are newer events; if several regions do, the one that has done so for the longest time.
     /// `None` if nothing does.
-    fn held_back(&self) -> Option<HeldBack> {
+    fn held_back(&self) -> Option<WatchDelay> {
         None
     }
 }

@@ -8,8 +8,8 @@ use anyhow::{Result, bail};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::ProxyMember;
 use braid_proxy::auth::config::AuthConfig;
-use braid_proxy::config::Database;
-use braid_proxy::config::Terms;
+use braid_proxy::config::ConnectionConfig;
+use braid_proxy::config::LocalStoreStatus;
 use braid_proxy::{Proxy, ProxyConfig};
 use braid_store::StoreCondition;
 use tokio::task::{JoinHandle, JoinSet};
@@ -62,8 +62,8 @@ impl Colocated {
 }
 
 /// The sum over several stores, as shown to clients.
-fn database(stores: &[Box<dyn Fn() -> StoreCondition + Send + Sync>]) -> Database {
-    stores.iter().map(|read| read()).fold(Database::default(), |sum, store| Database {
+fn database(stores: &[Box<dyn Fn() -> StoreCondition + Send + Sync>]) -> LocalStoreStatus {
+    stores.iter().map(|read| read()).fold(LocalStoreStatus::default(), |sum, store| LocalStoreStatus {
         bytes: sum.bytes + store.data_bytes,
         capacity_bytes: sum.capacity_bytes + store.capacity_bytes,
         damaged_regions: sum.damaged_regions + store.damaged_regions,
@@ -102,7 +102,7 @@ impl ProxyPart {
             watch_shards: watch_shards(client, crate::threads::cores()),
             members,
             spool: folder,
-            database: has_stores.then(|| Arc::new(read) as Arc<dyn Fn() -> Database + Send + Sync>),
+            database: has_stores.then(|| Arc::new(read) as Arc<dyn Fn() -> LocalStoreStatus + Send + Sync>),
             member: Some(process.member(identity.cluster_id)),
             connections: terms(client),
             strict_reconfig_check: client.strict_reconfig_check,
@@ -152,11 +152,14 @@ fn watch_shards(client: &ClientArgs, cores: usize) -> usize {
     client.watch_shards.map_or((cores / 4).clamp(1, 8), usize::from)
 }
 
-fn terms(client: &ClientArgs) -> Terms {
-    Terms {
-        probe_every: client.grpc_keepalive_interval.unless_zero().map(|every| every.max(PROBE_EVERY_MIN)),
+fn terms(client: &ClientArgs) -> ConnectionConfig {
+    ConnectionConfig {
+        keepalive_interval: client.grpc_keepalive_interval.unless_zero().map(|every| every.max(PROBE_EVERY_MIN)),
         // As in Go's gRPC, 0 means the default.
-        probe_wait: client.grpc_keepalive_timeout.unless_zero().unwrap_or(Terms::default().probe_wait),
+        keepalive_timeout: client
+            .grpc_keepalive_timeout
+            .unless_zero()
+            .unwrap_or(ConnectionConfig::default().keepalive_timeout),
         streams_max: match client.max_concurrent_streams {
             0 => u32::MAX,
             bound => bound,
@@ -208,7 +211,7 @@ mod tests {
 
     #[test]
     fn clients_are_pinged_once_a_second_at_most() {
-        let every = |flag: &str| terms(&client(&format!("--grpc-keepalive-interval={flag}"))).probe_every;
+        let every = |flag: &str| terms(&client(&format!("--grpc-keepalive-interval={flag}"))).keepalive_interval;
         assert_eq!(every("7200ns"), Some(PROBE_EVERY_MIN));
         assert_eq!(every("2h"), Some(Duration::from_secs(7_200)));
         assert_eq!(every("0"), None);

@@ -13,7 +13,7 @@ use std::process::Command;
 use braid_loadtest::process::{Process, free_port};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
-use braid_proxy::paths::{self, Port};
+use braid_proxy::paths::{self, PortKind};
 use braid_tls::{Dialler, TlsCredentials, TlsFile, TlsSettings};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -240,14 +240,18 @@ async fn programs_are_served_and_web_pages_are_not() {
         server.ask(cluster, Version::HTTP_2, &calls, "message", &[GRPC]).await,
     ];
     for (i, call) in calls.iter().enumerate() {
-        for (answers, port) in served.iter().zip([Port::Clients, Port::Cluster]) {
+        for (answers, port) in served.iter().zip([PortKind::Clients, PortKind::Cluster]) {
             let has_row = paths::find(port, &format!("/{call}")).is_some();
             assert_eq!(answers[i] == Answer::Served, has_row, "{call} at {port:?}");
         }
         assert!(served.iter().any(|port| port[i] == Answer::Served), "no port serves {call}");
     }
     let metrics = format!("http://{}", server.addresses[3]);
-    pages::ask([(Port::Clients, &plain.url), (Port::Cluster, &connections[2].url), (Port::Metrics, &metrics)]);
+    pages::ask([
+        (PortKind::Clients, &plain.url),
+        (PortKind::Cluster, &connections[2].url),
+        (PortKind::Metrics, &metrics),
+    ]);
     for (connection, served) in connections.iter().zip([&served[0], &served[0], &served[1], &served[1]]) {
         visit(&server, connection, &calls, served).await;
     }

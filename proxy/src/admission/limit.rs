@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{BURST, Class};
+use super::{BURST, CallClass};
 
 /// The shortest period.
 pub const PERIOD: Duration = Duration::from_millis(70);
@@ -48,8 +48,8 @@ pub enum CallOutcome {
 }
 
 #[derive(Debug)]
-pub struct Limit {
-    class: Class,
+pub struct ConcurrencyLimit {
+    class: CallClass,
     pub calls_max: usize,
     /// When the lane closed, and when it opens.
     closed: Option<(Instant, Instant)>,
@@ -81,8 +81,8 @@ struct PeriodCounts {
     extra: usize,
 }
 
-impl Limit {
-    pub fn new(class: Class, now: Instant) -> Self {
+impl ConcurrencyLimit {
+    pub fn new(class: CallClass, now: Instant) -> Self {
         let mut limit = Self {
             class,
             calls_max: 0,
@@ -160,7 +160,7 @@ impl Limit {
         }
         let length = match self.class {
             _ if self.closed.is_none() || self.counts.releases_left == 0 => PERIOD,
-            Class::Scan => SCAN_PERIOD_MAX,
+            CallClass::Scan => SCAN_PERIOD_MAX,
             _ => PERIOD_MAX,
         };
         let lasted = now - self.started;
@@ -210,7 +210,7 @@ impl Limit {
     /// Only scans have a limit, which grows as they are served. A burst could otherwise start minutes of work before the first measurement.
     fn while_open(&self) -> usize {
         match self.class {
-            Class::Scan => 2 * LIMIT_MIN + 4 * self.window_calls(self.throughput_max),
+            CallClass::Scan => 2 * LIMIT_MIN + 4 * self.window_calls(self.throughput_max),
             _ => usize::MAX,
         }
     }
@@ -227,10 +227,10 @@ impl Limit {
         let within = |window: Duration| (throughput * window.min(self.allowed / 2).as_secs_f64()) as usize;
         let light = within(LIGHT_WINDOW.min(self.allowed / 3)).min(BURST);
         match self.class {
-            Class::Write => within(WRITE_WINDOW).max(light),
-            Class::Get => within(READ_WINDOW).max(light),
-            Class::LargeWrite => within(WRITE_WINDOW),
-            Class::Scan => within(READ_WINDOW),
+            CallClass::Write => within(WRITE_WINDOW).max(light),
+            CallClass::Get => within(READ_WINDOW).max(light),
+            CallClass::LargeWrite => within(WRITE_WINDOW),
+            CallClass::Scan => within(READ_WINDOW),
         }
     }
 }

@@ -10,7 +10,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Works on one request after the other, also for callers that have left.
 struct Server {
-    admission: Arc<Lane>,
+    admission: Arc<AdmissionLane>,
     cost: Duration,
     /// Added to each request, without delaying others.
     distance: Duration,
@@ -24,18 +24,18 @@ enum End {
     TimedOut,
 }
 
-fn lane(class: Class, is_saturated: impl Fn() -> bool + Send + Sync + 'static) -> Arc<Lane> {
-    Admission::new(move |_| Saturation { cpu: is_saturated(), ..Saturation::default() }).lane(StoreId(1), class)
+fn lane(class: CallClass, is_saturated: impl Fn() -> bool + Send + Sync + 'static) -> Arc<AdmissionLane> {
+    AdmissionControl::new(move |_| Saturation { cpu: is_saturated(), ..Saturation::default() }).lane(StoreId(1), class)
 }
 
 /// The lane of a server that is saturated while it has a backlog.
-fn lane_of(free_at: &Arc<Mutex<Instant>>) -> Arc<Lane> {
+fn lane_of(free_at: &Arc<Mutex<Instant>>) -> Arc<AdmissionLane> {
     let free_at = Arc::clone(free_at);
-    lane(Class::Write, move || *free_at.lock() > Instant::now() + 5 * TICK)
+    lane(CallClass::Write, move || *free_at.lock() > Instant::now() + 5 * TICK)
 }
 
 /// Takes up to 10,000 slots for a connection with so many `calls`.
-fn fill(lane: &Arc<Lane>, calls: usize) -> Vec<Slot> {
+fn fill(lane: &Arc<AdmissionLane>, calls: usize) -> Vec<AdmissionSlot> {
     std::iter::from_fn(|| lane.try_enter(calls, Instant::now() + SECOND)).take(10_000).collect()
 }
 
@@ -55,7 +55,7 @@ impl Server {
     }
 
     async fn call_with(&self, connection: u64, timeout: Duration, work: impl Future<Output = ()>) -> End {
-        let (now, flow) = (Instant::now(), Flow::new("host", connection));
+        let (now, flow) = (Instant::now(), FlowKey::new("host", connection));
         let call = || async {
             let Ok(slot) = self.admission.enter(flow, now + timeout, false).await else {
                 return End::Refused(now.elapsed());
@@ -123,10 +123,10 @@ async fn several_proxies_do_not_take_each_others_load_for_a_slow_server() {
 
 #[tokio::test(start_paused = true)]
 async fn a_store_that_slows_down_does_not_stop_the_queue_until_its_backlog_is_done() {
-    let (lane, now) = (lane(Class::Write, || true), Instant::now());
+    let (lane, now) = (lane(CallClass::Write, || true), Instant::now());
     // Far more than the limit, as after a time at full speed.
     (0..999).for_each(|_| _ = lane.state.lock().limit.begin());
-    lane.enter(Flow::new("light", 1), now + 60 * SECOND, false).await.expect("admitted");
+    lane.enter(FlowKey::new("light", 1), now + 60 * SECOND, false).await.expect("admitted");
     assert!(now.elapsed() < SECOND);
 }
 
@@ -186,9 +186,9 @@ async fn a_slow_store_gets_enough_requests_to_fill_its_batches() {
     let call = |_| {
         let (server, sender) = (Arc::clone(&server), sender.clone());
         let work = async move {
-            let (done, answer) = oneshot::channel();
+            let (done, response) = oneshot::channel();
             sender.send(done).expect("it runs");
-            answer.await.expect("answered");
+            response.await.expect("answered");
         };
         async move { server.call_with(1, 5 * SECOND, work).await }
     };
@@ -227,11 +227,11 @@ async fn requests_that_are_stuck_do_not_keep_others_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_that_leaves_at_its_turn_gives_its_slot_back() {
-    let (lane, deadline) = (lane(Class::Write, || true), Instant::now() + SECOND);
+    let (lane, deadline) = (lane(CallClass::Write, || true), Instant::now() + SECOND);
     let (enter, queued) = (|| lane.try_enter(usize::MAX, deadline), || lane.state.lock().queue.len());
     let mut slots: Vec<_> = std::iter::from_fn(enter).collect();
     let queue = |connection, is_crowded| {
-        let mut call = Box::pin(lane.enter(Flow::new("host", connection), deadline, is_crowded));
+        let mut call = Box::pin(lane.enter(FlowKey::new("host", connection), deadline, is_crowded));
         futures::FutureExt::now_or_never(&mut call).is_none().then_some(call)
     };
     let waiting: Vec<_> = (0..9).map(|_| queue(1, false)).collect();
@@ -254,31 +254,31 @@ async fn a_cold_lane_on_a_slow_disk_rejects_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn light_connections_pass_a_full_lane_within_bounds() {
-    let lane = lane(Class::Write, || true);
+    let lane = lane(CallClass::Write, || true);
     let [heavy, light] = [usize::MAX, 1].map(|calls| fill(&lane, calls));
     assert_eq!((heavy.len(), light.len()), (LIMIT_MIN, LIMIT_MIN / 8));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_flood_may_fill_the_free_slots_and_a_short_queue() {
-    let admission = Admission::new(|_| Saturation { cpu: true, ..Saturation::default() });
-    let (flow, deadline) = (Flow::new("host", 1), Instant::now() + SECOND);
-    let [lane, _idle] = [1, 2].map(|store| admission.lane(StoreId(store), Class::Write));
+    let admission = AdmissionControl::new(|_| Saturation { cpu: true, ..Saturation::default() });
+    let (flow, deadline) = (FlowKey::new("host", 1), Instant::now() + SECOND);
+    let [lane, _idle] = [1, 2].map(|store| admission.lane(StoreId(store), CallClass::Write));
     let mut slots = fill(&lane, usize::MAX);
     lane.state.lock().limit.calls_max = BURST;
     slots.extend(fill(&lane, usize::MAX));
     let mut queued = Box::pin(lane.enter(flow, deadline, false));
     assert!(futures::poll!(&mut queued).is_pending());
-    assert_eq!([1, 2].map(|stretch| admission.room(flow, stretch, Class::Write)), [63, 127]);
+    assert_eq!([1, 2].map(|stretch| admission.room(flow, stretch, CallClass::Write)), [63, 127]);
     drop(queued);
-    assert_eq!(admission.room(flow, 1, Class::Write), BURST);
+    assert_eq!(admission.room(flow, 1, CallClass::Write), BURST);
     slots.truncate(BURST - 200);
-    assert_eq!(admission.room(flow, 1, Class::Write), 264);
+    assert_eq!(admission.room(flow, 1, CallClass::Write), 264);
 }
 
 #[tokio::test(start_paused = true)]
 async fn missed_short_deadlines_do_not_keep_out_a_light_client_that_has_time() {
-    let lane = lane(Class::Write, || true);
+    let lane = lane(CallClass::Write, || true);
     let missed = lane.try_enter(usize::MAX, Instant::now() + SECOND);
     sleep(SECOND).await;
     drop(missed);
@@ -289,7 +289,7 @@ async fn missed_short_deadlines_do_not_keep_out_a_light_client_that_has_time() {
 
 #[tokio::test(start_paused = true)]
 async fn latency_and_timeouts_never_close_a_lane() {
-    for class in [Class::Write, Class::LargeWrite, Class::Get, Class::Scan] {
+    for class in [CallClass::Write, CallClass::LargeWrite, CallClass::Get, CallClass::Scan] {
         let server = Arc::into_inner(Server::new(100, SECOND / 10)).expect("not shared");
         let server = Arc::new(Server { admission: lane(class, || false), ..server });
         let ends = offer(1_000, 4, |_| Arc::clone(&server).call(1, SECOND)).await;
@@ -299,16 +299,19 @@ async fn latency_and_timeouts_never_close_a_lane() {
 
 #[tokio::test(start_paused = true)]
 async fn saturation_closes_only_the_lanes_that_need_the_resource() {
-    let admission = Admission::new(|store| Saturation { writes: store == StoreId(1), ..Saturation::default() });
+    let admission = AdmissionControl::new(|store| Saturation { writes: store == StoreId(1), ..Saturation::default() });
     let slots = |(store, class)| fill(&admission.lane(StoreId(store), class), usize::MAX).len();
-    assert_eq!([(1, Class::Write), (1, Class::Get), (2, Class::Write)].map(slots), [LIMIT_MIN, 10_000, 10_000]);
+    assert_eq!(
+        [(1, CallClass::Write), (1, CallClass::Get), (2, CallClass::Write)].map(slots),
+        [LIMIT_MIN, 10_000, 10_000]
+    );
     assert_eq!(admission.closed_lanes(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn lane_closes_if_its_calls_wait_for_another_saturated_store() {
-    let admission = Admission::new(|store| Saturation { cpu: store == StoreId(1), ..Saturation::default() });
-    let lane = admission.lane(StoreId::INVALID, Class::Write);
+    let admission = AdmissionControl::new(|store| Saturation { cpu: store == StoreId(1), ..Saturation::default() });
+    let lane = admission.lane(StoreId::INVALID, CallClass::Write);
     let call = || async {
         let _slot = lane.try_enter(1, Instant::now() + SECOND);
         sleep(TICK).await;
@@ -322,15 +325,15 @@ async fn lane_closes_if_its_calls_wait_for_another_saturated_store() {
 #[tokio::test(start_paused = true)]
 async fn queue_is_released_when_the_saturation_ends() {
     let end = Instant::now() + 3 * SECOND;
-    let lane = lane(Class::Write, move || Instant::now() < end);
-    let slots = join_all((0..2_000).map(|_| lane.enter(Flow::new("host", 1), end + 9 * SECOND, false))).await;
+    let lane = lane(CallClass::Write, move || Instant::now() < end);
+    let slots = join_all((0..2_000).map(|_| lane.enter(FlowKey::new("host", 1), end + 9 * SECOND, false))).await;
     assert!(slots.iter().all(Result::is_ok));
     assert!((end..=end + CLOSED_AFTER_MAX + PERIOD).contains(&Instant::now()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn call_that_waits_for_a_lock_releases_its_slot_once() {
-    let lane = lane(Class::Write, || true);
+    let lane = lane(CallClass::Write, || true);
     let (waiter, trace) = trace::traced(|| async { lane.try_enter(1, Instant::now() + SECOND) }).await;
     let _others = fill(&lane, usize::MAX);
     (0..2).for_each(|_| trace.on_lock_wait.as_ref().expect("the lane is closed").wake_by_ref());
@@ -342,19 +345,19 @@ async fn call_that_waits_for_a_lock_releases_its_slot_once() {
 #[tokio::test(start_paused = true)]
 async fn light_load_on_a_distant_store_is_served_while_others_saturate_the_cpu() {
     let server = Arc::into_inner(Server::new(100_000, SECOND / 5)).expect("not shared");
-    let server = Arc::new(Server { admission: lane(Class::Write, || true), ..server });
+    let server = Arc::new(Server { admission: lane(CallClass::Write, || true), ..server });
     let ends = offer(400, 20, |_| Arc::clone(&server).call(1, 5 * SECOND)).await;
     assert_eq!(served(&ends).len(), ends.len());
 }
 
 #[tokio::test(start_paused = true)]
 async fn backlog_occupies_half_of_a_closed_lane_until_it_is_served() {
-    let lane = lane(Class::Write, || true);
+    let lane = lane(CallClass::Write, || true);
     let backlog = fill(&lane, usize::MAX);
     for free in [0, LIMIT_MIN / 2, LIMIT_MIN / 2] {
         sleep(SECOND).await;
         assert_eq!(fill(&lane, usize::MAX).len(), free);
     }
-    backlog.into_iter().for_each(Slot::finish);
+    backlog.into_iter().for_each(AdmissionSlot::finish);
     assert_eq!(fill(&lane, usize::MAX).len(), LIMIT_MIN);
 }

@@ -33,10 +33,10 @@ fn no_name_or_key_forges_an_audit_line() {
     let pieces =
         ["\n", "\r", "\"", "\\", "\\x0a", "\\u0022", "\u{2028}", "\x1b[2K", "\"}\n{\"", "\",\"result\":\"ok", "a"];
     for seed in 0..1_000 {
-        let mut dice = Dice::new(seed);
-        let name: String = (0..dice.roll(8)).map(|_| dice.choose(&pieces)).collect();
-        let length = dice.roll(8);
-        let key = [dice.bytes(length), dice.choose(&pieces).as_bytes().to_vec()].concat();
+        let mut rng = Dice::new(seed);
+        let name: String = (0..rng.roll(8)).map(|_| rng.choose(&pieces)).collect();
+        let length = rng.roll(8);
+        let key = [rng.bytes(length), rng.choose(&pieces).as_bytes().to_vec()].concat();
         let remote = RemoteCaller { address: name.as_str().into(), user: Some(name.as_str().into()) };
         let mut record = AuditRecord::new("client", name.clone().into(), remote);
         record.text("role", &name).key("delete", &key, &key);

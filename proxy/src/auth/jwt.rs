@@ -24,14 +24,14 @@ const METHODS: &str = "HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, P
 
 /// How signatures are made and checked.
 #[derive(Clone, Copy)]
-enum Method {
+enum SignMethod {
     Hmac(hmac::Algorithm),
     Rsa(&'static dyn sign::RsaEncoding, &'static sign::RsaParameters),
     Ecdsa(&'static sign::EcdsaSigningAlgorithm, &'static sign::EcdsaVerificationAlgorithm),
     Ed25519,
 }
 
-enum Private {
+enum JwtSigningKey {
     Hmac(hmac::Key),
     Rsa(RsaKeyPair, &'static dyn sign::RsaEncoding),
     Ecdsa(EcdsaKeyPair),
@@ -40,9 +40,9 @@ enum Private {
 
 pub struct Jwt {
     name: &'static str,
-    method: Method,
+    method: SignMethod,
     /// `None` if tokens are issued elsewhere and only checked here.
-    private: Option<Private>,
+    private: Option<JwtSigningKey>,
     /// Empty for methods without a public key.
     public: Vec<u8>,
     ttl: Duration,
@@ -67,10 +67,10 @@ impl Jwt {
         })?;
         let private = private.map(|key| read_private(method, key)).transpose()?;
         let given = match (method, public) {
-            (Method::Hmac(_), _) | (_, None) => None,
+            (SignMethod::Hmac(_), _) | (_, None) => None,
             (_, Some(key)) => Some(pem::public_key(key).map_err(|why| format!("pub-key cannot be used: {why}"))?),
         };
-        let own = private.as_ref().map(Private::public);
+        let own = private.as_ref().map(JwtSigningKey::public);
         let public = match (own, given) {
             (None, None) => {
                 return Err("a key is missing; specify priv-key, or pub-key to only verify tokens".to_owned());
@@ -123,87 +123,89 @@ impl Jwt {
 
     fn fits(&self, text: &[u8], signature: &[u8]) -> bool {
         let algorithm: &'static dyn signature::VerificationAlgorithm = match (self.method, &self.private) {
-            (_, Some(Private::Hmac(key))) => return hmac::verify(key, text, signature).is_ok(),
-            (Method::Hmac(_), _) => return false,
-            (Method::Rsa(_, checked), _) => checked,
-            (Method::Ecdsa(_, checked), _) => checked,
-            (Method::Ed25519, _) => &sign::ED25519,
+            (_, Some(JwtSigningKey::Hmac(key))) => return hmac::verify(key, text, signature).is_ok(),
+            (SignMethod::Hmac(_), _) => return false,
+            (SignMethod::Rsa(_, checked), _) => checked,
+            (SignMethod::Ecdsa(_, checked), _) => checked,
+            (SignMethod::Ed25519, _) => &sign::ED25519,
         };
         UnparsedPublicKey::new(algorithm, &self.public).verify(text, signature).is_ok()
     }
 }
 
-impl Private {
+impl JwtSigningKey {
     fn public(&self) -> Vec<u8> {
         match self {
-            Private::Hmac(_) => Vec::new(),
-            Private::Rsa(key, _) => key.public_key().as_ref().to_vec(),
-            Private::Ecdsa(key) => key.public_key().as_ref().to_vec(),
-            Private::Ed25519(key) => key.public_key().as_ref().to_vec(),
+            JwtSigningKey::Hmac(_) => Vec::new(),
+            JwtSigningKey::Rsa(key, _) => key.public_key().as_ref().to_vec(),
+            JwtSigningKey::Ecdsa(key) => key.public_key().as_ref().to_vec(),
+            JwtSigningKey::Ed25519(key) => key.public_key().as_ref().to_vec(),
         }
     }
 
     fn sign(&self, text: &[u8]) -> Option<Vec<u8>> {
         let chance = SystemRandom::new();
         match self {
-            Private::Hmac(key) => Some(hmac::sign(key, text).as_ref().to_vec()),
-            Private::Rsa(key, encoding) => {
+            JwtSigningKey::Hmac(key) => Some(hmac::sign(key, text).as_ref().to_vec()),
+            JwtSigningKey::Rsa(key, encoding) => {
                 let mut signature = vec![0; key.public().modulus_len()];
                 key.sign(*encoding, &chance, text, &mut signature).ok()?;
                 Some(signature)
             }
-            Private::Ecdsa(key) => key.sign(&chance, text).ok().map(|signature| signature.as_ref().to_vec()),
-            Private::Ed25519(key) => Some(key.sign(text).as_ref().to_vec()),
+            JwtSigningKey::Ecdsa(key) => key.sign(&chance, text).ok().map(|signature| signature.as_ref().to_vec()),
+            JwtSigningKey::Ed25519(key) => Some(key.sign(text).as_ref().to_vec()),
         }
     }
 }
 
-fn method(name: &str) -> Option<(&'static str, Method)> {
+fn method(name: &str) -> Option<(&'static str, SignMethod)> {
     Some(match name {
-        "HS256" => ("HS256", Method::Hmac(hmac::HMAC_SHA256)),
-        "HS384" => ("HS384", Method::Hmac(hmac::HMAC_SHA384)),
-        "HS512" => ("HS512", Method::Hmac(hmac::HMAC_SHA512)),
-        "RS256" => ("RS256", Method::Rsa(&sign::RSA_PKCS1_SHA256, &sign::RSA_PKCS1_2048_8192_SHA256)),
-        "RS384" => ("RS384", Method::Rsa(&sign::RSA_PKCS1_SHA384, &sign::RSA_PKCS1_2048_8192_SHA384)),
-        "RS512" => ("RS512", Method::Rsa(&sign::RSA_PKCS1_SHA512, &sign::RSA_PKCS1_2048_8192_SHA512)),
-        "PS256" => ("PS256", Method::Rsa(&sign::RSA_PSS_SHA256, &sign::RSA_PSS_2048_8192_SHA256)),
-        "PS384" => ("PS384", Method::Rsa(&sign::RSA_PSS_SHA384, &sign::RSA_PSS_2048_8192_SHA384)),
-        "PS512" => ("PS512", Method::Rsa(&sign::RSA_PSS_SHA512, &sign::RSA_PSS_2048_8192_SHA512)),
-        "ES256" => ("ES256", Method::Ecdsa(&sign::ECDSA_P256_SHA256_FIXED_SIGNING, &sign::ECDSA_P256_SHA256_FIXED)),
-        "ES384" => ("ES384", Method::Ecdsa(&sign::ECDSA_P384_SHA384_FIXED_SIGNING, &sign::ECDSA_P384_SHA384_FIXED)),
-        "EdDSA" => ("EdDSA", Method::Ed25519),
+        "HS256" => ("HS256", SignMethod::Hmac(hmac::HMAC_SHA256)),
+        "HS384" => ("HS384", SignMethod::Hmac(hmac::HMAC_SHA384)),
+        "HS512" => ("HS512", SignMethod::Hmac(hmac::HMAC_SHA512)),
+        "RS256" => ("RS256", SignMethod::Rsa(&sign::RSA_PKCS1_SHA256, &sign::RSA_PKCS1_2048_8192_SHA256)),
+        "RS384" => ("RS384", SignMethod::Rsa(&sign::RSA_PKCS1_SHA384, &sign::RSA_PKCS1_2048_8192_SHA384)),
+        "RS512" => ("RS512", SignMethod::Rsa(&sign::RSA_PKCS1_SHA512, &sign::RSA_PKCS1_2048_8192_SHA512)),
+        "PS256" => ("PS256", SignMethod::Rsa(&sign::RSA_PSS_SHA256, &sign::RSA_PSS_2048_8192_SHA256)),
+        "PS384" => ("PS384", SignMethod::Rsa(&sign::RSA_PSS_SHA384, &sign::RSA_PSS_2048_8192_SHA384)),
+        "PS512" => ("PS512", SignMethod::Rsa(&sign::RSA_PSS_SHA512, &sign::RSA_PSS_2048_8192_SHA512)),
+        "ES256" => ("ES256", SignMethod::Ecdsa(&sign::ECDSA_P256_SHA256_FIXED_SIGNING, &sign::ECDSA_P256_SHA256_FIXED)),
+        "ES384" => ("ES384", SignMethod::Ecdsa(&sign::ECDSA_P384_SHA384_FIXED_SIGNING, &sign::ECDSA_P384_SHA384_FIXED)),
+        "EdDSA" => ("EdDSA", SignMethod::Ed25519),
         _ => return None,
     })
 }
 
-fn read_private(method: Method, key: &[u8]) -> Result<Private, String> {
+fn read_private(method: SignMethod, key: &[u8]) -> Result<JwtSigningKey, String> {
     let wrong = |why: &dyn fmt::Display| format!("priv-key cannot be used: {why}");
-    if let Method::Hmac(algorithm) = method {
+    if let SignMethod::Hmac(algorithm) = method {
         return match key {
             [] => Err(wrong(&"it is empty")),
-            key => Ok(Private::Hmac(hmac::Key::new(algorithm, key))),
+            key => Ok(JwtSigningKey::Hmac(hmac::Key::new(algorithm, key))),
         };
     }
     let key = pem::key(key).map_err(|why| wrong(&why))?;
     let der = key.secret_der();
     match (method, &key) {
-        (Method::Rsa(encoding, _), PrivateKeyDer::Pkcs1(_)) => {
-            RsaKeyPair::from_der(der).map(|key| Private::Rsa(key, encoding))
+        (SignMethod::Rsa(encoding, _), PrivateKeyDer::Pkcs1(_)) => {
+            RsaKeyPair::from_der(der).map(|key| JwtSigningKey::Rsa(key, encoding))
         }
-        (Method::Rsa(encoding, _), _) => RsaKeyPair::from_pkcs8(der).map(|key| Private::Rsa(key, encoding)),
-        (Method::Ecdsa(signs, _), PrivateKeyDer::Sec1(_)) => {
+        (SignMethod::Rsa(encoding, _), _) => RsaKeyPair::from_pkcs8(der).map(|key| JwtSigningKey::Rsa(key, encoding)),
+        (SignMethod::Ecdsa(signs, _), PrivateKeyDer::Sec1(_)) => {
             let incomplete = || wrong(&"it lacks the public key; add it with: openssl pkey -in FILE -out NEW-FILE");
             let (private, public) = ec_key(der).ok_or_else(incomplete)?;
             EcdsaKeyPair::from_private_key_and_public_key(signs, private, public, &SystemRandom::new())
-                .map(Private::Ecdsa)
+                .map(JwtSigningKey::Ecdsa)
         }
-        (Method::Ecdsa(signs, _), _) => EcdsaKeyPair::from_pkcs8(signs, der, &SystemRandom::new()).map(Private::Ecdsa),
-        _ => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map(Private::Ed25519),
+        (SignMethod::Ecdsa(signs, _), _) => {
+            EcdsaKeyPair::from_pkcs8(signs, der, &SystemRandom::new()).map(JwtSigningKey::Ecdsa)
+        }
+        _ => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map(JwtSigningKey::Ed25519),
     }
     .map_err(|error| wrong(&format_args!("it does not match the sign-method, or is damaged ({error})")))
 }
 
-/// The private and the public key in an ECPrivateKey. The crate `sec1` would refuse a key that spells out its curve.
+/// The private and the public key in an ECPrivateKey. The crate `sec1` would reject a key that spells out its curve.
 fn ec_key(key: &[u8]) -> Option<(&[u8], &[u8])> {
     let fields = Vec::<AnyRef<'_>>::decode(&mut SliceReader::new(key).ok()?).ok()?;
     let public = fields.iter().find(|field| field.tag() == TagNumber::N1.context_specific(true))?;

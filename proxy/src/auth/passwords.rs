@@ -28,24 +28,24 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// Identifies a combination of name, password and hash.
 type Tag = [u8; 32];
 /// A check in progress, which others can join.
-type Comparison = Shared<BoxFuture<'static, Option<bool>>>;
+type PendingPasswordCheck = Shared<BoxFuture<'static, Option<bool>>>;
 
-pub struct Passwords(Arc<Inner>);
+pub struct Passwords(Arc<PasswordsInner>);
 
-struct Inner {
+struct PasswordsInner {
     cost: u32,
     key: hmac::Key,
     /// One permit for each parallel hash.
     threads: Semaphore,
     /// One permit for each hash that is running or waiting.
     places: Arc<Semaphore>,
-    memory: Mutex<Memory>,
+    memory: Mutex<PasswordCache>,
 }
 
 #[derive(Default)]
-struct Memory {
+struct PasswordCache {
     right: HashSet<Tag, BuildHasherDefault<FxHasher>>,
-    comparisons: HashMap<Tag, Comparison, BuildHasherDefault<FxHasher>>,
+    comparisons: HashMap<Tag, PendingPasswordCheck, BuildHasherDefault<FxHasher>>,
 }
 
 impl Passwords {
@@ -53,7 +53,7 @@ impl Passwords {
     pub fn new(cost: u32) -> Self {
         let secret: Vec<u8> = (0..4).flat_map(|_| world::random_u64().to_be_bytes()).collect();
         let threads = std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1));
-        Self(Arc::new(Inner {
+        Self(Arc::new(PasswordsInner {
             cost,
             key: hmac::Key::new(hmac::HMAC_SHA256, &secret),
             threads: Semaphore::new(threads),
@@ -105,7 +105,7 @@ impl Passwords {
 }
 
 /// Compares a password with its hash; `None` if too many are waiting.
-async fn compare(inner: Arc<Inner>, tag: Tag, password: String, hash: Vec<u8>) -> Option<bool> {
+async fn compare(inner: Arc<PasswordsInner>, tag: Tag, password: String, hash: Vec<u8>) -> Option<bool> {
     let fits = move || std::str::from_utf8(&hash).is_ok_and(|hash| bcrypt::verify(password, hash).unwrap_or(false));
     let fits = inner.work(fits).await;
     let mut memory = inner.memory.lock();
@@ -119,7 +119,7 @@ async fn compare(inner: Arc<Inner>, tag: Tag, password: String, hash: Vec<u8>) -
     fits
 }
 
-impl Inner {
+impl PasswordsInner {
     fn tag(&self, name: &str, password: &str, hash: &[u8]) -> Tag {
         let mut context = hmac::Context::with_key(&self.key);
         for part in [name.as_bytes(), password.as_bytes(), hash] {

@@ -14,13 +14,13 @@ use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{FollowUsersResponse, TokenKey};
 use braid_world::world::{self, SimulatedEnv};
 
-use super::viewer::Viewer;
+use super::watch_authorizer::WatchAuthorizer;
 use super::*;
-use crate::watch::session::{Limits, Session};
+use crate::watch::session::{SessionLimits, WatchSession};
 
 /// Root, and Ann, who may read keys that start with "a".
 fn book() -> AuthStore {
-    let mut book = AuthStore::default();
+    let mut auth_store = AuthStore::default();
     let user = |name: &str| Change::AddUser(AuthUserAddRequest { name: name.into(), ..Default::default() });
     let grant =
         |user: &str, role: &str| Change::GrantRole(AuthUserGrantRoleRequest { user: user.into(), role: role.into() });
@@ -35,17 +35,23 @@ fn book() -> AuthStore {
         grant("ann", "as"),
         Change::Enable(AuthEnableRequest {}),
     ] {
-        book.apply(change).expect("done");
+        auth_store.apply(change).expect("done");
     }
-    book
+    auth_store
 }
 
-fn whole(book: &AuthStore, decide_ms: u32) -> FollowUsersResponse {
-    FollowUsersResponse { version: book.version(), rows: book.rows(), whole: true, decide_ms, ..Default::default() }
+fn whole(auth_store: &AuthStore, decide_ms: u32) -> FollowUsersResponse {
+    FollowUsersResponse {
+        version: auth_store.version(),
+        rows: auth_store.rows(),
+        whole: true,
+        decide_ms,
+        ..Default::default()
+    }
 }
 
 async fn caller(auth: &Arc<Auth>, token: Option<&str>, rights: RightsAge) -> Result<Caller, Status> {
-    let credentials = Credentials { token: token.map(Into::into), common_name: None };
+    let credentials = UserCredentials { token: token.map(Into::into), common_name: None };
     auth.caller(&credentials, rights, Timeouts::within(Duration::from_secs(2))).await
 }
 
@@ -66,13 +72,13 @@ impl SimulatedEnv for Machine {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_proxy_that_placement_has_left_alone_decides_nothing_new() {
+async fn proxy_cut_off_from_placement_authorizes_nothing_new() {
     let machine = Rc::new(Machine { begun: Instant::now(), suspended: Cell::default() });
     world::simulate(Some(machine.clone()));
-    let (auth, book) = (Auth::new(&AuthConfig::default()), book());
+    let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
     assert!(caller(&auth, None, RightsAge::Known).await.is_err(), "it may be on or off");
-    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
-    let token = auth.issue("ann", book.revision()).expect("signed");
+    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
+    let token = auth.issue("ann", auth_store.revision()).expect("signed");
     assert!(caller(&auth, Some(&token), RightsAge::Newest).await.is_ok());
     tokio::time::advance(Duration::from_millis(3_001)).await;
     let refused = caller(&auth, Some(&token), RightsAge::Newest).await.err().expect("it may have changed");
@@ -80,8 +86,8 @@ async fn a_proxy_that_placement_has_left_alone_decides_nothing_new() {
     assert!(caller(&auth, Some(&token), RightsAge::Known).await.is_ok(), "serializable reads go on");
     let waits = caller(&auth, Some(&token), RightsAge::Newest);
     let heard = async {
-        let nothing = FollowUsersResponse { version: book.version(), decide_ms: 3_000, ..Default::default() };
-        auth.take_in(Some(book.version()), nothing, DualClockTime::now());
+        let nothing = FollowUsersResponse { version: auth_store.version(), decide_ms: 3_000, ..Default::default() };
+        auth.on_response(Some(auth_store.version()), nothing, DualClockTime::now());
     };
     assert!(tokio::join!(waits, heard).0.is_ok(), "who waited goes on");
     machine.suspended.set(Duration::from_secs(3));
@@ -91,40 +97,40 @@ async fn a_proxy_that_placement_has_left_alone_decides_nothing_new() {
 
 #[tokio::test(start_paused = true)]
 async fn a_login_without_a_leader_is_for_administrators_and_for_the_state_of_the_cluster() {
-    let (auth, book) = (Auth::new(&AuthConfig::default()), book());
-    assert_eq!(auth.heard_once().await.expect_err("it knows nobody").message(), USERS_UNKNOWN);
-    auth.take_in(None, whole(&book, 0), DualClockTime::now());
-    auth.heard_once().await.expect("it knows the users");
-    let refused = auth.issue_limited("ann", book.revision()).expect_err("she is no administrator");
+    let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
+    assert_eq!(auth.wait_until_loaded().await.expect_err("it knows nobody").message(), USERS_UNKNOWN);
+    auth.on_response(None, whole(&auth_store, 0), DualClockTime::now());
+    auth.wait_until_loaded().await.expect("it knows the users");
+    let refused = auth.issue_limited("ann", auth_store.revision()).expect_err("she is no administrator");
     assert_eq!(refused.message(), error::NO_LEADER.message);
-    let token = auth.issue_limited("root", book.revision()).expect("signed");
+    let token = auth.issue_limited("root", auth_store.revision()).expect("signed");
     assert_eq!(caller(&auth, Some(&token), RightsAge::Any).await.expect("known").name(), Some("root"));
-    auth.take_in(None, whole(&book, 600_000), DualClockTime::now());
+    auth.on_response(None, whole(&auth_store, 600_000), DualClockTime::now());
     for rights in [RightsAge::Known, RightsAge::Newest] {
         let refused = caller(&auth, Some(&token), rights).await.err().expect("it is limited, also with a leader");
         assert_eq!(refused.message(), error::INVALID_AUTH_TOKEN.message);
     }
-    let viewer = Viewer::new(auth, Credentials { token: Some(token.into()), common_name: None });
+    let viewer = WatchAuthorizer::new(auth, UserCredentials { token: Some(token.into()), common_name: None });
     assert!(viewer.may_begin(&braid_proto::key::all_leases()).is_err_and(|why| why.contains("invalid auth token")));
 }
 
 /// Requests arrive all the time while a proxy starts, so one is decided at the very moment at which it learns of users.
 #[test]
 fn nobody_passes_while_a_proxy_learns_that_authentication_is_on() {
-    let book = book();
+    let auth_store = book();
     for _ in 0..300 {
         let (auth, begin) = (Auth::new(&AuthConfig::default()), Barrier::new(2));
         let passed = std::thread::scope(|threads| {
             let asking = threads.spawn(|| {
                 begin.wait();
                 loop {
-                    if let Some(caller) = auth.caller_now(Shown::default(), RightsAge::Newest) {
+                    if let Some(caller) = auth.caller_now(CredentialsRef::default(), RightsAge::Newest) {
                         return caller.is_ok();
                     }
                 }
             });
             begin.wait();
-            auth.take_in(None, whole(&book, 60_000), DualClockTime::now());
+            auth.on_response(None, whole(&auth_store, 60_000), DualClockTime::now());
             asking.join().expect("it is answered")
         });
         assert!(!passed, "nobody has given a name");
@@ -136,79 +142,83 @@ async fn what_placement_has_forgotten_no_longer_applies() {
     let (auth, old) = (Auth::new(&AuthConfig::default()), book());
     let mut new = old.clone();
     new.apply(Change::AddRole(AuthRoleAddRequest { name: "lost".into() })).expect("done");
-    auth.take_in(None, whole(&new, 3_000), DualClockTime::now());
-    auth.take_in(Some(old.version()), whole(&old, 3_000), DualClockTime::now());
+    auth.on_response(None, whole(&new, 3_000), DualClockTime::now());
+    auth.on_response(Some(old.version()), whole(&old, 3_000), DualClockTime::now());
     assert_eq!(auth.read(AuthStore::version), new.version(), "that was a late response");
-    auth.take_in(Some(new.version()), whole(&old, 3_000), DualClockTime::now());
+    auth.on_response(Some(new.version()), whole(&old, 3_000), DualClockTime::now());
     assert_eq!(auth.read(AuthStore::version), old.version(), "placement has continued from an older copy");
-    assert!(auth.read(|book| book.permissions("lost").is_err()));
+    assert!(auth.read(|auth_store| auth_store.permissions("lost").is_err()));
 }
 
 #[tokio::test]
-async fn what_was_read_while_rights_changed_is_not_told() {
-    let (auth, mut book) = (Auth::new(&AuthConfig::default()), book());
-    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
-    let token = auth.issue("ann", book.revision()).expect("signed");
+async fn read_is_rechecked_after_permission_change() {
+    let (auth, mut auth_store) = (Auth::new(&AuthConfig::default()), book());
+    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
+    let token = auth.issue("ann", auth_store.revision()).expect("signed");
     let ann = caller(&auth, Some(&token), RightsAge::Newest).await.expect("known");
     let read = |key: &'static str| move || Ok(Needs::read(&key.into(), &"".into()));
-    assert!(ann.asks(read("b")).is_err() && ann.root().is_err());
-    let asked = ann.asks(read("a1")).expect("hers");
-    assert!(asked.still_may().is_ok());
-    let version = book.version();
+    assert!(ann.authorize(read("b")).is_err() && ann.require_root().is_err());
+    let asked = ann.authorize(read("a1")).expect("hers");
+    assert!(asked.recheck().is_ok());
+    let version = auth_store.version();
     let taken = AuthRoleAddRequest { name: "other".into() };
-    book.apply(Change::AddRole(taken)).expect("done");
-    let rows = |book: &AuthStore| {
-        let changed = book.changed_since(version).expect("lately");
-        changed.into_iter().map(|name| book.sent(name)).collect::<Vec<_>>()
+    auth_store.apply(Change::AddRole(taken)).expect("done");
+    let rows = |auth_store: &AuthStore| {
+        let changed = auth_store.changed_since(version).expect("lately");
+        changed.into_iter().map(|name| auth_store.sent(name)).collect::<Vec<_>>()
     };
-    let news =
-        |book: &AuthStore| FollowUsersResponse { version: book.version(), rows: rows(book), ..Default::default() };
-    auth.take_in(Some(version), news(&book), DualClockTime::now());
-    assert!(asked.still_may().is_ok(), "that was about somebody else");
-    book.apply(Change::DeleteRole(braid_proto::etcd::etcdserverpb::AuthRoleDeleteRequest { role: "as".into() }))
+    let news = |auth_store: &AuthStore| FollowUsersResponse {
+        version: auth_store.version(),
+        rows: rows(auth_store),
+        ..Default::default()
+    };
+    auth.on_response(Some(version), news(&auth_store), DualClockTime::now());
+    assert!(asked.recheck().is_ok(), "that was about somebody else");
+    auth_store
+        .apply(Change::DeleteRole(braid_proto::etcd::etcdserverpb::AuthRoleDeleteRequest { role: "as".into() }))
         .expect("done");
-    auth.take_in(None, whole(&book, 0), DualClockTime::now());
-    assert_eq!(asked.still_may().expect_err("taken away").message(), error::PERMISSION_DENIED.message);
-    book.apply(Change::Disable(AuthDisableRequest {})).expect("done");
-    auth.take_in(None, whole(&book, 0), DualClockTime::now());
+    auth.on_response(None, whole(&auth_store, 0), DualClockTime::now());
+    assert_eq!(asked.recheck().expect_err("taken away").message(), error::PERMISSION_DENIED.message);
+    auth_store.apply(Change::Disable(AuthDisableRequest {})).expect("done");
+    auth.on_response(None, whole(&auth_store, 0), DualClockTime::now());
     assert!(auth.is_off() && caller(&auth, None, RightsAge::Newest).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_let_through_ends_before_a_change_is_followed() {
-    let (auth, mut book) = (Auth::new(&AuthConfig::default()), book());
-    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
-    auth.older_end().await;
-    let token = auth.issue("root", book.revision()).expect("signed");
+async fn auth_change_waits_for_authorized_writes() {
+    let (auth, mut auth_store) = (Auth::new(&AuthConfig::default()), book());
+    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
+    auth.wait_for_older_writes().await;
+    let token = auth.issue("root", auth_store.revision()).expect("signed");
     let root = caller(&auth, Some(&token), RightsAge::Newest).await.expect("known");
     let delete = DeleteRangeRequest { key: "a".into(), ..Default::default() };
     let [asked, read] =
-        [Needs::delete_range(&delete), Needs::read(&"a".into(), &"".into())].map(|needs| root.asks(|| Ok(needs)));
+        [Needs::delete_range(&delete), Needs::read(&"a".into(), &"".into())].map(|needs| root.authorize(|| Ok(needs)));
     let (asked, _read) = (asked.expect("root may"), read.expect("root may"));
-    book.apply(Change::AddRole(AuthRoleAddRequest { name: "other".into() })).expect("done");
-    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
+    auth_store.apply(Change::AddRole(AuthRoleAddRequest { name: "other".into() })).expect("done");
+    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
     let (begun, writes) = (Instant::now(), Duration::from_millis(300));
     let write = async {
         tokio::time::sleep(writes).await;
         drop(asked);
     };
-    tokio::join!(auth.older_end(), write);
+    tokio::join!(auth.wait_for_older_writes(), write);
     assert_eq!(begun.elapsed(), writes, "no longer than the write, though somebody reads");
 }
 
 /// Another request catches up in the meantime, so this proxy learns of the next change from its response.
 #[tokio::test(start_paused = true)]
 async fn a_change_that_comes_while_writes_are_waited_for_is_not_followed_yet() {
-    let (auth, mut book) = (Auth::new(&AuthConfig::default()), book());
-    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
-    assert_eq!(auth.older_end().await, Some(book.version()));
-    let token = auth.issue("root", book.revision()).expect("signed");
+    let (auth, mut auth_store) = (Auth::new(&AuthConfig::default()), book());
+    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
+    assert_eq!(auth.wait_for_older_writes().await, Some(auth_store.version()));
+    let token = auth.issue("root", auth_store.revision()).expect("signed");
     let root = caller(&auth, Some(&token), RightsAge::Newest).await.expect("known");
-    let write = || root.writes().expect("somebody");
+    let write = || root.begin_write().expect("somebody");
     let mut changes = |role: &'static str| {
-        book.apply(Change::AddRole(AuthRoleAddRequest { name: role.into() })).expect("done");
-        auth.take_in(None, whole(&book, 0), DualClockTime::now());
-        book.version()
+        auth_store.apply(Change::AddRole(AuthRoleAddRequest { name: role.into() })).expect("done");
+        auth.on_response(None, whole(&auth_store, 0), DualClockTime::now());
+        auth_store.version()
     };
     let before = write();
     let first = changes("one");
@@ -218,46 +228,46 @@ async fn a_change_that_comes_while_writes_are_waited_for_is_not_followed_yet() {
         drop(before);
         second
     };
-    let (followed, second) = tokio::join!(auth.older_end(), meanwhile);
+    let (followed, second) = tokio::join!(auth.wait_for_older_writes(), meanwhile);
     assert_eq!(followed, Some(first), "a write goes on that was let through before the second change");
     drop(after);
-    assert_eq!(auth.older_end().await, Some(second));
+    assert_eq!(auth.wait_for_older_writes().await, Some(second));
 }
 
 #[tokio::test]
 async fn callers_are_known_by_token_or_else_by_certificate() {
-    let (auth, book) = (Auth::new(&AuthConfig::default()), book());
-    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
-    let token = auth.issue("root", book.revision()).expect("signed");
+    let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
+    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
+    let token = auth.issue("root", auth_store.revision()).expect("signed");
     let (mut metadata, ann) = (MetadataMap::new(), CommonName("ann".into()));
     let name =
-        |metadata: &MetadataMap, common_name| auth.name(&Credentials::new(metadata, common_name), RightsAge::Known);
-    assert_eq!(name(&metadata, None), Err(Refused::Nobody));
+        |metadata: &MetadataMap, common_name| auth.name(&UserCredentials::new(metadata, common_name), RightsAge::Known);
+    assert_eq!(name(&metadata, None), Err(IdentifyError::Nobody));
     assert_eq!(name(&metadata, Some(&ann)).expect("a certificate").as_deref(), Some("ann"));
     metadata.insert("authorization", format!("Bearer {token}").parse().expect("plain"));
     assert_eq!(name(&metadata, Some(&ann)).expect("a token").as_deref(), Some("root"));
     metadata.insert("token", "nonsense".parse().expect("plain"));
-    assert_eq!(name(&metadata, Some(&ann)), Err(Refused::Invalid));
+    assert_eq!(name(&metadata, Some(&ann)), Err(IdentifyError::Invalid));
 }
 
 #[tokio::test]
 async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_enabled() {
-    let (auth, mut book) = (Auth::new(&AuthConfig::default()), book());
-    book.apply(Change::Disable(AuthDisableRequest {})).expect("done");
-    auth.take_in(None, whole(&book, 0), DualClockTime::now());
-    let viewer = Viewer::new(Arc::clone(&auth), Credentials { token: None, common_name: None });
-    let limits = Limits { responses_max: 8, bytes_max: 10_000, fragment_bytes: 600 };
-    let mut session = Session::new(limits, Arc::new(AtomicU64::new(1))).for_viewer(Some(Arc::new(viewer)));
+    let (auth, mut auth_store) = (Auth::new(&AuthConfig::default()), book());
+    auth_store.apply(Change::Disable(AuthDisableRequest {})).expect("done");
+    auth.on_response(None, whole(&auth_store, 0), DualClockTime::now());
+    let viewer = WatchAuthorizer::new(Arc::clone(&auth), UserCredentials { token: None, common_name: None });
+    let limits = SessionLimits { responses_max: 8, bytes_max: 10_000, fragment_bytes: 600 };
+    let mut session = WatchSession::new(limits, Arc::new(AtomicU64::new(1))).for_viewer(Some(Arc::new(viewer)));
     let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
-    session.message(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }, 0);
-    assert_eq!(session.take_orders().len(), 1, "it asks for a bound");
-    session.bound(1, read_revision::ReadBound { revision: 1, compacted: 0 });
+    session.on_message(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }, 0);
+    assert_eq!(session.take_effects().len(), 1, "it asks for a bound");
+    session.on_bound(1, read_revision::ReadBound { revision: 1, compacted: 0 });
     // `take_in` changes these one after the other.
     auth.version.store(auth.version() + 1, Ordering::Release);
-    session.judge();
+    session.recheck_permissions();
     assert_eq!(session.watches(), 1);
     auth.gate.store(ON, Ordering::Release);
-    session.judge();
+    session.recheck_permissions();
     assert_eq!(session.watches(), 0);
     let end = std::iter::from_fn(|| session.next_response()).last().expect("a response");
     assert!(end.canceled && end.cancel_reason.ends_with("user name is empty"), "{end:?}");
@@ -265,14 +275,14 @@ async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_ena
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_passes_while_a_recovery_has_made_the_users_unknown() {
-    let (auth, book) = (Auth::new(&AuthConfig::default()), book());
-    auth.take_in(None, whole(&book, 3_000), DualClockTime::now());
-    let viewer = Viewer::new(Arc::clone(&auth), Credentials::default());
+async fn auth_rejects_all_while_users_are_unknown_after_recovery() {
+    let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
+    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
+    let viewer = WatchAuthorizer::new(Arc::clone(&auth), UserCredentials::default());
     // A token of the next key makes its request wait, after the users were found to be known.
-    let mut renewed = book.clone();
+    let mut renewed = auth_store.clone();
     renewed.apply(Change::TokenKey(TokenKey { id: 1, secret: "t".into(), since_ms: 2 })).expect("done");
-    let token = auth.tokens.issue("ann", book.revision(), &renewed).expect("signed");
+    let token = auth.tokens.issue("ann", auth_store.revision(), &renewed).expect("signed");
     let mut waiting = Box::pin(caller(&auth, Some(&token), RightsAge::Newest));
     assert!(futures::poll!(&mut waiting).is_pending());
 
@@ -280,15 +290,15 @@ async fn nobody_passes_while_a_recovery_has_made_the_users_unknown() {
     auth.heard.send_replace(());
     assert!(futures::poll!(&mut waiting).is_pending());
     assert!(viewer.may_begin(&braid_proto::key::all_leases()).is_err_and(|why| why.contains("auth store is old")));
-    auth.take_in(None, whole(&renewed, 3_000), DualClockTime::now());
+    auth.on_response(None, whole(&renewed, 3_000), DualClockTime::now());
     assert_eq!(waiting.await.expect("known").name(), Some("ann"));
 }
 
 #[test]
 fn a_late_response_does_not_bring_forgotten_rights_back() {
     let auth = Auth::new(&AuthConfig::default());
-    auth.take_in(None, whole(&AuthStore::default(), 3_000), DualClockTime::now());
+    auth.on_response(None, whole(&AuthStore::default(), 3_000), DualClockTime::now());
     auth.forget();
-    auth.take_in(Some(0), FollowUsersResponse::default(), DualClockTime::now());
+    auth.on_response(Some(0), FollowUsersResponse::default(), DualClockTime::now());
     assert!(!auth.is_off());
 }

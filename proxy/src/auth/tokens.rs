@@ -5,7 +5,7 @@
 //! wall clocks; a wrong one only makes tokens live longer or shorter.
 //!
 //! A limited token is issued without a leader, by a password that may have been changed since. It is a simple token behind a prefix, which
-//! the signature covers. So [`Tokens::check`] refuses it, and so does 0.2.0.
+//! the signature covers. So [`TokenProvider::check`] rejects it, and so does 0.2.0.
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
@@ -35,7 +35,7 @@ const LIMITED: &str = "diagnosis.";
 
 /// Why no user could be identified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum IdentifyError {
     /// The request has no credentials.
     Nobody,
     /// The token is invalid or has expired.
@@ -48,12 +48,12 @@ pub enum Refused {
     UsersUnknown,
 }
 
-impl From<Refused> for EtcdStatus {
-    fn from(refused: Refused) -> Self {
+impl From<IdentifyError> for EtcdStatus {
+    fn from(refused: IdentifyError) -> Self {
         match refused {
-            Refused::Nobody => error::USER_EMPTY,
-            Refused::Invalid | Refused::NewKey => error::INVALID_AUTH_TOKEN,
-            Refused::Old | Refused::UsersUnknown => error::AUTH_OLD_REVISION,
+            IdentifyError::Nobody => error::USER_EMPTY,
+            IdentifyError::Invalid | IdentifyError::NewKey => error::INVALID_AUTH_TOKEN,
+            IdentifyError::Old | IdentifyError::UsersUnknown => error::AUTH_OLD_REVISION,
         }
     }
 }
@@ -68,20 +68,20 @@ pub struct Claims {
     pub until_ms: u64,
 }
 
-struct Seen {
+struct CachedToken {
     name: Arc<str>,
     revision: u64,
     until_ms: AtomicU64,
 }
 
-pub struct Tokens {
+pub struct TokenProvider {
     kind: TokenKind,
     ttl: Duration,
     /// Keyed by the whole token.
-    seen: RwLock<HashMap<Box<str>, Seen, BuildHasherDefault<FxHasher>>>,
+    seen: RwLock<HashMap<Box<str>, CachedToken, BuildHasherDefault<FxHasher>>>,
 }
 
-impl Tokens {
+impl TokenProvider {
     pub fn new(config: &AuthConfig) -> Self {
         Self { kind: config.tokens.clone(), ttl: config.token_ttl, seen: RwLock::default() }
     }
@@ -90,9 +90,9 @@ impl Tokens {
     ///
     /// # Errors
     /// There is no key to sign with.
-    pub fn issue(&self, name: &str, revision: u64, book: &AuthStore) -> Result<String, Status> {
+    pub fn issue(&self, name: &str, revision: u64, auth_store: &AuthStore) -> Result<String, Status> {
         match &self.kind {
-            TokenKind::Simple => sign("", name, revision, world::unix_ms(), book),
+            TokenKind::Simple => sign("", name, revision, world::unix_ms(), auth_store),
             TokenKind::Jwt(jwt) => jwt.sign(name, revision, world::unix_ms()),
         }
     }
@@ -101,7 +101,7 @@ impl Tokens {
     ///
     /// # Errors
     /// It is not valid, or no longer.
-    pub fn check(&self, token: &str, book: &AuthStore) -> Result<Arc<str>, Refused> {
+    pub fn check(&self, token: &str, auth_store: &AuthStore) -> Result<Arc<str>, IdentifyError> {
         let now = world::unix_ms();
         let sliding = matches!(self.kind, TokenKind::Simple);
         let known = self.seen.read().get(token).map(|seen| {
@@ -114,7 +114,7 @@ impl Tokens {
         let claims = match known {
             Some(claims) => claims,
             None => {
-                let claims = self.read(token, book)?;
+                let claims = self.read(token, auth_store)?;
                 if claims.until_ms > now {
                     let until_ms = if sliding { now + self.ttl_ms() } else { claims.until_ms };
                     self.remember(token, &claims, until_ms, now);
@@ -123,33 +123,35 @@ impl Tokens {
             }
         };
         if claims.until_ms <= now {
-            return Err(Refused::Invalid);
+            return Err(IdentifyError::Invalid);
         }
-        match book.honours(&claims.name, claims.revision) {
+        match auth_store.honours(&claims.name, claims.revision) {
             true => Ok(claims.name),
-            false if sliding => Err(Refused::Invalid),
-            false => Err(Refused::Old),
+            false if sliding => Err(IdentifyError::Invalid),
+            false => Err(IdentifyError::Old),
         }
     }
 
     /// Like [`Self::issue`], for a limited token.
-    pub(super) fn issue_limited(&self, name: &str, revision: u64, book: &AuthStore) -> Result<String, Status> {
-        sign(LIMITED, name, revision, world::unix_ms(), book)
+    pub(super) fn issue_limited(&self, name: &str, revision: u64, auth_store: &AuthStore) -> Result<String, Status> {
+        sign(LIMITED, name, revision, world::unix_ms(), auth_store)
     }
 
     /// Like [`Self::check`], but accepts limited tokens too. Using them does not renew them.
-    pub(super) fn check_limited(&self, token: &str, book: &AuthStore) -> Result<Arc<str>, Refused> {
+    pub(super) fn check_limited(&self, token: &str, auth_store: &AuthStore) -> Result<Arc<str>, IdentifyError> {
         if !token.starts_with(LIMITED) {
-            return self.check(token, book);
+            return self.check(token, auth_store);
         }
-        let Claims { name, revision, until_ms } = read(LIMITED, token, self.ttl_ms(), book)?;
-        (until_ms > world::unix_ms() && book.honours(&name, revision)).then_some(name).ok_or(Refused::Invalid)
+        let Claims { name, revision, until_ms } = read(LIMITED, token, self.ttl_ms(), auth_store)?;
+        (until_ms > world::unix_ms() && auth_store.honours(&name, revision))
+            .then_some(name)
+            .ok_or(IdentifyError::Invalid)
     }
 
-    fn read(&self, token: &str, book: &AuthStore) -> Result<Claims, Refused> {
+    fn read(&self, token: &str, auth_store: &AuthStore) -> Result<Claims, IdentifyError> {
         match &self.kind {
-            TokenKind::Simple => read("", token, self.ttl_ms(), book),
-            TokenKind::Jwt(jwt) => jwt.read(token, world::unix_ms()).ok_or(Refused::Invalid),
+            TokenKind::Simple => read("", token, self.ttl_ms(), auth_store),
+            TokenKind::Jwt(jwt) => jwt.read(token, world::unix_ms()).ok_or(IdentifyError::Invalid),
         }
     }
 
@@ -163,7 +165,7 @@ impl Tokens {
             seen.clear();
         }
         let Claims { name, revision, .. } = claims.clone();
-        seen.insert(token.into(), Seen { name, revision, until_ms: AtomicU64::new(until_ms) });
+        seen.insert(token.into(), CachedToken { name, revision, until_ms: AtomicU64::new(until_ms) });
     }
 
     fn ttl_ms(&self) -> u64 {
@@ -171,8 +173,9 @@ impl Tokens {
     }
 }
 
-fn sign(prefix: &str, name: &str, revision: u64, now: u64, book: &AuthStore) -> Result<String, Status> {
-    let key = book.token_keys().last().ok_or_else(|| Status::internal("braid: no token signing key is available"))?;
+fn sign(prefix: &str, name: &str, revision: u64, now: u64, auth_store: &AuthStore) -> Result<String, Status> {
+    let key =
+        auth_store.token_keys().last().ok_or_else(|| Status::internal("braid: no token signing key is available"))?;
     let mut text = Vec::with_capacity(HEAD + name.len() + TAIL);
     for number in [key.id, revision, now] {
         text.extend_from_slice(&number.to_be_bytes());
@@ -184,20 +187,20 @@ fn sign(prefix: &str, name: &str, revision: u64, now: u64, book: &AuthStore) -> 
     Ok(format!("{prefix}{}", URL_SAFE_NO_PAD.encode(text)))
 }
 
-fn read(prefix: &str, token: &str, ttl_ms: u64, book: &AuthStore) -> Result<Claims, Refused> {
-    let token = token.strip_prefix(prefix).ok_or(Refused::Invalid)?;
-    let text = URL_SAFE_NO_PAD.decode(token).map_err(|_| Refused::Invalid)?;
-    let (text, signature) = text.split_last_chunk::<TAIL>().ok_or(Refused::Invalid)?;
-    let (head, name) = text.split_first_chunk::<HEAD>().ok_or(Refused::Invalid)?;
+fn read(prefix: &str, token: &str, ttl_ms: u64, auth_store: &AuthStore) -> Result<Claims, IdentifyError> {
+    let token = token.strip_prefix(prefix).ok_or(IdentifyError::Invalid)?;
+    let text = URL_SAFE_NO_PAD.decode(token).map_err(|_| IdentifyError::Invalid)?;
+    let (text, signature) = text.split_last_chunk::<TAIL>().ok_or(IdentifyError::Invalid)?;
+    let (head, name) = text.split_first_chunk::<HEAD>().ok_or(IdentifyError::Invalid)?;
     let number = |at: usize| head[at..at + 8].iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
     let (id, revision, made) = (number(0), number(8), number(16));
-    let Some(key) = book.token_keys().iter().find(|key| key.id == id) else {
-        let newest = book.token_keys().last().map_or(0, |key| key.id);
-        return Err(if id == newest + 1 { Refused::NewKey } else { Refused::Invalid });
+    let Some(key) = auth_store.token_keys().iter().find(|key| key.id == id) else {
+        let newest = auth_store.token_keys().last().map_or(0, |key| key.id);
+        return Err(if id == newest + 1 { IdentifyError::NewKey } else { IdentifyError::Invalid });
     };
     let key = hmac::Key::new(hmac::HMAC_SHA256, &key.secret);
-    hmac::verify(&key, &[prefix.as_bytes(), text].concat(), signature).map_err(|_| Refused::Invalid)?;
-    let name = std::str::from_utf8(name).map_err(|_| Refused::Invalid)?;
+    hmac::verify(&key, &[prefix.as_bytes(), text].concat(), signature).map_err(|_| IdentifyError::Invalid)?;
+    let name = std::str::from_utf8(name).map_err(|_| IdentifyError::Invalid)?;
     Ok(Claims { name: name.into(), revision, until_ms: made.saturating_add(ttl_ms) })
 }
 
@@ -214,73 +217,73 @@ mod tests {
     }
 
     fn book() -> AuthStore {
-        let mut book = AuthStore::default();
+        let mut auth_store = AuthStore::default();
         let ann = AuthUserAddRequest { name: "ann".into(), ..Default::default() };
         for change in [key("one"), Change::AddUser(ann)] {
-            book.apply(change).expect("done");
+            auth_store.apply(change).expect("done");
         }
-        book
+        auth_store
     }
 
-    fn tokens() -> Tokens {
-        Tokens::new(&AuthConfig::default())
+    fn tokens() -> TokenProvider {
+        TokenProvider::new(&AuthConfig::default())
     }
 
     #[test]
     fn any_proxy_honours_a_token_until_its_key_is_the_last_but_one() {
-        let mut book = book();
-        let token = tokens().issue("ann", book.revision(), &book).expect("signed");
-        assert_eq!(tokens().check(&token, &book).as_deref(), Ok("ann"));
-        let before = book.clone();
-        book.apply(key("two")).expect("done");
-        let newer = tokens().issue("ann", book.revision(), &book).expect("signed");
-        assert_eq!(tokens().check(&newer, &before), Err(Refused::NewKey));
+        let mut auth_store = book();
+        let token = tokens().issue("ann", auth_store.revision(), &auth_store).expect("signed");
+        assert_eq!(tokens().check(&token, &auth_store).as_deref(), Ok("ann"));
+        let before = auth_store.clone();
+        auth_store.apply(key("two")).expect("done");
+        let newer = tokens().issue("ann", auth_store.revision(), &auth_store).expect("signed");
+        assert_eq!(tokens().check(&newer, &before), Err(IdentifyError::NewKey));
         let (user, stranger) = (tokens(), tokens());
-        assert!(user.check(&token, &book).is_ok());
-        book.apply(key("three")).expect("done");
-        assert_eq!(stranger.check(&token, &book), Err(Refused::Invalid));
-        assert!(user.check(&token, &book).is_ok(), "it is in use here");
+        assert!(user.check(&token, &auth_store).is_ok());
+        auth_store.apply(key("three")).expect("done");
+        assert_eq!(stranger.check(&token, &auth_store), Err(IdentifyError::Invalid));
+        assert!(user.check(&token, &auth_store).is_ok(), "it is in use here");
     }
 
     #[test]
     fn what_was_changed_or_never_signed_is_refused() {
-        let mut book = book();
-        let token = tokens().issue("ann", book.revision(), &book).expect("signed");
+        let mut auth_store = book();
+        let token = tokens().issue("ann", auth_store.revision(), &auth_store).expect("signed");
         for at in [0, 20, token.len() - 1] {
             let other = if &token[at..=at] == "A" { "Q" } else { "A" };
             let changed = [&token[..at], other, &token[at + 1..]].concat();
-            assert!(tokens().check(&changed, &book).is_err(), "{at}");
+            assert!(tokens().check(&changed, &auth_store).is_err(), "{at}");
         }
-        assert_eq!(tokens().check("", &book), Err(Refused::Invalid));
-        assert_eq!(tokens().check("abcdefgh.12", &book), Err(Refused::Invalid));
+        assert_eq!(tokens().check("", &auth_store), Err(IdentifyError::Invalid));
+        assert_eq!(tokens().check("abcdefgh.12", &auth_store), Err(IdentifyError::Invalid));
         let (known, change) = (tokens(), AuthUserChangePasswordRequest { name: "ann".into(), ..Default::default() });
-        assert!(known.check(&token, &book).is_ok());
-        book.apply(Change::ChangePassword(change)).expect("done");
-        assert_eq!(known.check(&token, &book), Err(Refused::Invalid), "it was for another password");
+        assert!(known.check(&token, &auth_store).is_ok());
+        auth_store.apply(Change::ChangePassword(change)).expect("done");
+        assert_eq!(known.check(&token, &auth_store), Err(IdentifyError::Invalid), "it was for another password");
     }
 
     #[test]
     fn a_limited_token_cannot_be_made_a_full_one_and_ends_with_its_password_or_its_time() {
-        let mut book = book();
-        let token = tokens().issue_limited("ann", book.revision(), &book).expect("signed");
-        assert_eq!(tokens().check_limited(&token, &book).as_deref(), Ok("ann"));
+        let mut auth_store = book();
+        let token = tokens().issue_limited("ann", auth_store.revision(), &auth_store).expect("signed");
+        assert_eq!(tokens().check_limited(&token, &auth_store).as_deref(), Ok("ann"));
         for shown in [&token[..], &token[LIMITED.len()..]] {
-            assert_eq!(tokens().check(shown, &book), Err(Refused::Invalid));
+            assert_eq!(tokens().check(shown, &auth_store), Err(IdentifyError::Invalid));
         }
-        let old = sign(LIMITED, "ann", book.revision(), world::unix_ms() - 400_000, &book).expect("signed");
-        assert_eq!(tokens().check_limited(&old, &book), Err(Refused::Invalid));
+        let old = sign(LIMITED, "ann", auth_store.revision(), world::unix_ms() - 400_000, &auth_store).expect("signed");
+        assert_eq!(tokens().check_limited(&old, &auth_store), Err(IdentifyError::Invalid));
         let change = AuthUserChangePasswordRequest { name: "ann".into(), ..Default::default() };
-        book.apply(Change::ChangePassword(change)).expect("done");
-        assert_eq!(tokens().check_limited(&token, &book), Err(Refused::Invalid));
+        auth_store.apply(Change::ChangePassword(change)).expect("done");
+        assert_eq!(tokens().check_limited(&token, &auth_store), Err(IdentifyError::Invalid));
     }
 
     #[test]
     fn a_token_that_nobody_uses_ends() {
-        let book = book();
+        let auth_store = book();
         let made = world::unix_ms() - 400_000;
-        let old = sign("", "ann", book.revision(), made, &book).expect("signed");
-        assert_eq!(tokens().check(&old, &book), Err(Refused::Invalid));
+        let old = sign("", "ann", auth_store.revision(), made, &auth_store).expect("signed");
+        assert_eq!(tokens().check(&old, &auth_store), Err(IdentifyError::Invalid));
         let longer = AuthConfig { token_ttl: Duration::from_secs(500), ..AuthConfig::default() };
-        assert!(Tokens::new(&longer).check(&old, &book).is_ok());
+        assert!(TokenProvider::new(&longer).check(&old, &auth_store).is_ok());
     }
 }

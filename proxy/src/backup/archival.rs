@@ -18,10 +18,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{PAGES_READY, Pages, hold, leases, must_be_whole, overtaken, read_in_order, timeouts, users, versions};
+use super::{
+    PAGES_READY, PageSink, history_hold, leases, must_be_whole, overtaken, read_in_order, timeouts, users, versions,
+};
 use crate::audit::{self, Pollers};
 use crate::backup::settings;
-use crate::shared::Shared;
+use crate::context::ProxyContext;
 
 /// Maximum number of parts in format 1, whose readers hold one block of each in memory.
 const PARTS_MAX: usize = 64;
@@ -29,31 +31,31 @@ const PARTS_MAX: usize = 64;
 const PLACE_BYTES_MAX: usize = 1_024;
 
 pub struct ArchivalService {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyContext>,
     pollers: Pollers,
 }
 
 impl ArchivalService {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<ProxyContext>) -> Self {
         Self { shared, pollers: Pollers::default() }
     }
 }
 
-type Answers<T> = BoxStream<'static, Result<T, Status>>;
+type ArchivalResponses<T> = BoxStream<'static, Result<T, Status>>;
 
 #[tonic::async_trait]
 impl Archival for ArchivalService {
-    type KeepHistoryStream = Answers<KeepHistoryResponse>;
-    type ReadVersionsStream = Answers<ReadVersionsResponse>;
+    type KeepHistoryStream = ArchivalResponses<KeepHistoryResponse>;
+    type ReadVersionsStream = ArchivalResponses<ReadVersionsResponse>;
 
     async fn keep_history(
         &self,
         request: Request<KeepHistoryRequest>,
     ) -> Result<Response<Self::KeepHistoryStream>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         must_be_whole(&self.shared).await?;
         let shared = Arc::clone(&self.shared);
-        let bound = read_revision::take(&shared.numbers, timeouts()).await?;
+        let bound = read_revision::take(&shared.sequencer, timeouts()).await?;
         let KeepHistoryRequest { revision, resumable, release } = request.into_inner();
         let revision = if revision == 0 { bound.revision } else { revision };
         if revision < 0 || revision > bound.revision {
@@ -63,22 +65,22 @@ impl Archival for ArchivalService {
             )));
         }
         if resumable || release {
-            hold::send(&shared, HoldHistoryRequest { revision, resumable, release }).await;
+            history_hold::send(&shared, HoldHistoryRequest { revision, resumable, release }).await;
         }
-        let answer = KeepHistoryResponse {
+        let response = KeepHistoryResponse {
             cluster_id: shared.config.cluster_id.0,
             revision,
             newest: bound.revision,
             compacted: bound.compacted,
             cuts: cuts(&shared, if resumable { usize::MAX } else { PARTS_MAX }).await?,
         };
-        let (answers, sent) = mpsc::channel(1);
-        _ = answers.try_send(Ok(answer));
+        let (responses, sent) = mpsc::channel(1);
+        _ = responses.try_send(Ok(response));
         tokio::spawn(async move {
             tokio::select! {
                 biased;
-                () = answers.closed() => {}
-                never = hold::keep(&shared, revision, resumable) => match never {},
+                () = responses.closed() => {}
+                never = history_hold::keep(&shared, revision, resumable) => match never {},
             }
         });
         Ok(Response::new(ReceiverStream::new(sent).boxed()))
@@ -88,18 +90,18 @@ impl Archival for ArchivalService {
         &self,
         request: Request<ReadVersionsRequest>,
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         let ReadVersionsRequest { revision, start, end, ordered, block_compacted } = request.into_inner();
         if start.is_empty() {
-            self.shared.presence.begin_backup(revision);
+            self.shared.heartbeater.begin_backup(revision);
         }
         let end = if end.is_empty() { Bytes::from_static(&[0]) } else { end };
         let shared = Arc::clone(&self.shared);
-        let (answers, sent) = mpsc::channel(PAGES_READY);
+        let (responses, sent) = mpsc::channel(PAGES_READY);
         tokio::spawn(async move {
             let (sender, mut read) = mpsc::channel(1);
-            let pages = Pages { sender, block_compacted: block_compacted.filter(|_| ordered) };
-            let taken = answers.clone();
+            let pages = PageSink { sender, block_compacted: block_compacted.filter(|_| ordered) };
+            let taken = responses.clone();
             // Ends when the receiver is dropped.
             let passing = async move {
                 while let Some(VersionsResponse { versions, block, .. }) = read.recv().await {
@@ -126,38 +128,38 @@ impl Archival for ArchivalService {
                 ordered,
                 block: None,
             });
-            _ = answers.send(last).await;
+            _ = responses.send(last).await;
         });
         Ok(Response::new(ReceiverStream::new(sent).boxed()))
     }
 
     async fn read_others(&self, request: Request<ReadOthersRequest>) -> Result<Response<RestorePart>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         let used = request.into_inner().leases.into_iter().collect();
         let leases = leases(&self.shared, used).await?;
         let leases =
             leases.into_iter().map(|(id, ttl)| RestoredLease { id: id as i64, ttl, ..Default::default() }).collect();
-        let users = super::book::changes(&users(&self.shared).await?);
+        let users = super::auth_changes::changes(&users(&self.shared).await?);
         let settings = settings::read(&self.shared, timeouts()).await?;
         audit::with(|record| self.pollers.log_only_first(record));
         Ok(Response::new(RestorePart { leases, users, settings, ..RestorePart::default() }))
     }
 
     async fn followed(&self, request: Request<FollowedRequest>) -> Result<Response<FollowedResponse>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         let backup = request.into_inner().backup.unwrap_or_default();
         if backup.place.len() > PLACE_BYTES_MAX {
             return Err(Status::invalid_argument(format!(
                 "braid: the name of a backup destination can have at most {PLACE_BYTES_MAX} bytes"
             )));
         }
-        self.shared.presence.followed(backup);
+        self.shared.heartbeater.followed(backup);
         Ok(Response::new(FollowedResponse {}))
     }
 }
 
 /// The start keys of regions, or only some of them if there would be too many parts.
-async fn cuts(shared: &Shared, parts_max: usize) -> Result<Vec<Bytes>, Status> {
+async fn cuts(shared: &ProxyContext, parts_max: usize) -> Result<Vec<Bytes>, Status> {
     let found = shared.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts()).await?;
     let in_each = found.len().div_ceil(parts_max).max(1);
     Ok(found.iter().skip(in_each).step_by(in_each).filter_map(|(_, piece)| strip_user(&piece.start)).collect())

@@ -6,7 +6,7 @@ use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::placement_unavailable;
 use tonic::Status;
 
-use crate::shared::Shared;
+use crate::context::ProxyContext;
 
 /// The setting that is not restored.
 const REPLICAS: &str = "replicas";
@@ -15,9 +15,9 @@ const REPLICAS: &str = "replicas";
 ///
 /// # Errors
 /// Placement did not respond in time.
-pub async fn read(shared: &Shared, timeouts: Timeouts) -> Result<Vec<RestoredSetting>, Status> {
-    let answer = shared.placement.scheduler_list(SchedulerListRequest {}, timeouts.deadline).await;
-    let settings = answer.map_err(|error| placement_unavailable(error, timeouts))?.settings.into_iter();
+pub async fn read(shared: &ProxyContext, timeouts: Timeouts) -> Result<Vec<RestoredSetting>, Status> {
+    let response = shared.placement.scheduler_list(SchedulerListRequest {}, timeouts.deadline).await;
+    let settings = response.map_err(|error| placement_unavailable(error, timeouts))?.settings.into_iter();
     let changed = settings.filter(|setting| setting.value != setting.default_value && setting.name != REPLICAS);
     Ok(changed.map(|setting| RestoredSetting { name: setting.name, value: setting.value }).collect())
 }
@@ -26,12 +26,16 @@ pub async fn read(shared: &Shared, timeouts: Timeouts) -> Result<Vec<RestoredSet
 ///
 /// # Errors
 /// Placement did not respond in time.
-pub async fn set(shared: &Shared, settings: Vec<RestoredSetting>, timeouts: Timeouts) -> Result<Vec<String>, Status> {
+pub async fn set(
+    shared: &ProxyContext,
+    settings: Vec<RestoredSetting>,
+    timeouts: Timeouts,
+) -> Result<Vec<String>, Status> {
     let take = async |settings: &[RestoredSetting]| {
         let settings = settings.iter().map(|setting| (setting.name.clone(), setting.value.clone())).collect();
         let request = SchedulerSetRequest { settings, ..Default::default() };
-        let answer = shared.placement.scheduler_set(request, timeouts.deadline).await;
-        answer.map(|answer| answer.failed).map_err(|error| placement_unavailable(error, timeouts))
+        let response = shared.placement.scheduler_set(request, timeouts.deadline).await;
+        response.map(|response| response.failed).map_err(|error| placement_unavailable(error, timeouts))
     };
     // Some settings are only valid together with others.
     if settings.is_empty() || take(&settings).await?.is_empty() {

@@ -8,19 +8,19 @@ use braid_proto::pb::admin_server::Admin;
 use tonic::{Code, Request, Response, Status};
 
 use crate::audit;
-use crate::auth::{Credentials, RightsAge};
-use crate::shared::Shared;
+use crate::auth::{RightsAge, UserCredentials};
+use crate::context::ProxyContext;
 use redact::Redact as _;
 
 mod redact;
 
-pub struct AdminService {
-    shared: Arc<Shared>,
+pub struct AdminForwarder {
+    shared: Arc<ProxyContext>,
     placement: Arc<PlacementClient>,
 }
 
-impl AdminService {
-    pub fn new(shared: Arc<Shared>, placement: Arc<PlacementClient>) -> Self {
+impl AdminForwarder {
+    pub fn new(shared: Arc<ProxyContext>, placement: Arc<PlacementClient>) -> Self {
         Self { shared, placement }
     }
 }
@@ -32,15 +32,16 @@ macro_rules! hand_on {
     (diagnosis: $self:ident, $request:ident, $method:ident) => {{
         let shared = &$self.shared;
         let timeouts = shared.timeouts($request.metadata());
-        let credentials = Credentials::of(&$request);
+        let credentials = UserCredentials::of(&$request);
         let mut caller = shared.caller(&$request, RightsAge::Any, timeouts).await?;
-        caller.administers()?;
-        let mut answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(refusal)?;
+        caller.require_admin()?;
+        let mut answer =
+            $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(admin_error)?;
         let is_led = answer.header.as_ref().is_some_and(|header| header.leader != 0);
         if is_led || answer.members.iter().any(|member| member.leads) {
             shared.auth.heard(RightsAge::Newest, timeouts).await?;
             caller = shared.auth.caller(&credentials, RightsAge::Any, timeouts).await?;
-            caller.administers()?;
+            caller.require_admin()?;
         }
         answer.redact(&caller);
         Ok(Response::new(answer))
@@ -48,28 +49,28 @@ macro_rules! hand_on {
     (recent: $self:ident, $request:ident, $method:ident) => {{
         let timeouts = $self.shared.timeouts($request.metadata());
         let caller = $self.shared.caller(&$request, RightsAge::Newest, timeouts).await?;
-        caller.administers()?;
+        caller.require_admin()?;
         let mut answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(no_hour)?;
         answer.redact(&caller);
         Ok(Response::new(answer))
     }};
     (order: $self:ident, $request:ident, $method:ident) => {{
-        let timeouts = $self.shared.administrator(&$request).await?;
-        let answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(refusal)?;
+        let timeouts = $self.shared.require_admin(&$request).await?;
+        let answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(admin_error)?;
         audit::with(|record| record.end_order(&answer.failed));
         Ok(Response::new(answer))
     }};
     ($kind:ident: $self:ident, $request:ident, $method:ident) => {{
-        let timeouts = $self.shared.administrator(&$request).await?;
+        let timeouts = $self.shared.require_admin(&$request).await?;
         let answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await;
-        answer.map(Response::new).map_err(refusal)
+        answer.map(Response::new).map_err(admin_error)
     }};
 }
 
 macro_rules! forward {
     ($($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident: $kind:ident, $repeat:ident;)*) => {
         #[tonic::async_trait]
-        impl Admin for AdminService {
+        impl Admin for AdminForwarder {
             $(async fn $method(&self, request: Request<pb::$request>) -> Result<Response<pb::$response>, Status> {
                 hand_on!($kind: self, request, $method)
             })*
@@ -79,8 +80,8 @@ macro_rules! forward {
 
 braid_proto::admin_calls!(forward);
 
-/// The error for an administrator if placement has refused or not responded.
-pub fn refusal(error: ClientError) -> Status {
+/// The error for an administrator if placement has rejected or not responded.
+pub fn admin_error(error: ClientError) -> Status {
     match error {
         ClientError::Refused(status) => status,
         unreachable @ ClientError::Unreachable { .. } => Status::unavailable(format!("braid: {unreachable}")),
@@ -89,7 +90,7 @@ pub fn refusal(error: ClientError) -> Status {
 
 /// The same for a question about the last hour.
 fn no_hour(error: ClientError) -> Status {
-    match refusal(error) {
+    match admin_error(error) {
         status if status.code() == Code::Unimplemented => Status::unimplemented(
             "braid: the placement leader runs version 0.1.0, which does not record the last hour of activity: upgrade it",
         ),

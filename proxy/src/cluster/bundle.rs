@@ -20,34 +20,34 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
 use crate::auth::RightsAge;
-use crate::shared::Shared;
+use crate::context::ProxyContext;
 
 /// The longest wait for another process. The caller's timeout is usually shorter.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 pub struct BundleService {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyContext>,
 }
 
 impl BundleService {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<ProxyContext>) -> Self {
         Self { shared }
     }
 
     async fn require_root(&self, request: &Request<DescribeRequest>, timeouts: Timeouts) -> Result<(), Status> {
         let (auth, DescribeRequest { user, password, .. }) = (&self.shared.auth, request.get_ref());
-        auth.heard_once().await?;
+        auth.wait_until_loaded().await?;
         if user.is_empty() || auth.is_off() {
-            return self.shared.caller(request, RightsAge::Known, timeouts).await?.root();
+            return self.shared.caller(request, RightsAge::Known, timeouts).await?.require_root();
         }
-        auth.caller_by_password(user, password.clone()).await?.root()
+        auth.caller_by_password(user, password.clone()).await?.require_root()
     }
 
     /// All processes, some of them several times. `listed`: the stores, if placement's leader has answered.
     fn known(&self, listed: Option<Vec<StoreState>>) -> Vec<KnownProcess> {
         let at = |name: String, peer_addr: String| KnownProcess { name, peer_addr, ..KnownProcess::default() };
         let mut known = Vec::new();
-        for member in self.shared.presence.status().members.clone() {
+        for member in self.shared.heartbeater.status().members.clone() {
             let peer = member.peer_urls.first().and_then(|url| host_port(url).ok());
             known.push(KnownProcess {
                 name: member.name,
@@ -72,7 +72,7 @@ impl BundleService {
     }
 
     async fn describe_own(&self, request: &DescribeRequest, timeouts: Timeouts) -> DescribeResponse {
-        let Shared { config, placement, .. } = &*self.shared;
+        let ProxyContext { config, placement, .. } = &*self.shared;
         let mut own = DescribeResponse { member_id: config.member_id, ..(config.describe)(request.log_bytes_max) };
         if request.with_cluster {
             // Without a leader this time runs out, and the response must still arrive.
@@ -80,7 +80,7 @@ impl BundleService {
             let stores = Box::pin(placement.store_list(StoreListRequest {}, deadline));
             let health = Box::pin(placement.health(HealthRequest {}, deadline));
             let (stores, health, by_any) = tokio::join!(stores, health, self.health_by_any_member(deadline));
-            own.known = self.known(stores.ok().map(|answer| answer.stores));
+            own.known = self.known(stores.ok().map(|response| response.stores));
             own.health = health.ok().or(by_any);
         }
         own
@@ -93,9 +93,9 @@ impl BundleService {
             let request = self.with_cluster_id(HealthRequest {});
             asked.spawn(async move {
                 let mut client = AdminClient::new(PoolPeer::at(&address).link());
-                let answer = Box::pin(client.health(request)).await.ok()?.into_inner();
+                let response = Box::pin(client.health(request)).await.ok()?.into_inner();
                 // A member that knows a leader only names it.
-                (!answer.members.is_empty()).then_some(answer)
+                (!response.members.is_empty()).then_some(response)
             });
         }
         loop {
@@ -105,7 +105,7 @@ impl BundleService {
         }
     }
 
-    /// A request that processes of other clusters refuse.
+    /// A request that processes of other clusters reject.
     fn with_cluster_id<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let cluster = self.shared.config.cluster_id.to_string().parse().expect("an id is ASCII");
@@ -121,8 +121,10 @@ impl BundleService {
         }
         let ask = self.with_cluster_id(DescribeRequest { log_bytes_max: request.log_bytes_max, ..Default::default() });
         let mut client = BundleClient::new(PoolPeer::at(address).link());
-        let answer = timeout_at(timeouts.deadline, Box::pin(client.describe(ask))).await;
-        answer.map_err(|_| Status::deadline_exceeded("braid: the process does not respond"))?.map(Response::into_inner)
+        let response = timeout_at(timeouts.deadline, Box::pin(client.describe(ask))).await;
+        response
+            .map_err(|_| Status::deadline_exceeded("braid: the process does not respond"))?
+            .map(Response::into_inner)
     }
 }
 

@@ -26,9 +26,9 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use crate::backup::hold;
-use crate::kv::range::{back_off, is};
-use crate::shared::Shared;
+use crate::backup::history_hold;
+use crate::context::ProxyContext;
+use crate::kv::range::{back_off, is_etcd_error};
 use crate::store_response::unexpected;
 
 use std::time::Duration;
@@ -47,7 +47,7 @@ const NEVER_COMPACTED: i64 = -1;
 /// # Errors
 /// The same as etcd's.
 pub async fn hash_kv(
-    shared: &Shared,
+    shared: &ProxyContext,
     request: HashKvRequest,
     metadata: &MetadataMap,
 ) -> Result<HashKvResponse, Status> {
@@ -56,7 +56,7 @@ pub async fn hash_kv(
     let timeouts = for_one_step(overall);
     let mut attempt = 0;
     loop {
-        let bound = read_revision::take(&shared.numbers, shared.timeouts(metadata)).await?;
+        let bound = read_revision::take(&shared.sequencer, shared.timeouts(metadata)).await?;
         let revision = bound.read_at(request.revision)?;
         let compact_revision = match bound.compacted {
             0 => NEVER_COMPACTED,
@@ -67,7 +67,7 @@ pub async fn hash_kv(
         let hashed = tokio::select! {
             biased;
             hashed = hash(shared, KeyRange::user(b"", &[0]), revision, overall) => hashed,
-            never = hold::keep(shared, revision, false) => match never {},
+            never = history_hold::keep(shared, revision, false) => match never {},
         };
         match hashed {
             Ok(hash) => {
@@ -78,7 +78,7 @@ pub async fn hash_kv(
                     hash_revision: revision,
                 });
             }
-            Err(status) if is(&status, error::COMPACTED) => back_off(&mut attempt, timeouts).await?,
+            Err(status) if is_etcd_error(&status, error::COMPACTED) => back_off(&mut attempt, timeouts).await?,
             Err(status) => return Err(status),
         }
     }
@@ -90,7 +90,7 @@ fn for_one_step(overall: Timeouts) -> Timeouts {
 
 /// The revision that was compacted before `compacted`, the newest compacted one. Builds before 0.1.0 did not record it; then it is `compacted`
 /// itself, as in an etcd that has been restarted since.
-async fn compacted_before(shared: &Shared, compacted: i64, timeouts: Timeouts) -> Result<i64, Status> {
+async fn compacted_before(shared: &ProxyContext, compacted: i64, timeouts: Timeouts) -> Result<i64, Status> {
     let status = shared.placement.get_status(StatusRequest {}, timeouts.deadline).await;
     let status = status.map_err(|error| match error {
         ClientError::Refused(status) => status,
@@ -104,7 +104,7 @@ async fn compacted_before(shared: &Shared, compacted: i64, timeouts: Timeouts) -
 }
 
 fn hash(
-    shared: &Shared,
+    shared: &ProxyContext,
     span: KeyRange,
     revision: i64,
     timeouts: Timeouts,
@@ -119,7 +119,12 @@ fn hash(
 }
 
 /// The hash of `piece`, which belonged to a single region when it was looked up.
-async fn hash_piece(shared: &Shared, piece: KeyRange, revision: i64, timeouts: Timeouts) -> Result<RangeHash, Status> {
+async fn hash_piece(
+    shared: &ProxyContext,
+    piece: KeyRange,
+    revision: i64,
+    timeouts: Timeouts,
+) -> Result<RangeHash, Status> {
     let op = region_request::Op::Hash(HashRequest {
         revision,
         boundary: revision,

@@ -13,17 +13,17 @@ use braid_proto::pb::{
 use braid_store_client::deadline::Timeouts;
 use tonic::{Code, Request, Response, Status};
 
-use crate::cluster::admin::refusal;
+use crate::cluster::admin::admin_error;
 use crate::cluster::hash_kv::HASHING_MAX;
 use crate::cluster::members;
-use crate::shared::Shared;
+use crate::context::ProxyContext;
 
 pub struct InspectService {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyContext>,
 }
 
 impl InspectService {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<ProxyContext>) -> Self {
         Self { shared }
     }
 }
@@ -34,14 +34,15 @@ impl Inspect for InspectService {
         &self,
         request: Request<RegionCheckRequest>,
     ) -> Result<Response<RegionCheckResponse>, Status> {
-        self.shared.administrator(&request).await?;
+        self.shared.require_admin(&request).await?;
         let timeouts = Timeouts::of(request.metadata(), HASHING_MAX);
         let region_id = request.into_inner().region_id;
-        match self.shared.placement.compare_replicas(region_id, timeouts.deadline).await.map_err(refusal) {
-            Ok(answer) => Ok(Response::new(answer.check.unwrap_or_default())),
+        match self.shared.placement.compare_replicas(region_id, timeouts.deadline).await.map_err(admin_error) {
+            Ok(response) => Ok(Response::new(response.check.unwrap_or_default())),
             Err(status) if status.code() == Code::Unimplemented => {
                 let request = RegionListRequest { region_id, ..RegionListRequest::default() };
-                let listed = self.shared.placement.region_list(request, timeouts.deadline).await.map_err(refusal)?;
+                let listed =
+                    self.shared.placement.region_list(request, timeouts.deadline).await.map_err(admin_error)?;
                 Ok(Response::new(not_compared(listed.regions)))
             }
             Err(status) => Err(status),
@@ -52,7 +53,7 @@ impl Inspect for InspectService {
         &self,
         request: Request<CancelRemovalRequest>,
     ) -> Result<Response<CancelRemovalResponse>, Status> {
-        let timeouts = self.shared.administrator(&request).await?;
+        let timeouts = self.shared.require_admin(&request).await?;
         members::change(&self.shared, Change::Keep(request.into_inner().member_id), timeouts).await?;
         Ok(Response::new(CancelRemovalResponse {}))
     }

@@ -26,17 +26,17 @@ use crate::backup;
 use crate::capabilities::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
 use crate::cluster::hash_kv;
 use crate::cluster::members;
-use crate::shared::{Shared, alarms};
+use crate::context::{ProxyContext, alarms};
 
 mod defragment;
 mod downgrade;
 
 pub struct MaintenanceService {
-    shared: Arc<Shared>,
+    shared: Arc<ProxyContext>,
 }
 
 impl MaintenanceService {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<ProxyContext>) -> Self {
         Self { shared }
     }
 
@@ -49,12 +49,12 @@ impl MaintenanceService {
 
 #[tonic::async_trait]
 impl Maintenance for MaintenanceService {
-    type SnapshotStream = backup::Answers;
+    type SnapshotStream = backup::SnapshotResponses;
 
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         match request.get_ref().action() {
             AlarmAction::Get => _ = self.caller(&request).await?,
-            AlarmAction::Activate | AlarmAction::Deactivate => _ = self.shared.root(&request).await?,
+            AlarmAction::Activate | AlarmAction::Deactivate => _ = self.shared.require_root(&request).await?,
         }
         let timeouts = self.shared.timeouts(request.metadata());
         let request = request.into_inner();
@@ -63,7 +63,7 @@ impl Maintenance for MaintenanceService {
             AlarmAction::Activate if request.alarm() == AlarmType::None => {}
             AlarmAction::Activate => {
                 members::change(&self.shared, Change::Raise(meant), timeouts).await?;
-                _ = self.shared.presence.news().await;
+                _ = self.shared.heartbeater.fresh_or_last_status().await;
                 let header = self.shared.header(self.shared.revision().await);
                 let alarms = vec![AlarmMember { member_id: meant.member_id, alarm: meant.kind }];
                 return Ok(Response::new(AlarmResponse { header, alarms }));
@@ -73,8 +73,10 @@ impl Maintenance for MaintenanceService {
         let status = async {
             match request.action() {
                 // As in etcd, this fails without placement: an alarm that is missing from an old list could have been raised since.
-                AlarmAction::Get => self.shared.presence.ask(timeouts.leader_deadline()).await,
-                AlarmAction::Activate | AlarmAction::Deactivate => Ok(self.shared.presence.news().await),
+                AlarmAction::Get => self.shared.heartbeater.fetch_status(timeouts.leader_deadline()).await,
+                AlarmAction::Activate | AlarmAction::Deactivate => {
+                    Ok(self.shared.heartbeater.fresh_or_last_status().await)
+                }
             }
         };
         let (status, revision) = tokio::join!(status, self.shared.revision());
@@ -90,7 +92,7 @@ impl Maintenance for MaintenanceService {
         if request.action() == AlarmAction::Deactivate {
             // Only placement knows all alarms: this server may not have heard of the newest yet.
             members::change(&self.shared, Change::Lower(meant), timeouts).await?;
-            _ = self.shared.presence.news().await;
+            _ = self.shared.heartbeater.fresh_or_last_status().await;
         }
         Ok(Response::new(AlarmResponse { header: self.shared.header(revision), alarms: raised }))
     }
@@ -99,7 +101,7 @@ impl Maintenance for MaintenanceService {
         self.caller(&request).await?;
         // Queries placement instead of using the last known state, because the caller may want to know whether a stopped leader has a
         // successor.
-        let (status, revision) = tokio::join!(self.shared.presence.news(), self.shared.revision());
+        let (status, revision) = tokio::join!(self.shared.heartbeater.fresh_or_last_status(), self.shared.revision());
         let leader = status.leader();
         let mut errors = if leader == 0 { vec![error::NO_LEADER.message.to_owned()] } else { Vec::new() };
         errors.extend(alarms::raised(&status, self.shared.config.member_id).iter().map(alarms::text));
@@ -133,43 +135,43 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
-        self.shared.root(&request).await?;
-        defragment::run(&self.shared.presence, request.metadata()).await?;
+        self.shared.require_root(&request).await?;
+        defragment::run(&self.shared.heartbeater, request.metadata()).await?;
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         let (metadata, ..) = request.into_parts();
         let all = hash_kv::hash_kv(&self.shared, HashKvRequest::default(), &metadata).await?;
-        Ok(Response::new(HashResponse { header: self.shared.complete(all.header), hash: all.hash }))
+        Ok(Response::new(HashResponse { header: self.shared.complete_header(all.header), hash: all.hash }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        self.shared.root(&request).await?;
+        self.shared.require_root(&request).await?;
         let (metadata, _, request) = request.into_parts();
-        let mut answer = hash_kv::hash_kv(&self.shared, request, &metadata).await?;
-        answer.header = self.shared.complete(answer.header);
-        Ok(Response::new(answer))
+        let mut response = hash_kv::hash_kv(&self.shared, request, &metadata).await?;
+        response.header = self.shared.complete_header(response.header);
+        Ok(Response::new(response))
     }
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.shared.root(&request).await.map_err(backup::without_retry)?;
+        self.shared.require_root(&request).await.map_err(backup::without_retry)?;
         Ok(Response::new(backup::serve(Arc::clone(&self.shared))))
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
-        let timeouts = self.shared.root(&request).await?;
-        if self.shared.presence.news().await.leader() != self.shared.config.member_id {
+        let timeouts = self.shared.require_root(&request).await?;
+        if self.shared.heartbeater.fresh_or_last_status().await.leader() != self.shared.config.member_id {
             return Err(error::NOT_LEADER.into());
         }
-        self.shared.presence.hand_over(request.get_ref().target_id, timeouts.deadline).await?;
+        self.shared.heartbeater.hand_over(request.get_ref().target_id, timeouts.deadline).await?;
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 
     async fn downgrade(&self, request: Request<DowngradeRequest>) -> Result<Response<DowngradeResponse>, Status> {
-        self.shared.root(&request).await?;
-        downgrade::judge(request.get_ref())?;
+        self.shared.require_root(&request).await?;
+        downgrade::validate(request.get_ref())?;
         let header = self.shared.header(self.shared.revision().await);
         Ok(Response::new(DowngradeResponse { header, version: CLUSTER_VERSION.to_owned() }))
     }

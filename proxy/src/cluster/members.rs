@@ -10,7 +10,7 @@ use braid_store_client::deadline::Timeouts;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use crate::shared::Shared;
+use crate::context::ProxyContext;
 
 /// How long a client may wait for the removal of a member, because data that only its store has is moved first.
 const REMOVAL_TIMEOUT_MAX: Duration = Duration::from_secs(600);
@@ -24,7 +24,7 @@ pub fn removal_timeout(metadata: &MetadataMap) -> Timeouts {
 ///
 /// # Errors
 /// The error for the client.
-pub async fn change(shared: &Shared, change: Change, timeouts: Timeouts) -> Result<u64, Status> {
+pub async fn change(shared: &ProxyContext, change: Change, timeouts: Timeouts) -> Result<u64, Status> {
     let request = ChangeMembersRequest {
         cluster_id: shared.config.cluster_id.0,
         patience_ms: timeouts.left_ms(),
@@ -32,15 +32,15 @@ pub async fn change(shared: &Shared, change: Change, timeouts: Timeouts) -> Resu
         learners_max: shared.config.max_learners,
         change: Some(change),
     };
-    let answer = shared.placement.change_members(request, timeouts.deadline).await.map_err(|error| match error {
+    let response = shared.placement.change_members(request, timeouts.deadline).await.map_err(|error| match error {
         ClientError::Refused(status) if status.code() == Code::FailedPrecondition => status,
         why => {
             tracing::debug!(%why, "cannot change members or alarms");
             error::TIMEOUT.into()
         }
     })?;
-    match answer.error {
+    match response.error {
         Some(error) => Err(error.into()),
-        None => Ok(answer.member_id),
+        None => Ok(response.member_id),
     }
 }

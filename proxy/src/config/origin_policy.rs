@@ -9,7 +9,7 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use tonic::body::Body;
 
-use crate::paths::Pages;
+use crate::paths::BrowserAccess;
 
 const NOT_ALLOWED: &str = "braid: rejected a request from an origin that --cors does not allow";
 const NOT_OWN: &str = "braid: rejected a cross-origin request to the console API. If you use a reverse proxy, configure it to forward \
@@ -32,8 +32,8 @@ impl Default for OriginPolicy {
 }
 
 impl OriginPolicy {
-    /// Refuses a request without TLS if its host name is not accepted.
-    pub fn refusal<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
+    /// Rejects a request without TLS if its host name is not accepted.
+    pub fn rejection<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         if is_open(&self.hosts) {
             return None;
         }
@@ -54,18 +54,20 @@ impl OriginPolicy {
 
     /// Why a web page may not send this request, if `pages` may use its path. Although the page could not read the response, the request
     /// would be carried out.
-    pub fn refuses_page<B>(&self, pages: Pages, request: &Request<B>) -> Option<&'static str> {
+    pub fn rejects_page<B>(&self, pages: BrowserAccess, request: &Request<B>) -> Option<&'static str> {
         let why = match pages {
-            Pages::Own => NOT_OWN,
-            Pages::Allowed if self.reader(pages, request.headers()).is_none() => NOT_ALLOWED,
-            Pages::Allowed | Pages::Refused | Pages::Read | Pages::Opened => return None,
+            BrowserAccess::Own => NOT_OWN,
+            BrowserAccess::Allowed if self.allowed_origin(pages, request.headers()).is_none() => NOT_ALLOWED,
+            BrowserAccess::Allowed | BrowserAccess::Rejected | BrowserAccess::Read | BrowserAccess::Opened => {
+                return None;
+            }
         };
         is_from_elsewhere(request).then_some(why)
     }
 
     /// The page that may read the response to a request with these headers, if `pages` may use its path.
-    pub fn reader(&self, pages: Pages, headers: &HeaderMap) -> Option<HeaderValue> {
-        if matches!(pages, Pages::Own | Pages::Opened) {
+    pub fn allowed_origin(&self, pages: BrowserAccess, headers: &HeaderMap) -> Option<HeaderValue> {
+        if matches!(pages, BrowserAccess::Own | BrowserAccess::Opened) {
             return None;
         }
         if is_open(&self.origins) {
@@ -119,7 +121,7 @@ mod tests {
     fn a_server_answers_to_its_names() {
         let refused = |hosts: &[&str], host: &str| {
             let request = Request::builder().header(HOST, host).body(()).expect("a request");
-            policy(&[], hosts).refusal(&request).map(|response| response.status().as_u16())
+            policy(&[], hosts).rejection(&request).map(|response| response.status().as_u16())
         };
         for (hosts, host) in [
             (&[][..], "evil.example"),
@@ -154,7 +156,7 @@ mod tests {
     fn pages_read_what_they_may() {
         let reader = |origins: &[&str], origin: Option<&'static str>| {
             let headers = origin.map(|origin| (ORIGIN, HeaderValue::from_static(origin)));
-            let reader = policy(origins, &[]).reader(Pages::Allowed, &headers.into_iter().collect());
+            let reader = policy(origins, &[]).allowed_origin(BrowserAccess::Allowed, &headers.into_iter().collect());
             reader.map(|reader| reader.to_str().expect("text").to_owned())
         };
         assert_eq!(reader(&[], None).as_deref(), Some("*"));
@@ -171,15 +173,15 @@ mod tests {
         let other = Request::builder().header(ORIGIN, "http://b.example").body(()).expect("a request");
         let (some, all) = (policy(&["http://a.example"], &[]), policy(&[], &[]));
         for (pages, of_some, of_all) in [
-            (Pages::Own, Some(NOT_OWN), Some(NOT_OWN)),
-            (Pages::Allowed, Some(NOT_ALLOWED), None),
-            (Pages::Read, None, None),
-            (Pages::Opened, None, None),
+            (BrowserAccess::Own, Some(NOT_OWN), Some(NOT_OWN)),
+            (BrowserAccess::Allowed, Some(NOT_ALLOWED), None),
+            (BrowserAccess::Read, None, None),
+            (BrowserAccess::Opened, None, None),
         ] {
-            assert_eq!(some.refuses_page(pages, &other), of_some, "{pages:?}");
-            assert_eq!(all.refuses_page(pages, &other), of_all, "{pages:?}");
-            assert_eq!(some.refuses_page(pages, &mine), None, "{pages:?}");
+            assert_eq!(some.rejects_page(pages, &other), of_some, "{pages:?}");
+            assert_eq!(all.rejects_page(pages, &other), of_all, "{pages:?}");
+            assert_eq!(some.rejects_page(pages, &mine), None, "{pages:?}");
         }
-        assert_eq!(all.reader(Pages::Opened, other.headers()), None);
+        assert_eq!(all.allowed_origin(BrowserAccess::Opened, other.headers()), None);
     }
 }

@@ -18,7 +18,7 @@ const OVERRUN_FACTOR: usize = 4;
 
 /// The messages in a body. For a method that takes a single message, the rest of the body is ignored, and an empty body is an empty
 /// message.
-pub struct Requests<B> {
+pub struct JsonRequestBody<B> {
     body: B,
     route: &'static Route,
     scan: Scan,
@@ -41,7 +41,7 @@ pub struct Requests<B> {
     is_over: bool,
 }
 
-impl<B> Requests<B>
+impl<B> JsonRequestBody<B>
 where
     B: Body<Data = Bytes, Error: fmt::Display> + Unpin,
 {
@@ -137,7 +137,7 @@ fn framed(message: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-impl<B> Body for Requests<B>
+impl<B> Body for JsonRequestBody<B>
 where
     B: Body<Data = Bytes, Error: fmt::Display> + Unpin,
 {

@@ -6,12 +6,12 @@ use braid_proto::text::counted;
 use tonic::Status;
 
 use super::{no_page, query_values, read};
-use crate::metrics::meters;
+use crate::context::ProxyContext;
+use crate::metrics::member_metrics;
 use crate::ready;
-use crate::shared::Shared;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Check {
+enum HealthCheck {
     /// The stores of this process have no damaged data.
     DataCorruption,
     /// A key can be read from some replica.
@@ -24,23 +24,28 @@ enum Check {
     CaughtUp,
 }
 
-pub struct Probe {
+pub struct HealthEndpoint {
     name: &'static str,
-    checks: &'static [Check],
+    checks: &'static [HealthCheck],
     /// Checks that etcd lacks. They run only if requested by name.
-    extra: &'static [Check],
+    extra: &'static [HealthCheck],
 }
 
 /// Whether the process is alive.
-pub const LIVE: Probe = Probe { name: "livez", checks: &[Check::SerializableRead], extra: &[] };
+pub const LIVE: HealthEndpoint = HealthEndpoint { name: "livez", checks: &[HealthCheck::SerializableRead], extra: &[] };
 /// Whether it can serve clients.
-pub const READY: Probe = Probe {
+pub const READY: HealthEndpoint = HealthEndpoint {
     name: "readyz",
-    checks: &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner],
-    extra: &[Check::CaughtUp],
+    checks: &[
+        HealthCheck::DataCorruption,
+        HealthCheck::SerializableRead,
+        HealthCheck::LinearizableRead,
+        HealthCheck::NonLearner,
+    ],
+    extra: &[HealthCheck::CaughtUp],
 };
 
-impl Check {
+impl HealthCheck {
     fn name(self) -> &'static str {
         match self {
             Self::DataCorruption => "data_corruption",
@@ -51,7 +56,7 @@ impl Check {
         }
     }
 
-    async fn run(self, shared: &Shared) -> Result<(), String> {
+    async fn run(self, shared: &ProxyContext) -> Result<(), String> {
         let message = |status: Status| status.message().to_owned();
         match self {
             Self::DataCorruption => match shared.config.database.as_ref().map_or(0, |read| read().damaged_regions) {
@@ -72,20 +77,20 @@ impl Check {
     }
 }
 
-impl Probe {
+impl HealthEndpoint {
     /// Runs all checks except those that `query` excludes.
-    pub async fn all(&self, shared: &Shared, query: Option<&str>) -> Response {
+    pub async fn all(&self, shared: &ProxyContext, query: Option<&str>) -> Response {
         let (lines, well) = self.run_checks(shared, query).await;
         page(&lines, well, query)
     }
 
     /// The same, but always reports success, for a probe whose failure leads to a restart.
-    pub async fn all_but_well(&self, shared: &Shared, query: Option<&str>) -> Response {
+    pub async fn all_but_well(&self, shared: &ProxyContext, query: Option<&str>) -> Response {
         let lines = if is_verbose(query) { self.run_checks(shared, query).await.0 } else { String::new() };
         page(&lines, true, query)
     }
 
-    pub async fn one(&self, shared: &Shared, name: &str, query: Option<&str>) -> Response {
+    pub async fn one(&self, shared: &ProxyContext, name: &str, query: Option<&str>) -> Response {
         let Some(check) = self.checks.iter().chain(self.extra).find(|check| check.name() == name) else {
             return no_page();
         };
@@ -94,7 +99,7 @@ impl Probe {
     }
 
     /// Runs the checks. Returns a line for each, and whether all have succeeded.
-    async fn run_checks(&self, shared: &Shared, query: Option<&str>) -> (String, bool) {
+    async fn run_checks(&self, shared: &ProxyContext, query: Option<&str>) -> (String, bool) {
         let excluded: Vec<&str> = query_values(query, "exclude").collect();
         let (mut lines, mut all_well) = (String::new(), true);
         for check in self.checks.iter().filter(|check| !excluded.contains(&check.name())) {
@@ -105,9 +110,9 @@ impl Probe {
         (lines, all_well)
     }
 
-    async fn run(&self, shared: &Shared, check: Check) -> (String, bool) {
+    async fn run(&self, shared: &ProxyContext, check: HealthCheck) -> (String, bool) {
         let (name, found) = (check.name(), Box::pin(check.run(shared)).await);
-        meters::checked(self.name, name, found.is_ok());
+        member_metrics::checked(self.name, name, found.is_ok());
         match found {
             Ok(()) => (format!("[+]{name} ok\n"), true),
             Err(why) => (format!("[-]{name} failed: {why}\n"), false),

@@ -33,22 +33,22 @@ const STUCK_SHARE: usize = 16;
 
 /// The responses of one connection that can expire.
 #[derive(Debug)]
-pub struct Expiry {
+pub struct ResponseExpiry {
     budget: MemoryBudget,
     /// A task checks them exactly while this is not empty.
-    responses: Mutex<Vec<Weak<Response>>>,
+    responses: Mutex<Vec<Weak<ExpiringResponse>>>,
     connection: Mutex<Option<AbortHandle>>,
 }
 
 /// Exists until its body and all its chunks are dropped.
-struct Response {
+struct ExpiringResponse {
     deadline: Instant,
     /// The size of its chunks that hyper holds.
     chunk_bytes: AtomicUsize,
-    state: Mutex<State>,
+    state: Mutex<ExpiryState>,
 }
 
-struct State {
+struct ExpiryState {
     /// `None` once it is dropped.
     body: Option<Body>,
     unsent: Option<UnsentResponse>,
@@ -56,11 +56,11 @@ struct State {
     unread_checks: Option<u32>,
 }
 
-struct ExpiringBody(Arc<Response>);
+struct ExpiringBody(Arc<ExpiringResponse>);
 
-struct Chunk(Bytes, Arc<Response>);
+struct ExpiringChunk(Bytes, Arc<ExpiringResponse>);
 
-impl Expiry {
+impl ResponseExpiry {
     pub fn new(budget: MemoryBudget) -> Arc<Self> {
         Arc::new(Self { budget, responses: Mutex::default(), connection: Mutex::default() })
     }
@@ -72,8 +72,8 @@ impl Expiry {
 
     /// Makes `body` expire at `deadline`. `unsent` is kept until the response is sent or dropped.
     pub fn add(self: &Arc<Self>, body: Body, unsent: Option<UnsentResponse>, deadline: Instant) -> Body {
-        let state = Mutex::new(State { body: Some(body), unsent, unread_checks: Some(0) });
-        let response = Arc::new(Response { deadline, chunk_bytes: AtomicUsize::new(0), state });
+        let state = Mutex::new(ExpiryState { body: Some(body), unsent, unread_checks: Some(0) });
+        let response = Arc::new(ExpiringResponse { deadline, chunk_bytes: AtomicUsize::new(0), state });
         let mut responses = self.responses.lock();
         if responses.is_empty() {
             tokio::spawn(Arc::clone(self).run());
@@ -98,7 +98,7 @@ impl Expiry {
     }
 
     /// Returns the responses that are left.
-    fn remove_ended(&self) -> Vec<Arc<Response>> {
+    fn remove_ended(&self) -> Vec<Arc<ExpiringResponse>> {
         let mut responses = self.responses.lock();
         let left: Vec<_> = responses.iter().filter_map(Weak::upgrade).collect();
         *responses = left.iter().map(Arc::downgrade).collect();
@@ -106,7 +106,7 @@ impl Expiry {
     }
 }
 
-impl Response {
+impl ExpiringResponse {
     /// Drops the body if it has expired. Returns the bytes that count against the connection.
     fn check(&self, now: Instant) -> usize {
         if now < self.deadline {
@@ -142,7 +142,7 @@ impl HttpBody for ExpiringBody {
         frame.map_ok(|frame| {
             frame.map_data(|data| {
                 response.chunk_bytes.fetch_add(data.len(), Ordering::Relaxed);
-                Bytes::from_owner(Chunk(data, Arc::clone(response)))
+                Bytes::from_owner(ExpiringChunk(data, Arc::clone(response)))
             })
         })
     }
@@ -159,13 +159,13 @@ impl Drop for ExpiringBody {
     }
 }
 
-impl AsRef<[u8]> for Chunk {
+impl AsRef<[u8]> for ExpiringChunk {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Drop for Chunk {
+impl Drop for ExpiringChunk {
     fn drop(&mut self) {
         self.1.chunk_bytes.fetch_sub(self.0.len(), Ordering::Relaxed);
     }
@@ -176,7 +176,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::in_flight::unsent::Unsent;
+    use crate::in_flight::unsent::UnsentTracker;
 
     const CHUNK_BYTES: usize = 2 * SMALL_BYTES;
     const CHUNKS: usize = 20;
@@ -185,7 +185,7 @@ mod tests {
     /// A connection with one response.
     fn respond() -> (MemoryBudget, AbortHandle, Body) {
         let (budget, (connection, _)) = (MemoryBudget::new(64 << 20), AbortHandle::new_pair());
-        let expiry = Expiry::new(budget.clone());
+        let expiry = ResponseExpiry::new(budget.clone());
         expiry.set_connection(connection.clone());
         let chunks = [(); CHUNKS].map(|()| Ok::<_, Status>(budget.count(vec![0_u8; CHUNK_BYTES].into())));
         let body = Body::new(axum::body::Body::from_stream(futures::stream::iter(chunks)));
@@ -222,10 +222,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_chunks_of_a_dropped_response_count_against_its_client() {
         for (limit, allows_read) in [(CHUNK_BYTES, false), (4 * CHUNK_BYTES, true)] {
-            let unsent = Unsent::new(MemoryBudget::new(limit));
+            let unsent = UnsentTracker::new(MemoryBudget::new(limit));
             let counted = unsent.add(CHUNKS * CHUNK_BYTES, false);
             let body = Body::new(axum::body::Body::from(vec![0_u8; CHUNK_BYTES]));
-            let mut body = Expiry::new(MemoryBudget::default()).add(body, Some(counted), Instant::now());
+            let mut body = ResponseExpiry::new(MemoryBudget::default()).add(body, Some(counted), Instant::now());
             let _chunk = read(&mut body).await.expect("a chunk");
             sleep(TIMEOUT).await;
             assert_eq!(unsent.allows_large_read(), allows_read);

@@ -1,9 +1,9 @@
-//! Whether a connection floods: for some time, more than a third of its calls have been refused. Pure.
+//! Whether a connection floods: for some time, more than a third of its calls have been rejected. Pure.
 //!
 //! A burst may wait as long as its deadline allows, because it ends. A flood does not, so a long queue serves no more of it than a short one.
 //! Its calls would only be nearly too late when they begin, and any hitch would waste what they have cost.
 //!
-//! But a closed loop that repeats what is refused looks like a flood, although a longer queue would hold all of it. So the queue grows again
+//! But a closed loop that repeats what is rejected looks like a flood, although a longer queue would hold all of it. So the queue grows again
 //! until a call is really too late.
 
 use std::time::Duration;
@@ -25,14 +25,14 @@ const CALM: Duration = Duration::from_millis(500);
 pub struct FloodScore {
     score: u32,
     /// The last refusal.
-    refused: Option<Instant>,
+    rejected: Option<Instant>,
     /// The last one that was not only for the sake of a short queue.
     late: Option<Instant>,
 }
 
 impl FloodScore {
     /// A call could not have been served in time.
-    pub fn note_refused(&mut self, now: Instant) {
+    pub fn note_rejected(&mut self, now: Instant) {
         self.late = Some(now);
         self.note_shed(now);
     }
@@ -40,7 +40,7 @@ impl FloodScore {
     /// A call was refused to keep the queue short.
     pub fn note_shed(&mut self, now: Instant) {
         self.score = (self.at(now) + REFUSAL).min(SCORE_MAX);
-        self.refused = Some(now);
+        self.rejected = Some(now);
     }
 
     /// A call has got its turn.
@@ -59,7 +59,7 @@ impl FloodScore {
     }
 
     fn at(&self, now: Instant) -> u32 {
-        if self.refused.is_some_and(|refused| now - refused < CALM) { self.score } else { 0 }
+        if self.rejected.is_some_and(|refused| now - refused < CALM) { self.score } else { 0 }
     }
 }
 
@@ -73,24 +73,24 @@ mod tests {
         let after = |begun_for_one| {
             let mut score = FloodScore::default();
             for _ in 0..1_000 {
-                score.note_refused(now);
+                score.note_rejected(now);
                 (0..begun_for_one).for_each(|_| score.note_begun());
             }
             score
         };
         assert_eq!([0, 1, 2, 9].map(|begun| after(begun).is_flood(now)), [true, true, false, false]);
         let mut ended = after(0);
-        ended.note_refused(now + CALM);
+        ended.note_rejected(now + CALM);
         assert!(!ended.is_flood(now + CALM));
     }
 
     #[test]
     fn the_queue_of_a_flood_grows_until_a_call_is_too_late() {
         let (now, mut score) = (Instant::now(), FloodScore::default());
-        score.note_refused(now);
+        score.note_rejected(now);
         score.note_shed(now + OVERLOAD_MEMORY * 3);
         assert_eq!([0, 1, 3, 999].map(|times| score.stretch(now + OVERLOAD_MEMORY * times)), [1, 2, 8, 1 << u16::BITS]);
-        score.note_refused(now + OVERLOAD_MEMORY * 3);
+        score.note_rejected(now + OVERLOAD_MEMORY * 3);
         assert_eq!(score.stretch(now + OVERLOAD_MEMORY * 3), 1);
     }
 }

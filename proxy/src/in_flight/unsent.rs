@@ -16,9 +16,9 @@ use tonic::body::Body;
 const STREAM_BYTES: usize = 1 << 10;
 
 #[derive(Debug)]
-pub struct Unsent {
+pub struct UnsentTracker {
     budget: MemoryBudget,
-    sums: Mutex<Sums>,
+    sums: Mutex<UnsentBytes>,
     /// The calls that wait for [`Self::allows_call`].
     pub calls: WaitQueue,
     /// The reads that wait for [`Self::allows_large_read`].
@@ -26,7 +26,7 @@ pub struct Unsent {
 }
 
 #[derive(Debug, Default)]
-struct Sums {
+struct UnsentBytes {
     /// Bytes of large reads, which can be dropped and repeated later.
     large_reads: usize,
     /// Bytes of all other responses.
@@ -37,12 +37,12 @@ struct Sums {
 
 /// Counts one response until it is dropped.
 pub struct UnsentResponse {
-    of: Arc<Unsent>,
+    of: Arc<UnsentTracker>,
     large_reads: usize,
     others: usize,
 }
 
-impl Unsent {
+impl UnsentTracker {
     pub fn new(budget: MemoryBudget) -> Arc<Self> {
         Arc::new(Self { budget, sums: Mutex::default(), calls: Arc::default(), reads: Arc::default() })
     }
@@ -68,7 +68,7 @@ impl Unsent {
     /// Counts a chunk of a RangeStream until it is dropped.
     pub fn count(self: &Arc<Self>, chunk: Bytes) -> Bytes {
         let response = Arc::new(self.add(chunk.len(), false));
-        Bytes::from_owner(Counted(chunk, response))
+        Bytes::from_owner(CountedUnsent(chunk, response))
     }
 
     /// Half of the free memory, so some is left however many connections stop reading.
@@ -76,7 +76,7 @@ impl Unsent {
         self.budget.limit().saturating_sub(self.budget.held()) / 2
     }
 
-    fn update(&self, change: impl FnOnce(&mut Sums)) {
+    fn update(&self, change: impl FnOnce(&mut UnsentBytes)) {
         let mut sums = self.sums.lock();
         change(&mut sums);
         // In steps, because all threads share the budget's counter. More than `allows_call` permits is a large response, and counted already.
@@ -105,7 +105,7 @@ impl UnsentResponse {
 
     /// Keeps counting until the last byte of `body` is dropped.
     pub fn attach(self, body: Body) -> Body {
-        Body::new(Counted(body, Arc::new(self)))
+        Body::new(CountedUnsent(body, Arc::new(self)))
     }
 }
 
@@ -116,21 +116,21 @@ impl Drop for UnsentResponse {
 }
 
 /// A response's body, or a part of its data.
-struct Counted<T>(T, Arc<UnsentResponse>);
+struct CountedUnsent<T>(T, Arc<UnsentResponse>);
 
-impl AsRef<[u8]> for Counted<Bytes> {
+impl AsRef<[u8]> for CountedUnsent<Bytes> {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl HttpBody for Counted<Body> {
+impl HttpBody for CountedUnsent<Body> {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = Pin::new(&mut self.0).poll_frame(context);
-        frame.map_ok(|frame| frame.map_data(|data| Bytes::from_owner(Counted(data, Arc::clone(&self.1)))))
+        frame.map_ok(|frame| frame.map_data(|data| Bytes::from_owner(CountedUnsent(data, Arc::clone(&self.1)))))
     }
 
     fn is_end_stream(&self) -> bool {

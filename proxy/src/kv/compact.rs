@@ -1,6 +1,6 @@
 //! Compact: placement decides for the whole cluster.
 //!
-//! After the response, every read below the revision is refused. With `physical`, the call waits until all stores that are up have dropped
+//! After the response, every read below the revision is rejected. With `physical`, the call waits until all stores that are up have dropped
 //! the history below it. As in etcd, only the client limits the time for that.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use braid_store_client::read_revision;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use crate::shared::Shared;
+use crate::context::ProxyContext;
 
 /// Maximum wait if the client sets no timeout: practically for ever.
 const PHYSICAL_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -23,15 +23,15 @@ const PHYSICAL_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// # Errors
 /// The same as etcd's.
 pub async fn compact(
-    shared: &Shared,
+    shared: &ProxyContext,
     request: CompactionRequest,
     metadata: &MetadataMap,
 ) -> Result<CompactionResponse, Status> {
     let timeouts = shared.timeouts(metadata);
     let CompactionRequest { revision, physical } = request;
-    let answer = shared.placement.compact(CompactRequest { revision }, timeouts.deadline).await;
-    let answer = answer.map_err(|error| failed(error, timeouts))?;
-    if let Some(error) = answer.error {
+    let response = shared.placement.compact(CompactRequest { revision }, timeouts.deadline).await;
+    let response = response.map_err(|error| failed(error, timeouts))?;
+    if let Some(error) = response.error {
         return Err(error.into());
     }
     shared.seen.note_compacted(revision);
@@ -40,7 +40,7 @@ pub async fn compact(
         let wait = shared.placement.await_dropped(AwaitDroppedRequest { revision }, timeouts.deadline);
         wait.await.map_err(|error| failed(error, timeouts))?;
     }
-    Ok(CompactionResponse { header: shared.header(answer.revision) })
+    Ok(CompactionResponse { header: shared.header(response.revision) })
 }
 
 fn failed(error: ClientError, timeouts: Timeouts) -> Status {

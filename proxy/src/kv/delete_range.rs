@@ -10,7 +10,7 @@ use braid_proto::validate;
 use braid_store_core::eval::EvalRequest;
 use tonic::Status;
 
-use crate::shared::Shared;
+use crate::context::ProxyContext;
 use crate::store_response::unexpected;
 use crate::transact;
 use braid_store_client::deadline::Timeouts;
@@ -22,7 +22,7 @@ use braid_store_client::regions::{CallError, RegionCall};
 /// # Errors
 /// The same as etcd's.
 pub async fn delete_range(
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyContext>,
     request: DeleteRangeRequest,
     timeouts: Timeouts,
 ) -> Result<DeleteRangeResponse, Status> {
@@ -30,7 +30,7 @@ pub async fn delete_range(
     validate::size(&request, shared.config.max_request_bytes)?;
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
-        let revision = read_revision::take(&shared.numbers, timeouts).await?.revision;
+        let revision = read_revision::take(&shared.sequencer, timeouts).await?.revision;
         let header = Some(ResponseHeader { revision, ..Default::default() });
         return Ok(DeleteRangeResponse { header, ..Default::default() });
     }
@@ -38,7 +38,7 @@ pub async fn delete_range(
     let within = |range: &KeyRange| range.contains_range(&span);
     let ask = RegionCall { anchor: &span.start, within, op: &op };
     match shared.regions.call(ask, timeouts).await {
-        Ok(region_response::Result::DeleteRange(answer)) => Ok(answer),
+        Ok(region_response::Result::DeleteRange(response)) => Ok(response),
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
         Err(CallError::Spread | CallError::TooLarge) => {

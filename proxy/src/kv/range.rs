@@ -10,7 +10,7 @@
 //! 4. Combine the parts ([`braid_proto::range`]). The header has R.
 //!
 //! If a compaction overtakes a request without an explicit revision, it starts again with a new R (rule Q5). Serializable requests are
-//! handled differently (`replicas`).
+//! handled differently (`serializable`).
 
 use std::sync::Arc;
 
@@ -29,10 +29,10 @@ use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
-use super::replicas;
-use crate::shared::Shared;
-use crate::shared::memory_wait::refuse_if_too_large;
-use crate::shared::page_counts::Counted;
+use super::serializable;
+use crate::context::ProxyContext;
+use crate::context::memory_wait::refuse_if_too_large;
+use crate::context::page_counts::CountedRanges;
 use crate::store_response::unexpected;
 use crate::user_range::user_range;
 use braid_store_client::deadline::Timeouts;
@@ -45,28 +45,32 @@ use braid_store_client::route_table::Route;
 const FANOUT: usize = 64;
 
 /// A part of a range, with the region that has it.
-type Piece = (Arc<Route>, KeyRange);
+type RoutedRange = (Arc<Route>, KeyRange);
 
 /// Handles a Range.
 ///
 /// # Errors
 /// The same as etcd's.
-pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeouts) -> Result<RangeResponse, Status> {
+pub async fn range(
+    shared: &ProxyContext,
+    mut request: RangeRequest,
+    timeouts: Timeouts,
+) -> Result<RangeResponse, Status> {
     validate::range(&request)?;
     if request.serializable {
         // Boxed, like the code below: each case needs its own space, and most requests need none of it.
-        match Box::pin(replicas::range(shared, &request, timeouts)).await {
+        match Box::pin(serializable::range(shared, &request, timeouts)).await {
             // The replicas have not reached this revision. Whether it is in the future is for the leaders to decide. Or the replicas lag so
             // far that what they could return has been compacted.
-            Err(status) if is(&status, error::FUTURE_REVISION) || overtaken(&status, request.revision) => {
+            Err(status) if is_etcd_error(&status, error::FUTURE_REVISION) || overtaken(&status, request.revision) => {
                 request.serializable = false;
             }
-            answer => return answer,
+            response => return response,
         }
     }
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
-        let bound = read_revision::take(&shared.numbers, timeouts).await?;
+        let bound = read_revision::take(&shared.sequencer, timeouts).await?;
         bound.read_at(request.revision)?;
         let header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
         return Ok(RangeResponse { header, ..Default::default() });
@@ -77,28 +81,29 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeout
         && request.range_end.is_empty()
         && request.revision <= 0
         && !shared.regions.has_local()
-        && let Some(bound) = shared.get_bounds.take(|| read_revision::request(&shared.numbers), timeouts.deadline).await
+        && let Some(bound) =
+            shared.get_bounds.take(|| read_revision::request(&shared.sequencer), timeouts.deadline).await
     {
-        match ask_one(shared, &span, request, At { read_at: bound.revision, floor: 0 }, timeouts).await {
-            Ok(answer) => return Ok(answer),
+        match read_region(shared, &span, request, ReadPoint { read_at: bound.revision, floor: 0 }, timeouts).await {
+            Ok(response) => return Ok(response),
             Err((CallError::Failed(status), _)) if !overtaken(&status, 0) => return Err(status),
             Err((_, unanswered)) => request = unanswered,
         }
     }
     if is_busy
-        && let Some(answer) = shared.regions.try_follower_read(&span, &request, timeouts)
-        && let Ok(answer) = timeout_at(timeouts.deadline, answer).await
+        && let Some(response) = shared.regions.try_follower_read(&span, &request, timeouts)
+        && let Ok(response) = timeout_at(timeouts.deadline, response).await
     {
-        match answer.result {
-            Some(region_response::Result::Range(answer)) => return Ok(answer),
+        match response.result {
+            Some(region_response::Result::Range(response)) => return Ok(response),
             Some(region_response::Result::Error(error)) if budget::is_rejection(&error.clone().into()) => {
                 return Err(error.into());
             }
             _ => {}
         }
     }
-    match ask_one(shared, &span, request, At::default(), timeouts).await {
-        Ok(answer) => Ok(answer),
+    match read_region(shared, &span, request, ReadPoint::default(), timeouts).await {
+        Ok(response) => Ok(response),
         Err((CallError::Failed(status), _)) => Err(status),
         Err((CallError::Spread | CallError::TooLarge, request)) => {
             Box::pin(at_a_bound(shared, &request, &span, timeouts)).await
@@ -107,23 +112,23 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeout
 }
 
 /// Whether `status` is this error of etcd's.
-pub(crate) fn is(status: &Status, error: EtcdStatus) -> bool {
+pub(crate) fn is_etcd_error(status: &Status, error: EtcdStatus) -> bool {
     status.code() == error.code && status.message() == error.message
 }
 
 /// Reads one snapshot of a range over several regions.
 async fn at_a_bound(
-    shared: &Shared,
+    shared: &ProxyContext,
     request: &RangeRequest,
     span: &KeyRange,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let mut attempt = 0;
     loop {
-        let bound = read_revision::take(&shared.numbers, timeouts.renewed()).await?;
+        let bound = read_revision::take(&shared.sequencer, timeouts.renewed()).await?;
         match snapshot(shared, request, span, bound, timeouts).await {
             Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, timeouts.renewed()).await?,
-            answer => return answer,
+            response => return response,
         }
     }
 }
@@ -131,7 +136,7 @@ async fn at_a_bound(
 /// Whether a compaction has overtaken a read at a bound, when the client has not named a revision.
 pub(crate) fn overtaken(status: &Status, asked: i64) -> bool {
     sabotage!(Q5, return false);
-    asked <= 0 && is(status, error::COMPACTED)
+    asked <= 0 && is_etcd_error(status, error::COMPACTED)
 }
 
 /// Pauses before a read that was [`overtaken`] starts again, and counts the attempt.
@@ -150,7 +155,7 @@ pub(crate) async fn back_off(attempt: &mut u32, timeouts: Timeouts) -> Result<()
 /// # Errors
 /// The revision is in the future or compacted, or a region did not respond in time.
 pub(crate) async fn snapshot(
-    shared: &Shared,
+    shared: &ProxyContext,
     request: &RangeRequest,
     span: &KeyRange,
     bound: ReadBound,
@@ -158,10 +163,10 @@ pub(crate) async fn snapshot(
 ) -> Result<RangeResponse, Status> {
     let read_at = bound.read_at(request.revision)?;
     let part = RangeRequest { revision: read_at, serializable: false, ..for_each_region(request) };
-    let answer = spread_out(shared, part, span.clone(), is_continued(request), timeouts).await?;
-    let mut answer = merge(request, [answer]);
-    answer.header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
-    Ok(answer)
+    let response = spread_out(shared, part, span.clone(), is_continued(request), timeouts).await?;
+    let mut response = merge(request, [response]);
+    response.header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
+    Ok(response)
 }
 
 /// Reads the first keys of `span`, limited as in `request` and at the revision in it, and moves the start of `span` past them. Returns no
@@ -170,7 +175,7 @@ pub(crate) async fn snapshot(
 /// # Errors
 /// The revision is compacted, or a region did not respond in time.
 pub(crate) async fn next_keys(
-    shared: &Shared,
+    shared: &ProxyContext,
     request: RangeRequest,
     span: &mut KeyRange,
     timeouts: Timeouts,
@@ -178,13 +183,13 @@ pub(crate) async fn next_keys(
     while !span.is_empty() {
         let route = shared.regions.find(&span.start, timeouts).await?;
         let piece = span.intersect(&route.range);
-        let answer = ask_piece(shared, piece.clone(), request.clone(), timeouts.reporting_lost_regions()).await?;
-        span.start = match answer.kvs.last() {
-            Some(last) if answer.more => KeyRange::single(user_key(&last.key)).end,
+        let response = read_piece(shared, piece.clone(), request.clone(), timeouts.reporting_lost_regions()).await?;
+        span.start = match response.kvs.last() {
+            Some(last) if response.more => KeyRange::single(user_key(&last.key)).end,
             _ => piece.end,
         };
-        if !answer.kvs.is_empty() {
-            return Ok(answer.kvs);
+        if !response.kvs.is_empty() {
+            return Ok(response.kvs);
         }
     }
     Ok(Vec::new())
@@ -198,7 +203,7 @@ pub(super) fn is_continued(request: &RangeRequest) -> bool {
 /// Asks every region of `span` for its part of `request`, which has an explicit revision, and combines the parts. If it
 /// [`is_continued`], counts at that revision are reused.
 pub(super) fn spread_out(
-    shared: &Shared,
+    shared: &ProxyContext,
     request: RangeRequest,
     span: KeyRange,
     is_continued: bool,
@@ -216,18 +221,18 @@ pub(super) fn spread_out(
         }
         let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| (piece, request.clone())).collect();
         if request.limit <= 0 && asked.len() > 1 {
-            let parts: Result<Vec<_>, _> = ask_each(shared, asked.clone(), timeouts).try_collect().await;
+            let parts: Result<Vec<_>, _> = read_parallel(shared, asked.clone(), timeouts).try_collect().await;
             return match parts {
                 Ok(parts) => Ok(merge(&request, parts)),
                 Err(status) => {
-                    Err(refuse_if_too_large(shared, status, ask_in_turn(shared, asked, timeouts), timeouts).await)
+                    Err(refuse_if_too_large(shared, status, read_sequential(shared, asked, timeouts), timeouts).await)
                 }
             };
         }
-        let mut answers = ask_each(shared, asked, timeouts);
+        let mut responses = read_parallel(shared, asked, timeouts);
         let mut parts = Vec::new();
-        while let Some(answer) = answers.try_next().await? {
-            parts.push(answer);
+        while let Some(response) = responses.try_next().await? {
+            parts.push(response);
             if parts.len() > 1 {
                 parts = vec![merge(&request, parts)];
             }
@@ -238,20 +243,20 @@ pub(super) fn spread_out(
 
 /// A limited read in key order. `count` comes from the counts; keys are only read where they are needed.
 async fn page(
-    shared: &Shared,
+    shared: &ProxyContext,
     request: &RangeRequest,
     first: &KeyRange,
-    rest: &[Piece],
+    rest: &[RoutedRange],
     is_continued: bool,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     // The first region is always asked, and notices if the revision has been compacted.
-    let keys = Box::pin(ask_piece(shared, first.clone(), request.clone(), timeouts));
+    let keys = Box::pin(read_piece(shared, first.clone(), request.clone(), timeouts));
     let (mut whole, (counted, from)) = try_join(keys, counts(shared, request, rest, is_continued, timeouts)).await?;
     whole.count += counted[from..].iter().map(|(_, count)| count).sum::<i64>();
     let behind: Vec<_> = counted[from..].iter().filter(|(_, count)| *count > 0).collect();
     if has_filters(request) {
-        return sift(shared, request, whole, &behind, timeouts).await;
+        return continue_filtered(shared, request, whole, &behind, timeouts).await;
     }
     let (mut wanted, mut missing) = (request.limit - whole.kvs.len() as i64, Vec::new());
     for (piece, count) in behind {
@@ -262,13 +267,13 @@ async fn page(
         wanted -= limit;
         missing.push((piece.clone(), RangeRequest { limit, ..request.clone() }));
     }
-    let parts: Result<Vec<RangeResponse>, _> = ask_each(shared, missing.clone(), timeouts).try_collect().await;
+    let parts: Result<Vec<RangeResponse>, _> = read_parallel(shared, missing.clone(), timeouts).try_collect().await;
     match parts {
         Ok(parts) => whole.kvs.extend(parts.into_iter().flat_map(|part| part.kvs)),
         Err(status) => {
             drop(whole);
             missing.push((first.clone(), request.clone()));
-            return Err(refuse_if_too_large(shared, status, ask_in_turn(shared, missing, timeouts), timeouts).await);
+            return Err(refuse_if_too_large(shared, status, read_sequential(shared, missing, timeouts), timeouts).await);
         }
     }
     whole.more = whole.count > request.limit;
@@ -277,8 +282,8 @@ async fn page(
 
 /// Continues a page with filters until a key beyond its limit passes. Counts do not say where that is, so each step asks twice as many
 /// pieces as the one before.
-async fn sift(
-    shared: &Shared,
+async fn continue_filtered(
+    shared: &ProxyContext,
     request: &RangeRequest,
     mut whole: RangeResponse,
     mut behind: &[&(KeyRange, i64)],
@@ -288,12 +293,12 @@ async fn sift(
     while !whole.more && !behind.is_empty() {
         let (next, rest) = behind.split_at(behind.len().min(at_once));
         let part = RangeRequest { limit: (request.limit - whole.kvs.len() as i64).max(1), ..request.clone() };
-        let mut answers =
-            ask_each(shared, next.iter().map(|(piece, _)| (piece.clone(), part.clone())).collect(), timeouts);
+        let mut responses =
+            read_parallel(shared, next.iter().map(|(piece, _)| (piece.clone(), part.clone())).collect(), timeouts);
         while !whole.more
-            && let Some(answer) = answers.try_next().await?
+            && let Some(response) = responses.try_next().await?
         {
-            whole = merge(request, [whole, RangeResponse { count: 0, ..answer }]);
+            whole = merge(request, [whole, RangeResponse { count: 0, ..response }]);
         }
         (behind, at_once) = (rest, 2 * at_once);
     }
@@ -302,23 +307,24 @@ async fn sift(
 
 /// The counts of `pieces` at the revision of `request`, and the position of the first one.
 async fn counts(
-    shared: &Shared,
+    shared: &ProxyContext,
     request: &RangeRequest,
-    pieces: &[Piece],
+    pieces: &[RoutedRange],
     is_continued: bool,
     timeouts: Timeouts,
-) -> Result<(Counted, usize), Status> {
+) -> Result<(CountedRanges, usize), Status> {
     let all = KeyRange { start: pieces[0].1.start.clone(), end: pieces[pieces.len() - 1].1.end.clone() };
     if is_continued && let Some(known) = shared.page_counts.find(request.revision, &all) {
         return Ok(known);
     }
     // Only a restore adds keys to a revision that can be read already.
-    let is_final = !shared.presence.status().alarms.contains(&UNFINISHED_RESTORE);
+    let is_final = !shared.heartbeater.status().alarms.contains(&UNFINISHED_RESTORE);
     let count = RangeRequest { count_only: true, ..request.clone() };
-    let answers = ask_each(shared, pieces.iter().map(|(_, piece)| (piece.clone(), count.clone())).collect(), timeouts);
-    let answers: Vec<RangeResponse> = answers.try_collect().await?;
-    let counted: Counted =
-        pieces.iter().zip(answers).map(|((_, piece), answer)| (piece.clone(), answer.count)).collect();
+    let responses =
+        read_parallel(shared, pieces.iter().map(|(_, piece)| (piece.clone(), count.clone())).collect(), timeouts);
+    let responses: Vec<RangeResponse> = responses.try_collect().await?;
+    let counted: CountedRanges =
+        pieces.iter().zip(responses).map(|((_, piece), response)| (piece.clone(), response.count)).collect();
     if is_final {
         shared.page_counts.keep(request.revision, Arc::clone(&counted));
     }
@@ -326,28 +332,28 @@ async fn counts(
 }
 
 /// Asks for several pieces in parallel. The responses are in the order of the pieces.
-fn ask_each(
-    shared: &Shared,
+fn read_parallel(
+    shared: &ProxyContext,
     asked: Vec<(KeyRange, RangeRequest)>,
     timeouts: Timeouts,
 ) -> BoxStream<'_, Result<RangeResponse, Status>> {
-    let ask = move |(piece, request)| ask_piece(shared, piece, request, timeouts);
+    let ask = move |(piece, request)| read_piece(shared, piece, request, timeouts);
     futures::stream::iter(asked).map(ask).buffered(FANOUT).boxed()
 }
 
 /// The same, one piece at a time.
-fn ask_in_turn(
-    shared: &Shared,
+fn read_sequential(
+    shared: &ProxyContext,
     asked: Vec<(KeyRange, RangeRequest)>,
     timeouts: Timeouts,
 ) -> BoxStream<'_, Result<RangeResponse, Status>> {
-    let ask = move |(piece, request)| ask_piece(shared, piece, request, timeouts);
+    let ask = move |(piece, request)| read_piece(shared, piece, request, timeouts);
     futures::stream::iter(asked).then(ask).boxed()
 }
 
 /// Reads a [`snapshot`] of each span, one at a time.
 pub(crate) fn snapshots_in_turn(
-    shared: &Shared,
+    shared: &ProxyContext,
     asked: Vec<(KeyRange, RangeRequest)>,
     bound: ReadBound,
     timeouts: Timeouts,
@@ -359,17 +365,17 @@ pub(crate) fn snapshots_in_turn(
 }
 
 /// Asks for one piece, which may have been split into several regions in the meantime.
-async fn ask_piece(
-    shared: &Shared,
+async fn read_piece(
+    shared: &ProxyContext,
     span: KeyRange,
     request: RangeRequest,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let (key, range_end) = user_range(&span);
-    let at = At { read_at: request.revision, floor: request.revision };
+    let at = ReadPoint { read_at: request.revision, floor: request.revision };
     let request = RangeRequest { key, range_end, ..request };
-    match ask_one(shared, &span, request, at, timeouts).await {
-        Ok(answer) => Ok(answer),
+    match read_region(shared, &span, request, at, timeouts).await {
+        Ok(response) => Ok(response),
         Err((CallError::Failed(status), _)) => Err(status),
         Err((CallError::Spread | CallError::TooLarge, request)) => {
             spread_out(shared, request, span, false, timeouts).await
@@ -379,7 +385,7 @@ async fn ask_piece(
 
 /// The state that a region is asked for.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct At {
+pub(super) struct ReadPoint {
     /// Revision of the snapshot; 0 means the newest.
     pub read_at: i64,
     /// For a serializable read: the revision that the replica's response must cover.
@@ -387,18 +393,18 @@ pub(super) struct At {
 }
 
 /// Asks one region. Returns the request if its range, `span`, is spread over several.
-pub(super) async fn ask_one(
-    shared: &Shared,
+pub(super) async fn read_region(
+    shared: &ProxyContext,
     span: &KeyRange,
     request: RangeRequest,
-    At { read_at, floor }: At,
+    ReadPoint { read_at, floor }: ReadPoint,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, (CallError, RangeRequest)> {
     let op = region_request::Op::Read(ReadRequest { range: Some(request), read_at, floor, ..ReadRequest::default() });
     let within = |range: &KeyRange| range.contains_range(span);
     let ask = RegionCall { anchor: &span.start, within, op: &op };
     let failed = match shared.regions.call(ask, timeouts).await {
-        Ok(region_response::Result::Range(answer)) => return Ok(answer),
+        Ok(region_response::Result::Range(response)) => return Ok(response),
         Ok(other) => CallError::Failed(unexpected(other)),
         Err(failed) => failed,
     };

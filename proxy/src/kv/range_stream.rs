@@ -30,9 +30,9 @@ use prost::Message;
 use tonic::Status;
 
 use super::range::{back_off, next_keys, overtaken, range, snapshot};
-use crate::in_flight::{Ticket, too_many};
-use crate::shared::Shared;
-use crate::shared::memory_wait::MemoryWait;
+use crate::context::ProxyContext;
+use crate::context::memory_wait::MemoryWait;
+use crate::in_flight::{InFlightPermit, too_many};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::{self, ReadBound};
 
@@ -49,7 +49,11 @@ type Messages = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 ///
 /// # Errors
 /// The same as etcd's before the first chunk.
-pub async fn range_stream(shared: Arc<Shared>, request: RangeRequest, timeouts: Timeouts) -> Result<Messages, Status> {
+pub async fn range_stream(
+    shared: Arc<ProxyContext>,
+    request: RangeRequest,
+    timeouts: Timeouts,
+) -> Result<Messages, Status> {
     validate::range(&request)?;
     let by_key = request.sort_target() == SortTarget::Key;
     match request.sort_order() {
@@ -65,18 +69,18 @@ pub async fn range_stream(shared: Arc<Shared>, request: RangeRequest, timeouts: 
     let ticket = shared.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
     if !by_key || request.serializable {
         let mut wait = MemoryWait::default();
-        let mut answer = loop {
+        let mut response = loop {
             match range(&shared, request.clone(), timeouts.reporting_shortage()).await {
-                Ok(answer) => break answer,
+                Ok(response) => break response,
                 Err(status) => wait.after(status, timeouts.deadline).await?,
             }
         };
-        forget_leases(&request, &mut answer.kvs);
-        return Ok(cut(RangeResponse { header: shared.complete(answer.header), ..answer }, ticket));
+        forget_leases(&request, &mut response.kvs);
+        return Ok(cut(RangeResponse { header: shared.complete_header(response.header), ..response }, ticket));
     }
     let mut attempt = 0;
     let (first, walk) = loop {
-        match Box::pin(Walk::begin(&shared, &request, timeouts.renewed())).await {
+        match Box::pin(RangeStreamCursor::begin(&shared, &request, timeouts.renewed())).await {
             Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, timeouts.renewed()).await?,
             begun => break begun?,
         }
@@ -88,7 +92,7 @@ pub async fn range_stream(shared: Arc<Shared>, request: RangeRequest, timeouts: 
 }
 
 /// Divides a complete response into chunks.
-fn cut(whole: RangeResponse, ticket: Ticket) -> Messages {
+fn cut(whole: RangeResponse, ticket: InFlightPermit) -> Messages {
     let RangeResponse { header, kvs, more, count } = whole;
     let parts = RangeResponseParts::from(RangeResponse { kvs, ..RangeResponse::default() });
     let messages = stream::unfold((parts, ticket), move |(mut parts, ticket)| async move {
@@ -100,8 +104,8 @@ fn cut(whole: RangeResponse, ticket: Ticket) -> Messages {
 }
 
 /// A stream in progress.
-struct Walk {
-    shared: Arc<Shared>,
+struct RangeStreamCursor {
+    shared: Arc<ProxyContext>,
     /// Has an explicit revision.
     request: RangeRequest,
     /// The part that has not been sent yet.
@@ -116,15 +120,15 @@ struct Walk {
     ended: bool,
 }
 
-impl Walk {
+impl RangeStreamCursor {
     /// Starts at a bound taken now. Returns the stream with its first message.
     async fn begin(
-        shared: &Arc<Shared>,
+        shared: &Arc<ProxyContext>,
         request: &RangeRequest,
         timeouts: Timeouts,
     ) -> Result<(RangeStreamResponse, Self), Status> {
         let span = KeyRange::user(&request.key, &request.range_end);
-        let bound = read_revision::take(&shared.numbers, timeouts).await?;
+        let bound = read_revision::take(&shared.sequencer, timeouts).await?;
         let request = RangeRequest { revision: bound.read_at(request.revision)?, ..request.clone() };
         let count = RangeRequest { count_only: true, ..request.clone() };
         let count = snapshot(shared, &count, &span, bound, timeouts).await?.count;
@@ -144,14 +148,14 @@ impl Walk {
         if self.ended {
             return Ok(None);
         }
-        let mut answer = if self.left > 0 { self.fetch().await? } else { RangeResponse::default() };
+        let mut response = if self.left > 0 { self.fetch().await? } else { RangeResponse::default() };
         if self.left <= 0 {
             self.ended = true;
-            answer.header = self.shared.header(self.bound.revision);
-            answer.more = !self.request.count_only && self.request.limit > 0 && self.count > self.request.limit;
-            answer.count = self.count;
+            response.header = self.shared.header(self.bound.revision);
+            response.more = !self.request.count_only && self.request.limit > 0 && self.count > self.request.limit;
+            response.count = self.count;
         }
-        Ok(Some(RangeStreamResponse { range_response: Some(answer) }))
+        Ok(Some(RangeStreamResponse { range_response: Some(response) }))
     }
 
     /// The next keys, without header, `more` and `count`.
@@ -182,10 +186,10 @@ impl Walk {
             );
             return Err(error::CORRUPT.into());
         }
-        let answer = RangeResponse { kvs, ..Default::default() };
-        self.left -= answer.kvs.len() as i64;
-        self.adapt(answer.encoded_len());
-        Ok(answer)
+        let response = RangeResponse { kvs, ..Default::default() };
+        self.left -= response.kvs.len() as i64;
+        self.adapt(response.encoded_len());
+        Ok(response)
     }
 
     /// Adjusts the number of keys so that chunks approach the maximum size of a request.

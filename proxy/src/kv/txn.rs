@@ -20,10 +20,10 @@ use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
-use super::gets;
+use super::batch_get;
 use super::range::{back_off, overtaken, snapshot, snapshots_in_turn};
-use crate::shared::Shared;
-use crate::shared::memory_wait::refuse_if_too_large;
+use crate::context::ProxyContext;
+use crate::context::memory_wait::refuse_if_too_large;
 use crate::store_response::unexpected;
 use crate::transact;
 use braid_store_client::deadline::Timeouts;
@@ -40,8 +40,8 @@ const FANOUT: usize = 16;
 /// Handles a Txn.
 ///
 /// # Errors
-/// The same as etcd's. It is also refused if transactions are nested too deeply.
-pub async fn txn(shared: &Arc<Shared>, request: TxnRequest, timeouts: Timeouts) -> Result<TxnResponse, Status> {
+/// The same as etcd's. It is also rejected if transactions are nested too deeply.
+pub async fn txn(shared: &Arc<ProxyContext>, request: TxnRequest, timeouts: Timeouts) -> Result<TxnResponse, Status> {
     validate::txn(&request, shared.config.max_txn_ops)?;
     validate::size(&request, shared.config.max_request_bytes)?;
     if !has_at_most(LEVELS_MAX, &request) {
@@ -109,10 +109,14 @@ fn reads(txn: &TxnRequest) -> Option<Vec<&RangeRequest>> {
 }
 
 /// Reads all ranges at one bound.
-async fn at_a_bound(shared: &Shared, ranges: &[&RangeRequest], timeouts: Timeouts) -> Result<TxnResponse, Status> {
+async fn at_a_bound(
+    shared: &ProxyContext,
+    ranges: &[&RangeRequest],
+    timeouts: Timeouts,
+) -> Result<TxnResponse, Status> {
     let mut attempt = 0;
     loop {
-        let bound = read_revision::take(&shared.numbers, timeouts).await?;
+        let bound = read_revision::take(&shared.sequencer, timeouts).await?;
         match read_all(shared, ranges, bound, timeouts).await {
             Err((status, asked)) if overtaken(&status, asked) => back_off(&mut attempt, timeouts).await?,
             Err((status, _)) => {
@@ -131,7 +135,7 @@ async fn at_a_bound(shared: &Shared, ranges: &[&RangeRequest], timeouts: Timeout
 
 /// Reads all ranges. An error comes with the revision that its range has named.
 async fn read_all(
-    shared: &Shared,
+    shared: &ProxyContext,
     ranges: &[&RangeRequest],
     bound: ReadBound,
     timeouts: Timeouts,
@@ -143,7 +147,8 @@ async fn read_all(
             return Err((error::COMPACTED.into(), 1));
         }
     }
-    let mut answers = gets::together(shared, ranges, bound.revision, timeouts).await.map_err(|status| (status, 0))?;
+    let mut answers =
+        batch_get::get_all(shared, ranges, bound.revision, timeouts).await.map_err(|status| (status, 0))?;
     let open = ranges.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
     let reads: Vec<_> = open.map(|(range, _)| read(shared, range, bound, timeouts)).collect();
     let read: Vec<_> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await?;
@@ -153,7 +158,7 @@ async fn read_all(
 }
 
 async fn read(
-    shared: &Shared,
+    shared: &ProxyContext,
     range: &RangeRequest,
     bound: ReadBound,
     timeouts: Timeouts,

@@ -20,8 +20,8 @@ use braid_world::world;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{anchor, ask, state};
-use crate::shared::Shared;
+use super::{call_lease_region, inline_lease_key, state};
+use crate::context::ProxyContext;
 use crate::store_response::unexpected;
 
 /// Maximum TTL in seconds, the same as etcd's.
@@ -29,7 +29,7 @@ pub const TTL_MAX: i64 = 9_000_000_000;
 
 /// How long to wait for a region before trying another one.
 const ATTEMPT: Backoff = Backoff::from_millis(1_000, 256_000);
-/// If a region keeps refusing for this long, another one is tried.
+/// If a region keeps rejecting for this long, another one is tried.
 const LEFT_AFTER: Duration = Duration::from_millis(50);
 /// Number of ids that are generated to find one in a healthy region.
 const DRAWS_MAX: usize = 256;
@@ -46,7 +46,7 @@ pub fn ttl_min() -> i64 {
 /// # Errors
 /// The same as etcd's.
 pub async fn grant(
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyContext>,
     request: LeaseGrantRequest,
     timeouts: Timeouts,
 ) -> Result<LeaseGrantResponse, Status> {
@@ -57,13 +57,13 @@ pub async fn grant(
     let mut attempt = 0;
     loop {
         let (id, within) = match request.id {
-            0 => draw(shared, attempt, timeouts),
+            0 => generate_id(shared, attempt, timeouts),
             chosen => (chosen, timeouts.reporting_lost_regions()),
         };
         let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges: Vec::new() });
-        let status = match ask(shared, id, &op, within).await {
-            Ok(region_response::Result::GrantLease(answer)) => {
-                let header = shared.header(answer.revision);
+        let status = match call_lease_region(shared, id, &op, within).await {
+            Ok(region_response::Result::GrantLease(response)) => {
+                let header = shared.header(response.revision);
                 return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
             }
             Ok(other) => unexpected(other),
@@ -79,14 +79,14 @@ pub async fn grant(
 }
 
 /// A positive id in a healthy region, if one can be found, and how long to wait for that region.
-fn draw(shared: &Arc<Shared>, attempt: u32, timeouts: Timeouts) -> (i64, Timeouts) {
+fn generate_id(shared: &Arc<ProxyContext>, attempt: u32, timeouts: Timeouts) -> (i64, Timeouts) {
     let now = Instant::now();
     let deadline = timeouts.deadline.min(now + ATTEMPT.after(attempt));
     let elsewhere = Timeouts { deadline, lost_after: Some(LEFT_AFTER), ..timeouts };
     for _ in 0..DRAWS_MAX {
         let id = random();
         // A region is also tried if nothing is known about it. Otherwise only the first ones would ever get leases.
-        let Some(route) = shared.regions.router.find_cached(&anchor(id)) else { return (id, elsewhere) };
+        let Some(route) = shared.regions.router.find_cached(&inline_lease_key(id)) else { return (id, elsewhere) };
         if !route.health.has_outage() {
             return (id, if holds_all(&route) { timeouts } else { elsewhere });
         }
@@ -107,7 +107,7 @@ fn random() -> i64 {
 
 /// Whether there is only one region for leases.
 fn holds_all(route: &Route) -> bool {
-    [1, i64::MAX].iter().all(|id| route.range.contains(&anchor(*id)))
+    [1, i64::MAX].iter().all(|id| route.range.contains(&inline_lease_key(*id)))
 }
 
 /// Whether a grant with another id may succeed: the id was in use, its region does not respond, or the outcome is unknown.

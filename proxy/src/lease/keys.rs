@@ -16,9 +16,9 @@ use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
-use super::collected::Collected;
+use super::list_charge::ListCharge;
+use crate::context::ProxyContext;
 use crate::kv::range::{back_off, next_keys, overtaken};
-use crate::shared::Shared;
 use crate::store_response::unexpected;
 use crate::user_range::user_range;
 
@@ -34,13 +34,13 @@ const KEY_BYTES: usize = 128;
 /// # Errors
 /// A region does not respond in time, or there is no memory for the keys.
 pub async fn of_lease(
-    shared: &Shared,
+    shared: &ProxyContext,
     id: i64,
     ranges: Vec<LeaseRange>,
     skipped: &[KeyRange],
     timeouts: Timeouts,
 ) -> Result<Vec<Bytes>, Status> {
-    let paid = &Collected::default();
+    let paid = &ListCharge::default();
     let asked: Vec<_> = ranges
         .into_iter()
         .map(|range| keys_in(shared, paid, id, KeyRange { start: range.start, end: range.end }, skipped, timeouts))
@@ -53,8 +53,8 @@ pub async fn of_lease(
 
 /// The keys in all regions that overlap `span`.
 fn keys_in<'a>(
-    shared: &'a Shared,
-    paid: &'a Collected,
+    shared: &'a ProxyContext,
+    paid: &'a ListCharge,
     id: i64,
     span: KeyRange,
     skipped: &'a [KeyRange],
@@ -71,8 +71,8 @@ fn keys_in<'a>(
 
 /// The keys of `piece`, which was a single region when it was looked up.
 async fn keys_of_piece(
-    shared: &Shared,
-    paid: &Collected,
+    shared: &ProxyContext,
+    paid: &ListCharge,
     id: i64,
     piece: KeyRange,
     skipped: &[KeyRange],
@@ -82,18 +82,18 @@ async fn keys_of_piece(
         return Ok(Vec::new());
     }
     match list(shared, paid, id, &piece, skipped, timeouts).await {
-        Ok(region_response::Result::AttachedKeys(answer)) if answer.keys.is_empty() && answer.count > 0 => {
+        Ok(region_response::Result::AttachedKeys(response)) if response.keys.is_empty() && response.count > 0 => {
             let mut attempt = 0;
             loop {
-                match read(shared, id, &answer, &piece, timeouts).await {
+                match read(shared, id, &response, &piece, timeouts).await {
                     Err(status) if overtaken(&status, 0) => back_off(&mut attempt, timeouts).await?,
                     keys => return keys,
                 }
             }
         }
-        Ok(region_response::Result::AttachedKeys(answer)) => {
+        Ok(region_response::Result::AttachedKeys(response)) => {
             // Other pieces of the same region are requested separately.
-            Ok(answer.keys.iter().filter(|key| piece.contains(key)).filter_map(strip_user).collect())
+            Ok(response.keys.iter().filter(|key| piece.contains(key)).filter_map(strip_user).collect())
         }
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
@@ -103,8 +103,8 @@ async fn keys_of_piece(
 
 /// The response of the region of `piece`, with the keys of all its pages.
 async fn list(
-    shared: &Shared,
-    paid: &Collected,
+    shared: &ProxyContext,
+    paid: &ListCharge,
     id: i64,
     piece: &KeyRange,
     skipped: &[KeyRange],
@@ -132,17 +132,17 @@ async fn list(
 
 /// Reads from the first to the last key of a response, limited to `piece`.
 async fn read(
-    shared: &Shared,
+    shared: &ProxyContext,
     id: i64,
-    answer: &AttachedKeysResponse,
+    response: &AttachedKeysResponse,
     piece: &KeyRange,
     timeouts: Timeouts,
 ) -> Result<Vec<Bytes>, Status> {
-    let mut end = BytesMut::with_capacity(answer.last.len() + 1);
-    end.put_slice(&answer.last);
+    let mut end = BytesMut::with_capacity(response.last.len() + 1);
+    end.put_slice(&response.last);
     end.put_u8(0);
-    let mut span = KeyRange { start: answer.first.clone(), end: end.freeze() }.intersect(piece);
-    let bound = read_revision::take(&shared.numbers, timeouts).await?;
+    let mut span = KeyRange { start: response.first.clone(), end: end.freeze() }.intersect(piece);
+    let bound = read_revision::take(&shared.sequencer, timeouts).await?;
     let mut keys = Vec::new();
     while !span.is_empty() {
         let (key, range_end) = user_range(&span);

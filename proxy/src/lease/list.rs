@@ -10,9 +10,9 @@ use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
-use super::anchor;
-use super::collected::Collected;
-use crate::shared::Shared;
+use super::inline_lease_key;
+use super::list_charge::ListCharge;
+use crate::context::ProxyContext;
 use crate::store_response::unexpected;
 
 /// Regions that are asked in parallel.
@@ -24,11 +24,11 @@ const LEASE_BYTES: usize = 96;
 ///
 /// # Errors
 /// A region does not respond in time, or there is no memory for the list.
-pub async fn list(shared: &Shared, timeouts: Timeouts) -> Result<LeaseLeasesResponse, Status> {
+pub async fn list(shared: &ProxyContext, timeouts: Timeouts) -> Result<LeaseLeasesResponse, Status> {
     // Taken first: if this fails, this proxy is cut off, and no region should be blamed.
-    let bound = read_revision::take(&shared.numbers, timeouts).await?;
-    let answers = list_in(shared, all_leases(), timeouts).await?;
-    let mut leases: Vec<ListedLease> = answers.into_iter().flat_map(|answer| answer.leases).collect();
+    let bound = read_revision::take(&shared.sequencer, timeouts).await?;
+    let responses = list_in(shared, all_leases(), timeouts).await?;
+    let mut leases: Vec<ListedLease> = responses.into_iter().flat_map(|response| response.leases).collect();
     leases.sort_unstable_by_key(|lease| (lease.left_ms, lease.id));
     let leases = leases.into_iter().map(|lease| LeaseStatus { id: lease.id }).collect();
     Ok(LeaseLeasesResponse { header: shared.header(bound.revision), leases })
@@ -36,18 +36,18 @@ pub async fn list(shared: &Shared, timeouts: Timeouts) -> Result<LeaseLeasesResp
 
 /// The responses of all regions that overlap `span`.
 pub fn list_in(
-    shared: &Shared,
+    shared: &ProxyContext,
     span: KeyRange,
     timeouts: Timeouts,
 ) -> BoxFuture<'_, Result<Vec<ListLeasesResponse>, Status>> {
     Box::pin(async move {
         let pieces = shared.regions.split_by_region(&span, timeouts).await?;
         let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| list_piece(shared, piece, timeouts)).collect();
-        let answers = futures::stream::iter(asked).buffer_unordered(FANOUT);
-        let paid = &Collected::default();
-        answers
+        let responses = futures::stream::iter(asked).buffer_unordered(FANOUT);
+        let paid = &ListCharge::default();
+        responses
             .try_fold(Vec::new(), |mut all, next| async move {
-                paid.add(shared, next.iter().map(|answer| answer.leases.len() * LEASE_BYTES).sum())?;
+                paid.add(shared, next.iter().map(|response| response.leases.len() * LEASE_BYTES).sum())?;
                 all.extend(next);
                 Ok(all)
             })
@@ -56,15 +56,19 @@ pub fn list_in(
 }
 
 /// The leases of `piece`, which was a single region when it was looked up.
-async fn list_piece(shared: &Shared, piece: KeyRange, timeouts: Timeouts) -> Result<Vec<ListLeasesResponse>, Status> {
+async fn list_piece(
+    shared: &ProxyContext,
+    piece: KeyRange,
+    timeouts: Timeouts,
+) -> Result<Vec<ListLeasesResponse>, Status> {
     let op = region_request::Op::ListLeases(ListLeasesRequest {});
     let within = |range: &KeyRange| range.contains_range(&piece);
     let ask = RegionCall { anchor: &piece.start, within, op: &op };
     match shared.regions.call(ask, timeouts).await {
-        Ok(region_response::Result::ListLeases(mut answer)) => {
+        Ok(region_response::Result::ListLeases(mut response)) => {
             // If the region has grown since, other regions return some of its leases too.
-            answer.leases.retain(|lease| piece.contains(&anchor(lease.id)));
-            Ok(vec![answer])
+            response.leases.retain(|lease| piece.contains(&inline_lease_key(lease.id)));
+            Ok(vec![response])
         }
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),

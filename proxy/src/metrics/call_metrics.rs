@@ -163,7 +163,7 @@ const METHODS: [(&str, &[&str]); 9] = [
 ];
 
 pub struct CallMetrics {
-    methods: Vec<Method>,
+    methods: Vec<MethodMetrics>,
     /// Indexes into `methods`, by path.
     paths: HashMap<String, usize>,
     /// By the index into [`VERSIONS`], and by whether the call has streams.
@@ -173,7 +173,7 @@ pub struct CallMetrics {
 }
 
 /// A call in progress. It is counted once: with its code or, if this is dropped, as cancelled.
-pub struct Call {
+pub struct MeasuredCall {
     all: Arc<CallMetrics>,
     method: usize,
     begun: Instant,
@@ -185,17 +185,17 @@ pub struct Call {
 /// The index of the method that stands for all unknown ones.
 const UNKNOWN: usize = 0;
 
-struct Method {
+struct MethodMetrics {
     service: &'static str,
     name: &'static str,
-    kind: Kind,
+    kind: StreamingKind,
     /// Its series in the last hour.
     series: Option<CallKind>,
-    /// See [`Call::rests`].
-    rests: bool,
-    /// See [`Call::is_queued`].
+    /// See [`MeasuredCall::is_mostly_idle`].
+    is_mostly_idle: bool,
+    /// See [`MeasuredCall::is_queued`].
     is_queued: bool,
-    /// See [`Call::is_load`].
+    /// See [`MeasuredCall::is_load`].
     is_load: bool,
     /// By whether the call writes, and whether it succeeded.
     requests: [[OnceLock<Option<Histogram>>; 2]; 2],
@@ -209,15 +209,15 @@ struct Method {
 impl CallMetrics {
     /// Metrics that have counted nothing yet.
     pub fn new() -> Self {
-        let mut methods = vec![Method::new("unknown", "unknown")];
+        let mut methods = vec![MethodMetrics::new("unknown", "unknown")];
         let mut paths = HashMap::new();
         for (service, names) in METHODS {
             for name in names {
                 paths.insert(format!("/{service}/{name}"), methods.len());
-                methods.push(Method::new(service, name));
+                methods.push(MethodMetrics::new(service, name));
             }
         }
-        methods.iter().filter(|method| method.is_usual()).for_each(Method::show);
+        methods.iter().filter(|method| method.is_usual()).for_each(MethodMetrics::register);
         let all = Self { methods, paths, by_client: Default::default(), recent: CallRecorder::default() };
         [false, true].into_iter().for_each(|streams| all.by_client(None, streams).increment(0));
         all
@@ -234,15 +234,21 @@ impl CallMetrics {
         self.paths.get(path).is_some_and(|index| self.methods[*index].is_queued)
     }
 
-    pub fn start(self: &Arc<Self>, path: &str, headers: &HeaderMap) -> Call {
+    pub fn start(self: &Arc<Self>, path: &str, headers: &HeaderMap) -> MeasuredCall {
         let index = self.paths.get(path).copied().unwrap_or(UNKNOWN);
         let method = &self.methods[index];
         method.started().increment(1);
-        self.by_client(headers.get(&CLIENT_VERSION), method.kind != Kind::Unary).increment(1);
-        if method.kind != Kind::BothStream {
+        self.by_client(headers.get(&CLIENT_VERSION), method.kind != StreamingKind::Unary).increment(1);
+        if method.kind != StreamingKind::BothStream {
             method.received().increment(1);
         }
-        Call { all: Arc::clone(self), method: index, begun: Instant::now(), timeout: timeout_of(headers), ended: false }
+        MeasuredCall {
+            all: Arc::clone(self),
+            method: index,
+            begun: Instant::now(),
+            timeout: timeout_of(headers),
+            ended: false,
+        }
     }
 
     fn by_client(&self, version: Option<&HeaderValue>, streams: bool) -> &Counter {
@@ -257,7 +263,7 @@ impl CallMetrics {
     }
 }
 
-impl Call {
+impl MeasuredCall {
     pub fn end(mut self, code: Code) {
         self.count(code);
     }
@@ -295,7 +301,7 @@ impl Call {
         let reason = reason(code, message).to_owned();
         let is_hasty = self.timeout.is_some_and(|timeout| timeout < CLIENT_TIMEOUT_MIN);
         let is_impatient = is_hasty || (code == Code::Cancelled && self.took() < CLIENT_TIMEOUT_MIN);
-        let is_mistake = is_mistake(code, message, is_impatient);
+        let is_mistake = is_client_error(code, message, is_impatient);
         let failure = Failure { code: code_name(code).to_owned(), reason, is_mistake, calls: 1, ..names() };
         self.all.recent.explain(series, failure);
     }
@@ -313,13 +319,13 @@ impl Call {
 
     /// Whether its response is a stream, which may end long after it has begun.
     pub fn streams(&self) -> bool {
-        self.all.methods[self.method].kind != Kind::Unary
+        self.all.methods[self.method].kind != StreamingKind::Unary
     }
 
     /// Counts the client's messages; `None` if there is only one, which is already counted.
     pub fn received(&self) -> Option<Counter> {
         let method = &self.all.methods[self.method];
-        (method.kind == Kind::BothStream).then(|| method.received().clone())
+        (method.kind == StreamingKind::BothStream).then(|| method.received().clone())
     }
 
     /// Counts the messages of a response that is a stream.
@@ -333,22 +339,22 @@ impl Call {
     }
 
     /// Whether it is idle most of the time.
-    pub fn rests(&self) -> bool {
-        self.all.methods[self.method].rests
+    pub fn is_mostly_idle(&self) -> bool {
+        self.all.methods[self.method].is_mostly_idle
     }
 
     fn count(&mut self, code: Code) {
         self.ended = true;
         let method = &self.all.methods[self.method];
         method.handled(code).increment(1);
-        if code == Code::Ok && method.kind == Kind::Unary {
+        if code == Code::Ok && method.kind == StreamingKind::Unary {
             method.sent().increment(1);
         }
         let took = self.took();
         method.handling().observe(took.as_secs_f64());
         if let Some(series) = method.series {
             let outcome = if method.is_served(code) {
-                RecordedOutcome::Served((!method.rests).then_some(took))
+                RecordedOutcome::Served((!method.is_mostly_idle).then_some(took))
             } else if code == Code::Cancelled || WATCHED.contains(&code) {
                 RecordedOutcome::Error
             } else {
@@ -359,7 +365,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for MeasuredCall {
     fn drop(&mut self) {
         if !self.ended {
             self.count(Code::Cancelled);
@@ -393,7 +399,7 @@ fn lacks_memory(code: Code, message: &str) -> bool {
 }
 
 /// Whether the client is at fault for a call that has failed. The code alone does not say so.
-fn is_mistake(code: Code, message: &str, is_impatient: bool) -> bool {
+fn is_client_error(code: Code, message: &str, is_impatient: bool) -> bool {
     match code {
         Code::Cancelled | Code::DeadlineExceeded => is_impatient,
         Code::Unavailable => is_impatient && message == error::TIMEOUT.message,
@@ -414,13 +420,13 @@ pub fn etcd_buckets() -> Vec<f64> {
 
 /// Which sides send a stream of messages instead of one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum StreamingKind {
     Unary,
     ServerStreams,
     BothStream,
 }
 
-impl Kind {
+impl StreamingKind {
     fn of(method: &str) -> Self {
         match method {
             "Watch" | "LeaseKeepAlive" => Self::BothStream,
@@ -438,9 +444,9 @@ impl Kind {
     }
 }
 
-impl Method {
+impl MethodMetrics {
     fn new(service: &'static str, name: &'static str) -> Self {
-        let (kind, rests) = (Kind::of(name), RESTING.contains(&name));
+        let (kind, rests) = (StreamingKind::of(name), RESTING.contains(&name));
         let (is_load, requests) = (USUAL.contains(&service) || name == "Authenticate", Default::default());
         let (started, received, sent, handling) = Default::default();
         let series = CallKind::of(service, name);
@@ -449,7 +455,7 @@ impl Method {
             name,
             kind,
             series,
-            rests,
+            is_mostly_idle: rests,
             is_queued: QUEUED.contains(&name),
             is_load,
             requests,
@@ -476,7 +482,7 @@ impl Method {
 
     /// Watches end by being cancelled, and so do waits for locks.
     fn is_served(&self, code: Code) -> bool {
-        code == Code::Ok || (self.rests && matches!(code, Code::Cancelled | Code::DeadlineExceeded))
+        code == Code::Ok || (self.is_mostly_idle && matches!(code, Code::Cancelled | Code::DeadlineExceeded))
     }
 
     fn is_usual(&self) -> bool {
@@ -484,7 +490,7 @@ impl Method {
     }
 
     /// Makes its counters visible before anything is counted.
-    fn show(&self) {
+    fn register(&self) {
         [self.started(), self.received(), self.sent()].into_iter().for_each(|counter| counter.increment(0));
         WATCHED.into_iter().for_each(|code| self.handled(code).increment(0));
     }

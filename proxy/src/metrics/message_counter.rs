@@ -14,12 +14,12 @@ const PREFIX_BYTES: usize = 5;
 pub struct MessageCounter<B> {
     body: B,
     counter: Counter,
-    prefixes: Prefixes,
+    prefixes: GrpcPrefixScanner,
 }
 
 impl<B> MessageCounter<B> {
     pub fn new(body: B, counter: Counter) -> Self {
-        Self { body, counter, prefixes: Prefixes::default() }
+        Self { body, counter, prefixes: GrpcPrefixScanner::default() }
     }
 }
 
@@ -52,7 +52,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for MessageCounter<B> {
 
 /// Finds the prefixes of messages in a stream of bytes.
 #[derive(Default)]
-pub struct Prefixes {
+pub struct GrpcPrefixScanner {
     prefix: [u8; PREFIX_BYTES],
     /// Bytes of `prefix` that have been read.
     read: usize,
@@ -60,7 +60,7 @@ pub struct Prefixes {
     left: usize,
 }
 
-impl Prefixes {
+impl GrpcPrefixScanner {
     /// The length of the current message, if some of it is still to come.
     pub fn incomplete(&self) -> Option<usize> {
         let [_, length @ ..] = self.prefix;
@@ -100,7 +100,7 @@ mod tests {
         let message = |length: u32| [&[0], &length.to_be_bytes()[..], &vec![1; length as usize]].concat();
         let stream = lengths.map(message).concat();
         for part in [1, 2, 5, 6, 299, stream.len()] {
-            let mut prefixes = Prefixes::default();
+            let mut prefixes = GrpcPrefixScanner::default();
             let count: u64 = stream.chunks(part).map(|data| prefixes.count(data)).sum();
             assert_eq!(count, lengths.len() as u64, "in parts of {part} bytes");
         }

@@ -5,7 +5,7 @@ use braid_proto::etcd::etcdserverpb::TxnResponse;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
 use metrics::{Counter, counter};
 
-pub struct Operations {
+pub struct OperationMetrics {
     puts: Counter,
     deletes: Counter,
     ranges: Counter,
@@ -15,7 +15,7 @@ pub struct Operations {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Count {
+pub struct OperationCount {
     pub puts: u64,
     /// Requests to delete a range.
     pub deletes: u64,
@@ -23,7 +23,7 @@ pub struct Count {
     pub ranges: u64,
 }
 
-impl Default for Operations {
+impl Default for OperationMetrics {
     fn default() -> Self {
         let operations = Self {
             puts: counter!("etcd_mvcc_put_total"),
@@ -39,11 +39,11 @@ impl Default for Operations {
     }
 }
 
-impl Operations {
+impl OperationMetrics {
     /// Adds operations that have succeeded.
-    pub fn add(&self, count: Count) {
+    pub fn add(&self, count: OperationCount) {
         let Self { puts, deletes, ranges, debugging_ranges, .. } = self;
-        let Count { puts: put, deletes: deleted, ranges: read } = count;
+        let OperationCount { puts: put, deletes: deleted, ranges: read } = count;
         // Most requests are of one kind, and an increment by 0 costs as much as any other.
         for (counter, more) in [(puts, put), (deletes, deleted), (ranges, read), (debugging_ranges, read)] {
             if more > 0 {
@@ -54,7 +54,7 @@ impl Operations {
 
     /// Adds the operations of a transaction. Like etcd, counts it as a transaction only if there are several.
     pub fn add_txn(&self, answer: &TxnResponse) {
-        let count = Count::of(answer);
+        let count = OperationCount::of(answer);
         self.add(count);
         if count.puts + count.deletes + count.ranges > 1 {
             self.txns.increment(1);
@@ -62,7 +62,7 @@ impl Operations {
     }
 }
 
-impl Count {
+impl OperationCount {
     pub const PUT: Self = Self { puts: 1, deletes: 0, ranges: 0 };
     pub const DELETE: Self = Self { puts: 0, deletes: 1, ranges: 0 };
     pub const RANGE: Self = Self { puts: 0, deletes: 0, ranges: 1 };
@@ -98,15 +98,15 @@ mod tests {
         let range = || Response::ResponseRange(Default::default());
         let inner = txn(vec![put(), Response::ResponseDeleteRange(Default::default())]);
         let outer = txn(vec![put(), range(), Response::ResponseTxn(inner)]);
-        assert_eq!(Count::of(&outer), Count { puts: 2, deletes: 1, ranges: 1 });
+        assert_eq!(OperationCount::of(&outer), OperationCount { puts: 2, deletes: 1, ranges: 1 });
 
         let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
         let page = recorder.handle();
         metrics::with_local_recorder(&recorder, || {
-            let operations = Operations::default();
+            let operations = OperationMetrics::default();
             operations.add_txn(&txn(vec![put()]));
             operations.add_txn(&outer);
-            operations.add(Count::RANGE);
+            operations.add(OperationCount::RANGE);
         });
         for line in ["put_total 3", "delete_total 1", "range_total 2", "txn_total 1"] {
             assert!(page.render().contains(&format!("\netcd_mvcc_{line}\n")), "{line}");

@@ -22,36 +22,36 @@ use bytes::{Buf, BytesMut};
 use http::uri::Authority;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::port::http2::{self, FRAME_HEAD, HEADERS, Head, PAYLOAD_MAX, PREFACE, hpack};
+use crate::port::http2::{self, FRAME_HEAD, HEADERS, Http2FrameHeader, PAYLOAD_MAX, PREFACE, hpack};
 
 /// Bytes per read while frames are examined.
 const CHUNK: usize = 8192;
 
 /// How far the examination of a connection is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum RewriteStage {
     /// At most a part of the preface has arrived.
     Preface,
     /// Waiting for the first HEADERS frame.
     Undecided,
     /// The first `:authority` was invalid.
-    Mending,
+    Rewriting,
     /// The rest is passed through.
-    Through,
+    PassThrough,
 }
 
 /// The result of examining a HEADERS frame.
-enum Verdict {
+enum RewriteOutcome {
     /// No literal `:authority`, or a valid one.
     Fine,
     /// An invalid one. This is the corrected frame.
-    Mended(Vec<u8>),
+    Rewritten(Vec<u8>),
 }
 
 /// Corrects the bytes of a connection.
 #[derive(Debug)]
 struct AuthorityRewriter {
-    stage: Stage,
+    stage: RewriteStage,
     /// Received, but not examined yet.
     pending: BytesMut,
     /// Bytes of the current frame that need no examination.
@@ -62,12 +62,12 @@ struct AuthorityRewriter {
 
 impl AuthorityRewriter {
     fn new() -> Self {
-        Self { stage: Stage::Preface, pending: BytesMut::new(), passing: 0, ready: BytesMut::new() }
+        Self { stage: RewriteStage::Preface, pending: BytesMut::new(), passing: 0, ready: BytesMut::new() }
     }
 
     /// Moves everything that can be decided from `pending` to `ready`.
     fn advance(&mut self) {
-        if self.stage == Stage::Preface {
+        if self.stage == RewriteStage::Preface {
             let seen = self.pending.len().min(PREFACE.len());
             if self.pending[..seen] != PREFACE[..seen] {
                 return self.let_through();
@@ -76,9 +76,9 @@ impl AuthorityRewriter {
                 return;
             }
             self.pass(PREFACE.len());
-            self.stage = Stage::Undecided;
+            self.stage = RewriteStage::Undecided;
         }
-        while self.stage != Stage::Through && self.step() {}
+        while self.stage != RewriteStage::PassThrough && self.step() {}
     }
 
     /// Processes one frame, or a part of one. Returns false if more bytes are needed.
@@ -89,28 +89,28 @@ impl AuthorityRewriter {
             self.passing -= now;
             return now > 0;
         }
-        let Some(head) = Head::read(&self.pending) else { return false };
+        let Some(head) = Http2FrameHeader::read(&self.pending) else { return false };
         let whole = FRAME_HEAD + head.length;
         if head.kind != HEADERS {
             self.passing = whole;
             return true;
         }
         if whole > FRAME_HEAD + PAYLOAD_MAX {
-            // The server will refuse the frame.
+            // The server will reject the frame.
             self.let_through();
             return false;
         }
         if self.pending.len() < whole {
             return false;
         }
-        match judge(&self.pending[..whole]) {
-            Verdict::Fine if self.stage == Stage::Undecided => {
+        match examine_headers(&self.pending[..whole]) {
+            RewriteOutcome::Fine if self.stage == RewriteStage::Undecided => {
                 self.let_through();
                 return false;
             }
-            Verdict::Fine => self.pass(whole),
-            Verdict::Mended(frame) => {
-                self.stage = Stage::Mending;
+            RewriteOutcome::Fine => self.pass(whole),
+            RewriteOutcome::Rewritten(frame) => {
+                self.stage = RewriteStage::Rewriting;
                 self.ready.extend_from_slice(&frame);
                 self.pending.advance(whole);
             }
@@ -124,18 +124,18 @@ impl AuthorityRewriter {
     }
 
     fn let_through(&mut self) {
-        self.stage = Stage::Through;
+        self.stage = RewriteStage::PassThrough;
         self.pass(self.pending.len());
     }
 }
 
 /// Examines a complete HEADERS frame.
-fn judge(frame: &[u8]) -> Verdict {
-    let Some(block) = http2::block(frame) else { return Verdict::Fine };
+fn examine_headers(frame: &[u8]) -> RewriteOutcome {
+    let Some(block) = http2::block(frame) else { return RewriteOutcome::Fine };
     let from = block.start;
-    let Some(literal) = hpack::authority(&frame[block]) else { return Verdict::Fine };
+    let Some(literal) = hpack::authority(&frame[block]) else { return RewriteOutcome::Fine };
     if literal.value.is_empty() || Authority::try_from(&literal.value[..]).is_ok() {
-        return Verdict::Fine;
+        return RewriteOutcome::Fine;
     }
     let value: Vec<u8> = literal.value.iter().map(|byte| if is_host(*byte) { *byte } else { b'-' }).collect();
     let mut mended = frame[..from + literal.at.start].to_vec();
@@ -143,10 +143,10 @@ fn judge(frame: &[u8]) -> Verdict {
     mended.extend_from_slice(&frame[from + literal.at.end..]);
     let payload = mended.len() - FRAME_HEAD;
     if payload > PAYLOAD_MAX {
-        return Verdict::Fine;
+        return RewriteOutcome::Fine;
     }
     mended[..3].copy_from_slice(&(payload as u32).to_be_bytes()[1..]);
-    Verdict::Mended(mended)
+    RewriteOutcome::Rewritten(mended)
 }
 
 fn is_host(byte: u8) -> bool {
@@ -155,19 +155,19 @@ fn is_host(byte: u8) -> bool {
 
 /// A connection whose requests are corrected as they arrive.
 #[derive(Debug)]
-pub struct MendAuthority<S> {
+pub struct AuthorityRewriteStream<S> {
     stream: S,
     rewriter: AuthorityRewriter,
 }
 
-impl<S> MendAuthority<S> {
+impl<S> AuthorityRewriteStream<S> {
     /// Corrects what is read from `stream`.
     pub fn new(stream: S) -> Self {
         Self { stream, rewriter: AuthorityRewriter::new() }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for MendAuthority<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriteStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         loop {
@@ -176,7 +176,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MendAuthority<S> {
                 buf.put_slice(&this.rewriter.ready.split_to(now));
                 return Poll::Ready(Ok(()));
             }
-            if this.rewriter.stage == Stage::Through {
+            if this.rewriter.stage == RewriteStage::PassThrough {
                 return Pin::new(&mut this.stream).poll_read(cx, buf);
             }
             let mut chunk = [0; CHUNK];
@@ -193,7 +193,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MendAuthority<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for MendAuthority<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityRewriteStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }

@@ -33,13 +33,13 @@ const REQUESTS_TIME_MAX: Duration = Duration::from_millis(5);
 /// It reads the clock after every so many of them.
 const REQUESTS_PER_CHECK: usize = 4;
 
-type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
+type SpawnedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Runs the futures that a connection spawns. It is passed to the connection as its executor. Futures are spawned while the connection is
 /// polled, and run as part of [`Self::run`].
 #[derive(Clone, Default)]
 pub struct ConnectionExecutor {
-    spawned: Arc<Mutex<Vec<Work>>>,
+    spawned: Arc<Mutex<Vec<SpawnedFuture>>>,
     has_caught_up: Arc<AtomicBool>,
 }
 
@@ -63,7 +63,7 @@ impl ConnectionExecutor {
     /// connections.
     pub async fn run<T>(self, turns: &Semaphore, connection: impl Future<Output = T>) -> T {
         let mut connection = pin!(connection);
-        let mut works = FuturesUnordered::<Work>::new();
+        let mut works = FuturesUnordered::<SpawnedFuture>::new();
         let mut marker = Weak::new();
         let wake_flags = Arc::new(WakeFlags::default());
         let [works_waker, connection_waker] = [WORKS, CONNECTION]
@@ -229,17 +229,17 @@ mod tests {
         for _ in 0..2_000 {
             let executor = ConnectionExecutor::default();
             let (asks, asked) = std::sync::mpsc::channel::<oneshot::Sender<()>>();
-            let answers =
+            let responses =
                 std::thread::spawn(move || asked.into_iter().for_each(|ask| ask.send(()).expect("waited for")));
             let (sender, mut receiver) = mpsc::channel(8);
             let begins = executor.clone();
             let connection = async move {
                 for _ in 0..8 {
-                    let (ask, answer) = oneshot::channel();
+                    let (ask, response) = oneshot::channel();
                     let (asks, sender) = (asks.clone(), sender.clone());
                     begins.execute(async move {
                         asks.send(ask).expect("somebody answers");
-                        answer.await.expect("answered");
+                        response.await.expect("answered");
                         sender.send(()).await.expect("heard");
                     });
                 }
@@ -249,7 +249,7 @@ mod tests {
             };
             let run = executor.run(&TURNS, connection);
             tokio::time::timeout(std::time::Duration::from_secs(30), run).await.expect("no call is lost");
-            answers.join().expect("ended");
+            responses.join().expect("ended");
         }
     }
 

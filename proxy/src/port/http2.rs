@@ -25,7 +25,7 @@ pub const PADDED: u8 = 0x8;
 pub const PRIORITY: u8 = 0x20;
 
 #[derive(Clone, Copy, Debug)]
-pub struct Head {
+pub struct Http2FrameHeader {
     /// Of its payload.
     pub length: usize,
     pub kind: u8,
@@ -33,7 +33,7 @@ pub struct Head {
     pub stream: u32,
 }
 
-impl Head {
+impl Http2FrameHeader {
     /// The head at the start of `bytes`, if it is complete.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         let &[high, middle, low, kind, flags, ref stream @ ..] = bytes.first_chunk::<FRAME_HEAD>()?;

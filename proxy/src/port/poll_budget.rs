@@ -19,12 +19,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::admission::Flow;
-use crate::shared::admit::Backlog;
+use crate::admission::FlowKey;
+use crate::context::admit::SocketBacklog;
 
 /// Bytes per poll: some 2,600 keep-alives.
 const POLL_BYTES: usize = 64 << 10;
-/// A poll may read this many times as much of calls that are refused at once.
+/// A poll may read this many times as much of calls that are rejected at once.
 const DROPPED_FACTOR: usize = 8;
 /// Size of the smallest request with its cancellation: a HEADERS frame with three fields from HTTP/2's table, and a reset.
 const CANCELLED_BYTES: usize = 9 + 3 + 9 + 4;
@@ -34,14 +34,14 @@ pub const CANCELLED_MAX: usize = 2 * POLL_BYTES / CANCELLED_BYTES;
 
 /// How far a connection is with reading.
 #[derive(Clone, Debug, Default)]
-pub struct PollBudget(Arc<Reading>);
+pub struct PollBudget(Arc<PollBudgetState>);
 
 #[derive(Debug, Default)]
-struct Reading {
+struct PollBudgetState {
     /// Bytes in the current poll.
     bytes: AtomicUsize,
     /// See [`PollBudget::count_call`].
-    calls: Mutex<Vec<((Flow, bool), usize)>>,
+    calls: Mutex<Vec<((FlowKey, bool), usize)>>,
     /// See [`PollBudget::behind_since`].
     behind: watch::Sender<Option<Instant>>,
 }
@@ -53,12 +53,12 @@ impl PollBudget {
     }
 
     /// The backlog of a call that is read now, if the connection is behind.
-    pub(crate) fn backlog(&self) -> Option<Backlog> {
-        self.behind_since().map(|since| Backlog { age: since.elapsed(), end: self.0.behind.subscribe() })
+    pub(crate) fn backlog(&self) -> Option<SocketBacklog> {
+        self.behind_since().map(|since| SocketBacklog { age: since.elapsed(), end: self.0.behind.subscribe() })
     }
 
     /// Counts a call of a flow and method, if there is `room`. That is asked once per poll, because calls reach the queue only at its end.
-    pub(crate) fn count_call(&self, key: (Flow, bool), room: impl FnOnce() -> usize) -> bool {
+    pub(crate) fn count_call(&self, key: (FlowKey, bool), room: impl FnOnce() -> usize) -> bool {
         let mut calls = self.0.calls.lock();
         let at = calls.iter().position(|(known, _)| *known == key).unwrap_or_else(|| {
             calls.push((key, room()));

@@ -2,7 +2,7 @@
 //!
 //! - To stop, it accepts no new connections, tells every connection to finish its requests (GOAWAY), waits for them up to a limit, and
 //!   closes the rest.
-//! - Connections come from [`arrivals`], after the handshake if they use TLS. The user name in the client's certificate is an extension of
+//! - Connections come from [`accept`], after the handshake if they use TLS. The user name in the client's certificate is an extension of
 //!   all its requests ([`braid_tls::CommonName`]).
 //! - Connections are files, which the stores of the process need too, so some are reserved for them ([`descriptor_limit`]).
 //! - A connection reads a limited amount per poll (`poll_budget`). Otherwise, a client that was kept waiting and has cancelled requests
@@ -21,16 +21,16 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
-use crate::config::Terms;
-use crate::port::authority::MendAuthority;
+use crate::config::ConnectionConfig;
+use crate::port::authority::AuthorityRewriteStream;
 use crate::port::connection_executor::ConnectionExecutor;
-use crate::port::front::{Front, Next};
+use crate::port::dispatch::{ClientService, UpgradeSlot};
+use crate::port::load_shed::SheddingStream;
 use crate::port::poll_budget::{PollBudget, ReadLimited};
-use crate::port::shed::Shedding;
 use crate::port::write_buffer::WriteBuffer;
-use arrivals::{Arrivals, Connection, NewConnection};
+use accept::{AcceptedStream, ClientAcceptor, NewConnection};
 
-pub mod arrivals;
+pub mod accept;
 pub mod descriptor_limit;
 
 pub use crate::port::poll_budget::CANCELLED_MAX;
@@ -54,20 +54,20 @@ pub const STRAY_FRAMES_MAX: usize = 1 << 16;
 /// Pause after failing to accept a connection, because files or memory have run out.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-impl Terms {
+impl ConnectionConfig {
     /// The settings for TCP keepalive. The kernel counts in seconds, within limits.
-    fn probes(self) -> Option<TcpKeepalive> {
-        let pause = (self.probe_wait / PROBES).clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX);
-        let every = self.probe_every?.clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX);
+    fn tcp_keepalive(self) -> Option<TcpKeepalive> {
+        let pause = (self.keepalive_timeout / PROBES).clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX);
+        let every = self.keepalive_interval?.clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX);
         Some(TcpKeepalive::new().with_time(every).with_interval(pause).with_retries(PROBES))
     }
 }
 
-/// Serves `front` to all `arrivals` until `stop` completes. Running requests then have `grace` to finish.
+/// Serves `client_service` to all `arrivals` until `stop` completes. Running requests then have `grace` to finish.
 pub async fn serve(
-    front: Front,
-    terms: Terms,
-    mut arrivals: Arrivals,
+    client_service: ClientService,
+    terms: ConnectionConfig,
+    mut arrivals: ClientAcceptor,
     stop: impl Future<Output = ()>,
     grace: Duration,
 ) {
@@ -81,16 +81,16 @@ pub async fn serve(
             // Removes ended connections. If there are none, this branch is skipped.
             Some(_) = connections.join_next() => {}
             NewConnection { from, connection } = arrivals.next() => {
-                let (front, watcher) = (front.for_client(from), graceful.watcher());
+                let (client_service, watcher) = (client_service.for_client(from), graceful.watcher());
                 match connection {
-                    Connection::Plain(stream) => {
-                        probe(&stream, terms);
-                        connections.spawn(converse(stream, front, terms, watcher));
+                    AcceptedStream::Plain(stream) => {
+                        enable_keepalive(&stream, terms);
+                        connections.spawn(serve_client(stream, client_service, terms, watcher));
                     }
-                    Connection::Secured(accepted) => {
+                    AcceptedStream::Secured(accepted) => {
                         let Accepted { stream, common_name } = *accepted;
-                        probe(stream.get_ref().0.get_ref(), terms);
-                        connections.spawn(converse(stream, front.called(common_name), terms, watcher));
+                        enable_keepalive(stream.get_ref().0.get_ref(), terms);
+                        connections.spawn(serve_client(stream, client_service.with_tls_caller(common_name), terms, watcher));
                     }
                 }
             }
@@ -105,8 +105,8 @@ pub async fn serve(
 
 /// Enables TCP keepalive for a client. HTTP/1 has no probes of its own, and its requests may wait for events as long as those of HTTP/2. If
 /// this fails, the client is served anyway; a dead one is detected at the next write.
-fn probe(stream: &Socket, terms: Terms) {
-    let (Socket::Tcp(stream), Some(probes)) = (stream, terms.probes()) else { return };
+fn enable_keepalive(stream: &Socket, terms: ConnectionConfig) {
+    let (Socket::Tcp(stream), Some(probes)) = (stream, terms.tcp_keepalive()) else { return };
     if let Err(error) = SockRef::from(stream).set_tcp_keepalive(&probes) {
         tracing::debug!(%error, "cannot enable TCP keepalive for a client");
     }
@@ -119,7 +119,7 @@ async fn refused(error: &io::Error) {
     }
 }
 
-fn builder(executor: ConnectionExecutor, terms: Terms) -> Builder<ConnectionExecutor> {
+fn builder(executor: ConnectionExecutor, terms: ConnectionConfig) -> Builder<ConnectionExecutor> {
     let mut builder = Builder::new(executor);
     builder
         .http2()
@@ -131,27 +131,30 @@ fn builder(executor: ConnectionExecutor, terms: Terms) -> Builder<ConnectionExec
         .max_header_list_size(HEADERS_BYTES_MAX)
         .max_pending_accept_reset_streams(CANCELLED_MAX)
         .max_local_error_reset_streams(STRAY_FRAMES_MAX)
-        .keep_alive_interval(terms.probe_every)
-        .keep_alive_timeout(terms.probe_wait);
+        .keep_alive_interval(terms.keepalive_interval)
+        .keep_alive_timeout(terms.keepalive_timeout);
     // Clients keep a connection for later requests, so it must not be closed while it is idle.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
     builder
 }
 
 /// Serves one connection of any kind, until it ends or `watcher` asks it to.
-pub async fn converse(
+pub async fn serve_client(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    front: Front,
-    terms: Terms,
+    client_service: ClientService,
+    terms: ConnectionConfig,
     watcher: Watcher,
 ) {
     let (executor, budget) = (ConnectionExecutor::default(), PollBudget::default());
     let builder = builder(executor.clone(), terms);
-    let (next, turns, client) = (Next::default(), front.turns(), front.client());
-    let front = front.on(&budget, next.clone());
-    let stream = MendAuthority::new(ReadLimited::new(stream, budget.clone()));
-    let stream = WriteBuffer::new(Shedding::new(stream, front.clone().on(&budget, Next::default())));
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), front);
+    let (next, turns, client) = (UpgradeSlot::default(), client_service.turns(), client_service.client());
+    let client_service = client_service.for_connection(&budget, next.clone());
+    let stream = AuthorityRewriteStream::new(ReadLimited::new(stream, budget.clone()));
+    let stream = WriteBuffer::new(SheddingStream::new(
+        stream,
+        client_service.clone().for_connection(&budget, UpgradeSlot::default()),
+    ));
+    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), client_service);
     let connection = budget.clone().run(watcher.watch(connection), || executor.take_caught_up());
     let (connection, close) = abortable(connection);
     client.expiry.set_connection(close);
@@ -176,7 +179,13 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         for seconds in [0.5, 60.0, 12.0 * 3600.0, 1e9] {
             let long = Duration::from_secs_f64(seconds);
-            let probes = Terms { probe_every: Some(long), probe_wait: long, ..Terms::default() }.probes().unwrap();
+            let probes = ConnectionConfig {
+                keepalive_interval: Some(long),
+                keepalive_timeout: long,
+                ..ConnectionConfig::default()
+            }
+            .tcp_keepalive()
+            .unwrap();
             SockRef::from(&stream).set_tcp_keepalive(&probes).unwrap_or_else(|error| panic!("{seconds} s: {error}"));
         }
     }

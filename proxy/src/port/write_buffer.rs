@@ -220,8 +220,8 @@ mod tests {
     fn what_is_written_before_a_flush_leaves_in_one_write() {
         let mut buffer = buffer(usize::MAX, false);
         assert_eq!(flush(&mut buffer), Poll::Ready(()));
-        for answer in [&b"one "[..], b"two "] {
-            assert_eq!(write(&mut buffer, answer), Poll::Ready(4));
+        for response in [&b"one "[..], b"two "] {
+            assert_eq!(write(&mut buffer, response), Poll::Ready(4));
         }
         assert!(buffer.stream.writes.is_empty());
         let mut context = Context::from_waker(Waker::noop());

@@ -18,16 +18,16 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use tonic::{Code, Request, Response, Status};
 
-use super::follow::Follow;
-use super::place::Place;
-use super::{By, Recipes, created_at, op, prefix};
-use crate::in_flight::{Ticket, too_many};
-use crate::requests::note;
+use super::local_watch::LocalWatch;
+use super::waiter::QueueWaiter;
+use super::{RecipeCaller, RecipeContext, created_at, op, prefix};
+use crate::in_flight::{InFlightPermit, too_many};
+use crate::request_recorder::annotate;
 
-pub struct ElectionService(Arc<Recipes>);
+pub struct ElectionService(Arc<RecipeContext>);
 
 impl ElectionService {
-    pub fn new(recipes: Arc<Recipes>) -> Self {
+    pub fn new(recipes: Arc<RecipeContext>) -> Self {
         Self(recipes)
     }
 }
@@ -37,12 +37,12 @@ impl Election for ElectionService {
     type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
 
     async fn campaign(&self, request: Request<CampaignRequest>) -> Result<Response<CampaignResponse>, Status> {
-        let by = &self.0.by(&request).await?;
+        let by = &self.0.identify(&request).await?;
         campaign(&self.0, request.into_inner(), by).await.map(Response::new)
     }
 
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Result<Response<ProclaimResponse>, Status> {
-        let by = &self.0.by(&request).await?;
+        let by = &self.0.identify(&request).await?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, lease, .. } = leader.ok_or_else(no_key)?;
         let lease = self.0.lease(lease, by).await?;
@@ -51,19 +51,19 @@ impl Election for ElectionService {
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
-        let by = &self.0.by(&request).await?;
+        let by = &self.0.identify(&request).await?;
         let (leader, revision) = self.0.first(&prefix(&request.get_ref().name), by).await?;
         let leader = leader.ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(Response::new(LeaderResponse { header: self.0.shared.header(revision), kv: Some(leader) }))
     }
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<Self::ObserveStream>, Status> {
-        let by = self.0.by(&request).await?;
+        let by = self.0.identify(&request).await?;
         let ticket = self.0.shared.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
-        let observer = Observer {
+        let observer = ElectionObserver {
             recipes: Arc::clone(&self.0),
             prefix: prefix(&request.get_ref().name),
-            phase: Phase::Read,
+            phase: ObserverPhase::Read,
             by,
             _ticket: ticket,
         };
@@ -71,7 +71,7 @@ impl Election for ElectionService {
             let leader = observer.next().await?;
             // Checked each time, because the last leader may have been long ago.
             let prefix = &observer.prefix;
-            _ = observer.recipes.ask(Needs::read(prefix, &prefix_end(prefix)), &observer.by).await?;
+            _ = observer.recipes.authorize(Needs::read(prefix, &prefix_end(prefix)), &observer.by).await?;
             Ok(Some((leader, observer)))
         });
         Ok(Response::new(Box::pin(leaders)))
@@ -79,13 +79,13 @@ impl Election for ElectionService {
 
     /// Succeeds even if the caller does not lead, or no longer does.
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
-        let by = &self.0.by(&request).await?;
+        let by = &self.0.identify(&request).await?;
         let LeaderKey { key, rev, .. } = request.into_inner().leader.ok_or_else(no_key)?;
         let compare = vec![created_at(&key, rev)];
         let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
         let success = vec![op(request_op::Request::RequestDeleteRange(delete))];
-        let answer = self.0.txn(TxnRequest { compare, success, failure: Vec::new() }, by).await?;
-        Ok(Response::new(ResignResponse { header: self.0.shared.complete(answer.header) }))
+        let response = self.0.txn(TxnRequest { compare, success, failure: Vec::new() }, by).await?;
+        Ok(Response::new(ResignResponse { header: self.0.shared.complete_header(response.header) }))
     }
 }
 
@@ -97,10 +97,14 @@ fn not_leader() -> Status {
     Status::unknown("election: not leader")
 }
 
-async fn campaign(recipes: &Arc<Recipes>, request: CampaignRequest, by: &By) -> Result<CampaignResponse, Status> {
-    note::write(&request.name, &Bytes::new(), request.name.len());
+async fn campaign(
+    recipes: &Arc<RecipeContext>,
+    request: CampaignRequest,
+    by: &RecipeCaller,
+) -> Result<CampaignResponse, Status> {
+    annotate::write(&request.name, &Bytes::new(), request.name.len());
     let CampaignRequest { name, lease, value } = request;
-    let (place, header) = Place::take(recipes, &name, lease, value, by).await?;
+    let (place, header) = QueueWaiter::enqueue(recipes, &name, lease, value, by).await?;
     if !place.is_first {
         let withdrawal = place.withdrawal();
         let waited = place.wait_for_turn(by).await;
@@ -111,17 +115,17 @@ async fn campaign(recipes: &Arc<Recipes>, request: CampaignRequest, by: &By) -> 
         waited?.ok_or_else(|| Status::unknown("election: session is expired"))?;
     }
     let leader = LeaderKey { name, key: place.key, rev: place.created, lease: place.lease };
-    Ok(CampaignResponse { header: recipes.shared.complete(header), leader: Some(leader) })
+    Ok(CampaignResponse { header: recipes.shared.complete_header(header), leader: Some(leader) })
 }
 
 /// Sets the value if the leadership is still valid. Returns the revision.
 async fn proclaim(
-    recipes: &Recipes,
+    recipes: &RecipeContext,
     key: &Bytes,
     created: i64,
     value: Bytes,
     lease: i64,
-    by: &By,
+    by: &RecipeCaller,
 ) -> Result<i64, Status> {
     let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
     let request = TxnRequest {
@@ -129,55 +133,55 @@ async fn proclaim(
         success: vec![op(request_op::Request::RequestPut(put))],
         failure: Vec::new(),
     };
-    let answer = recipes.txn(request, by).await?;
-    if answer.succeeded { Ok(answer.header.unwrap_or_default().revision) } else { Err(not_leader()) }
+    let response = recipes.txn(request, by).await?;
+    if response.succeeded { Ok(response.header.unwrap_or_default().revision) } else { Err(not_leader()) }
 }
 
 /// Reports every leader and every value, in order.
-struct Observer {
-    recipes: Arc<Recipes>,
+struct ElectionObserver {
+    recipes: Arc<RecipeContext>,
     prefix: Bytes,
-    phase: Phase,
-    by: By,
-    _ticket: Ticket,
+    phase: ObserverPhase,
+    by: RecipeCaller,
+    _ticket: InFlightPermit,
 }
 
-enum Phase {
+enum ObserverPhase {
     /// Reads the current leader.
     Read,
     /// There is no leader. Waits for the first candidate.
-    Vacant(Follow),
+    Vacant(LocalWatch),
     /// Follows the key of the current leader.
-    Led(Follow),
+    Led(LocalWatch),
 }
 
-impl Observer {
+impl ElectionObserver {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
             match &mut self.phase {
-                Phase::Read => {
+                ObserverPhase::Read => {
                     let (leader, revision) = self.recipes.first(&self.prefix, &self.by).await?;
                     match leader {
                         Some(leader) => return self.lead(leader, revision).await,
                         None => {
                             let end = prefix_end(&self.prefix);
                             let follow = self.recipes.follow(&self.prefix, &end, revision, &self.by);
-                            self.phase = Phase::Vacant(follow.await?);
+                            self.phase = ObserverPhase::Vacant(follow.await?);
                         }
                     }
                 }
-                Phase::Vacant(follow) => match self.recipes.unless_stopped(follow.next()).await? {
+                ObserverPhase::Vacant(follow) => match self.recipes.unless_stopped(follow.next()).await? {
                     Some((revision, event)) if event.r#type == EventType::Put as i32 => {
                         return self.lead(event.kv.unwrap_or_default(), revision).await;
                     }
                     Some(_) => {}
-                    None => self.phase = Phase::Read,
+                    None => self.phase = ObserverPhase::Read,
                 },
-                Phase::Led(follow) => match self.recipes.unless_stopped(follow.next()).await? {
+                ObserverPhase::Led(follow) => match self.recipes.unless_stopped(follow.next()).await? {
                     Some((revision, event)) if event.r#type == EventType::Put as i32 => {
                         return Ok(LeaderResponse { header: self.recipes.shared.header(revision), kv: event.kv });
                     }
-                    Some(_) | None => self.phase = Phase::Read,
+                    Some(_) | None => self.phase = ObserverPhase::Read,
                 },
             }
         }
@@ -185,7 +189,7 @@ impl Observer {
 
     async fn lead(&mut self, leader: KeyValue, revision: i64) -> Result<LeaderResponse, Status> {
         let follow = self.recipes.follow(&leader.key, b"", revision, &self.by).await?;
-        self.phase = Phase::Led(follow);
+        self.phase = ObserverPhase::Led(follow);
         Ok(LeaderResponse { header: self.recipes.shared.header(revision), kv: Some(leader) })
     }
 }

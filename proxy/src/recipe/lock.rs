@@ -9,16 +9,16 @@ use braid_proto::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, Unlo
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
-use super::place::Place;
-use super::{By, Recipes};
+use super::waiter::QueueWaiter;
+use super::{RecipeCaller, RecipeContext};
 use crate::audit;
 use crate::kv::delete_range;
-use crate::requests::note;
+use crate::request_recorder::annotate;
 
-pub struct LockService(Arc<Recipes>);
+pub struct LockService(Arc<RecipeContext>);
 
 impl LockService {
-    pub fn new(recipes: Arc<Recipes>) -> Self {
+    pub fn new(recipes: Arc<RecipeContext>) -> Self {
         Self(recipes)
     }
 }
@@ -26,36 +26,36 @@ impl LockService {
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let by = self.0.by(&request).await?;
+        let by = self.0.identify(&request).await?;
         lock(&self.0, request.into_inner(), &by).await.map(Response::new)
     }
 
     /// Deletes any key, without checking that it belongs to a lock.
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
         let timeouts = self.0.shared.timeouts(request.metadata());
-        let by = self.0.by(&request).await?;
+        let by = self.0.identify(&request).await?;
         let delete = DeleteRangeRequest { key: request.into_inner().key, ..DeleteRangeRequest::default() };
-        let _asked = self.0.ask(Needs::delete_range(&delete), &by).await?;
+        let _asked = self.0.authorize(Needs::delete_range(&delete), &by).await?;
         let _changing = self.0.shared.may_change(|| false, timeouts).await?;
         audit::write(|record| record.key("delete", &delete.key, b""));
-        let answer = delete_range::delete_range(&self.0.shared, delete, timeouts).await?;
-        audit::written(answer.header.as_ref());
-        Ok(Response::new(UnlockResponse { header: self.0.shared.complete(answer.header) }))
+        let response = delete_range::delete_range(&self.0.shared, delete, timeouts).await?;
+        audit::written(response.header.as_ref());
+        Ok(Response::new(UnlockResponse { header: self.0.shared.complete_header(response.header) }))
     }
 }
 
-async fn lock(recipes: &Arc<Recipes>, request: LockRequest, by: &By) -> Result<LockResponse, Status> {
-    note::write(&request.name, &Bytes::new(), request.name.len());
-    let (place, header) = Place::take(recipes, &request.name, request.lease, Bytes::new(), by).await?;
+async fn lock(recipes: &Arc<RecipeContext>, request: LockRequest, by: &RecipeCaller) -> Result<LockResponse, Status> {
+    annotate::write(&request.name, &Bytes::new(), request.name.len());
+    let (place, header) = QueueWaiter::enqueue(recipes, &request.name, request.lease, Bytes::new(), by).await?;
     if place.is_first {
-        return Ok(LockResponse { header: recipes.shared.complete(header), key: place.key });
+        return Ok(LockResponse { header: recipes.shared.complete_header(header), key: place.key });
     }
     let withdrawal = place.withdrawal();
     match place.wait_for_turn(by).await {
         Ok(header) => {
             withdrawal.keep();
             let header = header.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
-            Ok(LockResponse { header: recipes.shared.complete(Some(header)), key: place.key })
+            Ok(LockResponse { header: recipes.shared.complete_header(Some(header)), key: place.key })
         }
         Err(status) => {
             withdrawal.now().await;

@@ -14,14 +14,14 @@ use braid_proto::pb::{
 use braid_store_client::read_revision::{self, placement_unavailable};
 use tonic::{Code, Status, Streaming};
 
-use super::lanes::{self, Load};
-use super::{Restoring, WRITTEN, divide, internal, must_be_empty, must_be_unwritten};
+use super::region_queues::{self, RestoreBatch};
+use super::{RestoreSession, WRITTEN, internal, must_be_empty, must_be_unwritten, pre_split};
 use crate::backup::timeouts;
-use crate::shared::Shared;
+use crate::context::ProxyContext;
 
 const SOURCE_BYTES_MAX: usize = 1_024;
 
-pub async fn begin(shared: &Arc<Shared>, request: BeginRestoreRequest) -> Result<BeginRestoreResponse, Status> {
+pub async fn begin(shared: &Arc<ProxyContext>, request: BeginRestoreRequest) -> Result<BeginRestoreResponse, Status> {
     let BeginRestoreRequest { source, dry_run } = request;
     if source.len() > SOURCE_BYTES_MAX {
         return Err(Status::invalid_argument(format!(
@@ -38,13 +38,13 @@ pub async fn begin(shared: &Arc<Shared>, request: BeginRestoreRequest) -> Result
             let checkpoint = RestoreCheckpoint { source: source.clone(), progress: None, begun_epoch, begun_revision };
             unfinished(ask_placement(shared, Some(Change::Begin(checkpoint))).await?, &source)?;
             // This proxy rejects writes from now on, the others after their next heartbeats.
-            shared.presence.news().await;
+            shared.heartbeater.fresh_or_last_status().await;
         }
     }
-    Ok(BeginRestoreResponse { progress, bytes_in_flight_max: lanes::bytes_max(shared.budget().limit()) as u64 })
+    Ok(BeginRestoreResponse { progress, bytes_in_flight_max: region_queues::bytes_max(shared.budget().limit()) as u64 })
 }
 
-pub async fn load(shared: &Arc<Shared>, request: LoadRestoreRequest) -> Result<(), Status> {
+pub async fn load(shared: &Arc<ProxyContext>, request: LoadRestoreRequest) -> Result<(), Status> {
     let checkpoint = advance(shared, &request.source, request.progress).await?;
     // The request is late, or from a second command.
     if is_loaded(&checkpoint) {
@@ -53,19 +53,19 @@ pub async fn load(shared: &Arc<Shared>, request: LoadRestoreRequest) -> Result<(
     abort_if_written(shared, &checkpoint).await?;
     let part = request.part.unwrap_or_default();
     if !part.cuts.is_empty() {
-        let _restores = shared.presence.restores();
-        divide::divide(&shared.placement, &part.cuts).await;
+        let _restores = shared.heartbeater.restores();
+        pre_split::split_at_keys(&shared.placement, &part.cuts).await;
     }
-    let mut restoring = Restoring::again(shared);
-    restoring.spread(Load { txns: internal(part.txns), by_key: part.by_key, once_more: false }).await?;
-    restoring.arrive().await
+    let mut restoring = RestoreSession::again(shared);
+    restoring.spread(RestoreBatch { txns: internal(part.txns), by_key: part.by_key, once_more: false }).await?;
+    restoring.wait_for_delivery().await
 }
 
 pub async fn finish(
-    shared: &Arc<Shared>,
+    shared: &Arc<ProxyContext>,
     mut requests: Streaming<FinishRestoreRequest>,
 ) -> Result<RestoreDone, Status> {
-    let mut restoring = Restoring { is_closed: true, ..Restoring::again(shared) };
+    let mut restoring = RestoreSession { is_closed: true, ..RestoreSession::again(shared) };
     let (source, end) = loop {
         let request = requests.message().await?.ok_or_else(|| Status::aborted("braid: the backup is incomplete"))?;
         for LeaseSpan { lease, first, last } in request.spans {
@@ -89,7 +89,7 @@ pub async fn finish(
     if is_repeated && !stored.is_unfinished {
         // Only the response was lost, and clients may be using the cluster.
         return Ok(RestoreDone {
-            revision: read_revision::take(&shared.numbers, timeouts()).await?.revision,
+            revision: read_revision::take(&shared.sequencer, timeouts()).await?.revision,
             not_set: Vec::new(),
         });
     }
@@ -98,12 +98,12 @@ pub async fn finish(
         abort_if_written(shared, &checkpoint).await?;
         advance(shared, &source, Some(RestoreProgress { is_loaded: true, ..RestoreProgress::default() })).await?;
     }
-    let _restores = shared.presence.restores();
+    let _restores = shared.heartbeater.restores();
     restoring.end(end).await
 }
 
 /// Keeps an earlier restore from resuming among the keys of another source.
-pub async fn clear(shared: &Shared) -> Result<(), Status> {
+pub async fn clear(shared: &ProxyContext) -> Result<(), Status> {
     match ask_placement(shared, Some(Change::Clear(true))).await {
         // The leader is older than 0.5.0.
         Err(status) if status.code() == Code::Unimplemented => Ok(()),
@@ -112,7 +112,7 @@ pub async fn clear(shared: &Shared) -> Result<(), Status> {
 }
 
 /// Ends the restore for good if a client has written, because the next sequencer could not tell.
-async fn abort_if_written(shared: &Shared, checkpoint: &RestoreCheckpoint) -> Result<(), Status> {
+async fn abort_if_written(shared: &ProxyContext, checkpoint: &RestoreCheckpoint) -> Result<(), Status> {
     let checked = must_be_unwritten(shared, (checkpoint.begun_epoch, checkpoint.begun_revision)).await;
     // A second command may have moved the sequencer meanwhile.
     if checked.as_ref().is_err_and(|status| status.code() == Code::Aborted)
@@ -128,7 +128,7 @@ fn is_loaded(checkpoint: &RestoreCheckpoint) -> bool {
 }
 
 async fn advance(
-    shared: &Shared,
+    shared: &ProxyContext,
     source: &str,
     progress: Option<RestoreProgress>,
 ) -> Result<RestoreCheckpoint, Status> {
@@ -153,7 +153,7 @@ fn unfinished(stored: CheckpointRestoreResponse, source: &str) -> Result<Restore
     }
 }
 
-async fn ask_placement(shared: &Shared, change: Option<Change>) -> Result<CheckpointRestoreResponse, Status> {
+async fn ask_placement(shared: &ProxyContext, change: Option<Change>) -> Result<CheckpointRestoreResponse, Status> {
     let timeouts = timeouts();
     let asked = shared.placement.checkpoint_restore(CheckpointRestoreRequest { change }, timeouts.deadline).await;
     asked.map_err(|error| placement_unavailable(error, timeouts))

@@ -9,10 +9,10 @@ use braid_store_core::eval::EvalRequest;
 use braid_world::world;
 use prost::Message as _;
 
-use super::locks::Held;
-use super::plan::{Part, Plan, ReadKind, surely_writes};
-use super::{Failed, locks};
-use crate::shared::Shared;
+use super::locks::HeldTxnLocks;
+use super::plan::{ParticipantPlan, ReadKind, TxnPlan, surely_writes};
+use super::{TxnAttemptError, locks};
+use crate::context::ProxyContext;
 use crate::store_response::unexpected;
 
 /// The last agent evaluates the whole transaction while its other writes wait. These limit how long that takes.
@@ -21,17 +21,18 @@ const BYTES_MAX: usize = 256 << 10;
 
 /// Runs `request`, whose leases are attached. Continues if it has to be evaluated under locks in all regions, which it may have taken.
 pub async fn run(
-    shared: &Shared,
+    shared: &ProxyContext,
     request: &EvalRequest,
-    plan: &Plan,
-    parts: &[Part],
+    plan: &TxnPlan,
+    parts: &[ParticipantPlan],
     timeouts: Timeouts,
-) -> Result<ControlFlow<region_response::Result, Option<Held>>, Failed> {
+) -> Result<ControlFlow<region_response::Result, Option<HeldTxnLocks>>, TxnAttemptError> {
     let EvalRequest::Txn(txn) = request else { return Ok(ControlFlow::Continue(None)) };
     if parts.len() < 2 || !has_few_single_keys(plan) || txn.encoded_len() > BYTES_MAX {
         return Ok(ControlFlow::Continue(None));
     }
-    let (parts, brief) = locks::prepare(shared, parts, request.has_puts(), shared.crowd.exists(), timeouts).await?;
+    let (parts, brief) =
+        locks::prepare(shared, parts, request.has_puts(), shared.txn_concurrency.is_high(), timeouts).await?;
     let outcome = shared.last_agents.commit(&shared.regions, &shared.lock_terms, (txn, &parts), brief).await?;
     let has_committed = matches!(outcome, LastAgentOutcome::Committed(_));
     match outcome {
@@ -51,8 +52,8 @@ pub async fn run(
     }
 }
 
-fn has_few_single_keys(plan: &Plan) -> bool {
-    plan.apart.is_empty()
+fn has_few_single_keys(plan: &TxnPlan) -> bool {
+    plan.range_reads.is_empty()
         && !plan.names_revisions
         && plan.range_deletes == 0
         && plan.reads.len() <= world::limit(KEYS_MAX)

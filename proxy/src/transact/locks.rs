@@ -11,39 +11,44 @@ use braid_store_client::lost_region;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::plan::Part;
-use super::{Failed, too_large};
-use crate::kv::range::is;
-use crate::shared::Shared;
+use super::plan::ParticipantPlan;
+use super::{TxnAttemptError, too_large};
+use crate::context::ProxyContext;
+use crate::kv::range::is_etcd_error;
 use crate::store_response::unexpected;
 
 /// How long an unresponsive region may keep the locks in the other regions occupied.
 const HELD_UP: Duration = Duration::from_millis(200);
 
 /// The locks of all regions, in key order.
-pub type Held = (TxnLocks, Vec<GrantedLock>);
+pub type HeldTxnLocks = (TxnLocks, Vec<GrantedLock>);
 
 /// Locks all `parts`, which are in key order; there must be at least one. `puts` says whether the transaction may put keys.
-pub async fn take(shared: &Arc<Shared>, parts: &[Part], puts: bool, timeouts: Timeouts) -> Result<Held, Failed> {
+pub async fn take(
+    shared: &Arc<ProxyContext>,
+    parts: &[ParticipantPlan],
+    puts: bool,
+    timeouts: Timeouts,
+) -> Result<HeldTxnLocks, TxnAttemptError> {
     // A transaction on a contended key does not wait to be batched: the others that could join it are waiting for its locks.
-    let deferrable = shared.crowd.exists() && !shared.lock_terms.is_contended(parts[0].key());
+    let deferrable = shared.txn_concurrency.is_high() && !shared.lock_terms.is_contended(parts[0].key());
     let (parts, brief) = prepare(shared, parts, puts, deferrable, timeouts).await?;
     Ok(TxnLocks::take(&shared.regions, &shared.lock_terms, &parts, brief).await?)
 }
 
 /// Waits until the regions of `parts` respond. Returns the lock requests, and their timeouts.
 pub async fn prepare(
-    shared: &Shared,
-    parts: &[Part],
+    shared: &ProxyContext,
+    parts: &[ParticipantPlan],
     puts: bool,
     deferrable: bool,
     timeouts: Timeouts,
-) -> Result<(Vec<locks::RegionLockSpec>, Timeouts), Failed> {
+) -> Result<(Vec<locks::RegionLockSpec>, Timeouts), TxnAttemptError> {
     let begun = Instant::now();
     for part in parts {
         shared.regions.ready(&part.route, timeouts).await?;
     }
-    let part = |part: &Part| locks::RegionLockSpec {
+    let part = |part: &ParticipantPlan| locks::RegionLockSpec {
         region: part.route.region,
         ranges: part.ranges.clone(),
         reads: part.lock_reads(),
@@ -61,30 +66,32 @@ pub async fn prepare(
 
 /// Releases the locks of a transaction that ends without a decision. Fails if they have not existed until now: then others may have changed
 /// what was read under them.
-pub async fn end(shared: &Shared, locks: TxnLocks, timeouts: Timeouts) -> Result<(), Failed> {
+pub async fn end(shared: &ProxyContext, locks: TxnLocks, timeouts: Timeouts) -> Result<(), TxnAttemptError> {
     let stand = locks.are_held(&shared.lock_terms, timeouts).await;
     locks.start_release_all().await;
-    if stand? { Ok(()) } else { Err(Failed::Again("over")) }
+    if stand? { Ok(()) } else { Err(TxnAttemptError::Retry("over")) }
 }
 
-impl From<AcquireLocksError> for Failed {
+impl From<AcquireLocksError> for TxnAttemptError {
     fn from(why: AcquireLocksError) -> Self {
         match why {
-            AcquireLocksError::Again(reason) => Self::Again(reason),
+            AcquireLocksError::Again(reason) => Self::Retry(reason),
             AcquireLocksError::TooLarge => too_large().into(),
-            AcquireLocksError::Answer(answer) => unexpected(answer).into(),
+            AcquireLocksError::Answer(response) => unexpected(response).into(),
             // The next attempt waits for the region without holding any locks.
-            AcquireLocksError::Failed(status) if lost_region::is_lost_region(&status) => Self::Again("lost"),
+            AcquireLocksError::Failed(status) if lost_region::is_lost_region(&status) => Self::Retry("lost"),
             // Without a decision nothing happens, whether the lock was taken or not.
-            AcquireLocksError::Failed(status) if is_unknown(&status) => Self::Again("unanswered"),
+            AcquireLocksError::Failed(status) if is_unknown(&status) => Self::Retry("unanswered"),
             AcquireLocksError::Failed(status) => status.into(),
             // The leases were attached, so the region has a new leader or a new range.
-            AcquireLocksError::Unattached(_) => Self::Again("unattached"),
+            AcquireLocksError::Unattached(_) => Self::Retry("unattached"),
         }
     }
 }
 
 /// Whether nobody knows if a region has done what it was asked, because its leader was replaced or the connection broke.
 fn is_unknown(status: &Status) -> bool {
-    [error::TIMEOUT_LEADER_FAIL, error::TIMEOUT_CONNECTION_LOST].into_iter().any(|unknown| is(status, unknown))
+    [error::TIMEOUT_LEADER_FAIL, error::TIMEOUT_CONNECTION_LOST]
+        .into_iter()
+        .any(|unknown| is_etcd_error(status, unknown))
 }

@@ -16,13 +16,13 @@ use crate::user_range::user_range;
 
 /// Everything that a transaction may touch, in both branches, because only the state under the locks decides between them.
 #[derive(Debug, Default, PartialEq)]
-pub struct Plan {
+pub struct TxnPlan {
     /// Ranges to lock, in key order and without overlaps, and whether each may be written.
     pub locks: Vec<(KeyRange, bool)>,
     /// What has to be read there to decide the outcome.
     pub reads: Vec<PlannedRead>,
-    /// Ranges that are read separately ([`super::apart`]) and need no lock.
-    pub apart: Vec<KeyRange>,
+    /// Ranges that are read separately ([`super::range_reads`]) and need no lock.
+    pub range_reads: Vec<KeyRange>,
     /// Whether a range names a revision, to read at or as a filter. Only then does the evaluation depend on the current revision.
     pub names_revisions: bool,
     /// The number of range deletes. Each may visit the results of all reads.
@@ -45,7 +45,7 @@ pub enum ReadKind {
     Keys,
     /// What this compare needs. Keys with the same result may be omitted.
     Compare(Compare),
-    /// Only their number, for a [segment](super::wipe) of the ranges that the transaction may delete.
+    /// Only their number, for a [segment](super::delete_range) of the ranges that the transaction may delete.
     Count,
 }
 
@@ -80,7 +80,7 @@ impl PlannedRead {
 }
 
 #[derive(Default)]
-struct Planner {
+struct TxnPlanner {
     accesses: Vec<(KeyRange, bool)>,
     /// Keys that are named one by one: those whose values are needed, and the others.
     records: KeySet,
@@ -88,18 +88,18 @@ struct Planner {
     /// The ranges of deletes, and the union of those with `prev_kv`.
     deleted: Vec<KeyRange>,
     returned: KeySet,
-    plan: Plan,
+    plan: TxnPlan,
 }
 
-impl Plan {
+impl TxnPlan {
     pub fn of(request: &EvalRequest) -> Self {
-        let mut planner = Planner::default();
+        let mut planner = TxnPlanner::default();
         match request {
             EvalRequest::Put(put) => planner.put(put),
             EvalRequest::DeleteRange(delete) => planner.delete(&delete.key, &delete.range_end, delete.prev_kv),
             EvalRequest::Txn(txn) => planner.txn(txn),
         }
-        let Planner { accesses, mut records, keys, deleted, returned, mut plan } = planner;
+        let TxnPlanner { accesses, mut records, keys, deleted, returned, mut plan } = planner;
         plan.locks = disjoint(accesses);
         records.extend(keys.iter().filter(|key| returned.contains_range(key)).cloned());
         let keys: KeySet = keys.into_iter().filter(|key| !records.contains_range(key)).collect();
@@ -120,7 +120,7 @@ impl Plan {
     }
 }
 
-impl Planner {
+impl TxnPlanner {
     fn txn(&mut self, txn: &TxnRequest) {
         for compare in &txn.compare {
             let kind = match compare.range_end.is_empty() {
@@ -136,7 +136,7 @@ impl Planner {
             match &op.request {
                 Some(request_op::Request::RequestRange(range)) if is_separable(range) => {
                     let span = KeyRange::user(&range.key, &range.range_end);
-                    self.plan.apart.extend((!span.is_empty()).then_some(span));
+                    self.plan.range_reads.extend((!span.is_empty()).then_some(span));
                 }
                 Some(request_op::Request::RequestRange(range)) => {
                     self.touch(&range.key, b"", false, ReadKind::values_if(needs_values(range)));
@@ -212,7 +212,7 @@ fn disjoint(accesses: Vec<(KeyRange, bool)>) -> Vec<(KeyRange, bool)> {
 
 /// What to lock in one region.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct ParticipantPlan {
     /// The region.
     pub route: Arc<Route>,
     /// The ranges to lock, in key order.
@@ -224,7 +224,7 @@ pub struct Part {
     pub compares: Vec<Compare>,
 }
 
-impl Part {
+impl ParticipantPlan {
     /// The first locked key.
     pub fn key(&self) -> &bytes::Bytes {
         &self.ranges[0].start
@@ -248,8 +248,8 @@ impl Part {
 pub fn by_region(
     pieces: impl IntoIterator<Item = (Arc<Route>, KeyRange, bool)>,
     reads: &[PlannedRead],
-) -> Option<Vec<Part>> {
-    let mut parts: Vec<Part> = Vec::new();
+) -> Option<Vec<ParticipantPlan>> {
+    let mut parts: Vec<ParticipantPlan> = Vec::new();
     for (route, piece, exclusive) in pieces {
         let range = LockRange { start: piece.start, end: piece.end, exclusive };
         match parts.last_mut().filter(|part| part.route.region == route.region) {
@@ -258,11 +258,11 @@ pub fn by_region(
             Some(part) => part.ranges.push(range),
             None => {
                 let (ranges, reads) = (vec![range], Vec::new());
-                parts.push(Part { route, ranges, reads, attaches: Vec::new(), compares: Vec::new() });
+                parts.push(ParticipantPlan { route, ranges, reads, attaches: Vec::new(), compares: Vec::new() });
             }
         }
     }
-    let follows = |two: &[Part]| ends_by(&two[0].route.range, &two[1].route.range.start);
+    let follows = |two: &[ParticipantPlan]| ends_by(&two[0].route.range, &two[1].route.range.start);
     if !parts.windows(2).all(follows) {
         return None;
     }
@@ -285,13 +285,13 @@ fn ends_by(range: &KeyRange, key: &[u8]) -> bool {
 }
 
 /// The index of the part whose region contains `key`.
-pub fn part_of(parts: &[Part], key: &[u8]) -> Option<usize> {
+pub fn part_of(parts: &[ParticipantPlan], key: &[u8]) -> Option<usize> {
     let at = parts.partition_point(|part| ends_by(&part.route.range, key));
     parts.get(at).filter(|part| part.route.range.contains(key)).map(|_| at)
 }
 
 /// Adds to each part the compares in its region, if `request` changes nothing unless all of them hold.
-pub fn compare(request: &EvalRequest, parts: &mut [Part]) {
+pub fn compare(request: &EvalRequest, parts: &mut [ParticipantPlan]) {
     let EvalRequest::Txn(txn) = request else { return };
     if txn.failure.iter().any(op_writes) {
         return;
@@ -397,7 +397,7 @@ mod tests {
             success: vec![put("b"), op(request_op::Request::RequestTxn(nested))],
             failure: vec![range("r", "", 0)],
         };
-        let plan = Plan::of(&EvalRequest::Txn(txn));
+        let plan = TxnPlan::of(&EvalRequest::Txn(txn));
         let shown = |span: &KeyRange| String::from_utf8_lossy(&span.start[1..]).into_owned();
         let locks: Vec<_> = plan.locks.iter().map(|(span, writes)| (shown(span), *writes)).collect();
         let expected = [("a", false), ("b", true), ("c", false), ("m", true), ("r", false)];
@@ -411,6 +411,6 @@ mod tests {
             ("r", ReadKind::Records),
         ];
         assert_eq!(reads, expected.map(|(key, at)| (key.to_owned(), at)));
-        assert_eq!(plan.apart, [KeyRange::user(b"r", b""), KeyRange::user(b"a", b"z")]);
+        assert_eq!(plan.range_reads, [KeyRange::user(b"r", b""), KeyRange::user(b"a", b"z")]);
     }
 }

@@ -1,6 +1,6 @@
 //! Events of several revisions that are sent together, encoded once for all receivers.
 //!
-//! A thousand clients that watch the same range receive the same bytes: they share a [`Batch`], whose events are encoded as fields of a
+//! A thousand clients that watch the same range receive the same bytes: they share a [`EventBatch`], whose events are encoded as fields of a
 //! `WatchResponse`. A view that leaves something out is derived when its first client needs it. A part of a batch, one revision or several,
 //! is a reference to the same bytes.
 
@@ -18,7 +18,7 @@ const EVENTS: u32 = 11;
 
 /// Which events a watch receives, and whether they include previous values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct View {
+pub struct EventFilter {
     /// Filter NOPUT.
     pub no_put: bool,
     /// Filter NODELETE.
@@ -27,7 +27,7 @@ pub struct View {
     pub prev_kv: bool,
 }
 
-impl View {
+impl EventFilter {
     fn shows(self, event: &Event) -> bool {
         let deletion = event.r#type == EventType::Delete as i32;
         !(if deletion { self.no_delete } else { self.no_put })
@@ -41,36 +41,36 @@ impl View {
 /// All events in a range at one revision.
 #[cfg(test)]
 #[derive(Clone, Debug, PartialEq)]
-pub struct Moment {
+pub struct RevisionEvents {
     pub revision: i64,
     /// At least one, in order of sub-revision.
     pub events: Vec<Event>,
 }
 
 #[derive(Debug, Default)]
-pub struct Batch {
+pub struct EventBatch {
     /// In order. The events of one revision are a *moment*.
     revisions: Vec<i64>,
-    all: Shown,
+    all: FilteredBatch,
     /// Whether `all` includes previous values.
     prev_kv: bool,
-    views: [OnceLock<Shown>; 8],
+    views: [OnceLock<FilteredBatch>; 8],
 }
 
 /// A batch, encoded for one view.
 #[derive(Clone, Debug, Default)]
-struct Shown {
+struct FilteredBatch {
     bytes: Bytes,
     /// The end of each moment, as a position in the bytes and as a number of events.
     ends: Vec<(usize, usize)>,
 }
 
-impl Batch {
+impl EventBatch {
     /// A batch of `encoded` events. `ends` has the end of each of the `revisions`, in bytes and in events.
     pub fn from_encoded(revisions: Vec<i64>, encoded: Vec<u8>, ends: Vec<(usize, usize)>, prev_kv: bool) -> Self {
         Self {
             revisions,
-            all: Shown { bytes: encoded.into_boxed_slice().into(), ends },
+            all: FilteredBatch { bytes: encoded.into_boxed_slice().into(), ends },
             prev_kv,
             views: Default::default(),
         }
@@ -104,32 +104,32 @@ impl Batch {
         self.revisions.partition_point(|other| *other < revision)
     }
 
-    pub fn encoded(&self, view: View, moments: Range<usize>) -> Encoded {
+    pub fn encoded(&self, view: EventFilter, moments: Range<usize>) -> EncodedWatchEvents {
         let shown = self.shown(view);
         let ((from, before), (to, all)) = (shown.start(moments.start), shown.start(moments.end));
-        Encoded { bytes: shown.bytes.slice(from..to), events: all - before }
+        EncodedWatchEvents { bytes: shown.bytes.slice(from..to), events: all - before }
     }
 
     /// The number of moments from `from` on that fit into `bytes_max` in `view`; at least one.
-    pub fn fitting(&self, view: View, from: usize, bytes_max: usize) -> usize {
+    pub fn fitting(&self, view: EventFilter, from: usize, bytes_max: usize) -> usize {
         let shown = self.shown(view);
         let limit = shown.start(from).0.saturating_add(bytes_max);
         shown.ends[from..].partition_point(|(end, _)| *end <= limit).max(1)
     }
 
     /// Encodes the events for `view`, unless that has happened. They are counted in `budget` until no response has a part of them.
-    pub fn prepare(&self, view: View, budget: &MemoryBudget) {
+    pub fn prepare(&self, view: EventFilter, budget: &MemoryBudget) {
         self.views[view.index()].get_or_init(|| {
-            let Shown { bytes, ends } = self.show(view);
-            Shown { bytes: budget.count(bytes), ends }
+            let FilteredBatch { bytes, ends } = self.show(view);
+            FilteredBatch { bytes: budget.count(bytes), ends }
         });
     }
 
-    fn shown(&self, view: View) -> &Shown {
+    fn shown(&self, view: EventFilter) -> &FilteredBatch {
         self.views[view.index()].get_or_init(|| self.show(view))
     }
 
-    fn show(&self, view: View) -> Shown {
+    fn show(&self, view: EventFilter) -> FilteredBatch {
         if !view.no_put && !view.no_delete && (view.prev_kv || !self.prev_kv) {
             return self.all.clone();
         }
@@ -142,11 +142,11 @@ impl Batch {
             }
             ends.push((bytes.len(), count));
         }
-        Shown { bytes: bytes.into_boxed_slice().into(), ends }
+        FilteredBatch { bytes: bytes.into_boxed_slice().into(), ends }
     }
 }
 
-impl Shown {
+impl FilteredBatch {
     fn start(&self, index: usize) -> (usize, usize) {
         index.checked_sub(1).map_or((0, 0), |before| self.ends[before])
     }
@@ -169,20 +169,20 @@ pub(super) fn decode(fields: &mut impl Buf) -> Event {
 
 /// Encoded events, each as a field of a `WatchResponse`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Encoded {
+pub struct EncodedWatchEvents {
     /// The fields.
     pub bytes: Bytes,
     pub events: usize,
 }
 
-impl Encoded {
+impl EncodedWatchEvents {
     pub fn pop(&mut self) -> Option<Event> {
         self.events = self.events.checked_sub(1)?;
         Some(decode(&mut self.bytes))
     }
 
     /// Removes the first events: as many as fit into `bytes_max`, and at least one.
-    pub fn split_first(&mut self, bytes_max: usize) -> Encoded {
+    pub fn split_first(&mut self, bytes_max: usize) -> EncodedWatchEvents {
         let (mut end, mut events) = (0, 0);
         while events < self.events {
             let next = end + field_len(&self.bytes[end..]);
@@ -192,7 +192,7 @@ impl Encoded {
             (end, events) = (next, events + 1);
         }
         self.events -= events;
-        Encoded { bytes: self.bytes.split_to(end), events }
+        EncodedWatchEvents { bytes: self.bytes.split_to(end), events }
     }
 }
 
@@ -218,11 +218,11 @@ mod tests {
     use braid_proto::etcd::etcdserverpb::WatchResponse;
     use braid_proto::etcd::mvccpb::KeyValue;
 
-    impl Batch {
+    impl EventBatch {
         /// A batch of these moments, which are in revision order.
-        pub fn new(moments: Vec<Moment>) -> Self {
+        pub fn new(moments: Vec<RevisionEvents>) -> Self {
             let (mut revisions, mut encoded, mut ends, mut count) = (Vec::new(), Vec::new(), Vec::new(), 0);
-            for Moment { revision, events } in moments {
+            for RevisionEvents { revision, events } in moments {
                 events.iter().for_each(|event| encode(event, true, &mut encoded));
                 count += events.len();
                 revisions.push(revision);
@@ -232,9 +232,10 @@ mod tests {
         }
 
         /// Its moments, decoded.
-        pub fn moments(&self) -> Vec<Moment> {
-            let events = |at| decoded(&self.encoded(View { prev_kv: true, ..View::default() }, at..at + 1));
-            (0..self.len()).map(|at| Moment { revision: self.revision(at), events: events(at) }).collect()
+        pub fn moments(&self) -> Vec<RevisionEvents> {
+            let events =
+                |at| decoded(&self.encoded(EventFilter { prev_kv: true, ..EventFilter::default() }, at..at + 1));
+            (0..self.len()).map(|at| RevisionEvents { revision: self.revision(at), events: events(at) }).collect()
         }
     }
 
@@ -245,11 +246,14 @@ mod tests {
         vec![put, delete]
     }
 
-    fn batch() -> Batch {
-        Batch::new(vec![Moment { revision: 7, events: events() }, Moment { revision: 9, events: events() }])
+    fn batch() -> EventBatch {
+        EventBatch::new(vec![
+            RevisionEvents { revision: 7, events: events() },
+            RevisionEvents { revision: 9, events: events() },
+        ])
     }
 
-    fn decoded(encoded: &Encoded) -> Vec<Event> {
+    fn decoded(encoded: &EncodedWatchEvents) -> Vec<Event> {
         let events = WatchResponse::decode(encoded.bytes.clone()).expect("a response").events;
         assert_eq!(events.len(), encoded.events);
         events
@@ -258,25 +262,25 @@ mod tests {
     #[test]
     fn a_view_shows_what_its_filters_leave() {
         let (batch, events) = (batch(), events());
-        let all = View { prev_kv: true, ..Default::default() };
+        let all = EventFilter { prev_kv: true, ..Default::default() };
         assert_eq!(decoded(&batch.encoded(all, 0..1)), events);
         assert_eq!(decoded(&batch.encoded(all, 0..2)), [events.clone(), events.clone()].concat());
-        let bare = decoded(&batch.encoded(View::default(), 1..2));
+        let bare = decoded(&batch.encoded(EventFilter::default(), 1..2));
         assert_eq!(bare[0].kv, events[0].kv);
         assert_eq!(bare[0].prev_kv, None);
         assert_eq!(bare[1], events[1]);
-        assert_eq!(decoded(&batch.encoded(View { no_put: true, ..all }, 0..1)), events[1..]);
-        assert_eq!(decoded(&batch.encoded(View { no_delete: true, ..all }, 1..2)), events[..1]);
-        let nothing = View { no_put: true, no_delete: true, ..all };
-        assert_eq!(batch.encoded(nothing, 0..2), Encoded::default());
+        assert_eq!(decoded(&batch.encoded(EventFilter { no_put: true, ..all }, 0..1)), events[1..]);
+        assert_eq!(decoded(&batch.encoded(EventFilter { no_delete: true, ..all }, 1..2)), events[..1]);
+        let nothing = EventFilter { no_put: true, no_delete: true, ..all };
+        assert_eq!(batch.encoded(nothing, 0..2), EncodedWatchEvents::default());
     }
 
     #[test]
     fn events_are_encoded_once_for_all_who_hear_them() {
         let batch = batch();
-        let first = batch.encoded(View::default(), 0..1);
-        let second = batch.encoded(View::default(), 1..2);
-        let both = batch.encoded(View::default(), 0..2);
+        let first = batch.encoded(EventFilter::default(), 0..1);
+        let second = batch.encoded(EventFilter::default(), 1..2);
+        let both = batch.encoded(EventFilter::default(), 0..2);
         assert_eq!(first.bytes.as_ptr(), both.bytes.as_ptr());
         assert_eq!(second.bytes.as_ptr(), both.bytes[first.bytes.len()..].as_ptr());
     }
@@ -284,8 +288,8 @@ mod tests {
     #[test]
     fn a_run_ends_where_the_next_moment_does_not_fit() {
         let batch = batch();
-        let one = batch.encoded(View::default(), 0..1).bytes.len();
-        let fitting = |from, bytes| batch.fitting(View::default(), from, bytes);
+        let one = batch.encoded(EventFilter::default(), 0..1).bytes.len();
+        let fitting = |from, bytes| batch.fitting(EventFilter::default(), from, bytes);
         assert_eq!([fitting(0, 0), fitting(0, one), fitting(0, 2 * one - 1)], [1, 1, 1]);
         assert_eq!([fitting(0, 2 * one), fitting(0, usize::MAX), fitting(1, usize::MAX)], [2, 2, 1]);
     }
@@ -294,13 +298,13 @@ mod tests {
     fn moments_are_found_by_their_revision() {
         let batch = batch();
         assert_eq!([7, 8, 9, 10].map(|revision| batch.position(revision)), [0, 1, 1, 2]);
-        assert_eq!((batch.last(), Batch::default().last()), (9, 0));
+        assert_eq!((batch.last(), EventBatch::default().last()), (9, 0));
     }
 
     #[test]
     fn events_are_cut_between_each_other_only() {
         let batch = batch();
-        let whole = batch.encoded(View::default(), 0..1);
+        let whole = batch.encoded(EventFilter::default(), 0..1);
         let mut rest = whole.clone();
         let first = rest.split_first(1);
         assert_eq!((first.events, rest.events), (1, 1));
@@ -308,6 +312,6 @@ mod tests {
         assert_eq!(decoded(&first).len(), 1);
         let mut all = whole.clone();
         assert_eq!(all.split_first(whole.bytes.len()), whole);
-        assert_eq!(all, Encoded::default());
+        assert_eq!(all, EncodedWatchEvents::default());
     }
 }

@@ -7,7 +7,7 @@
 //!  placer ──────────┘     effects            └─► placer: routes, lessons, pauses ────┘
 //! ```
 //!
-//! Receivers are called while the lock is held, so [`Receiver::take`] must not call the hub, nor wait for code that does. The hub's methods
+//! Receivers are called while the lock is held, so [`EventReceiver::take`] must not call the hub, nor wait for code that does. The hub's methods
 //! never call receivers on the caller's thread, so callers may hold locks that `take` does not need.
 
 use std::collections::VecDeque;
@@ -33,9 +33,9 @@ use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::merge::{Counts, Effect, Limits, Merge, Tile, Trouble};
-use super::upstream::{self, Link, Listener, Way};
-use super::{HeldBack, Receiver, Source, SubscriptionId, Wanted};
+use super::merge::{EventMerger, MergerCounts, MergerEffect, MergerLimits, PieceRoute, RelocateReason};
+use super::upstream::{self, FeedListener, UpstreamRoute, UpstreamState};
+use super::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec, WatchDelay};
 
 /// Pieces that are placed in parallel; the others wait in a queue. After the loss of a store, most only need a lookup in the route table.
 const PLACING_MAX: usize = 1_024;
@@ -49,40 +49,40 @@ const PROBE: Duration = Duration::from_millis(250);
 const PART: Duration = Duration::from_millis(5);
 
 /// Provides the events for the watches of one [shard](super::shards).
-pub struct Hub {
+pub struct WatchHub {
     /// For the tasks that it starts.
-    this: Weak<Hub>,
+    this: Weak<WatchHub>,
     regions: Arc<RegionClient>,
-    numbers: Arc<RevisionClient>,
+    sequencer: Arc<RevisionClient>,
     cluster_id: ClusterId,
-    state: Mutex<State>,
+    state: Mutex<WatchHubState>,
     /// Its size is limited by what exists: each piece is in it at most once under its current id, and each subscription once for each time
     /// when its receiver was full.
     jobs: mpsc::UnboundedSender<PlacerJob>,
     stop: watch::Sender<bool>,
-    gauges: Gauges,
+    gauges: HubGauges,
     begun: Instant,
 }
 
-struct State {
-    merge: Merge,
+struct WatchHubState {
+    merge: EventMerger,
     /// For the events in it.
     charge: MemoryCharge,
     /// This hub's part of the gauges.
-    reported: Counts,
+    reported: MergerCounts,
     /// Whether a task is delivering delayed events.
     hands_over: bool,
-    links: FxHashMap<StoreId, Link>,
+    links: FxHashMap<StoreId, UpstreamState>,
     pauses: FxHashMap<StoreId, ReconnectBackoff>,
     waiters: FxHashMap<SubscriptionId, Vec<(i64, oneshot::Sender<()>)>>,
 }
 
 enum PlacerJob {
-    Place { piece: u64, range: KeyRange, attempt: u32, trouble: Trouble },
+    Place { piece: u64, range: KeyRange, attempt: u32, trouble: RelocateReason },
     Resume(SubscriptionId),
 }
 
-struct Gauges {
+struct HubGauges {
     groups: metrics::Gauge,
     /// By braid's name and by etcd's, like the next one.
     watches: [metrics::Gauge; 2],
@@ -90,9 +90,9 @@ struct Gauges {
     refollows: metrics::Counter,
 }
 
-impl Gauges {
+impl HubGauges {
     /// Adds the difference, because all hubs of a proxy share the gauges.
-    fn change(&self, before: Counts, now: Counts) {
+    fn change(&self, before: MergerCounts, now: MergerCounts) {
         let add = |gauge: &metrics::Gauge, before: usize, now: usize| {
             if before != now {
                 gauge.increment(now as f64 - before as f64);
@@ -107,25 +107,25 @@ impl Gauges {
     }
 }
 
-impl Hub {
+impl WatchHub {
     /// Starts a hub that follows nothing. Must be called inside a tokio runtime.
     pub fn start(
         regions: Arc<RegionClient>,
         numbers: Arc<RevisionClient>,
         cluster_id: ClusterId,
-        limits: Limits,
+        limits: MergerLimits,
     ) -> Arc<Self> {
         let (jobs, line) = mpsc::unbounded_channel();
-        let state = State {
-            merge: Merge::new(limits),
+        let state = WatchHubState {
+            merge: EventMerger::new(limits),
             charge: MemoryCharge::default(),
-            reported: Counts::default(),
+            reported: MergerCounts::default(),
             hands_over: false,
             links: FxHashMap::default(),
             pauses: FxHashMap::default(),
             waiters: FxHashMap::default(),
         };
-        let gauges = Gauges {
+        let gauges = HubGauges {
             groups: metrics::gauge!("braid_proxy_watch_groups"),
             watches: [metrics::gauge!("braid_proxy_watches"), metrics::gauge!("etcd_debugging_mvcc_watcher_total")],
             waiting_events: [
@@ -139,7 +139,7 @@ impl Hub {
         let hub = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             regions,
-            numbers,
+            sequencer: numbers,
             cluster_id,
             state,
             jobs,
@@ -169,21 +169,21 @@ impl Hub {
     }
 
     /// Locks the state, and tells the merge the time.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, WatchHubState> {
         let mut state = self.state.lock();
-        state.merge.at(self.begun.elapsed());
+        state.merge.set_time(self.begun.elapsed());
         state
     }
 
     /// Changes the merge, and then carries out the effects.
-    fn with<T>(&self, act: impl FnOnce(&mut Merge) -> T) -> T {
+    fn with<T>(&self, act: impl FnOnce(&mut EventMerger) -> T) -> T {
         let mut state = self.lock();
         let out = act(&mut state.merge);
         self.follow_up(&mut state);
         out
     }
 
-    fn follow_up(&self, state: &mut State) {
+    fn follow_up(&self, state: &mut WatchHubState) {
         let mut nudges: Vec<(StoreId, i64)> = Vec::new();
         loop {
             let effects = state.merge.effects();
@@ -192,29 +192,31 @@ impl Hub {
             }
             for effect in effects {
                 match effect {
-                    Effect::Place { piece, range, attempt, trouble } => {
+                    MergerEffect::Place { piece, range, attempt, trouble } => {
                         // This fails only if the hub has stopped.
                         _ = self.jobs.send(PlacerJob::Place { piece, range, attempt, trouble });
                     }
-                    Effect::Follow { store, mut order } => {
+                    MergerEffect::Follow { store, mut order } => {
                         if let Some(limit) = &mut order.limit {
                             limit.heard = self.newest();
                         }
                         let id = order.id;
                         if !self.send(state, store, watch_order::Order::Follow(order)) {
-                            state.merge.left(store, id, Trouble::Lost(store));
+                            state.merge.on_left(store, id, RelocateReason::Lost(store));
                         }
                     }
-                    Effect::Unfollow { store, id } => {
+                    MergerEffect::Unfollow { store, id } => {
                         // A store that cannot be reached has forgotten the follow.
                         send_if_up(state, store, watch_order::Order::Unfollow(Unfollow { id }));
                     }
-                    Effect::Nudge { store, revision } => match nudges.iter_mut().find(|(known, _)| *known == store) {
-                        Some((_, wanted)) => *wanted = revision.max(*wanted),
-                        None => nudges.push((store, revision)),
-                    },
-                    Effect::Reached { id, revision } => wake(&mut state.waiters, id, revision),
-                    Effect::Broken { store, region, follow, revision, frontier } => broken(
+                    MergerEffect::RequestFrontier { store, revision } => {
+                        match nudges.iter_mut().find(|(known, _)| *known == store) {
+                            Some((_, wanted)) => *wanted = revision.max(*wanted),
+                            None => nudges.push((store, revision)),
+                        }
+                    }
+                    MergerEffect::Reached { id, revision } => wake(&mut state.waiters, id, revision),
+                    MergerEffect::Broken { store, region, follow, revision, frontier } => broken(
                         Invariant::FrontierHeard,
                         format_args!(
                             "{store} sent subscription {follow} an event of {region} at @{revision}, after it had \
@@ -224,7 +226,7 @@ impl Hub {
                 }
             }
         }
-        let (heard_epoch, heard_revision) = self.numbers.max_seen_revision();
+        let (heard_epoch, heard_revision) = self.sequencer.max_seen_revision();
         for (store, revision) in nudges {
             // If the connection is gone, the follows that need this are placed again, and request a frontier when they have joined.
             send_if_up(state, store, watch_order::Order::Nudge(Nudge { revision, heard_epoch, heard_revision }));
@@ -279,7 +281,7 @@ impl Hub {
     /// Removes waits that were cancelled.
     fn forget_waits(&self) {
         let mut state = self.lock();
-        let State { merge, waiters, .. } = &mut *state;
+        let WatchHubState { merge, waiters, .. } = &mut *state;
         waiters.retain(|id, waiting| {
             let gone: Vec<_> = waiting.extract_if(.., |(_, waiter)| waiter.is_closed()).collect();
             for (revision, _) in gone {
@@ -292,12 +294,12 @@ impl Hub {
     }
 
     /// Sends an order, and connects if necessary. Returns false if the store cannot be reached at the moment.
-    fn send(&self, state: &mut State, store: StoreId, order: watch_order::Order) -> bool {
+    fn send(&self, state: &mut WatchHubState, store: StoreId, order: watch_order::Order) -> bool {
         if *self.stop.borrow() {
             // After a stop, nothing is placed either.
             return true;
         }
-        state.links.entry(store).or_insert_with(|| Link::Up(self.connect(store)));
+        state.links.entry(store).or_insert_with(|| UpstreamState::Up(self.connect(store)));
         send_if_up(state, store, order)
     }
 
@@ -305,8 +307,8 @@ impl Hub {
         let (sender, orders) = mpsc::unbounded_channel();
         let Some(hub) = self.this.upgrade() else { return sender };
         let way = match self.regions.local(store).filter(|service| service.can_be_followed()) {
-            Some(service) => Way::Here(service),
-            None => Way::There(self.regions.address(store), self.regions.relays()),
+            Some(service) => UpstreamRoute::Local(service),
+            None => UpstreamRoute::Remote(self.regions.address(store), self.regions.relays()),
         };
         let mut stopped = self.stop.subscribe();
         let cluster_id = self.cluster_id;
@@ -315,7 +317,7 @@ impl Hub {
                 let mut backoff = hub.state.lock().pauses.remove(&store).unwrap_or_default();
                 let pause = upstream::run(&*hub, cluster_id, store, &way, orders, &mut backoff).await;
                 hub.state.lock().pauses.insert(store, backoff);
-                hub.lost(store);
+                hub.on_connection_lost(store);
                 tokio::time::sleep(pause).await;
                 hub.state.lock().links.remove(&store);
             };
@@ -336,7 +338,7 @@ impl Hub {
             while patient.len() < PLACING_MAX
                 && let Some((piece, range, attempt, trouble)) = again.pop_front()
             {
-                patient.push(self.place(piece, range, attempt, trouble));
+                patient.push(self.locate(piece, range, attempt, trouble));
             }
             tokio::select! {
                 biased;
@@ -344,7 +346,7 @@ impl Hub {
                 Some(()) = patient.next(), if !patient.is_empty() => {}
                 job = line.recv(), if placing.len() < PLACING_MAX => match job {
                     Some(PlacerJob::Place { piece, range, attempt, trouble }) if attempt < PATIENT => {
-                        placing.push(self.place(piece, range, attempt, trouble));
+                        placing.push(self.locate(piece, range, attempt, trouble));
                     }
                     Some(PlacerJob::Place { piece, range, attempt, trouble }) => {
                         again.push_back((piece, range, attempt, trouble));
@@ -360,11 +362,11 @@ impl Hub {
     }
 
     /// Finds out where to follow a piece, taking into account why it is no longer followed.
-    async fn place(&self, piece: u64, range: KeyRange, attempt: u32, trouble: Trouble) {
+    async fn locate(&self, piece: u64, range: KeyRange, attempt: u32, trouble: RelocateReason) {
         let timeouts = Timeouts::within(PLACE_TIMEOUT);
         let key = range.start.clone();
         let mut last = attempt.saturating_sub(1);
-        if let Trouble::Refused(store, _) | Trouble::Lost(store) = trouble
+        if let RelocateReason::Rejected(store, _) | RelocateReason::Lost(store) = trouble
             && last >= PATIENT
             && let Ok(route) = self.regions.find(&key, timeouts).await
             && route.leader().is_some_and(|leader| leader != store)
@@ -373,13 +375,13 @@ impl Hub {
             last = PATIENT;
         }
         match trouble {
-            Trouble::None if attempt == 0 => {}
-            Trouble::None => tokio::time::sleep(retry::pause(last)).await,
-            Trouble::Refused(store, why) => {
+            RelocateReason::None if attempt == 0 => {}
+            RelocateReason::None => tokio::time::sleep(retry::pause(last)).await,
+            RelocateReason::Rejected(store, why) => {
                 tracing::debug!(%store, ?why, attempt, "store rejected a watch subscription");
                 self.regions.on_region_error(&key, store, Some(why), last, timeouts).await;
             }
-            Trouble::Lost(store) => self.regions.on_region_error(&key, store, None, last, timeouts).await,
+            RelocateReason::Lost(store) => self.regions.on_region_error(&key, store, None, last, timeouts).await,
         }
         let pieces = match self.regions.split_by_region(&range, Timeouts::within(PLACE_TIMEOUT)).await {
             Ok(pieces) => pieces,
@@ -388,40 +390,40 @@ impl Hub {
                 return self.with(|merge| merge.not_placed(piece));
             }
         };
-        let tiles = pieces.into_iter().map(|(route, range)| Tile {
+        let tiles = pieces.into_iter().map(|(route, range)| PieceRoute {
             range,
             region: route.region,
             epoch: route.epoch,
             store: self.regions.likely_leader(&route, attempt),
         });
-        let tiles: Vec<Tile> = tiles.collect();
+        let tiles: Vec<PieceRoute> = tiles.collect();
         self.with(|merge| merge.placed(piece, tiles));
     }
 
     fn newest(&self) -> i64 {
-        self.numbers.max_seen_revision().1
+        self.sequencer.max_seen_revision().1
     }
 
     /// The connection to `store` takes another way. The store has not failed, so it is followed again at once.
     fn reroute(&self, store: StoreId) {
         let mut state = self.lock();
         state.links.remove(&store);
-        state.merge.disconnected(store, &Trouble::None);
+        state.merge.disconnected(store, &RelocateReason::None);
         self.follow_up(&mut state);
     }
 
     /// The connection to `store` has ended, with all orders on it.
-    fn lost(&self, store: StoreId) {
+    fn on_connection_lost(&self, store: StoreId) {
         let mut state = self.lock();
-        state.links.insert(store, Link::Down);
-        state.merge.lost(store);
+        state.links.insert(store, UpstreamState::Down);
+        state.merge.on_connection_lost(store);
         self.follow_up(&mut state);
     }
 }
 
-impl Listener for Hub {
+impl FeedListener for WatchHub {
     fn listens(&self, store: StoreId) -> bool {
-        self.state.lock().merge.is_told_by(store)
+        self.state.lock().merge.follows_store(store)
     }
 
     fn feed(&self, store: StoreId, feed: WatchFeed) {
@@ -429,7 +431,7 @@ impl Listener for Hub {
         for news in feed.news {
             let merge = &mut state.merge;
             match news.news {
-                Some(watch_news::News::Joined(joined)) => merge.joined(store, joined.id, joined.frontier),
+                Some(watch_news::News::Joined(joined)) => merge.on_joined(store, joined.id, joined.frontier),
                 Some(watch_news::News::Left(left)) if left.compacted > 0 => {
                     merge.left_compacted(store, left.id, left.compacted);
                 }
@@ -437,13 +439,13 @@ impl Listener for Hub {
                     merge.left_at_limit(store, left.id, left.next_revision);
                 }
                 Some(watch_news::News::Left(left)) => {
-                    let trouble = Trouble::Refused(store, left.refusal.unwrap_or_default());
-                    merge.left(store, left.id, trouble);
+                    let trouble = RelocateReason::Rejected(store, left.refusal.unwrap_or_default());
+                    merge.on_left(store, left.id, trouble);
                 }
-                Some(watch_news::News::Events(events)) => merge.events(store, &events),
+                Some(watch_news::News::Events(events)) => merge.on_events(store, &events),
                 Some(watch_news::News::Frontier(frontier)) => {
                     // Not the revisions of events: the sequencer may not have reached those of a restore.
-                    self.numbers.observe_revision(frontier.heard_epoch, frontier.revision);
+                    self.sequencer.observe_revision(frontier.heard_epoch, frontier.revision);
                     merge.store_frontier(store, &frontier);
                 }
                 None => tracing::warn!(%store, "a store sent a message of an unknown type"),
@@ -453,8 +455,8 @@ impl Listener for Hub {
     }
 }
 
-impl Source for Hub {
-    fn subscribe(&self, id: SubscriptionId, wanted: Wanted, receiver: Arc<dyn Receiver>) {
+impl EventSource for WatchHub {
+    fn subscribe(&self, id: SubscriptionId, wanted: SubscriptionSpec, receiver: Arc<dyn EventReceiver>) {
         let newest = self.newest();
         self.with(|merge| merge.subscribe(id, wanted, receiver, newest));
     }
@@ -487,19 +489,19 @@ impl Source for Hub {
         self.lock().merge.leaderless(ids)
     }
 
-    fn held_back(&self) -> Option<HeldBack> {
+    fn held_back(&self) -> Option<WatchDelay> {
         self.lock().merge.held_back()
     }
 }
 
-fn send_if_up(state: &State, store: StoreId, order: watch_order::Order) -> bool {
+fn send_if_up(state: &WatchHubState, store: StoreId, order: watch_order::Order) -> bool {
     match state.links.get(&store) {
         // If the connection has just ended, `lost` is about to be called.
-        Some(Link::Up(orders)) => {
+        Some(UpstreamState::Up(orders)) => {
             _ = orders.send(WatchOrder { order: Some(order), ..WatchOrder::default() });
             true
         }
-        Some(Link::Down) | None => false,
+        Some(UpstreamState::Down) | None => false,
     }
 }
 

@@ -20,20 +20,20 @@
 //!    gets a private group when it has room. If all are behind, the group waits for them instead (`flow_control`).
 //! 6. An event at or below its store's promise is an error. It is reported, and delivered to those who can still receive it in order
 //!    (`late_events`).
-//! 7. Events that were delayed for a while are delivered gradually (`pace`).
-//! 8. Once a second, there is a check for regions that delay watches (`lags`), and for keys without a leader (`leaderless`).
-//! 9. The amount of waiting events is limited by [`Limits`] (`bounds`), and they are stored encoded (`waiting`).
+//! 7. Events that were delayed for a while are delivered gradually (`paced_delivery`).
+//! 8. Once a second, there is a check for regions that delay watches (`lagging_regions`), and for keys without a leader (`leaderless`).
+//! 9. The amount of waiting events is limited by [`MergerLimits`] (`buffer_limits`), and they are stored encoded (`pending_events`).
 
-mod bounds;
+mod buffer_limits;
 mod flow_control;
-pub mod group;
-mod lags;
+mod lagging_regions;
 mod late_events;
 mod leaderless;
-mod pace;
-pub mod stream;
-mod tiling;
-mod waiting;
+mod paced_delivery;
+mod pending_events;
+mod range_pieces;
+pub mod store_stream;
+pub mod watcher_group;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -47,13 +47,13 @@ use braid_world::{sabotage, world};
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use self::group::{Group, Member};
-use self::stream::Stream;
-use self::tiling::{Piece, Place, Silence};
-use super::{Receiver, SubscriptionId, Wanted};
+use self::range_pieces::{PieceLocation, UnresponsivePiece, WatchedPiece};
+use self::store_stream::StoreStreamState;
+use self::watcher_group::{GroupSubscriber, WatcherGroup};
+use super::{EventReceiver, SubscriptionId, SubscriptionSpec};
 
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct MergerLimits {
     /// Waiting events in one group.
     pub group_events: usize,
     /// The same in bytes.
@@ -77,13 +77,13 @@ pub struct Limits {
     pub at_once: usize,
 }
 
-impl Default for Limits {
+impl Default for MergerLimits {
     fn default() -> Self {
         Self::within(MemoryBudget::default().limit())
     }
 }
 
-impl Limits {
+impl MergerLimits {
     /// Those of a process whose budget has this size.
     pub fn within(budget: usize) -> Self {
         Self {
@@ -105,15 +105,15 @@ impl Limits {
 
 /// What the caller has to do.
 #[derive(Debug, PartialEq)]
-pub enum Effect {
-    /// Find out which regions have `range`, and their leaders, then call [`Merge::placed`].
+pub enum MergerEffect {
+    /// Find out which regions have `range`, and their leaders, then call [`EventMerger::placed`].
     Place {
         piece: u64,
         range: KeyRange,
         /// How many attempts to follow it have failed in a row.
         attempt: u32,
         /// Why it is no longer followed.
-        trouble: Trouble,
+        trouble: RelocateReason,
     },
     /// Send this order.
     Follow { store: StoreId, order: Follow },
@@ -124,7 +124,7 @@ pub enum Effect {
         id: u64,
     },
     /// Ask for a frontier.
-    Nudge {
+    RequestFrontier {
         store: StoreId,
         /// It has to reach this revision.
         revision: i64,
@@ -144,17 +144,17 @@ pub enum Effect {
 
 /// Why a piece has to be placed.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Trouble {
+pub enum RelocateReason {
     /// It is new, or continues after a pause.
     None,
-    Refused(StoreId, Refusal),
+    Rejected(StoreId, Refusal),
     /// The connection to the store has ended, or could not be made.
     Lost(StoreId),
 }
 
 /// Where to follow a part of a piece.
 #[derive(Clone, Debug)]
-pub struct Tile {
+pub struct PieceRoute {
     pub range: KeyRange,
     pub region: RegionId,
     pub epoch: RegionEpoch,
@@ -164,7 +164,7 @@ pub struct Tile {
 
 /// Figures for the metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct MergerCounts {
     pub groups: usize,
     /// Subscriptions.
     pub watches: usize,
@@ -174,47 +174,47 @@ pub struct Counts {
 }
 
 /// Groups, streams and subscriptions.
-pub struct Merge {
-    limits: Limits,
-    groups: FxHashMap<u64, Group>,
+pub struct EventMerger {
+    limits: MergerLimits,
+    groups: FxHashMap<u64, WatcherGroup>,
     /// The groups that new subscriptions join, by range and by whether they want previous values.
     shared: HashMap<(KeyRange, bool), u64>,
-    homes: FxHashMap<SubscriptionId, Home>,
+    homes: FxHashMap<SubscriptionId, SubscriptionLocation>,
     /// Pieces by their current ids: the group and the first key.
     pieces: FxHashMap<u64, (u64, Bytes)>,
-    streams: FxHashMap<StoreId, Stream>,
+    streams: FxHashMap<StoreId, StoreStreamState>,
     /// Groups with pieces that no store is reporting on.
-    silent: FxHashSet<u64>,
+    unresponsive: FxHashSet<u64>,
     /// Groups that divide the memory for history among them. Those that have caught up stay until the next check.
     catching_up: FxHashSet<u64>,
-    lags: lags::Lags,
+    lags: lagging_regions::LaggingRegions,
     /// Groups that are delivering delayed events gradually.
     handovers: FxHashSet<u64>,
     now: Duration,
-    effects: Vec<Effect>,
+    effects: Vec<MergerEffect>,
     next_id: u64,
-    totals: bounds::Totals,
+    totals: buffer_limits::BufferTotals,
     refollows: u64,
 }
 
 /// Where a subscription is.
-enum Home {
+enum SubscriptionLocation {
     Group(u64),
-    Parked(Box<Parked>),
+    Parked(Box<ParkedSubscription>),
 }
 
 /// A subscription whose receiver has no room, and for which no group stores events.
-struct Parked {
+struct ParkedSubscription {
     range: KeyRange,
     prev_kv: bool,
-    member: Member,
+    member: GroupSubscriber,
     waits: Vec<i64>,
     /// It has ended, because history starts at this revision. Its receiver has not been told yet.
     compacted: Option<i64>,
 }
 
-impl Merge {
-    pub fn new(limits: Limits) -> Self {
+impl EventMerger {
+    pub fn new(limits: MergerLimits) -> Self {
         Self {
             limits,
             groups: FxHashMap::default(),
@@ -222,20 +222,20 @@ impl Merge {
             homes: FxHashMap::default(),
             pieces: FxHashMap::default(),
             streams: FxHashMap::default(),
-            silent: FxHashSet::default(),
+            unresponsive: FxHashSet::default(),
             catching_up: FxHashSet::default(),
-            lags: lags::Lags::default(),
+            lags: lagging_regions::LaggingRegions::default(),
             handovers: FxHashSet::default(),
             now: Duration::ZERO,
             effects: Vec::new(),
             next_id: 1,
-            totals: bounds::Totals::default(),
+            totals: buffer_limits::BufferTotals::default(),
             refollows: 0,
         }
     }
 
     /// Sets the time, counted from any starting point.
-    pub fn at(&mut self, now: Duration) {
+    pub fn set_time(&mut self, now: Duration) {
         self.now = now;
     }
 
@@ -250,21 +250,21 @@ impl Merge {
     /// Asks all stores for a frontier that have not sent one since this process heard of `revision`.
     pub fn probe(&mut self, revision: i64) {
         let asked = self.streams.iter_mut().filter_map(|(store, stream)| Some((*store, stream.probe(revision)?)));
-        self.effects.extend(asked.map(|(store, revision)| Effect::Nudge { store, revision }));
+        self.effects.extend(asked.map(|(store, revision)| MergerEffect::RequestFrontier { store, revision }));
     }
 
     /// Whether anything is followed at `store`.
-    pub fn is_told_by(&self, store: StoreId) -> bool {
-        self.streams.get(&store).is_some_and(Stream::is_followed)
+    pub fn follows_store(&self, store: StoreId) -> bool {
+        self.streams.get(&store).is_some_and(StoreStreamState::is_followed)
     }
 
     /// Returns and removes the pending effects.
-    pub fn effects(&mut self) -> Vec<Effect> {
+    pub fn effects(&mut self) -> Vec<MergerEffect> {
         std::mem::take(&mut self.effects)
     }
 
-    pub fn counts(&self) -> Counts {
-        Counts {
+    pub fn counts(&self) -> MergerCounts {
+        MergerCounts {
             groups: self.groups.len(),
             watches: self.homes.len(),
             waiting_events: self.totals.waiting_events,
@@ -278,34 +278,40 @@ impl Merge {
     }
 
     /// Adds a subscription. `newest` is the newest revision that this process has heard of.
-    pub fn subscribe(&mut self, id: SubscriptionId, wanted: Wanted, receiver: Arc<dyn Receiver>, newest: i64) {
+    pub fn subscribe(
+        &mut self,
+        id: SubscriptionId,
+        wanted: SubscriptionSpec,
+        receiver: Arc<dyn EventReceiver>,
+        newest: i64,
+    ) {
         let start = wanted.start.max(1);
-        let member = Member { id, start, next: start, counted_on: 0, behind: false, receiver };
+        let member = GroupSubscriber { id, start, next: start, counted_on: 0, behind: false, receiver };
         self.enter(wanted.range, wanted.prev_kv, member, Vec::new(), newest);
     }
 
     pub fn unsubscribe(&mut self, id: SubscriptionId) {
         match self.homes.remove(&id) {
-            Some(Home::Group(name)) => {
+            Some(SubscriptionLocation::Group(name)) => {
                 if let Some(group) = self.groups.get_mut(&name) {
                     if let Ok(index) = group.member(id) {
                         group.members.remove(index);
                     }
                     group.waits.retain(|(waiting, _)| *waiting != id);
                 }
-                self.account(name, Group::release_backlog);
+                self.account(name, WatcherGroup::release_backlog);
                 self.remove_if_empty(name);
             }
-            Some(Home::Parked(_)) => {}
+            Some(SubscriptionLocation::Parked(_)) => {}
             None => return,
         }
-        self.effects.push(Effect::Reached { id, revision: i64::MAX });
+        self.effects.push(MergerEffect::Reached { id, revision: i64::MAX });
     }
 
     /// The receiver has room again.
     pub fn resume(&mut self, id: SubscriptionId, newest: i64) {
         match self.homes.get(&id) {
-            Some(Home::Group(name)) => {
+            Some(SubscriptionLocation::Group(name)) => {
                 let name = *name;
                 let Some(group) = self.groups.get(&name) else { return };
                 if let Ok(index) = group.member(id)
@@ -315,16 +321,16 @@ impl Merge {
                     match self.groups.get_mut(&name).filter(|group| group.private) {
                         Some(group) => {
                             group.target = newest;
-                            self.heat(name);
+                            self.mark_hot(name);
                             self.advance(name);
                         }
                         None => self.after_delivery(name),
                     }
                 }
             }
-            Some(Home::Parked(_)) => {
-                let Some(Home::Parked(parked)) = self.homes.remove(&id) else { return };
-                let Parked { range, prev_kv, member, waits, compacted } = *parked;
+            Some(SubscriptionLocation::Parked(_)) => {
+                let Some(SubscriptionLocation::Parked(parked)) = self.homes.remove(&id) else { return };
+                let ParkedSubscription { range, prev_kv, member, waits, compacted } = *parked;
                 match compacted {
                     Some(compacted) => self.end(range, prev_kv, member, waits, compacted),
                     None => self.enter(range, prev_kv, member, waits, newest),
@@ -337,12 +343,12 @@ impl Merge {
     /// The revision up to which the receiver of `id` has accepted everything; `None` if there is no such subscription.
     pub fn frontier(&mut self, id: SubscriptionId) -> Option<i64> {
         match self.homes.get(&id)? {
-            Home::Parked(parked) => Some(parked.member.next - 1),
-            Home::Group(name) => {
+            SubscriptionLocation::Parked(parked) => Some(parked.member.next - 1),
+            SubscriptionLocation::Group(name) => {
                 let group = self.groups.get_mut(name)?;
                 // While nothing waits in a group, its frontier is only computed on demand.
                 if group.waiting_events == 0 {
-                    let reached = group.reckon(&self.streams);
+                    let reached = group.compute_frontier(&self.streams);
                     group.frontier = group.frontier.max(reached);
                 }
                 let index = group.member(id).ok()?;
@@ -352,24 +358,24 @@ impl Merge {
     }
 
     /// Starts to wait for the frontier of `id` to reach `revision`. Returns true if it already has, or if there is no such subscription.
-    /// Otherwise [`Effect::Reached`] follows.
+    /// Otherwise [`MergerEffect::Reached`] follows.
     pub fn want(&mut self, id: SubscriptionId, revision: i64) -> bool {
         if self.frontier(id).is_none_or(|frontier| frontier >= revision) {
             return true;
         }
         match self.homes.get_mut(&id) {
-            Some(Home::Parked(parked)) => {
+            Some(SubscriptionLocation::Parked(parked)) => {
                 if !parked.waits.contains(&revision) {
                     parked.waits.push(revision);
                 }
             }
-            Some(Home::Group(name)) => {
+            Some(SubscriptionLocation::Group(name)) => {
                 let name = *name;
                 if let Some(group) = self.groups.get_mut(&name) {
                     group.waits.insert((id, revision));
                 }
-                self.heat(name);
-                self.nudge(name, revision, None, Stream::want_now);
+                self.mark_hot(name);
+                self.request_frontiers(name, revision, None, StoreStreamState::want_now);
             }
             None => return true,
         }
@@ -379,8 +385,8 @@ impl Merge {
     /// Cancels the wait for the frontier of `id` to reach `revision`.
     pub fn give_up(&mut self, id: SubscriptionId, revision: i64) {
         match self.homes.get_mut(&id) {
-            Some(Home::Parked(parked)) => parked.waits.retain(|wanted| *wanted != revision),
-            Some(Home::Group(name)) => {
+            Some(SubscriptionLocation::Parked(parked)) => parked.waits.retain(|wanted| *wanted != revision),
+            Some(SubscriptionLocation::Group(name)) => {
                 if let Some(group) = self.groups.get_mut(name) {
                     group.waits.remove(&(id, revision));
                 }
@@ -390,10 +396,10 @@ impl Merge {
     }
 
     /// Follows a piece at the given places. `tiles` cover it, in key order. Ignored if the piece is not being placed.
-    pub fn placed(&mut self, piece: u64, tiles: Vec<Tile>) {
+    pub fn placed(&mut self, piece: u64, tiles: Vec<PieceRoute>) {
         let Some((name, index)) = self.find(piece) else { return };
         let group = &self.groups[&name];
-        if group.tiling.pieces()[index].place != Place::Nowhere || tiles.is_empty() {
+        if group.tiling.pieces()[index].place != PieceLocation::Nowhere || tiles.is_empty() {
             return;
         }
         let page_bytes = self.page_bytes(group, index, tiles.len());
@@ -405,7 +411,7 @@ impl Merge {
         let (frontier, attempt, silence, is_resumed) = (delivered, old.attempt, old.silence, old.is_resumed);
         self.pieces.remove(&piece);
         let mut pieces = Vec::with_capacity(tiles.len());
-        for Tile { range, region, epoch, store } in tiles {
+        for PieceRoute { range, region, epoch, store } in tiles {
             let id = self.next_id;
             self.next_id += 1;
             self.pieces.insert(id, (name, range.start.clone()));
@@ -420,38 +426,49 @@ impl Merge {
                 // The hub adds what was heard.
                 limit: Some(HistoryLimit { bytes: page_bytes as u64, required: group.frontier + 1, heard: 0 }),
             };
-            self.effects.push(Effect::Follow { store, order });
-            let (place, silence) = (Place::Asked { store, region }, Silence { region, ..silence });
-            pieces.push(Piece { id, range, frontier, attempt, place, silence, cut: i64::MAX, page_bytes, is_resumed });
+            self.effects.push(MergerEffect::Follow { store, order });
+            let (place, silence) =
+                (PieceLocation::Requested { store, region }, UnresponsivePiece { region, ..silence });
+            pieces.push(WatchedPiece {
+                id,
+                range,
+                frontier,
+                attempt,
+                place,
+                silence,
+                cut: i64::MAX,
+                page_bytes,
+                is_resumed,
+            });
         }
         group.tiling.retile(index, pieces);
-        self.note_silence(name);
+        self.note_unresponsive(name);
     }
 
     /// No place was found for a piece.
     pub fn not_placed(&mut self, piece: u64) {
         let Some((name, index)) = self.find(piece) else { return };
-        if self.groups[&name].tiling.pieces()[index].place == Place::Nowhere {
-            self.place_again(name, index, Trouble::None);
+        if self.groups[&name].tiling.pieces()[index].place == PieceLocation::Nowhere {
+            self.place_again(name, index, RelocateReason::None);
         }
     }
 
     /// A store has started to send events for a follow. It has already sent everything up to `frontier`.
-    pub fn joined(&mut self, store: StoreId, id: u64, frontier: i64) {
+    pub fn on_joined(&mut self, store: StoreId, id: u64, frontier: i64) {
         let Some((name, index)) = self.find(id) else { return };
         let since = self.streams.entry(store).or_default().count;
         let Some(group) = self.groups.get_mut(&name) else { return };
-        let Place::Asked { store: asked, region } = group.tiling.pieces()[index].place else { return };
+        let PieceLocation::Requested { store: asked, region } = group.tiling.pieces()[index].place else { return };
         if asked != store {
             return;
         }
         group.tiling.change(index, |piece| {
-            piece.place = Place::Joined { store, region, since };
+            piece.place = PieceLocation::Joined { store, region, since };
             piece.frontier = piece.frontier.max(frontier);
             piece.silence.checks = 0;
         });
         self.streams.entry(store).or_default().join(region);
-        self.note_silence(name);
+        self.note_unresponsive(name);
         let Some(group) = self.groups.get(&name) else { return };
         if !group.is_hot() {
             return;
@@ -465,13 +482,13 @@ impl Merge {
             && needed > reached
         {
             let revision = stream.want_anew(needed);
-            self.effects.push(Effect::Nudge { store, revision });
+            self.effects.push(MergerEffect::RequestFrontier { store, revision });
         }
         self.advance(name);
     }
 
     /// A store has ended a follow, or has not started it.
-    pub fn left(&mut self, store: StoreId, id: u64, trouble: Trouble) {
+    pub fn on_left(&mut self, store: StoreId, id: u64, trouble: RelocateReason) {
         let Some((name, index)) = self.find(id) else { return };
         if self.groups[&name].tiling.pieces()[index].place.store() == Some(store) {
             self.place_again(name, index, trouble);
@@ -492,18 +509,18 @@ impl Merge {
         let reached = group.tiling.pieces()[index].reached(&self.streams).max(group.frontier);
         let through = compacted - 1;
         group.tiling.change(index, |piece| (piece.frontier, piece.cut) = (reached.max(through), i64::MAX));
-        self.place_again(name, index, Trouble::None);
+        self.place_again(name, index, RelocateReason::None);
         if reached >= through {
             return;
         }
         let Some(group) = self.groups.get_mut(&name) else { return };
         let delivered = group.frontier;
-        let needs_it = |member: &mut Member| match member.behind {
+        let needs_it = |member: &mut GroupSubscriber| match member.behind {
             true => member.next < compacted,
             false => member.next.max(delivered + 1) < compacted,
         };
-        let ended: Vec<Member> = group.members.extract_if(.., needs_it).collect();
-        self.account(name, Group::trim_backlog);
+        let ended: Vec<GroupSubscriber> = group.members.extract_if(.., needs_it).collect();
+        self.account(name, WatcherGroup::trim_backlog);
         self.account(name, |group| group.skip_to(through));
         for mut member in ended {
             let waits = self.take_waits(name, member.id);
@@ -522,7 +539,7 @@ impl Merge {
     }
 
     /// A store has sent the events of one transaction.
-    pub fn events(&mut self, store: StoreId, txn: &RegionEvents) {
+    pub fn on_events(&mut self, store: StoreId, txn: &RegionEvents) {
         for id in &txn.ids {
             let Some((name, index)) = self.find(*id) else { continue };
             let Some(group) = self.groups.get(&name) else { continue };
@@ -540,7 +557,7 @@ impl Merge {
             let (was_hot, was_idle) = (group.is_hot(), group.first_waiting().is_none());
             if txn.revision <= promised {
                 let (region, revision) = (piece.place.region().unwrap_or(RegionId::INVALID), txn.revision);
-                self.effects.push(Effect::Broken { store, region, follow: *id, revision, frontier: promised });
+                self.effects.push(MergerEffect::Broken { store, region, follow: *id, revision, frontier: promised });
                 if !self.pass_by(name, revision) {
                     continue;
                 }
@@ -549,7 +566,7 @@ impl Merge {
                 self.advance(name);
                 continue;
             }
-            if !self.account(name, |group| group.hold(index, txn.revision, &txn.events)) {
+            if !self.account(name, |group| group.buffer_events(index, txn.revision, &txn.events)) {
                 continue;
             }
             sabotage!(
@@ -562,12 +579,12 @@ impl Merge {
                 group.idle_since = self.now;
             }
             if !was_hot {
-                self.heat(name);
+                self.mark_hot(name);
             }
-            if self.tell_late(name) {
+            if self.deliver_late(name) {
                 continue;
             }
-            self.nudge(name, txn.revision, Some(store), Stream::want);
+            self.request_frontiers(name, txn.revision, Some(store), StoreStreamState::want);
             self.shed(name);
             self.shed_groups();
         }
@@ -575,8 +592,8 @@ impl Merge {
 
     pub fn store_frontier(&mut self, store: StoreId, frontier: &StoreFrontier) {
         let stream = self.streams.entry(store).or_default();
-        if let Some(revision) = stream.take(frontier) {
-            self.effects.push(Effect::Nudge { store, revision });
+        if let Some(revision) = stream.on_frontier(frontier) {
+            self.effects.push(MergerEffect::RequestFrontier { store, revision });
         }
         let hot = std::mem::take(&mut stream.hot);
         for name in hot {
@@ -592,29 +609,29 @@ impl Merge {
     }
 
     /// The connection to a store has failed.
-    pub fn lost(&mut self, store: StoreId) {
-        self.disconnected(store, &Trouble::Lost(store));
+    pub fn on_connection_lost(&mut self, store: StoreId) {
+        self.disconnected(store, &RelocateReason::Lost(store));
     }
 
     /// The connection to a store has ended, with all follows on it.
-    pub fn disconnected(&mut self, store: StoreId, trouble: &Trouble) {
+    pub fn disconnected(&mut self, store: StoreId, trouble: &RelocateReason) {
         let mut lost: Vec<u64> = Vec::new();
         for group in self.groups.values().filter(|group| group.tiling.stores().any(|asked| asked == store)) {
             lost.extend(group.tiling.pieces().iter().filter(|p| p.place.store() == Some(store)).map(|p| p.id));
         }
         for id in lost {
-            self.left(store, id, trouble.clone());
+            self.on_left(store, id, trouble.clone());
         }
         if let Some(stream) = self.streams.get_mut(&store) {
             stream.reset();
         }
     }
 
-    /// Updates [`Merge::silent`] after a change of a group's pieces.
-    fn note_silence(&mut self, name: u64) {
-        match self.groups.get(&name).is_some_and(|group| group.tiling.is_silent()) {
-            true => self.silent.insert(name),
-            false => self.silent.remove(&name),
+    /// Updates [`EventMerger::unresponsive`] after a change of a group's pieces.
+    fn note_unresponsive(&mut self, name: u64) {
+        match self.groups.get(&name).is_some_and(|group| group.tiling.is_unresponsive()) {
+            true => self.unresponsive.insert(name),
+            false => self.unresponsive.remove(&name),
         };
     }
 
@@ -624,13 +641,13 @@ impl Merge {
     }
 
     /// A subscription joins the shared group, creates it, or gets a private one.
-    fn enter(&mut self, range: KeyRange, prev_kv: bool, mut member: Member, waits: Vec<i64>, newest: i64) {
+    fn enter(&mut self, range: KeyRange, prev_kv: bool, mut member: GroupSubscriber, waits: Vec<i64>, newest: i64) {
         member.behind = false;
         let key = (range, prev_kv);
         let name = match self.shared(&key) {
             Some((name, frontier, reached)) if frontier < member.next && member.counted_on <= reached => name,
-            None if member.next + self.limits.recent > newest => self.found(key, member.next - 1, None),
-            _ => self.found(key, member.next - 1, Some(newest)),
+            None if member.next + self.limits.recent > newest => self.create_group(key, member.next - 1, None),
+            _ => self.create_group(key, member.next - 1, Some(newest)),
         };
         if member.next <= newest {
             self.catching_up.insert(name);
@@ -639,31 +656,31 @@ impl Merge {
     }
 
     /// Adds a member to a group that has not delivered anything that the member still needs.
-    fn settle_in(&mut self, name: u64, member: Member, waits: Vec<i64>) {
+    fn settle_in(&mut self, name: u64, member: GroupSubscriber, waits: Vec<i64>) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let id = member.id;
         let index = group.member(id).unwrap_or_else(|index| index);
         group.members.insert(index, member);
-        self.homes.insert(id, Home::Group(name));
+        self.homes.insert(id, SubscriptionLocation::Group(name));
         for revision in waits {
             if self.want(id, revision) {
-                self.effects.push(Effect::Reached { id, revision });
+                self.effects.push(MergerEffect::Reached { id, revision });
             }
         }
     }
 
-    fn found(&mut self, (range, prev_kv): (KeyRange, bool), frontier: i64, private: Option<i64>) -> u64 {
+    fn create_group(&mut self, (range, prev_kv): (KeyRange, bool), frontier: i64, private: Option<i64>) -> u64 {
         let (name, piece) = (self.next_id, self.next_id + 1);
         self.next_id += 2;
-        let mut group = Group::new(range.clone(), prev_kv, frontier, piece);
+        let mut group = WatcherGroup::new(range.clone(), prev_kv, frontier, piece);
         match private {
             Some(target) => (group.private, group.target) = (true, target),
             None => _ = self.shared.insert((range.clone(), prev_kv), name),
         }
         self.groups.insert(name, group);
-        self.note_silence(name);
+        self.note_unresponsive(name);
         self.pieces.insert(piece, (name, range.start.clone()));
-        self.effects.push(Effect::Place { piece, range, attempt: 0, trouble: Trouble::None });
+        self.effects.push(MergerEffect::Place { piece, range, attempt: 0, trouble: RelocateReason::None });
         name
     }
 
@@ -672,7 +689,7 @@ impl Merge {
             return;
         }
         let Some(group) = self.groups.remove(&name) else { return };
-        self.silent.remove(&name);
+        self.unresponsive.remove(&name);
         self.handovers.remove(&name);
         self.catching_up.remove(&name);
         self.totals.waiting_events -= group.waiting_events;
@@ -682,7 +699,7 @@ impl Merge {
             self.pieces.remove(&piece.id);
             leave(&mut self.streams, piece.place);
             if let Some(store) = piece.place.store() {
-                self.effects.push(Effect::Unfollow { store, id: piece.id });
+                self.effects.push(MergerEffect::Unfollow { store, id: piece.id });
             }
         }
         if !group.private {
@@ -691,7 +708,7 @@ impl Merge {
     }
 
     /// Places a piece again. It continues from its own frontier (F4), under a new id.
-    fn place_again(&mut self, name: u64, index: usize, trouble: Trouble) {
+    fn place_again(&mut self, name: u64, index: usize, trouble: RelocateReason) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let piece = &group.tiling.pieces()[index];
         let attempt = if piece.is_settled(&self.streams) { 0 } else { piece.attempt.saturating_add(1) };
@@ -703,19 +720,19 @@ impl Merge {
         self.next_id += 1;
         self.refollows += u64::from(!is_resumed);
         group.tiling.change(index, |piece| {
-            (piece.id, piece.frontier, piece.attempt, piece.place) = (id, reached, attempt, Place::Nowhere);
+            (piece.id, piece.frontier, piece.attempt, piece.place) = (id, reached, attempt, PieceLocation::Nowhere);
             (piece.cut, piece.is_resumed) = (i64::MAX, is_resumed);
             piece.silence.why = trouble.why().unwrap_or(piece.silence.why);
         });
         let range = group.tiling.pieces()[index].range.clone();
-        self.note_silence(name);
+        self.note_unresponsive(name);
         self.pieces.remove(&old);
         self.pieces.insert(id, (name, range.start.clone()));
-        self.effects.push(Effect::Place { piece: id, range, attempt, trouble });
+        self.effects.push(MergerEffect::Place { piece: id, range, attempt, trouble });
     }
 
     /// From now on, the group needs frontiers.
-    fn heat(&mut self, name: u64) {
+    fn mark_hot(&mut self, name: u64) {
         let Some(group) = self.groups.get(&name) else { return };
         for store in group.tiling.stores() {
             self.streams.entry(store).or_default().hot.insert(name);
@@ -723,17 +740,23 @@ impl Merge {
     }
 
     /// Asks the stores of a group for frontiers that reach `revision`, except the one that will send one anyway.
-    fn nudge(&mut self, name: u64, revision: i64, except: Option<StoreId>, want: fn(&mut Stream, i64) -> Option<i64>) {
+    fn request_frontiers(
+        &mut self,
+        name: u64,
+        revision: i64,
+        except: Option<StoreId>,
+        want: fn(&mut StoreStreamState, i64) -> Option<i64>,
+    ) {
         let Some(group) = self.groups.get(&name) else { return };
         for store in group.tiling.stores().filter(|store| Some(*store) != except) {
             if let Some(revision) = want(self.streams.entry(store).or_default(), revision) {
-                self.effects.push(Effect::Nudge { store, revision });
+                self.effects.push(MergerEffect::RequestFrontier { store, revision });
             }
         }
     }
 
     /// Changes a group, and updates the number of waiting events and the size of all backlogs.
-    fn account<T>(&mut self, name: u64, change: impl FnOnce(&mut Group) -> T) -> T
+    fn account<T>(&mut self, name: u64, change: impl FnOnce(&mut WatcherGroup) -> T) -> T
     where
         T: Default,
     {
@@ -750,7 +773,7 @@ impl Merge {
     fn advance(&mut self, name: u64) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let delivered = group.frontier;
-        let reached = group.reckon(&self.streams).max(delivered);
+        let reached = group.compute_frontier(&self.streams).max(delivered);
         let through = self.pace(name, reached);
         if through > delivered {
             let limits = self.limits;
@@ -769,11 +792,11 @@ impl Merge {
             |merge: &Self| merge.groups.get(&name).is_some_and(|group| group.backlog_overflows(&merge.limits));
         if overflows(self) {
             // It may have events that nobody needs any more.
-            self.account(name, Group::trim_backlog);
+            self.account(name, WatcherGroup::trim_backlog);
         }
         if overflows(self) {
             self.make_private_if_blocked(name);
-            self.park_members(name, Group::take_slowest);
+            self.park_members(name, WatcherGroup::take_slowest);
         }
         self.shed_backlogs();
         let Some(group) = self.groups.get_mut(&name) else { return };
@@ -782,7 +805,7 @@ impl Merge {
             waits.retain(|(id, revision)| match group.member(*id) {
                 Ok(index) if group.promise(index) < *revision => true,
                 _ => {
-                    self.effects.push(Effect::Reached { id: *id, revision: *revision });
+                    self.effects.push(MergerEffect::Reached { id: *id, revision: *revision });
                     false
                 }
             });
@@ -808,7 +831,7 @@ impl Merge {
     fn shared(&mut self, key: &(KeyRange, bool)) -> Option<(u64, i64, i64)> {
         let name = *self.shared.get(key)?;
         let group = self.groups.get_mut(&name)?;
-        let reached = group.reckon(&self.streams).max(group.frontier);
+        let reached = group.compute_frontier(&self.streams).max(group.frontier);
         Some((name, group.frontier, reached))
     }
 
@@ -849,7 +872,7 @@ impl Merge {
     }
 
     /// Parks the members of a group that `take` removes from it.
-    fn park_members(&mut self, name: u64, take: fn(&mut Group) -> Vec<Member>) {
+    fn park_members(&mut self, name: u64, take: fn(&mut WatcherGroup) -> Vec<GroupSubscriber>) {
         let Some(group) = self.groups.get(&name) else { return };
         let (range, prev_kv) = (group.range.clone(), group.prev_kv);
         for member in self.account(name, take) {
@@ -859,24 +882,34 @@ impl Merge {
         self.remove_if_empty(name);
     }
 
-    fn park(&mut self, range: KeyRange, prev_kv: bool, member: Member, waits: Vec<i64>, compacted: Option<i64>) {
+    fn park(
+        &mut self,
+        range: KeyRange,
+        prev_kv: bool,
+        member: GroupSubscriber,
+        waits: Vec<i64>,
+        compacted: Option<i64>,
+    ) {
         let id = member.id;
-        self.homes.insert(id, Home::Parked(Box::new(Parked { range, prev_kv, member, waits, compacted })));
+        self.homes.insert(
+            id,
+            SubscriptionLocation::Parked(Box::new(ParkedSubscription { range, prev_kv, member, waits, compacted })),
+        );
     }
 
     /// Tells a subscription that it has ended, now or when there is room.
-    fn end(&mut self, range: KeyRange, prev_kv: bool, member: Member, waits: Vec<i64>, compacted: i64) {
+    fn end(&mut self, range: KeyRange, prev_kv: bool, member: GroupSubscriber, waits: Vec<i64>, compacted: i64) {
         if !member.receiver.end(member.id, compacted) {
             return self.park(range, prev_kv, member, waits, Some(compacted));
         }
         self.homes.remove(&member.id);
-        self.effects.push(Effect::Reached { id: member.id, revision: i64::MAX });
+        self.effects.push(MergerEffect::Reached { id: member.id, revision: i64::MAX });
     }
 }
 
 /// Records that a piece is no longer followed at its place.
-fn leave(streams: &mut FxHashMap<StoreId, Stream>, place: Place) {
-    if let Place::Joined { store, region, .. } = place
+fn leave(streams: &mut FxHashMap<StoreId, StoreStreamState>, place: PieceLocation) {
+    if let PieceLocation::Joined { store, region, .. } = place
         && let Some(stream) = streams.get_mut(&store)
     {
         stream.leave(region);

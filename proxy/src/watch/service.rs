@@ -1,11 +1,11 @@
-//! etcd's Watch service: a [`Session`](super::session::Session) for each stream, run by [`stream`].
+//! etcd's Watch service: a [`WatchSession`](super::session::WatchSession) for each stream, run by [`stream`].
 //!
 //! The gRPC side is hand-written instead of generated, because its responses contain events that are already encoded.
 
 mod body;
-mod leader;
-mod meters;
+mod require_leader;
 pub mod stream;
+mod stream_metrics;
 #[cfg(test)]
 mod tests;
 
@@ -34,17 +34,17 @@ use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Status, Streaming};
 use tower::Service;
 
-use super::Source;
-use super::session::{Limits, Memory};
+use super::EventSource;
+use super::session::{SessionLimits, SessionResources};
 use super::wire::WatchCodec;
-use crate::auth::viewer::Viewer;
-use crate::auth::{Credentials, RightsAge};
+use crate::auth::watch_authorizer::WatchAuthorizer;
+use crate::auth::{RightsAge, UserCredentials};
 use crate::capabilities::GZIP;
 use crate::config::ProxyConfig;
-use crate::in_flight::{Client, InFlight, WATCH_BYTES, too_many};
-use crate::shared::Shared;
-use body::{Responses, Streams};
-use stream::{Gauges, WatchStream};
+use crate::context::ProxyContext;
+use crate::in_flight::{ClientInFlight, InFlightLimit, WATCH_BYTES, too_many};
+use body::{WatchBodies, WatchBody};
+use stream::{WatchStream, WatchStreamGauges};
 
 /// The only method.
 const PATH: &str = "/etcdserverpb.Watch/Watch";
@@ -54,13 +54,13 @@ const RESPONSES_MAX: usize = 128;
 const BYTES_MAX: usize = 4 << 20;
 
 /// What streams need to know about the cluster.
-pub trait Outside: Send + Sync + 'static {
+pub trait WatchCluster: Send + Sync + 'static {
     /// A bound, requested when this is called. Without a sequencer, it is the newest known revision. If `begins`, a watch starts after it,
     /// and writes that arrive at this process from now on get a higher revision.
     fn bound(&self, begins: bool) -> BoxFuture<'static, ReadBound>;
 
     /// The newest revision that this process has heard of.
-    fn heard(&self) -> i64;
+    fn max_seen_revision(&self) -> i64;
 
     fn header(&self, revision: i64) -> Option<ResponseHeader>;
 
@@ -71,7 +71,11 @@ pub trait Outside: Send + Sync + 'static {
     fn find_leader(&self) -> BoxFuture<'static, bool>;
 
     /// What a client with these headers, and with this name in its certificate, may see. `None` means everything.
-    fn viewer(&self, _: &HeaderMap, _: Option<&CommonName>) -> BoxFuture<'static, Result<Option<Viewer>, Status>> {
+    fn authorizer(
+        &self,
+        _: &HeaderMap,
+        _: Option<&CommonName>,
+    ) -> BoxFuture<'static, Result<Option<WatchAuthorizer>, Status>> {
         Box::pin(std::future::ready(Ok(None)))
     }
 
@@ -83,20 +87,20 @@ pub trait Outside: Send + Sync + 'static {
 
 /// The configuration of streams.
 #[derive(Clone, Copy, Debug)]
-pub struct Settings {
+pub struct WatchStreamConfig {
     /// Limits for what waits for a client.
-    pub limits: Limits,
+    pub limits: SessionLimits,
     /// Maximum size of a client's message.
     pub receive_bytes_max: usize,
     /// Interval of progress notifications for idle watches. Up to a tenth is added at random.
     pub progress_interval: Duration,
 }
 
-impl Settings {
+impl WatchStreamConfig {
     pub fn of(config: &ProxyConfig) -> Self {
         let fragment_bytes = config.receive_bytes_max();
         Self {
-            limits: Limits { responses_max: RESPONSES_MAX, bytes_max: BYTES_MAX, fragment_bytes },
+            limits: SessionLimits { responses_max: RESPONSES_MAX, bytes_max: BYTES_MAX, fragment_bytes },
             receive_bytes_max: config.receive_bytes_max(),
             progress_interval: config.watch_progress_interval,
         }
@@ -105,49 +109,60 @@ impl Settings {
 
 /// The Watch service. Cheap to clone.
 #[derive(Clone)]
-pub struct WatchService(Arc<Parts>);
+pub struct WatchService(Arc<WatchServiceContext>);
 
 /// Shared by all streams of a service.
-struct Parts {
-    source: Arc<dyn Source>,
-    outside: Arc<dyn Outside>,
-    settings: Settings,
-    resting: Arc<InFlight>,
+struct WatchServiceContext {
+    source: Arc<dyn EventSource>,
+    cluster: Arc<dyn WatchCluster>,
+    settings: WatchStreamConfig,
+    resting: Arc<InFlightLimit>,
     stopped: watch::Receiver<bool>,
     names: Arc<AtomicU64>,
-    gauges: Gauges,
-    memory: Memory,
-    streams: Arc<Streams>,
+    gauges: WatchStreamGauges,
+    memory: SessionResources,
+    streams: Arc<WatchBodies>,
 }
 
 impl WatchService {
     /// A service with events from `source`. Each stream counts in `resting` while it exists, and ends when `stopped` becomes true. Must
     /// be called inside a tokio runtime.
     pub fn new(
-        source: Arc<dyn Source>,
-        outside: Arc<dyn Outside>,
-        settings: Settings,
-        resting: Arc<InFlight>,
+        source: Arc<dyn EventSource>,
+        outside: Arc<dyn WatchCluster>,
+        settings: WatchStreamConfig,
+        resting: Arc<InFlightLimit>,
         budget: MemoryBudget,
         stopped: watch::Receiver<bool>,
     ) -> Self {
         let names = Arc::new(AtomicU64::new(1));
-        let gauges = Gauges::default();
-        meters::show();
-        let streams = Streams::start(budget.clone());
-        let memory = Memory { watches: InFlight::new(budget.limit() / WATCH_BYTES), budget, client: None };
-        Self(Arc::new(Parts { source, outside, settings, resting, stopped, names, gauges, memory, streams }))
+        let gauges = WatchStreamGauges::default();
+        stream_metrics::register();
+        let streams = WatchBodies::start(budget.clone());
+        let memory =
+            SessionResources { watches: InFlightLimit::new(budget.limit() / WATCH_BYTES), budget, client: None };
+        Self(Arc::new(WatchServiceContext {
+            source,
+            cluster: outside,
+            settings,
+            resting,
+            stopped,
+            names,
+            gauges,
+            memory,
+            streams,
+        }))
     }
 
     /// The service of the proxy with this `shared`. Must be called inside a tokio runtime.
-    pub fn of(shared: &Arc<Shared>, source: Arc<dyn Source>, stopped: watch::Receiver<bool>) -> Self {
-        let outside = Arc::new(Proxy(Arc::clone(shared)));
+    pub fn of(shared: &Arc<ProxyContext>, source: Arc<dyn EventSource>, stopped: watch::Receiver<bool>) -> Self {
+        let outside = Arc::new(ProxyWatchCluster(Arc::clone(shared)));
         let (starts, stop) = (Arc::clone(&shared.watch_starts), stopped.clone());
         tokio::spawn(async move { starts.run(stop).await });
         Self::new(
             source,
             outside,
-            Settings::of(&shared.config),
+            WatchStreamConfig::of(&shared.config),
             Arc::clone(&shared.resting),
             shared.budget().clone(),
             stopped,
@@ -157,16 +172,16 @@ impl WatchService {
     async fn open(self, request: tonic::Request<Streaming<WatchRequest>>) -> Result<WatchStream, Status> {
         let parts = &self.0;
         let require_leader = wants_leader(request.metadata().as_ref());
-        if require_leader && !parts.outside.find_leader().await {
+        if require_leader && !parts.cluster.find_leader().await {
             return Err(error::NO_LEADER.into());
         }
-        let viewer = parts.outside.viewer(request.metadata().as_ref(), request.extensions().get()).await?;
+        let viewer = parts.cluster.authorizer(request.metadata().as_ref(), request.extensions().get()).await?;
         let ticket = parts.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let (metadata, extensions, requests) = request.into_parts();
-        let client = extensions.get::<Arc<Client>>().cloned();
+        let client = extensions.get::<Arc<ClientInFlight>>().cloned();
         let reads_held_history = metadata.contains_key(HELD_HISTORY);
         if reads_held_history {
-            parts.outside.require_root(tonic::Request::from_parts(metadata, extensions, ())).await?;
+            parts.cluster.require_root(tonic::Request::from_parts(metadata, extensions, ())).await?;
         }
         Ok(WatchStream::new(parts, requests.boxed(), viewer, require_leader, reads_held_history, ticket, client))
     }
@@ -202,8 +217,8 @@ where
             let receive_bytes_max = service.0.settings.receive_bytes_max;
             let grpc = Grpc::new(WatchCodec).accept_compressed(GZIP);
             let mut grpc = grpc.apply_max_message_size_config(Some(receive_bytes_max), None);
-            let mut response = grpc.streaming(Method(service), request).await;
-            if let Some(responses) = response.extensions_mut().remove::<Responses>() {
+            let mut response = grpc.streaming(WatchMethod(service), request).await;
+            if let Some(responses) = response.extensions_mut().remove::<WatchBody>() {
                 *response.body_mut() = Body::new(responses);
             }
             Ok(response)
@@ -212,9 +227,9 @@ where
 }
 
 /// The method in the form that tonic calls. It returns no messages, and the real ones as an extension.
-struct Method(WatchService);
+struct WatchMethod(WatchService);
 
-impl StreamingService<WatchRequest> for Method {
+impl StreamingService<WatchRequest> for WatchMethod {
     type Response = Infallible;
     type ResponseStream = Empty<Result<Infallible, Status>>;
     type Future = BoxFuture<'static, Result<tonic::Response<Self::ResponseStream>, Status>>;
@@ -231,15 +246,15 @@ impl StreamingService<WatchRequest> for Method {
 }
 
 /// The cluster as known to a proxy.
-struct Proxy(Arc<Shared>);
+struct ProxyWatchCluster(Arc<ProxyContext>);
 
-impl Outside for Proxy {
+impl WatchCluster for ProxyWatchCluster {
     fn bound(&self, begins: bool) -> BoxFuture<'static, ReadBound> {
         self.0.watch_starts.bound(begins)
     }
 
-    fn heard(&self) -> i64 {
-        self.0.watch_starts.heard().revision
+    fn max_seen_revision(&self) -> i64 {
+        self.0.watch_starts.max_seen_revision().revision
     }
 
     fn header(&self, revision: i64) -> Option<ResponseHeader> {
@@ -247,30 +262,30 @@ impl Outside for Proxy {
     }
 
     fn has_leader(&self) -> bool {
-        self.0.presence.status().leader() != 0
+        self.0.heartbeater.status().leader() != 0
     }
 
-    fn viewer(
+    fn authorizer(
         &self,
         headers: &HeaderMap,
         common_name: Option<&CommonName>,
-    ) -> BoxFuture<'static, Result<Option<Viewer>, Status>> {
+    ) -> BoxFuture<'static, Result<Option<WatchAuthorizer>, Status>> {
         let shared = Arc::clone(&self.0);
         let metadata = MetadataMap::from_headers(headers.clone());
-        let credentials = Credentials::new(&metadata, common_name);
+        let credentials = UserCredentials::new(&metadata, common_name);
         Box::pin(async move {
             shared.auth.heard(RightsAge::Known, shared.timeouts(&metadata)).await?;
-            Ok(Some(Viewer::new(Arc::clone(&shared.auth), credentials)))
+            Ok(Some(WatchAuthorizer::new(Arc::clone(&shared.auth), credentials)))
         })
     }
 
     fn require_root(&self, request: tonic::Request<()>) -> BoxFuture<'static, Result<(), Status>> {
         let shared = Arc::clone(&self.0);
-        Box::pin(async move { shared.root(&request).await.map(drop) })
+        Box::pin(async move { shared.require_root(&request).await.map(drop) })
     }
 
     fn find_leader(&self) -> BoxFuture<'static, bool> {
         let shared = Arc::clone(&self.0);
-        Box::pin(async move { shared.presence.has_leader().await })
+        Box::pin(async move { shared.heartbeater.has_leader().await })
     }
 }

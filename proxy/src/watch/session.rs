@@ -46,21 +46,21 @@ use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use rustc_hash::FxHashMap;
 
-use super::batch::{Batch, View};
-use super::wire::Response;
-use super::{SubscriptionId, Wanted};
-use crate::auth::viewer::Viewer;
-use crate::in_flight::{Client, InFlight, WatchTicket};
-use outbox::{Delivery, Outbox, PILE, REVISIONS_MAX};
-use progress::{Progress, Report};
+use super::batch::{EventBatch, EventFilter};
+use super::wire::WatchWireResponse;
+use super::{SubscriptionId, SubscriptionSpec};
+use crate::auth::watch_authorizer::WatchAuthorizer;
+use crate::in_flight::{ClientInFlight, InFlightLimit, WatchPermit};
+use outbox::{PILE, REVISIONS_MAX, WatchDelivery, WatchOutbox};
+use progress::{ProgressReportState, SessionProgress};
 
 /// The watch id in reports and refusals.
 const NO_WATCH: i64 = -1;
-/// The reason for refusing a watch on an empty range.
+/// The reason for rejecting a watch on an empty range.
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
-/// The reason for refusing a watch whose id is in use.
+/// The reason for rejecting a watch whose id is in use.
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
-/// The reason for refusing a watch beyond the number that the memory allows.
+/// The reason for rejecting a watch beyond the number that the memory allows.
 const TOO_MANY: &str = "braid: not enough memory for another watch: cancel those that are no longer needed, watch prefixes instead of \
      keys, or give the server more memory";
 /// The reason for ending a watch whose next revision cannot be held.
@@ -75,7 +75,7 @@ const PENDING_MAX: usize = 128;
 
 /// Limits for what a stream may hold.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct SessionLimits {
     /// Responses with events waiting for the client.
     pub responses_max: usize,
     /// Bytes of events waiting for the client. The last response may exceed it.
@@ -86,18 +86,18 @@ pub struct Limits {
 
 /// What a stream shares with others.
 #[derive(Clone, Debug)]
-pub struct Memory {
+pub struct SessionResources {
     /// Counts their events.
     pub budget: MemoryBudget,
     /// Counts their watches.
-    pub watches: Arc<InFlight>,
+    pub watches: Arc<InFlightLimit>,
     /// Its connection, which the client port always provides. Without one, watches are not counted.
-    pub client: Option<Arc<Client>>,
+    pub client: Option<Arc<ClientInFlight>>,
 }
 
-/// The purpose of a [`Order::WaitFor`].
+/// The purpose of a [`SessionEffect::WaitFor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Purpose {
+pub enum WaitPurpose {
     /// Periodic progress notifications of single watches.
     Notices,
     /// A report on all watches.
@@ -108,27 +108,27 @@ pub enum Purpose {
 
 /// What a session wants to have done.
 #[derive(Clone, Debug)]
-pub enum Order {
-    /// Take a bound from now on. The response is passed to [`Session::bound`].
+pub enum SessionEffect {
+    /// Take a bound from now on. The response is passed to [`WatchSession::on_bound`].
     Bound {
         /// Identifies the request.
         question: u64,
         /// Whether a watch begins after the bound.
         begins: bool,
     },
-    Subscribe(SubscriptionId, Wanted),
+    Subscribe(SubscriptionId, SubscriptionSpec),
     Unsubscribe(SubscriptionId),
     /// There is room again.
     Resume(SubscriptionId),
     /// Wait until the subscriptions have reached the revision, but no longer than the purpose allows. The result is passed to
-    /// [`Session::reached`].
-    WaitFor(Purpose, i64, Vec<SubscriptionId>),
-    /// Call [`Session::paused`] after this time.
+    /// [`WatchSession::reached`].
+    WaitFor(WaitPurpose, i64, Vec<SubscriptionId>),
+    /// Call [`WatchSession::paused`] after this time.
     Pause(Duration),
 }
 
 /// A watch. Kept small, because a proxy has a hundred thousand of them.
-struct Watch {
+struct SessionWatch {
     id: i64,
     /// The requested start revision; 0 means from its creation on. Nothing below it is delivered.
     start: i64,
@@ -136,7 +136,7 @@ struct Watch {
     done: i64,
     /// Revisions up to here are history, and several may share a response.
     past: i64,
-    view: View,
+    view: EventFilter,
     fragment: bool,
     /// Whether the client wants progress notifications.
     notify: bool,
@@ -146,25 +146,25 @@ struct Watch {
     stalled: bool,
     /// The watched range; kept only while its start may be in the future.
     ahead: Option<Box<KeyRange>>,
-    _ticket: Option<Box<WatchTicket>>,
+    _ticket: Option<Box<WatchPermit>>,
 }
 
 /// Everything that is waiting for one bound.
-struct Question {
+struct PendingBound {
     number: u64,
     /// In order of arrival.
     requests: Vec<RequestUnion>,
     /// Watches that are due for a progress notification.
     due: Vec<SubscriptionId>,
-    answer: Option<ReadBound>,
+    response: Option<ReadBound>,
 }
 
 /// The watch stream of one client.
-pub struct Session {
-    outbox: Outbox,
+pub struct WatchSession {
+    outbox: WatchOutbox,
     /// Generates unique, increasing ids for subscriptions.
     names: Arc<AtomicU64>,
-    watches: FxHashMap<SubscriptionId, Watch>,
+    watches: FxHashMap<SubscriptionId, SessionWatch>,
     /// The watch ids in use. `None`: the watch was ended by a compaction.
     ids: HashMap<i64, Option<SubscriptionId>>,
     /// The number of those ended by a compaction.
@@ -174,55 +174,55 @@ pub struct Session {
     pending: VecDeque<RequestUnion>,
     /// Pending requests for bounds, in order. A bound never serves what arrived before an earlier request for one, because it may cover
     /// writes that the client has sent since.
-    questions: VecDeque<Question>,
+    pending_bounds: VecDeque<PendingBound>,
     /// Number of requests for bounds so far.
     asked: u64,
-    progress: Progress,
+    progress: SessionProgress,
     stalled: VecDeque<SubscriptionId>,
     /// The newest revision that this stream has heard of.
     newest: i64,
     /// See [`Self::take_usage`].
     usage: RequestUsage,
-    orders: Vec<Order>,
+    effects: Vec<SessionEffect>,
     /// `None` if the client may see everything.
-    sight: Option<Sight>,
+    permissions: Option<WatchPermissions>,
     /// `None` if nothing is counted.
-    memory: Option<Memory>,
-    /// Whether an [`Order::Pause`] is under way.
+    memory: Option<SessionResources>,
+    /// Whether an [`SessionEffect::Pause`] is under way.
     is_pausing: bool,
     /// How many there were since events were last accepted.
     pauses: u32,
 }
 
 /// What a client may see.
-struct Sight {
-    viewer: Arc<Viewer>,
+struct WatchPermissions {
+    viewer: Arc<WatchAuthorizer>,
     /// The watched ranges; kept only while clients need permission.
     watched: FxHashMap<SubscriptionId, KeyRange>,
     /// What was known when all watches were last checked: the version of the rights, and whether authentication was on. These change one
     /// after the other.
-    judged: (u64, bool),
+    checked_version: (u64, bool),
 }
 
-impl Session {
+impl WatchSession {
     /// A stream without watches. `names` is shared by all streams of a source.
-    pub fn new(limits: Limits, names: Arc<AtomicU64>) -> Self {
+    pub fn new(limits: SessionLimits, names: Arc<AtomicU64>) -> Self {
         Self {
-            outbox: Outbox::new(limits),
+            outbox: WatchOutbox::new(limits),
             names,
             watches: FxHashMap::default(),
             ids: HashMap::new(),
             compacted: 0,
             next_id: 0,
             pending: VecDeque::new(),
-            questions: VecDeque::new(),
+            pending_bounds: VecDeque::new(),
             asked: 0,
-            progress: Progress::default(),
+            progress: SessionProgress::default(),
             stalled: VecDeque::new(),
             newest: FIRST_REVISION,
             usage: RequestUsage::default(),
-            orders: Vec::new(),
-            sight: None,
+            effects: Vec::new(),
+            permissions: None,
             memory: None,
             is_pausing: false,
             pauses: 0,
@@ -230,15 +230,15 @@ impl Session {
     }
 
     /// Counts what the stream holds.
-    pub fn within(self, memory: Memory) -> Self {
+    pub fn within(self, memory: SessionResources) -> Self {
         Self { memory: Some(memory), ..self }
     }
 
     /// Restricts the stream to what the client may see.
-    pub fn for_viewer(mut self, viewer: Option<Arc<Viewer>>) -> Self {
-        self.sight = viewer.map(|viewer| {
-            let judged = (viewer.version(), viewer.is_asked());
-            Sight { viewer, watched: FxHashMap::default(), judged }
+    pub fn for_viewer(mut self, viewer: Option<Arc<WatchAuthorizer>>) -> Self {
+        self.permissions = viewer.map(|viewer| {
+            let judged = (viewer.version(), viewer.needs_rechecks());
+            WatchPermissions { viewer, watched: FxHashMap::default(), checked_version: judged }
         });
         self
     }
@@ -265,33 +265,33 @@ impl Session {
 
     /// Whether the client's next message can be read.
     pub fn wants_messages(&self) -> bool {
-        let waiting = self.questions.iter().map(|question| question.requests.len()).sum::<usize>();
+        let waiting = self.pending_bounds.iter().map(|question| question.requests.len()).sum::<usize>();
         self.pending.len() + waiting < PENDING_MAX && self.outbox.room() > 0
     }
 
     /// Processes a message from the client. `heard` is the newest revision that the process has heard of.
-    pub fn message(&mut self, message: WatchRequest, heard: i64) {
+    pub fn on_message(&mut self, message: WatchRequest, heard: i64) {
         self.newest = self.newest.max(heard);
         let Some(request) = message.request_union else { return };
         self.pending.push_back(request);
         self.handle_boundless();
     }
 
-    /// Processes the response to an [`Order::Bound`].
-    pub fn bound(&mut self, question: u64, bound: ReadBound) {
+    /// Processes the response to an [`SessionEffect::Bound`].
+    pub fn on_bound(&mut self, question: u64, bound: ReadBound) {
         self.newest = self.newest.max(bound.revision);
-        if let Some(asked) = self.questions.iter_mut().find(|asked| asked.number == question) {
-            asked.answer = Some(bound);
+        if let Some(asked) = self.pending_bounds.iter_mut().find(|asked| asked.number == question) {
+            asked.response = Some(bound);
         }
-        while let Some(bound) = self.questions.front().and_then(|question| question.answer) {
-            if let Some(question) = self.questions.pop_front() {
+        while let Some(bound) = self.pending_bounds.front().and_then(|question| question.response) {
+            if let Some(question) = self.pending_bounds.pop_front() {
                 self.answer(question, bound);
             }
         }
         self.handle_boundless();
     }
 
-    fn answer(&mut self, question: Question, bound: ReadBound) {
+    fn answer(&mut self, question: PendingBound, bound: ReadBound) {
         for request in question.requests {
             match request {
                 RequestUnion::CreateRequest(request) => self.create(request, bound),
@@ -306,15 +306,15 @@ impl Session {
         due.retain(|id| self.has_begun(*id, bound.revision));
         self.progress.notices = !due.is_empty();
         if self.progress.notices {
-            self.orders.push(Order::WaitFor(Purpose::Notices, bound.revision, due));
+            self.effects.push(SessionEffect::WaitFor(WaitPurpose::Notices, bound.revision, due));
         }
     }
 
     /// Accepts what the source offers of `batch` from index `from` on. Returns the index of the first moment that does not fit.
-    pub fn news(&mut self, subscription: SubscriptionId, batch: &Batch, from: usize) -> usize {
-        self.judge();
+    pub fn on_events(&mut self, subscription: SubscriptionId, batch: &EventBatch, from: usize) -> usize {
+        self.recheck_permissions();
         let Some(watch) = self.watches.get_mut(&subscription) else { return batch.len() };
-        if let Some(Memory { budget, .. }) = &self.memory {
+        if let Some(SessionResources { budget, .. }) = &self.memory {
             self.outbox.is_tight = budget.is_tight();
             batch.prepare(watch.view, budget);
         }
@@ -327,7 +327,7 @@ impl Session {
                 continue;
             }
             let run = match self.progress.report {
-                Report::None => watch.run(batch, at, self.outbox.joined_bytes_max()),
+                ProgressReportState::None => watch.run(batch, at, self.outbox.joined_bytes_max()),
                 // One revision at a time, because each may have to wait for the report.
                 _ => 1,
             };
@@ -354,7 +354,7 @@ impl Session {
                 self.usage.keys += events.events as u64;
                 self.usage.bytes += events.bytes.len() as u64;
                 sabotage!(F7, let last = last.max(watch.past));
-                self.outbox.deliver(Delivery {
+                self.outbox.deliver(WatchDelivery {
                     watch_id: watch.id,
                     revision: last,
                     revisions: run as u32,
@@ -387,7 +387,7 @@ impl Session {
         let Some(watch) = self.watches.get(&subscription) else { return };
         if let Some(revision) = too_large.filter(|revision| *revision > watch.done) {
             if revision < watch.start {
-                self.orders.push(Order::Unsubscribe(subscription));
+                self.effects.push(SessionEffect::Unsubscribe(subscription));
                 return self.subscribe_again(subscription, revision + 1);
             }
             limits_reached::reached(ClientBound::Memory);
@@ -396,19 +396,19 @@ impl Session {
         }
         self.stall(subscription);
         if !mem::replace(&mut self.is_pausing, true) {
-            self.orders.push(Order::Pause(BACKOFF.after(self.pauses)));
+            self.effects.push(SessionEffect::Pause(BACKOFF.after(self.pauses)));
             self.pauses += 1;
         }
     }
 
-    /// The time of an [`Order::Pause`] is over.
+    /// The time of an [`SessionEffect::Pause`] is over.
     pub fn paused(&mut self) {
         self.is_pausing = false;
         self.resume();
     }
 
-    pub fn has_orders(&self) -> bool {
-        !self.orders.is_empty()
+    pub fn has_effects(&self) -> bool {
+        !self.effects.is_empty()
     }
 
     /// There is no room for a watch's events. The next ones it receives are history.
@@ -427,13 +427,13 @@ impl Session {
     }
 
     /// If rights have changed, ends the watches that the client may no longer see.
-    pub fn judge(&mut self) {
-        let Some(Sight { viewer, watched, judged }) = &mut self.sight else { return };
-        let known = (viewer.version(), viewer.is_asked());
+    pub fn recheck_permissions(&mut self) {
+        let Some(WatchPermissions { viewer, watched, checked_version: judged }) = &mut self.permissions else { return };
+        let known = (viewer.version(), viewer.needs_rechecks());
         if mem::replace(judged, known) == known {
             return;
         }
-        let may = |id: &SubscriptionId| viewer.may_go_on(watched.get(id));
+        let may = |id: &SubscriptionId| viewer.may_continue(watched.get(id));
         let mut over: Vec<_> = self
             .watches
             .iter()
@@ -447,26 +447,26 @@ impl Session {
     fn end_for(&mut self, subscription: SubscriptionId, cancel_reason: &'static str, compacted: Option<i64>) {
         let Some(watch) = self.leave(subscription) else { return };
         self.ids.remove(&watch.id);
-        self.orders.push(Order::Unsubscribe(subscription));
-        let end = Response { watch_id: watch.id, canceled: true, cancel_reason, ..Default::default() };
-        self.outbox.answer(match compacted {
-            Some(compact_revision) => Response { compact_revision, ..end },
-            None => Response { revision: watch.done, ..end },
+        self.effects.push(SessionEffect::Unsubscribe(subscription));
+        let end = WatchWireResponse { watch_id: watch.id, canceled: true, cancel_reason, ..Default::default() };
+        self.outbox.push_control(match compacted {
+            Some(compact_revision) => WatchWireResponse { compact_revision, ..end },
+            None => WatchWireResponse { revision: watch.done, ..end },
         });
     }
 
-    fn forget(&mut self, subscription: SubscriptionId) -> Option<Watch> {
-        if let Some(sight) = &mut self.sight {
-            sight.watched.remove(&subscription);
+    fn forget(&mut self, subscription: SubscriptionId) -> Option<SessionWatch> {
+        if let Some(permissions) = &mut self.permissions {
+            permissions.watched.remove(&subscription);
         }
         self.watches.remove(&subscription)
     }
 
     /// Removes a watch whose client is about to be told that it has ended. A report that is sent before that must not claim that the watch
     /// has received everything, so it is repeated if it has not.
-    fn leave(&mut self, subscription: SubscriptionId) -> Option<Watch> {
+    fn leave(&mut self, subscription: SubscriptionId) -> Option<SessionWatch> {
         let watch = self.forget(subscription)?;
-        if let Report::Held(revision, limit) = self.progress.report
+        if let ProgressReportState::Held(revision, limit) = self.progress.report
             && subscription < limit
             && watch.done < revision
         {
@@ -476,7 +476,7 @@ impl Session {
         Some(watch)
     }
 
-    pub fn next_response(&mut self) -> Option<Response> {
+    pub fn next_response(&mut self) -> Option<WatchWireResponse> {
         let response = self.outbox.next()?;
         if !self.stalled.is_empty() && self.outbox.has_drained() {
             self.resume();
@@ -485,34 +485,34 @@ impl Session {
     }
 
     /// The orders to carry out, in this order.
-    pub fn take_orders(&mut self) -> Vec<Order> {
+    pub fn take_effects(&mut self) -> Vec<SessionEffect> {
         if !self.pending.is_empty() || !self.progress.due.is_empty() {
             self.asked += 1;
             let (number, requests) = (self.asked, Vec::from(mem::take(&mut self.pending)));
             self.progress.notices |= !self.progress.due.is_empty();
             let begins = requests.iter().any(is_from_now);
-            self.questions.push_back(Question {
+            self.pending_bounds.push_back(PendingBound {
                 number,
                 requests,
                 due: mem::take(&mut self.progress.due),
-                answer: None,
+                response: None,
             });
-            self.orders.push(Order::Bound { question: number, begins });
+            self.effects.push(SessionEffect::Bound { question: number, begins });
         }
-        mem::take(&mut self.orders)
+        mem::take(&mut self.effects)
     }
 
     /// Ends the stream. Returns the live subscriptions.
     pub fn end(&mut self) -> Vec<SubscriptionId> {
-        self.orders.clear();
+        self.effects.clear();
         self.pending.clear();
-        self.questions.clear();
+        self.pending_bounds.clear();
         self.watches.drain().map(|(subscription, _)| subscription).collect()
     }
 
     /// Handles requests that need no bound, up to the first one that does.
     fn handle_boundless(&mut self) {
-        if self.questions.iter().any(|question| !question.requests.is_empty()) {
+        if self.pending_bounds.iter().any(|question| !question.requests.is_empty()) {
             return;
         }
         while let Some(request) = self.pending.front() {
@@ -532,32 +532,33 @@ impl Session {
         let range = range_of(&request);
         let id = match self.choose_id(&request, &range) {
             Ok(id) => id,
-            Err(reason) => return self.refuse(reason, bound.revision),
+            Err(reason) => return self.reject(reason, bound.revision),
         };
-        let user = self.sight.as_ref().and_then(|sight| sight.viewer.name());
+        let user = self.permissions.as_ref().and_then(|permissions| permissions.viewer.name());
         let bytes = range.start.len() + range.end.len();
-        let begin =
-            |memory: &Memory| Some(memory.client.as_ref()?.begin_watch(&memory.watches, bytes, user.as_deref()));
+        let begin = |memory: &SessionResources| {
+            Some(memory.client.as_ref()?.begin_watch(&memory.watches, bytes, user.as_deref()))
+        };
         let ticket = self.memory.as_ref().and_then(begin);
         if let Some(None) = ticket {
-            return self.refuse(TOO_MANY, bound.revision);
+            return self.reject(TOO_MANY, bound.revision);
         }
         let from_now = request.start_revision == 0;
         let next = bound.revision + 1;
         let start = if from_now { next } else { request.start_revision.min(next) };
         // As in etcd, this is the newest revision, not the one where the watch begins.
         let revision = bound.revision.max(FIRST_REVISION);
-        self.outbox.answer(Response { watch_id: id, revision, created: true, ..Default::default() });
+        self.outbox.push_control(WatchWireResponse { watch_id: id, revision, created: true, ..Default::default() });
         if start < bound.compacted {
             return self.end_by_compaction(id, bound.compacted);
         }
         let has_filter = |filter: FilterType| request.filters.contains(&(filter as i32));
-        let watch = Watch {
+        let watch = SessionWatch {
             id,
             start: request.start_revision,
             done: start - 1,
             past: bound.revision,
-            view: View {
+            view: EventFilter {
                 no_put: has_filter(FilterType::Noput),
                 no_delete: has_filter(FilterType::Nodelete),
                 prev_kv: request.prev_kv,
@@ -569,15 +570,15 @@ impl Session {
             ahead: (request.start_revision > next).then(|| Box::new(range.clone())),
             _ticket: ticket.flatten().map(Box::new),
         };
-        self.subscribe(watch, Wanted { range, start, prev_kv: request.prev_kv });
+        self.subscribe(watch, SubscriptionSpec { range, start, prev_kv: request.prev_kv });
     }
 
     fn choose_id(&mut self, request: &WatchCreateRequest, range: &KeyRange) -> Result<i64, &'static str> {
         if request.start_revision < 0 {
             return Err(error::COMPACTED.message);
         }
-        if let Some(sight) = &self.sight {
-            sight.viewer.may_begin(range)?;
+        if let Some(permissions) = &self.permissions {
+            permissions.viewer.may_begin(range)?;
         }
         if range.is_empty() {
             return Err(EMPTY_RANGE);
@@ -595,8 +596,8 @@ impl Session {
         }
     }
 
-    fn refuse(&mut self, cancel_reason: &'static str, revision: i64) {
-        let response = Response {
+    fn reject(&mut self, cancel_reason: &'static str, revision: i64) {
+        let response = WatchWireResponse {
             watch_id: NO_WATCH,
             revision,
             created: true,
@@ -604,24 +605,24 @@ impl Session {
             cancel_reason,
             ..Default::default()
         };
-        self.outbox.answer(response);
+        self.outbox.push_control(response);
     }
 
-    fn subscribe(&mut self, watch: Watch, wanted: Wanted) {
+    fn subscribe(&mut self, watch: SessionWatch, wanted: SubscriptionSpec) {
         let subscription = SubscriptionId(self.names.fetch_add(1, Ordering::Relaxed));
         self.ids.insert(watch.id, Some(subscription));
         self.watches.insert(subscription, watch);
-        if let Some(sight) = self.sight.as_mut().filter(|sight| sight.viewer.is_asked()) {
-            sight.watched.insert(subscription, wanted.range.clone());
+        if let Some(permissions) = self.permissions.as_mut().filter(|permissions| permissions.viewer.needs_rechecks()) {
+            permissions.watched.insert(subscription, wanted.range.clone());
         }
-        self.orders.push(Order::Subscribe(subscription, wanted));
+        self.effects.push(SessionEffect::Subscribe(subscription, wanted));
     }
 
     /// A watch that starts in the future does not need the history before `begin`. It is subscribed again from there.
     fn subscribe_again(&mut self, subscription: SubscriptionId, begin: i64) {
         let Some(watch) = self.forget(subscription) else { return };
         let range = watch.ahead.as_deref().cloned().unwrap_or_default();
-        let wanted = Wanted { range, start: begin.max(watch.done + 1), prev_kv: watch.view.prev_kv };
+        let wanted = SubscriptionSpec { range, start: begin.max(watch.done + 1), prev_kv: watch.view.prev_kv };
         self.subscribe(watch, wanted);
     }
 
@@ -630,11 +631,16 @@ impl Session {
         match subscription {
             Some(subscription) => {
                 self.leave(subscription);
-                self.orders.push(Order::Unsubscribe(subscription));
+                self.effects.push(SessionEffect::Unsubscribe(subscription));
             }
             None => self.compacted -= 1,
         }
-        self.outbox.answer(Response { watch_id: id, revision: self.newest, canceled: true, ..Default::default() });
+        self.outbox.push_control(WatchWireResponse {
+            watch_id: id,
+            revision: self.newest,
+            canceled: true,
+            ..Default::default()
+        });
     }
 
     fn compacted(&mut self, subscription: SubscriptionId, begin: i64) {
@@ -650,7 +656,12 @@ impl Session {
     fn end_by_compaction(&mut self, watch_id: i64, begin: i64) {
         self.ids.insert(watch_id, None);
         self.compacted += 1;
-        self.outbox.answer(Response { watch_id, canceled: true, compact_revision: begin, ..Default::default() });
+        self.outbox.push_control(WatchWireResponse {
+            watch_id,
+            canceled: true,
+            compact_revision: begin,
+            ..Default::default()
+        });
     }
 
     /// Whether a watch is live and the store has reached its start.
@@ -666,17 +677,17 @@ impl Session {
             if let Some(watch) = self.watches.get_mut(&subscription)
                 && mem::take(&mut watch.stalled)
             {
-                self.orders.push(Order::Resume(subscription));
+                self.effects.push(SessionEffect::Resume(subscription));
                 room -= 1;
             }
         }
     }
 }
 
-impl Watch {
+impl SessionWatch {
     /// How many moments of `batch`, from index `at` on, go into one response: of history as many as fit, and of new events several only if
     /// they have piled up.
-    fn run(&self, batch: &Batch, at: usize, bytes_max: usize) -> usize {
+    fn run(&self, batch: &EventBatch, at: usize, bytes_max: usize) -> usize {
         let together = match batch.len() - at {
             rest if rest >= PILE => rest,
             _ => batch.position(self.past.saturating_add(1)).saturating_sub(at),

@@ -16,45 +16,45 @@ use rustc_hash::{FxHashMap, FxHasher};
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::batch::Batch;
-use super::hub::Hub;
-use super::merge::Limits;
-use super::{HeldBack, Receiver, Source, SubscriptionId, Wanted};
+use super::batch::EventBatch;
+use super::hub::WatchHub;
+use super::merge::MergerLimits;
+use super::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec, WatchDelay};
 
 /// Interval for checking which regions delay watches.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// All hubs of a proxy.
-pub struct Shards {
+pub struct WatchShards {
     /// At least one.
-    hubs: Vec<Arc<Hub>>,
+    hubs: Vec<Arc<WatchHub>>,
     /// Divided by subscription id, so that no lock is shared by all. Unused with one hub.
-    homes: Vec<Homes>,
+    homes: Vec<ShardIndex>,
     checking: JoinHandle<()>,
 }
 
 /// The positions of subscriptions' hubs. No hub is called while this is locked.
-type Homes = Arc<Mutex<FxHashMap<SubscriptionId, usize>>>;
+type ShardIndex = Arc<Mutex<FxHashMap<SubscriptionId, usize>>>;
 
-impl Shards {
+impl WatchShards {
     /// Starts `count` hubs, at least one, which divide the proxy's memory limits; each has enough for one full group.
     /// Must be called inside a tokio runtime.
     pub fn start(
         count: usize,
         regions: &Arc<RegionClient>,
-        numbers: &Arc<RevisionClient>,
+        sequencer: &Arc<RevisionClient>,
         cluster_id: ClusterId,
     ) -> Arc<Self> {
-        let (count, whole) = (count.max(1), Limits::within(regions.budget().limit()));
-        let limits = Limits {
+        let (count, whole) = (count.max(1), MergerLimits::within(regions.budget().limit()));
+        let limits = MergerLimits {
             total_bytes: (whole.total_bytes / count).max(whole.group_bytes),
             backlogs_bytes: (whole.backlogs_bytes / count).max(2 * whole.backlog_bytes),
             ..whole
         };
-        let start = |_| Hub::start(Arc::clone(regions), Arc::clone(numbers), cluster_id, limits);
-        let hubs: Vec<Arc<Hub>> = (0..count).map(start).collect();
+        let start = |_| WatchHub::start(Arc::clone(regions), Arc::clone(sequencer), cluster_id, limits);
+        let hubs: Vec<Arc<WatchHub>> = (0..count).map(start).collect();
         let checking = tokio::spawn(run_checks(hubs.clone()));
-        Arc::new(Self { hubs, homes: (0..count).map(|_| Homes::default()).collect(), checking })
+        Arc::new(Self { hubs, homes: (0..count).map(|_| ShardIndex::default()).collect(), checking })
     }
 
     /// Ends all connections and waits. Subscriptions receive nothing more.
@@ -64,7 +64,7 @@ impl Shards {
     }
 
     /// The hub that has `id`, if any does.
-    pub(super) fn hub_of(&self, id: SubscriptionId) -> Option<&Arc<Hub>> {
+    pub(super) fn hub_of(&self, id: SubscriptionId) -> Option<&Arc<WatchHub>> {
         self.position_of(id).map(|position| &self.hubs[position])
     }
 
@@ -72,13 +72,13 @@ impl Shards {
         if self.hubs.len() == 1 { Some(0) } else { self.homes_of(id).lock().get(&id).copied() }
     }
 
-    fn homes_of(&self, id: SubscriptionId) -> &Homes {
+    fn homes_of(&self, id: SubscriptionId) -> &ShardIndex {
         &self.homes[id.0 as usize % self.homes.len()]
     }
 }
 
-impl Source for Shards {
-    fn subscribe(&self, id: SubscriptionId, wanted: Wanted, receiver: Arc<dyn Receiver>) {
+impl EventSource for WatchShards {
+    fn subscribe(&self, id: SubscriptionId, wanted: SubscriptionSpec, receiver: Arc<dyn EventReceiver>) {
         if let [only] = &self.hubs[..] {
             return only.subscribe(id, wanted, receiver);
         }
@@ -86,7 +86,7 @@ impl Source for Shards {
         wanted.range.hash(&mut hasher);
         let (position, homes) = (hasher.finish() as usize % self.hubs.len(), Arc::clone(self.homes_of(id)));
         homes.lock().insert(id, position);
-        self.hubs[position].subscribe(id, wanted, Arc::new(Resident { id, homes, receiver }));
+        self.hubs[position].subscribe(id, wanted, Arc::new(IndexedReceiver { id, homes, receiver }));
     }
 
     fn unsubscribe(&self, id: SubscriptionId) {
@@ -123,20 +123,20 @@ impl Source for Shards {
         concerned.flat_map(|(hub, ids)| hub.leaderless(&ids)).collect()
     }
 
-    fn held_back(&self) -> Option<HeldBack> {
+    fn held_back(&self) -> Option<WatchDelay> {
         longest_held(&self.hubs)
     }
 }
 
-/// A receiver that is listed in [`Homes`] until its hub drops it. A subscription that a compaction ends is never unsubscribed.
-struct Resident {
+/// A receiver that is listed in [`ShardIndex`] until its hub drops it. A subscription that a compaction ends is never unsubscribed.
+struct IndexedReceiver {
     id: SubscriptionId,
-    homes: Homes,
-    receiver: Arc<dyn Receiver>,
+    homes: ShardIndex,
+    receiver: Arc<dyn EventReceiver>,
 }
 
-impl Receiver for Resident {
-    fn take(&self, id: SubscriptionId, batch: &Batch, from: usize) -> usize {
+impl EventReceiver for IndexedReceiver {
+    fn take(&self, id: SubscriptionId, batch: &EventBatch, from: usize) -> usize {
         self.receiver.take(id, batch, from)
     }
 
@@ -149,14 +149,14 @@ impl Receiver for Resident {
     }
 }
 
-impl Drop for Resident {
+impl Drop for IndexedReceiver {
     fn drop(&mut self) {
         self.homes.lock().remove(&self.id);
     }
 }
 
 /// Checks for ever which regions delay watches.
-async fn run_checks(hubs: Vec<Arc<Hub>>) {
+async fn run_checks(hubs: Vec<Arc<WatchHub>>) {
     let gauge = metrics::gauge!("braid_proxy_watch_held_back_seconds");
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -167,6 +167,6 @@ async fn run_checks(hubs: Vec<Arc<Hub>>) {
     }
 }
 
-fn longest_held(hubs: &[Arc<Hub>]) -> Option<HeldBack> {
+fn longest_held(hubs: &[Arc<WatchHub>]) -> Option<WatchDelay> {
     hubs.iter().filter_map(|hub| hub.held_back()).max_by_key(|held_back| held_back.held)
 }

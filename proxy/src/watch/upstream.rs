@@ -3,15 +3,15 @@
 //! 1. The first follow at a store starts a task. It connects and opens the stream. The first order names the cluster and the store. Until
 //!    then, orders wait.
 //! 2. After that, orders are sent as they arrive, and the hub receives everything that the store sends, in order.
-//! 3. When the connection ends, goes silent or cannot be made, the hub places every follow again. Until the pause before the next attempt
+//! 3. When the connection ends, becomes unresponsive or cannot be made, the hub places every follow again. Until the pause before the next attempt
 //!    is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses grow until a
 //!    connection has lasted for a while.
 //! 4. While a store owes a response, the pool probes it, with growing pauses: a frozen process keeps its connections. The stream ends if
-//!    the store is silent. Stores of 0.1.0 (508803b) do not answer everything, so for them only pings detect that.
+//!    the store is unresponsive. Stores of 0.1.0 (508803b) do not answer everything, so for them only pings detect that.
 //! 5. When a [detour](RelayRoutes) to the store begins or ends, the hub replaces the connection without a pause.
 //!
 //! The number of waiting orders is bounded: at most one follow and one unfollow for each piece that exists or has existed since the last
-//! order was sent, and a few nudges, which [`super::merge::stream`] limits.
+//! order was sent, and a few nudges, which [`super::merge::store_stream`] limits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,11 +31,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-/// How long to pause after a store was silent.
+/// How long to pause after a store was unresponsive.
 const REST: Duration = Duration::from_secs(1);
 
 /// The state of the connection to a store. Without one, the next order connects.
-pub enum Link {
+pub enum UpstreamState {
     /// Connecting or connected. Orders are sent in this order.
     Up(mpsc::UnboundedSender<WatchOrder>),
     /// Nothing is sent until the pause is over.
@@ -43,25 +43,25 @@ pub enum Link {
 }
 
 /// How to reach a store.
-pub enum Way {
+pub enum UpstreamRoute {
     /// It is in this process.
-    Here(Arc<dyn RegionService>),
+    Local(Arc<dyn RegionService>),
     /// It listens at this address; `None` if the address is unknown.
-    There(Option<String>, Arc<RelayRoutes>),
+    Remote(Option<String>, Arc<RelayRoutes>),
 }
 
-impl Way {
+impl UpstreamRoute {
     /// Resolves when a detour to the store begins or ends.
     pub async fn rerouted(&self) {
         match self {
-            Self::There(Some(address), detours) => detours.changed(address, detours.via(address).as_deref()).await,
-            Self::There(None, _) | Self::Here(_) => std::future::pending().await,
+            Self::Remote(Some(address), detours) => detours.changed(address, detours.via(address).as_deref()).await,
+            Self::Remote(None, _) | Self::Local(_) => std::future::pending().await,
         }
     }
 }
 
 /// Receives what a store sends.
-pub trait Listener: Sync {
+pub trait FeedListener: Sync {
     fn feed(&self, store: StoreId, feed: WatchFeed);
     /// Whether anything is followed at the store. Only then does it answer every nudge.
     fn listens(&self, store: StoreId) -> bool;
@@ -69,10 +69,10 @@ pub trait Listener: Sync {
 
 /// Runs one connection to `store`, from the first order to its end. Returns how long to pause after it.
 pub async fn run(
-    listener: &dyn Listener,
+    listener: &dyn FeedListener,
     cluster_id: ClusterId,
     store: StoreId,
-    way: &Way,
+    way: &UpstreamRoute,
     orders: mpsc::UnboundedReceiver<WatchOrder>,
     pause: &mut ReconnectBackoff,
 ) -> Duration {
@@ -80,11 +80,11 @@ pub async fn run(
     let owes = Arc::new(AtomicBool::new(false));
     let dialled = Instant::now();
     let opened = match way {
-        Way::Here(service) => here(&**service, orders).map(|feeds| (feeds, None)),
-        Way::There(Some(address), detours) => {
-            there(cluster_id, store, address, detours, orders, Arc::clone(&owes)).await
+        UpstreamRoute::Local(service) => connect_local(&**service, orders).map(|feeds| (feeds, None)),
+        UpstreamRoute::Remote(Some(address), detours) => {
+            connect_remote(cluster_id, store, address, detours, orders, Arc::clone(&owes)).await
         }
-        Way::There(None, _) => Err(StoreStreamError::Unknown),
+        UpstreamRoute::Remote(None, _) => Err(StoreStreamError::Unknown),
     };
     // Follows wait for the whole attempt, so one that hangs is not repeated soon.
     let has_hung = opened.is_err() && dialled.elapsed() > plus_round_trips(POLL_INTERVAL);
@@ -97,31 +97,31 @@ pub async fn run(
     };
     let rest = if matches!(end, StoreStreamError::Mute) { REST } else { Duration::ZERO };
     tracing::info!(%store, why = %end, "watch stream to store is unavailable");
-    if let Way::There(Some(address), detours) = way {
+    if let UpstreamRoute::Remote(Some(address), detours) = way {
         detours.report_unreachable(address);
     }
     rest.max(if has_hung { pause.after(stood) } else { pause.linear_after(stood) })
 }
 
 /// The messages of a store.
-type Feeds = BoxStream<'static, Result<WatchFeed, Status>>;
+type UpstreamFeeds = BoxStream<'static, Result<WatchFeed, Status>>;
 
-fn here(
+fn connect_local(
     service: &dyn RegionService,
     mut orders: mpsc::UnboundedReceiver<WatchOrder>,
-) -> Result<Feeds, StoreStreamError> {
+) -> Result<UpstreamFeeds, StoreStreamError> {
     let orders = stream::poll_fn(move |context| orders.poll_recv(context)).boxed();
     Ok(service.follow(orders).ok_or(StoreStreamError::Closed)?.map(Ok).boxed())
 }
 
-async fn there(
+async fn connect_remote(
     cluster_id: ClusterId,
     store: StoreId,
     address: &str,
     detours: &Arc<RelayRoutes>,
     mut orders: mpsc::UnboundedReceiver<WatchOrder>,
     owes: Arc<AtomicBool>,
-) -> Result<(Feeds, Option<PoolPeer>), StoreStreamError> {
+) -> Result<(UpstreamFeeds, Option<PoolPeer>), StoreStreamError> {
     let via = detours.via(address);
     let peer = PoolPeer::through(address, via.as_deref());
     let channel = peer.connect().await?.to(Callee::Store(cluster_id, store));
@@ -143,27 +143,27 @@ async fn there(
     Ok((connection::opened(client.follow(orders)).await?.boxed(), Some(peer)))
 }
 
-/// Passes on the store's messages until the connection ends or goes silent. Returns the reason.
+/// Passes on the store's messages until the connection ends or becomes unresponsive. Returns the reason.
 async fn serve(
-    listener: &dyn Listener,
+    listener: &dyn FeedListener,
     store: StoreId,
-    mut feeds: Feeds,
+    mut feeds: UpstreamFeeds,
     owes: &AtomicBool,
     peer: Option<PoolPeer>,
 ) -> StoreStreamError {
     let is_owed = || owes.load(Ordering::Relaxed) && listener.listens(store);
-    let mut answers = false;
+    let mut responses = false;
     loop {
         let next = tokio::select! {
             // Reads everything that has arrived before concluding that nothing has.
             biased;
             next = feeds.next() => next,
-            Some(()) = silence(peer.as_ref(), is_owed), if answers => return StoreStreamError::Mute,
+            Some(()) = until_unresponsive(peer.as_ref(), is_owed), if responses => return StoreStreamError::Mute,
         };
         owes.store(false, Ordering::Relaxed);
         match next {
             Some(Ok(feed)) => {
-                answers |= feed.news.iter().any(answers_nudges);
+                responses |= feed.news.iter().any(answers_nudges);
                 listener.feed(store, feed);
             }
             None => return StoreStreamError::Closed,
@@ -172,8 +172,8 @@ async fn serve(
     }
 }
 
-/// Resolves when the store owes a response, and is silent or has owed it for too long. `None`: it is in this process.
-async fn silence(peer: Option<&PoolPeer>, is_owed: impl Fn() -> bool) -> Option<()> {
+/// Resolves when the store owes a response, and is unresponsive or has owed it for too long. `None`: it is in this process.
+async fn until_unresponsive(peer: Option<&PoolPeer>, is_owed: impl Fn() -> bool) -> Option<()> {
     let (peer, mut quiet) = (peer?, Duration::ZERO);
     while quiet < MUTE {
         let pause = quiet.clamp(POLL_INTERVAL, MUTE / 5);
@@ -229,7 +229,7 @@ mod tests {
     #[derive(Default)]
     struct Heard(Mutex<Vec<String>>);
 
-    impl Listener for Heard {
+    impl FeedListener for Heard {
         fn feed(&self, store: StoreId, feed: WatchFeed) {
             for news in feed.news {
                 let Some(watch_news::News::Frontier(frontier)) = news.news else { panic!("{news:?}") };
@@ -251,9 +251,15 @@ mod tests {
             say.send(WatchOrder { order, ..WatchOrder::default() }).expect("somebody listens");
         }
         drop(say);
-        let pause =
-            run(&heard, ClusterId(1), StoreId(3), &Way::Here(Arc::new(Echo)), orders, &mut ReconnectBackoff::default())
-                .await;
+        let pause = run(
+            &heard,
+            ClusterId(1),
+            StoreId(3),
+            &UpstreamRoute::Local(Arc::new(Echo)),
+            orders,
+            &mut ReconnectBackoff::default(),
+        )
+        .await;
         assert_eq!(*heard.0.lock(), ["s3 is at 7", "s3 is at 9"]);
         assert_eq!(pause, ReconnectBackoff::default().linear_after(Duration::ZERO), "it was not silent");
     }
@@ -265,16 +271,16 @@ mod tests {
             WatchFeed { news: vec![WatchNews { news: Some(watch_news::News::Joined(joined)) }] }
         };
         struct Deaf;
-        impl Listener for Deaf {
+        impl FeedListener for Deaf {
             fn feed(&self, _: StoreId, _: WatchFeed) {}
             fn listens(&self, _: StoreId) -> bool {
                 true
             }
         }
-        for (answers, owes_it, is_silent) in [(true, true, true), (true, false, false), (false, true, false)] {
+        for (responses, owes_it, is_silent) in [(true, true, true), (true, false, false), (false, true, false)] {
             let owes = Arc::new(AtomicBool::new(false));
             let asks = Arc::clone(&owes);
-            let first = stream::once(async move { Ok(joined(answers)) });
+            let first = stream::once(async move { Ok(joined(responses)) });
             // It owes a response after the first message; then the process freezes.
             let frozen = stream::once(async move {
                 asks.store(owes_it, Ordering::Relaxed);
@@ -285,11 +291,11 @@ mod tests {
             let peer = PoolPeer::at(&port.local_addr().expect("bound").to_string());
             let serving = serve(&Deaf, StoreId(3), first.chain(frozen).boxed(), &owes, Some(peer));
             let end = tokio::time::timeout(Duration::from_secs(1), serving).await;
-            assert_eq!(matches!(end, Ok(StoreStreamError::Mute)), is_silent, "answers {answers}, owes {owes_it}");
+            assert_eq!(matches!(end, Ok(StoreStreamError::Mute)), is_silent, "answers {responses}, owes {owes_it}");
         }
     }
 
-    /// Counts connections, and refuses them. So every probe ends at once, and the store never counts as silent.
+    /// Counts connections, and rejects them. So every probe ends at once, and the store never counts as unresponsive.
     struct Refusing(Cell<u32>);
 
     impl SimulatedEnv for Refusing {
@@ -311,7 +317,7 @@ mod tests {
     async fn reconnect_backoff_stays_short_while_a_store_restarts() {
         world::simulate(Some(Rc::new(Refusing(Cell::new(0)))));
         let (way, mut pause) =
-            (Way::There(Some("127.0.0.1:1".to_owned()), Arc::default()), ReconnectBackoff::default());
+            (UpstreamRoute::Remote(Some("127.0.0.1:1".to_owned()), Arc::default()), ReconnectBackoff::default());
         for _ in 0..20 {
             let orders = mpsc::unbounded_channel().1;
             assert!(run(&Heard::default(), ClusterId(1), StoreId(3), &way, orders, &mut pause).await < POLL_INTERVAL);
@@ -322,7 +328,10 @@ mod tests {
     async fn a_store_that_keeps_owing_is_probed_less_and_less_until_it_is_given_up() {
         let (probes, begun) = (Rc::new(Refusing(Cell::new(0))), Instant::now());
         world::simulate(Some(probes.clone()));
-        assert_eq!(timeout(2 * MUTE, silence(Some(&PoolPeer::at("127.0.0.1:1")), || true)).await, Ok(Some(())));
+        assert_eq!(
+            timeout(2 * MUTE, until_unresponsive(Some(&PoolPeer::at("127.0.0.1:1")), || true)).await,
+            Ok(Some(()))
+        );
         assert!(begun.elapsed() >= MUTE);
         assert!((5..15).contains(&probes.0.get()), "{} probes", probes.0.get());
     }

@@ -1,6 +1,6 @@
 //! The messages of the Watch RPC.
 //!
-//! Events are already encoded ([`super::batch`]). A [`Response`] consists of a few numbers and references to these bytes.
+//! Events are already encoded ([`super::batch`]). A [`WatchWireResponse`] consists of a few numbers and references to these bytes.
 
 use std::convert::Infallible;
 
@@ -17,7 +17,7 @@ pub const FRAME_BYTES: usize = 80;
 
 /// A response without the constant parts of its header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Response {
+pub struct WatchWireResponse {
     /// The watch; -1 for none or all.
     pub watch_id: i64,
     /// The header's revision.
@@ -27,7 +27,7 @@ pub struct Response {
     pub canceled: bool,
     /// If not 0, it has ended because history starts at this revision.
     pub compact_revision: i64,
-    /// Why it was refused or ended; empty after a compaction or a client's cancel request.
+    /// Why it was rejected or ended; empty after a compaction or a client's cancel request.
     pub cancel_reason: &'static str,
     /// More events of the same revision follow.
     pub fragment: bool,
@@ -37,7 +37,7 @@ pub struct Response {
     pub more: Vec<Bytes>,
 }
 
-impl Response {
+impl WatchWireResponse {
     pub fn events_len(&self) -> usize {
         self.events.len() + self.more.iter().map(Bytes::len).sum::<usize>()
     }
@@ -70,10 +70,10 @@ impl Response {
 
 /// A response with its header.
 #[derive(Debug)]
-pub struct Frame {
+pub struct WatchFrame {
     pub header: Option<ResponseHeader>,
     /// The rest.
-    pub response: Response,
+    pub response: WatchWireResponse,
     /// Size of this response and those that follow immediately; 0 if unknown.
     pub together: usize,
 }

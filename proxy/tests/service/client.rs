@@ -97,8 +97,8 @@ pub fn mod_is(key: &str, revision: i64) -> Compare {
     }
 }
 
-pub fn keys(answer: &RangeResponse) -> String {
-    let keys = answer.kvs.iter().map(|kv| String::from_utf8(kv.key.to_vec()).expect("test keys are text"));
+pub fn keys(response: &RangeResponse) -> String {
+    let keys = response.kvs.iter().map(|kv| String::from_utf8(kv.key.to_vec()).expect("test keys are text"));
     keys.collect::<Vec<_>>().join(" ")
 }
 

@@ -20,7 +20,7 @@ use braid_proto::pb::placement_server::{Placement, PlacementServer};
 use braid_proto::pb::sequencer_server::{Sequencer, SequencerServer};
 use braid_proto::pb::users_server::{Users, UsersServer};
 use braid_proto::pb::*;
-use braid_proxy::port::serve::arrivals::Arrivals;
+use braid_proxy::port::serve::accept::ClientAcceptor;
 use braid_proxy::{Proxy, ProxyConfig};
 use braid_store_client::RegionClient;
 use futures::stream::{BoxStream, StreamExt};
@@ -122,7 +122,8 @@ impl Cluster {
         let proxy = Proxy::start(config, client, Arc::clone(&numbers), regions);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
-        let serving = tokio::spawn(proxy.serve(Box::pin(std::future::ready(Arrivals::at(listener, None))), GRACE));
+        let serving =
+            tokio::spawn(proxy.serve(Box::pin(std::future::ready(ClientAcceptor::at(listener, None))), GRACE));
         Self { world, placement, proxy, budget, address, serving, placement_process, _feeds: None, numbers }
     }
 
@@ -292,13 +293,13 @@ impl Sequencer for FakePlacement {
 
     async fn number(&self, request: Request<Streaming<NumberRequest>>) -> Result<Response<Self::NumberStream>, Status> {
         let world = Arc::clone(&self.world);
-        let answers = request.into_inner().map(move |request| {
+        let responses = request.into_inner().map(move |request| {
             let request = request?;
             assert_eq!(request.count, 0, "a proxy only asks for bounds");
             let (base, compacted) = world.bound();
             Ok(NumberAnswer { seq: request.seq, epoch: 1, base, count: 0, compacted, ..Default::default() })
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 }
 

@@ -16,7 +16,7 @@ use braid_proto::etcd::v3electionpb::election_client::ElectionClient;
 use braid_proto::pb;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proxy::ProxyConfig;
-use braid_proxy::config::Database;
+use braid_proxy::config::LocalStoreStatus;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -31,7 +31,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::client::{Client, fails, fails_as};
 use crate::cluster::{CLUSTER, Cluster, MEMBER};
-use crate::world::{Script, World};
+use crate::world::{StoreBehaviour, World};
 
 #[tokio::test]
 async fn the_members_are_the_proxies() {
@@ -124,7 +124,7 @@ async fn status_speaks_of_this_endpoint_and_of_placements_leader() {
     let world = World::new(&[]);
     world.put("a", "v");
     let cluster = Cluster::start(world, &[1, 2, 3], Default::default(), |config| {
-        let database = Database { bytes: 40_960, capacity_bytes: 2 << 30, ..Database::default() };
+        let database = LocalStoreStatus { bytes: 40_960, capacity_bytes: 2 << 30, ..LocalStoreStatus::default() };
         config.database = Some(Arc::new(move || database));
     })
     .await;
@@ -242,23 +242,26 @@ async fn pages_are_plain_and_only_read() {
         let mut stream = TcpStream::connect(cluster.address).await.expect("the proxy listens");
         let request = format!("{method} {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.expect("sent");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.expect("answered");
-        answer.to_lowercase()
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.expect("answered");
+        response.to_lowercase()
     };
     for path in ["/livez", "/readyz/non_learner", "/readyz/nonsense", "/nonsense"] {
-        let answer = ask("GET", path).await;
-        assert!(answer.contains("\r\nx-content-type-options: nosniff\r\n"), "{answer}");
-        assert!(answer.contains("\r\ncontent-type: text/plain; charset=utf-8\r\n"), "{answer}");
+        let response = ask("GET", path).await;
+        assert!(response.contains("\r\nx-content-type-options: nosniff\r\n"), "{response}");
+        assert!(response.contains("\r\ncontent-type: text/plain; charset=utf-8\r\n"), "{response}");
     }
     for path in ["/livez", "/version"] {
-        let answer = ask("HEAD", path).await;
-        assert!(answer.starts_with("http/1.1 200 ") && answer.ends_with("\r\n\r\n"), "{answer}");
+        let response = ask("HEAD", path).await;
+        assert!(response.starts_with("http/1.1 200 ") && response.ends_with("\r\n\r\n"), "{response}");
     }
     for path in ["/health", "/livez", "/readyz", "/version"] {
-        let answer = ask("POST", path).await;
-        assert!(answer.starts_with("http/1.1 405 ") && answer.ends_with("\r\n\r\nmethod not allowed\n"), "{answer}");
-        assert!(answer.contains("\r\nallow: get\r\n"), "{answer}");
+        let response = ask("POST", path).await;
+        assert!(
+            response.starts_with("http/1.1 405 ") && response.ends_with("\r\n\r\nmethod not allowed\n"),
+            "{response}"
+        );
+        assert!(response.contains("\r\nallow: get\r\n"), "{response}");
     }
 }
 
@@ -299,8 +302,8 @@ async fn admin_calls_go_to_placement() {
 async fn the_health_service_serves() {
     let cluster = Cluster::local(&[]).await;
     let mut client = HealthClient::new(cluster.channel().await);
-    let answer = client.check(HealthCheckRequest { service: String::new() }).await.expect("served").into_inner();
-    assert_eq!(answer.status(), ServingStatus::Serving);
+    let response = client.check(HealthCheckRequest { service: String::new() }).await.expect("served").into_inner();
+    assert_eq!(response.status(), ServingStatus::Serving);
 }
 
 /// Status line and body of a GET over HTTP/1.
@@ -308,9 +311,9 @@ async fn get(cluster: &Cluster, path: &str) -> (String, String) {
     let mut stream = TcpStream::connect(cluster.address).await.expect("the proxy listens");
     let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.expect("sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("answered");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.expect("answered");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     (head.lines().next().expect("a status").to_owned(), body.to_owned())
 }
 
@@ -364,7 +367,7 @@ async fn http_endpoints_answer_on_the_same_port() {
 
 #[tokio::test]
 async fn damaged_data_makes_a_proxy_unready_and_not_dead() {
-    let database = Database { damaged_regions: 2, ..Database::default() };
+    let database = LocalStoreStatus { damaged_regions: 2, ..LocalStoreStatus::default() };
     let cluster = Cluster::start(World::new(&[]), &[1, 2, 3], Default::default(), |config| {
         config.database = Some(Arc::new(move || database));
     })
@@ -446,14 +449,14 @@ async fn a_stream_counts_as_handled_when_it_ends_and_as_canceled_when_its_client
         let request = WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
         let orders = futures::stream::iter([request]).chain(futures::stream::pending());
         let mut client = WatchClient::connect(address).await.expect("the proxy listens");
-        let mut answers = client.watch(orders).await.expect("served").into_inner();
-        assert!(answers.message().await.expect("served").expect("an answer").created);
-        answers
+        let mut responses = client.watch(orders).await.expect("served").into_inner();
+        assert!(responses.message().await.expect("served").expect("an answer").created);
+        responses
     });
-    let answers = watching.await.expect("it watches");
+    let responses = watching.await.expect("it watches");
     assert_eq!((counted("OK"), counted("Canceled")), (0, 0), "it goes on");
     process.shutdown_background();
-    drop(answers);
+    drop(responses);
     let left = async {
         while counted("Canceled") == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -470,7 +473,7 @@ async fn too_many_requests_are_refused_and_the_bound_frees_itself() {
     let mut client = cluster.client().await;
     client.put("k", "0").await.expect("served");
     for _ in 0..2 {
-        cluster.world.script(1, Script::Hang);
+        cluster.world.script(1, StoreBehaviour::Hang);
     }
     let before = cluster.world.reached_so_far();
     let hanging: Vec<_> = (0..2)
@@ -496,7 +499,7 @@ async fn large_writes_in_progress_are_limited_by_their_size() {
     let _others = cluster.leave_memory(1 << 20);
     let mut client = cluster.client().await;
     client.put("k", "0").await.expect("served");
-    cluster.world.script(1, Script::Hang);
+    cluster.world.script(1, StoreBehaviour::Hang);
     let large = "x".repeat(200_000);
     let before = cluster.world.reached_so_far();
     let hanging = {
@@ -526,7 +529,7 @@ async fn stopping_lets_requests_finish() {
     let mut client = cluster.client().await;
     client.put("k", "0").await.expect("served");
     let (release, held) = oneshot::channel();
-    cluster.world.script(1, Script::Hold(held));
+    cluster.world.script(1, StoreBehaviour::Hold(held));
     let before = cluster.world.reached_so_far();
     let under_way = tokio::spawn(async move { client.put("k", "1").await });
     cluster.world.reached(before, 1).await;
@@ -548,7 +551,7 @@ async fn stopping_waits_no_longer_than_requests_may_take() {
     let mut cluster = Cluster::impatient(Duration::from_millis(300)).await;
     let mut client = cluster.client().await;
     client.put("k", "0").await.expect("served");
-    cluster.world.script(1, Script::Hang);
+    cluster.world.script(1, StoreBehaviour::Hang);
     let before = cluster.world.reached_so_far();
     let under_way = {
         let mut client = client.clone();
@@ -608,7 +611,7 @@ async fn an_alarm_is_listed_once_the_changes_before_it_have_ended() {
     let mut client = cluster.client().await;
     client.put("k", "0").await.expect("served");
     let (release, held) = oneshot::channel();
-    cluster.world.script(1, Script::Hold(held));
+    cluster.world.script(1, StoreBehaviour::Hold(held));
     let before = cluster.world.reached_so_far();
     let under_way = {
         let mut client = client.clone();

@@ -13,7 +13,7 @@ use tonic::Status;
 
 use crate::client::{Client, fails_as, mod_is, put_op, range, range_op};
 use crate::cluster::Cluster;
-use crate::world::Script;
+use crate::world::StoreBehaviour;
 
 /// One region on stores 1 to 3, led by 1, and a client that has been there.
 async fn warm() -> (Cluster, Client) {
@@ -57,7 +57,7 @@ async fn two_replicas_that_point_at_each_other_do_not_hold_a_request_for_ever() 
     let (cluster, mut client) = warm().await;
     let points_at = |store_id| {
         let leader = Some(Peer::voter(10 + store_id, store_id));
-        Script::Refuse(Reason::NotLeader(NotLeader { leader }))
+        StoreBehaviour::Refuse(Reason::NotLeader(NotLeader { leader }))
     };
     for _ in 0..3 {
         cluster.world.script(1, points_at(2));
@@ -87,7 +87,7 @@ async fn a_replica_that_lags_behind_a_split_is_not_asked_for_ever() {
     cluster.world.lead(1, 3);
     for _ in 0..20 {
         let old = EpochMismatch { current: vec![parent.clone()] };
-        cluster.world.script(1, Script::Refuse(Reason::EpochMismatch(old)));
+        cluster.world.script(1, StoreBehaviour::Refuse(Reason::EpochMismatch(old)));
     }
     client.put("k", "1").await.expect("served by another replica");
     let calls = cluster.world.take_calls();
@@ -107,11 +107,11 @@ async fn a_region_that_moved_away_is_found_through_placement() {
 #[tokio::test]
 async fn busy_and_timed_out_are_asked_again_at_the_same_store_unless_another_one_leads() {
     let (cluster, mut client) = warm().await;
-    let busy = || Script::Refuse(Reason::Busy(Busy { what: "split".into(), retry_after_ms: 1 }));
+    let busy = || StoreBehaviour::Refuse(Reason::Busy(Busy { what: "split".into(), retry_after_ms: 1 }));
     for _ in 0..3 {
         cluster.world.script(1, busy());
     }
-    cluster.world.script(1, Script::Refuse(Reason::TimedOut(TimedOut { what: "no number".into() })));
+    cluster.world.script(1, StoreBehaviour::Refuse(Reason::TimedOut(TimedOut { what: "no number".into() })));
     client.put("k", "1").await.expect("served");
     let mut calls = cluster.world.take_calls();
     calls.sort();
@@ -119,9 +119,9 @@ async fn busy_and_timed_out_are_asked_again_at_the_same_store_unless_another_one
 }
 
 #[tokio::test]
-async fn a_serializable_read_that_a_replica_refuses_goes_to_the_next_one() {
+async fn rejected_serializable_read_tries_next_replica() {
     let (cluster, mut client) = warm().await;
-    cluster.world.script(1, Script::Refuse(Reason::Busy(Busy::default())));
+    cluster.world.script(1, StoreBehaviour::Refuse(Reason::Busy(Busy::default())));
     let mut get = crate::client::range("k", "");
     get.serializable = true;
     client.range(get).await.expect("served");
@@ -132,14 +132,14 @@ async fn a_serializable_read_that_a_replica_refuses_goes_to_the_next_one() {
 async fn a_write_with_an_unknown_outcome_is_never_repeated() {
     let (cluster, mut client) = warm().await;
     let before = cluster.world.bound().0;
-    cluster.world.script(1, Script::DoAndRefuse(unknown()));
+    cluster.world.script(1, StoreBehaviour::DoAndRefuse(unknown()));
     fails_as(client.put("k", "1").await, error::TIMEOUT_LEADER_FAIL);
     let lost = Reason::Unknown(Unknown { why: CONNECTION_LOST.into() });
-    cluster.world.script(1, Script::DoAndRefuse(lost));
+    cluster.world.script(1, StoreBehaviour::DoAndRefuse(lost));
     fails_as(client.put("k", "2").await, error::TIMEOUT_CONNECTION_LOST);
-    cluster.world.script(1, Script::DoAndRefuse(unknown()));
+    cluster.world.script(1, StoreBehaviour::DoAndRefuse(unknown()));
     fails_as(client.delete("k", "").await, error::TIMEOUT_LEADER_FAIL);
-    cluster.world.script(1, Script::DoAndRefuse(unknown()));
+    cluster.world.script(1, StoreBehaviour::DoAndRefuse(unknown()));
     let txn = TxnRequest { compare: vec![mod_is("k", 0)], success: vec![put_op("k", "3")], ..Default::default() };
     fails_as(client.txn(txn).await, error::TIMEOUT_LEADER_FAIL);
     let calls = ["s1 r1 put", "s1 r1 put", "s1 r1 delete", "s1 r1 txn"];
@@ -150,9 +150,9 @@ async fn a_write_with_an_unknown_outcome_is_never_repeated() {
 #[tokio::test]
 async fn a_read_with_an_unknown_outcome_is_repeated() {
     let (cluster, mut client) = warm().await;
-    cluster.world.script(1, Script::Refuse(unknown()));
+    cluster.world.script(1, StoreBehaviour::Refuse(unknown()));
     assert_eq!(client.get("k").await.expect("served").count, 1);
-    cluster.world.script(1, Script::Refuse(unknown()));
+    cluster.world.script(1, StoreBehaviour::Refuse(unknown()));
     let reads =
         TxnRequest { compare: vec![mod_is("k", 0)], failure: vec![range_op(range("k", ""))], ..Default::default() };
     assert!(!client.txn(reads).await.expect("a transaction that only reads is a read").succeeded);
@@ -161,7 +161,7 @@ async fn a_read_with_an_unknown_outcome_is_repeated() {
 #[tokio::test]
 async fn a_full_disk_is_no_space() {
     let (cluster, mut client) = warm().await;
-    cluster.world.script(1, Script::Refuse(Reason::DiskFull(DiskFull {})));
+    cluster.world.script(1, StoreBehaviour::Refuse(Reason::DiskFull(DiskFull {})));
     fails_as(client.put("k", "1").await, error::NO_SPACE);
     assert_eq!(cluster.world.take_calls(), ["s1 r1 put"]);
 }
@@ -206,7 +206,7 @@ async fn without_a_leader_the_answer_comes_before_the_clients_deadline() {
 async fn silence_ends_at_the_deadline() {
     let (cluster, client) = warm().await;
     for _ in 0..3 {
-        cluster.world.script(1, Script::Hang);
+        cluster.world.script(1, StoreBehaviour::Hang);
     }
     let txn = TxnRequest { success: vec![put_op("k", "1")], ..Default::default() };
     let (write, read, txn) = tokio::join!(
@@ -230,7 +230,7 @@ async fn only_a_range_may_be_read_for_longer_than_the_proxys_timeout() {
     let (world, mut client) = (&cluster.world, cluster.client().await);
     client.put("k", "0").await.expect("served");
     let (finish, finished) = tokio::sync::oneshot::channel();
-    world.script(1, Script::Hold(finished));
+    world.script(1, StoreBehaviour::Hold(finished));
     let before = world.reached_so_far();
     let read = |request: RangeRequest| {
         let mut client = client.clone();
@@ -240,7 +240,7 @@ async fn only_a_range_may_be_read_for_longer_than_the_proxys_timeout() {
     world.reached(before, 1).await;
 
     let begin = Instant::now();
-    world.script(1, Script::Hang);
+    world.script(1, StoreBehaviour::Hang);
     fails_as(read(range("k", "")).await.expect("no panic"), error::TIMEOUT);
     assert!(begin.elapsed() < client.timeout / 2, "the client's own timeout has ended it");
     finish.send(()).expect("the page is still being read");
@@ -253,12 +253,12 @@ async fn a_range_that_is_read_for_long_is_read_again_after_a_split() {
     let (world, mut client) = (&cluster.world, cluster.client().await);
     client.put("k", "0").await.expect("served");
     let (finish, finished) = tokio::sync::oneshot::channel();
-    world.script(1, Script::Hold(finished));
+    world.script(1, StoreBehaviour::Hold(finished));
     let (before, mut reader) = (world.reached_so_far(), client.clone());
     let slow = tokio::spawn(async move { reader.range(range("a", "z")).await });
     world.reached(before, 1).await;
     // When this has timed out, so has a request that began before it.
-    world.script(1, Script::Hang);
+    world.script(1, StoreBehaviour::Hang);
     fails_as(client.range(range("k", "")).await, error::TIMEOUT);
     world.split("g");
     finish.send(()).expect("the page is still being read");
@@ -278,7 +278,7 @@ async fn a_page_waits_no_longer_for_a_leader_than_any_request() {
 async fn without_a_timeout_of_the_client_the_proxys_own_ends_a_request() {
     let cluster = Cluster::impatient(Duration::from_millis(300)).await;
     let mut client = cluster.client().await;
-    cluster.world.script(1, Script::Hang);
+    cluster.world.script(1, StoreBehaviour::Hang);
     let begin = Instant::now();
     fails_as(client.put("k", "1").await, error::TIMEOUT);
     assert!(begin.elapsed() >= Duration::from_millis(300) && begin.elapsed() < Duration::from_secs(5));
@@ -318,13 +318,13 @@ async fn many_requests_for_an_unknown_key_ask_placement_once() {
         let mut client = client.clone();
         async move { client.put(&format!("k{number}"), "v").await }
     });
-    let answers = futures::future::join_all(requests).await;
-    assert!(answers.iter().all(Result::is_ok));
+    let responses = futures::future::join_all(requests).await;
+    assert!(responses.iter().all(Result::is_ok));
     assert_eq!(cluster.placement.routes_asked(), 1);
 }
 
-fn no_memory() -> Script {
-    Script::Refuse(Reason::Busy(Busy { what: WAITING_FOR_MEMORY.into(), retry_after_ms: 20 }))
+fn no_memory() -> StoreBehaviour {
+    StoreBehaviour::Refuse(Reason::Busy(Busy { what: WAITING_FOR_MEMORY.into(), retry_after_ms: 20 }))
 }
 
 #[tokio::test]

@@ -63,9 +63,9 @@ async fn post(cluster: &Cluster, path: &str, body: &str) -> (String, Value) {
     let length = body.len();
     let request = format!("POST {path} HTTP/1.0\r\nhost: test\r\ncontent-length: {length}\r\n\r\n{body}");
     stream.write_all(request.as_bytes()).await.expect("sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("answered");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.expect("answered");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     (head.lines().next().expect("a status").to_owned(), serde_json::from_str(body).expect("JSON"))
 }
 
@@ -110,10 +110,10 @@ async fn a_stream_ends_with_the_reason() {
     assert_eq!((watch.hear_json().await, watch.hear().await.as_str()), (stopped, ""));
 
     let cluster = Cluster::local(&[]).await;
-    let (status, answer) = post(&cluster, "/v3/watch", "create").await;
+    let (status, response) = post(&cluster, "/v3/watch", "create").await;
     assert!(status.contains("400"), "{status}");
     let wrong = json!({"error": {"code": 3, "message": "invalid character 'c' looking for beginning of value"}});
-    assert_eq!(answer, wrong);
+    assert_eq!(response, wrong);
 }
 
 #[tokio::test]
@@ -134,9 +134,9 @@ async fn a_connection_rests_as_long_as_its_client_likes() {
     let mut stream = TcpStream::connect(cluster.address).await.expect("the proxy listens");
     for _ in 0..2 {
         stream.write_all(b"GET /livez HTTP/1.1\r\nhost: test\r\n\r\n").await.expect("sent");
-        let mut answer = [0; 512];
-        let length = stream.read(&mut answer).await.expect("answered");
-        assert!(answer[..length].starts_with(b"HTTP/1.1 200 OK"), "{}", String::from_utf8_lossy(&answer[..length]));
+        let mut response = [0; 512];
+        let length = stream.read(&mut response).await.expect("answered");
+        assert!(response[..length].starts_with(b"HTTP/1.1 200 OK"), "{}", String::from_utf8_lossy(&response[..length]));
         tokio::time::advance(Duration::from_secs(3600)).await;
         // Every task that is due gets a turn.
         for _ in 0..100 {
@@ -151,19 +151,22 @@ async fn bodies_are_bounded_and_answers_are_not() {
     let cluster =
         Cluster::start(world, &[1, 2, 3], Default::default(), |config| config.max_request_bytes = 1 << 10).await;
     let put = |bytes: usize| format!(r#"{{"key":"aw==","value":"{}"}}"#, "AAAA".repeat(bytes / 3));
-    let (status, answer) = post(&cluster, "/v3/kv/put", &put(600 << 10)).await;
+    let (status, response) = post(&cluster, "/v3/kv/put", &put(600 << 10)).await;
     assert!(status.contains("429"), "{status}");
-    assert!(answer["message"].as_str().is_some_and(|why| why.starts_with("grpc: received message larger")), "{answer}");
-    let (status, answer) = post(&cluster, "/v3/kv/put", &put(3 << 20)).await;
+    assert!(
+        response["message"].as_str().is_some_and(|why| why.starts_with("grpc: received message larger")),
+        "{response}"
+    );
+    let (status, response) = post(&cluster, "/v3/kv/put", &put(3 << 20)).await;
     assert!(status.contains("429"), "{status}");
-    assert!(answer["message"].as_str().is_some_and(|why| why.contains("raise --max-request-bytes")), "{answer}");
+    assert!(response["message"].as_str().is_some_and(|why| why.contains("raise --max-request-bytes")), "{response}");
     let value = "v".repeat(100 << 10);
     for number in 0..7 {
         cluster.world.put(&format!("k{number}"), &value);
     }
-    let (status, answer) = post(&cluster, "/v3/kv/range", r#"{"key":"aw==","range_end":"bA=="}"#).await;
+    let (status, response) = post(&cluster, "/v3/kv/range", r#"{"key":"aw==","range_end":"bA=="}"#).await;
     assert!(status.contains("200"), "{status}");
-    let kvs = answer["kvs"].as_array().expect("keys");
-    assert_eq!((kvs.len(), &answer["count"]), (7, &json!("7")));
+    let kvs = response["kvs"].as_array().expect("keys");
+    assert_eq!((kvs.len(), &response["count"]), (7, &json!("7")));
     assert!(kvs.iter().all(|kv| kv["value"].as_str().is_some_and(|text| text.len() == value.len().div_ceil(3) * 4)));
 }

@@ -13,7 +13,7 @@ use tonic::{Request, Status};
 
 use crate::client::{fails_as, revision};
 use crate::cluster::Cluster;
-use crate::world::Script;
+use crate::world::StoreBehaviour;
 
 /// Four regions with a few keys in each.
 async fn filled() -> (Cluster, MaintenanceClient<Channel>) {
@@ -92,7 +92,7 @@ async fn a_revision_has_the_same_hash_before_and_after_its_compaction() {
 async fn a_store_that_has_compacted_more_makes_it_begin_again() {
     let (cluster, mut client) = filled().await;
     let compacted = region_response::Result::Error(error::COMPACTED.into());
-    cluster.world.script(1, Script::Answer(compacted));
+    cluster.world.script(1, StoreBehaviour::Answer(compacted));
     let found = hash(&mut client, 0).await.expect("served");
     assert_eq!(found.hash, cluster.world.hash_of_all(11).crc);
 }
@@ -104,7 +104,7 @@ async fn a_long_hash_has_every_store_keep_its_history() {
     let mut client = MaintenanceClient::new(cluster.channel().await);
     let ends = [1, 2, 3].map(|store| {
         let (end, ended) = tokio::sync::oneshot::channel();
-        cluster.world.script(store, Script::Hold(ended));
+        cluster.world.script(store, StoreBehaviour::Hold(ended));
         end
     });
     let since = cluster.world.reached_so_far();
@@ -123,8 +123,8 @@ async fn a_long_hash_has_every_store_keep_its_history() {
 #[tokio::test]
 async fn while_an_older_placement_leads_every_region_is_incomplete_with_the_reason() {
     let (cluster, _) = filled().await;
-    let answer = InspectClient::new(cluster.channel().await).region_check(RegionCheckRequest::default()).await;
-    let regions = answer.expect("served").into_inner().regions;
+    let response = InspectClient::new(cluster.channel().await).region_check(RegionCheckRequest::default()).await;
+    let regions = response.expect("served").into_inner().regions;
     assert_eq!(regions.len(), 4);
     for region in regions {
         assert_eq!((region.verdict(), region.replicas.len()), (Verdict::Incomplete, 3));

@@ -9,7 +9,7 @@ use braid_proto::etcd::etcdserverpb::*;
 use braid_proto::key::lease_key;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{EtcdError, NotLeader, Unknown, region_response};
-use braid_proxy::lease::keep_alive::lines::{ALONE_MAX, TOGETHER_MAX};
+use braid_proxy::lease::keep_alive::queues::{ALONE_MAX, TOGETHER_MAX};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -17,7 +17,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use crate::client::fails_as;
 use crate::cluster::{CLUSTER, Cluster, MEMBER};
-use crate::world::{Script, World};
+use crate::world::{StoreBehaviour, World};
 
 /// Each thousand of leases has its own region: those below 1,000 are led by store 1, the next by store 2, all others by store 3.
 async fn spread(configure: impl FnOnce(&mut braid_proxy::ProxyConfig)) -> Cluster {
@@ -29,7 +29,7 @@ async fn spread(configure: impl FnOnce(&mut braid_proxy::ProxyConfig)) -> Cluste
 fn hold(cluster: &Cluster, count: usize) -> Vec<oneshot::Sender<()>> {
     let held = (0..count).map(|_| {
         let (release, held) = oneshot::channel();
-        cluster.world.script(1, Script::Hold(held));
+        cluster.world.script(1, StoreBehaviour::Hold(held));
         release
     });
     held.collect()
@@ -57,8 +57,8 @@ impl KeepAlive {
             request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
         }
         let mut client = LeaseClient::new(cluster.channel().await);
-        let answers = client.lease_keep_alive(request).await.expect("a stream").into_inner();
-        Self { requests, answers }
+        let responses = client.lease_keep_alive(request).await.expect("a stream").into_inner();
+        Self { requests, answers: responses }
     }
 
     fn ask(&self, id: i64) {
@@ -70,8 +70,8 @@ impl KeepAlive {
     }
 
     async fn kept(&mut self) -> (i64, i64) {
-        let answer = self.answer().await.expect("no error").expect("an answer");
-        (answer.id, answer.ttl)
+        let response = self.answer().await.expect("no error").expect("an answer");
+        (response.id, response.ttl)
     }
 
     /// The next `count` answers, sorted.
@@ -98,8 +98,8 @@ async fn leases_are_renewed_and_one_that_is_not_there_is_no_error() {
     assert_eq!(stream.kept().await, (0, 0));
     cluster.world.put("k", "v");
     stream.ask(1);
-    let answer = stream.answer().await.expect("no error").expect("an answer");
-    let header = answer.header.expect("a header");
+    let response = stream.answer().await.expect("no error").expect("an answer");
+    let header = response.header.expect("a header");
     assert_eq!((header.cluster_id, header.member_id, header.revision), (CLUSTER.0, MEMBER, 2));
     // The client ends its requests: those that it has sent are answered, and then the stream ends.
     stream.ask(3);
@@ -220,7 +220,7 @@ async fn what_a_store_leaves_open_is_asked_for_alone() {
     stream.ask(1_001);
     assert_eq!(stream.kept().await, (1_001, 0), "all is read");
     let (together, held) = oneshot::channel();
-    cluster.world.script(1, Script::Hold(held));
+    cluster.world.script(1, StoreBehaviour::Hold(held));
     let alone = hold(&cluster, ending);
     release(first);
     assert_eq!(stream.kept().await, (1, 10));
@@ -241,7 +241,7 @@ async fn a_busy_proxy_goes_on_renewing() {
     let leases = [1, 1_001, 2_001];
     leases.iter().for_each(|id| cluster.world.grant(*id, 10));
     let mut stream = KeepAlive::open(&cluster).await;
-    cluster.world.script(3, Script::Hang);
+    cluster.world.script(3, StoreBehaviour::Hang);
     let before = cluster.world.reached_so_far();
     let mut client = cluster.client().await;
     let _hanging = tokio::spawn(async move { client.get("k").await });
@@ -262,8 +262,8 @@ async fn keep_alives_follow_their_region() {
     assert_eq!(stream.kept().await, (1, 10));
     // Renewing twice does no harm, so an unknown outcome is not the end.
     let unknown = Reason::Unknown(Unknown { why: "gone".to_owned() });
-    cluster.world.script(3, Script::DoAndRefuse(unknown));
-    cluster.world.script(1, Script::Refuse(Reason::NotLeader(NotLeader { leader: None })));
+    cluster.world.script(3, StoreBehaviour::DoAndRefuse(unknown));
+    cluster.world.script(1, StoreBehaviour::Refuse(Reason::NotLeader(NotLeader { leader: None })));
     stream.ask(1);
     assert_eq!(stream.kept().await, (1, 10));
     assert!(cluster.world.take_calls().len() > 2);
@@ -279,13 +279,13 @@ async fn a_stream_without_a_living_lease_ends_with_the_error() {
     let cluster = spread(|config| config.request_timeout = Duration::from_millis(200)).await;
     cluster.world.grant(1, 10);
     let mut stream = KeepAlive::open(&cluster).await;
-    cluster.world.script(1, Script::Hang);
+    cluster.world.script(1, StoreBehaviour::Hang);
     stream.ask(1);
     fails_as(stream.answer().await, error::TIMEOUT);
 
     let failure = || {
         let message = error::LEADER_CHANGED.message.to_owned();
-        Script::Answer(region_response::Result::Error(EtcdError { code: Code::Unavailable as i32, message }))
+        StoreBehaviour::Answer(region_response::Result::Error(EtcdError { code: Code::Unavailable as i32, message }))
     };
     let mut stream = KeepAlive::open(&cluster).await;
     cluster.world.script(1, failure());

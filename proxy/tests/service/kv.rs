@@ -15,7 +15,7 @@ use tonic::Code;
 
 use crate::client::{fails, fails_as, keys, mod_is, put_op, range, range_op, revision};
 use crate::cluster::{CLUSTER, Cluster, MEMBER};
-use crate::world::Script;
+use crate::world::StoreBehaviour;
 
 #[tokio::test]
 async fn headers_are_complete_and_carry_the_stores_revision() {
@@ -74,7 +74,7 @@ async fn oversized_requests_are_refused_twice_over() {
 async fn a_put_that_no_region_takes_at_once_is_too_large() {
     let cluster = Cluster::local(&[]).await;
     let mut client = cluster.client().await;
-    cluster.world.script(1, Script::Refuse(Reason::TooLarge(TooLarge {})));
+    cluster.world.script(1, StoreBehaviour::Refuse(Reason::TooLarge(TooLarge {})));
     fails_as(client.put("a", "v").await, error::REQUEST_TOO_LARGE);
 }
 
@@ -147,7 +147,7 @@ async fn the_reads_of_a_batch_over_regions_do_not_wait_for_each_other() {
     let mut client = cluster.client().await;
     client.range(range("a", "\0")).await.expect("routes are known from now on");
     let (release, held) = oneshot::channel();
-    cluster.world.script(1, Script::Hold(held));
+    cluster.world.script(1, StoreBehaviour::Hold(held));
     let before = cluster.world.reached_so_far();
     let success = ["a", "i", "x"].map(|key| range_op(range(key, ""))).to_vec();
     let reads = tokio::spawn(async move { client.txn(TxnRequest { success, ..Default::default() }).await });
@@ -189,7 +189,7 @@ async fn a_stores_own_errors_pass_unchanged() {
     let cluster = Cluster::local(&[]).await;
     let mut client = cluster.client().await;
     for expect in [error::LEASE_NOT_FOUND, error::KEY_NOT_FOUND, error::NO_SPACE, error::CORRUPT] {
-        cluster.world.script(1, Script::Answer(region_response::Result::Error(expect.into())));
+        cluster.world.script(1, StoreBehaviour::Answer(region_response::Result::Error(expect.into())));
         fails_as(client.put("a", "v").await, expect);
     }
 }

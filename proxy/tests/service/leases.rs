@@ -15,7 +15,7 @@ use tonic::{Code, Request, Status};
 
 use crate::client::{fails_as, revision};
 use crate::cluster::{CLUSTER, Cluster, MEMBER};
-use crate::world::{Script, World};
+use crate::world::{StoreBehaviour, World};
 
 async fn client(cluster: &Cluster) -> LeaseClient<Channel> {
     LeaseClient::new(cluster.channel().await)
@@ -60,7 +60,7 @@ async fn a_grant_says_id_and_seconds_as_granted() {
     cluster.world.take_calls();
     fails_as(grant(&mut client, -7, 9_000_000_001).await, error::LEASE_TTL_TOO_LARGE);
     assert_eq!(cluster.world.take_calls(), [""; 0]);
-    cluster.world.script(1, Script::Refuse(Reason::DiskFull(DiskFull {})));
+    cluster.world.script(1, StoreBehaviour::Refuse(Reason::DiskFull(DiskFull {})));
     fails_as(grant(&mut client, 9, 5).await, error::NO_SPACE);
     assert_eq!(cluster.world.bound().0, 2, "leases take no revision");
 }
@@ -69,13 +69,13 @@ async fn a_grant_says_id_and_seconds_as_granted() {
 async fn only_a_drawn_id_is_granted_again_when_nobody_knows() {
     let cluster = Cluster::local(&[]).await;
     let mut client = client(&cluster).await;
-    cluster.world.script(1, Script::DoAndRefuse(unknown()));
+    cluster.world.script(1, StoreBehaviour::DoAndRefuse(unknown()));
     fails_as(grant(&mut client, 7, 5).await, error::TIMEOUT_LEADER_FAIL);
     assert_eq!(cluster.world.take_calls(), ["s1 r1 grant"]);
     assert_eq!(cluster.world.leases(), [(7, 5)]);
 
-    cluster.world.script(1, Script::DoAndRefuse(unknown()));
-    cluster.world.script(1, Script::Answer(region_response::Result::Error(error::LEASE_EXISTS.into())));
+    cluster.world.script(1, StoreBehaviour::DoAndRefuse(unknown()));
+    cluster.world.script(1, StoreBehaviour::Answer(region_response::Result::Error(error::LEASE_EXISTS.into())));
     let answer = grant(&mut client, 0, 6).await.expect("granted");
     assert_eq!(cluster.world.take_calls(), ["s1 r1 grant"; 3]);
     let sixes: Vec<i64> = cluster.world.leases().iter().filter(|(_, ttl)| *ttl == 6).map(|(id, _)| *id).collect();
@@ -100,7 +100,7 @@ async fn a_revocation_takes_the_keys_with_it_and_is_asked_for_once() {
 
     grant(&mut client, 8, 60).await.expect("granted");
     cluster.world.take_calls();
-    cluster.world.script(1, Script::DoAndRefuse(unknown()));
+    cluster.world.script(1, StoreBehaviour::DoAndRefuse(unknown()));
     fails_as(revoke(&mut client, 8).await, error::TIMEOUT_LEADER_FAIL);
     assert_eq!(cluster.world.take_calls(), ["s1 r1 revoke"]);
 }
@@ -269,10 +269,10 @@ async fn all_leases_are_listed_by_what_is_left() {
 async fn the_keys_of_a_lease_are_gathered_from_all_pages() {
     let cluster = Cluster::local(&[]).await;
     let state = LeaseStateResponse { granted_ttl: 60, ranges: vec![LeaseRange::default()], ..Default::default() };
-    cluster.world.script(1, Script::Answer(region_response::Result::LeaseState(state)));
+    cluster.world.script(1, StoreBehaviour::Answer(region_response::Result::LeaseState(state)));
     for (count, key, more) in [(1, b"a", true), (2, b"b", false)] {
         let page = AttachedKeysResponse { keys: vec![user_key(key)], count, is_page: true, more, ..Default::default() };
-        cluster.world.script(1, Script::Answer(region_response::Result::AttachedKeys(page)));
+        cluster.world.script(1, StoreBehaviour::Answer(region_response::Result::AttachedKeys(page)));
     }
     assert_eq!(time_to_live(&mut client(&cluster).await, 7, true).await.keys, ["a", "b"]);
 }

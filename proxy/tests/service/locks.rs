@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::State;
 
 /// One lock that stands.
-pub struct Held {
+pub struct FakeLock {
     txn: Option<TxnId>,
     token: LockToken,
     ranges: Vec<(KeyRange, bool)>,
@@ -27,7 +27,7 @@ impl State {
             .iter()
             .map(|range| (KeyRange { start: range.start.clone(), end: range.end.clone() }, range.exclusive))
             .collect();
-        let conflicts = |held: &Held| {
+        let conflicts = |held: &FakeLock| {
             let pairs = held.ranges.iter().flat_map(|theirs| ranges.iter().map(move |mine| (theirs, mine)));
             pairs.into_iter().any(|((their, x), (mine, y))| (*x || *y) && their.overlaps(mine))
         };
@@ -57,7 +57,7 @@ impl State {
             }
         });
         let data = data.collect();
-        self.locks.push(Held { txn: request.txn, token, ranges, attaches: request.attaches.clone() });
+        self.locks.push(FakeLock { txn: request.txn, token, ranges, attaches: request.attaches.clone() });
         let changes_first = !self.has_old_leaders;
         region_response::Result::Lock(LockResponse {
             token: Some(token),

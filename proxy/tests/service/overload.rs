@@ -16,7 +16,7 @@ use tower::ServiceExt as _;
 
 use crate::client::{Client, range};
 use crate::cluster::Cluster;
-use crate::world::{Script, World};
+use crate::world::{StoreBehaviour, World};
 
 /// More than a proxy begins at once.
 const FLOOD: usize = 1_000;
@@ -26,7 +26,7 @@ async fn slow(takes: Duration) -> (Cluster, Client) {
     let cluster = Cluster::local(&[]).await;
     let mut client = cluster.client().await;
     client.put("first", "0").await.expect("served");
-    (0..3 * FLOOD).for_each(|_| cluster.world.script(1, Script::Slow(takes)));
+    (0..3 * FLOOD).for_each(|_| cluster.world.script(1, StoreBehaviour::Slow(takes)));
     (cluster, client)
 }
 
@@ -40,12 +40,12 @@ async fn puts_whose_turn_comes_too_late_are_refused_and_reach_no_store() {
         let mut client = client.clone();
         async move { client.put(&format!("k{number}"), "v").await.map(drop) }
     };
-    let answers = join_all((0..3 * FLOOD).map(put)).await;
+    let responses = join_all((0..3 * FLOOD).map(put)).await;
     let is_refused = |status: &tonic::Status| {
         (status.code(), status.message()) == (Code::ResourceExhausted, error::TOO_MANY_REQUESTS.message)
     };
-    let refused: Vec<_> = (0..3 * FLOOD).filter(|number| answers[*number].as_ref().is_err_and(is_refused)).collect();
-    assert!(!refused.is_empty() && answers.iter().any(Result::is_ok));
+    let refused: Vec<_> = (0..3 * FLOOD).filter(|number| responses[*number].as_ref().is_err_and(is_refused)).collect();
+    assert!(!refused.is_empty() && responses.iter().any(Result::is_ok));
     let reached = cluster.world.take_calls().iter().filter(|call| call.ends_with("put")).count();
     assert!(reached > 0 && reached <= 3 * FLOOD - refused.len());
     for number in refused {

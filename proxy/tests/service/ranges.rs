@@ -10,7 +10,7 @@ use tonic::Code;
 
 use crate::client::{Client, fails, fails_as, keys, range, range_op, revision};
 use crate::cluster::Cluster;
-use crate::world::Script;
+use crate::world::StoreBehaviour;
 
 /// Twelve keys over four regions, with versions, creations and values in other orders than the keys.
 async fn cluster() -> (Cluster, Client) {
@@ -26,7 +26,7 @@ async fn cluster() -> (Cluster, Client) {
 }
 
 #[tokio::test]
-async fn a_serializable_range_over_regions_is_one_snapshot_of_the_replicas() {
+async fn cross_region_serializable_range_is_one_snapshot() {
     let mut cluster = Cluster::local(&["h", "p"]).await;
     let mut client = cluster.client().await;
     for key in ["a", "i", "x"] {
@@ -44,7 +44,7 @@ async fn a_serializable_range_over_regions_is_one_snapshot_of_the_replicas() {
     assert_eq!(calls, ["s1 r1 read", "s1 r2 read", "s1 r3 read"], "they have what clients may know");
     // One replica does not have it, so all read at the lowest frontier.
     let behind = || region_response::Result::Error(error::FUTURE_REVISION.into());
-    cluster.world.script_after(1, 1, Script::Answer(behind()));
+    cluster.world.script_after(1, 1, StoreBehaviour::Answer(behind()));
     let answer = client.range(stale.clone()).await.expect("served without leaders");
     assert_eq!((keys(&answer).as_str(), revision(&answer.header)), ("a i x", 4));
     let calls = cluster.world.take_calls();
@@ -156,7 +156,7 @@ async fn the_gets_of_a_transaction_take_one_request_for_each_store() {
     }
     // Version 0.1.0 reads only the first key.
     let first = braid_proto::pb::region_response::Result::Range(cluster.world.oracle(&gets[1]));
-    cluster.world.script(1, crate::world::Script::Answer(first));
+    cluster.world.script(1, crate::world::StoreBehaviour::Answer(first));
     assert_eq!(client.txn(txn.clone()).await.expect("served").responses, answer.responses);
     assert_eq!(cluster.world.take_calls(), ["s1 r1 read", "s1 r1 txn", "s1 r4 txn", "s2 r2 read"]);
     cluster.world.lead(4, 3);
@@ -199,19 +199,19 @@ async fn explicit_revisions_are_judged() {
 }
 
 #[tokio::test]
-async fn a_compaction_that_overtakes_a_read_starts_it_again() {
+async fn read_restarts_after_concurrent_compaction() {
     let (cluster, mut client) = cluster().await;
-    cluster.world.script(2, Script::Answer(region_response::Result::Error(error::COMPACTED.into())));
+    cluster.world.script(2, StoreBehaviour::Answer(region_response::Result::Error(error::COMPACTED.into())));
     assert_eq!(client.range(range("a", "\0")).await.expect("started again").count, 12);
-    cluster.world.script(2, Script::Answer(region_response::Result::Error(error::COMPACTED.into())));
+    cluster.world.script(2, StoreBehaviour::Answer(region_response::Result::Error(error::COMPACTED.into())));
     fails_as(client.range(RangeRequest { revision: 9, ..range("a", "\0") }).await, error::COMPACTED);
 }
 
 #[tokio::test]
-async fn a_read_that_is_overtaken_until_its_deadline_times_out() {
+async fn repeatedly_compacted_read_times_out() {
     let (cluster, mut client) = cluster().await;
     for _ in 0..1_000 {
-        cluster.world.script(2, Script::Answer(region_response::Result::Error(error::COMPACTED.into())));
+        cluster.world.script(2, StoreBehaviour::Answer(region_response::Result::Error(error::COMPACTED.into())));
     }
     client.timeout = Duration::from_secs(2);
     let (mut second, mut third, all) = (client.clone(), client.clone(), || range("a", "\0"));
@@ -223,11 +223,11 @@ async fn a_read_that_is_overtaken_until_its_deadline_times_out() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_overtaken_after_its_first_chunk_ends_as_compacted() {
+async fn range_stream_fails_if_compacted_after_first_chunk() {
     let cluster = Cluster::local(&[]).await;
     (0..12).for_each(|number| _ = cluster.world.put(&format!("k{number:02}"), "v"));
     // After the count and the first chunk.
-    cluster.world.script_after(1, 2, Script::Answer(region_response::Result::Error(error::COMPACTED.into())));
+    cluster.world.script_after(1, 2, StoreBehaviour::Answer(region_response::Result::Error(error::COMPACTED.into())));
     let mut chunks = cluster.client().await.kv.range_stream(range("k", "l")).await.expect("served").into_inner();
     let first = chunks.message().await.expect("served").and_then(|chunk| chunk.range_response).expect("a chunk");
     assert_eq!((first.kvs.len(), first.header), (10, None));
@@ -316,7 +316,7 @@ async fn a_stream_keeps_its_snapshot_while_keys_change_and_regions_split() {
 #[tokio::test]
 async fn a_stream_that_a_compaction_overtakes_at_its_start_starts_again() {
     let (cluster, mut client) = cluster().await;
-    let compacted = || Script::Answer(region_response::Result::Error(error::COMPACTED.into()));
+    let compacted = || StoreBehaviour::Answer(region_response::Result::Error(error::COMPACTED.into()));
     // The keys of the first message are in several regions. This one has already counted its own.
     cluster.world.script_after(3, 1, compacted());
     let chunks = client.stream(range("a", "\0")).await.expect("started again");

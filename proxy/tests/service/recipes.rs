@@ -18,7 +18,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::client::{fails, fails_as, keys, range, revision};
 use crate::cluster::Cluster;
-use crate::world::Script;
+use crate::world::StoreBehaviour;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -137,7 +137,7 @@ async fn who_gives_up_while_its_key_is_being_put_does_not_keep_the_lock() {
     let first = done(locking(&cluster, 1).await).await.expect("free");
     client.unlock(UnlockRequest { key: first.key }).await.expect("unlocked");
     let (release, held) = oneshot::channel();
-    cluster.world.script(1, Script::Hold(held));
+    cluster.world.script(1, StoreBehaviour::Hold(held));
     let before = cluster.world.reached_so_far();
     let given_up = locking(&cluster, 2).await;
     cluster.world.reached(before, 1).await;

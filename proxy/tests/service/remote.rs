@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::client::{fails_as, keys, range};
 use crate::cluster::{CLUSTER, Cluster};
 use crate::process::Process;
-use crate::world::{Script, World};
+use crate::world::{StoreBehaviour, World};
 
 /// The gRPC side of one store of a [`World`].
 struct FakeRegionStore {
@@ -149,8 +149,8 @@ async fn a_broken_connection_makes_sent_writes_unknown_and_reads_go_elsewhere() 
     let (cluster, mut stores) = start(&["a"]).await;
     let mut client = cluster.client().await;
     client.put("k", "0").await.expect("served");
-    cluster.world.script(2, Script::Hang);
-    cluster.world.script(2, Script::Hang);
+    cluster.world.script(2, StoreBehaviour::Hang);
+    cluster.world.script(2, StoreBehaviour::Hang);
     let before = cluster.world.reached_so_far();
     let (mut writer, mut reader) = (client.clone(), client.clone());
     let write = tokio::spawn(async move { writer.put("k", "1").await });

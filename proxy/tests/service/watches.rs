@@ -1,4 +1,4 @@
-//! Tests the parts of Watch that the proxy handles alone: creating, refusing and cancelling, with etcd's errors and headers.
+//! Tests the parts of Watch that the proxy handles alone: creating, rejecting and cancelling, with etcd's errors and headers.
 
 use std::collections::HashMap;
 

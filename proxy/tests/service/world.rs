@@ -1,5 +1,5 @@
 //! A small cluster in memory: one history of keys, split into regions, with stores that check epoch and leader like
-//! real ones. Tests can make a store refuse requests, hang or lose responses.
+//! real ones. Tests can make a store reject requests, hang or lose responses.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -29,8 +29,8 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 /// What a store does with its next request.
-pub enum Script {
-    /// Refuses it.
+pub enum StoreBehaviour {
+    /// Rejects it.
     Refuse(Reason),
     /// Answers so.
     Answer(region_response::Result),
@@ -73,13 +73,13 @@ struct State {
     /// Every state of every key, oldest first; `version` 0 is a deletion.
     keys: BTreeMap<Bytes, Vec<KeyValue>>,
     regions: Vec<(Region, StoreId)>,
-    scripts: HashMap<StoreId, VecDeque<Script>>,
-    /// Stores that refuse everything, as a store does that cannot be reached.
+    scripts: HashMap<StoreId, VecDeque<StoreBehaviour>>,
+    /// Stores that reject everything, as a store does that cannot be reached.
     dead: Vec<StoreId>,
     /// Stores that answer nothing.
     frozen: Vec<StoreId>,
     /// Locks that stand, and how many were ever taken.
-    locks: Vec<locks::Held>,
+    locks: Vec<locks::FakeLock>,
     tokens: u64,
     /// Of the next locks, this many find no keys and are given up at once.
     fleeting: usize,
@@ -88,12 +88,12 @@ struct State {
     /// Whether placement lists a store of version 0.3.0 that leads nothing.
     has_old_store: bool,
     /// By id.
-    leases: BTreeMap<i64, leases::Held>,
+    leases: BTreeMap<i64, leases::FakeLease>,
     kept_alone: HashSet<i64>,
     /// What each region's leader remembers: it may put keys with this lease.
     attached: HashSet<(u64, i64)>,
     /// Scripts that start after this many requests to their store.
-    later: HashMap<StoreId, (usize, Script)>,
+    later: HashMap<StoreId, (usize, StoreBehaviour)>,
     /// Every request that reached a store, as "s1 r2 put".
     calls: Vec<String>,
     /// Keys that stores have sent.
@@ -136,12 +136,12 @@ impl World {
         Arc::new(FakeStore { world: Arc::clone(self), id: StoreId(id) })
     }
 
-    pub fn script(&self, store: u64, script: Script) {
+    pub fn script(&self, store: u64, script: StoreBehaviour) {
         self.state.lock().scripts.entry(StoreId(store)).or_default().push_back(script);
     }
 
     /// What `store` does with a request after the next `count`.
-    pub fn script_after(&self, store: u64, count: usize, script: Script) {
+    pub fn script_after(&self, store: u64, count: usize, script: StoreBehaviour) {
         self.state.lock().later.insert(StoreId(store), (count, script));
     }
 
@@ -389,28 +389,28 @@ impl RegionService for FakeStore {
         let result = match state.scripts.get_mut(&self.id).and_then(VecDeque::pop_front) {
             _ if state.frozen.contains(&self.id) => return Box::pin(std::future::pending()),
             _ if state.dead.contains(&self.id) => refuse(Reason::NotLeader(NotLeader { leader: None })),
-            Some(Script::Hang) => return Box::pin(std::future::pending()),
-            Some(Script::Hold(until)) => {
+            Some(StoreBehaviour::Hang) => return Box::pin(std::future::pending()),
+            Some(StoreBehaviour::Hold(until)) => {
                 let (world, id) = (Arc::clone(&self.world), self.id);
                 return Box::pin(async move {
                     until.await.expect("the test says when");
                     RegionResponse { result: Some(world.state.lock().serve(id, request)), phases: None }
                 });
             }
-            Some(Script::Slow(takes)) => {
+            Some(StoreBehaviour::Slow(takes)) => {
                 let (world, id) = (Arc::clone(&self.world), self.id);
                 return Box::pin(async move {
                     tokio::time::sleep(takes).await;
                     RegionResponse { result: Some(world.state.lock().serve(id, request)), phases: None }
                 });
             }
-            Some(Script::Refuse(reason)) => refuse(reason),
-            Some(Script::Over) => {
+            Some(StoreBehaviour::Refuse(reason)) => refuse(reason),
+            Some(StoreBehaviour::Over) => {
                 state.locks.clear();
                 region_response::Result::Decide(DecideResponse { over: true, revision: 0 })
             }
-            Some(Script::Answer(answer)) => answer,
-            Some(Script::DoAndRefuse(reason)) => {
+            Some(StoreBehaviour::Answer(answer)) => answer,
+            Some(StoreBehaviour::DoAndRefuse(reason)) => {
                 state.serve(self.id, request);
                 refuse(reason)
             }

@@ -16,7 +16,7 @@ use super::{State, World};
 const NAMED_MAX: usize = 100;
 
 /// A lease.
-pub struct Held {
+pub struct FakeLease {
     pub ttl: i64,
     pub left_ms: i64,
     ranges: Vec<KeyRange>,
@@ -25,7 +25,7 @@ pub struct Held {
 impl World {
     /// Grants a lease as if a client had.
     pub fn grant(&self, id: i64, ttl: i64) {
-        let held = Held { ttl, left_ms: ttl * 1_000, ranges: Vec::new() };
+        let held = FakeLease { ttl, left_ms: ttl * 1_000, ranges: Vec::new() };
         self.state.lock().leases.insert(id, held);
     }
 
@@ -68,7 +68,7 @@ impl State {
                 if self.leases.contains_key(&grant.id) {
                     return Answer::Error(error::LEASE_EXISTS.into());
                 }
-                let held = Held { ttl: grant.ttl, left_ms: grant.ttl * 1_000, ranges: vec![region.range()] };
+                let held = FakeLease { ttl: grant.ttl, left_ms: grant.ttl * 1_000, ranges: vec![region.range()] };
                 self.leases.insert(grant.id, held);
                 self.attached.insert((region.id, grant.id));
                 Answer::GrantLease(GrantLeaseResponse { revision })

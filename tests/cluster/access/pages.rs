@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use braid_proxy::paths::{Pages, Port, ROWS, Row};
+use braid_proxy::paths::{BrowserAccess, PathRule, PortKind, ROWS};
 
 use super::FRIEND;
 use crate::clients::output;
@@ -21,14 +21,14 @@ enum Learns {
 }
 
 /// Requests every path that is not only for gRPC from `ports`, which are URLs.
-pub fn ask(ports: [(Port, &str); 3]) {
-    for row in ROWS.iter().filter(|row| row.pages != Pages::Refused) {
+pub fn ask(ports: [(PortKind, &str); 3]) {
+    for row in ROWS.iter().filter(|row| row.pages != BrowserAccess::Rejected) {
         for (port, url) in ports {
             let status = request(url, row, None).0;
             let expect = if row.ports.contains(&port) { "served" } else { "404" };
             assert_eq!(status, expect, "a program requests {} from {port:?}", row.path);
         }
-        if !row.ports.contains(&Port::Clients) {
+        if !row.ports.contains(&PortKind::Clients) {
             continue;
         }
         let (_, client) = ports[0];
@@ -45,23 +45,23 @@ pub fn ask(ports: [(Port, &str); 3]) {
     }
 }
 
-fn of_a_stranger(pages: Pages) -> Learns {
+fn of_a_stranger(pages: BrowserAccess) -> Learns {
     match pages {
-        Pages::Read | Pages::Opened => Learns::Nothing,
-        Pages::Refused | Pages::Own | Pages::Allowed => Learns::Refused,
+        BrowserAccess::Read | BrowserAccess::Opened => Learns::Nothing,
+        BrowserAccess::Rejected | BrowserAccess::Own | BrowserAccess::Allowed => Learns::Refused,
     }
 }
 
-fn of_a_friend(pages: Pages) -> Learns {
+fn of_a_friend(pages: BrowserAccess) -> Learns {
     match pages {
-        Pages::Read | Pages::Allowed => Learns::All,
-        Pages::Opened => Learns::Nothing,
-        Pages::Refused | Pages::Own => Learns::Refused,
+        BrowserAccess::Read | BrowserAccess::Allowed => Learns::All,
+        BrowserAccess::Opened => Learns::Nothing,
+        BrowserAccess::Rejected | BrowserAccess::Own => Learns::Refused,
     }
 }
 
 /// The status of a request, and the page that may read the response. `page` sends it; `None` is a program.
-fn request(url: &str, row: &Row, page: Option<&str>) -> (String, String) {
+fn request(url: &str, row: &PathRule, page: Option<&str>) -> (String, String) {
     let below = match row.path {
         "/v3/" | "/v3beta/" => "kv/range",
         "/console/api/" => "StoreList",
@@ -72,7 +72,7 @@ fn request(url: &str, row: &Row, page: Option<&str>) -> (String, String) {
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--max-time", "10", "--output", "/dev/null"]);
     curl.args(["--write-out", "%{http_code} %header{access-control-allow-origin}"]);
-    if matches!(row.pages, Pages::Own | Pages::Allowed) {
+    if matches!(row.pages, BrowserAccess::Own | BrowserAccess::Allowed) {
         curl.args(["--data", r#"{"key":"YQ=="}"#]);
     }
     if let Some(page) = page {

@@ -13,7 +13,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::etcd::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest};
 use braid_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
-use braid_proxy::paths::{self, Port, Right};
+use braid_proxy::paths::{self, PortKind, RequiredAccess};
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::timeout;
@@ -45,15 +45,19 @@ async fn users_may_make_the_calls_that_the_table_says() {
     let mut count = 0;
     for call in calls() {
         let path = format!("/{call}");
-        let Some(row) = paths::find(Port::Clients, &path) else { continue };
+        let Some(row) = paths::find(PortKind::Clients, &path) else { continue };
         count += 1;
         let message = message(call.rsplit('/').next().expect("a method"));
         let nobody = ask(&channel, &path, &message, None).await;
         let is_refused = nobody.contains("user name is empty");
-        assert_eq!(is_refused, row.right != Right::Nothing, "{path} without a user: {nobody}");
+        assert_eq!(is_refused, row.right != RequiredAccess::Nothing, "{path} without a user: {nobody}");
         let ann = ask(&channel, &path, &message, Some(&token)).await;
         let is_refused = ann.contains("permission denied");
-        assert_eq!(is_refused, !matches!(row.right, Right::Nothing | Right::User), "{path} without roles: {ann}");
+        assert_eq!(
+            is_refused,
+            !matches!(row.right, RequiredAccess::Nothing | RequiredAccess::User),
+            "{path} without roles: {ann}"
+        );
     }
     assert!(count > 60, "only {count} calls");
 }

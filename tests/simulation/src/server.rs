@@ -236,7 +236,7 @@ impl Machine {
             let Some(proxy) = &proxy else { return pending().await };
             let mut clients = Incoming::at(self.number, CLIENT_PORT);
             while let Some(connection) = clients.try_next().await? {
-                tokio::spawn(proxy.converse(connection));
+                tokio::spawn(proxy.serve_connection(connection));
             }
             Ok::<_, Box<dyn Error>>(())
         };

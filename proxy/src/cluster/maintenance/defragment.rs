@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use crate::presence::Presence;
+use crate::heartbeat::Heartbeater;
 
 /// If the data has not shrunk for this long, there is nothing to reclaim. Some clients have no deadline, and would wait for ever.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -24,16 +24,17 @@ const NAMED_MAX: usize = 3;
 ///
 /// # Errors
 /// One still is when the time is up.
-pub async fn run(presence: &Presence, metadata: &MetadataMap) -> Result<(), Status> {
+pub async fn run(heartbeater: &Heartbeater, metadata: &MetadataMap) -> Result<(), Status> {
     let measure = |deadline| async move {
-        let status = timeout_at(deadline, presence.news()).await.unwrap_or_else(|_| presence.status());
+        let status =
+            timeout_at(deadline, heartbeater.fresh_or_last_status()).await.unwrap_or_else(|_| heartbeater.status());
         (status.full.clone(), status.stores.used_bytes)
     };
-    wait_for_room(metadata, measure).await
+    wait_for_disk_space(metadata, measure).await
 }
 
 /// `measure` returns the full stores and the size of all data, by the time that it is given.
-async fn wait_for_room<F>(metadata: &MetadataMap, measure: impl Fn(Instant) -> F) -> Result<(), Status>
+async fn wait_for_disk_space<F>(metadata: &MetadataMap, measure: impl Fn(Instant) -> F) -> Result<(), Status>
 where
     F: Future<Output = (Vec<FullStore>, u64)>,
 {
@@ -85,7 +86,7 @@ mod tests {
             let bytes = 3_600 - begun.elapsed().as_secs().min(shrinks);
             ready((vec![FullStore::default(); usize::from(bytes > 0)], bytes))
         };
-        (wait_for_room(&metadata, measure).await.is_ok(), begun.elapsed().as_secs())
+        (wait_for_disk_space(&metadata, measure).await.is_ok(), begun.elapsed().as_secs())
     }
 
     #[tokio::test(start_paused = true)]

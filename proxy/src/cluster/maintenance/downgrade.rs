@@ -1,7 +1,7 @@
 //! etcd's Downgrade, as far as it applies to braid.
 //!
 //! etcd prepares its data for the previous minor version. braid's data has another format than etcd's, so there is nothing to prepare. What
-//! etcd would refuse is refused with the same error; otherwise the error says what to do instead.
+//! etcd would reject is rejected with the same error; otherwise the error says what to do instead.
 
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DowngradeRequest;
@@ -14,7 +14,7 @@ use crate::capabilities::CLUSTER_VERSION;
 ///
 /// # Errors
 /// The error for the client.
-pub fn judge(request: &DowngradeRequest) -> Result<(), Status> {
+pub fn validate(request: &DowngradeRequest) -> Result<(), Status> {
     match request.action() {
         // As in etcd, this succeeds even if no downgrade is in progress.
         DowngradeAction::Cancel => Ok(()),
@@ -50,7 +50,7 @@ mod tests {
     fn versions_are_judged_as_etcd_judges_them() {
         let judged = |action: DowngradeAction, version: &str| {
             let request = DowngradeRequest { action: action.into(), version: version.to_owned() };
-            judge(&request).map_err(|status| status.message().to_owned())
+            validate(&request).map_err(|status| status.message().to_owned())
         };
         assert_eq!(judged(DowngradeAction::Cancel, ""), Ok(()));
         for action in [DowngradeAction::Validate, DowngradeAction::Enable] {

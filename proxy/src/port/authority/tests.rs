@@ -24,10 +24,10 @@ fn headers(stream: u8, authority: &[u8]) -> Vec<u8> {
 }
 
 /// The output if `input` arrives in pieces of `size` bytes.
-fn mended(input: &[u8], size: usize) -> (Vec<u8>, Stage) {
+fn mended(input: &[u8], size: usize) -> (Vec<u8>, RewriteStage) {
     let mut rewriter = AuthorityRewriter::new();
     for piece in input.chunks(size) {
-        if rewriter.stage == Stage::Through {
+        if rewriter.stage == RewriteStage::PassThrough {
             rewriter.ready.extend_from_slice(piece);
         } else {
             rewriter.pending.extend_from_slice(piece);
@@ -47,7 +47,7 @@ fn a_bad_authority_is_mended_however_the_bytes_are_cut() {
     let good = headers(1, b"http---127.0.0.1-2379");
     let expect = [&PREFACE[..], &settings, &good, &data, &second, &headers(5, b"-initially--a-b-")].concat();
     for size in [1, 2, 7, 100, input.len()] {
-        assert_eq!(mended(&input, size), (expect.clone(), Stage::Mending), "pieces of {size}");
+        assert_eq!(mended(&input, size), (expect.clone(), RewriteStage::Rewriting), "pieces of {size}");
     }
 }
 
@@ -56,11 +56,11 @@ fn a_good_connection_passes_through_untouched() {
     let rest = headers(3, b"not/looked/at/any/more");
     for first in [headers(1, b"127.0.0.1:2379"), headers(1, b""), frame(HEADERS, 0x5, 1, &[0x82, 0x84, 0x86])] {
         let input = [&PREFACE[..], &frame(4, 0, 0, &[]), &first, &rest].concat();
-        assert_eq!(mended(&input, 5), (input.clone(), Stage::Through));
+        assert_eq!(mended(&input, 5), (input.clone(), RewriteStage::PassThrough));
     }
     let http1 = b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n";
-    assert_eq!(mended(http1, 3), (http1.to_vec(), Stage::Through));
-    assert_eq!(mended(&PREFACE[..10], 10), (Vec::new(), Stage::Preface));
+    assert_eq!(mended(http1, 3), (http1.to_vec(), RewriteStage::PassThrough));
+    assert_eq!(mended(&PREFACE[..10], 10), (Vec::new(), RewriteStage::Preface));
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn padding_and_priority_are_kept() {
     let payload = |block: &[u8]| [&[2, 0, 0, 0, 0, 9][..], block, &[0, 0]].concat();
     let flags = 0x5 | http2::PADDED | http2::PRIORITY;
     let input = frame(HEADERS, flags, 1, &payload(&block));
-    let Verdict::Mended(out) = judge(&input) else { panic!("it is bad") };
+    let RewriteOutcome::Rewritten(out) = examine_headers(&input) else { panic!("it is bad") };
     let at = block.len() - 2;
     block[at] = b'-';
     assert_eq!(out, frame(HEADERS, flags, 1, &payload(&block)));
@@ -80,11 +80,14 @@ fn padding_and_priority_are_kept() {
 fn damaged_frames_are_left_to_the_server() {
     for payload in [&[][..], &[0x41], &[0x41, 0x85, 0xff], &[0x41, 0x7f, 0xff, 0xff, 0xff, 0xff], &[0xff; 9]] {
         for flags in [0x5, 0x5 | http2::PADDED, 0x5 | http2::PRIORITY | http2::PADDED] {
-            assert!(matches!(judge(&frame(HEADERS, flags, 1, payload)), Verdict::Fine), "{payload:?} {flags}");
+            assert!(
+                matches!(examine_headers(&frame(HEADERS, flags, 1, payload)), RewriteOutcome::Fine),
+                "{payload:?} {flags}"
+            );
         }
     }
     let huge = [&PREFACE[..], &[0xff, 0xff, 0xff, HEADERS, 5, 0, 0, 0, 1], &[0; 50]].concat();
-    assert_eq!(mended(&huge, 9), (huge.clone(), Stage::Through));
+    assert_eq!(mended(&huge, 9), (huge.clone(), RewriteStage::PassThrough));
 }
 
 #[tokio::test]
@@ -96,7 +99,7 @@ async fn the_server_library_answers_a_mended_request_and_would_reset_it_otherwis
         });
         let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         let serving = match mend {
-            true => tokio::spawn(builder.serve_connection(TokioIo::new(MendAuthority::new(server)), service)),
+            true => tokio::spawn(builder.serve_connection(TokioIo::new(AuthorityRewriteStream::new(server)), service)),
             false => tokio::spawn(builder.serve_connection(TokioIo::new(server), service)),
         };
         let hello = [&PREFACE[..], &frame(4, 0, 0, &[]), &headers(1, b"http://127.0.0.1:2379")].concat();

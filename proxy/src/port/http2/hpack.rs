@@ -32,32 +32,32 @@ pub struct Literal {
 }
 
 /// An instruction in a header block.
-pub enum Field<'a> {
+pub enum HpackField<'a> {
     /// The header with this index in the tables.
     Indexed(usize),
     /// A change of the table's size.
     Resize,
     /// A header with its value, which `is_added` to the table or not.
-    Written { name: Name<'a>, value: Text<'a>, is_added: bool },
+    Written { name: HpackName<'a>, value: HpackString<'a>, is_added: bool },
 }
 
 /// The name of a header whose value is written out.
-pub enum Name<'a> {
+pub enum HpackName<'a> {
     /// That of the header with this index.
     Indexed(usize),
-    Written(Text<'a>),
+    Written(HpackString<'a>),
 }
 
 /// A string as it was sent.
 #[derive(Clone, Copy)]
-pub struct Text<'a> {
+pub struct HpackString<'a> {
     pub is_huffman: bool,
     pub bytes: &'a [u8],
     /// Its size in the block, including the length before it.
     pub size: usize,
 }
 
-impl<'a> Text<'a> {
+impl<'a> HpackString<'a> {
     /// `None` if it is coded and not printable ASCII.
     pub fn read(self) -> Option<Cow<'a, [u8]>> {
         if self.is_huffman { decode(self.bytes).map(Cow::Owned) } else { Some(Cow::Borrowed(self.bytes)) }
@@ -65,19 +65,19 @@ impl<'a> Text<'a> {
 }
 
 /// The field that starts `at` this position of a block, and the position after it; `None` if there is none, or it cannot be parsed.
-pub fn field(block: &[u8], at: usize) -> Option<(Field<'_>, usize)> {
+pub fn field(block: &[u8], at: usize) -> Option<(HpackField<'_>, usize)> {
     let is_added = match block.get(at)? {
-        0x80.. => return integer(block, at, 7).map(|(index, end)| (Field::Indexed(index), end)),
-        0x20..0x40 => return integer(block, at, 5).map(|(_, end)| (Field::Resize, end)),
+        0x80.. => return integer(block, at, 7).map(|(index, end)| (HpackField::Indexed(index), end)),
+        0x20..0x40 => return integer(block, at, 5).map(|(_, end)| (HpackField::Resize, end)),
         0x40..0x80 => true,
         0x00..0x20 => false,
     };
     let (name, at) = match integer(block, at, if is_added { 6 } else { 4 })? {
-        (0, at) => text(block, at).map(|name| (Name::Written(name), at + name.size))?,
-        (index, at) => (Name::Indexed(index), at),
+        (0, at) => text(block, at).map(|name| (HpackName::Written(name), at + name.size))?,
+        (index, at) => (HpackName::Indexed(index), at),
     };
     let value = text(block, at)?;
-    Some((Field::Written { name, value, is_added }, at + value.size))
+    Some((HpackField::Written { name, value, is_added }, at + value.size))
 }
 
 /// The literal `:authority` of a header block; `None` if there is none, or if something before it cannot be parsed.
@@ -86,10 +86,10 @@ pub fn authority(block: &[u8]) -> Option<Literal> {
     loop {
         let (field, end) = field(block, at)?;
         at = end;
-        let Field::Written { name, value, .. } = field else { continue };
+        let HpackField::Written { name, value, .. } = field else { continue };
         let is_authority = match name {
-            Name::Indexed(index) => index == AUTHORITY,
-            Name::Written(name) => name.read().is_some_and(|name| *name == *AUTHORITY_NAME),
+            HpackName::Indexed(index) => index == AUTHORITY,
+            HpackName::Written(name) => name.read().is_some_and(|name| *name == *AUTHORITY_NAME),
         };
         if is_authority {
             return Some(Literal { at: end - value.size..end, value: value.read()?.into_owned() });
@@ -132,10 +132,10 @@ fn integer(block: &[u8], at: usize, bits: u32) -> Option<(usize, usize)> {
     None
 }
 
-fn text(block: &[u8], at: usize) -> Option<Text<'_>> {
+fn text(block: &[u8], at: usize) -> Option<HpackString<'_>> {
     let is_huffman = block.get(at)? & 0x80 != 0;
     let (length, start) = integer(block, at, 7)?;
-    Some(Text { is_huffman, bytes: block.get(start..start + length)?, size: start + length - at })
+    Some(HpackString { is_huffman, bytes: block.get(start..start + length)?, size: start + length - at })
 }
 
 /// Decodes Huffman-coded printable ASCII.

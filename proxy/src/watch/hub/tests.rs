@@ -22,10 +22,10 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Hub;
-use crate::watch::batch::Batch;
-use crate::watch::shards::Shards;
-use crate::watch::{Receiver, Source, SubscriptionId, Wanted};
+use super::WatchHub;
+use crate::watch::batch::EventBatch;
+use crate::watch::shards::WatchShards;
+use crate::watch::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec};
 
 const CLUSTER: ClusterId = ClusterId(7);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -159,8 +159,8 @@ struct Client {
     full: Mutex<bool>,
 }
 
-impl Receiver for Client {
-    fn take(&self, _: SubscriptionId, batch: &Batch, from: usize) -> usize {
+impl EventReceiver for Client {
+    fn take(&self, _: SubscriptionId, batch: &EventBatch, from: usize) -> usize {
         if *self.full.lock() {
             return from;
         }
@@ -180,7 +180,7 @@ impl Receiver for Client {
 
 struct Cluster {
     truth: Arc<Mutex<Truth>>,
-    shards: Arc<Shards>,
+    shards: Arc<WatchShards>,
     numbers: Arc<RevisionClient>,
 }
 
@@ -216,9 +216,9 @@ impl Cluster {
             tokio::spawn(server.serve_with_incoming(incoming));
             regions.learn_stores(&[Store { id, peer_addr, ..Store::default() }]);
         }
-        let numbers = RevisionClient::start(RevisionClientConfig::new(1, CLUSTER.0), placement, None);
-        let shards = Shards::start(2, &regions, &numbers, CLUSTER);
-        Self { truth, shards, numbers }
+        let sequencer = RevisionClient::start(RevisionClientConfig::new(1, CLUSTER.0), placement, None);
+        let shards = WatchShards::start(2, &regions, &sequencer, CLUSTER);
+        Self { truth, shards, numbers: sequencer }
     }
 
     /// Puts a key.
@@ -240,7 +240,7 @@ impl Cluster {
         truth.peers[usize::try_from(old - 1).expect("small")].resign(region, leader);
     }
 
-    fn hub_of(&self, id: u64) -> Arc<Hub> {
+    fn hub_of(&self, id: u64) -> Arc<WatchHub> {
         Arc::clone(self.shards.hub_of(SubscriptionId(id)).expect("it is subscribed"))
     }
 
@@ -250,8 +250,8 @@ impl Cluster {
 
     fn watch(&self, id: u64, range: KeyRange, start: i64) -> Arc<Client> {
         let client = Arc::new(Client::default());
-        let receiver: Arc<dyn Receiver> = client.clone();
-        self.shards.subscribe(SubscriptionId(id), Wanted { range, start, prev_kv: false }, receiver);
+        let receiver: Arc<dyn EventReceiver> = client.clone();
+        self.shards.subscribe(SubscriptionId(id), SubscriptionSpec { range, start, prev_kv: false }, receiver);
         client
     }
 

@@ -9,20 +9,20 @@
 //! 5. A private group delivers nothing while all its members are behind, and so fetches nothing. Its live pieces are paused when they have
 //!    filled half of the window.
 //!
-//! Stores up to 0.4.0 ignore limits. `bounds` drops their excess.
+//! Stores up to 0.4.0 ignore limits. `buffer_limits` drops their excess.
 
 use braid_proto::id::StoreId;
 
-use super::group::Group;
-use super::tiling::{Piece, Place};
-use super::{Merge, Trouble};
+use super::range_pieces::{PieceLocation, WatchedPiece};
+use super::watcher_group::WatcherGroup;
+use super::{EventMerger, RelocateReason};
 
 /// However many groups catch up, each has this window.
 const WINDOW_BYTES_MIN: usize = 256 << 10;
 /// The least that an event takes of a window, which thereby limits their number too.
 const EVENT_BYTES_MIN: usize = 256;
 
-impl Merge {
+impl EventMerger {
     /// A store has ended a follow at its limit, after all events below `next_revision`.
     pub fn left_at_limit(&mut self, store: StoreId, id: u64, next_revision: i64) {
         let Some((name, index)) = self.find(id) else { return };
@@ -42,19 +42,19 @@ impl Merge {
         let window = self.window();
         let Some(group) = self.groups.get_mut(&name) else { return };
         let (delivered, has_room) = (group.frontier, group.buffered() < window);
-        let is_due = |piece: &Piece| match piece.place {
-            Place::Paused { resume_at } => piece.frontier <= delivered || has_room && resume_at <= delivered,
+        let is_due = |piece: &WatchedPiece| match piece.place {
+            PieceLocation::Paused { resume_at } => piece.frontier <= delivered || has_room && resume_at <= delivered,
             _ => false,
         };
-        let waits = |piece: &Piece| piece.cut < i64::MAX || piece.place.is_paused() && !is_due(piece);
+        let waits = |piece: &WatchedPiece| piece.cut < i64::MAX || piece.place.is_paused() && !is_due(piece);
         group.paused = group.tiling.pieces().iter().any(waits);
         let pieces = group.tiling.pieces().iter().enumerate();
         let due: Vec<usize> = pieces.filter(|(_, piece)| is_due(piece)).map(|(index, _)| index).collect();
-        due.into_iter().for_each(|index| self.place_again(name, index, Trouble::None));
+        due.into_iter().for_each(|index| self.place_again(name, index, RelocateReason::None));
     }
 
     /// The limit for each of the `tiles` follows that replace the piece at `index`.
-    pub(super) fn page_bytes(&self, group: &Group, index: usize, tiles: usize) -> usize {
+    pub(super) fn page_bytes(&self, group: &WatcherGroup, index: usize, tiles: usize) -> usize {
         let (window, pieces) = (self.window(), group.tiling.pieces());
         let mut bytes = window / 4 / (pieces.len() - 1 + tiles);
         if pieces[index].is_resumed {
@@ -66,7 +66,7 @@ impl Merge {
     }
 
     /// Whether a piece should pause instead of adding the new events of `revision` to a group that is far behind.
-    pub(super) fn outruns(&self, group: &Group, piece: &Piece, revision: i64) -> bool {
+    pub(super) fn outruns(&self, group: &WatcherGroup, piece: &WatchedPiece, revision: i64) -> bool {
         group.private
             && group.buffered() > self.window() / 2
             && !group.is_waiting(revision)
@@ -96,7 +96,7 @@ impl Merge {
     }
 }
 
-impl Group {
+impl WatcherGroup {
     fn buffered(&self) -> usize {
         self.waiting_bytes.max(self.waiting_events * EVENT_BYTES_MIN)
     }

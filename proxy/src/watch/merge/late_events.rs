@@ -9,14 +9,14 @@
 //! - Others cannot get it in order. Their watch ends as if history had been compacted, so that the client reads everything again. It is
 //!   never silently incomplete.
 
-use super::group::Member;
-use super::{Home, Merge};
+use super::watcher_group::GroupSubscriber;
+use super::{EventMerger, SubscriptionLocation};
 
 /// How many revisions before a late event there may be others on their way. A client that continues from the reported start of history gets
 /// these too.
 const UNDER_WAY: i64 = 1_000;
 
-impl Merge {
+impl EventMerger {
     /// Ends the subscriptions of a group that want an event of `revision` and can no longer get it in order. Returns false if no members
     /// are left.
     pub(super) fn pass_by(&mut self, name: u64, revision: i64) -> bool {
@@ -24,8 +24,8 @@ impl Merge {
         let (range, prev_kv) = (group.range.clone(), group.prev_kv);
         // Members that are behind get it from a store when they have room, because the backlog does not have it.
         let gone = group.members.extract_if(.., |member| member.go_back(revision) || member.behind);
-        let gone: Vec<Member> = gone.collect();
-        self.account(name, super::Group::trim_backlog);
+        let gone: Vec<GroupSubscriber> = gone.collect();
+        self.account(name, super::WatcherGroup::trim_backlog);
         for member in gone {
             let waits = self.take_waits(name, member.id);
             let begin = member.is_past(revision).then(|| member.first_doubt(revision));
@@ -36,7 +36,7 @@ impl Merge {
             }
         }
         for home in self.homes.values_mut() {
-            if let Home::Parked(parked) = home
+            if let SubscriptionLocation::Parked(parked) = home
                 && (&parked.range, parked.prev_kv) == (&range, prev_kv)
                 && parked.compacted.is_none()
                 && parked.member.go_back(revision)
@@ -49,8 +49,9 @@ impl Merge {
     }
 
     /// Delivers waiting events at or below a group's frontier, which are late. Returns false if there are none.
-    pub(super) fn tell_late(&mut self, name: u64) -> bool {
-        let is_late = |group: &super::Group| group.first_waiting().is_some_and(|revision| revision <= group.frontier);
+    pub(super) fn deliver_late(&mut self, name: u64) -> bool {
+        let is_late =
+            |group: &super::WatcherGroup| group.first_waiting().is_some_and(|revision| revision <= group.frontier);
         if !self.groups.get(&name).is_some_and(is_late) {
             return false;
         }
@@ -61,7 +62,7 @@ impl Merge {
     }
 }
 
-impl Member {
+impl GroupSubscriber {
     /// Whether it wants an event of `revision`, but can no longer get it in order.
     fn is_past(&self, revision: i64) -> bool {
         self.start <= revision && self.counted_on >= revision

@@ -9,17 +9,17 @@ use std::time::Duration;
 use braid_proto::election_timing;
 use braid_proto::pb::refusal::Reason;
 
-use super::{Home, Merge, Trouble};
-use crate::watch::{SubscriptionId, Why};
+use super::{EventMerger, RelocateReason, SubscriptionLocation};
+use crate::watch::{SubscriptionId, WatchDelayReason};
 
 /// Longer than an election takes. A member of etcd ends streams that require a leader after three checks without one, one election timeout
 /// apart, and it takes one to two of these to notice that the leader is gone.
 const LEADERLESS: Duration = Duration::from_secs(5);
 
-impl Merge {
+impl EventMerger {
     /// Counts a check of the pieces that no store is reporting on.
     pub(super) fn check_leaders(&mut self) {
-        for name in &self.silent {
+        for name in &self.unresponsive {
             if let Some(group) = self.groups.get_mut(name) {
                 group.tiling.count_check();
             }
@@ -30,28 +30,32 @@ impl Merge {
     pub fn leaderless(&self, ids: &[SubscriptionId]) -> Vec<SubscriptionId> {
         let checks_min = election_timing::plus_elections(LEADERLESS).as_secs();
         let is_so = |id: &&SubscriptionId| match self.homes.get(*id) {
-            Some(Home::Group(name)) if self.silent.contains(name) => self.groups.get(name).is_some_and(|group| {
-                // A store that refuses because it has no lease is the leader.
-                let mut silent = group.tiling.silent().map(|piece| piece.silence);
-                silent.any(|silence| u64::from(silence.checks) >= checks_min && silence.why != Why::NoLease)
-            }),
+            Some(SubscriptionLocation::Group(name)) if self.unresponsive.contains(name) => {
+                self.groups.get(name).is_some_and(|group| {
+                    // A store that rejects because it has no lease is the leader.
+                    let mut silent = group.tiling.unresponsive().map(|piece| piece.silence);
+                    silent.any(|silence| {
+                        u64::from(silence.checks) >= checks_min && silence.why != WatchDelayReason::NoLease
+                    })
+                })
+            }
             _ => false,
         };
         ids.iter().filter(is_so).copied().collect()
     }
 }
 
-impl Trouble {
+impl RelocateReason {
     /// What the trouble implies for the region's leader; `None` if nothing.
-    pub(super) fn why(&self) -> Option<Why> {
+    pub(super) fn why(&self) -> Option<WatchDelayReason> {
         match self {
-            Trouble::None => None,
+            RelocateReason::None => None,
             // If there is another leader, the other stores will report it.
-            Trouble::Lost(_) => Some(Why::NoLeader),
-            Trouble::Refused(_, refusal) => Some(match &refusal.reason {
-                Some(Reason::NotLeader(not_leader)) if not_leader.leader.is_none() => Why::NoLeader,
-                Some(Reason::Busy(_)) => Why::NoLease,
-                _ => Why::Sought,
+            RelocateReason::Lost(_) => Some(WatchDelayReason::NoLeader),
+            RelocateReason::Rejected(_, refusal) => Some(match &refusal.reason {
+                Some(Reason::NotLeader(not_leader)) if not_leader.leader.is_none() => WatchDelayReason::NoLeader,
+                Some(Reason::Busy(_)) => WatchDelayReason::NoLease,
+                _ => WatchDelayReason::Sought,
             }),
         }
     }

@@ -23,7 +23,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::stream::WatchStream;
-use crate::watch::wire::{FRAME_BYTES, Frame};
+use crate::watch::wire::{FRAME_BYTES, WatchFrame};
 
 /// Responses are combined into a chunk, or divided into several, of this size.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -39,14 +39,14 @@ const UNREAD: &str = "braid: this watch stream was not read, and was closed to f
 
 /// All streams of a service.
 #[derive(Default)]
-pub struct Streams(Mutex<Vec<Weak<Mutex<State>>>>);
+pub struct WatchBodies(Mutex<Vec<Weak<Mutex<WatchBodyState>>>>);
 
 /// The body of one stream.
 #[derive(Clone)]
-pub struct Responses(Arc<Mutex<State>>);
+pub struct WatchBody(Arc<Mutex<WatchBodyState>>);
 
 #[derive(Default)]
-struct State {
+struct WatchBodyState {
     /// `None` once it has ended.
     stream: Option<Box<WatchStream>>,
     /// The events of the current response that are not written yet.
@@ -57,7 +57,7 @@ struct State {
     unread_checks: Option<u32>,
 }
 
-impl Streams {
+impl WatchBodies {
     /// Starts without streams, and checks them as long as the result exists.
     pub fn start(budget: MemoryBudget) -> Arc<Self> {
         let streams = Arc::<Self>::default();
@@ -75,8 +75,9 @@ impl Streams {
         streams
     }
 
-    pub fn add(&self, stream: WatchStream) -> Responses {
-        let state = Arc::new(Mutex::new(State { stream: Some(Box::new(stream)), ..State::default() }));
+    pub fn add(&self, stream: WatchStream) -> WatchBody {
+        let state =
+            Arc::new(Mutex::new(WatchBodyState { stream: Some(Box::new(stream)), ..WatchBodyState::default() }));
         let mut all = self.0.lock();
         if all.len() == all.capacity() {
             all.retain(|state| state.strong_count() > 0);
@@ -84,7 +85,7 @@ impl Streams {
             all.reserve(live);
         }
         all.push(Arc::downgrade(&state));
-        Responses(state)
+        WatchBody(state)
     }
 
     fn check(&self, budget: &MemoryBudget, reports: bool) {
@@ -102,13 +103,13 @@ impl Streams {
             }
             if state.unread_checks >= Some(UNREAD_CHECKS_MAX) && state.bytes() >= UNCOUNTED_BYTES && budget.is_tight() {
                 limits_reached::reached(ClientBound::Memory);
-                *state = State { end: Some(Status::unavailable(UNREAD)), ..State::default() };
+                *state = WatchBodyState { end: Some(Status::unavailable(UNREAD)), ..WatchBodyState::default() };
             }
         }
     }
 }
 
-impl hyper::body::Body for Responses {
+impl hyper::body::Body for WatchBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -132,7 +133,7 @@ impl hyper::body::Body for Responses {
     }
 }
 
-impl State {
+impl WatchBodyState {
     /// What can be sent now. Empty if there is nothing.
     fn next_chunk(&mut self, context: &mut Context<'_>) -> Bytes {
         let mut chunk = BytesMut::with_capacity(if self.rest.is_empty() { 0 } else { CHUNK_BYTES });
@@ -158,7 +159,7 @@ impl State {
     }
 
     /// Writes a response up to its events.
-    fn begin(&mut self, Frame { header, response, together }: Frame, chunk: &mut BytesMut) {
+    fn begin(&mut self, WatchFrame { header, response, together }: WatchFrame, chunk: &mut BytesMut) {
         let head = response.head(header);
         chunk.reserve(together.min(CHUNK_BYTES + FRAME_BYTES - chunk.len()));
         chunk.put_u8(0);

@@ -26,15 +26,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 use tonic::{Code, Status};
 
-use super::leader::LeaderWatch;
-use super::meters::{SendTimer, WatchLoad};
-use super::{Outside, Parts};
-use crate::auth::viewer::Viewer;
-use crate::in_flight::{Client, Ticket};
-use crate::watch::batch::Batch;
-use crate::watch::session::{Memory, Order, Purpose, Session};
-use crate::watch::wire::{FRAME_BYTES, Frame, Response};
-use crate::watch::{Receiver, Source, SubscriptionId};
+use super::require_leader::LeaderWatch;
+use super::stream_metrics::{SendTimer, WatchLoad};
+use super::{WatchCluster, WatchServiceContext};
+use crate::auth::watch_authorizer::WatchAuthorizer;
+use crate::in_flight::{ClientInFlight, InFlightPermit};
+use crate::watch::batch::EventBatch;
+use crate::watch::session::{SessionEffect, SessionResources, WaitPurpose, WatchSession};
+use crate::watch::wire::{FRAME_BYTES, WatchFrame, WatchWireResponse};
+use crate::watch::{EventReceiver, EventSource, SubscriptionId};
 
 /// Number of responses, and approximate bytes of events, that are taken out of the session at a time. In between, the client's messages are
 /// processed.
@@ -47,12 +47,12 @@ const WAITS_AT_ONCE: usize = 256;
 
 /// Figures about a service's streams, for `/metrics`. The hub counts their watches.
 #[derive(Clone)]
-pub(super) struct Gauges {
+pub(super) struct WatchStreamGauges {
     streams: Gauge,
     queued_bytes: Gauge,
 }
 
-impl Default for Gauges {
+impl Default for WatchStreamGauges {
     fn default() -> Self {
         Self {
             streams: metrics::gauge!("braid_proxy_watch_streams"),
@@ -62,14 +62,14 @@ impl Default for Gauges {
 }
 
 pub struct WatchStream {
-    inner: Arc<Inner>,
-    source: Arc<dyn Source>,
-    outside: Arc<dyn Outside>,
+    inner: Arc<WatchStreamInner>,
+    source: Arc<dyn EventSource>,
+    cluster: Arc<dyn WatchCluster>,
     /// Whether only the stores decide which history is gone.
     reads_held_history: bool,
     /// `None` after the client's last message. It still receives events.
     requests: Option<BoxStream<'static, Result<WatchRequest, Status>>>,
-    work: FuturesUnordered<BoxFuture<'static, Done>>,
+    work: FuturesUnordered<BoxFuture<'static, SessionEffectResult>>,
     /// Completes when the proxy stops, with the error for the client.
     over: BoxFuture<'static, Status>,
     /// `None` if the client does not want to know when there is no leader.
@@ -79,23 +79,23 @@ pub struct WatchStream {
     notices: Pin<Box<Sleep>>,
     progress_interval: Duration,
     /// Whether any of the above may have something new.
-    inputs: Arc<Inputs>,
-    taken: VecDeque<Response>,
+    inputs: Arc<InputWaker>,
+    taken: VecDeque<WatchWireResponse>,
     /// Size of the responses that were taken out together, until the first of them is sent.
     together: usize,
     timer: SendTimer,
     ended: bool,
-    _ticket: Ticket,
+    _ticket: InFlightPermit,
 }
 
 /// Wakes the connection, and records that the reason was not a new event. Events are frequent, and checking the inputs of a stream takes
 /// longer than they do.
-struct Inputs {
+struct InputWaker {
     changed: AtomicBool,
     connection: AtomicWaker,
 }
 
-impl Wake for Inputs {
+impl Wake for InputWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -107,13 +107,13 @@ impl Wake for Inputs {
 }
 
 /// The part of a stream that the source calls.
-struct Inner {
-    state: Mutex<State>,
-    gauges: Gauges,
+struct WatchStreamInner {
+    state: Mutex<WatchStreamState>,
+    gauges: WatchStreamGauges,
 }
 
-struct State {
-    session: Session,
+struct WatchStreamState {
+    session: WatchSession,
     load: WatchLoad,
     waker: Option<Waker>,
     /// The value reported to the gauge.
@@ -121,19 +121,19 @@ struct State {
 }
 
 /// The result of an order.
-enum Done {
+enum SessionEffectResult {
     Bound(u64, ReadBound),
-    Reached(Purpose, i64, Vec<SubscriptionId>),
+    Reached(WaitPurpose, i64, Vec<SubscriptionId>),
     Paused,
 }
 
-impl Inner {
+impl WatchStreamInner {
     /// Changes the session, and keeps the gauge approximately correct.
-    fn with<T>(&self, change: impl FnOnce(&mut Session) -> T) -> T {
+    fn with<T>(&self, change: impl FnOnce(&mut WatchSession) -> T) -> T {
         self.change(&mut self.state.lock(), change)
     }
 
-    fn change<T>(&self, state: &mut State, change: impl FnOnce(&mut Session) -> T) -> T {
+    fn change<T>(&self, state: &mut WatchStreamState, change: impl FnOnce(&mut WatchSession) -> T) -> T {
         let result = change(&mut state.session);
         let bytes = state.session.queued_bytes();
         if bytes.abs_diff(state.queued_bytes) > if bytes == 0 { 0 } else { GAUGE_SLACK } {
@@ -144,7 +144,7 @@ impl Inner {
     }
 
     /// Takes out the session's orders and, into `responses`, the next responses. Later events wake the task.
-    fn take(&self, responses: &mut VecDeque<Response>, waker: &Waker) -> Vec<Order> {
+    fn take(&self, responses: &mut VecDeque<WatchWireResponse>, waker: &Waker) -> Vec<SessionEffect> {
         let mut state = self.state.lock();
         if !state.waker.as_ref().is_some_and(|known| known.will_wake(waker)) {
             state.waker = Some(waker.clone());
@@ -158,18 +158,18 @@ impl Inner {
                 bytes += response.events_len();
                 responses.push_back(response);
             }
-            session.take_orders()
+            session.take_effects()
         })
     }
 }
 
-impl Receiver for Inner {
-    fn take(&self, id: SubscriptionId, batch: &Batch, from: usize) -> usize {
+impl EventReceiver for WatchStreamInner {
+    fn take(&self, id: SubscriptionId, batch: &EventBatch, from: usize) -> usize {
         let mut state = self.state.lock();
-        let taken = self.change(&mut state, |session| session.news(id, batch, from));
+        let taken = self.change(&mut state, |session| session.on_events(id, batch, from));
         let usage = state.session.take_usage();
         state.load.count(id, usage);
-        let has_orders = state.session.has_orders();
+        let has_orders = state.session.has_effects();
         let waker = state.waker.take_if(|_| taken > from || has_orders);
         drop(state);
         waker.into_iter().for_each(Waker::wake);
@@ -200,38 +200,38 @@ impl Receiver for Inner {
 
 impl WatchStream {
     pub(super) fn new(
-        parts: &Parts,
+        parts: &WatchServiceContext,
         requests: BoxStream<'static, Result<WatchRequest, Status>>,
-        viewer: Option<Viewer>,
+        viewer: Option<WatchAuthorizer>,
         require_leader: bool,
         reads_held_history: bool,
-        ticket: Ticket,
-        client: Option<Arc<Client>>,
+        ticket: InFlightPermit,
+        client: Option<Arc<ClientInFlight>>,
     ) -> Self {
         let rights = viewer.as_ref().map(|viewer| changes(viewer.changes()).boxed());
         let viewer = viewer.map(Arc::new);
         let load = WatchLoad::new(viewer.clone());
-        let session = Session::new(parts.settings.limits, Arc::clone(&parts.names))
+        let session = WatchSession::new(parts.settings.limits, Arc::clone(&parts.names))
             .for_viewer(viewer)
-            .within(Memory { client, ..parts.memory.clone() });
-        let state = State { session, load, waker: None, queued_bytes: 0 };
+            .within(SessionResources { client, ..parts.memory.clone() });
+        let state = WatchStreamState { session, load, waker: None, queued_bytes: 0 };
         parts.gauges.streams.increment(1.0);
         let progress_interval = jittered(parts.settings.progress_interval);
-        let inner = Arc::new(Inner { state: Mutex::new(state), gauges: parts.gauges.clone() });
-        let leader = require_leader.then(|| LeaderWatch::new(Arc::clone(&parts.source), Arc::clone(&parts.outside)));
+        let inner = Arc::new(WatchStreamInner { state: Mutex::new(state), gauges: parts.gauges.clone() });
+        let leader = require_leader.then(|| LeaderWatch::new(Arc::clone(&parts.source), Arc::clone(&parts.cluster)));
         Self {
             inner,
             source: Arc::clone(&parts.source),
-            outside: Arc::clone(&parts.outside),
+            cluster: Arc::clone(&parts.cluster),
             requests: Some(requests),
             reads_held_history,
             work: FuturesUnordered::new(),
-            over: over(parts.stopped.clone()).boxed(),
+            over: wait_for_stop(parts.stopped.clone()).boxed(),
             leader,
             rights,
             notices: Box::pin(tokio::time::sleep(progress_interval)),
             progress_interval,
-            inputs: Arc::new(Inputs { changed: AtomicBool::new(true), connection: AtomicWaker::new() }),
+            inputs: Arc::new(InputWaker { changed: AtomicBool::new(true), connection: AtomicWaker::new() }),
             taken: VecDeque::new(),
             together: 0,
             timer: SendTimer::default(),
@@ -242,7 +242,8 @@ impl WatchStream {
 
     /// Bytes of the events that wait for the client.
     pub(super) fn queued_bytes(&self) -> usize {
-        self.inner.with(|session| session.queued_bytes()) + self.taken.iter().map(Response::events_len).sum::<usize>()
+        self.inner.with(|session| session.queued_bytes())
+            + self.taken.iter().map(WatchWireResponse::events_len).sum::<usize>()
     }
 
     /// See [`WatchLoad::count_unread`].
@@ -250,12 +251,12 @@ impl WatchStream {
         self.inner.state.lock().load.count_unread(seconds, bytes);
     }
 
-    fn next_frame(&mut self) -> Option<Frame> {
+    fn next_frame(&mut self) -> Option<WatchFrame> {
         let response = self.taken.pop_front()?;
         self.timer.begin(&response);
         // One allocation for all responses that are sent together.
         let together = std::mem::take(&mut self.together);
-        Some(Frame { header: self.outside.header(response.revision), response, together })
+        Some(WatchFrame { header: self.cluster.header(response.revision), response, together })
     }
 
     /// Processes all inputs.
@@ -270,24 +271,26 @@ impl WatchStream {
         while let Poll::Ready(Some(done)) = self.work.poll_next_unpin(context) {
             busy = true;
             self.inner.with(|session| match done {
-                Done::Bound(question, bound) if self.reads_held_history => {
-                    session.bound(question, ReadBound { compacted: 0, ..bound })
+                SessionEffectResult::Bound(request, bound) if self.reads_held_history => {
+                    session.on_bound(request, ReadBound { compacted: 0, ..bound })
                 }
-                Done::Bound(question, bound) => session.bound(question, bound),
-                Done::Reached(purpose, revision, reached) => session.reached(purpose, revision, &reached),
-                Done::Paused => session.paused(),
+                SessionEffectResult::Bound(request, bound) => session.on_bound(request, bound),
+                SessionEffectResult::Reached(purpose, revision, reached) => {
+                    session.reached(purpose, revision, &reached)
+                }
+                SessionEffectResult::Paused => session.paused(),
             });
         }
         while self.notices.poll_unpin(context).is_ready() {
             busy = true;
             self.notices.as_mut().reset(Instant::now() + self.progress_interval);
-            self.inner.with(Session::notices_due);
+            self.inner.with(WatchSession::notices_due);
         }
         while let Some(rights) = &mut self.rights
             && let Poll::Ready(Some(())) = rights.poll_next_unpin(context)
         {
             busy = true;
-            self.inner.with(Session::judge);
+            self.inner.with(WatchSession::recheck_permissions);
         }
         busy |= self.poll_leader(context)?;
         Ok(self.poll_requests(context)? || busy)
@@ -314,8 +317,8 @@ impl WatchStream {
                 Poll::Pending => break,
                 Poll::Ready(Some(Ok(message))) => {
                     busy = true;
-                    let heard = self.outside.heard();
-                    self.inner.with(|session| session.message(message, heard));
+                    let heard = self.cluster.max_seen_revision();
+                    self.inner.with(|session| session.on_message(message, heard));
                 }
                 Poll::Ready(Some(Err(status))) if status.code() == Code::Cancelled => {
                     return Err(Status::cancelled("etcdserver: watch canceled"));
@@ -332,25 +335,27 @@ impl WatchStream {
     }
 
     /// Carries out the session's orders.
-    fn run(&mut self, orders: Vec<Order>) {
+    fn run(&mut self, orders: Vec<SessionEffect>) {
         for order in orders {
             match order {
-                Order::Bound { question, begins } => {
-                    let bound = self.outside.bound(begins);
-                    self.work.push(bound.map(move |bound| Done::Bound(question, bound)).boxed());
+                SessionEffect::Bound { question: request, begins } => {
+                    let bound = self.cluster.bound(begins);
+                    self.work.push(bound.map(move |bound| SessionEffectResult::Bound(request, bound)).boxed());
                 }
-                Order::Subscribe(id, wanted) => {
+                SessionEffect::Subscribe(id, wanted) => {
                     self.inner.state.lock().load.insert(id, &wanted.range);
-                    let receiver: Arc<Inner> = Arc::clone(&self.inner);
+                    let receiver: Arc<WatchStreamInner> = Arc::clone(&self.inner);
                     self.source.subscribe(id, wanted, receiver);
                 }
-                Order::Unsubscribe(id) => {
+                SessionEffect::Unsubscribe(id) => {
                     self.inner.state.lock().load.remove(id);
                     self.source.unsubscribe(id);
                 }
-                Order::Resume(id) => self.source.resume(id),
-                Order::Pause(time) => self.work.push(tokio::time::sleep(time).map(|()| Done::Paused).boxed()),
-                Order::WaitFor(purpose, revision, ids) => {
+                SessionEffect::Resume(id) => self.source.resume(id),
+                SessionEffect::Pause(time) => {
+                    self.work.push(tokio::time::sleep(time).map(|()| SessionEffectResult::Paused).boxed())
+                }
+                SessionEffect::WaitFor(purpose, revision, ids) => {
                     self.work.push(wait_for(Arc::clone(&self.source), purpose, revision, ids).boxed());
                 }
             }
@@ -359,7 +364,7 @@ impl WatchStream {
 }
 
 impl Stream for WatchStream {
-    type Item = Result<Frame, Status>;
+    type Item = Result<WatchFrame, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if self.ended {
@@ -396,7 +401,7 @@ impl Stream for WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        for id in self.inner.with(Session::end) {
+        for id in self.inner.with(WatchSession::end) {
             self.source.unsubscribe(id);
         }
         self.inner.gauges.streams.decrement(1.0);
@@ -418,30 +423,35 @@ fn changes(changed: watch::Receiver<()>) -> impl Stream<Item = ()> + Send {
 }
 
 /// Waits until the proxy stops.
-async fn over(mut stopped: watch::Receiver<bool>) -> Status {
+async fn wait_for_stop(mut stopped: watch::Receiver<bool>) -> Status {
     // An error means that the proxy no longer exists.
     _ = stopped.wait_for(|stopped| *stopped).await;
     error::STOPPED.into()
 }
 
 /// How long to wait for a purpose.
-fn answer_timeout(purpose: Purpose) -> Duration {
+fn response_timeout(purpose: WaitPurpose) -> Duration {
     match purpose {
         // The next round comes in any case.
-        Purpose::Notices => Duration::from_secs(10),
+        WaitPurpose::Notices => Duration::from_secs(10),
         // Clients that need a response repeat the request.
-        Purpose::Report => Duration::from_secs(1),
+        WaitPurpose::Report => Duration::from_secs(1),
         // Events are waiting in the meantime.
-        Purpose::HeldReport => Duration::from_millis(20),
+        WaitPurpose::HeldReport => Duration::from_millis(20),
     }
 }
 
-async fn wait_for(source: Arc<dyn Source>, purpose: Purpose, revision: i64, ids: Vec<SubscriptionId>) -> Done {
+async fn wait_for(
+    source: Arc<dyn EventSource>,
+    purpose: WaitPurpose,
+    revision: i64,
+    ids: Vec<SubscriptionId>,
+) -> SessionEffectResult {
     let waits = ids.iter().filter(|id| source.frontier(**id).is_some_and(|frontier| frontier < revision));
     let waits = futures::stream::iter(waits.map(|id| source.wait_for(*id, revision)).collect::<Vec<_>>());
     let all = waits.buffer_unordered(WAITS_AT_ONCE).for_each(|()| std::future::ready(()));
     // Those that are late are removed below.
-    _ = tokio::time::timeout(answer_timeout(purpose), all).await;
+    _ = tokio::time::timeout(response_timeout(purpose), all).await;
     let reached = ids.into_iter().filter(|id| source.frontier(*id).is_some_and(|frontier| frontier >= revision));
-    Done::Reached(purpose, revision, reached.collect())
+    SessionEffectResult::Reached(purpose, revision, reached.collect())
 }

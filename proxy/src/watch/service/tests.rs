@@ -25,7 +25,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 struct World {
     source: Arc<FakeSource>,
     cluster: Arc<FakeCluster>,
-    in_flight: Arc<InFlight>,
+    in_flight: Arc<InFlightLimit>,
     stop: watch::Sender<bool>,
     channel: Channel,
     server: JoinHandle<()>,
@@ -38,18 +38,18 @@ impl Drop for World {
 }
 
 /// A stream of a client.
-struct Talk {
+struct TestWatchStream {
     requests: mpsc::UnboundedSender<WatchRequest>,
     responses: Streaming<WatchResponse>,
 }
 
-async fn world(configure: impl FnOnce(&mut Settings)) -> World {
+async fn world(configure: impl FnOnce(&mut WatchStreamConfig)) -> World {
     braid_test_clock::ignore_stalls();
     let (source, cluster) = (FakeSource::new(), FakeCluster::at(10));
     source.close(10);
-    let mut settings = Settings::of(&ProxyConfig::new(braid_proto::id::ClusterId(77), 5, "p1"));
+    let mut settings = WatchStreamConfig::of(&ProxyConfig::new(braid_proto::id::ClusterId(77), 5, "p1"));
     configure(&mut settings);
-    let in_flight = InFlight::new(3);
+    let in_flight = InFlightLimit::new(3);
     let (stop, stopped) = watch::channel(false);
     let (events, outside) = (Arc::clone(&source), Arc::clone(&cluster));
     let service =
@@ -63,7 +63,7 @@ async fn world(configure: impl FnOnce(&mut Settings)) -> World {
 }
 
 impl World {
-    async fn try_talk(&self, require_leader: bool) -> Result<Talk, Status> {
+    async fn try_talk(&self, require_leader: bool) -> Result<TestWatchStream, Status> {
         let (requests, line) = mpsc::unbounded_channel();
         let mut request = tonic::Request::new(UnboundedReceiverStream::new(line));
         if require_leader {
@@ -71,15 +71,15 @@ impl World {
         }
         let mut client = WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
         let responses = client.watch(request).await?.into_inner();
-        Ok(Talk { requests, responses })
+        Ok(TestWatchStream { requests, responses })
     }
 
-    async fn talk(&self) -> Talk {
+    async fn talk(&self) -> TestWatchStream {
         self.try_talk(false).await.expect("a stream")
     }
 }
 
-impl Talk {
+impl TestWatchStream {
     fn say(&self, request: RequestUnion) {
         self.requests.send(WatchRequest { request_union: Some(request) }).expect("the stream stands");
     }
@@ -197,9 +197,9 @@ async fn a_client_that_says_no_more_still_hears() {
     let world = world(|_| {}).await;
     let mut talk = world.talk().await;
     talk.watch(key("a")).await;
-    let Talk { requests, responses } = talk;
+    let TestWatchStream { requests, responses } = talk;
     drop(requests);
-    let mut talk = Talk { requests: mpsc::unbounded_channel().0, responses };
+    let mut talk = TestWatchStream { requests: mpsc::unbounded_channel().0, responses };
     world.source.until(|all, _| all == 1).await;
     world.source.put("a", 11, 1);
     assert_eq!(revisions(&talk.next().await), [11]);
@@ -327,12 +327,12 @@ async fn streams_count_as_requests_under_way() {
 #[tokio::test]
 async fn other_methods_are_unknown() {
     let (source, cluster) = (FakeSource::new(), FakeCluster::at(10));
-    let settings = Settings::of(&ProxyConfig::new(braid_proto::id::ClusterId(77), 5, "p1"));
+    let settings = WatchStreamConfig::of(&ProxyConfig::new(braid_proto::id::ClusterId(77), 5, "p1"));
     let mut service = WatchService::new(
         source,
         cluster,
         settings,
-        InFlight::new(1),
+        InFlightLimit::new(1),
         MemoryBudget::default(),
         watch::channel(false).1,
     );

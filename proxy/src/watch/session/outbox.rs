@@ -9,9 +9,9 @@
 
 use std::collections::VecDeque;
 
-use crate::watch::batch::Encoded;
-use crate::watch::session::Limits;
-use crate::watch::wire::Response;
+use crate::watch::batch::EncodedWatchEvents;
+use crate::watch::session::SessionLimits;
+use crate::watch::wire::WatchWireResponse;
 
 /// Maximum number of revisions in a response. A little more than etcd's 1,000, whose tests expect the newest revision in every
 /// header of a history that is one longer.
@@ -24,13 +24,13 @@ const JOINED_BYTES_MAX: usize = 256 << 10;
 const TIGHT_BYTES_MAX: usize = 32 << 10;
 
 /// Events of one or more revisions for one watch.
-pub struct Delivery {
+pub struct WatchDelivery {
     pub watch_id: i64,
     /// Their last revision.
     pub revision: i64,
     pub revisions: u32,
     /// At least one.
-    pub events: Encoded,
+    pub events: EncodedWatchEvents,
     /// Whether the client accepts fragments.
     pub fragment: bool,
     /// Whether they may share a response with other revisions, because the watch is catching up.
@@ -39,20 +39,20 @@ pub struct Delivery {
     pub late: bool,
 }
 
-struct Queued {
-    response: Response,
+struct QueuedResponse {
+    response: WatchWireResponse,
     /// The number of revisions of its events; 0 if no more may be added.
     revisions: u32,
 }
 
 /// The responses to be sent.
-pub struct Outbox {
-    limits: Limits,
+pub struct WatchOutbox {
+    limits: SessionLimits,
     /// Whether memory is short.
     pub is_tight: bool,
-    queue: VecDeque<Queued>,
+    queue: VecDeque<QueuedResponse>,
     /// Responses that wait behind a report.
-    behind: VecDeque<Queued>,
+    behind: VecDeque<QueuedResponse>,
     /// Revisions above this one are held.
     hold: Option<i64>,
     /// Bytes of events in both queues.
@@ -61,8 +61,8 @@ pub struct Outbox {
     newest: i64,
 }
 
-impl Outbox {
-    pub fn new(limits: Limits) -> Self {
+impl WatchOutbox {
+    pub fn new(limits: SessionLimits) -> Self {
         Self {
             limits,
             is_tight: false,
@@ -93,9 +93,9 @@ impl Outbox {
     }
 
     /// Adds a progress notification. Call this only while nothing is held. Later reports must not have a lower revision.
-    pub fn notice(&mut self, response: Response) {
+    pub fn push_progress(&mut self, response: WatchWireResponse) {
         self.newest = self.newest.max(response.revision);
-        self.answer(response);
+        self.push_control(response);
     }
 
     /// The highest revision in responses with events, and in notifications, that precede a report made now.
@@ -103,15 +103,15 @@ impl Outbox {
         self.newest
     }
 
-    /// From now on, events above `revision`, and answers, wait for [`Outbox::release`].
+    /// From now on, events above `revision`, and answers, wait for [`WatchOutbox::release`].
     pub fn hold(&mut self, revision: i64) {
         self.hold = Some(revision);
     }
 
     /// Sends `report`, if there is one, and then what was held.
-    pub fn release(&mut self, report: Option<Response>) {
+    pub fn release(&mut self, report: Option<WatchWireResponse>) {
         self.hold = None;
-        self.queue.extend(report.map(|response| Queued { response, revisions: 0 }));
+        self.queue.extend(report.map(|response| QueuedResponse { response, revisions: 0 }));
         for queued in &self.behind {
             self.newest = self.newest.max(newest_event(&queued.response));
         }
@@ -119,13 +119,13 @@ impl Outbox {
     }
 
     /// Adds a response without events.
-    pub fn answer(&mut self, response: Response) {
+    pub fn push_control(&mut self, response: WatchWireResponse) {
         let queue = if self.hold.is_some() { &mut self.behind } else { &mut self.queue };
-        queue.push_back(Queued { response, revisions: 0 });
+        queue.push_back(QueuedResponse { response, revisions: 0 });
     }
 
     /// Adds events.
-    pub fn deliver(&mut self, delivery: Delivery) {
+    pub fn deliver(&mut self, delivery: WatchDelivery) {
         self.bytes += delivery.events.bytes.len();
         let held = self.hold.is_some_and(|revision| delivery.late || delivery.revision > revision);
         let queue = if held { &mut self.behind } else { &mut self.queue };
@@ -140,7 +140,7 @@ impl Outbox {
             return;
         }
         let fragment_bytes = delivery.fragment.then_some(self.limits.fragment_bytes);
-        let response = Response {
+        let response = WatchWireResponse {
             watch_id: delivery.watch_id,
             revision: delivery.revision,
             events: delivery.events.bytes.clone(),
@@ -150,7 +150,7 @@ impl Outbox {
             Some(bytes_max) if delivery.events.events > 1 && response.len_max() >= bytes_max => {
                 queue.extend(fragments(response, delivery.events, bytes_max));
             }
-            _ => queue.push_back(Queued { response, revisions: delivery.revisions }),
+            _ => queue.push_back(QueuedResponse { response, revisions: delivery.revisions }),
         }
     }
 
@@ -159,7 +159,7 @@ impl Outbox {
         JOINED_BYTES_MAX.min(self.limits.fragment_bytes / 2)
     }
 
-    pub fn next(&mut self) -> Option<Response> {
+    pub fn next(&mut self) -> Option<WatchWireResponse> {
         let response = self.queue.pop_front()?.response;
         self.bytes -= response.events_len();
         Some(response)
@@ -170,34 +170,34 @@ impl Outbox {
     }
 }
 
-impl Queued {
-    fn takes(&self, delivery: &Delivery) -> bool {
+impl QueuedResponse {
+    fn takes(&self, delivery: &WatchDelivery) -> bool {
         self.revisions > 0
             && self.revisions + delivery.revisions <= REVISIONS_MAX
             && self.response.watch_id == delivery.watch_id
             && self.response.events_len() + delivery.events.bytes.len() <= JOINED_BYTES_MAX
     }
 
-    fn join(&mut self, delivery: Delivery) {
+    fn join(&mut self, delivery: WatchDelivery) {
         self.revisions += delivery.revisions;
         self.response.revision = delivery.revision;
         self.response.more.push(delivery.events.bytes);
     }
 }
 
-fn newest_event(response: &Response) -> i64 {
+fn newest_event(response: &WatchWireResponse) -> i64 {
     if response.events.is_empty() { 0 } else { response.revision }
 }
 
-fn fragments(whole: Response, mut rest: Encoded, bytes_max: usize) -> Vec<Queued> {
-    let head = Response { fragment: true, events: bytes::Bytes::new(), ..whole };
+fn fragments(whole: WatchWireResponse, mut rest: EncodedWatchEvents, bytes_max: usize) -> Vec<QueuedResponse> {
+    let head = WatchWireResponse { fragment: true, events: bytes::Bytes::new(), ..whole };
     // Strictly below the limit, as in etcd.
     let events_max = bytes_max.saturating_sub(head.len_max() + 1);
     let mut queued = Vec::new();
     while rest.events > 0 {
         let events = rest.split_first(events_max).bytes;
-        let response = Response { events, fragment: rest.events > 0, ..head.clone() };
-        queued.push(Queued { response, revisions: 0 });
+        let response = WatchWireResponse { events, fragment: rest.events > 0, ..head.clone() };
+        queued.push(QueuedResponse { response, revisions: 0 });
     }
     queued
 }

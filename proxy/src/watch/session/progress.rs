@@ -8,25 +8,25 @@ use std::sync::atomic::Ordering;
 
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 
-use super::{NO_WATCH, Order, Purpose, Session};
+use super::{NO_WATCH, SessionEffect, WaitPurpose, WatchSession};
 use crate::watch::SubscriptionId;
-use crate::watch::wire::Response;
+use crate::watch::wire::WatchWireResponse;
 
 /// The notifications and the report that a stream is preparing.
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct SessionProgress {
     /// Watches that are due for a notification, and for which no bound was requested yet.
     pub due: Vec<SubscriptionId>,
     /// Whether notifications are being prepared.
     pub notices: bool,
-    pub report: Report,
+    pub report: ProgressReportState,
     /// Whether a report was requested while another one was being prepared.
     pub report_again: bool,
 }
 
 /// The state of a report on all watches.
 #[derive(Default)]
-pub(super) enum Report {
+pub(super) enum ProgressReportState {
     #[default]
     None,
     /// Waits for the watches to reach this revision. Only those with subscriptions below the second value count.
@@ -35,31 +35,31 @@ pub(super) enum Report {
     Held(i64, SubscriptionId),
 }
 
-impl Report {
+impl ProgressReportState {
     /// Whether a watch is too new to be part of the report, so that its events have to follow it.
     pub(super) fn leaves_out(&self, subscription: SubscriptionId) -> bool {
-        matches!(self, Report::Held(_, limit) if subscription >= *limit)
+        matches!(self, ProgressReportState::Held(_, limit) if subscription >= *limit)
     }
 }
 
-impl Session {
-    /// Processes the result of an [`Order::WaitFor`]: the subscriptions that have reached `revision` in time.
-    pub fn reached(&mut self, purpose: Purpose, revision: i64, subscriptions: &[SubscriptionId]) {
+impl WatchSession {
+    /// Processes the result of an [`SessionEffect::WaitFor`]: the subscriptions that have reached `revision` in time.
+    pub fn reached(&mut self, purpose: WaitPurpose, revision: i64, subscriptions: &[SubscriptionId]) {
         for subscription in subscriptions {
             if let Some(watch) = self.watches.get_mut(subscription) {
                 watch.done = watch.done.max(revision);
             }
         }
         match purpose {
-            Purpose::Notices => self.send_notices(subscriptions),
-            Purpose::Report if matches!(self.progress.report, Report::Waiting(at, _) if at == revision) => {
+            WaitPurpose::Notices => self.send_notices(subscriptions),
+            WaitPurpose::Report if matches!(self.progress.report, ProgressReportState::Waiting(at, _) if at == revision) => {
                 self.advance_report()
             }
-            Purpose::HeldReport if matches!(self.progress.report, Report::Held(at, _) if at == revision) => {
+            WaitPurpose::HeldReport if matches!(self.progress.report, ProgressReportState::Held(at, _) if at == revision) => {
                 self.advance_report()
             }
             // Its report is already over.
-            Purpose::Report | Purpose::HeldReport => {}
+            WaitPurpose::Report | WaitPurpose::HeldReport => {}
         }
     }
 
@@ -78,7 +78,7 @@ impl Session {
 
     fn send_notices(&mut self, reached: &[SubscriptionId]) {
         self.progress.notices = false;
-        if matches!(self.progress.report, Report::Held(..)) {
+        if matches!(self.progress.report, ProgressReportState::Held(..)) {
             // They would be sent after the report, which covers more. A watch without a notification stays idle until the next round.
             return;
         }
@@ -87,7 +87,7 @@ impl Session {
                 && self.outbox.room() > 0
             {
                 let (watch_id, revision) = (watch.id, watch.done);
-                self.outbox.notice(Response { watch_id, revision, ..Default::default() });
+                self.outbox.push_progress(WatchWireResponse { watch_id, revision, ..Default::default() });
             }
         }
     }
@@ -95,7 +95,7 @@ impl Session {
     /// The client requests a report on all its watches. `revision` is a bound taken since. As in etcd, there is no response while a watch
     /// has not started yet, or was ended by a compaction and not cancelled since.
     pub(super) fn request_report(&mut self, revision: i64) {
-        if !matches!(self.progress.report, Report::None) {
+        if !matches!(self.progress.report, ProgressReportState::None) {
             self.progress.report_again = true;
             return;
         }
@@ -103,14 +103,14 @@ impl Session {
         if ended || self.watches.is_empty() || self.watches.values().any(|watch| watch.start > revision) {
             return;
         }
-        self.progress.report = Report::Waiting(revision, self.next_name());
-        self.order_wait(Purpose::Report, revision);
+        self.progress.report = ProgressReportState::Waiting(revision, self.next_name());
+        self.order_wait(WaitPurpose::Report, revision);
     }
 
-    fn order_wait(&mut self, purpose: Purpose, revision: i64) {
+    fn order_wait(&mut self, purpose: WaitPurpose, revision: i64) {
         let mut subscriptions: Vec<_> = self.watches.keys().copied().collect();
         subscriptions.sort_unstable();
-        self.orders.push(Order::WaitFor(purpose, revision, subscriptions));
+        self.effects.push(SessionEffect::WaitFor(purpose, revision, subscriptions));
     }
 
     fn next_name(&self) -> SubscriptionId {
@@ -119,9 +119,9 @@ impl Session {
 
     fn advance_report(&mut self) {
         match self.progress.report {
-            Report::None => {}
-            Report::Waiting(revision, limit) if self.lags(revision, limit) => self.end_report(None),
-            Report::Waiting(revision, _) => {
+            ProgressReportState::None => {}
+            ProgressReportState::Waiting(revision, limit) if self.lags(revision, limit) => self.end_report(None),
+            ProgressReportState::Waiting(revision, _) => {
                 let newest = self.outbox.newest();
                 if newest <= revision && !self.lags(revision, self.next_name()) {
                     return self.end_report(Some(revision));
@@ -130,11 +130,11 @@ impl Session {
                 if self.watches.values().any(|watch| watch.start > revision) {
                     return self.end_report(None);
                 }
-                self.progress.report = Report::Held(revision, self.next_name());
+                self.progress.report = ProgressReportState::Held(revision, self.next_name());
                 self.outbox.hold(revision);
-                self.order_wait(Purpose::HeldReport, revision);
+                self.order_wait(WaitPurpose::HeldReport, revision);
             }
-            Report::Held(revision, limit) => {
+            ProgressReportState::Held(revision, limit) => {
                 let revision = (!self.lags(revision, limit)).then_some(revision);
                 self.end_report(revision);
             }
@@ -148,12 +148,12 @@ impl Session {
 
     /// Ends the current report, with or without a response. In the latter case, the client asks again.
     pub(super) fn end_report(&mut self, revision: Option<i64>) {
-        if matches!(self.progress.report, Report::None) {
+        if matches!(self.progress.report, ProgressReportState::None) {
             return;
         }
-        self.progress.report = Report::None;
+        self.progress.report = ProgressReportState::None;
         let revision = revision.filter(|_| !self.watches.is_empty());
-        let report = revision.map(|revision| Response { watch_id: NO_WATCH, revision, ..Default::default() });
+        let report = revision.map(|revision| WatchWireResponse { watch_id: NO_WATCH, revision, ..Default::default() });
         self.outbox.release(report);
         if mem::take(&mut self.progress.report_again) {
             self.pending.push_back(RequestUnion::ProgressRequest(Default::default()));

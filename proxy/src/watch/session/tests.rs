@@ -7,19 +7,19 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::*;
-use crate::watch::batch::Moment;
+use crate::watch::batch::RevisionEvents;
 
-const LIMITS: Limits = Limits { responses_max: 8, bytes_max: 10_000, fragment_bytes: 600 };
+const LIMITS: SessionLimits = SessionLimits { responses_max: 8, bytes_max: 10_000, fragment_bytes: 600 };
 
 /// A session, and the number of its requests for bounds that were answered.
-struct Script(Session, u64);
+struct Script(WatchSession, u64);
 
 fn script() -> Script {
     script_with(LIMITS)
 }
 
-fn script_with(limits: Limits) -> Script {
-    Script(Session::new(limits, Arc::new(AtomicU64::new(1))), 0)
+fn script_with(limits: SessionLimits) -> Script {
+    Script(WatchSession::new(limits, Arc::new(AtomicU64::new(1))), 0)
 }
 
 fn create(key: &str) -> WatchCreateRequest {
@@ -40,13 +40,13 @@ fn put(key: &str, revision: i64) -> Event {
     event(EventType::Put, key, revision, 1)
 }
 
-fn news(revision: i64, events: Vec<Event>) -> Batch {
-    Batch::new(vec![Moment { revision, events }])
+fn news(revision: i64, events: Vec<Event>) -> EventBatch {
+    EventBatch::new(vec![RevisionEvents { revision, events }])
 }
 
 impl Script {
     fn say(&mut self, request: RequestUnion) {
-        self.0.message(WatchRequest { request_union: Some(request) }, 0);
+        self.0.on_message(WatchRequest { request_union: Some(request) }, 0);
     }
 
     fn create(&mut self, request: WatchCreateRequest) {
@@ -68,7 +68,7 @@ impl Script {
     /// Answers the oldest pending request for a bound.
     fn answer(&mut self, bound: ReadBound) {
         self.1 += 1;
-        self.0.bound(self.1, bound);
+        self.0.on_bound(self.1, bound);
     }
 
     /// Creates a watch while the store is at `revision`, and discards the responses.
@@ -76,8 +76,8 @@ impl Script {
         self.create(request);
         assert_eq!(self.orders(), ["bound"]);
         self.bound(revision);
-        let subscription = self.0.take_orders().into_iter().find_map(|order| match order {
-            Order::Subscribe(subscription, _) => Some(subscription),
+        let subscription = self.0.take_effects().into_iter().find_map(|order| match order {
+            SessionEffect::Subscribe(subscription, _) => Some(subscription),
             _ => None,
         });
         let created = self.heard();
@@ -86,8 +86,8 @@ impl Script {
     }
 
     /// The source offers one moment. Returns false if there is no room.
-    fn offer(&mut self, subscription: SubscriptionId, batch: &Batch) -> bool {
-        self.0.news(subscription, batch, 0) == 1
+    fn offer(&mut self, subscription: SubscriptionId, batch: &EventBatch) -> bool {
+        self.0.on_events(subscription, batch, 0) == 1
     }
 
     /// The source offers a put of `key`.
@@ -98,22 +98,22 @@ impl Script {
     /// The orders as text.
     fn orders(&mut self) -> Vec<String> {
         let text = |order| match order {
-            Order::Bound { .. } => "bound".to_owned(),
-            Order::Subscribe(id, wanted) => {
+            SessionEffect::Bound { .. } => "bound".to_owned(),
+            SessionEffect::Subscribe(id, wanted) => {
                 let prev_kv = if wanted.prev_kv { " prev_kv" } else { "" };
                 format!(
                     "subscribe {} {:?}..{:?} @{}{prev_kv}",
                     id.0, wanted.range.start, wanted.range.end, wanted.start
                 )
             }
-            Order::Unsubscribe(id) => format!("unsubscribe {}", id.0),
-            Order::Resume(id) => format!("resume {}", id.0),
-            Order::Pause(time) => format!("pause {time:?}"),
-            Order::WaitFor(purpose, revision, ids) => {
+            SessionEffect::Unsubscribe(id) => format!("unsubscribe {}", id.0),
+            SessionEffect::Resume(id) => format!("resume {}", id.0),
+            SessionEffect::Pause(time) => format!("pause {time:?}"),
+            SessionEffect::WaitFor(purpose, revision, ids) => {
                 format!("wait for {purpose:?} @{revision} {:?}", ids.iter().map(|id| id.0).collect::<Vec<_>>())
             }
         };
-        self.0.take_orders().into_iter().map(text).collect()
+        self.0.take_effects().into_iter().map(text).collect()
     }
 
     /// All responses for the client as text.
@@ -122,13 +122,13 @@ impl Script {
     }
 }
 
-fn events_of(response: &Response) -> Vec<Event> {
+fn events_of(response: &WatchWireResponse) -> Vec<Event> {
     let mut bytes = response.events.to_vec();
     response.more.iter().for_each(|more| bytes.extend_from_slice(more));
     WatchResponse::decode(&bytes[..]).expect("events").events
 }
 
-fn text(response: &Response) -> String {
+fn text(response: &WatchWireResponse) -> String {
     let mut text = format!("{} @{}", response.watch_id, response.revision);
     for (is, word) in
         [(response.created, " created"), (response.canceled, " canceled"), (response.fragment, " fragment")]
@@ -174,7 +174,7 @@ fn a_watch_of_the_past_is_created_at_the_newest_revision() {
 }
 
 #[test]
-fn a_header_names_no_revision_whose_events_are_still_to_come() {
+fn header_revision_never_passes_undelivered_events() {
     let mut script = script();
     let watch = script.watch(from("a", 5), 41);
     for revision in [7, 9, 42] {
@@ -192,7 +192,7 @@ fn a_header_names_no_revision_whose_events_are_still_to_come() {
 }
 
 #[test]
-fn a_revision_that_is_too_large_ends_the_watches_that_need_it_as_compacted() {
+fn oversized_revision_cancels_watches_as_compacted() {
     let mut script = script();
     let watches = [script.watch(create("a"), 10), script.watch(from("a", 21), 10), script.watch(create("a"), 20)];
     watches.into_iter().for_each(|watch| script.0.lacks_memory(watch, Some(20)));
@@ -210,9 +210,9 @@ fn every_request_is_served_by_the_bound_that_was_asked_for_when_it_came() {
     assert_eq!(script.orders(), ["bound"]);
     script.create(create("b"));
     assert_eq!(script.orders(), ["bound"], "at once: the client may already write");
-    script.0.bound(2, ReadBound { revision: 12, compacted: 0 });
+    script.0.on_bound(2, ReadBound { revision: 12, compacted: 0 });
     assert!(script.heard().is_empty(), "the first watch may have missed something up to @12");
-    script.0.bound(1, ReadBound { revision: 10, compacted: 0 });
+    script.0.on_bound(1, ReadBound { revision: 10, compacted: 0 });
     assert_eq!(script.heard(), ["0 @10 created", "1 @12 created"]);
     assert_eq!(script.orders(), [r#"subscribe 1 b" a"..b" a\0" @11"#, r#"subscribe 2 b" b"..b" b\0" @13"#]);
 }
@@ -220,8 +220,8 @@ fn every_request_is_served_by_the_bound_that_was_asked_for_when_it_came() {
 #[test]
 fn writes_wait_only_for_watches_from_now() {
     let mut script = script();
-    let begins = |script: &mut Script| match script.0.take_orders()[..] {
-        [Order::Bound { begins, .. }] => begins,
+    let begins = |script: &mut Script| match script.0.take_effects()[..] {
+        [SessionEffect::Bound { begins, .. }] => begins,
         ref other => panic!("{other:?}"),
     };
     script.create(from("a", 5));
@@ -318,7 +318,7 @@ fn the_server_counts_ids_up_and_skips_those_in_use() {
 }
 
 #[test]
-fn a_compacted_start_is_created_and_then_cancelled() {
+fn watch_at_compacted_revision_is_created_then_cancelled() {
     let mut script = script();
     script.create(from("a", 5));
     script.create(from("a", 20));
@@ -374,7 +374,7 @@ fn a_cancel_waits_for_the_create_before_it() {
 #[test]
 fn unknown_requests_are_ignored() {
     let mut script = script();
-    script.0.message(WatchRequest { request_union: None }, 7);
+    script.0.on_message(WatchRequest { request_union: None }, 7);
     assert!(script.orders().is_empty());
     assert!(script.heard().is_empty());
 }
@@ -473,7 +473,7 @@ fn the_past_comes_in_batches_of_whole_revisions_and_the_present_one_by_one() {
 
 #[test]
 fn a_batch_of_the_past_ends_at_about_a_thousand_revisions() {
-    let limits = Limits { bytes_max: 1 << 20, ..LIMITS };
+    let limits = SessionLimits { bytes_max: 1 << 20, ..LIMITS };
     let mut script = script_with(limits);
     let watch = script.watch(from("a", 2), 5000);
     for revision in 2..=1502 {
@@ -563,24 +563,24 @@ fn notices_go_to_idle_watches_that_want_them() {
     assert_eq!(script.orders(), ["bound"]);
     script.bound(20);
     assert_eq!(script.orders(), ["wait for Notices @20 [1]"], "only what is idle and has begun");
-    script.0.reached(Purpose::Notices, 20, &[idle]);
+    script.0.reached(WaitPurpose::Notices, 20, &[idle]);
     assert_eq!(script.heard(), ["0 @20"]);
     script.0.notices_due();
     script.orders();
     script.bound(21);
     assert_eq!(script.orders(), ["wait for Notices @21 [1, 2]"]);
     assert!(script.put(idle, "a", 22));
-    script.0.reached(Purpose::Notices, 21, &[idle, busy]);
+    script.0.reached(WaitPurpose::Notices, 21, &[idle, busy]);
     assert_eq!(script.heard(), ["0 @22 put a@22", "1 @21"], "what was busy meanwhile gets none");
     script.0.notices_due();
     script.orders();
     script.bound(30);
-    script.0.reached(Purpose::Notices, 30, &[]);
+    script.0.reached(WaitPurpose::Notices, 30, &[]);
     assert!(script.heard().is_empty(), "what has not come so far gets none");
 }
 
 #[test]
-fn a_report_is_made_when_all_watches_have_reached_a_fresh_bound() {
+fn progress_response_waits_for_all_watches() {
     let mut script = script();
     let (first, second) = (script.watch(create("a"), 10), script.watch(create("b"), 10));
     script.progress();
@@ -588,7 +588,7 @@ fn a_report_is_made_when_all_watches_have_reached_a_fresh_bound() {
     script.bound(20);
     assert_eq!(script.orders(), ["wait for Report @20 [1, 2]"]);
     assert!(script.put(second, "b", 15));
-    script.0.reached(Purpose::Report, 20, &[first, second]);
+    script.0.reached(WaitPurpose::Report, 20, &[first, second]);
     assert_eq!(script.heard(), ["1 @15 put b@15", "-1 @20"]);
 }
 
@@ -601,7 +601,7 @@ fn a_report_is_dropped_if_a_watch_does_not_get_there() {
     script.orders();
     script.bound(20);
     script.orders();
-    script.0.reached(Purpose::Report, 20, &[first]);
+    script.0.reached(WaitPurpose::Report, 20, &[first]);
     assert!(script.heard().is_empty());
     script.progress();
     assert_eq!(script.orders(), ["bound"], "the next one is tried afresh");
@@ -635,7 +635,7 @@ fn a_report_asked_for_during_another_one_takes_a_bound_of_its_own() {
     script.progress();
     script.orders();
     script.bound(21);
-    script.0.reached(Purpose::Report, 20, &[watch]);
+    script.0.reached(WaitPurpose::Report, 20, &[watch]);
     assert_eq!(script.heard(), ["-1 @20"]);
     assert_eq!(script.orders(), ["bound"]);
     script.bound(22);
@@ -651,13 +651,13 @@ fn a_report_never_says_less_than_events_before_it() {
     script.bound(20);
     script.orders();
     assert!(script.put(first, "a", 25));
-    script.0.reached(Purpose::Report, 20, &[first, second]);
+    script.0.reached(WaitPurpose::Report, 20, &[first, second]);
     assert_eq!(script.orders(), ["wait for HeldReport @25 [1, 2]"], "once more, at the newest that was sent");
     assert!(script.put(first, "a", 26));
     assert!(script.put(second, "b", 24));
     script.cancel(0);
     assert_eq!(script.heard(), ["0 @25 put a@25", "1 @24 put b@24"], "what is newer waits");
-    script.0.reached(Purpose::HeldReport, 25, &[second]);
+    script.0.reached(WaitPurpose::HeldReport, 25, &[second]);
     assert_eq!(script.heard(), ["-1 @25", "0 @26 put a@26", "0 @26 canceled"]);
 }
 
@@ -673,10 +673,10 @@ fn a_report_never_says_less_than_a_notice_before_it() {
     script.orders();
     script.bound(25);
     assert_eq!(script.orders(), ["wait for Notices @25 [1]"]);
-    script.0.reached(Purpose::Notices, 25, &[idle]);
-    script.0.reached(Purpose::Report, 20, &[idle]);
+    script.0.reached(WaitPurpose::Notices, 25, &[idle]);
+    script.0.reached(WaitPurpose::Report, 20, &[idle]);
     assert_eq!(script.orders(), ["wait for HeldReport @25 [1]"], "once more, at what was said");
-    script.0.reached(Purpose::HeldReport, 25, &[idle]);
+    script.0.reached(WaitPurpose::HeldReport, 25, &[idle]);
     assert_eq!(script.heard(), ["0 @25", "-1 @25"]);
 }
 
@@ -691,10 +691,10 @@ fn a_notice_does_not_come_behind_a_report_that_says_more() {
     script.bound(20);
     script.orders();
     assert!(script.put(busy, "b", 25));
-    script.0.reached(Purpose::Report, 20, &[idle, busy]);
+    script.0.reached(WaitPurpose::Report, 20, &[idle, busy]);
     assert_eq!(script.orders(), ["wait for HeldReport @25 [1, 2]"]);
-    script.0.reached(Purpose::Notices, 20, &[idle]);
-    script.0.reached(Purpose::HeldReport, 25, &[idle, busy]);
+    script.0.reached(WaitPurpose::Notices, 20, &[idle]);
+    script.0.reached(WaitPurpose::HeldReport, 25, &[idle, busy]);
     assert_eq!(script.heard(), ["1 @25 put b@25", "-1 @25"]);
 }
 
@@ -706,10 +706,10 @@ fn a_held_report_that_is_dropped_lets_everything_go() {
     script.orders();
     script.bound(20);
     assert!(script.put(first, "a", 25));
-    script.0.reached(Purpose::Report, 20, &[first, second]);
+    script.0.reached(WaitPurpose::Report, 20, &[first, second]);
     script.orders();
     assert!(script.put(first, "a", 26));
-    script.0.reached(Purpose::HeldReport, 25, &[first]);
+    script.0.reached(WaitPurpose::HeldReport, 25, &[first]);
     assert_eq!(script.heard(), ["0 @25 put a@25", "0 @26 put a@26"]);
 }
 
@@ -728,15 +728,15 @@ fn a_report_does_not_speak_for_a_watch_that_ends_before_it_is_told_everything() 
         script.bound(20);
         script.orders();
         assert!(script.put(first, "a", 25));
-        script.0.reached(Purpose::Report, 20, &[first, second]);
+        script.0.reached(WaitPurpose::Report, 20, &[first, second]);
         assert_eq!(script.orders(), ["wait for HeldReport @25 [1, 2]"]);
         end(&mut script);
         assert_eq!(script.orders(), ["unsubscribe 2", "bound"], "for the others it is made anew");
-        script.0.reached(Purpose::HeldReport, 25, &[first]);
+        script.0.reached(WaitPurpose::HeldReport, 25, &[first]);
         assert_eq!(script.heard(), ["0 @25 put a@25", word]);
         script.bound(26);
         assert_eq!(script.orders(), ["wait for Report @26 [1]"]);
-        script.0.reached(Purpose::Report, 26, &[first]);
+        script.0.reached(WaitPurpose::Report, 26, &[first]);
         assert_eq!(script.heard(), ["-1 @26"]);
     }
 }
@@ -750,7 +750,7 @@ fn a_watch_that_is_added_during_a_report_comes_behind_it_or_is_part_of_it() {
     script.bound(20);
     script.orders();
     let early = script.watch(from("b", 5), 20);
-    script.0.reached(Purpose::Report, 20, &[first]);
+    script.0.reached(WaitPurpose::Report, 20, &[first]);
     assert_eq!(script.orders(), ["wait for HeldReport @20 [1, 2]"], "the new watch counts too");
     script.create(from("c", 5));
     script.orders();
@@ -758,7 +758,7 @@ fn a_watch_that_is_added_during_a_report_comes_behind_it_or_is_part_of_it() {
     script.orders();
     assert!(script.put(SubscriptionId(3), "c", 7));
     assert!(script.put(early, "b", 8));
-    script.0.reached(Purpose::HeldReport, 20, &[first, early]);
+    script.0.reached(WaitPurpose::HeldReport, 20, &[first, early]);
     assert_eq!(script.heard(), ["1 @8 put b@8", "-1 @20", "2 @20 created", "2 @7 put c@7"]);
 }
 
@@ -787,21 +787,21 @@ fn reports_stay_unanswered_until_a_watch_that_a_compaction_has_ended_is_cancelle
     assert_eq!(script.orders(), ["bound"]);
     script.bound(21);
     assert_eq!(script.orders(), [format!("wait for Report @21 [{}]", kept.0)]);
-    script.0.reached(Purpose::Report, 21, &[kept]);
+    script.0.reached(WaitPurpose::Report, 21, &[kept]);
     assert_eq!(script.heard(), ["-1 @21"]);
 }
 
 #[test]
 fn revisions_share_a_response_only_where_they_pile_up() {
-    let limits = Limits { responses_max: 2 * PILE, ..LIMITS };
+    let limits = SessionLimits { responses_max: 2 * PILE, ..LIMITS };
     let mut script = script_with(limits);
     let watch = script.watch(create("a"), 10);
-    let moment = |revision| Moment { revision, events: vec![put("a", revision)] };
-    let few = Batch::new((11..11 + PILE as i64 - 1).map(moment).collect());
-    assert_eq!(script.0.news(watch, &few, 0), few.len());
+    let moment = |revision| RevisionEvents { revision, events: vec![put("a", revision)] };
+    let few = EventBatch::new((11..11 + PILE as i64 - 1).map(moment).collect());
+    assert_eq!(script.0.on_events(watch, &few, 0), few.len());
     assert_eq!(script.heard().len(), few.len(), "one revision, one response");
-    let many = Batch::new((20..60).map(moment).collect());
-    assert_eq!(script.0.news(watch, &many, 0), 40);
+    let many = EventBatch::new((20..60).map(moment).collect());
+    assert_eq!(script.0.on_events(watch, &many, 0), 40);
     let heard = std::iter::from_fn(|| script.0.next_response()).collect::<Vec<_>>();
     assert!(heard.len() < 10, "{} responses", heard.len());
     let revisions: Vec<i64> =
@@ -824,7 +824,7 @@ fn a_compaction_ends_a_report_without_an_answer() {
     script.bound(20);
     script.orders();
     assert!(script.0.history_begins(second, 15));
-    script.0.reached(Purpose::Report, 20, &[first]);
+    script.0.reached(WaitPurpose::Report, 20, &[first]);
     assert_eq!(script.heard(), ["1 @0 canceled compacted 15"]);
     assert!(script.orders().is_empty());
 }
@@ -863,5 +863,5 @@ fn the_end_names_all_that_is_subscribed() {
 
 #[test]
 fn a_watch_is_small() {
-    assert!(size_of::<Watch>() <= 64, "{}", size_of::<Watch>());
+    assert!(size_of::<SessionWatch>() <= 64, "{}", size_of::<SessionWatch>());
 }

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
 
 use crate::Target;
-use crate::port::authority::MendAuthority;
+use crate::port::authority::AuthorityRewriteStream;
 
 pub const TARGET: Target = Target { seeds, check };
 
@@ -90,7 +90,8 @@ fn without_headers(connection: &[u8]) -> Vec<&[u8]> {
 
 fn mend(sent: &[u8], read_bytes: usize) -> Vec<u8> {
     let mut mended = Vec::new();
-    let mut connection = MendAuthority::new(Client { pieces: sent.chunks(read_bytes), piece: &[], closes: true });
+    let mut connection =
+        AuthorityRewriteStream::new(Client { pieces: sent.chunks(read_bytes), piece: &[], closes: true });
     poll_once(connection.read_to_end(&mut mended)).expect("all has arrived").expect("memory is readable");
     mended
 }

@@ -23,7 +23,7 @@ const USUAL: Workload = Workload { regions: 20, run: 1, value_bytes: 1_500, revi
 
 struct Store {
     workload: Workload,
-    merge: Merge,
+    merge: EventMerger,
     newest: i64,
     /// The regions of live follows.
     live: BTreeMap<u64, u64>,
@@ -44,13 +44,13 @@ impl Store {
         let mut events = region_events(&[id], revision, &[(0, &key(self.region_of(revision)))]);
         let kv = events.events[0].event.as_mut().and_then(|event| event.kv.as_mut()).expect("a key");
         kv.value = Bytes::from(vec![0; self.workload.value_bytes]);
-        self.merge.events(S1, &events);
+        self.merge.on_events(S1, &events);
         self.sent += 1;
         self.bytes_max = self.bytes_max.max(self.merge.bytes());
     }
 
     fn follow(&mut self, order: &Follow) {
-        self.merge.joined(S1, order.id, order.after);
+        self.merge.on_joined(S1, order.id, order.after);
         let (limit, mut bytes) = (order.limit.expect("a limit"), 0);
         for revision in order.after + 1..=self.newest {
             if self.region_of(revision) == order.region_id {
@@ -65,7 +65,7 @@ impl Store {
     }
 
     fn place(&mut self, piece: u64, range: &KeyRange) {
-        let tiles = (0..self.workload.regions).map(|region| Tile {
+        let tiles = (0..self.workload.regions).map(|region| PieceRoute {
             range: KeyRange::user(key(region).as_bytes(), key(region + 1).as_bytes()),
             region: RegionId(region),
             epoch: RegionEpoch::default(),
@@ -86,10 +86,10 @@ impl Store {
             }
             for effect in effects {
                 match effect {
-                    Effect::Place { piece, range, .. } => self.place(piece, &range),
-                    Effect::Follow { order, .. } => self.follow(&order),
-                    Effect::Unfollow { id, .. } => _ = self.live.remove(&id),
-                    Effect::Nudge { .. } => {}
+                    MergerEffect::Place { piece, range, .. } => self.place(piece, &range),
+                    MergerEffect::Follow { order, .. } => self.follow(&order),
+                    MergerEffect::Unfollow { id, .. } => _ = self.live.remove(&id),
+                    MergerEffect::RequestFrontier { .. } => {}
                     other => panic!("{other:?}"),
                 }
             }
@@ -109,12 +109,17 @@ impl Store {
 /// Clients read at a third of the rate of writes.
 fn check(workload: Workload) {
     let Workload { regions, revisions: (newest, last), watches, value_bytes, .. } = workload;
-    let merge = Merge::new(Limits::within(BUDGET));
+    let merge = EventMerger::new(MergerLimits::within(BUDGET));
     let mut store = Store { workload, merge, newest, live: BTreeMap::new(), sent: 0, bytes_max: 0 };
     let range = KeyRange::user(key(0).as_bytes(), key(regions).as_bytes());
     let clients: Vec<_> = (0..watches).map(|id| (SubscriptionId(id), Client::new(0))).collect();
     for (id, client) in &clients {
-        store.merge.subscribe(*id, Wanted { range: range.clone(), start: 1, prev_kv: false }, client.clone(), newest);
+        store.merge.subscribe(
+            *id,
+            SubscriptionSpec { range: range.clone(), start: 1, prev_kv: false },
+            client.clone(),
+            newest,
+        );
     }
     let room = 100_000_usize.div_ceil(value_bytes);
     for _ in 0..=last as usize / room + 1 {
@@ -158,12 +163,12 @@ fn slow_watches_divide_the_memory() {
 
 #[test]
 fn blocked_group_does_not_delay_a_new_watch() {
-    let mut script = Script::new(Limits { backlog_events: 0, ..Limits::default() });
+    let mut script = Script::new(MergerLimits { backlog_events: 0, ..MergerLimits::default() });
     script.subscribe(1, ("a", "z"), 101, 0);
     let (piece, range, _) = script.place();
     let id = script.put(piece, &range, &[(1, "a", S1)])[0].id;
-    script.merge.joined(S1, id, 100);
-    script.merge.events(S1, &region_events(&[id], 101, &[(0, "b")]));
+    script.merge.on_joined(S1, id, 100);
+    script.merge.on_events(S1, &region_events(&[id], 101, &[(0, "b")]));
     script.merge.store_frontier(S1, &frontier(101, &[]));
     assert!(script.merge.streams[&S1].hot.is_empty(), "frontiers skip it");
     script.subscribe(2, ("a", "z"), 500, usize::MAX);

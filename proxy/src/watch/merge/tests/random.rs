@@ -10,10 +10,10 @@ use braid_proto::pb::{Follow, RegionEpoch, RegionEvent, RegionEvents, RegionFron
 use braid_scripts::dice::Dice;
 use parking_lot::Mutex;
 
-use super::super::{Effect, Limits, Merge, Tile, Trouble};
+use super::super::{EventMerger, MergerEffect, MergerLimits, PieceRoute, RelocateReason};
 use super::{event, key_of};
-use crate::watch::batch::Batch;
-use crate::watch::{Receiver, SubscriptionId, Wanted};
+use crate::watch::batch::EventBatch;
+use crate::watch::{EventReceiver, SubscriptionId, SubscriptionSpec};
 
 const SEEDS: u64 = 2_000;
 const STEPS: usize = 300;
@@ -39,7 +39,7 @@ struct Region {
     applied: BTreeMap<i64, Deed>,
 }
 
-enum Word {
+enum StoreFeedMsg {
     Joined(u64, i64),
     Left(u64),
     Compacted(u64, i64),
@@ -57,18 +57,18 @@ enum Order {
 #[derive(Default)]
 struct Store {
     orders: VecDeque<Order>,
-    words: VecDeque<Word>,
+    words: VecDeque<StoreFeedMsg>,
     follows: BTreeMap<u64, Follow>,
 }
 
 /// A client: accepts events while there is room, and checks their order.
 struct Client {
     start: i64,
-    state: Mutex<Heard>,
+    state: Mutex<ReceivedEvents>,
 }
 
 #[derive(Default)]
-struct Heard {
+struct ReceivedEvents {
     room: usize,
     refused: bool,
     last: i64,
@@ -77,8 +77,8 @@ struct Heard {
     compacted: Option<i64>,
 }
 
-impl Receiver for Client {
-    fn take(&self, _: SubscriptionId, batch: &Batch, from: usize) -> usize {
+impl EventReceiver for Client {
+    fn take(&self, _: SubscriptionId, batch: &EventBatch, from: usize) -> usize {
         for (index, moment) in batch.moments().iter().enumerate().skip(from) {
             let mut state = self.state.lock();
             if !state.has_room() {
@@ -104,7 +104,7 @@ impl Receiver for Client {
     }
 }
 
-impl Heard {
+impl ReceivedEvents {
     fn has_room(&mut self) -> bool {
         assert!(!self.refused, "told before it had room again");
         assert_eq!(self.compacted, None, "told after its end");
@@ -121,7 +121,7 @@ struct Watch {
 
 struct World {
     random: Dice,
-    merge: Merge,
+    merge: EventMerger,
     /// Whether stores sometimes promise more than they know. Wrong promises from before a piece was followed again cannot be detected, so
     /// regions do not move then, and all watches start now.
     lies: bool,
@@ -143,7 +143,7 @@ struct World {
 impl World {
     fn new(seed: u64, lies: bool) -> Self {
         let mut random = Dice::new(seed);
-        let small = Limits {
+        let small = MergerLimits {
             group_events: 6,
             total_bytes: 1_500,
             backlog_events: 3,
@@ -151,9 +151,9 @@ impl World {
             page_bytes: 3,
             recent: 5,
             at_once: 1,
-            ..Limits::default()
+            ..MergerLimits::default()
         };
-        let limits = if random.below(2) == 0 && !lies { small } else { Limits::default() };
+        let limits = if random.below(2) == 0 && !lies { small } else { MergerLimits::default() };
         let whole = Region {
             id: RegionId(1),
             version: 1,
@@ -165,7 +165,7 @@ impl World {
         };
         let mut world = Self {
             random,
-            merge: Merge::new(limits),
+            merge: EventMerger::new(limits),
             lies,
             found_out: 0,
             newest: 1,
@@ -217,7 +217,7 @@ impl World {
     /// Advances the time, and delivers delayed events.
     fn pass_time(&mut self, ms_max: u64) {
         self.time += Duration::from_millis(self.random.below(ms_max));
-        self.merge.at(self.time);
+        self.merge.set_time(self.time);
         if self.random.below(4) == 0 {
             self.merge.hand_over();
         }
@@ -272,7 +272,7 @@ impl World {
         let wants = |follow: &&Follow| follow.region_id == region.id.0 && !within(follow, &deed).is_empty();
         let ids: Vec<u64> = store.follows.values().filter(wants).map(|follow| follow.id).collect();
         if !ids.is_empty() {
-            store.words.push_back(Word::Events(tell(ids, revision, &deed)));
+            store.words.push_back(StoreFeedMsg::Events(tell(ids, revision, &deed)));
         }
     }
 
@@ -288,11 +288,11 @@ impl World {
                     region.leader == id && Some(region.version) == follow.epoch.map(|epoch| epoch.version)
                 });
                 let store = self.stores.get_mut(&id).expect("known");
-                let Some(region) = leads else { return store.words.push_back(Word::Left(follow.id)) };
+                let Some(region) = leads else { return store.words.push_back(StoreFeedMsg::Left(follow.id)) };
                 if follow.after + 1 < self.compacted {
-                    return store.words.push_back(Word::Compacted(follow.id, self.compacted));
+                    return store.words.push_back(StoreFeedMsg::Compacted(follow.id, self.compacted));
                 }
-                store.words.push_back(Word::Joined(follow.id, follow.after));
+                store.words.push_back(StoreFeedMsg::Joined(follow.id, follow.after));
                 // An event counts as one byte. The last store ignores limits, like version 0.4.0.
                 let (limit, mut sent) = (follow.limit.filter(|_| id.0 < STORES), 0);
                 for (revision, deed) in region.applied.range(follow.after + 1..) {
@@ -301,9 +301,9 @@ impl World {
                         sent += part.len() as u64;
                         let is_final = region.in_flight.keys().all(|other| other > revision);
                         if is_final && limit.is_some_and(|limit| sent > limit.bytes && *revision > limit.required) {
-                            return store.words.push_back(Word::Limited(follow.id, *revision));
+                            return store.words.push_back(StoreFeedMsg::Limited(follow.id, *revision));
                         }
-                        store.words.push_back(Word::Events(tell(vec![follow.id], *revision, &part)));
+                        store.words.push_back(StoreFeedMsg::Events(tell(vec![follow.id], *revision, &part)));
                     }
                 }
                 store.follows.insert(follow.id, follow);
@@ -326,35 +326,35 @@ impl World {
         let lower = self.regions.iter().filter(lags);
         let lower = lower.map(|region| RegionFrontier { region_id: region.id.0, revision: reached(region) });
         let frontier = StoreFrontier { revision: self.newest, lower: lower.collect(), ..StoreFrontier::default() };
-        store.words.push_back(Word::Frontier(frontier));
+        store.words.push_back(StoreFeedMsg::Frontier(frontier));
     }
 
     fn hear(&mut self, id: StoreId) {
         let Some(word) = self.stores.get_mut(&id).and_then(|store| store.words.pop_front()) else { return };
         match word {
-            Word::Joined(follow, frontier) => self.merge.joined(id, follow, frontier),
-            Word::Left(follow) => self.merge.left(id, follow, Trouble::Lost(id)),
-            Word::Compacted(follow, compacted) => self.merge.left_compacted(id, follow, compacted),
-            Word::Limited(follow, next_revision) => self.merge.left_at_limit(id, follow, next_revision),
-            Word::Events(events) => self.merge.events(id, &events),
-            Word::Frontier(frontier) => self.merge.store_frontier(id, &frontier),
+            StoreFeedMsg::Joined(follow, frontier) => self.merge.on_joined(id, follow, frontier),
+            StoreFeedMsg::Left(follow) => self.merge.on_left(id, follow, RelocateReason::Lost(id)),
+            StoreFeedMsg::Compacted(follow, compacted) => self.merge.left_compacted(id, follow, compacted),
+            StoreFeedMsg::Limited(follow, next_revision) => self.merge.left_at_limit(id, follow, next_revision),
+            StoreFeedMsg::Events(events) => self.merge.on_events(id, &events),
+            StoreFeedMsg::Frontier(frontier) => self.merge.store_frontier(id, &frontier),
         }
     }
 
     fn follow_up(&mut self) {
         for effect in self.merge.effects() {
             match effect {
-                Effect::Place { piece, range, .. } => self.placing.push((piece, range)),
-                Effect::Follow { store, order } => self.order(store, Order::Follow(order)),
-                Effect::Unfollow { store, id } => self.order(store, Order::Unfollow(id)),
-                Effect::Nudge { store, revision } => {
+                MergerEffect::Place { piece, range, .. } => self.placing.push((piece, range)),
+                MergerEffect::Follow { store, order } => self.order(store, Order::Follow(order)),
+                MergerEffect::Unfollow { store, id } => self.order(store, Order::Unfollow(id)),
+                MergerEffect::RequestFrontier { store, revision } => {
                     assert!(revision <= self.newest, "{revision} was never given");
                     self.order(store, Order::Nudge);
                 }
-                Effect::Reached { id, revision } => {
+                MergerEffect::Reached { id, revision } => {
                     self.waits.retain(|(waiting, wanted)| *waiting != id || *wanted > revision);
                 }
-                Effect::Broken { revision, frontier, .. } => {
+                MergerEffect::Broken { revision, frontier, .. } => {
                     assert!(self.lies && revision <= frontier, "@{revision} after @{frontier}");
                     self.found_out += 1;
                 }
@@ -377,7 +377,7 @@ impl World {
             return self.merge.not_placed(piece);
         }
         let routes = if self.random.below(4) == 0 { &self.old_routes } else { &self.regions };
-        let tiles = routes.iter().filter(|region| region.range.overlaps(&range)).map(|region| Tile {
+        let tiles = routes.iter().filter(|region| region.range.overlaps(&range)).map(|region| PieceRoute {
             range: region.range.intersect(&range),
             region: region.id,
             epoch: RegionEpoch { conf_ver: 1, version: region.version },
@@ -399,11 +399,12 @@ impl World {
         let back = if self.random.below(2) == 0 || self.lies { 0 } else { self.random.below(30).cast_signed() };
         let start = (self.newest + 1 - back).max(1);
         let room = if self.lies { usize::MAX } else { some_index(&mut self.random, 20) };
-        let client = Arc::new(Client { start, state: Mutex::new(Heard { room, ..Heard::default() }) });
+        let client =
+            Arc::new(Client { start, state: Mutex::new(ReceivedEvents { room, ..ReceivedEvents::default() }) });
         let id = SubscriptionId(self.next);
         self.next += 1;
-        let receiver: Arc<dyn Receiver> = client.clone();
-        let wanted = Wanted { range: range.clone(), start, prev_kv: false };
+        let receiver: Arc<dyn EventReceiver> = client.clone();
+        let wanted = SubscriptionSpec { range: range.clone(), start, prev_kv: false };
         self.watches.insert(id, Watch { range, client });
         self.merge.subscribe(id, wanted, receiver, self.newest);
     }
@@ -451,7 +452,7 @@ impl World {
                 store.follows.values().filter(|follow| follow.region_id == region.0).map(|follow| follow.id).collect();
             for id in gone {
                 store.follows.remove(&id);
-                store.words.push_back(Word::Left(id));
+                store.words.push_back(StoreFeedMsg::Left(id));
             }
         }
     }
@@ -494,7 +495,7 @@ impl World {
     fn lose(&mut self, id: StoreId) {
         // What was in flight is lost with the connection.
         self.stores.insert(id, Store::default());
-        self.merge.lost(id);
+        self.merge.on_connection_lost(id);
     }
 
     /// Everything that a frontier promises must have been received.
@@ -642,7 +643,7 @@ fn run(seeds: u64, lies: bool) -> Outcome {
 }
 
 #[test]
-fn every_subscription_hears_its_history_whatever_happens() {
+fn subscriptions_receive_exact_history_under_random_faults() {
     let Outcome { heard, refollows, ended, .. } = run(SEEDS, false);
     assert!(heard > 100_000 && refollows > 10_000 && ended > 100, "{heard} {refollows} {ended}: too tame");
 }

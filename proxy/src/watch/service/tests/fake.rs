@@ -13,9 +13,9 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::watch::batch::{Batch, Moment};
-use crate::watch::service::Outside;
-use crate::watch::{Receiver, Source, SubscriptionId, Wanted};
+use crate::watch::batch::{EventBatch, RevisionEvents};
+use crate::watch::service::WatchCluster;
+use crate::watch::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec};
 
 /// A log of events, and its subscribers.
 pub struct FakeSource {
@@ -29,14 +29,14 @@ struct State {
     log: Vec<(i64, Arc<Vec<Event>>)>,
     /// The revision up to which the source knows everything.
     closed: i64,
-    hearing: BTreeMap<SubscriptionId, Hearing>,
+    hearing: BTreeMap<SubscriptionId, FakeSubscription>,
     /// Keys without a leader.
     leaderless: Vec<Bytes>,
 }
 
-struct Hearing {
-    wanted: Wanted,
-    receiver: Arc<dyn Receiver>,
+struct FakeSubscription {
+    wanted: SubscriptionSpec,
+    receiver: Arc<dyn EventReceiver>,
     /// The next revision to offer.
     next: i64,
     /// Whether its receiver had no room.
@@ -104,7 +104,7 @@ impl State {
     }
 }
 
-impl Hearing {
+impl FakeSubscription {
     fn offer(&mut self, id: SubscriptionId, log: &[(i64, Arc<Vec<Event>>)]) {
         for (revision, events) in log {
             if self.waits || *revision < self.next {
@@ -115,7 +115,7 @@ impl Hearing {
                 self.wanted.range.contains(&user_key(&kv.key))
             };
             if events.iter().all(in_range) {
-                let batch = Batch::new(vec![Moment { revision: *revision, events: events.to_vec() }]);
+                let batch = EventBatch::new(vec![RevisionEvents { revision: *revision, events: events.to_vec() }]);
                 self.waits = self.receiver.take(id, &batch, 0) == 0;
             }
             if !self.waits {
@@ -125,11 +125,11 @@ impl Hearing {
     }
 }
 
-impl Source for FakeSource {
-    fn subscribe(&self, id: SubscriptionId, wanted: Wanted, receiver: Arc<dyn Receiver>) {
+impl EventSource for FakeSource {
+    fn subscribe(&self, id: SubscriptionId, wanted: SubscriptionSpec, receiver: Arc<dyn EventReceiver>) {
         let mut state = self.state.lock();
         let next = wanted.start;
-        let mut hearing = Hearing { wanted, receiver, next, waits: false };
+        let mut hearing = FakeSubscription { wanted, receiver, next, waits: false };
         hearing.offer(id, &state.log);
         state.hearing.insert(id, hearing);
         drop(state);
@@ -185,13 +185,13 @@ impl FakeCluster {
     }
 }
 
-impl Outside for FakeCluster {
+impl WatchCluster for FakeCluster {
     fn bound(&self, _: bool) -> BoxFuture<'static, ReadBound> {
         let bound = ReadBound { revision: self.revision.load(Ordering::SeqCst), compacted: 0 };
         Box::pin(std::future::ready(bound))
     }
 
-    fn heard(&self) -> i64 {
+    fn max_seen_revision(&self) -> i64 {
         self.revision.load(Ordering::SeqCst)
     }
 

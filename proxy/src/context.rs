@@ -1,0 +1,219 @@
+//! What all services of a proxy share.
+
+pub(crate) mod admit;
+pub mod alarms;
+pub(crate) mod memory_wait;
+pub mod page_counts;
+pub mod read_revision_wait;
+pub mod seen_revision;
+pub(crate) mod txn_concurrency;
+pub mod watch_starts;
+pub(crate) mod write_streak;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_common::audit::Audited;
+use braid_common::budget::{MemoryBudget, WaitQueue};
+use braid_placement_client::{PlacementClient, RevisionClient};
+use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::etcd::etcdserverpb::ResponseHeader;
+use tokio::sync::watch;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
+
+use crate::admission::AdmissionControl;
+use crate::audit;
+use crate::auth::{Auth, Caller, CredentialsRef, RightsAge, UserCredentials};
+use crate::config::ProxyConfig;
+use crate::heartbeat::Heartbeater;
+use crate::in_flight::InFlightLimit;
+use crate::request_recorder::RequestRecorder;
+use braid_store_client::RegionClient;
+use braid_store_client::deadline::Timeouts;
+use braid_store_client::locks::{LastAgents, LockHints};
+use braid_store_client::read_revision::{self, placement_unavailable};
+use page_counts::PageCounts;
+use seen_revision::SeenRevision;
+use txn_concurrency::TxnConcurrency;
+use watch_starts::WatchStarts;
+use write_streak::WriteStreak;
+
+/// How long a response that must not depend on the sequencer waits for the current revision.
+const REVISION_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What all services of a proxy share.
+pub struct ProxyContext {
+    pub config: ProxyConfig,
+    pub regions: Arc<RegionClient>,
+    /// The sequencer's client.
+    pub sequencer: Arc<RevisionClient>,
+    pub placement: Arc<PlacementClient>,
+    /// The terms in which leaders of regions last took a lock of ours, as far as known.
+    pub lock_terms: LockHints,
+    pub last_agents: LastAgents,
+    /// Whether transactions over several regions usually write.
+    pub(crate) write_streak: WriteStreak,
+    /// Whether there are many of them at once.
+    pub(crate) txn_concurrency: TxnConcurrency,
+    pub(crate) get_bounds: read_revision_wait::ReadRevisionWait,
+    /// Counts for the later pages of lists.
+    pub page_counts: PageCounts,
+    /// Placement's last response about proxies and itself.
+    pub heartbeater: Heartbeater,
+    /// Users, roles and their rights.
+    pub auth: Arc<Auth>,
+    /// Slow calls, and the sources of load.
+    pub(crate) requests: Arc<RequestRecorder>,
+    /// Decides which calls begin under load.
+    pub(crate) admission: AdmissionControl,
+    /// The memory for requests that arrive or wait. It is apart from the budget, or they could hold all the memory that they wait for.
+    pub inbox: MemoryBudget,
+    /// The half of the budget that requests in progress may take. They need the rest for the values that they read or replace.
+    pub(crate) request_share: MemoryBudget,
+    /// Reads that wait for memory.
+    pub(crate) rereads: WaitQueue,
+    /// Held while a read that found no memory is measured. That costs a scan, so only one is measured at a time.
+    pub(crate) measuring: tokio::sync::Mutex<()>,
+    /// Requests in progress.
+    pub in_flight: Arc<InFlightLimit>,
+    /// Idle streams and waits.
+    pub resting: Arc<InFlightLimit>,
+    /// What clients may have seen.
+    pub seen: Arc<SeenRevision>,
+    /// Where watches without a start revision begin. Writes pass through it.
+    pub watch_starts: Arc<WatchStarts>,
+    /// Every change that no alarm forbids holds a receiver until it ends.
+    pub changing: watch::Sender<()>,
+}
+
+/// A change that no alarm forbids. See [`ProxyContext::may_change`].
+#[must_use = "the list of alarms waits for a change only while this is kept"]
+pub struct ChangePermit {
+    _listens: watch::Receiver<()>,
+}
+
+impl ProxyContext {
+    /// The memory for requests.
+    pub fn budget(&self) -> &MemoryBudget {
+        self.regions.budget()
+    }
+
+    /// The timeout of a request that has just arrived.
+    pub fn timeouts(&self, metadata: &MetadataMap) -> Timeouts {
+        self.as_reached(Timeouts::of(metadata, self.config.request_timeout))
+    }
+
+    /// The same for a request that this process makes itself, to see whether it can serve clients.
+    pub fn own_timeouts(&self) -> Timeouts {
+        self.as_reached(Timeouts::within(self.config.request_timeout))
+    }
+
+    /// Shortens the wait for leaders if this server most likely does not reach the others.
+    fn as_reached(&self, timeouts: Timeouts) -> Timeouts {
+        if self.heartbeater.is_cut_off() { timeouts.when_partitioned() } else { timeouts }
+    }
+
+    /// Identifies the caller of a request. With authentication off, this costs one load of an atomic.
+    ///
+    /// # Errors
+    /// The request names no user, or its token is void; or placement did not respond in time.
+    pub fn caller<'a, T>(
+        &'a self,
+        request: &Request<T>,
+        rights: RightsAge,
+        timeouts: Timeouts,
+    ) -> impl Future<Output = Result<Caller, Status>> + use<'a, T> {
+        let caller = match self.auth.is_off() {
+            true => Ok(Ok(Caller::ANYBODY)),
+            false => {
+                self.auth.caller_now(CredentialsRef::by(request), rights).ok_or_else(|| UserCredentials::of(request))
+            }
+        };
+        async move {
+            let caller = match caller {
+                Ok(caller) => caller,
+                // Boxed, because hardly any request needs it.
+                Err(credentials) => Box::pin(self.auth.caller(&credentials, rights, timeouts)).await,
+            };
+            caller.inspect(Caller::note_user)
+        }
+    }
+
+    /// Fails unless the caller is root or authentication is off. Returns the request's timeout.
+    ///
+    /// # Errors
+    /// Permission is denied, or the caller cannot be identified.
+    pub fn require_root<'a, T: Audited>(
+        &'a self,
+        request: &Request<T>,
+    ) -> impl Future<Output = Result<Timeouts, Status>> + use<'a, T> {
+        let timeouts = self.timeouts(request.metadata());
+        let caller = self.caller(request, RightsAge::Newest, timeouts);
+        audit::request(request.get_ref());
+        async move { caller.await?.require_root().map(|()| timeouts) }
+    }
+
+    /// Fails unless the caller may run `braid admin`. Returns the request's timeout.
+    ///
+    /// # Errors
+    /// Permission is denied, or the caller cannot be identified.
+    pub fn require_admin<'a, T: Audited>(
+        &'a self,
+        request: &Request<T>,
+    ) -> impl Future<Output = Result<Timeouts, Status>> + use<'a, T> {
+        let timeouts = self.timeouts(request.metadata());
+        let caller = self.caller(request, RightsAge::Newest, timeouts);
+        audit::request(request.get_ref());
+        async move { caller.await?.require_admin().map(|()| timeouts) }
+    }
+
+    /// Fails while an alarm raised by a client forbids a change. `puts` says whether the change needs space. Keep the result until the
+    /// change has ended.
+    ///
+    /// # Errors
+    /// The same as etcd's, or placement has not responded since this process started.
+    pub async fn may_change(&self, puts: impl FnOnce() -> bool, timeouts: Timeouts) -> Result<ChangePermit, Status> {
+        if self.heartbeater.status().alarms.contains(&UNFINISHED_RESTORE) {
+            // Another server may have completed the restore since this one's last heartbeat, and has told its client so.
+            Box::pin(self.heartbeater.fresh_or_last_status()).await;
+        }
+        // Subscribes before it looks at the alarms. Otherwise an alarm could miss this change.
+        let changing = ChangePermit { _listens: self.changing.subscribe() };
+        let mut status = self.heartbeater.status();
+        if !status.has_response() {
+            // Alarms outlive processes, and this one has just started.
+            let heard = Box::pin(self.heartbeater.wait_for_status(timeouts.leader_deadline())).await;
+            status = heard.map_err(|why| placement_unavailable(why, timeouts))?;
+        }
+        alarms::forbid(&status, puts)?;
+        Ok(changing)
+    }
+
+    pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
+        self.seen.note(revision);
+        Some(ResponseHeader {
+            cluster_id: self.config.cluster_id.0,
+            member_id: self.config.member_id,
+            revision,
+            raft_term: self.heartbeater.raft_term().max(self.sequencer.term()),
+        })
+    }
+
+    /// Adds what a store's header lacks.
+    pub fn complete_header(&self, header: Option<ResponseHeader>) -> Option<ResponseHeader> {
+        let header = header.unwrap_or_default();
+        self.sequencer.observe_term(header.raft_term);
+        self.header(header.revision)
+    }
+
+    /// The current revision or, if the sequencer does not respond, the newest one that this process has returned or heard of. 0 means
+    /// unknown: until a sequencer has answered this process, what it knows may be older than what it returned before its restart.
+    pub async fn revision(&self) -> i64 {
+        match read_revision::take(&self.sequencer, Timeouts::within(REVISION_TIMEOUT)).await {
+            Ok(bound) => bound.revision,
+            Err(_) if self.sequencer.progress().0 == 0 => 0,
+            Err(_) => self.watch_starts.max_seen_revision().revision,
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! What a decoded call waits for before it begins: its connection, its turn in a [lane](crate::admission), and memory.
+//!
+//! A read may wait until its client's deadline, and its time limit starts afterwards. A write waits within its time limit (rule P4).
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_common::budget::{MemoryCharge, SMALL_BYTES, UNCOUNTED_BYTES, WRITE_COPIES, wait_in};
+use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
+use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
+use braid_proto::id::StoreId;
+use braid_proto::key::user_key;
+use braid_proto::pb::ClientBound;
+use braid_proto::span::txn_writes;
+use braid_proto::{error, limits_reached};
+use braid_store_client::deadline::{Timeouts, in_time_for, set_timeout, timeout_of};
+use braid_store_client::trace::{self, RequestPhase};
+use braid_tls::CommonName;
+use braid_world::cpu_saturation;
+use bytes::Bytes;
+use http::HeaderMap;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
+
+use super::ProxyContext;
+use crate::admission::{AdmissionLane, AdmissionSlot, BACKLOG_SHARE, CallClass, FlowKey, Rejected};
+use crate::context::memory_wait::RequestMemory;
+use crate::in_flight::ClientInFlight;
+use crate::in_flight::unsent::UnsentResponse;
+
+thread_local! {
+    static CURRENT: RefCell<Option<CallOrigin>> = const { RefCell::new(None) };
+}
+
+/// Where a call comes from. The client port lends it to the thread while it polls the call, like its trace.
+pub struct CallOrigin {
+    pub client: Arc<ClientInFlight>,
+    pub backlog: Option<SocketBacklog>,
+    /// Set by the service when it responds.
+    pub response: Option<UnsentResponse>,
+}
+
+/// Calls may have waited in the socket of a connection that is behind, so they count as old as its backlog. That is too old if the backlog
+/// never ends, so a connection that has been behind for long first catches up: none of its calls begins until all are read. This
+/// applies only while the proxy lacks CPU.
+pub struct SocketBacklog {
+    pub age: Duration,
+    /// Changes when the connection has caught up.
+    pub end: watch::Receiver<Option<Instant>>,
+}
+
+/// What a call needs.
+#[derive(Clone)]
+pub struct CallDemand {
+    pub class: CallClass,
+    /// The internal key whose region serves it, if that is known.
+    pub key: Option<Bytes>,
+    /// Whether the nearest replica serves it, rather than the leader.
+    pub any_replica: bool,
+    pub range_end: Bytes,
+    /// The size of its request.
+    pub bytes: usize,
+}
+
+/// A call that may begin.
+pub struct Admitted {
+    pub timeouts: Timeouts,
+    slot: Option<AdmissionSlot>,
+    pub(crate) memory: RequestMemory,
+}
+
+impl CallOrigin {
+    /// Runs a part of a call.
+    pub fn enter<T>(origin: &mut Option<Self>, work: impl FnOnce() -> T) -> T {
+        trace::with_swapped(&CURRENT, origin, work)
+    }
+
+    /// Calls `change` with the origin of the current call.
+    pub fn with<T>(change: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        CURRENT.with_borrow_mut(|origin| origin.as_mut().map(change))
+    }
+}
+
+impl CallDemand {
+    /// A small call that goes to no particular store.
+    pub fn of(class: CallClass) -> Self {
+        Self { class, key: None, any_replica: false, range_end: Bytes::new(), bytes: 0 }
+    }
+
+    pub fn write(key: &[u8], bytes: usize) -> Self {
+        let class = if bytes * WRITE_COPIES > SMALL_BYTES { CallClass::LargeWrite } else { CallClass::Write };
+        Self { key: Some(user_key(key)), bytes, ..Self::of(class) }
+    }
+
+    pub fn range(range: &RangeRequest) -> Self {
+        Self {
+            class: if range.range_end.is_empty() { CallClass::Get } else { CallClass::Scan },
+            key: Some(user_key(&range.key)),
+            any_replica: range.serializable,
+            range_end: range.range_end.clone(),
+            bytes: range.key.len() + range.range_end.len(),
+        }
+    }
+
+    /// That of its first write, otherwise of a scan, otherwise of a get.
+    pub fn txn(txn: &TxnRequest, bytes: usize) -> Self {
+        let mut read: Option<&RangeRequest> = None;
+        for op in txn.success.iter().chain(&txn.failure).flat_map(|op| &op.request) {
+            match op {
+                Op::RequestPut(put) => return Self::write(&put.key, bytes),
+                Op::RequestDeleteRange(delete) => return Self::write(&delete.key, bytes),
+                Op::RequestTxn(nested) if txn_writes(nested) => return Self::txn(nested, bytes),
+                Op::RequestRange(range) if read.is_none_or(|read| read.range_end.is_empty()) => read = Some(range),
+                Op::RequestRange(_) | Op::RequestTxn(_) => {}
+            }
+        }
+        Self { bytes, ..read.map_or_else(|| Self::of(CallClass::Scan), Self::range) }
+    }
+}
+
+impl Admitted {
+    /// Ends a call that was answered.
+    pub fn finish(self) {
+        if let Some(slot) = self.slot {
+            slot.finish();
+        }
+    }
+}
+
+impl ProxyContext {
+    /// Waits until a call may begin. For a read, the timeout in its metadata is reduced by the wait.
+    pub(crate) async fn admit<T>(&self, request: &mut Request<T>, demand: CallDemand) -> Result<Admitted, Status> {
+        let (mut timeouts, is_write) =
+            (self.timeouts(request.metadata()), matches!(demand.class, CallClass::Write | CallClass::LargeWrite));
+        let deadline = if is_write { timeouts.deadline } else { timeouts.client_deadline() };
+        let _received = self.receive(demand.bytes)?;
+        let store = demand.key.as_ref().and_then(|key| self.regions.first_store(key, demand.any_replica));
+        let lane = self.admission.lane(store.unwrap_or(StoreId::INVALID), demand.class);
+        let try_enter = |CallOrigin { client, backlog, .. }: &mut CallOrigin| {
+            backlog.take_if(|_| !cpu_saturation::is_saturated());
+            let is_clear =
+                client.unsent.allows_call() && !backlog.as_ref().is_some_and(|backlog| backlog.is_long(deadline));
+            is_clear.then(|| lane.try_enter(client.requests(), timeouts.deadline))?
+        };
+        let mut slot = CallOrigin::with(try_enter).flatten();
+        if slot.is_none()
+            && let Some((client, backlog)) =
+                CallOrigin::with(|origin| (Arc::clone(&origin.client), origin.backlog.take()))
+        {
+            let (queued, flow) =
+                (Instant::now(), self.flow(&client, request.metadata().as_ref(), request.extensions().get()));
+            let flow = if demand.class == CallClass::Scan { flow.of_range(&demand.range_end) } else { flow };
+            // Boxed, because few calls get here.
+            slot = Box::pin(self.queue(&lane, &client, flow, backlog, demand.bytes, deadline)).await?;
+            if !is_write {
+                deduct(request.metadata_mut(), queued.elapsed());
+                timeouts = self.timeouts(request.metadata());
+            }
+        }
+        CallOrigin::with(|origin| origin.client.score().note_begun());
+        let memory = RequestMemory::take(self, demand.bytes, timeouts.deadline).await?;
+        Ok(Admitted { timeouts, slot, memory })
+    }
+
+    /// Pays for a request that arrives or waits. One that could never begin is rejected here.
+    pub(crate) fn receive(&self, bytes: usize) -> Result<MemoryCharge, Status> {
+        let charge =
+            self.inbox.try_take(bytes).filter(|_| self.budget().fits_alone(bytes.saturating_mul(WRITE_COPIES)));
+        charge.ok_or_else(|| self.budget().rejection().into())
+    }
+
+    /// The flow of a call with these `headers`, and this `name` in its certificate.
+    pub(crate) fn flow(&self, client: &ClientInFlight, headers: &HeaderMap, name: Option<&CommonName>) -> FlowKey {
+        self.auth.known_user(headers, name).map_or(client.flow, |user| client.flow.of_user(&user))
+    }
+
+    /// Whether calls pile up because placement has no leader that this server reaches, rather than because of load.
+    pub(crate) fn lacks_leader(&self) -> bool {
+        self.heartbeater.is_cut_off() || self.heartbeater.status().leader() == 0
+    }
+
+    /// Whether admission control is on, and this process or any store in use is saturated.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.config.admission_control && (cpu_saturation::is_saturated() || self.admission.closed_lanes() > 0)
+    }
+
+    /// Whether a call may wait for its client to read. Such calls leave half of the proxy's places to others.
+    pub(crate) fn may_park(&self) -> bool {
+        !self.in_flight.is_half_full() && !self.inbox.is_tight()
+    }
+
+    /// `None`: the call may begin without a slot.
+    async fn queue(
+        &self,
+        lane: &Arc<AdmissionLane>,
+        client: &ClientInFlight,
+        flow: FlowKey,
+        backlog: Option<SocketBacklog>,
+        bytes: usize,
+        mut deadline: Instant,
+    ) -> Result<Option<AdmissionSlot>, Status> {
+        let (_wait, unsent) = (trace::wait(RequestPhase::Throttle), &client.unsent);
+        let is_crowded = self.in_flight.is_nearly_full()
+            || (bytes >= UNCOUNTED_BYTES && self.inbox.held() > self.inbox.limit() / 4 * 3);
+        if !unsent.allows_call()
+            && (!self.may_park() || wait_in(&unsent.calls, deadline, || unsent.allows_call()).await.is_none())
+        {
+            return Err(self.budget().rejection().into());
+        }
+        if !self.config.admission_control || self.lacks_leader() {
+            return Ok(None);
+        }
+        let reject = |bound| {
+            client.score().note_rejected(Instant::now());
+            limits_reached::too_many(bound)
+        };
+        if let Some(mut backlog) = backlog {
+            let (is_long, reserve) = (backlog.is_long(deadline), (deadline - Instant::now()) / BACKLOG_SHARE);
+            deadline -= backlog.age;
+            // Otherwise the rest of a long burst is better left in the socket.
+            if is_long && !client.is_half_full() && !self.in_flight.is_half_full() {
+                _ = timeout_at(deadline - reserve, backlog.end.changed()).await;
+            }
+            if Instant::now() >= deadline - reserve {
+                return Err(reject(ClientBound::Time));
+            }
+        }
+        match lane.enter(flow, deadline, is_crowded).await {
+            Ok(slot) => Ok(Some(slot)),
+            Err(Rejected::Overloaded) if !self.lacks_leader() => Err(reject(ClientBound::TimeAtStore)),
+            Err(_) => Err(error::TIMEOUT.into()),
+        }
+    }
+}
+
+impl SocketBacklog {
+    fn is_long(&self, deadline: Instant) -> bool {
+        self.age > (deadline - braid_world::batch::now()) / BACKLOG_SHARE
+    }
+}
+
+/// Reduces the timeout in `metadata` by the time that its call has `spent`. The margin for the response's way back does not shrink.
+pub fn deduct(metadata: &mut MetadataMap, spent: Duration) {
+    if let Some(timeout) = timeout_of(metadata.as_ref()) {
+        let left = in_time_for(timeout).saturating_sub(spent);
+        // Readers of the header subtract a margin of their own.
+        set_timeout(metadata.as_mut(), left + (left - in_time_for(left)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queued_read_still_ends_well_before_its_deadline() {
+        let mut metadata = MetadataMap::new();
+        set_timeout(metadata.as_mut(), Duration::from_secs(3));
+        deduct(&mut metadata, Duration::from_millis(2_700));
+        assert_eq!(in_time_for(timeout_of(metadata.as_ref()).unwrap()).as_millis(), 199);
+    }
+}

@@ -1,0 +1,127 @@
+//! How a call waits for memory after it has begun: its attempt fails with a [shortage](is_shortage) and releases what it has collected,
+//! and the proxy repeats it. Stores never wait for memory, because the other parts of a request would keep theirs meanwhile.
+//!
+//! Ranges and read-only transactions also take turns (`reread`). Writes do not: each would have to wait for the commit of the one before.
+
+use braid_common::budget::{MemoryCharge, WRITE_COPIES, is_rejection, is_shortage, kv_bytes};
+use braid_proto::etcd::etcdserverpb::RangeResponse;
+use braid_proto::limits_reached;
+use braid_proto::pb::ClientBound;
+use braid_store_client::deadline::Timeouts;
+use braid_store_client::trace::{self, RequestPhase};
+use braid_world::backoff::Backoff;
+use braid_world::world;
+use futures::stream::{BoxStream, StreamExt as _};
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Status;
+
+use crate::context::ProxyContext;
+
+const BACKOFF: Backoff = Backoff::from_millis(20, 320);
+
+/// The memory for a request in progress.
+pub struct RequestMemory {
+    bytes: usize,
+    charges: [MemoryCharge; 2],
+}
+
+/// The pauses between the attempts of one call.
+#[derive(Default)]
+pub struct MemoryWait {
+    attempts: u32,
+}
+
+impl RequestMemory {
+    /// Waits for the memory of a request of `bytes`.
+    ///
+    /// # Errors
+    /// There was no room by `deadline`.
+    pub async fn take(shared: &ProxyContext, bytes: usize, deadline: Instant) -> Result<Self, Status> {
+        // A request that is larger than the share takes most of it.
+        let share = shared.request_share.take_for_write(bytes.min(shared.request_share.limit() / 5), deadline);
+        let share = share.await.map_err(|_| shared.budget().shortage())?;
+        let budget = shared.budget();
+        let mut charge = budget.take_for_write(bytes, deadline).await?;
+        // A transaction must be able to read the values that it replaces. The share admits only one such request at a time.
+        if bytes * WRITE_COPIES > budget.limit() / 2 {
+            budget.resize_anyway(&mut charge, budget.limit() / 2);
+        }
+        Ok(Self { bytes, charges: [share, charge] })
+    }
+
+    /// Repeats a write while it ends with a shortage, which means that it had no effect. Between attempts, the request counts as queued.
+    ///
+    /// # Errors
+    /// That of the last attempt.
+    pub async fn write<T, Attempt: Future<Output = Result<T, Status>>>(
+        &mut self,
+        shared: &ProxyContext,
+        timeouts: Timeouts,
+        attempt: impl Fn(Timeouts) -> Attempt,
+    ) -> Result<T, Status> {
+        let mut wait = MemoryWait::default();
+        loop {
+            let shortage = match attempt(timeouts.reporting_shortage()).await {
+                Err(status) if is_shortage(&status) => status,
+                answer => return answer,
+            };
+            let _queued = shared.inbox.take_anyway(self.bytes);
+            drop(std::mem::take(&mut self.charges));
+            wait.after(shortage, timeouts.deadline).await?;
+            *self = Self::take(shared, self.bytes, timeouts.deadline).await?;
+        }
+    }
+}
+
+impl MemoryWait {
+    /// Pauses after an attempt that has failed with `status`.
+    ///
+    /// # Errors
+    /// `status`, if it is no shortage, or if `deadline` is too near for another attempt.
+    pub async fn after(&mut self, status: Status, deadline: Instant) -> Result<(), Status> {
+        if !is_shortage(&status) {
+            return Err(status);
+        }
+        let pause = BACKOFF.after(self.attempts);
+        self.attempts += 1;
+        if Instant::now() + 2 * pause >= deadline {
+            limits_reached::reached(ClientBound::Memory);
+            return Err(status);
+        }
+        let _wait = trace::wait(RequestPhase::Throttle);
+        // With jitter, or calls that have failed together would collide again.
+        let percent = 50 + (world::random_u64() % 50) as u32;
+        sleep(pause * percent / 100).await;
+        Ok(())
+    }
+}
+
+/// Turns a shortage into a final refusal if the read's own parts exceed the budget, which no single store can tell. The caller has released
+/// them, and `parts` reads them again one at a time. Any other `status` is returned unchanged.
+pub async fn refuse_if_too_large(
+    shared: &ProxyContext,
+    status: Status,
+    mut parts: BoxStream<'_, Result<RangeResponse, Status>>,
+    timeouts: Timeouts,
+) -> Status {
+    if !is_shortage(&status) {
+        return status;
+    }
+    let Ok(_measuring) = shared.measuring.try_lock() else { return status };
+    // Abandoned scans need a moment to release their memory.
+    sleep(BACKOFF.pause()).await;
+    let (budget, now, mut bytes) = (shared.budget(), Instant::now(), 0);
+    if budget.is_tight() {
+        return status;
+    }
+    // Half of the time is left for another attempt.
+    let until = now + timeouts.renewed().deadline.saturating_duration_since(now) / 2;
+    while budget.fits_alone(bytes) {
+        match timeout_at(until, parts.next()).await {
+            Ok(Some(Ok(part))) => bytes += part.kvs.iter().map(kv_bytes).sum::<usize>(),
+            Ok(Some(Err(refusal))) if is_rejection(&refusal) => return refusal,
+            _ => return status,
+        }
+    }
+    budget.rejection().into()
+}

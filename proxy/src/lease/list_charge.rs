@@ -1,0 +1,23 @@
+//! Pays for a list that one request collects from several regions at once.
+
+use braid_common::budget::MemoryCharge;
+use parking_lot::Mutex;
+use tonic::Status;
+
+use crate::context::ProxyContext;
+
+/// The size of the list so far, and the charge for it.
+#[derive(Default)]
+pub struct ListCharge(Mutex<(usize, MemoryCharge)>);
+
+impl ListCharge {
+    /// Pays for `more` bytes.
+    ///
+    /// # Errors
+    /// There is no room.
+    pub fn add(&self, shared: &ProxyContext, more: usize) -> Result<(), Status> {
+        let (bytes, charge) = &mut *self.0.lock();
+        *bytes += more;
+        if shared.budget().resize(charge, *bytes) { Ok(()) } else { Err(shared.budget().rejection().into()) }
+    }
+}

@@ -1,0 +1,48 @@
+//! Rights to leases. Revoking or renewing a lease affects all of its keys, so the caller must be allowed to write them.
+//!
+//! For root there is no check. For other users, the lease's regions are asked only for its keys outside the user's ranges.
+
+use braid_auth::Access;
+use braid_store_client::deadline::Timeouts;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use tonic::Status;
+
+use super::{keys, state};
+use crate::auth::Caller;
+use crate::context::ProxyContext;
+
+/// Leases whose keys are looked up in parallel.
+const AT_ONCE: usize = 16;
+
+/// Fails unless the caller has this access to every key of all `leases`.
+///
+/// # Errors
+/// Permission is denied, or a region does not respond in time.
+pub async fn may_all(
+    shared: &ProxyContext,
+    caller: &Caller,
+    access: Access,
+    leases: &[i64],
+    timeouts: Timeouts,
+) -> Result<(), Status> {
+    if leases.is_empty() || caller.require_root().is_ok() {
+        return Ok(());
+    }
+    let asked: Vec<_> = leases.iter().map(|id| may(shared, caller, access, *id, timeouts)).collect();
+    stream::iter(asked).buffer_unordered(AT_ONCE).try_collect().await
+}
+
+async fn may(
+    shared: &ProxyContext,
+    caller: &Caller,
+    access: Access,
+    id: i64,
+    timeouts: Timeouts,
+) -> Result<(), Status> {
+    let state = state(shared, id, true, timeouts).await?;
+    if state.granted_ttl == 0 || state.ranges.is_empty() {
+        return Ok(());
+    }
+    let keys = keys::of_lease(shared, id, state.ranges, &caller.permitted(access), timeouts).await?;
+    caller.may_all(access, keys.iter().map(|key| &key[..]))
+}

@@ -1,0 +1,203 @@
+//! Notes what the current call is about. Outside of a recorded call, these functions do nothing.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use braid_insight::load::{RequestUsage, SampleLabels};
+use braid_proto::etcd::etcdserverpb::request_op::Request;
+use braid_proto::etcd::etcdserverpb::response_op::Response;
+use braid_proto::etcd::etcdserverpb::{DeleteRangeResponse, RangeResponse, TxnRequest, TxnResponse};
+use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::span::txn_writes;
+use braid_store_client::trace::with_swapped;
+use bytes::Bytes;
+
+use super::ClientLoadRecorder;
+
+thread_local! {
+    static CURRENT: RefCell<Option<CallAnnotations>> = const { RefCell::new(None) };
+}
+
+/// What a call is about.
+#[derive(Clone)]
+pub(super) struct CallAnnotations {
+    pub meter: Arc<ClientLoadRecorder>,
+    pub method: &'static str,
+    pub user: Option<Arc<str>>,
+    pub key: Bytes,
+    pub range_end: Bytes,
+    pub request_bytes: u64,
+    pub response: ResponseSize,
+    pub is_write: bool,
+    pub has_failed_comparison: bool,
+}
+
+/// The keys that a response returns or has deleted, and the bytes that it returns.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ResponseSize {
+    pub keys: u64,
+    pub bytes: u64,
+    /// The puts of a transaction.
+    pub puts: u64,
+}
+
+/// The call is made by this user.
+pub fn user(name: &Arc<str>) {
+    with(|notes| notes.user = Some(Arc::clone(name)));
+}
+
+/// It reads these keys.
+pub fn read(key: &Bytes, range_end: &Bytes) {
+    with(|notes| notes.set_keys(key, range_end));
+}
+
+/// It writes these keys, with a request of this size.
+pub fn write(key: &Bytes, range_end: &Bytes, bytes: usize) {
+    with(|notes| {
+        notes.set_keys(key, range_end);
+        (notes.is_write, notes.request_bytes) = (true, bytes as u64);
+    });
+}
+
+/// It is a transaction of this size.
+pub fn txn(txn: &TxnRequest, bytes: usize) {
+    with(|notes| {
+        (notes.is_write, notes.request_bytes) = (txn_writes(txn), bytes as u64);
+        let compared = || txn.compare.first().map(|compare| (compare.key.clone(), compare.range_end.clone()));
+        (notes.key, notes.range_end) = first_keys(txn, notes.is_write).or_else(compared).unwrap_or_default();
+    });
+}
+
+pub fn range_response(answer: &RangeResponse) {
+    with(|notes| notes.response = ResponseSize::of(&answer.kvs));
+}
+
+pub fn delete_response(answer: &DeleteRangeResponse) {
+    with(|notes| notes.response = ResponseSize::of_delete(answer));
+}
+
+pub fn txn_response(answer: &TxnResponse) {
+    with(|notes| (notes.response, notes.has_failed_comparison) = (ResponseSize::of_txn(answer), !answer.succeeded));
+}
+
+/// Returns a function that counts the chunks of its response, which are sent after its recording has ended.
+pub fn chunk_counter() -> impl Fn(&RangeResponse) + Send + 'static {
+    let notes = with(|notes| notes.clone());
+    move |chunk: &RangeResponse| {
+        if let Some(notes) = &notes {
+            let ResponseSize { keys, bytes, .. } = ResponseSize::of(&chunk.kvs);
+            notes.count(&RequestUsage { keys, bytes, ..RequestUsage::default() });
+        }
+    }
+}
+
+/// Stops recording the call, so that `health` does not count its error as a failure. Its gRPC metrics are unaffected.
+pub fn discard() {
+    CURRENT.set(None);
+}
+
+/// The meter of its connection.
+pub fn meter() -> Option<Arc<ClientLoadRecorder>> {
+    with(|notes| Arc::clone(&notes.meter))
+}
+
+/// Runs `work` with `notes` as the current ones.
+pub(super) fn enter<T>(notes: &mut Option<CallAnnotations>, work: impl FnOnce() -> T) -> T {
+    with_swapped(&CURRENT, notes, work)
+}
+
+impl CallAnnotations {
+    pub fn new(meter: Arc<ClientLoadRecorder>, method: &'static str) -> Self {
+        Self {
+            meter,
+            method,
+            user: None,
+            key: Bytes::new(),
+            range_end: Bytes::new(),
+            request_bytes: 0,
+            response: ResponseSize::default(),
+            is_write: matches!(method, "LeaseGrant" | "LeaseRevoke"),
+            has_failed_comparison: false,
+        }
+    }
+
+    /// Counts `usage` for the call's client, user and keys, if it is sampled.
+    pub fn count(&self, usage: &RequestUsage) {
+        let Some(weight) = self.meter.sample(usage) else { return };
+        let client = self.meter.host();
+        let user = self.user.as_deref().unwrap_or_default();
+        let names = SampleLabels { client, user, method: self.method, key: &self.key, range_end: &self.range_end };
+        self.meter.add(&names, usage, weight);
+    }
+
+    fn set_keys(&mut self, key: &Bytes, range_end: &Bytes) {
+        (self.key, self.range_end) = (key.clone(), range_end.clone());
+    }
+}
+
+impl ResponseSize {
+    fn of(kvs: &[KeyValue]) -> Self {
+        Self {
+            keys: kvs.len() as u64,
+            bytes: kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).sum(),
+            puts: 0,
+        }
+    }
+
+    fn of_delete(answer: &DeleteRangeResponse) -> Self {
+        Self { keys: answer.deleted.unsigned_abs(), ..Self::of(&answer.prev_kvs) }
+    }
+
+    fn of_txn(answer: &TxnResponse) -> Self {
+        answer.responses.iter().filter_map(|op| op.response.as_ref()).fold(Self::default(), |sum, response| {
+            let more = match response {
+                Response::ResponseRange(range) => Self::of(&range.kvs),
+                Response::ResponsePut(put) => Self { puts: 1, ..Self::of(put.prev_kv.as_slice()) },
+                Response::ResponseDeleteRange(delete) => Self::of_delete(delete),
+                Response::ResponseTxn(inner) => Self::of_txn(inner),
+            };
+            Self { keys: sum.keys + more.keys, bytes: sum.bytes + more.bytes, puts: sum.puts + more.puts }
+        })
+    }
+}
+
+/// The keys of the first write or read. Comparisons say less: many clients guard all their writes with the same key.
+fn first_keys(txn: &TxnRequest, of_write: bool) -> Option<(Bytes, Bytes)> {
+    txn.success.iter().chain(&txn.failure).find_map(|op| match op.request.as_ref()? {
+        Request::RequestRange(range) => (!of_write).then(|| (range.key.clone(), range.range_end.clone())),
+        Request::RequestPut(put) => Some((put.key.clone(), Bytes::new())),
+        Request::RequestDeleteRange(delete) => Some((delete.key.clone(), delete.range_end.clone())),
+        Request::RequestTxn(inner) => first_keys(inner, of_write),
+    })
+}
+
+fn with<T>(change: impl FnOnce(&mut CallAnnotations) -> T) -> Option<T> {
+    CURRENT.with_borrow_mut(|notes| notes.as_mut().map(change))
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::id::ClusterId;
+    use tonic::Code;
+
+    use super::*;
+    use crate::config::ProxyConfig;
+    use crate::metrics::call_metrics::CallMetrics;
+    use crate::request_recorder::{CallRecording, RequestRecorder};
+
+    #[tokio::test]
+    async fn a_discarded_call_is_not_reported_as_a_failure() {
+        let meter = RequestRecorder::new(&ProxyConfig::new(ClusterId(1), 1, "p1")).meter("client:1");
+        let calls = Arc::new(CallMetrics::new());
+        for is_discarded in [false, true] {
+            let call = calls.start("/etcdserverpb.KV/Range", &http::HeaderMap::new());
+            let mut recording = CallRecording::begin(meter.as_ref(), &call, false);
+            if is_discarded {
+                recording.enter(discard);
+            }
+            recording.end(&call, Code::Unavailable, "braid: r7 is missing");
+            call.end(Code::Unavailable);
+            assert_eq!(calls.recent.take()[0].failures.is_empty(), is_discarded);
+        }
+    }
+}

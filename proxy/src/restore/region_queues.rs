@@ -1,0 +1,162 @@
+//! Queues restored data for the regions. Each region receives its data in order, independently of the others. Pure.
+//!
+//! ```text
+//!  a part ── by region ──► add ─► lane: one load in flight, others wait ─► next ─► region ─┬─► done
+//!                           │                                                              └─► split: spread again
+//!                           └─ a lane overlaps: held until all lanes are empty ─► released: spread again
+//! ```
+//!
+//! A lane is a region as it was when its first load arrived. Regions may be split and merged in the meantime. If loads in progress have
+//! some of the keys of a new one, they have to arrive before it. Loads that wait in the same lane are combined, because each one costs its
+//! region a write to the log.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+
+use braid_common::budget::WRITE_COPIES;
+use braid_proto::key::KeyRange;
+use braid_proto::pb::RestoredTxn;
+use bytes::Bytes;
+use prost::Message as _;
+
+/// Maximum bytes in progress. Beyond it, nothing more is accepted.
+const BYTES_MAX: usize = 64 << 20;
+/// Loads are combined up to this size.
+const TOGETHER_MAX: usize = 4 << 20;
+
+/// Data that is sent to a region together.
+#[derive(Debug, Default)]
+pub struct RestoreBatch {
+    /// In order.
+    pub txns: Vec<RestoredTxn>,
+    /// Whether it is sorted by key, rather than by revision.
+    pub by_key: bool,
+    /// Whether a region may have received all of it before.
+    pub once_more: bool,
+}
+
+#[derive(Default)]
+pub struct RestoreQueues {
+    /// Lanes by their start key. Empty ones are removed.
+    lanes: BTreeMap<Bytes, RestoreQueue>,
+    /// Lanes whose next load can be sent.
+    ready: VecDeque<Bytes>,
+    /// Loads that no lane can accept yet.
+    held: VecDeque<RestoreBatch>,
+    /// Total size of all lanes.
+    bytes: usize,
+    /// Ranges of regions that have received something, as they were then. They may have newer revisions of other keys.
+    sent: Vec<KeyRange>,
+}
+
+/// A load to send to a region.
+pub struct ReadyRestoreBatch {
+    pub lane: Bytes,
+    /// Its transactions.
+    pub load: RestoreBatch,
+    /// Whether the region may have received some of these keys before.
+    pub again: bool,
+}
+
+struct RestoreQueue {
+    end: Bytes,
+    /// Loads with their sizes. The first may be in progress.
+    loads: VecDeque<(RestoreBatch, usize)>,
+}
+
+impl RestoreQueues {
+    /// Whether more can be added, in a process whose budget has this size.
+    pub fn has_room(&self, budget: usize) -> bool {
+        self.held.is_empty() && self.bytes < bytes_max(budget)
+    }
+
+    pub fn add(&mut self, range: &KeyRange, load: RestoreBatch) {
+        // The held loads may have the same keys.
+        if !self.held.is_empty() || self.is_crossed(range) {
+            self.held.push_back(load);
+            return;
+        }
+        let lane = self.lanes.entry(range.start.clone()).or_insert_with(|| {
+            self.ready.push_back(range.start.clone());
+            RestoreQueue { end: range.end.clone(), loads: VecDeque::new() }
+        });
+        let bytes = load.txns.iter().map(RestoredTxn::encoded_len).sum();
+        self.bytes += bytes;
+        lane.loads.push_back((load, bytes));
+    }
+
+    /// Whether a lane overlaps `range` without being equal to it.
+    fn is_crossed(&self, range: &KeyRange) -> bool {
+        if let Some(same) = self.lanes.get(&range.start) {
+            return same.end != range.end;
+        }
+        let before = self.lanes.range::<Bytes, _>(..&range.start).next_back();
+        let behind = self.lanes.range::<Bytes, _>((Bound::Excluded(&range.start), Bound::Unbounded)).next();
+        before.is_some_and(|(_, lane)| lane.end.is_empty() || lane.end > range.start)
+            || behind.is_some_and(|(start, _)| range.end.is_empty() || *start < range.end)
+    }
+
+    /// The next load to send.
+    pub fn next(&mut self) -> Option<ReadyRestoreBatch> {
+        let name = self.ready.pop_front()?;
+        let lane = self.lanes.get_mut(&name)?;
+        let (mut load, mut bytes) = lane.loads.pop_front()?;
+        while let Some((more, size)) = lane.loads.front()
+            && bytes + size <= TOGETHER_MAX
+            && is_behind(more, &load)
+        {
+            bytes += size;
+            load.txns.extend(lane.loads.pop_front()?.0.txns);
+        }
+        // Its size still counts until it has arrived.
+        lane.loads.push_front((RestoreBatch::default(), bytes));
+        let range = KeyRange { start: name.clone(), end: lane.end.clone() };
+        let again = self.sent.iter().any(|sent| sent.overlaps(&range));
+        if !self.sent.contains(&range) {
+            self.sent.push(range);
+        }
+        Some(ReadyRestoreBatch { lane: name, load, again })
+    }
+
+    /// The current load of a lane has arrived.
+    pub fn done(&mut self, name: Bytes) {
+        let Some(lane) = self.lanes.get_mut(&name) else { return };
+        self.bytes -= lane.loads.pop_front().map_or(0, |(_, bytes)| bytes);
+        match lane.loads.is_empty() {
+            true => _ = self.lanes.remove(&name),
+            false => self.ready.push_back(name),
+        }
+    }
+
+    /// The region of a lane no longer has all keys of `load`. Removes the lane, and returns the loads that have to be added again, in this
+    /// order.
+    pub fn cut(&mut self, name: &Bytes, load: RestoreBatch) -> Vec<RestoreBatch> {
+        let mut anew = vec![load];
+        if let Some(lane) = self.lanes.remove(name) {
+            self.bytes -= lane.loads.iter().map(|(_, bytes)| bytes).sum::<usize>();
+            anew.extend(lane.loads.into_iter().skip(1).map(|(load, _)| load));
+        }
+        anew.extend(self.held.drain(..));
+        anew
+    }
+
+    /// If nothing is in progress any more, returns the held loads, to be added again in this order.
+    pub fn released(&mut self) -> VecDeque<RestoreBatch> {
+        if self.lanes.is_empty() { std::mem::take(&mut self.held) } else { VecDeque::new() }
+    }
+}
+
+/// Maximum bytes in progress with a budget of this size. Loads take as much memory as writes, and get half.
+pub fn bytes_max(budget: usize) -> usize {
+    BYTES_MAX.min(budget / WRITE_COPIES / 2)
+}
+
+/// Whether everything in `more` happened after `load`.
+fn is_behind(more: &RestoreBatch, load: &RestoreBatch) -> bool {
+    !more.by_key
+        && !load.by_key
+        && more.txns.first().zip(load.txns.last()).is_some_and(|(next, last)| next.revision > last.revision)
+}
+
+#[cfg(test)]
+mod tests;

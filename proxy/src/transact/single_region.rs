@@ -1,0 +1,236 @@
+//! Transactions whose keys are in one region, except for ranges that are read separately. The region runs them like any other, without
+//! locks. Their ranges are read after that, at the transaction's revision or the one before it.
+//!
+//! Two kinds need locks nevertheless. A range between two writes of its keys sees a state that exists at no revision, and only a
+//! coordinator can compute it. And a range with an explicit revision has to be read first, while the transaction can still be stopped.
+
+use braid_proto::etcd::etcdserverpb::{
+    RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op::Request as Op,
+    response_op::Response as Done,
+};
+use braid_proto::key::{KeyRange, strip_user};
+use braid_proto::key_set::KeySet;
+use braid_proto::pb::{region_request, region_response};
+use braid_proto::span::txn_writes;
+use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision::ReadBound;
+use braid_store_client::regions::{CallError, RegionCall};
+use braid_store_core::eval::is_separable;
+use bytes::Bytes;
+use tonic::Status;
+
+use super::TxnAttemptError;
+use super::plan::TxnPlan;
+use super::range_reads;
+use super::two_phase::{committed_but_unread, reachable};
+use crate::context::ProxyContext;
+use crate::context::memory_wait::MemoryWait;
+use crate::kv::range::overtaken;
+use crate::store_response::unexpected;
+
+/// Runs `txn`, if it is of this kind.
+pub async fn run(
+    shared: &ProxyContext,
+    txn: &TxnRequest,
+    plan: &TxnPlan,
+    timeouts: Timeouts,
+) -> Result<Option<TxnResponse>, TxnAttemptError> {
+    let Some((first, _)) = plan.locks.first().filter(|_| !plan.range_reads.is_empty()) else { return Ok(None) };
+    if names_revision(txn) || reads_between(txn) {
+        return Ok(None);
+    }
+    let writes = txn_writes(txn);
+    if writes {
+        reachable(shared, plan, timeouts).await?;
+    }
+    let own = without_ranges(txn.clone(), &strip_user(&first.start).unwrap_or_default());
+    let within = |range: &KeyRange| plan.locks.iter().all(|(span, _)| range.contains_range(span));
+    let op = region_request::Op::Txn(own);
+    let ask = RegionCall { anchor: &first.start, within, op: &op };
+    let mut answer = match shared.regions.call(ask, timeouts).await {
+        Ok(region_response::Result::Txn(answer)) => answer,
+        Ok(other) => return Err(unexpected(other).into()),
+        Err(CallError::Spread | CallError::TooLarge) => return Ok(None),
+        Err(CallError::Failed(status)) => return Err(status.into()),
+    };
+    let revision = answer.header.as_ref().map_or(0, |header| header.revision);
+    let mut wait = MemoryWait::default();
+    loop {
+        let mut path = ExecutionPath::default();
+        path.follow(txn, &mut answer);
+        let changed = !path.written.is_empty();
+        match path.read(shared, revision, timeouts).await {
+            Ok(()) => return Ok(Some(answer)),
+            Err(why) if changed => {
+                wait.after(why, timeouts.deadline).await.map_err(|why| committed_but_unread(revision, &why))?
+            }
+            Err(why) if overtaken(&why, 0) => return Err(TxnAttemptError::Retry("compacted")),
+            Err(why) => return Err(why.into()),
+        }
+    }
+}
+
+/// The operations of a transaction, in order.
+#[derive(Default)]
+struct ExecutionPath<'a> {
+    /// The keys that it has written, with the number of ranges before each write.
+    written: Vec<(KeyRange, usize)>,
+    /// Ranges without a result yet.
+    open: Vec<(&'a RangeRequest, &'a mut RangeResponse)>,
+}
+
+impl<'a> ExecutionPath<'a> {
+    fn follow(&mut self, txn: &'a TxnRequest, answer: &'a mut TxnResponse) {
+        let ops = if answer.succeeded { &txn.success } else { &txn.failure };
+        for (op, done) in ops.iter().zip(&mut answer.responses) {
+            match (op.request.as_ref(), done.response.as_mut()) {
+                (Some(Op::RequestRange(range)), Some(Done::ResponseRange(answer))) => {
+                    self.open.extend(is_separable(range).then_some((range, answer)));
+                }
+                (Some(Op::RequestPut(put)), _) => self.wrote(&put.key, b""),
+                (Some(Op::RequestDeleteRange(delete)), Some(Done::ResponseDeleteRange(answer)))
+                    if answer.deleted > 0 =>
+                {
+                    self.wrote(&delete.key, &delete.range_end);
+                }
+                (Some(Op::RequestTxn(nested)), Some(Done::ResponseTxn(answer))) => self.follow(nested, answer),
+                _ => {}
+            }
+        }
+    }
+
+    fn wrote(&mut self, key: &[u8], range_end: &[u8]) {
+        self.written.push((KeyRange::user(key, range_end), self.open.len()));
+    }
+
+    /// Reads the remaining ranges. `revision` is the transaction's own, or its bound if it has changed nothing.
+    async fn read(self, shared: &ProxyContext, revision: i64, timeouts: Timeouts) -> Result<(), Status> {
+        let Self { written, open } = self;
+        let before = revision - i64::from(!written.is_empty());
+        let (mut answers, mut reads) = (Vec::with_capacity(open.len()), Vec::with_capacity(open.len()));
+        let (mut written, mut later) = (written.into_iter().rev().peekable(), KeySet::default());
+        for (at, (request, answer)) in open.into_iter().enumerate().rev() {
+            while let Some((span, _)) = written.next_if(|(_, ranges)| *ranges > at) {
+                later.insert(span);
+            }
+            let written_later = later.overlaps(&KeyRange::user(&request.key, &request.range_end));
+            // Its header shows whether there was a write before it.
+            let seen = answer.header.as_ref().map_or(revision, |header| header.revision);
+            let bound = ReadBound { revision: if written_later { before } else { seen }, compacted: 0 };
+            reads.push(range_reads::read_at(shared, request, bound, timeouts));
+            answers.push(answer);
+        }
+        range_reads::fill(answers, reads).await
+    }
+}
+
+/// Replaces the ranges in `txn` by others that cost the region of `key` nothing and return the same headers.
+fn without_ranges(mut txn: TxnRequest, key: &Bytes) -> TxnRequest {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut op.request {
+            Some(Op::RequestRange(range)) if is_separable(range) => {
+                *range = RangeRequest {
+                    key: key.clone(),
+                    revision: range.revision,
+                    count_only: true,
+                    ..RangeRequest::default()
+                };
+            }
+            Some(Op::RequestTxn(nested)) => *nested = without_ranges(std::mem::take(nested), key),
+            _ => {}
+        }
+    }
+    txn
+}
+
+fn names_revision(txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Op::RequestRange(range)) => range.revision > 0,
+        Some(Op::RequestTxn(nested)) => names_revision(nested),
+        _ => false,
+    })
+}
+
+/// Whether `txn` may write keys of one of its ranges both before and after it. For nested transactions, both branches count, one after the
+/// other.
+fn reads_between(txn: &TxnRequest) -> bool {
+    [&txn.success, &txn.failure].into_iter().any(|ops| {
+        let mut steps = Vec::new();
+        add_steps(ops, &mut steps);
+        let mut written = KeySet::default();
+        let after_writes: Vec<bool> = steps.iter().map(|step| step.meets(&mut written)).collect();
+        let mut written = KeySet::default();
+        let before_writes = steps.iter().rev().map(|step| step.meets(&mut written));
+        before_writes.zip(after_writes.into_iter().rev()).any(|(before, after)| before && after)
+    })
+}
+
+/// What an operation may do.
+enum OpAccess {
+    Writes(KeyRange),
+    Reads(KeyRange),
+}
+
+impl OpAccess {
+    /// Whether it reads keys in `written`. Writes are added to `written`.
+    fn meets(&self, written: &mut KeySet) -> bool {
+        match self {
+            Self::Reads(span) => written.overlaps(span),
+            Self::Writes(span) => {
+                written.insert(span.clone());
+                false
+            }
+        }
+    }
+}
+
+fn add_steps(ops: &[RequestOp], steps: &mut Vec<OpAccess>) {
+    for op in ops {
+        match &op.request {
+            Some(Op::RequestPut(put)) => steps.push(OpAccess::Writes(KeyRange::user(&put.key, b""))),
+            Some(Op::RequestDeleteRange(delete)) => {
+                steps.push(OpAccess::Writes(KeyRange::user(&delete.key, &delete.range_end)));
+            }
+            Some(Op::RequestRange(range)) if is_separable(range) => {
+                steps.push(OpAccess::Reads(KeyRange::user(&range.key, &range.range_end)));
+            }
+            Some(Op::RequestTxn(nested)) => {
+                add_steps(&nested.success, steps);
+                add_steps(&nested.failure, steps);
+            }
+            Some(Op::RequestRange(_)) | None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::etcd::etcdserverpb::PutRequest;
+
+    use super::*;
+
+    fn put(key: &str) -> RequestOp {
+        let put = PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
+        RequestOp { request: Some(Op::RequestPut(put)) }
+    }
+
+    fn range(key: &str, range_end: &str) -> RequestOp {
+        let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+        RequestOp { request: Some(Op::RequestRange(RangeRequest { key, range_end, ..RangeRequest::default() })) }
+    }
+
+    fn txn(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> TxnRequest {
+        TxnRequest { success, failure, ..TxnRequest::default() }
+    }
+
+    #[test]
+    fn a_range_between_two_writes_of_its_keys_is_told() {
+        let between = |txn: TxnRequest| reads_between(&txn);
+        let nested = |txn| RequestOp { request: Some(Op::RequestTxn(txn)) };
+        assert!(between(txn(vec![put("b"), range("a", "c"), put("b")], vec![])));
+        assert!(between(txn(vec![], vec![put("b"), nested(txn(vec![range("a", "c")], vec![])), put("a")])));
+        assert!(between(txn(vec![nested(txn(vec![], vec![put("b")])), range("a", "c"), put("a")], vec![])));
+        assert!(!between(txn(vec![put("b"), range("a", "c")], vec![range("a", "c"), put("b")])));
+        assert!(!between(txn(vec![put("x"), range("a", "c"), put("b"), range("a", "y")], vec![])));
+    }
+}

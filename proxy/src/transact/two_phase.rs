@@ -1,0 +1,615 @@
+//! One attempt at a transaction: read, attach, lock, decide.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_common::budget::{self, MemoryBudget, RunningCharge};
+use braid_placement_client::ClientError;
+use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
+use braid_proto::etcd::etcdserverpb::{
+    Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request as Op,
+};
+use braid_proto::key::KeyRange;
+use braid_proto::pb::{Change, RouteRequest, Share, region_request, region_response};
+use braid_store_client::deadline::Timeouts;
+use braid_store_client::locks::{DecideError, GrantedLock, TxnLocks};
+use braid_store_client::read_revision::{self, ReadBound};
+use braid_store_client::regions::{CallError, RegionCall};
+use braid_store_core::eval::{self, EFFECT_BYTES_MAX, EvalContext, EvalLeases, EvalOutcome, EvalRequest, WaitFor};
+use braid_store_core::overlay::Overlay;
+use braid_store_core::view::{OverlayView, RangeCompare};
+use braid_world::invariant::{Invariant, broken};
+use braid_world::{sabotage, world};
+use futures::future::try_join_all;
+use futures::stream::{StreamExt, TryStreamExt};
+use prost::Message as _;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::delete_range::DeleteSegments;
+use super::last_agent;
+use super::lease_attach::{KnownLeases, attach_leases};
+use super::locks;
+use super::plan::{self, ParticipantPlan, PlannedRead, ReadKind, TxnPlan, by_region, surely_writes};
+use super::range_compare;
+use super::range_reads::{self, OwnWrites};
+use super::read_set::TxnReadSet;
+use super::{TxnAttemptError, too_large};
+use crate::context::ProxyContext;
+use crate::context::memory_wait::MemoryWait;
+use crate::kv::range::{is_etcd_error, overtaken, snapshot};
+use crate::kv::serializable;
+use crate::store_response::unexpected;
+use crate::user_range::user_range;
+
+/// How long a guess waits for replicas. Without a response, the transaction is treated as if it did not write.
+const GUESS_TIMEOUT: Duration = Duration::from_millis(50);
+/// The winner of a contended compare-and-swap gets its response after the losers. Otherwise it would be first in the next round too.
+const WINNER_DELAY: Duration = Duration::from_millis(1);
+/// Maximum number of keys that a guess reads from one range.
+const UNLOCKED_KEYS_MAX: usize = 1_000;
+/// Reads without locks that run in parallel. A transaction with more makes no guess.
+const UNLOCKED_READS_MAX: usize = 512;
+/// Ends an evaluation that would outlast its request. Only overlapping deletes get there, because each visits the segments of the others.
+const RECORDS_READ_MAX: usize = 1 << 27;
+/// Maximum number of keys that a Txn may change while the cluster has a store before version 0.4.0. As a leader, it copies the puts
+/// with each chunk of a wipe, and blocks reads until the last one.
+const OLD_LEADER_KEYS_MAX: i64 = 65_536;
+/// The same in bytes. Its raft entries are smaller.
+const OLD_LEADER_BYTES_MAX: usize = 32 << 20;
+/// Maximum number of keys that are evaluated on the thread that serves requests.
+const EVALUATED_HERE_MAX: usize = 1_024;
+/// Reads that regions have left to the coordinator and that run in parallel.
+const FANOUT: usize = 16;
+/// The encoded size of a locked range besides its bounds.
+const LOCK_RANGE_BYTES: usize = 8;
+
+/// The result of an evaluation without placeholders.
+enum Evaluation {
+    /// Nothing changes. The headers get the bound.
+    Read(region_response::Result),
+    /// These keys change. Some may stand for segments.
+    Write(Vec<Change>, DeleteSegments, region_response::Result),
+    /// It puts a key with an unknown lease, so it either writes or fails.
+    Unattached,
+}
+
+/// A transaction that was evaluated under its locks, and still holds them.
+struct LockedTxn {
+    locks: TxnLocks,
+    taken: Vec<GrantedLock>,
+    bound: ReadBound,
+    outcome: Result<Evaluation, TxnAttemptError>,
+}
+
+/// Runs a transaction. If `again`, an earlier attempt has failed, and guessing is skipped.
+pub async fn run(
+    shared: &Arc<ProxyContext>,
+    request: &EvalRequest,
+    plan: &TxnPlan,
+    again: bool,
+    timeouts: Timeouts,
+) -> Result<region_response::Result, TxnAttemptError> {
+    let begun = Instant::now();
+    let mut parts = parts(shared, plan, timeouts).await?;
+    plan::compare(request, &mut parts);
+    let taken_before = match without_locks(shared, request, plan, &parts, again, timeouts).await? {
+        ControlFlow::Break(answer) => return Ok(answer),
+        ControlFlow::Continue(bound) => bound,
+    };
+    reachable(shared, plan, timeouts).await?;
+    let read_took = begun.elapsed();
+    let known = attach_leases(shared, request, &mut parts, timeouts).await?;
+    let mut held = None;
+    if known.leases().missing.is_empty() {
+        match last_agent::run(shared, request, plan, &parts, timeouts).await? {
+            ControlFlow::Break(answer) => return Ok(answer),
+            ControlFlow::Continue(taken) => held = taken,
+        }
+    }
+    let has_won_race = held.is_some();
+    let LockedTxn { locks, taken, bound, outcome } =
+        Box::pin(with_locks(shared, request, plan, (&parts, held), &known, taken_before, timeouts)).await?;
+    if matches!(request, EvalRequest::Txn(_)) && !surely_writes(request) {
+        shared.write_streak.note(matches!(outcome, Ok(Evaluation::Write(..))));
+    }
+    match outcome {
+        Ok(Evaluation::Write(changes, segments, mut answer)) => {
+            let prepared = async {
+                check_versions(shared, request, &taken, &changes, &segments, timeouts).await?;
+                let writes = segments.expand(changes, &mut answer)?;
+                range_reads::read_historical(shared, request, &mut answer, bound, timeouts.under_locks()).await?;
+                segments.read_previous(shared, &mut answer, timeouts.under_locks()).await.map_err(failed)?;
+                let own = if plan.range_reads.is_empty() { Share::default() } else { writes.clone() };
+                Ok::<_, TxnAttemptError>((own, shares(&taken, writes)?))
+            };
+            let (own, shares) = match prepared.await {
+                Ok(prepared) => prepared,
+                Err(failed) => return locks::end(shared, locks, timeouts).await.and(Err(failed)),
+            };
+            let locked = begun.elapsed();
+            let revision = decide(shared, locks, shares, timeouts).await?;
+            let decided = begun.elapsed();
+            tracing::debug!(regions = taken.len(), looked = ?read_took, ?locked, ?decided, revision, "cross-region transaction");
+            if has_won_race {
+                tokio::time::sleep(WINNER_DELAY).await;
+            }
+            complete(shared, request, answer, own, revision, timeouts).await
+        }
+        // While everything is locked, nothing that it saw can change, so any current revision is correct (rule M1).
+        Ok(Evaluation::Read(answer)) => {
+            let current = read_revision::take(&shared.sequencer, timeouts).await?;
+            sabotage!(M1, let current = bound);
+            locks::end(shared, locks, timeouts).await?;
+            unchanged(shared, request, answer, current, timeouts).await
+        }
+        Ok(Evaluation::Unattached) => {
+            locks.start_release_all().await;
+            Err(Status::internal("braid: a transaction uses a lease that it has not requested").into())
+        }
+        // A missing lease may have been granted before the locks were taken.
+        Err(TxnAttemptError::Final(status)) if is_etcd_error(&status, error::LEASE_NOT_FOUND) => {
+            let changed = known.has_changed(shared, timeouts.under_locks()).await;
+            locks::end(shared, locks, timeouts).await?;
+            if changed? { Err(TxnAttemptError::Retry("lease")) } else { Err(status.into()) }
+        }
+        Err(failed) => {
+            locks::end(shared, locks, timeouts).await?;
+            Err(failed)
+        }
+    }
+}
+
+/// Rejects a Txn that changes more than the oldest store supports. Any store may become a leader before the wipes end.
+async fn check_versions(
+    shared: &ProxyContext,
+    request: &EvalRequest,
+    taken: &[GrantedLock],
+    changes: &[Change],
+    segments: &DeleteSegments,
+    timeouts: Timeouts,
+) -> Result<(), Status> {
+    let bytes: usize = changes.iter().map(Change::encoded_len).sum();
+    let is_small = segments.keys(changes) <= OLD_LEADER_KEYS_MAX && bytes <= OLD_LEADER_BYTES_MAX;
+    if is_small || !matches!(request, EvalRequest::Txn(_)) {
+        return Ok(());
+    }
+    let old = if let Some(lock) = taken.iter().find(|lock| !lock.changes_first) {
+        format!("the leader of region {}", lock.token.region_id)
+    } else {
+        let routes = shared.placement.get_routes(RouteRequest::default(), timeouts.deadline).await;
+        let routes = routes.map_err(|error| match error {
+            ClientError::Refused(status) => status,
+            ClientError::Unreachable { .. } => error::TIMEOUT.into(),
+        })?;
+        let is_old = |version: &str| matches!(version.get(..4), Some("0.1." | "0.2." | "0.3."));
+        let Some(store) = routes.stores.iter().find(|store| is_old(&store.version)) else { return Ok(()) };
+        format!("store {}", store.id)
+    };
+    Err(Status::resource_exhausted(format!(
+        "braid: the transaction changes more than {OLD_LEADER_KEYS_MAX} keys or {OLD_LEADER_BYTES_MAX} bytes, and {old} is \
+         older than version 0.4.0; finish the upgrade, or use a separate DeleteRange, which has no such limit"
+    )))
+}
+
+/// Answers a transaction that changes nothing, unless it is expected to write. Otherwise returns the bound, if it has taken one.
+async fn without_locks(
+    shared: &Arc<ProxyContext>,
+    request: &EvalRequest,
+    plan: &TxnPlan,
+    parts: &[ParticipantPlan],
+    again: bool,
+    timeouts: Timeouts,
+) -> Result<ControlFlow<region_response::Result, Option<ReadBound>>, TxnAttemptError> {
+    let writes = match surely_writes(request) {
+        // Replicas still have the keys that are being wiped, so a repeated DeleteRange would guess wrong and wait for the lock.
+        _ if !plan.writes() || matches!(request, EvalRequest::DeleteRange(_)) => false,
+        sure if sure || again => sure,
+        _ => {
+            shared.write_streak.holds()
+                || is_compared_at_primary(shared, parts)
+                || guess_writes(shared, request, plan).await
+        }
+    };
+    if writes {
+        return Ok(ControlFlow::Continue(None));
+    }
+    let bound = read_revision::take(&shared.sequencer, timeouts).await?;
+    let state = read_unlocked(shared, plan, bound, timeouts).await?;
+    if let Evaluation::Read(answer) =
+        evaluate_all(shared.budget(), request, plan, state, bound, &KnownLeases::default()).await?
+    {
+        if matches!(request, EvalRequest::Txn(_)) && plan.writes() {
+            shared.write_streak.note(false);
+        }
+        return unchanged(shared, request, answer, bound, timeouts).await.map(ControlFlow::Break);
+    }
+    Ok(ControlFlow::Continue(Some(bound)))
+}
+
+/// Takes the locks unless they are `held`, and evaluates the transaction on the data under them.
+async fn with_locks(
+    shared: &Arc<ProxyContext>,
+    request: &EvalRequest,
+    plan: &TxnPlan,
+    (parts, held): (&[ParticipantPlan], Option<locks::HeldTxnLocks>),
+    known: &KnownLeases,
+    taken_before: Option<ReadBound>,
+    timeouts: Timeouts,
+) -> Result<LockedTxn, TxnAttemptError> {
+    // Needed only for the decision.
+    let bound = async {
+        match taken_before {
+            Some(bound) => Ok(bound),
+            None if plan.names_revisions => read_revision::take(&shared.sequencer, timeouts).await,
+            None => Ok(ReadBound { revision: shared.sequencer.max_seen_revision().1, compacted: 0 }),
+        }
+    };
+    let locked = async {
+        match held {
+            Some(held) => Ok(held),
+            None => locks::take(shared, parts, request.has_puts(), timeouts).await,
+        }
+    };
+    let (locked, bound) = tokio::join!(locked, bound);
+    let (locks, mut taken) = locked?;
+    let timeouts = timeouts.under_locks();
+    let seen =
+        async { Ok::<_, TxnAttemptError>((bound?, fetch_under_locks(shared, parts, &mut taken, timeouts).await?)) };
+    let (bound, state) = match seen.await {
+        Ok(seen) => seen,
+        Err(failed) => {
+            locks.start_release_all().await;
+            return Err(failed);
+        }
+    };
+    let outcome = evaluate_all(shared.budget(), request, plan, state, bound, known).await;
+    Ok(LockedTxn { locks, taken, bound, outcome })
+}
+
+/// Completes the response of a transaction that has happened at `revision`: inserts that, and reads the ranges that are read apart.
+async fn complete(
+    shared: &Arc<ProxyContext>,
+    request: &EvalRequest,
+    answer: region_response::Result,
+    own: Share,
+    revision: i64,
+    timeouts: Timeouts,
+) -> Result<region_response::Result, TxnAttemptError> {
+    let mut answer = filled(answer, Some(revision), revision - 1);
+    let (own, before) = (OwnWrites::new(own, revision), ReadBound { revision: revision - 1, compacted: 0 });
+    sabotage!(M9, let before = ReadBound { revision, ..before });
+    let mut wait = MemoryWait::default();
+    while let Err(why) = range_reads::read_current(shared, request, &mut answer, &own, before, timeouts).await {
+        wait.after(why, timeouts.deadline).await.map_err(|why| committed_but_unread(revision, &why))?;
+    }
+    Ok(answer)
+}
+
+/// Whether many transactions are waiting for the primary's keys. Then its region decides, when the lock's turn has come, whether the
+/// transaction changes anything; an earlier guess would be unreliable.
+fn is_compared_at_primary(shared: &ProxyContext, parts: &[ParticipantPlan]) -> bool {
+    let judges = parts.first().filter(|primary| !primary.compares.is_empty());
+    judges.is_some_and(|primary| shared.lock_terms.is_contended(primary.key()))
+        || parts.iter().any(|part| shared.last_agents.is_contended_swap(&part.ranges, &part.compares))
+}
+
+/// Guesses whether the transaction will change anything, from the data of the nearest replicas, without a bound or a common revision. A
+/// wrong guess only costs time: if it predicts a write, the transaction is evaluated under its locks, otherwise at a bound.
+async fn guess_writes(shared: &ProxyContext, request: &EvalRequest, plan: &TxnPlan) -> bool {
+    if plan.reads.len() > UNLOCKED_READS_MAX {
+        return true;
+    }
+    let timeouts = Timeouts::within(GUESS_TIMEOUT).reporting_shortage();
+    let reads = plan.reads.iter().map(|planned| async move {
+        let request = RangeRequest { limit: world::limit(UNLOCKED_KEYS_MAX) as i64, ..planned.request() };
+        serializable::nearest(shared, request, &planned.span, timeouts).await
+    });
+    let Ok(answers) = try_join_all(reads).await else { return false };
+    if answers.iter().any(|answer| answer.more) {
+        // Reading all of it would cost more than the locks, whose regions read their own keys.
+        return true;
+    }
+    let mut state = TxnReadSet::default();
+    let heard = shared.sequencer.max_seen_revision().1;
+    for (planned, answer) in plan.reads.iter().zip(answers) {
+        state.add(planned, answer.kvs, answer.count);
+    }
+    let bound = ReadBound { revision: heard, compacted: 0 };
+    matches!(
+        evaluate_all(shared.budget(), request, plan, state, bound, &KnownLeases::default()).await,
+        Ok(Evaluation::Write(..) | Evaluation::Unattached)
+    )
+}
+
+/// Reads at the bound what decides the outcome of the transaction.
+async fn read_unlocked(
+    shared: &ProxyContext,
+    plan: &TxnPlan,
+    bound: ReadBound,
+    timeouts: Timeouts,
+) -> Result<TxnReadSet, TxnAttemptError> {
+    let reads = plan.reads.iter().map(|planned| async move {
+        if let ReadKind::Compare(compare) = &planned.kind {
+            return range_compare::deciding_key(shared, (planned, compare), bound.revision, timeouts)
+                .await
+                .map_err(failed);
+        }
+        read_at_bound(shared, planned, bound, timeouts).await
+    });
+    let reads: Vec<_> = reads.collect();
+    let answers: Vec<_> = futures::stream::iter(reads).buffered(UNLOCKED_READS_MAX).try_collect().await?;
+    let mut state = TxnReadSet::default();
+    for (planned, answer) in plan.reads.iter().zip(answers) {
+        state.add(planned, answer.kvs, answer.count);
+    }
+    Ok(state)
+}
+
+/// Everything under the locks in `taken`, in the order of the parts. Regions leave reads that would delay their other work to the
+/// coordinator, but never counts. They are done now that the data cannot change.
+async fn fetch_under_locks(
+    shared: &ProxyContext,
+    parts: &[ParticipantPlan],
+    taken: &mut [GrantedLock],
+    timeouts: Timeouts,
+) -> Result<TxnReadSet, TxnAttemptError> {
+    let (mut state, mut left) = (TxnReadSet::default(), Vec::new());
+    for (part, lock) in parts.iter().zip(taken) {
+        let mut found = std::mem::take(&mut lock.data).into_iter();
+        for planned in &part.reads {
+            match found.next().filter(|data| !data.left) {
+                Some(data) => state.add(planned, data.kvs, data.count),
+                None => left.push(planned),
+            }
+        }
+    }
+    if left.is_empty() {
+        return Ok(state);
+    }
+    let bound = read_revision::take(&shared.sequencer, timeouts).await?;
+    let late: Vec<_> = left.into_iter().map(|planned| read_deferred(shared, planned, bound, timeouts)).collect();
+    let mut late = futures::stream::iter(late).buffered(FANOUT);
+    while let Some((planned, found)) = late.try_next().await? {
+        match found {
+            DeferredReadResult::Compared(compare, judged) => state.add_compare_result(compare, &planned.span, judged),
+            DeferredReadResult::Read(answer) => state.add(planned, answer.kvs, answer.count),
+        }
+    }
+    Ok(state)
+}
+
+/// The result of a read that a region has left to the coordinator.
+enum DeferredReadResult<'a> {
+    Read(RangeResponse),
+    Compared(&'a Compare, RangeCompare),
+}
+
+/// Carries out `planned`, whose keys are locked, at a bound taken after the lock.
+async fn read_deferred<'a>(
+    shared: &ProxyContext,
+    planned: &'a PlannedRead,
+    bound: ReadBound,
+    timeouts: Timeouts,
+) -> Result<(&'a PlannedRead, DeferredReadResult<'a>), TxnAttemptError> {
+    if let ReadKind::Compare(compare) = &planned.kind {
+        return Ok((
+            planned,
+            DeferredReadResult::Compared(compare, compare_in_region(shared, compare, &planned.span, timeouts).await?),
+        ));
+    }
+    Ok((planned, DeferredReadResult::Read(read_at_bound(shared, planned, bound, timeouts).await?)))
+}
+
+/// Has the region of `span`, which is locked, evaluate a compare there, outside its pipeline.
+async fn compare_in_region(
+    shared: &ProxyContext,
+    compare: &Compare,
+    span: &KeyRange,
+    timeouts: Timeouts,
+) -> Result<RangeCompare, TxnAttemptError> {
+    let (key, range_end) = user_range(span);
+    let compare = Compare { key: key.clone(), range_end: range_end.clone(), ..compare.clone() };
+    let any = RangeRequest { key, range_end, limit: 1, keys_only: true, ..RangeRequest::default() };
+    let any = vec![RequestOp { request: Some(Op::RequestRange(any)) }];
+    let op = region_request::Op::Txn(TxnRequest { compare: vec![compare], success: any.clone(), failure: any });
+    let within = |range: &KeyRange| range.contains_range(span);
+    let ask = RegionCall { anchor: &span.start, within, op: &op };
+    let answer = match shared.regions.call(ask, timeouts).await {
+        Ok(region_response::Result::Txn(answer)) => answer,
+        Ok(other) => return Err(unexpected(other).into()),
+        Err(CallError::Failed(status)) => return Err(status.into()),
+        Err(CallError::Spread | CallError::TooLarge) => return Err(TxnAttemptError::Retry("split")),
+    };
+    Ok(match answer.responses.first().and_then(|first| first.response.as_ref()) {
+        Some(Done::ResponseRange(range)) if range.kvs.is_empty() => RangeCompare::NoKeys,
+        _ if answer.succeeded => RangeCompare::Holds,
+        _ => RangeCompare::Fails,
+    })
+}
+
+/// Returns when all regions respond whose keys are read after the transaction. Without them, the client could not get a response.
+pub async fn reachable(shared: &ProxyContext, plan: &TxnPlan, timeouts: Timeouts) -> Result<(), TxnAttemptError> {
+    for span in &plan.range_reads {
+        for (route, _) in shared.regions.split_by_region(span, timeouts).await? {
+            shared.regions.ready(&route, timeouts).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The response of a transaction that changes nothing, evaluated at `bound`.
+async fn unchanged(
+    shared: &ProxyContext,
+    request: &EvalRequest,
+    mut answer: region_response::Result,
+    bound: ReadBound,
+    timeouts: Timeouts,
+) -> Result<region_response::Result, TxnAttemptError> {
+    range_reads::read_historical(shared, request, &mut answer, bound, timeouts).await?;
+    match range_reads::read_current(shared, request, &mut answer, &OwnWrites::default(), bound, timeouts).await {
+        Ok(()) => Ok(filled(answer, None, bound.revision)),
+        Err(status) if overtaken(&status, 0) => Err(TxnAttemptError::Retry("compacted")),
+        Err(status) => Err(status.into()),
+    }
+}
+
+/// The error for a transaction that was committed, but whose ranges could not be read. Its code leaves the outcome open.
+pub fn committed_but_unread(revision: i64, why: &Status) -> Status {
+    if budget::is_rejection(why) {
+        return Status::unknown(format!(
+            "braid: the transaction committed at revision {revision}, but there is not enough memory for its ranges. \
+             Read them with a limit, in pages or with RangeStream"
+        ));
+    }
+    tracing::debug!(revision, %why, "cannot read the ranges of a committed transaction");
+    error::TIMEOUT.into()
+}
+
+/// What to lock in each region, in key order.
+async fn parts(
+    shared: &ProxyContext,
+    plan: &TxnPlan,
+    timeouts: Timeouts,
+) -> Result<Vec<ParticipantPlan>, TxnAttemptError> {
+    let mut pieces = Vec::new();
+    for (span, exclusive) in &plan.locks {
+        let found = shared.regions.split_by_region(span, timeouts).await?;
+        pieces.extend(found.into_iter().map(|(route, piece)| (route, piece, *exclusive)));
+    }
+    by_region(pieces, &plan.reads).ok_or(TxnAttemptError::Retry("split"))
+}
+
+/// Sends the decision to the primary. From then on the transaction belongs to the primary, whatever the response is.
+async fn decide(
+    shared: &ProxyContext,
+    locks: TxnLocks,
+    shares: Vec<Share>,
+    timeouts: Timeouts,
+) -> Result<i64, TxnAttemptError> {
+    let txn = locks.txn();
+    let revision = locks.decide(shares, timeouts).await.map_err(|why| match why {
+        DecideError::Over => TxnAttemptError::Retry("over"),
+        DecideError::TooLarge => too_large().into(),
+        DecideError::Answer(other) => unexpected(other).into(),
+        DecideError::Unknown(status) => status.into(),
+    })?;
+    shared.lock_terms.decided(txn);
+    Ok(revision)
+}
+
+/// Divides `writes` into the shares of the locks. Wipes stay in the order of their sub-revisions, which have to rise within an entry.
+fn shares(taken: &[GrantedLock], writes: Share) -> Result<Vec<Share>, Status> {
+    let empty = |lock: &GrantedLock| Share { key: lock.key.clone(), token: Some(lock.token), ..Share::default() };
+    let mut shares: Vec<Share> = taken.iter().map(empty).collect();
+    // In key order, like the locks.
+    let ranges: Vec<(&KeyRange, usize)> =
+        taken.iter().enumerate().flat_map(|(at, lock)| lock.ranges.iter().map(move |range| (range, at))).collect();
+    let lock_of = |key: &[u8]| {
+        let behind = ranges.partition_point(|(range, _)| range.start <= key);
+        let holding = ranges[..behind].last().filter(|(range, _)| range.contains(key));
+        holding
+            .map(|(_, at)| *at)
+            .ok_or_else(|| Status::internal("braid: a transaction changes a key that it has not locked"))
+    };
+    for (sub, change) in writes.subs.into_iter().zip(writes.changes) {
+        let share = &mut shares[lock_of(&change.key)?];
+        share.changes.push(change);
+        share.subs.push(sub);
+    }
+    for wipe in writes.wipes {
+        shares[lock_of(&wipe.start)?].wipes.push(wipe);
+    }
+    // A lock that stays for its wipes is written in the same entry as its share.
+    let staying = ranges.iter().filter(|(_, at)| !shares[*at].wipes.is_empty());
+    let bytes: usize = staying.map(|(range, _)| range.start.len() + range.end.len() + LOCK_RANGE_BYTES).sum();
+    let fits = bytes == 0 || bytes + shares.iter().map(Share::encoded_len).sum::<usize>() <= EFFECT_BYTES_MAX;
+    if fits { Ok(shares) } else { Err(too_large()) }
+}
+
+/// Evaluates `request` on `state`. If that may take long, it runs on another thread, because this one serves other
+/// requests.
+async fn evaluate_all(
+    budget: &MemoryBudget,
+    request: &EvalRequest,
+    plan: &TxnPlan,
+    state: TxnReadSet,
+    bound: ReadBound,
+    known: &KnownLeases,
+) -> Result<Evaluation, TxnAttemptError> {
+    if plan.reads.len() + state.keys() * plan.range_deletes.max(1) <= EVALUATED_HERE_MAX {
+        return evaluate(budget, request, state, bound, known.leases());
+    }
+    let (budget, request, known) = (budget.clone(), request.clone(), known.clone());
+    let evaluated = world::off_thread(move || evaluate(&budget, &request, state, bound, known.leases())).await;
+    evaluated
+        .unwrap_or_else(|why| Err(Status::internal(format!("braid: a transaction was not evaluated: {why}")).into()))
+}
+
+fn evaluate(
+    budget: &MemoryBudget,
+    request: &EvalRequest,
+    state: TxnReadSet,
+    bound: ReadBound,
+    leases: EvalLeases<'_>,
+) -> Result<Evaluation, TxnAttemptError> {
+    // The fetched values are charged already. If they counted against the evaluation, it would wait for its own memory.
+    let tab = RunningCharge::for_write(budget, request.encoded_len() + state.value_bytes() / budget::WRITE_COPIES);
+    let context = EvalContext {
+        max_seen_revision: bound.revision,
+        max_seen_is_fresh: true,
+        compacted: bound.compacted,
+        effect_bytes_max: EFFECT_BYTES_MAX,
+        effect_changes_max: usize::MAX,
+        records_read_max: RECORDS_READ_MAX,
+        leases,
+        defers_ranges: true,
+        tab: Some(&tab),
+    };
+    let overlay = Overlay::default();
+    let mut evaluated = eval::evaluate(request, &OverlayView { overlay: &overlay, base: &state }, &context);
+    if let Ok(EvalOutcome::Read { response, .. } | EvalOutcome::Write { response, .. }) = &mut evaluated {
+        tab.settle().attach_to_result(response);
+    }
+    match evaluated {
+        Ok(EvalOutcome::TooLarge) if tab.lacked().is_some_and(|bytes| budget.may_fit(bytes)) => {
+            Err(budget.shortage().into())
+        }
+        Ok(EvalOutcome::TooLarge) if tab.lacked().is_some() => Err(budget.rejection().into()),
+        Ok(EvalOutcome::Read { response, .. }) => Ok(Evaluation::Read(response)),
+        Ok(EvalOutcome::Write { changes, response, .. }) => Ok(Evaluation::Write(changes, state.segments, response)),
+        Ok(EvalOutcome::Fail { error, .. }) => Err(error.into()),
+        Ok(EvalOutcome::TooLarge) => Err(too_large().into()),
+        Ok(EvalOutcome::Wait(WaitFor::Lease(_))) => Ok(Evaluation::Unattached),
+        Ok(EvalOutcome::Wait(wait)) => {
+            Err(Status::internal(format!("braid: unexpected wait with no write in flight: {wait:?}")).into())
+        }
+        Err(damaged) => {
+            broken(Invariant::PlanRead, format_args!("{damaged}"));
+            Err(Status::internal(format!("braid: {damaged}")).into())
+        }
+    }
+}
+
+/// Inserts the revisions into a response.
+fn filled(mut answer: region_response::Result, own: Option<i64>, before: i64) -> region_response::Result {
+    let nothing = |seq| unreachable!("nothing was in flight, and yet the answer names {seq}");
+    eval::fill(&mut answer, &nothing, own, before);
+    answer
+}
+
+async fn read_at_bound(
+    shared: &ProxyContext,
+    planned: &PlannedRead,
+    bound: ReadBound,
+    timeouts: Timeouts,
+) -> Result<RangeResponse, TxnAttemptError> {
+    snapshot(shared, &planned.request(), &planned.span, bound, timeouts).await.map_err(failed)
+}
+
+/// Converts the error of a read at a bound.
+fn failed(status: Status) -> TxnAttemptError {
+    if overtaken(&status, 0) { TxnAttemptError::Retry("compacted") } else { status.into() }
+}

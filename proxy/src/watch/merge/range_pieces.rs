@@ -1,0 +1,306 @@
+//! The pieces that tile a group's range, where each is followed, and how far all of them are.
+//!
+//! The pieces are disjoint, in key order, and cover the range (F3). Each has its own frontier.
+
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::key::KeyRange;
+use braid_world::sabotage;
+use rustc_hash::FxHashMap;
+
+use super::store_stream::StoreStreamState;
+use crate::watch::WatchDelayReason;
+
+/// Groups with more pieces than this keep a summary of their places.
+const SUMMARY_FROM: usize = 16;
+
+/// A part of a group's range in one region.
+#[derive(Debug)]
+pub struct WatchedPiece {
+    /// Identifies the current attempt to follow it, also on the stream from its store.
+    pub id: u64,
+    /// Its part of the range.
+    pub range: KeyRange,
+    /// Inclusive. All events up to here have been received. Does not include the frontier of its store.
+    pub frontier: i64,
+    /// How many attempts to follow it have failed in a row.
+    pub attempt: u32,
+    /// Where it is followed.
+    pub place: PieceLocation,
+    /// How long no store has been reporting on it.
+    pub silence: UnresponsivePiece,
+    /// Inclusive. Set if too many events were waiting: events above it are dropped, and received again when the group has reached it.
+    /// `i64::MAX` if nothing is dropped.
+    pub cut: i64,
+    /// The limit of its current follow.
+    pub page_bytes: usize,
+    /// Whether the current attempt continues after a pause.
+    pub is_resumed: bool,
+}
+
+/// The state of a piece that no store is reporting on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnresponsivePiece {
+    /// How many checks in a row have found it so.
+    pub checks: u32,
+    /// The last known region of the piece.
+    pub region: RegionId,
+    /// The last known reason.
+    pub why: WatchDelayReason,
+}
+
+/// Where a piece is followed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PieceLocation {
+    /// Its store is being looked up.
+    Nowhere,
+    /// It is ahead of its group, and not followed.
+    Paused {
+        /// It may continue when the group has reached this revision. At most its own frontier.
+        resume_at: i64,
+    },
+    /// A follow was requested.
+    Requested {
+        store: StoreId,
+        /// For what it has of this region.
+        region: RegionId,
+    },
+    /// The store is sending events.
+    Joined {
+        store: StoreId,
+        /// What it has of this region.
+        region: RegionId,
+        /// The number of frontiers that the store had sent before. None of them counts (F2).
+        since: u64,
+    },
+}
+
+impl PieceLocation {
+    /// Whether no store is reporting, although one should.
+    fn is_unresponsive(self) -> bool {
+        matches!(self, PieceLocation::Nowhere | PieceLocation::Requested { .. })
+    }
+
+    pub fn is_paused(self) -> bool {
+        matches!(self, PieceLocation::Paused { .. })
+    }
+
+    pub fn store(self) -> Option<StoreId> {
+        match self {
+            PieceLocation::Nowhere | PieceLocation::Paused { .. } => None,
+            PieceLocation::Requested { store, .. } | PieceLocation::Joined { store, .. } => Some(store),
+        }
+    }
+
+    pub fn region(self) -> Option<RegionId> {
+        match self {
+            PieceLocation::Nowhere | PieceLocation::Paused { .. } => None,
+            PieceLocation::Requested { region, .. } | PieceLocation::Joined { region, .. } => Some(region),
+        }
+    }
+}
+
+impl WatchedPiece {
+    /// Whether the last frontier of its store applies to it.
+    pub fn is_settled(&self, streams: &FxHashMap<StoreId, StoreStreamState>) -> bool {
+        match self.place {
+            PieceLocation::Joined { store, since, .. } => {
+                streams.get(&store).is_some_and(|stream| stream.count > since)
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether its store has reported that it is not catching up.
+    pub fn is_live(&self, streams: &FxHashMap<StoreId, StoreStreamState>) -> bool {
+        let PieceLocation::Joined { store, since, .. } = self.place else { return false };
+        streams.get(&store).is_some_and(|stream| stream.count > since && !stream.late.contains_key(&self.id))
+    }
+
+    /// Its frontier, including its store's as far as nothing was dropped.
+    pub fn reached(&self, streams: &FxHashMap<StoreId, StoreStreamState>) -> i64 {
+        let reached = match self.place {
+            PieceLocation::Joined { store, region, since } => match streams.get(&store) {
+                Some(stream) if stream.count > since => self.frontier.max(stream.frontier_of(region, self.id)),
+                _ => self.frontier,
+            },
+            _ => self.frontier,
+        };
+        reached.min(self.cut)
+    }
+}
+
+/// The places of the pieces of a large group, once all are settled.
+struct PieceSummary {
+    /// Region and index, sorted.
+    regions: Vec<(RegionId, usize)>,
+    /// The ids of the follows, sorted.
+    follows: Vec<u64>,
+}
+
+/// The pieces of a group, with counts that follow every change of them.
+pub struct RangePieces {
+    pieces: Vec<WatchedPiece>,
+    /// The number of pieces that no store is reporting on.
+    unresponsive: usize,
+    /// The number of pieces followed at each store.
+    stores: Vec<(StoreId, usize)>,
+    summary: Option<Box<PieceSummary>>,
+    /// Index of a piece that limited the frontier in the last computation. Only a hint where to start.
+    holder: usize,
+}
+
+impl RangePieces {
+    /// A single piece for events above `frontier`, which has no place yet.
+    pub fn new(range: KeyRange, frontier: i64, piece: u64) -> Self {
+        let silence = UnresponsivePiece { checks: 0, region: RegionId::INVALID, why: WatchDelayReason::Sought };
+        let (attempt, place, cut) = (0, PieceLocation::Nowhere, i64::MAX);
+        let whole =
+            WatchedPiece { id: piece, range, frontier, attempt, place, silence, cut, page_bytes: 0, is_resumed: false };
+        Self { pieces: vec![whole], unresponsive: 1, stores: Vec::new(), summary: None, holder: 0 }
+    }
+
+    pub fn pieces(&self) -> &[WatchedPiece] {
+        &self.pieces
+    }
+
+    /// The piece that starts at `start`, if its current id is `id`.
+    pub fn find(&self, start: &[u8], id: u64) -> Option<usize> {
+        let index = self.pieces.binary_search_by(|piece| piece.range.start[..].cmp(start)).ok()?;
+        (self.pieces[index].id == id).then_some(index)
+    }
+
+    /// Changes a piece, including its place, but not its range.
+    pub fn change(&mut self, index: usize, change: impl FnOnce(&mut WatchedPiece)) {
+        let (before, was_silent) = (self.pieces[index].place.store(), self.pieces[index].place.is_unresponsive());
+        change(&mut self.pieces[index]);
+        let (after, is_silent) = (self.pieces[index].place.store(), self.pieces[index].place.is_unresponsive());
+        self.unresponsive = self.unresponsive + usize::from(is_silent) - usize::from(was_silent);
+        self.summary = None;
+        if before != after {
+            before.into_iter().for_each(|store| self.count_out(store));
+            after.into_iter().for_each(|store| self.count_in(store));
+        }
+    }
+
+    /// Replaces a piece by `tiles`, which cover the same keys.
+    pub fn retile(&mut self, index: usize, tiles: Vec<WatchedPiece>) {
+        self.pieces[index].place.store().into_iter().for_each(|store| self.count_out(store));
+        self.unresponsive -= usize::from(self.pieces[index].place.is_unresponsive());
+        for tile in &tiles {
+            self.unresponsive += usize::from(tile.place.is_unresponsive());
+            tile.place.store().into_iter().for_each(|store| self.count_in(store));
+        }
+        self.summary = None;
+        if let [_] = tiles[..] {
+            self.pieces[index] = tiles.into_iter().next().expect("there is one");
+        } else {
+            self.pieces.splice(index..=index, tiles);
+        }
+    }
+
+    /// Whether there is a piece that no store is reporting on.
+    pub fn is_unresponsive(&self) -> bool {
+        self.unresponsive > 0
+    }
+
+    /// The pieces that no store is reporting on.
+    pub fn unresponsive(&self) -> impl Iterator<Item = &WatchedPiece> {
+        let any = if self.unresponsive > 0 { &self.pieces[..] } else { &[] };
+        any.iter().filter(|piece| piece.place.is_unresponsive())
+    }
+
+    /// Counts a check of the pieces that no store is reporting on.
+    pub fn count_check(&mut self) {
+        let any = if self.unresponsive > 0 { &mut self.pieces[..] } else { &mut [] };
+        any.iter_mut().filter(|piece| piece.place.is_unresponsive()).for_each(|piece| piece.silence.checks += 1);
+    }
+
+    pub fn stores(&self) -> impl Iterator<Item = StoreId> {
+        self.stores.iter().map(|(store, _)| *store)
+    }
+
+    fn count_in(&mut self, store: StoreId) {
+        match self.stores.iter_mut().find(|(known, _)| *known == store) {
+            Some((_, count)) => *count += 1,
+            None => self.stores.push((store, 1)),
+        }
+    }
+
+    fn count_out(&mut self, store: StoreId) {
+        let Some(index) = self.stores.iter().position(|(known, _)| *known == store) else { return };
+        self.stores[index].1 -= 1;
+        if self.stores[index].1 == 0 {
+            self.stores.swap_remove(index);
+        }
+    }
+
+    /// The lowest frontier of all pieces. If it is not above `frontier`, the group's own, the frontier of some piece that is not.
+    ///
+    /// It starts with the piece that limited the frontier last time, and ends at the first one that does. So while many pieces join one
+    /// after the other, most computations look at a single piece.
+    pub fn min_frontier(&mut self, streams: &FxHashMap<StoreId, StoreStreamState>, frontier: i64) -> i64 {
+        if self.summary.is_some() {
+            return self.min_frontier_by_store(streams, frontier);
+        }
+        let (mut least, mut settled) = (i64::MAX, self.pieces.len() > SUMMARY_FROM);
+        let from = self.holder.min(self.pieces.len());
+        for index in (from..self.pieces.len()).chain(0..from) {
+            let piece = &self.pieces[index];
+            sabotage!(
+                F3,
+                if piece.place.is_unresponsive() {
+                    settled = false;
+                    continue;
+                }
+            );
+            let reached = piece.reached(streams);
+            if reached <= frontier {
+                self.holder = index;
+                return reached;
+            }
+            least = least.min(reached);
+            settled &= piece.is_settled(streams) && piece.cut == i64::MAX;
+        }
+        if settled {
+            self.summarise();
+        }
+        least
+    }
+
+    /// The same when every piece is settled, so that its store's frontier applies to it. The cost depends on the number of stores and
+    /// lagging regions, not of pieces.
+    fn min_frontier_by_store(&self, streams: &FxHashMap<StoreId, StoreStreamState>, frontier: i64) -> i64 {
+        let Some(summary) = &self.summary else { return frontier };
+        let mut least = i64::MAX;
+        for (store, _) in &self.stores {
+            let Some(stream) = streams.get(store) else { return frontier };
+            least = least.min(stream.frontier);
+            for (region, revision) in stream.lower.iter().filter(|(_, revision)| **revision < stream.frontier) {
+                let first = summary.regions.partition_point(|(known, _)| known < region);
+                let here = summary.regions[first..].iter().take_while(|(known, _)| known == region);
+                if here.into_iter().any(|(_, index)| self.pieces[*index].place.store() == Some(*store)) {
+                    least = least.min(*revision);
+                }
+            }
+            for (follow, revision) in &stream.late {
+                if summary.follows.binary_search(follow).is_ok() {
+                    least = least.min(*revision);
+                }
+            }
+        }
+        least
+    }
+
+    fn summarise(&mut self) {
+        let region = |piece: &WatchedPiece| match piece.place {
+            PieceLocation::Joined { region, .. } => Some(region),
+            _ => None,
+        };
+        let pieces = self.pieces.iter().enumerate();
+        let mut regions: Vec<_> = pieces.filter_map(|(index, piece)| Some((region(piece)?, index))).collect();
+        regions.sort_unstable();
+        let mut follows: Vec<u64> = self.pieces.iter().map(|piece| piece.id).collect();
+        follows.sort_unstable();
+        self.summary = Some(Box::new(PieceSummary { regions, follows }));
+    }
+}
