@@ -198,7 +198,7 @@ fn updates_since(book: &AuthStore, version: Option<u64>) -> Option<FollowUsersRe
     }
     let changed = version.and_then(|version| book.changed_since(version));
     let whole = changed.is_none();
-    let rows = changed.map_or_else(|| book.rows(), |names| names.into_iter().map(|name| book.sent(name)).collect());
+    let rows = changed.map_or_else(|| book.rows(), |names| names.into_iter().map(|name| book.wire_row(name)).collect());
     Some(FollowUsersResponse { version: book.version(), rows, whole, ..nothing() })
 }
 

@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use braid_auth::{Access, Keys};
+use braid_auth::{Access, RequestedKeys};
 use braid_common::audit::{AuditKind, AuditRecord, Audited, RemoteCaller, has_file, has_writes};
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
@@ -66,7 +66,7 @@ pub fn login(user: Option<&str>) {
 }
 
 /// It lacks the permission for at least one of `ranges`.
-pub fn denied(ranges: &[(Access, Keys)]) {
+pub fn denied(ranges: &[(Access, RequestedKeys)]) {
     with(|record| {
         for (access, keys) in ranges {
             record.key(if *access == Access::Write { "write" } else { "read" }, &keys.key, &keys.range_end);

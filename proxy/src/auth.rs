@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_auth::{Access, AuthStore, Keys, Needs};
+use braid_auth::{Access, AuthStore, RequestedKeys, RequiredPermissions};
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::frozen_text::USERS_UNKNOWN;
 use braid_proto::key::KeyRange;
@@ -356,13 +356,14 @@ impl Auth {
     /// The same while placement has no leader: only for administrators, and only for calls with [`RightsAge::Any`].
     pub(crate) fn issue_limited(&self, name: &str, revision: u64) -> Result<String, Status> {
         let state = self.state.read();
-        state.store.administers(name).map_err(|_| error::NO_LEADER)?;
+        state.store.require_admin(name).map_err(|_| error::NO_LEADER)?;
         self.tokens.issue_limited(name, revision, &state.store)
     }
 
-    fn may(&self, name: &str, ranges: &[(Access, Keys)]) -> Result<(), EtcdStatus> {
+    fn may(&self, name: &str, ranges: &[(Access, RequestedKeys)]) -> Result<(), EtcdStatus> {
         let state = self.state.read();
-        let may = ranges.iter().all(|(access, keys)| state.store.may(name, *access, &keys.key, &keys.range_end));
+        let may =
+            ranges.iter().all(|(access, keys)| state.store.is_permitted(name, *access, &keys.key, &keys.range_end));
         if may || !state.store.is_enabled() { Ok(()) } else { Err(error::PERMISSION_DENIED) }
     }
 }
@@ -384,7 +385,7 @@ pub struct AllowedRequest(Option<Box<GrantedAccess>>);
 
 struct GrantedAccess {
     known: AuthenticatedUser,
-    needs: Needs,
+    needs: RequiredPermissions,
     version: u64,
     writing: Option<AuthWriteGuard>,
 }
@@ -402,7 +403,10 @@ impl Caller {
     ///
     /// # Errors
     /// Permission is denied, or `needs` fails.
-    pub fn authorize(&self, needs: impl FnOnce() -> Result<Needs, EtcdStatus>) -> Result<AllowedRequest, Status> {
+    pub fn authorize(
+        &self,
+        needs: impl FnOnce() -> Result<RequiredPermissions, EtcdStatus>,
+    ) -> Result<AllowedRequest, Status> {
         let Some(known) = &self.0 else { return Ok(AllowedRequest(None)) };
         let needs = needs()?;
         let writing =
@@ -424,7 +428,7 @@ impl Caller {
     /// Permission is denied.
     pub fn require_admin(&self) -> Result<(), Status> {
         let Some(known) = &self.0 else { return Ok(()) };
-        known.auth.state.read().store.administers(&known.name).map_err(Status::from)
+        known.auth.state.read().store.require_admin(&known.name).map_err(Status::from)
     }
 
     /// Fails unless the caller has all rights.
@@ -433,7 +437,7 @@ impl Caller {
     /// Permission is denied.
     pub fn require_root(&self) -> Result<(), Status> {
         let Some(known) = &self.0 else { return Ok(()) };
-        known.auth.state.read().store.root(&known.name).map_err(Status::from)
+        known.auth.state.read().store.require_root(&known.name).map_err(Status::from)
     }
 
     /// Fails unless the caller has this access to all of `keys`.
@@ -443,7 +447,7 @@ impl Caller {
     pub fn may_all<'a>(&self, access: Access, keys: impl IntoIterator<Item = &'a [u8]>) -> Result<(), Status> {
         let Some(known) = &self.0 else { return Ok(()) };
         let state = known.auth.state.read();
-        let may = keys.into_iter().all(|key| state.store.may(&known.name, access, key, b""));
+        let may = keys.into_iter().all(|key| state.store.is_permitted(&known.name, access, key, b""));
         if may { Ok(()) } else { Err(error::PERMISSION_DENIED.into()) }
     }
 
@@ -456,7 +460,9 @@ impl Caller {
 
     /// Whether the caller may read all keys of etcd's `(key, range_end)`.
     pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.0.as_ref().is_none_or(|known| known.auth.state.read().store.may(&known.name, Access::Read, key, range_end))
+        self.0
+            .as_ref()
+            .is_none_or(|known| known.auth.state.read().store.is_permitted(&known.name, Access::Read, key, range_end))
     }
 
     /// Whether authentication is off for this caller.

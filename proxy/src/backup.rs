@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_auth::{AuthStore, Name};
+use braid_auth::{AuthRowKey, AuthStore};
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::etcd::etcdserverpb::SnapshotResponse;
 use braid_proto::key::{KeyRange, all_leases};
@@ -283,8 +283,8 @@ pub(crate) async fn users(shared: &ProxyContext) -> Result<AuthStore, Status> {
     let response = shared.placement.follow_users(request, timeouts.deadline).await;
     let response = response.map_err(|_| Status::from(read_revision::no_leader(timeouts)))?;
     for row in &response.rows {
-        let name = Name::from_key(&row.name);
-        let taken = name.is_some_and(|name| auth_store.take(&name, row.value.as_deref()).is_ok());
+        let name = AuthRowKey::from_key(&row.name);
+        let taken = name.is_some_and(|name| auth_store.apply_row(&name, row.value.as_deref()).is_ok());
         if !taken {
             return Err(Status::internal("braid: cannot read users and roles; is this server older than the others?"));
         }

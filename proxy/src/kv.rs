@@ -14,7 +14,7 @@ pub mod unary_fast_path;
 
 use std::sync::Arc;
 
-use braid_auth::{Access, Needs};
+use braid_auth::{Access, RequiredPermissions};
 use braid_proto::etcd::etcdserverpb::kv_server::{Kv, KvServer};
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::etcdserverpb::{
@@ -64,7 +64,7 @@ impl KvService {
         let range = request.get_ref();
         let rights = if range.serializable { RightsAge::Known } else { RightsAge::Newest };
         let caller = self.shared.caller(request, rights, timeouts).await?;
-        caller.authorize(|| validate::range(range).map(|()| Needs::range(range)))
+        caller.authorize(|| validate::range(range).map(|()| RequiredPermissions::range(range)))
     }
 
     /// If a key is attached to a lease, all keys of that lease end with it. So the caller must be allowed to write those, too.
@@ -114,7 +114,7 @@ impl KvService {
         let timeouts = admitted.timeouts;
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let put = request.get_ref();
-        let asked = caller.authorize(|| validate::put(put).map(|()| Needs::put(put)))?;
+        let asked = caller.authorize(|| validate::put(put).map(|()| RequiredPermissions::put(put)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
         let _changing = self.shared.may_change(|| true, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
@@ -139,7 +139,8 @@ impl KvService {
         let timeouts = admitted.timeouts;
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let delete = request.get_ref();
-        let _asked = caller.authorize(|| validate::delete_range(delete).map(|()| Needs::delete_range(delete)))?;
+        let _asked =
+            caller.authorize(|| validate::delete_range(delete).map(|()| RequiredPermissions::delete_range(delete)))?;
         let _changing = self.shared.may_change(|| false, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
         audit::write(|record| record.key("delete", &delete.key, &delete.range_end));
@@ -162,7 +163,7 @@ impl KvService {
         let timeouts = range_timeouts(request, admitted.timeouts, reads_pages(request.get_ref()));
         let caller = self.shared.caller(request, RightsAge::Newest, timeouts).await?;
         let (txn, ops_max) = (request.get_ref(), self.shared.config.max_txn_ops);
-        let asked = caller.authorize(|| validate::txn(txn, ops_max).map(|()| Needs::txn(txn)))?;
+        let asked = caller.authorize(|| validate::txn(txn, ops_max).map(|()| RequiredPermissions::txn(txn)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
         let _changing = match is_write {
             true => Some(self.shared.may_change(|| eval::EvalRequest::Txn(txn.clone()).has_puts(), timeouts).await?),

@@ -20,7 +20,7 @@ mod waiter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use braid_auth::{Access, Needs};
+use braid_auth::{Access, RequiredPermissions};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -101,7 +101,7 @@ impl RecipeContext {
     }
 
     /// Fails unless the caller may do this. If authentication was off when it started to wait, it is identified now.
-    async fn authorize(&self, needs: Needs, by: &RecipeCaller) -> Result<AllowedRequest, Status> {
+    async fn authorize(&self, needs: RequiredPermissions, by: &RecipeCaller) -> Result<AllowedRequest, Status> {
         if self.shared.auth.is_off() {
             return Caller::ANYBODY.authorize(|| Ok(needs));
         }
@@ -121,7 +121,7 @@ impl RecipeContext {
         let received = self.shared.receive(size)?;
         let _charge = self.shared.budget().take_for_write(size, self.timeouts(by).deadline).await?;
         drop(received);
-        let _asked = self.authorize(Needs::txn(&request), by).await?;
+        let _asked = self.authorize(RequiredPermissions::txn(&request), by).await?;
         let timeouts = self.timeouts(by);
         let _changing = self.shared.may_change(|| eval::EvalRequest::Txn(request.clone()).has_puts(), timeouts).await?;
         let audited = by.audit.begin_txn(&request);
@@ -131,7 +131,7 @@ impl RecipeContext {
     }
 
     async fn range(&self, request: RangeRequest, by: &RecipeCaller) -> Result<RangeResponse, Status> {
-        let asked = self.authorize(Needs::range(&request), by).await?;
+        let asked = self.authorize(RequiredPermissions::range(&request), by).await?;
         let answer = range::range(&self.shared, request, self.timeouts(by)).await?;
         asked.recheck()?;
         Ok(answer)

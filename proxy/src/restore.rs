@@ -24,7 +24,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_auth::Needs;
+use braid_auth::RequiredPermissions;
 use braid_common::pool::explain;
 use braid_placement_client::{ClientError, RevisionClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
@@ -184,7 +184,7 @@ impl Restoration for RestoreService {
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let ReportRestoreRequest { key, range_end, revision, puts, deletes, succeeded } = request.into_inner();
         // A restore reads the whole range, but needs write permission only for the keys that differ.
-        _ = caller.authorize(|| Ok(Needs::read(&key, &range_end)))?;
+        _ = caller.authorize(|| Ok(RequiredPermissions::read(&key, &range_end)))?;
         audit::with(move |record| {
             record.text("key", key).text("range_end", range_end);
             record.display("revision", revision).display("puts", puts).display("deletes", deletes);

@@ -4,7 +4,7 @@
 //! event, from which `health` makes a finding. Only the process that was forced knows where the two histories forked. Any other leader
 //! reports every difference, even if the dropped state was merely older.
 
-use braid_auth::Name;
+use braid_auth::AuthRowKey;
 use braid_proto::frozen_text::{BACKUP_STATE_PREFIX, NOTE_PREFIX};
 use braid_proto::id::Term;
 use braid_proto::pb::cluster_event::Kind;
@@ -38,7 +38,8 @@ pub fn report(shared: &PlacementContext, term: Term, request: &JoinRequest) {
 
 /// Leaves out what changes without an administrator: token keys, the planner's notes, the state of backups, and the list of stores.
 fn summarize(state: &PlacementState, applied_index: u64) -> StateSummary {
-    let users = state.users().rows().into_iter().filter(|row| Name::from_key(&row.name) != Some(Name::Settings));
+    let users =
+        state.users().rows().into_iter().filter(|row| AuthRowKey::from_key(&row.name) != Some(AuthRowKey::Settings));
     let scheduling = state.scheduling();
     let is_note = |name: &str| name.starts_with(NOTE_PREFIX) || name.starts_with(BACKUP_STATE_PREFIX);
     let paused = scheduling.paused.iter().filter(|name| !is_note(name));

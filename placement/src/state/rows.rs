@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use braid_auth::Name;
+use braid_auth::AuthRowKey;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
 use braid_proto::pb::{
     Region, Store, StoredAnswer, StoredCluster, StoredDrain, StoredLabel, StoredMarks, StoredScheduling, StoredStore,
@@ -47,7 +47,7 @@ pub enum StateRow {
     /// `l`
     Recovery,
     /// `a`, `o` and `u`
-    Users(Name),
+    Users(AuthRowKey),
 }
 
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -89,7 +89,7 @@ impl StateRow {
             Some((b'l', [])) => Some(StateRow::Recovery),
             Some((b'r', id)) => id.try_into().ok().map(|id| StateRow::FirstRegion(u64::from_be_bytes(id))),
             Some((b's', id)) => id.try_into().ok().map(|id| StateRow::Store(StoreId(u64::from_be_bytes(id)))),
-            _ => Name::from_key(key).map(StateRow::Users),
+            _ => AuthRowKey::from_key(key).map(StateRow::Users),
         };
         row.ok_or_else(|| StateRowError::Unknown(key.to_vec()))
     }
@@ -185,7 +185,7 @@ impl PlacementState {
             StateRow::Roll => self.member_list = decode(&row, value)?,
             StateRow::Recovery => self.recovery = decode(&row, value)?,
             StateRow::Users(ref name) => {
-                self.users.take(name, Some(value)).map_err(|_| StateRowError::Damaged(row))?;
+                self.users.apply_row(name, Some(value)).map_err(|_| StateRowError::Damaged(row))?;
             }
         }
         Ok(())

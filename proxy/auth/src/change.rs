@@ -14,21 +14,21 @@ use braid_proto::pb::TokenKey;
 use braid_proto::pb::user_change::Change;
 use bytes::Bytes;
 
-use crate::book::{AuthStore, ROOT, User};
-use crate::rows::Name;
+use crate::rows::AuthRowKey;
+use crate::store::{AuthStore, ROOT, UserEntry};
 
 /// Keys for signing tokens: the newest, and the previous one until its tokens have expired.
 const KEYS_MAX: usize = 2;
 
 /// The rows touched by a change; none if nothing had to be changed.
-type Changed = Result<Vec<Name>, EtcdStatus>;
+type ChangedRows = Result<Vec<AuthRowKey>, EtcdStatus>;
 
 impl AuthStore {
     /// Applies one change. The result is the same on every member.
     ///
     /// # Errors
     /// etcd's errors. Nothing has changed then.
-    pub fn apply(&mut self, change: Change) -> Changed {
+    pub fn apply(&mut self, change: Change) -> ChangedRows {
         let counts = !matches!(change, Change::Enable(_) | Change::TokenKey(_));
         let mut changed = match change {
             Change::Enable(_) => self.enable(),
@@ -46,8 +46,8 @@ impl AuthStore {
         }?;
         if !changed.is_empty() {
             self.changes += u64::from(counts);
-            if changed[0] != Name::Settings {
-                changed.insert(0, Name::Settings);
+            if changed[0] != AuthRowKey::Settings {
+                changed.insert(0, AuthRowKey::Settings);
             }
             self.remember(changed.clone());
         }
@@ -58,7 +58,7 @@ impl AuthStore {
         self.revision() + 1
     }
 
-    fn enable(&mut self) -> Changed {
+    fn enable(&mut self) -> ChangedRows {
         if self.enabled {
             return Ok(Vec::new());
         }
@@ -67,29 +67,29 @@ impl AuthStore {
             return Err(error::ROOT_ROLE_NOT_EXIST);
         }
         self.enabled = true;
-        Ok(vec![Name::Settings])
+        Ok(vec![AuthRowKey::Settings])
     }
 
     /// This makes all tokens void, as in etcd.
-    fn disable(&mut self) -> Vec<Name> {
+    fn disable(&mut self) -> Vec<AuthRowKey> {
         if !self.enabled {
             return Vec::new();
         }
         self.enabled = false;
         self.tokens_since = self.next_revision();
-        vec![Name::Settings]
+        vec![AuthRowKey::Settings]
     }
 
-    fn add_key(&mut self, key: TokenKey) -> Vec<Name> {
+    fn add_key(&mut self, key: TokenKey) -> Vec<AuthRowKey> {
         let id = self.keys.last().map_or(1, |last| last.id + 1);
         self.keys.push(TokenKey { id, ..key });
         if self.keys.len() > KEYS_MAX {
             self.keys.remove(0);
         }
-        vec![Name::Settings]
+        vec![AuthRowKey::Settings]
     }
 
-    fn add_user(&mut self, add: &AuthUserAddRequest) -> Changed {
+    fn add_user(&mut self, add: &AuthUserAddRequest) -> ChangedRows {
         if add.name.is_empty() {
             return Err(error::USER_EMPTY);
         }
@@ -99,12 +99,12 @@ impl AuthStore {
         let no_password = add.options.is_some_and(|options| options.no_password);
         let password = if no_password { Bytes::new() } else { hash(&add.hashed_password)? };
         let since = self.next_revision();
-        let user = User { password, no_password, roles: Vec::new(), since, rights: OnceLock::new() };
+        let user = UserEntry { password, no_password, roles: Vec::new(), since, rights: OnceLock::new() };
         self.set_user(&add.name, Some(user));
-        Ok(vec![Name::User(add.name.clone())])
+        Ok(vec![AuthRowKey::User(add.name.clone())])
     }
 
-    fn delete_user(&mut self, name: &str) -> Changed {
+    fn delete_user(&mut self, name: &str) -> ChangedRows {
         if self.enabled && name == ROOT {
             return Err(error::INVALID_AUTH_MGMT);
         }
@@ -112,18 +112,18 @@ impl AuthStore {
             return Err(error::USER_NOT_FOUND);
         }
         self.set_user(name, None);
-        Ok(vec![Name::User(name.to_owned())])
+        Ok(vec![AuthRowKey::User(name.to_owned())])
     }
 
-    fn change_password(&mut self, change: &AuthUserChangePasswordRequest) -> Changed {
+    fn change_password(&mut self, change: &AuthUserChangePasswordRequest) -> ChangedRows {
         let since = self.next_revision();
         let user = self.users.get_mut(&change.name).ok_or(error::USER_NOT_FOUND)?;
         user.password = if user.no_password { Bytes::new() } else { hash(&change.hashed_password)? };
         user.since = since;
-        Ok(vec![Name::User(change.name.clone())])
+        Ok(vec![AuthRowKey::User(change.name.clone())])
     }
 
-    fn grant_role(&mut self, grant: AuthUserGrantRoleRequest) -> Changed {
+    fn grant_role(&mut self, grant: AuthUserGrantRoleRequest) -> ChangedRows {
         let AuthUserGrantRoleRequest { user: name, role } = grant;
         let mut user = self.users.get(&name).ok_or(error::USER_NOT_FOUND)?.clone();
         // The role with all rights needs no row.
@@ -134,10 +134,10 @@ impl AuthStore {
         user.roles.insert(at, role);
         user.rights = OnceLock::new();
         self.set_user(&name, Some(user));
-        Ok(vec![Name::User(name)])
+        Ok(vec![AuthRowKey::User(name)])
     }
 
-    fn revoke_role(&mut self, revoke: &AuthUserRevokeRoleRequest) -> Changed {
+    fn revoke_role(&mut self, revoke: &AuthUserRevokeRoleRequest) -> ChangedRows {
         let AuthUserRevokeRoleRequest { name, role } = revoke;
         if self.enabled && name == ROOT && role == ROOT {
             return Err(error::INVALID_AUTH_MGMT);
@@ -146,7 +146,7 @@ impl AuthStore {
             return Err(error::USER_NOT_FOUND);
         }
         match self.take_role(name, role) {
-            true => Ok(vec![Name::User(name.clone())]),
+            true => Ok(vec![AuthRowKey::User(name.clone())]),
             false => Err(error::ROLE_NOT_GRANTED),
         }
     }
@@ -161,7 +161,7 @@ impl AuthStore {
         true
     }
 
-    fn add_role(&mut self, name: &str) -> Changed {
+    fn add_role(&mut self, name: &str) -> ChangedRows {
         if name.is_empty() {
             return Err(error::ROLE_EMPTY);
         }
@@ -169,10 +169,10 @@ impl AuthStore {
             return Err(error::ROLE_EXISTS);
         }
         self.set_role(name, Some(Vec::new()));
-        Ok(vec![Name::Role(name.to_owned())])
+        Ok(vec![AuthRowKey::Role(name.to_owned())])
     }
 
-    fn delete_role(&mut self, name: &str) -> Changed {
+    fn delete_role(&mut self, name: &str) -> ChangedRows {
         if self.enabled && name == ROOT {
             return Err(error::INVALID_AUTH_MGMT);
         }
@@ -182,11 +182,11 @@ impl AuthStore {
         self.set_role(name, None);
         let holders: Vec<String> = self.holders.get(name).into_iter().flatten().cloned().collect();
         holders.iter().for_each(|holder| _ = self.take_role(holder, name));
-        let role = Name::Role(name.to_owned());
-        Ok(std::iter::once(role).chain(holders.into_iter().map(Name::User)).collect())
+        let role = AuthRowKey::Role(name.to_owned());
+        Ok(std::iter::once(role).chain(holders.into_iter().map(AuthRowKey::User)).collect())
     }
 
-    fn grant_permission(&mut self, grant: AuthRoleGrantPermissionRequest) -> Changed {
+    fn grant_permission(&mut self, grant: AuthRoleGrantPermissionRequest) -> ChangedRows {
         let new = grant.perm.ok_or(error::PERMISSION_NOT_GIVEN)?;
         if !names_keys(&new) {
             return Err(error::INVALID_AUTH_MGMT);
@@ -200,10 +200,10 @@ impl AuthStore {
             }
         }
         self.set_role(&grant.name, Some(role));
-        Ok(vec![Name::Role(grant.name)])
+        Ok(vec![AuthRowKey::Role(grant.name)])
     }
 
-    fn revoke_permission(&mut self, revoke: &AuthRoleRevokePermissionRequest) -> Changed {
+    fn revoke_permission(&mut self, revoke: &AuthRoleRevokePermissionRequest) -> ChangedRows {
         let mut role = self.roles.get(&revoke.role).ok_or(error::ROLE_NOT_FOUND)?.clone();
         let before = role.len();
         role.retain(|known| known.key != revoke.key || known.range_end != revoke.range_end);
@@ -211,7 +211,7 @@ impl AuthStore {
             return Err(error::PERMISSION_NOT_GRANTED);
         }
         self.set_role(&revoke.role, Some(role));
-        Ok(vec![Name::Role(revoke.role.clone())])
+        Ok(vec![AuthRowKey::Role(revoke.role.clone())])
     }
 }
 

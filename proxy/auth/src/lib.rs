@@ -10,16 +10,16 @@
 //!
 //! Errors and results are the same as etcd's. Tokens and passwords are handled by the proxies.
 
-mod book;
 mod change;
-mod needs;
-mod rights;
+mod range_permissions;
+mod required_permissions;
 mod rows;
+mod store;
 
 #[cfg(test)]
 mod tests;
 
-pub use book::{AuthStore, ROOT, User};
-pub use needs::{Access, Keys, Needs};
-pub use rights::Rights;
-pub use rows::{Name, RowError};
+pub use range_permissions::RangePermissions;
+pub use required_permissions::{Access, RequestedKeys, RequiredPermissions};
+pub use rows::{AuthRowError, AuthRowKey};
+pub use store::{AuthStore, ROOT, UserEntry};

@@ -12,10 +12,10 @@ use braid_proto::pb::{StoredAuth, StoredRole, StoredUser, UserRow};
 use prost::Message;
 use thiserror::Error;
 
-use crate::book::{AuthStore, User};
+use crate::store::{AuthStore, UserEntry};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Name {
+pub enum AuthRowKey {
     /// `a`
     Settings,
     /// `o`
@@ -26,15 +26,15 @@ pub enum Name {
 
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("an auth record is corrupt, or was written by a newer version")]
-pub struct RowError;
+pub struct AuthRowError;
 
-impl Name {
+impl AuthRowKey {
     pub fn key(&self) -> Vec<u8> {
         let named = |tag: u8, name: &str| [&[tag], name.as_bytes()].concat();
         match self {
-            Name::Settings => vec![b'a'],
-            Name::Role(name) => named(b'o', name),
-            Name::User(name) => named(b'u', name),
+            AuthRowKey::Settings => vec![b'a'],
+            AuthRowKey::Role(name) => named(b'o', name),
+            AuthRowKey::User(name) => named(b'u', name),
         }
     }
 
@@ -42,9 +42,9 @@ impl Name {
     pub fn from_key(key: &[u8]) -> Option<Self> {
         let name = |name: &[u8]| String::from_utf8(name.to_vec()).ok();
         match key.split_first()? {
-            (b'a', []) => Some(Name::Settings),
-            (b'o', role) => name(role).map(Name::Role),
-            (b'u', user) => name(user).map(Name::User),
+            (b'a', []) => Some(AuthRowKey::Settings),
+            (b'o', role) => name(role).map(AuthRowKey::Role),
+            (b'u', user) => name(user).map(AuthRowKey::User),
             _ => None,
         }
     }
@@ -52,31 +52,31 @@ impl Name {
 
 impl AuthStore {
     /// The value of a row; `None` if it does not exist.
-    pub fn row(&self, name: &Name) -> Option<Vec<u8>> {
+    pub fn row(&self, name: &AuthRowKey) -> Option<Vec<u8>> {
         match name {
-            Name::Settings => {
+            AuthRowKey::Settings => {
                 let Self { enabled, changes, version, tokens_since, .. } = *self;
                 Some(StoredAuth { enabled, changes, version, tokens_since, keys: self.keys.clone() }.encode_to_vec())
             }
-            Name::Role(role) => {
+            AuthRowKey::Role(role) => {
                 let permissions = self.roles.get(role)?.clone();
                 Some(StoredRole { permissions }.encode_to_vec())
             }
-            Name::User(user) => {
-                let User { password, no_password, roles, since, .. } = self.users.get(user)?.clone();
+            AuthRowKey::User(user) => {
+                let UserEntry { password, no_password, roles, since, .. } = self.users.get(user)?.clone();
                 Some(StoredUser { password, no_password, roles, since }.encode_to_vec())
             }
         }
     }
 
     pub fn rows(&self) -> Vec<UserRow> {
-        let roles = self.roles.keys().cloned().map(Name::Role);
-        let users = self.user_names().into_iter().map(Name::User);
-        std::iter::once(Name::Settings).chain(roles).chain(users).map(|name| self.sent(&name)).collect()
+        let roles = self.roles.keys().cloned().map(AuthRowKey::Role);
+        let users = self.user_names().into_iter().map(AuthRowKey::User);
+        std::iter::once(AuthRowKey::Settings).chain(roles).chain(users).map(|name| self.wire_row(&name)).collect()
     }
 
     /// A row as it is sent to proxies.
-    pub fn sent(&self, name: &Name) -> UserRow {
+    pub fn wire_row(&self, name: &AuthRowKey) -> UserRow {
         UserRow { name: name.key().into(), value: self.row(name).map(Into::into) }
     }
 
@@ -84,19 +84,19 @@ impl AuthStore {
     ///
     /// # Errors
     /// The value does not belong to this kind of row.
-    pub fn take(&mut self, name: &Name, value: Option<&[u8]>) -> Result<(), RowError> {
+    pub fn apply_row(&mut self, name: &AuthRowKey, value: Option<&[u8]>) -> Result<(), AuthRowError> {
         match name {
-            Name::Settings => {
+            AuthRowKey::Settings => {
                 let stored: StoredAuth = decode(value.unwrap_or_default())?;
                 let StoredAuth { enabled, changes, version, tokens_since, keys } = stored;
                 (self.enabled, self.changes, self.version) = (enabled, changes, version);
                 (self.tokens_since, self.keys) = (tokens_since, keys);
             }
-            Name::Role(role) => {
+            AuthRowKey::Role(role) => {
                 let stored = value.map(decode::<StoredRole>).transpose()?;
                 self.set_role(role, stored.map(|stored| stored.permissions));
             }
-            Name::User(user) => {
+            AuthRowKey::User(user) => {
                 let stored = value.map(decode::<StoredUser>).transpose()?;
                 self.set_user(user, stored.map(as_user));
             }
@@ -105,11 +105,11 @@ impl AuthStore {
     }
 }
 
-fn as_user(stored: StoredUser) -> User {
+fn as_user(stored: StoredUser) -> UserEntry {
     let StoredUser { password, no_password, roles, since } = stored;
-    User { password, no_password, roles, since, rights: OnceLock::new() }
+    UserEntry { password, no_password, roles, since, rights: OnceLock::new() }
 }
 
-fn decode<M: Message + Default>(value: &[u8]) -> Result<M, RowError> {
-    M::decode(value).map_err(|_| RowError)
+fn decode<M: Message + Default>(value: &[u8]) -> Result<M, AuthRowError> {
+    M::decode(value).map_err(|_| AuthRowError)
 }

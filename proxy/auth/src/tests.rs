@@ -148,10 +148,10 @@ fn landmarks() -> BTreeSet<String> {
     KEYS.iter().filter(|key| !key.is_empty()).flat_map(|key| [(*key).to_owned(), format!("{key}\0")]).collect()
 }
 
-fn agree(book: &AuthStore, model: &Model) {
-    assert_eq!(book.is_enabled(), model.enabled);
-    assert_eq!(book.user_names(), model.users.keys().cloned().collect::<Vec<_>>());
-    assert_eq!(book.role_names(), model.roles.keys().cloned().collect::<Vec<_>>());
+fn agree(auth_store: &AuthStore, model: &Model) {
+    assert_eq!(auth_store.is_enabled(), model.enabled);
+    assert_eq!(auth_store.user_names(), model.users.keys().cloned().collect::<Vec<_>>());
+    assert_eq!(auth_store.role_names(), model.roles.keys().cloned().collect::<Vec<_>>());
     let landmarks: Vec<(String, Bytes)> =
         landmarks().into_iter().map(|key| (key.clone(), user_key(key.as_bytes()))).collect();
     for user in NAMES {
@@ -166,7 +166,7 @@ fn agree(book: &AuthStore, model: &Model) {
                 let expected =
                     landmarks.iter().zip(&allowed).all(|((key, internal), may)| *may || !inside(key, internal));
                 assert_eq!(
-                    book.may(user, access, from.as_bytes(), to.as_bytes()),
+                    auth_store.is_permitted(user, access, from.as_bytes(), to.as_bytes()),
                     expected,
                     "{user:?} {access:?} {from:?} {to:?}"
                 );
@@ -178,33 +178,33 @@ fn agree(book: &AuthStore, model: &Model) {
 #[test]
 fn random_changes_come_to_what_a_simple_model_says() {
     for seed in 0..60 {
-        let (mut random, mut book, mut model) = (Dice::new(seed), AuthStore::default(), Model::default());
+        let (mut random, mut auth_store, mut model) = (Dice::new(seed), AuthStore::default(), Model::default());
         let mut follower = AuthStore::default();
         for step in 0..120 {
             let change = some_change(&mut random);
-            let (before, context) = (book.clone(), format!("seed {seed}, step {step}: {change:?}"));
+            let (before, context) = (auth_store.clone(), format!("seed {seed}, step {step}: {change:?}"));
             let expected = model.apply(&change);
-            let changed = book.apply(change);
+            let changed = auth_store.apply(change);
             assert_eq!(changed.as_ref().map(|_| ()), expected.as_ref().map(|_| ()), "{context}");
             let is_news = changed.is_ok_and(|rows| !rows.is_empty());
-            assert_eq!(book != before, is_news, "{context}");
-            agree(&book, &model);
+            assert_eq!(auth_store != before, is_news, "{context}");
+            agree(&auth_store, &model);
             if random.below(3) == 0 {
-                for name in book.changed_since(follower.version()).expect("it was not long ago") {
-                    follower.take(name, book.row(name).as_deref()).expect("a row");
+                for name in auth_store.changed_since(follower.version()).expect("it was not long ago") {
+                    follower.apply_row(name, auth_store.row(name).as_deref()).expect("a row");
                 }
-                assert_eq!(follower, book, "{context}");
+                assert_eq!(follower, auth_store, "{context}");
                 agree(&follower, &model);
             }
         }
         let mut loaded = AuthStore::default();
-        for row in book.rows() {
-            let name = Name::from_key(&row.name).expect("a name");
-            loaded.take(&name, row.value.as_deref()).expect("a row");
+        for row in auth_store.rows() {
+            let name = AuthRowKey::from_key(&row.name).expect("a name");
+            loaded.apply_row(&name, row.value.as_deref()).expect("a row");
         }
-        assert_eq!(loaded, book, "seed {seed}");
-        assert_eq!(loaded.changed_since(book.version()), Some(BTreeSet::new()));
-        assert!(book.version() == 0 || loaded.changed_since(0).is_none(), "nobody remembers");
+        assert_eq!(loaded, auth_store, "seed {seed}");
+        assert_eq!(loaded.changed_since(auth_store.version()), Some(BTreeSet::new()));
+        assert!(auth_store.version() == 0 || loaded.changed_since(0).is_none(), "nobody remembers");
     }
 }
 
@@ -223,51 +223,59 @@ fn permit(role: &str, key: String) -> Change {
 
 #[test]
 fn a_change_among_ten_thousand_users_touches_only_whom_it_concerns() {
-    let mut book = AuthStore::default();
+    let mut auth_store = AuthStore::default();
     for number in 0..10_000 {
         let name = format!("n{number}");
         for change in [user(&name), Change::AddRole(AuthRoleAddRequest { name: name.clone() }), grant(&name, &name)] {
-            book.apply(change).expect("done");
+            auth_store.apply(change).expect("done");
         }
-        book.apply(permit(&name, name.clone())).expect("done");
+        auth_store.apply(permit(&name, name.clone())).expect("done");
     }
-    let may = |book: &AuthStore, name: &str| book.may(name, Access::Write, name.as_bytes(), b"");
-    assert!((0..10_000).all(|number| may(&book, &format!("n{number}"))));
-    let rows = book.apply(permit("n7", "other".into())).expect("done");
-    assert_eq!(rows, [Name::Settings, Name::Role("n7".into())]);
-    let merged = book.users.values().filter(|user| user.rights.get().is_some()).count();
+    let may = |auth_store: &AuthStore, name: &str| auth_store.is_permitted(name, Access::Write, name.as_bytes(), b"");
+    assert!((0..10_000).all(|number| may(&auth_store, &format!("n{number}"))));
+    let rows = auth_store.apply(permit("n7", "other".into())).expect("done");
+    assert_eq!(rows, [AuthRowKey::Settings, AuthRowKey::Role("n7".into())]);
+    let merged = auth_store.users.values().filter(|user| user.rights.get().is_some()).count();
     assert_eq!(merged, 9_999, "the rights of the others stand");
-    assert!(book.may("n7", Access::Read, b"other", b""));
+    assert!(auth_store.is_permitted("n7", Access::Read, b"other", b""));
 }
 
 #[test]
 fn tokens_end_with_the_password_the_user_and_authentication() {
-    let mut book = AuthStore::default();
-    book.apply(user("ann")).expect("done");
-    book.apply(user("root")).expect("done");
-    book.apply(grant("root", "root")).expect("done");
-    book.apply(Change::Enable(AuthEnableRequest {})).expect("done");
-    let made = book.revision();
-    assert!(book.honours("ann", made) && !book.honours("ann", 1) && !book.honours("bob", made));
-    book.apply(user("bob")).expect("done");
-    assert!(book.honours("ann", made), "somebody else is none of her business");
-    assert!(!book.honours("bob", made), "a token from before there was such a user");
+    let mut auth_store = AuthStore::default();
+    auth_store.apply(user("ann")).expect("done");
+    auth_store.apply(user("root")).expect("done");
+    auth_store.apply(grant("root", "root")).expect("done");
+    auth_store.apply(Change::Enable(AuthEnableRequest {})).expect("done");
+    let made = auth_store.revision();
+    assert!(
+        auth_store.is_token_valid("ann", made)
+            && !auth_store.is_token_valid("ann", 1)
+            && !auth_store.is_token_valid("bob", made)
+    );
+    auth_store.apply(user("bob")).expect("done");
+    assert!(auth_store.is_token_valid("ann", made), "somebody else is none of her business");
+    assert!(!auth_store.is_token_valid("bob", made), "a token from before there was such a user");
     let change = AuthUserChangePasswordRequest { name: "ann".into(), ..Default::default() };
-    book.apply(Change::ChangePassword(change)).expect("done");
-    assert!(!book.honours("ann", made) && book.honours("ann", book.revision()) && book.honours("root", made));
-    book.apply(Change::Disable(AuthDisableRequest {})).expect("done");
-    assert!(!book.honours("root", made));
+    auth_store.apply(Change::ChangePassword(change)).expect("done");
+    assert!(
+        !auth_store.is_token_valid("ann", made)
+            && auth_store.is_token_valid("ann", auth_store.revision())
+            && auth_store.is_token_valid("root", made)
+    );
+    auth_store.apply(Change::Disable(AuthDisableRequest {})).expect("done");
+    assert!(!auth_store.is_token_valid("root", made));
 }
 
 #[test]
 fn two_keys_of_tokens_are_valid_at_a_time() {
-    let mut book = AuthStore::default();
+    let mut auth_store = AuthStore::default();
     for secret in ["a", "b", "c"] {
-        book.apply(Change::TokenKey(TokenKey { id: 0, secret: secret.into(), since_ms: 1 })).expect("done");
+        auth_store.apply(Change::TokenKey(TokenKey { id: 0, secret: secret.into(), since_ms: 1 })).expect("done");
     }
-    let keys: Vec<_> = book.token_keys().iter().map(|key| (key.id, &key.secret[..])).collect();
+    let keys: Vec<_> = auth_store.token_keys().iter().map(|key| (key.id, &key.secret[..])).collect();
     assert_eq!(keys, [(2, &b"b"[..]), (3, &b"c"[..])]);
-    assert_eq!((book.revision(), book.version()), (1, 3), "clients do not hear of it");
+    assert_eq!((auth_store.revision(), auth_store.version()), (1, 3), "clients do not hear of it");
 }
 
 #[test]
@@ -282,14 +290,18 @@ fn a_transaction_needs_what_either_branch_might_do() {
         success: vec![op(request_op::Request::RequestPut(put))],
         failure: vec![op(request_op::Request::RequestTxn(nested))],
     };
-    let keys = |key: &'static str, range_end: &'static str| Keys { key: key.into(), range_end: range_end.into() };
+    let keys =
+        |key: &'static str, range_end: &'static str| RequestedKeys { key: key.into(), range_end: range_end.into() };
     let ranges = [
         (Access::Read, keys("c", "")),
         (Access::Write, keys("p", "")),
         (Access::Read, keys("p", "")),
         (Access::Write, keys("d", "e")),
     ];
-    assert_eq!(Needs::txn(&txn), Needs { ranges: ranges.into_iter().collect(), leases: vec![7] });
+    assert_eq!(
+        RequiredPermissions::txn(&txn),
+        RequiredPermissions { ranges: ranges.into_iter().collect(), leases: vec![7] }
+    );
 }
 
 #[test]
@@ -297,5 +309,5 @@ fn a_transaction_asks_about_each_lease_once() {
     let put = |lease| PutRequest { key: "p".into(), lease, ..Default::default() };
     let success = [8, 7, 0, 8].map(|lease| RequestOp { request: Some(request_op::Request::RequestPut(put(lease))) });
     let txn = TxnRequest { success: success.into(), ..Default::default() };
-    assert_eq!(Needs::txn(&txn).leases, [7, 8]);
+    assert_eq!(RequiredPermissions::txn(&txn).leases, [7, 8]);
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use braid_auth::{AuthStore, Name, RowError};
+use braid_auth::{AuthRowError, AuthRowKey, AuthStore};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
@@ -153,7 +153,7 @@ impl Auth {
 
 impl AuthCache {
     /// Takes what placement has answered to a request with the version `asked`.
-    fn take(&mut self, asked: Option<u64>, whole: bool, rows: &[UserRow]) -> Result<(), RowError> {
+    fn take(&mut self, asked: Option<u64>, whole: bool, rows: &[UserRow]) -> Result<(), AuthRowError> {
         if !whole {
             return rows.iter().try_for_each(|row| take(&mut self.store, row));
         }
@@ -169,7 +169,7 @@ impl AuthCache {
     }
 }
 
-fn take(auth_store: &mut AuthStore, row: &UserRow) -> Result<(), RowError> {
-    let name = Name::from_key(&row.name).ok_or(RowError)?;
-    auth_store.take(&name, row.value.as_deref())
+fn take(auth_store: &mut AuthStore, row: &UserRow) -> Result<(), AuthRowError> {
+    let name = AuthRowKey::from_key(&row.name).ok_or(AuthRowError)?;
+    auth_store.apply_row(&name, row.value.as_deref())
 }

@@ -156,7 +156,7 @@ async fn read_is_rechecked_after_permission_change() {
     auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
     let token = auth.issue("ann", auth_store.revision()).expect("signed");
     let ann = caller(&auth, Some(&token), RightsAge::Newest).await.expect("known");
-    let read = |key: &'static str| move || Ok(Needs::read(&key.into(), &"".into()));
+    let read = |key: &'static str| move || Ok(RequiredPermissions::read(&key.into(), &"".into()));
     assert!(ann.authorize(read("b")).is_err() && ann.require_root().is_err());
     let asked = ann.authorize(read("a1")).expect("hers");
     assert!(asked.recheck().is_ok());
@@ -165,7 +165,7 @@ async fn read_is_rechecked_after_permission_change() {
     auth_store.apply(Change::AddRole(taken)).expect("done");
     let rows = |auth_store: &AuthStore| {
         let changed = auth_store.changed_since(version).expect("lately");
-        changed.into_iter().map(|name| auth_store.sent(name)).collect::<Vec<_>>()
+        changed.into_iter().map(|name| auth_store.wire_row(name)).collect::<Vec<_>>()
     };
     let news = |auth_store: &AuthStore| FollowUsersResponse {
         version: auth_store.version(),
@@ -193,7 +193,8 @@ async fn auth_change_waits_for_authorized_writes() {
     let root = caller(&auth, Some(&token), RightsAge::Newest).await.expect("known");
     let delete = DeleteRangeRequest { key: "a".into(), ..Default::default() };
     let [asked, read] =
-        [Needs::delete_range(&delete), Needs::read(&"a".into(), &"".into())].map(|needs| root.authorize(|| Ok(needs)));
+        [RequiredPermissions::delete_range(&delete), RequiredPermissions::read(&"a".into(), &"".into())]
+            .map(|needs| root.authorize(|| Ok(needs)));
     let (asked, _read) = (asked.expect("root may"), read.expect("root may"));
     auth_store.apply(Change::AddRole(AuthRoleAddRequest { name: "other".into() })).expect("done");
     auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());

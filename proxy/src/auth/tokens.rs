@@ -125,7 +125,7 @@ impl TokenProvider {
         if claims.until_ms <= now {
             return Err(IdentifyError::Invalid);
         }
-        match auth_store.honours(&claims.name, claims.revision) {
+        match auth_store.is_token_valid(&claims.name, claims.revision) {
             true => Ok(claims.name),
             false if sliding => Err(IdentifyError::Invalid),
             false => Err(IdentifyError::Old),
@@ -143,7 +143,7 @@ impl TokenProvider {
             return self.check(token, auth_store);
         }
         let Claims { name, revision, until_ms } = read(LIMITED, token, self.ttl_ms(), auth_store)?;
-        (until_ms > world::unix_ms() && auth_store.honours(&name, revision))
+        (until_ms > world::unix_ms() && auth_store.is_token_valid(&name, revision))
             .then_some(name)
             .ok_or(IdentifyError::Invalid)
     }

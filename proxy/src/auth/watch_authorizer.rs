@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use braid_auth::{Access, Keys};
+use braid_auth::{Access, RequestedKeys};
 use braid_proto::key::KeyRange;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -109,6 +109,6 @@ impl WatchAuthorizer {
 
     fn may(&self, name: &str, range: &KeyRange) -> Result<(), &'static str> {
         let (key, range_end) = user_range(range);
-        self.auth.may(name, &[(Access::Read, Keys { key, range_end })]).map_err(|_| DENIED)
+        self.auth.may(name, &[(Access::Read, RequestedKeys { key, range_end })]).map_err(|_| DENIED)
     }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use braid_auth::Needs;
+use braid_auth::RequiredPermissions;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest, request_op};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::etcd::mvccpb::event::EventType;
@@ -71,7 +71,10 @@ impl Election for ElectionService {
             let leader = observer.next().await?;
             // Checked each time, because the last leader may have been long ago.
             let prefix = &observer.prefix;
-            _ = observer.recipes.authorize(Needs::read(prefix, &prefix_end(prefix)), &observer.by).await?;
+            _ = observer
+                .recipes
+                .authorize(RequiredPermissions::read(prefix, &prefix_end(prefix)), &observer.by)
+                .await?;
             Ok(Some((leader, observer)))
         });
         Ok(Response::new(Box::pin(leaders)))

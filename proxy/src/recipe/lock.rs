@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use braid_auth::Needs;
+use braid_auth::RequiredPermissions;
 use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
 use braid_proto::etcd::v3lockpb::lock_server::Lock;
 use braid_proto::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
@@ -35,7 +35,7 @@ impl Lock for LockService {
         let timeouts = self.0.shared.timeouts(request.metadata());
         let by = self.0.identify(&request).await?;
         let delete = DeleteRangeRequest { key: request.into_inner().key, ..DeleteRangeRequest::default() };
-        let _asked = self.0.authorize(Needs::delete_range(&delete), &by).await?;
+        let _asked = self.0.authorize(RequiredPermissions::delete_range(&delete), &by).await?;
         let _changing = self.0.shared.may_change(|| false, timeouts).await?;
         audit::write(|record| record.key("delete", &delete.key, b""));
         let response = delete_range::delete_range(&self.0.shared, delete, timeouts).await?;

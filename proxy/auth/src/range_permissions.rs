@@ -4,20 +4,20 @@ use braid_proto::etcd::authpb::Permission;
 use braid_proto::etcd::authpb::permission::Type;
 use braid_proto::key::{KeyRange, TAG_USER};
 
-use crate::needs::Access;
+use crate::required_permissions::Access;
 
 /// The combined rights of all roles of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rights {
-    read: Merged,
-    write: Merged,
+pub struct RangePermissions {
+    read: MergedRanges,
+    write: MergedRanges,
 }
 
 /// Sorted ranges that do not touch each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Merged(Vec<KeyRange>);
+struct MergedRanges(Vec<KeyRange>);
 
-impl Rights {
+impl RangePermissions {
     pub fn of<'a>(permissions: impl Iterator<Item = &'a Permission> + Clone) -> Self {
         let ranges = |access: Access| {
             let gives = move |permission: &&Permission| match permission.perm_type() {
@@ -25,7 +25,7 @@ impl Rights {
                 Type::Read => access == Access::Read,
                 Type::Write => access == Access::Write,
             };
-            Merged::of(permissions.clone().filter(gives).map(range).collect())
+            MergedRanges::of(permissions.clone().filter(gives).map(range).collect())
         };
         Self { read: ranges(Access::Read), write: ranges(Access::Write) }
     }
@@ -48,7 +48,7 @@ fn range(permission: &Permission) -> KeyRange {
     KeyRange::user(&permission.key, &permission.range_end)
 }
 
-impl Merged {
+impl MergedRanges {
     fn of(mut ranges: Vec<KeyRange>) -> Self {
         ranges.retain(|range| !range.is_empty());
         ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));

@@ -12,9 +12,9 @@ use braid_proto::pb::TokenKey;
 use bytes::Bytes;
 use rustc_hash::FxHasher;
 
-use crate::needs::Access;
-use crate::rights::Rights;
-use crate::rows::Name;
+use crate::range_permissions::RangePermissions;
+use crate::required_permissions::Access;
+use crate::rows::AuthRowKey;
 
 /// The user that authentication requires, and the role with all rights.
 pub const ROOT: &str = "root";
@@ -24,7 +24,7 @@ pub const ADMIN: &str = "braid-admin";
 const RECENT_MAX: usize = 1_024;
 
 #[derive(Clone, Debug, Default)]
-pub struct User {
+pub struct UserEntry {
     /// bcrypt's hash; if empty, no password is accepted.
     pub password: Bytes,
     /// The user can only be identified by a certificate.
@@ -34,17 +34,17 @@ pub struct User {
     /// The auth revision at which the user was added or last got a new password. Tokens of older revisions are void.
     pub since: u64,
     /// The combined rights of all roles, computed on first use. Reset when one of the roles changes.
-    pub(crate) rights: OnceLock<Rights>,
+    pub(crate) rights: OnceLock<RangePermissions>,
 }
 
-impl PartialEq for User {
+impl PartialEq for UserEntry {
     fn eq(&self, other: &Self) -> bool {
         (&self.password, self.no_password, &self.roles, self.since)
             == (&other.password, other.no_password, &other.roles, other.since)
     }
 }
 
-impl User {
+impl UserEntry {
     /// Whether the user has all rights.
     pub fn is_root(&self) -> bool {
         self.has_role(ROOT)
@@ -56,13 +56,13 @@ impl User {
 }
 
 /// The permissions of a role, sorted by key; those of the same key in order of arrival.
-pub(crate) type Role = Vec<Permission>;
+pub(crate) type RolePermissions = Vec<Permission>;
 
 /// The rows touched by recent changes. Two books are equal regardless of this.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Recent(VecDeque<Vec<Name>>);
+pub(crate) struct RecentAuthChanges(VecDeque<Vec<AuthRowKey>>);
 
-impl PartialEq for Recent {
+impl PartialEq for RecentAuthChanges {
     fn eq(&self, _: &Self) -> bool {
         true
     }
@@ -78,11 +78,11 @@ pub struct AuthStore {
     pub(crate) tokens_since: u64,
     pub(crate) keys: Vec<TokenKey>,
     /// Unsorted, because every request looks up a user twice.
-    pub(crate) users: HashMap<String, User, BuildHasherDefault<FxHasher>>,
-    pub(crate) roles: BTreeMap<String, Role>,
+    pub(crate) users: HashMap<String, UserEntry, BuildHasherDefault<FxHasher>>,
+    pub(crate) roles: BTreeMap<String, RolePermissions>,
     /// The users with each role. Derived from `users`.
     pub(crate) holders: BTreeMap<String, BTreeSet<String>>,
-    pub(crate) recent: Recent,
+    pub(crate) recent: RecentAuthChanges,
 }
 
 impl AuthStore {
@@ -106,18 +106,18 @@ impl AuthStore {
         &self.keys
     }
 
-    pub fn user(&self, name: &str) -> Option<&User> {
+    pub fn user(&self, name: &str) -> Option<&UserEntry> {
         self.users.get(name)
     }
 
     /// Whether a token created at `revision` is still valid for `name`. It is not if the user has since been deleted or got a new password,
     /// or if authentication was off in between.
-    pub fn honours(&self, name: &str, revision: u64) -> bool {
+    pub fn is_token_valid(&self, name: &str, revision: u64) -> bool {
         revision >= self.tokens_since && self.user(name).is_some_and(|user| revision >= user.since)
     }
 
     /// Whether `name` has this access to all keys of etcd's `(key, range_end)`.
-    pub fn may(&self, name: &str, access: Access, key: &[u8], range_end: &[u8]) -> bool {
+    pub fn is_permitted(&self, name: &str, access: Access, key: &[u8], range_end: &[u8]) -> bool {
         let Some(user) = self.user(name) else { return false };
         user.is_root() || user.rights.get_or_init(|| self.rights(user)).cover(access, key, range_end)
     }
@@ -131,7 +131,7 @@ impl AuthStore {
     ///
     /// # Errors
     /// There is no such user, or it does not have them.
-    pub fn root(&self, name: &str) -> Result<(), EtcdStatus> {
+    pub fn require_root(&self, name: &str) -> Result<(), EtcdStatus> {
         match self.user(name) {
             Some(user) if user.is_root() => Ok(()),
             Some(_) => Err(error::PERMISSION_DENIED),
@@ -143,15 +143,15 @@ impl AuthStore {
     ///
     /// # Errors
     /// There is no such user, or it may not.
-    pub fn administers(&self, name: &str) -> Result<(), EtcdStatus> {
+    pub fn require_admin(&self, name: &str) -> Result<(), EtcdStatus> {
         match self.user(name) {
             Some(user) if user.has_role(ADMIN) => Ok(()),
-            _ => self.root(name),
+            _ => self.require_root(name),
         }
     }
 
-    fn rights(&self, user: &User) -> Rights {
-        Rights::of(user.roles.iter().filter_map(|role| self.roles.get(role)).flatten())
+    fn rights(&self, user: &UserEntry) -> RangePermissions {
+        RangePermissions::of(user.roles.iter().filter_map(|role| self.roles.get(role)).flatten())
     }
 
     /// The names of all users, in order.
@@ -186,14 +186,14 @@ impl AuthStore {
     }
 
     /// The rows that have changed since `version`; `None` if that is too long ago, or never existed.
-    pub fn changed_since(&self, version: u64) -> Option<BTreeSet<&Name>> {
+    pub fn changed_since(&self, version: u64) -> Option<BTreeSet<&AuthRowKey>> {
         let behind = usize::try_from(self.version.checked_sub(version)?).ok()?;
         let begin = self.recent.0.len().checked_sub(behind)?;
         Some(self.recent.0.range(begin..).flatten().collect())
     }
 
     /// Records a change that touched `rows`.
-    pub(crate) fn remember(&mut self, rows: Vec<Name>) {
+    pub(crate) fn remember(&mut self, rows: Vec<AuthRowKey>) {
         self.version += 1;
         if self.recent.0.len() >= RECENT_MAX {
             self.recent.0.pop_front();
@@ -202,7 +202,7 @@ impl AuthStore {
     }
 
     /// Replaces a user; `None` deletes it.
-    pub(crate) fn set_user(&mut self, name: &str, user: Option<User>) {
+    pub(crate) fn set_user(&mut self, name: &str, user: Option<UserEntry>) {
         let before = match user {
             Some(user) => {
                 for role in &user.roles {
@@ -225,7 +225,7 @@ impl AuthStore {
     }
 
     /// Replaces a role; `None` deletes it. Resets the rights of its users.
-    pub(crate) fn set_role(&mut self, name: &str, role: Option<Role>) {
+    pub(crate) fn set_role(&mut self, name: &str, role: Option<RolePermissions>) {
         match role {
             Some(role) => _ = self.roles.insert(name.to_owned(), role),
             None => _ = self.roles.remove(name),

@@ -16,7 +16,7 @@ pub enum Access {
 
 /// Keys as in a request: a single one, or a range up to `range_end`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Keys {
+pub struct RequestedKeys {
     /// The first key.
     pub key: Bytes,
     /// As in etcd: empty for one key, one zero byte for everything from `key` on.
@@ -25,17 +25,17 @@ pub struct Keys {
 
 /// All rights that a request needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Needs {
+pub struct RequiredPermissions {
     /// Ranges with the access to them. Most requests have one.
-    pub ranges: SmallVec<[(Access, Keys); 1]>,
+    pub ranges: SmallVec<[(Access, RequestedKeys); 1]>,
     /// Leases that keys are attached to. All keys that a lease already has must be writable too, because they are deleted with it.
     pub leases: Vec<i64>,
 }
 
-impl Needs {
+impl RequiredPermissions {
     /// For reading `(key, range_end)`, a range in etcd's notation.
     pub fn read(key: &Bytes, range_end: &Bytes) -> Self {
-        let keys = Keys { key: key.clone(), range_end: range_end.clone() };
+        let keys = RequestedKeys { key: key.clone(), range_end: range_end.clone() };
         Self { ranges: smallvec![(Access::Read, keys)], leases: Vec::new() }
     }
 
@@ -65,7 +65,7 @@ impl Needs {
     }
 
     fn add(&mut self, access: Access, key: &Bytes, range_end: &Bytes) {
-        self.ranges.push((access, Keys { key: key.clone(), range_end: range_end.clone() }));
+        self.ranges.push((access, RequestedKeys { key: key.clone(), range_end: range_end.clone() }));
     }
 
     fn add_put(&mut self, request: &PutRequest) {
