@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use axum::Router;
 use axum::routing::get;
-use braid_backup::{Program, Task};
+use braid_backup::{CommandFuture, ProgramHooks};
 use tonic::service::Routes;
 
 use crate::args::types::Url;
@@ -23,12 +23,12 @@ const PAGES_GRACE: Duration = Duration::from_millis(200);
 
 pub struct Braid;
 
-impl Program for Braid {
+impl ProgramHooks for Braid {
     fn stop_on_signals(&self) -> io::Result<StopSignal> {
         stop::on_signals()
     }
 
-    fn start_metrics<'a>(&self, urls: &'a [Url], stop: &'a StopSignal) -> Task<'a> {
+    fn start_metrics<'a>(&self, urls: &'a [Url], stop: &'a StopSignal) -> CommandFuture<'a> {
         Box::pin(async move {
             let metrics = Metrics::install().context("cannot start metrics")?;
             let page = move || std::future::ready(metrics.render());
@@ -39,7 +39,7 @@ impl Program for Braid {
         })
     }
 
-    fn serve_cluster<'a>(&self, url: &'a Url, folder: PathBuf) -> Task<'a> {
+    fn serve_cluster<'a>(&self, url: &'a Url, folder: PathBuf) -> CommandFuture<'a> {
         Box::pin(async move {
             let line = ["braid", "dev", "--listen-client-urls", &url.to_string(), "--data-dir"].map(OsString::from);
             let cli = args::parse(line.into_iter().chain([folder.into()]))

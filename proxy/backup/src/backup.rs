@@ -15,24 +15,25 @@ use braid_command::terminal;
 use braid_world::world;
 use rustix::fs::Mode;
 
-use crate::Program;
+use crate::ProgramHooks;
 use crate::args::backup::{BackupArgs, BackupCommand};
 
-mod alive;
 mod catch_up;
-mod changes;
+mod complete_chain;
 mod create;
+pub mod destination;
+mod file_writer;
 mod follow;
 pub mod full;
-mod growing;
-pub mod history;
+mod heartbeat;
+pub mod history_hold;
 mod https;
+mod incremental;
+mod injected_bugs;
 mod list;
-pub mod moment;
-mod others;
+mod metadata;
 mod part;
-pub mod place;
-mod planted;
+pub mod point_in_time;
 mod prune;
 pub mod read;
 mod report;
@@ -40,14 +41,13 @@ mod report;
 mod tests;
 mod upload;
 mod verify;
-mod whole;
 
-/// Makes all files and folders that this process creates private to its user: they contain all data and password hashes.
+/// Makes all files and directories that this process creates private to its user: they contain all data and password hashes.
 pub fn make_private_files() {
     _ = rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
-pub async fn run(program: &dyn Program, args: BackupArgs) -> Result<()> {
+pub async fn run(program: &dyn ProgramHooks, args: BackupArgs) -> Result<()> {
     make_private_files();
     match args.command {
         BackupCommand::Create { dest, full, no_hash, next_within, pace } => {

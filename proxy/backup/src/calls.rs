@@ -67,7 +67,7 @@ pub async fn hash(client: &CommandClient, revision: i64) -> Result<Option<u32>> 
     let asked = client.call_with_retry(async |session| {
         let mut maintenance = MaintenanceClient::new(session.channel.clone());
         match maintenance.hash_kv(session.request(HashKvRequest { revision })).await {
-            Ok(answer) => Ok(Some(answer.into_inner().hash)),
+            Ok(response) => Ok(Some(response.into_inner().hash)),
             Err(status) if status.message() == error::COMPACTED.message => Ok(None),
             Err(status) => Err(status),
         }
@@ -92,9 +92,9 @@ pub async fn look_up_lease(client: &CommandClient, id: i64, keys: bool) -> Resul
     let asked = client.call_with_retry(async |session| {
         let mut lessor = LeaseClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let request = LeaseTimeToLiveRequest { id, keys };
-        let answer = lessor.lease_time_to_live(session.request(request)).await?.into_inner();
-        let lease = RestoredLease { id, ttl: answer.granted_ttl, keys: answer.keys };
-        Ok((answer.granted_ttl > 0).then_some(lease))
+        let response = lessor.lease_time_to_live(session.request(request)).await?.into_inner();
+        let lease = RestoredLease { id, ttl: response.granted_ttl, keys: response.keys };
+        Ok((response.granted_ttl > 0).then_some(lease))
     });
     asked.await
 }

@@ -10,8 +10,8 @@ use futures::future::LocalBoxFuture;
 
 pub mod args;
 mod backup;
-mod behind;
 mod calls;
+mod lag_metrics;
 mod migrate;
 mod restore;
 mod sort;
@@ -19,27 +19,27 @@ mod sort;
 mod tests;
 
 /// Boxed, because a future is compiled in the crate that polls it.
-pub type Task<'a> = LocalBoxFuture<'a, Result<()>>;
+pub type CommandFuture<'a> = LocalBoxFuture<'a, Result<()>>;
 
 /// What the commands need from the program that runs them.
-pub trait Program {
+pub trait ProgramHooks {
     fn stop_on_signals(&self) -> io::Result<StopSignal>;
 
     /// Starts recording metrics, and serving them at `urls` until `stop`.
-    fn start_metrics<'a>(&self, urls: &'a [Url], stop: &'a StopSignal) -> Task<'a>;
+    fn start_metrics<'a>(&self, urls: &'a [Url], stop: &'a StopSignal) -> CommandFuture<'a>;
 
-    /// Serves a new cluster in `folder` at `url`, until a signal or a failure.
-    fn serve_cluster<'a>(&self, url: &'a Url, folder: PathBuf) -> Task<'a>;
+    /// Serves a new cluster in `dir` at `url`, until a signal or a failure.
+    fn serve_cluster<'a>(&self, url: &'a Url, dir: PathBuf) -> CommandFuture<'a>;
 }
 
-pub fn run_backup(program: &dyn Program, args: args::backup::BackupArgs) -> Task<'_> {
+pub fn run_backup(program: &dyn ProgramHooks, args: args::backup::BackupArgs) -> CommandFuture<'_> {
     Box::pin(backup::run(program, args))
 }
 
-pub fn run_restore(program: &dyn Program, args: args::restore::RestoreArgs) -> Task<'_> {
+pub fn run_restore(program: &dyn ProgramHooks, args: args::restore::RestoreArgs) -> CommandFuture<'_> {
     Box::pin(restore::run(program, args))
 }
 
-pub fn run_migrate(program: &dyn Program, args: args::migrate::MigrateArgs) -> Task<'_> {
+pub fn run_migrate(program: &dyn ProgramHooks, args: args::migrate::MigrateArgs) -> CommandFuture<'_> {
     Box::pin(migrate::run(program, args))
 }

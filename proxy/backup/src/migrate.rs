@@ -13,48 +13,48 @@
 //! `cut-over` only ever opens the new side, and `undo` the old one. Each fails unless it has done so, and either may be repeated.
 //!
 //! A move has a [`claim`] on each side. At most one of the two accepts writes; the other is blocked by a [`fence`], which survives
-//! restarts. The progress is saved in the [`notes`]. They may lag behind, because the new side skips what it already has.
+//! restarts. The progress is saved in the [`state_dir`]. They may lag behind, because the new side skips what it already has.
 
 use anyhow::{Context as _, Result};
 
-use crate::Program;
+use crate::ProgramHooks;
 use crate::args::migrate::{MigrateArgs, MigrateCommand};
 
-mod alive;
-mod back;
-mod base;
+mod base_snapshot;
 mod change_log;
 mod changed_keys;
 mod claim;
+mod clusters;
 mod compare;
 mod cut_over;
-mod distance;
 mod events;
 mod fence;
-mod filling;
 mod follow;
-mod gate;
+mod import_stream;
 mod interruption;
+mod lease_renewal;
 mod leases;
-mod notes;
+mod lockout;
 mod reads;
 mod replay;
-mod seen;
+mod replication_lag;
+mod reverse_sync;
+mod revision_bump;
 mod servers;
-mod sides;
+mod state_dir;
 mod take_over;
 mod undo;
 mod users;
 
-use notes::{Notes, Stage};
-use sides::Sides;
-use undo::GivenUp;
+use clusters::Sides;
+use state_dir::{MigrationDir, MigrationStage};
+use undo::AcceptedLosses;
 
-pub async fn run(program: &dyn Program, args: MigrateArgs) -> Result<()> {
+pub async fn run(program: &dyn ProgramHooks, args: MigrateArgs) -> Result<()> {
     use MigrateCommand::{CutOver, Follow, Undo};
     crate::backup::make_private_files();
     let (Follow { notes, .. } | CutOver { notes, .. } | Undo { notes, .. }) = &args.command;
-    let mut notes = Notes::open(&notes.folder)?;
+    let mut notes = MigrationDir::open(&notes.folder)?;
     let sides = Sides::open(&args.sides, notes.begun())?;
     let ended = match args.command {
         Follow { listen_metrics_urls, .. } => follow::run(program, &sides, &mut notes, &listen_metrics_urls).await,
@@ -62,12 +62,12 @@ pub async fn run(program: &dyn Program, args: MigrateArgs) -> Result<()> {
             cut_over::run(program, &sides, &mut notes, at_most, old_side_is_gone).await
         }
         Undo { at_most, lose_writes, new_side_is_gone, .. } => {
-            let given_up = GivenUp { writes: lose_writes, new_side: new_side_is_gone };
+            let given_up = AcceptedLosses { writes: lose_writes, new_side: new_side_is_gone };
             undo::run(program, &sides, &mut notes, at_most, given_up).await
         }
     };
     // Another move may have won the new side, and this one's fence would block it.
-    let Some(state) = notes.begun().filter(|state| state.stage == Stage::Begun) else { return ended };
+    let Some(state) = notes.begun().filter(|state| state.stage == MigrationStage::Begun) else { return ended };
     let withdrawn = claim::withdraw(&sides, state).await;
     match (ended, withdrawn.context("this migration may still hold its claims: run braid migrate undo")) {
         (Err(why), Err(left)) => Err(why.context(format!("{left:#}"))),

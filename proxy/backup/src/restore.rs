@@ -15,7 +15,7 @@ use braid_proto::text::counted;
 use braid_snapshot::saved::Summary;
 use tokio::task::spawn_blocking;
 
-use crate::Program;
+use crate::ProgramHooks;
 use crate::args::restore::RestoreArgs;
 use crate::backup::say;
 
@@ -30,13 +30,13 @@ pub mod scan;
 pub mod source;
 
 use load::RestoreTarget;
-use source::Source;
+use source::BackupSource;
 
 const UNFINISHED: &str = "the restore is unfinished; unless it has to start again, the same command resumes it";
 
-pub async fn run(program: &dyn Program, args: RestoreArgs) -> Result<()> {
-    let source = Arc::new(Source::open(&args).await.with_context(|| failed(&args))?);
-    if let Source::Own(past, _) = &*source
+pub async fn run(program: &dyn ProgramHooks, args: RestoreArgs) -> Result<()> {
+    let source = Arc::new(BackupSource::open(&args).await.with_context(|| failed(&args))?);
+    if let BackupSource::Archive(past, _) = &*source
         && args.revision.is_none()
         && past.links.last().is_some_and(|(name, manifest)| manifest.is_partial && name.revision == past.revision)
     {
@@ -61,7 +61,7 @@ fn failed(args: &RestoreArgs) -> String {
 }
 
 /// Fills an empty cluster, or resumes that.
-async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
+async fn fill(args: &RestoreArgs, source: Arc<BackupSource>) -> Result<()> {
     let shared = Arc::clone(&source);
     let mut identity = spawn_blocking(move || shared.identity()).await?.with_context(|| failed(args))?;
     let keeps_history = !marks_compacted(args);
@@ -83,7 +83,7 @@ async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
     let begun = target.begin(false).await?;
     target.load(&source, &mut scan, begun).await.context(UNFINISHED)?;
     let done = target.finish(scan, end).await.context(UNFINISHED)?;
-    let what = source.called();
+    let what = source.display_name();
     let Summary { changes, leases, users, revision, .. } = summary;
     let kept = if end.compacted == done.revision { ", and earlier history is compacted" } else { "" };
     // The cluster is restored even if this line cannot be printed.

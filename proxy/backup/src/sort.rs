@@ -25,9 +25,9 @@ const CHANGE_BYTES: usize = 192;
 const FAILED: &str = "cannot sort on local disk; set TMPDIR to use another directory";
 
 /// Reading them may block.
-pub type Versions = Box<dyn Iterator<Item = Result<Version>> + Send>;
+pub type VersionIter = Box<dyn Iterator<Item = Result<Version>> + Send>;
 
-type Run = (BufReader<File>, Seal);
+type SortedRun = (BufReader<File>, Seal);
 
 pub fn memory_of(change: &RestoredChange) -> usize {
     CHANGE_BYTES + change.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len())
@@ -39,7 +39,7 @@ pub struct Sorter {
     run: Vec<Version>,
     run_bytes: usize,
     /// Runs on disk, by how often they were merged.
-    tiers: Vec<Vec<Run>>,
+    tiers: Vec<Vec<SortedRun>>,
 }
 
 impl Sorter {
@@ -54,12 +54,12 @@ impl Sorter {
     }
 
     /// Adds `versions`, and returns everything in order.
-    pub fn sort(mut self, versions: impl IntoIterator<Item = Result<Version>>) -> Result<Versions> {
+    pub fn sort(mut self, versions: impl IntoIterator<Item = Result<Version>>) -> Result<VersionIter> {
         versions.into_iter().try_for_each(|version| self.add(version?))?;
         self.finish()
     }
 
-    pub fn finish(mut self) -> Result<Versions> {
+    pub fn finish(mut self) -> Result<VersionIter> {
         if self.tiers.is_empty() {
             return Ok(self.take_run());
         }
@@ -67,7 +67,7 @@ impl Sorter {
         merge(self.tiers.into_iter().flatten().collect())
     }
 
-    fn take_run(&mut self) -> Versions {
+    fn take_run(&mut self) -> VersionIter {
         let mut run = std::mem::take(&mut self.run);
         run.sort_unstable_by(|one, other| self.order.sort_key(one).cmp(&self.order.sort_key(other)));
         self.run_bytes = 0;
@@ -88,7 +88,7 @@ impl Sorter {
     }
 }
 
-fn write(versions: Versions, order: Order) -> Result<Run> {
+fn write(versions: VersionIter, order: Order) -> Result<SortedRun> {
     let mut file = tempfile::tempfile()?;
     let mut writer = Writer::in_order(BufWriter::new(BulkWriter::new(file.try_clone()?)), order)?;
     for version in versions {
@@ -100,7 +100,7 @@ fn write(versions: Versions, order: Order) -> Result<Run> {
     Ok((BufReader::new(file), seal))
 }
 
-fn merge(runs: Vec<Run>) -> Result<Versions> {
+fn merge(runs: Vec<SortedRun>) -> Result<VersionIter> {
     let mut merge = Merge::of(runs).context(FAILED)?;
     Ok(Box::new(std::iter::from_fn(move || merge.next_change().context(FAILED).transpose())))
 }
@@ -125,8 +125,8 @@ mod tests {
     #[test]
     fn versions_are_sorted_in_memory_and_over_several_tiers() {
         for run_bytes in [RUN_BYTES, 100 * CHANGE_BYTES, 5 * CHANGE_BYTES] {
-            let mut dice = Dice::new(run_bytes as u64);
-            let by_revision: Vec<Version> = (1..400).map(|at| (at, put(&dice.roll(50).to_string(), 3))).collect();
+            let mut rng = Dice::new(run_bytes as u64);
+            let by_revision: Vec<Version> = (1..400).map(|at| (at, put(&rng.roll(50).to_string(), 3))).collect();
             let mut by_key: Vec<Version> = by_revision.iter().rev().cloned().collect();
             by_key.sort_by_key(|(_, change)| key_of(change).clone());
             for (order, input, expected) in

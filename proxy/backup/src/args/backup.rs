@@ -12,7 +12,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 /// Time limit for connecting to an endpoint.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a silent connection is probed, and how long to wait for the response.
+/// How often an unresponsive connection is probed, and how long to wait for the response.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Receive windows of HTTP/2. With the default of 64 KiB, each page would take dozens of round trips.
 const STREAM_WINDOW: u32 = 4 << 20;
@@ -113,8 +113,8 @@ pub enum BackupCommand {
         #[command(flatten)]
         dest: DestArgs,
         /// Verification level
-        #[arg(long, value_enum, default_value_t = Level::Checksums)]
-        level: Level,
+        #[arg(long, value_enum, default_value_t = VerifyLevel::Checksums)]
+        level: VerifyLevel,
         /// Skip everything before this position, as shown in the progress of an interrupted run
         #[arg(long, value_name = "CLUSTER/BACKUP[/FILE]", value_parser = position)]
         resume_from: Option<VerifyPosition>,
@@ -160,7 +160,7 @@ pub struct PaceArgs {
 
 /// How thoroughly to check a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Level {
+pub enum VerifyLevel {
     /// Check that all files exist and have the expected sizes
     Files,
     /// Also read all files and verify their checksums
@@ -180,7 +180,7 @@ pub struct VerifyPosition {
 
 fn position(text: &str) -> Result<VerifyPosition, String> {
     let mut words = text.splitn(3, '/');
-    let backup = words.next().zip(words.next()).and_then(|(cluster, folder)| Name::parse(cluster, folder));
+    let backup = words.next().zip(words.next()).and_then(|(cluster, dir)| Name::parse(cluster, dir));
     let backup = backup.ok_or("expected a position such as 619ae9db3c334798/20261230T090529Z-4-full")?;
     Ok(VerifyPosition { backup, file: words.next().map(str::to_owned) })
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::changes::Changes;
-use super::full::Work;
-use super::history::History;
+use super::full::FullBackupContext;
+use super::history_hold::HistoryHoldGuard;
+use super::incremental::ChangeCollector;
 use super::say;
 
 /// Minimum time before the hold moves on. Proxies register no hold for calls that end within seconds.
@@ -15,14 +15,14 @@ const ADVANCE_INTERVAL: Duration = Duration::from_secs(30);
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(90 * 60);
 
 pub struct CatchUpHold {
-    history: Option<History>,
+    history: Option<HistoryHoldGuard>,
     /// The revision of the last hold, and when it was taken.
     revision: i64,
     taken: Instant,
 }
 
 impl CatchUpHold {
-    pub fn new(history: History) -> Self {
+    pub fn new(history: HistoryHoldGuard) -> Self {
         Self { revision: history.said.revision, taken: Instant::now(), history: Some(history) }
     }
 
@@ -36,12 +36,12 @@ impl CatchUpHold {
         }
     }
 
-    /// Holds the history after `changes`, unless they have caught up. Call it after [`Changes::take_until`].
-    pub async fn advance(&mut self, work: &Work, changes: &Changes) {
+    /// Holds the history after `changes`, unless they have caught up. Call it after [`ChangeCollector::take_until`].
+    pub async fn advance(&mut self, work: &FullBackupContext, changes: &ChangeCollector) {
         if !changes.is_at_limit() {
             self.history = None;
         } else if changes.revision() > self.revision && (!self.is_held() || self.taken.elapsed() > ADVANCE_INTERVAL) {
-            match History::keep(&work.client, changes.revision()).await {
+            match HistoryHoldGuard::keep(&work.client, changes.revision()).await {
                 Ok(history) => *self = Self::new(history),
                 // The changes can be saved without the cluster.
                 Err(error) => say(format_args!("cannot hold the history to catch up with: {error:#}")),

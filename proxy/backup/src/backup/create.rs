@@ -22,14 +22,14 @@ use braid_proto::text::counted;
 use braid_world::rate_limiter::ByteRateLimiter;
 use bytes::Bytes;
 
-use super::alive::is_written;
-use super::changes::{self, Gap, Since};
-use super::full::{self, Work};
-use super::history::{self, History};
-use super::others::Stored;
-use super::place::{Files, Place};
-use super::planted::sabotage;
-use super::{report, say, size, whole};
+use super::destination::{Destination, FileSizes};
+use super::full::{self, FullBackupContext};
+use super::heartbeat::is_written;
+use super::history_hold::{self, HistoryHoldGuard};
+use super::incremental::{self, HistoryGap, IncrementOutcome};
+use super::injected_bugs::sabotage;
+use super::metadata::StoredMetadata;
+use super::{complete_chain, report, say, size};
 use crate::args::backup::ConnectionArgs;
 
 pub async fn run(
@@ -49,7 +49,7 @@ pub async fn run(
     }
     let (work, begun) = (begin(client, dest, rate)?, super::now());
     let made = make(&work, full, with_hash).await;
-    work.place.clean_up().await;
+    work.destination.clean_up().await;
     let CreateOutcome { last, is_new } = made?;
     if !is_new {
         say(format_args!("nothing has changed since {}, at revision {}", shown(last.time), last.revision));
@@ -65,8 +65,12 @@ pub async fn run(
 }
 
 /// Prepares what commands that read a cluster need.
-pub fn begin(client: Arc<CommandClient>, dest: &str, rate: Option<u64>) -> Result<Arc<Work>> {
-    Ok(Arc::new(Work { client, place: Place::open(dest, true)?, pace: ByteRateLimiter::new(rate.unwrap_or(0)) }))
+pub fn begin(client: Arc<CommandClient>, dest: &str, rate: Option<u64>) -> Result<Arc<FullBackupContext>> {
+    Ok(Arc::new(FullBackupContext {
+        client,
+        destination: Destination::open(dest, true)?,
+        pace: ByteRateLimiter::new(rate.unwrap_or(0)),
+    }))
 }
 
 pub struct CreateOutcome {
@@ -77,27 +81,32 @@ pub struct CreateOutcome {
 }
 
 /// Makes the missing backups, and prints a line about each.
-pub async fn make(work: &Arc<Work>, full: bool, with_hash: bool) -> Result<CreateOutcome> {
+pub async fn make(work: &Arc<FullBackupContext>, full: bool, with_hash: bool) -> Result<CreateOutcome> {
     let mut held = Vec::new();
     let outcome = make_missing(work, full, with_hash, &mut held).await?;
     // Only now, because the changes after a resumed backup need its history too.
     for revision in held {
-        history::release(&work.client, revision).await;
+        history_hold::release(&work.client, revision).await;
     }
     Ok(outcome)
 }
 
 /// Adds the revisions of new full backups to `held`.
-async fn make_missing(work: &Arc<Work>, mut full: bool, with_hash: bool, held: &mut Vec<i64>) -> Result<CreateOutcome> {
+async fn make_missing(
+    work: &Arc<FullBackupContext>,
+    mut full: bool,
+    with_hash: bool,
+    held: &mut Vec<i64>,
+) -> Result<CreateOutcome> {
     let now = keep_history(work, full).await?.said.clone();
     let cluster = now.cluster_id;
     let (mut is_new, mut told) = (false, BTreeSet::new());
     // The full backup that this run has made from its start.
     let mut fresh = None;
     loop {
-        let choice = whole::chain(&work.place, cluster, Chain::to_newest).await?;
+        let choice = complete_chain::chain(&work.destination, cluster, Chain::to_newest).await?;
         for (name, why) in choice.broken.into_iter().filter(|(name, _)| told.insert(*name)) {
-            say(format_args!("{} cannot be restored: {why}; continuing without it", work.place.shown(name)));
+            say(format_args!("{} cannot be restored: {why}; continuing without it", work.destination.shown(name)));
         }
         let links = choice.chain.map_or_else(Vec::new, |chain| chain.links);
         let (newest, mut gap) = (links.last(), None);
@@ -111,13 +120,15 @@ async fn make_missing(work: &Arc<Work>, mut full: bool, with_hash: bool, held: &
             }
             // A backup that this run has just made needs no comparison.
             let known = links.iter().rfind(|(name, _)| !name.is_without_keys()).filter(|_| !is_new);
-            let made = match changes::since(work, last, known).await? {
-                Since::Made(name, manifest) => Ok(Some((name, manifest))),
-                Since::NoKeys(reading) => match Stored::of(&work.place, last, manifest, choice.newest).await? {
-                    Some(mut stored) => Ok(stored.update(work, &reading).await?),
-                    None => continue,
-                },
-                Since::Gap(found) => Err(found),
+            let made = match incremental::back_up_since(work, last, known).await? {
+                IncrementOutcome::Made(name, manifest) => Ok(Some((name, manifest))),
+                IncrementOutcome::NoKeys(reading) => {
+                    match StoredMetadata::of(&work.destination, last, manifest, choice.newest).await? {
+                        Some(mut stored) => Ok(stored.update(work, &reading).await?),
+                        None => continue,
+                    }
+                }
+                IncrementOutcome::Gap(found) => Err(found),
             };
             match made {
                 Ok(Some((last, manifest))) => {
@@ -137,18 +148,18 @@ async fn make_missing(work: &Arc<Work>, mut full: bool, with_hash: bool, held: &
         sabotage!(FullContinues, let starts_anew = false);
         let unfinished = match unfinished(work, cluster, last).await? {
             _ if starts_anew => None,
-            Some((name, files)) if is_written(&work.place, name, &files).await? => {
+            Some((name, files)) if is_written(&work.destination, name, &files).await? => {
                 if told.insert(name) {
-                    say(format_args!("another run is writing {}: waiting for it", work.place.shown(name)));
+                    say(format_args!("another run is writing {}: waiting for it", work.destination.shown(name)));
                 }
                 continue;
             }
             // Its parts may be from the other history.
-            _ if gap == Some(Gap::OtherHistory) => None,
+            _ if gap == Some(HistoryGap::OtherHistory) => None,
             unfinished => unfinished.filter(|(name, _)| name.revision <= now.revision),
         };
         if let Some((gap, last)) = gap.zip(last) {
-            say(why_everything(gap, last.revision));
+            say(full_backup_reason(gap, last.revision));
         }
         let interrupted = unfinished.as_ref().map(|(name, _)| *name);
         let (name, manifest) = full::make(work, cluster, choice.newest, unfinished, with_hash).await?;
@@ -160,17 +171,17 @@ async fn make_missing(work: &Arc<Work>, mut full: bool, with_hash: bool, held: &
 }
 
 /// Explains why a full backup follows the one that ends at `revision`.
-fn why_everything(gap: Gap, revision: i64) -> String {
+fn full_backup_reason(gap: HistoryGap, revision: i64) -> String {
     match gap {
-        Gap::Compacted => format!(
+        HistoryGap::Compacted => format!(
             "some changes after revision {revision} have been compacted, so everything is backed up; to avoid this, make \
              backups more often or set a longer --auto-compaction-retention"
         ),
-        Gap::TooLarge => format!(
+        HistoryGap::TooLarge => format!(
             "a revision since {revision} has too many changes for the server's memory, so everything is backed up; to \
              avoid this, delete fewer keys at once or raise --request-memory-bytes"
         ),
-        Gap::OtherHistory => format!(
+        HistoryGap::OtherHistory => format!(
             "the cluster differs from the last backup at revision {revision}, so everything is backed up: it was \
              restored, or data was moved into it, after that backup"
         ),
@@ -180,14 +191,15 @@ fn why_everything(gap: Gap, revision: i64) -> String {
 /// Asks which cluster this is and for its newest revision, and has it keep its history from there on.
 ///
 /// If there are only backups of other clusters, a cluster without keys is most likely the new one that they are to be restored into. So it
-/// is refused, unless `full` is given explicitly.
-async fn keep_history(work: &Work, full: bool) -> Result<History> {
-    let history = History::keep(&work.client, 0).await?;
+/// is rejected, unless `full` is given explicitly.
+async fn keep_history(work: &FullBackupContext, full: bool) -> Result<HistoryHoldGuard> {
+    let history = HistoryHoldGuard::keep(&work.client, 0).await?;
     if full {
         return Ok(history);
     }
     let cluster = history.said.cluster_id;
-    let clusters: BTreeSet<u64> = work.place.find().await?.finished().into_iter().map(|name| name.cluster).collect();
+    let clusters: BTreeSet<u64> =
+        work.destination.find().await?.finished().into_iter().map(|name| name.cluster).collect();
     if clusters.is_empty() || clusters.contains(&cluster) || has_keys(&work.client).await? {
         return Ok(history);
     }
@@ -198,9 +210,9 @@ async fn keep_history(work: &Work, full: bool) -> Result<History> {
 }
 
 /// Checks that the cluster has had the revision of `last`, which another run may have made a moment ago. A cluster that continues from an
-/// older copy of its folders gives out revisions a second time, for other changes. They cannot follow those in the backups.
-async fn must_have_reached(work: &Work, last: Name) -> Result<()> {
-    let newest = History::keep(&work.client, 0).await?.said.revision;
+/// older copy of its directories gives out revisions a second time, for other changes. They cannot follow those in the backups.
+async fn must_have_reached(work: &FullBackupContext, last: Name) -> Result<()> {
+    let newest = HistoryHoldGuard::keep(&work.client, 0).await?.said.revision;
     ensure!(
         newest >= last.revision,
         "the cluster is at revision {newest}, but the newest backup here has revision {}: the cluster was restored \
@@ -224,8 +236,8 @@ async fn has_keys(client: &CommandClient) -> Result<bool> {
 }
 
 /// The newest unfinished full backup that is not older than `last`.
-async fn unfinished(work: &Work, cluster: u64, last: Option<Name>) -> Result<Option<(Name, Files)>> {
-    let found = work.place.find().await?;
+async fn unfinished(work: &FullBackupContext, cluster: u64, last: Option<Name>) -> Result<Option<(Name, FileSizes)>> {
+    let found = work.destination.find().await?;
     // One with a higher revision but an earlier time is of a history that the cluster has lost.
     let (revision, time) = last.map_or((0, 0), |last| (last.revision, last.time));
     let of_it =
@@ -234,7 +246,7 @@ async fn unfinished(work: &Work, cluster: u64, last: Option<Name>) -> Result<Opt
     Ok(unfinished.map(|name| (name, found.files(name).clone())))
 }
 
-pub fn line(work: &Work, name: Name, manifest: &Manifest) -> String {
+pub fn line(work: &FullBackupContext, name: Name, manifest: &Manifest) -> String {
     let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
     let what = match name.is_full() {
         true => "everything",
@@ -243,7 +255,7 @@ pub fn line(work: &Work, name: Name, manifest: &Manifest) -> String {
     };
     format!(
         "{}: {what}, up to revision {}: {} in {}",
-        work.place.shown(name),
+        work.destination.shown(name),
         name.revision,
         counted(manifest.changes, "change", "changes"),
         size(bytes)

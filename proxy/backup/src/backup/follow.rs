@@ -22,17 +22,17 @@ use braid_proto::url::Url;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::catch_up::CatchUpHold;
-use super::changes::{Changes, Gap, SpoolError};
+use super::complete_chain::ManifestCache;
 use super::create::{self, line};
-use super::full::Work;
-use super::history::{History, OtherCluster};
-use super::others::Stored;
-use super::planted::sabotage;
-use super::whole::ManifestCache;
+use super::full::FullBackupContext;
+use super::history_hold::{HistoryHoldGuard, OtherCluster};
+use super::incremental::{ChangeCollector, HistoryGap, SpoolError};
+use super::injected_bugs::sabotage;
+use super::metadata::StoredMetadata;
 use super::{report, say};
-use crate::Program;
+use crate::ProgramHooks;
 use crate::args::backup::ConnectionArgs;
-use crate::behind::Behind;
+use crate::lag_metrics::LagMetrics;
 
 /// A backup that is larger than this does not grow any further, because all of it is written again each time.
 const FILE_BYTES: u64 = 8 << 20;
@@ -46,24 +46,24 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const REWRITE_PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 /// Time limit for reporting progress to the cluster. The next report comes soon.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between two checks of the earlier backups. Each lists the folder or bucket.
+/// Time between two checks of the earlier backups. Each lists the directory or bucket.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 /// What a failed check means.
 const UNLINKED: &str = "the latest changes cannot be restored, because a backup before them is missing or incomplete";
-/// What [`Gap::Compacted`] means.
+/// What [`HistoryGap::Compacted`] means.
 pub const OVERTAKEN: &str = "the watch revision has been compacted";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
+enum FollowOutcome {
     Stopped,
-    Gap(Gap),
+    Gap(HistoryGap),
     /// See [`UNLINKED`].
     Unlinked,
 }
 
 /// Runs until it is stopped.
 pub async fn run(
-    program: &dyn Program,
+    program: &dyn ProgramHooks,
     args: &ConnectionArgs,
     dest: &str,
     every: Duration,
@@ -71,29 +71,35 @@ pub async fn run(
     pages: &[Url],
 ) -> Result<()> {
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
-    let behind = Behind::begin();
-    behind.show(program, "backup", pages, &stop).await?;
+    let behind = LagMetrics::begin();
+    behind.serve_metrics(program, "backup", pages, &stop).await?;
     let client = Arc::new(args.client()?);
     // First of all, so that the cluster also misses a backup that fails from the start.
-    tell(report::announce(&client, dest, Duration::ZERO)).await;
+    await_report(report::announce(&client, dest, Duration::ZERO)).await;
     let work = create::begin(client, dest, rate)?;
     let ended = run_on(&work, dest, every, &behind, &stop).await;
-    work.place.clean_up().await;
+    work.destination.clean_up().await;
     if ended.is_ok() {
-        tell(report::end(&work.client, dest)).await;
+        await_report(report::end(&work.client, dest)).await;
     }
     ended
 }
 
 /// Waits for a report to the cluster, but not for long.
-async fn tell(report: impl Future<Output = Result<()>>) {
+async fn await_report(report: impl Future<Output = Result<()>>) {
     if !matches!(timeout(REPORT_TIMEOUT, report).await, Ok(Ok(()))) {
         tracing::debug!("cannot report the progress of the backup to the cluster");
     }
 }
 
 /// The same, with everything prepared.
-pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behind, stop: &StopSignal) -> Result<()> {
+pub async fn run_on(
+    work: &Arc<FullBackupContext>,
+    dest: &str,
+    every: Duration,
+    behind: &LagMetrics,
+    stop: &StopSignal,
+) -> Result<()> {
     let mut restart_reason = None;
     loop {
         let base = tokio::select! {
@@ -109,11 +115,11 @@ pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behi
         };
         behind.is_at(last.revision, last.time);
         let reason = match follow(work, dest, last, history, every, behind, stop).await? {
-            End::Stopped => return Ok(()),
-            End::Gap(Gap::Compacted) => OVERTAKEN,
-            End::Gap(Gap::TooLarge) => "a revision has too many changes for the server's memory",
-            End::Gap(Gap::OtherHistory) => "the cluster differs from the last backup",
-            End::Unlinked => UNLINKED,
+            FollowOutcome::Stopped => return Ok(()),
+            FollowOutcome::Gap(HistoryGap::Compacted) => OVERTAKEN,
+            FollowOutcome::Gap(HistoryGap::TooLarge) => "a revision has too many changes for the server's memory",
+            FollowOutcome::Gap(HistoryGap::OtherHistory) => "the cluster differs from the last backup",
+            FollowOutcome::Unlinked => UNLINKED,
         };
         say(format_args!("{reason}: starting again"));
         restart_reason = Some(reason);
@@ -121,10 +127,10 @@ pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behi
 }
 
 /// Does what `braid backup create` does. Returns the newest backup, and a hold on the history after it.
-async fn make_base(work: &Arc<Work>) -> Result<(Name, History)> {
-    let _held_meanwhile = History::keep(&work.client, 0).await?;
+async fn make_base(work: &Arc<FullBackupContext>) -> Result<(Name, HistoryHoldGuard)> {
+    let _held_meanwhile = HistoryHoldGuard::keep(&work.client, 0).await?;
     let last = create::make(work, false, true).await?.last;
-    Ok((last, History::keep(&work.client, last.revision).await?))
+    Ok((last, HistoryHoldGuard::keep(&work.client, last.revision).await?))
 }
 
 /// What is backed up of the changes that are being followed.
@@ -132,25 +138,25 @@ struct BackupProgress {
     /// Backups that will be replaced by one. Each continues the one before.
     parts: Vec<(Name, Manifest)>,
     /// The newest backup, with its users.
-    stored: Stored,
+    stored: StoredMetadata,
     /// The chain that leads there.
     checked: ManifestCache,
 }
 
 /// Backs up the changes after `last`, until stopped or until there is a gap.
 async fn follow(
-    work: &Work,
+    work: &FullBackupContext,
     dest: &str,
     last: Name,
-    history: History,
+    history: HistoryHoldGuard,
     every: Duration,
-    behind: &Behind,
+    behind: &LagMetrics,
     stop: &StopSignal,
-) -> Result<End> {
+) -> Result<FollowOutcome> {
     let bar = progress::items("following revisions", Some(history.said.newest.abs_diff(last.revision)));
     let (mut changes, mut hold) =
-        (Changes::after(last.cluster, last.revision, bar.clone())?, CatchUpHold::new(history));
-    let stored = Stored { newest: last, users: None };
+        (ChangeCollector::after(last.cluster, last.revision, bar.clone())?, CatchUpHold::new(history));
+    let stored = StoredMetadata { newest: last, users: None };
     let mut written = BackupProgress { parts: Vec::new(), stored, checked: ManifestCache::default() };
     let (mut begun, mut next_check) = (Instant::now(), Instant::now());
     let mut rewrite_pauses = REWRITE_PAUSES.into_iter();
@@ -161,7 +167,7 @@ async fn follow(
         if Instant::now() >= next_check {
             match check(work, &mut written).await {
                 Ok(true) => next_check = Instant::now() + CHECK_EVERY,
-                Ok(false) => return Ok(End::Unlinked),
+                Ok(false) => return Ok(FollowOutcome::Unlinked),
                 Err(error) => say(format_args!("{error:#}; trying again")),
             }
         }
@@ -183,7 +189,7 @@ async fn follow(
                 hold.advance(work, &changes).await;
                 put(work, &mut changes, &mut written).await
             }
-            Ok(Some(gap)) => return Ok(End::Gap(gap)),
+            Ok(Some(gap)) => return Ok(FollowOutcome::Gap(gap)),
             Err(error) => Err(error),
         };
         match put {
@@ -200,7 +206,7 @@ async fn follow(
             bar.unset_length();
             bar.set_message(format!("(saved revision {} of {})", last.revision, shown(last.time)));
             behind.is_at(last.revision, last.time);
-            tell(report::is_at(&work.client, dest, last.time, Duration::ZERO)).await;
+            await_report(report::is_at(&work.client, dest, last.time, Duration::ZERO)).await;
         }
         let count = written.parts.len();
         let joined = match count > PARTS_MAX || ends && count > 1 {
@@ -232,7 +238,7 @@ async fn follow(
             ensure!(check(work, &mut written).await?, "{UNLINKED}: run braid backup create");
             // A missing backup without keys breaks no chain. If it had the latest users, one more round writes them again.
             if written.stored.users == users {
-                return Ok(End::Stopped);
+                return Ok(FollowOutcome::Stopped);
             }
             let Some(pause) = rewrite_pauses.next() else {
                 bail!(
@@ -246,16 +252,16 @@ async fn follow(
 }
 
 /// Whether what was written can be restored. Also looks up which users that would bring back, because other runs write here too.
-async fn check(work: &Work, written: &mut BackupProgress) -> Result<bool> {
+async fn check(work: &FullBackupContext, written: &mut BackupProgress) -> Result<bool> {
     let own = written.stored.newest;
-    let choice = written.checked.chain(&work.place, own.cluster, Chain::to_newest).await?;
+    let choice = written.checked.chain(&work.destination, own.cluster, Chain::to_newest).await?;
     let last = choice.chain.and_then(|mut chain| chain.links.pop()).filter(|(last, _)| last.revision >= own.revision);
     let Some((last, manifest)) = last else {
         sabotage!(BaseOverlooked, return Ok(true));
         return Ok(false);
     };
     if last.revision == own.revision
-        && let Some(stored) = Stored::of(&work.place, last, &manifest, choice.newest).await?
+        && let Some(stored) = StoredMetadata::of(&work.destination, last, &manifest, choice.newest).await?
     {
         written.stored = stored;
     }
@@ -268,11 +274,11 @@ fn is_final(error: &anyhow::Error) -> bool {
 }
 
 /// Backs up what `written` lacks of `changes`.
-async fn put(work: &Work, changes: &mut Changes, written: &mut BackupProgress) -> Result<()> {
+async fn put(work: &FullBackupContext, changes: &mut ChangeCollector, written: &mut BackupProgress) -> Result<()> {
     if changes.revision() > written.stored.newest.revision {
         let part = changes.put_recent(work).await?;
-        let users = changes.reading().map(|reading| timeline::users(&reading.others));
-        written.stored = Stored { newest: part.0, users };
+        let users = changes.reading().map(|reading| timeline::users(&reading.metadata));
+        written.stored = StoredMetadata { newest: part.0, users };
         written.parts.push(part);
     } else if let Some(reading) = changes.reading()
         && let Some((name, manifest)) = written.stored.update(work, reading).await?
@@ -283,13 +289,17 @@ async fn put(work: &Work, changes: &mut Changes, written: &mut BackupProgress) -
 }
 
 /// Replaces the parts by one backup of all changes.
-async fn join(work: &Work, changes: &mut Changes, written: &mut BackupProgress) -> Result<()> {
+async fn join(work: &FullBackupContext, changes: &mut ChangeCollector, written: &mut BackupProgress) -> Result<()> {
     let whole = changes.put(work).await?;
     // The other run's backup lacks the moments of the parts.
-    ensure!(work.place.has(whole.0, &whole.1).await?, "another run has also written {}", work.place.shown(whole.0));
+    ensure!(
+        work.destination.has(whole.0, &whole.1).await?,
+        "another run has also written {}",
+        work.destination.shown(whole.0)
+    );
     written.stored.newest.time = written.stored.newest.time.max(whole.0.time);
     for (name, manifest) in std::mem::replace(&mut written.parts, vec![whole]) {
-        if let Err(error) = work.place.take_back(name, &manifest).await {
+        if let Err(error) = work.destination.take_back(name, &manifest).await {
             say(format_args!("{error:#}; this backup is no longer needed"));
         }
     }

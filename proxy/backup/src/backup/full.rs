@@ -25,11 +25,11 @@ use braid_world::world;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
 
-use super::alive::Sign;
-use super::history::{self, History, OtherCluster, must_be};
-use super::others::{self, Reading};
-use super::part::{FinishedPart, Overtaken, PartCopier};
-use super::place::{Files, Place};
+use super::destination::{Destination, FileSizes};
+use super::heartbeat::BackupHeartbeat;
+use super::history_hold::{self, HistoryHoldGuard, OtherCluster, must_be};
+use super::metadata::{self, MetadataReading};
+use super::part::{FinishedPart, HistoryDropped, PartCopier};
 use crate::calls;
 
 /// Parts that are copied in parallel.
@@ -60,14 +60,14 @@ struct ResumeState {
 }
 
 /// What every part needs.
-pub struct Work {
+pub struct FullBackupContext {
     pub client: Arc<CommandClient>,
-    pub place: Place,
+    pub destination: Destination,
     pub pace: ByteRateLimiter,
 }
 
 /// A new id for a backup run.
-pub fn word() -> String {
+pub fn new_run_id() -> String {
     format!("{:08x}", world::random_u64() as u32)
 }
 
@@ -81,11 +81,11 @@ pub fn has_keys(part: &Part) -> bool {
 struct HashMismatch;
 
 /// The work to do.
-struct Plan {
-    history: History,
+struct FullBackupPlan {
+    history: HistoryHoldGuard,
     name: Name,
     cuts: Vec<String>,
-    others: (Part, Moment),
+    metadata: (Part, Moment),
     compacted: i64,
     /// Parts that exist already.
     done: Vec<FinishedPart>,
@@ -94,84 +94,96 @@ struct Plan {
 /// Makes a full backup of `cluster`, or completes `unfinished`, which no other run is writing. `newest` is the newest finished one. The
 /// caller releases the hold at its revision.
 pub async fn make(
-    work: &Arc<Work>,
+    work: &Arc<FullBackupContext>,
     cluster: u64,
     newest: Option<Name>,
-    unfinished: Option<(Name, Files)>,
+    unfinished: Option<(Name, FileSizes)>,
     with_hash: bool,
 ) -> Result<(Name, Manifest)> {
-    let run = word();
+    let run = new_run_id();
     if let Some((name, files)) = unfinished {
         if let Some(plan) = resume(work, name, &files).await? {
-            let sign = Sign::give(&work.place, name, &run).await?;
+            let sign = BackupHeartbeat::start(&work.destination, name, &run).await?;
             match complete(work, sign, plan, &run, with_hash).await {
-                Err(error) if error.is::<Overtaken>() || error.is::<HashMismatch>() => {}
+                Err(error) if error.is::<HistoryDropped>() || error.is::<HashMismatch>() => {}
                 made => return made,
             }
         }
-        history::release(&work.client, name.revision).await;
+        history_hold::release(&work.client, name.revision).await;
         super::say(format_args!(
             "{} was interrupted and cannot be resumed: starting again; braid backup prune deletes it after a day",
-            work.place.shown(name)
+            work.destination.shown(name)
         ));
     }
     let (sign, plan) = begin(work, cluster, newest, &run).await?;
     complete(work, sign, plan, &run, with_hash).await
 }
 
-async fn complete(work: &Work, sign: Sign, plan: Plan, run: &str, with_hash: bool) -> Result<(Name, Manifest)> {
+async fn complete(
+    work: &FullBackupContext,
+    sign: BackupHeartbeat,
+    plan: FullBackupPlan,
+    run: &str,
+    with_hash: bool,
+) -> Result<(Name, Manifest)> {
     let name = plan.name;
     let manifest = write(work, plan, run, with_hash).await?;
     sign.end().await;
     // Deletes this run's records only, never files of other runs.
     let is_note = |file: &String| file.contains(run) && manifest.files.iter().all(|part| part.name != *file);
-    let notes: Vec<String> = work.place.files(name).await?.into_keys().filter(is_note).collect();
-    let deletes = stream::iter(&notes).map(|note| work.place.delete(name, [note]));
+    let notes: Vec<String> = work.destination.files(name).await?.into_keys().filter(is_note).collect();
+    let deletes = stream::iter(&notes).map(|note| work.destination.delete(name, [note]));
     deletes.buffer_unordered(RECORDS_AT_ONCE).try_collect::<()>().await?;
     Ok((name, manifest))
 }
 
-async fn begin(work: &Work, cluster: u64, newest: Option<Name>, run: &str) -> Result<(Sign, Plan)> {
-    let history = History::keep_resumable(&work.client, 0).await?;
+async fn begin(
+    work: &FullBackupContext,
+    cluster: u64,
+    newest: Option<Name>,
+    run: &str,
+) -> Result<(BackupHeartbeat, FullBackupPlan)> {
+    let history = HistoryHoldGuard::keep_resumable(&work.client, 0).await?;
     let said = &history.said;
     if said.cluster_id != cluster {
         return Err(OtherCluster { cluster, other: said.cluster_id }.into());
     }
-    let Reading { moment, others } = others::read(work, cluster, said.revision).await?;
+    let MetadataReading { moment, metadata: others } = metadata::read(work, cluster, said.revision).await?;
     let moment = newest.map_or(moment, |newest| moment.after(newest));
     let name = Name { cluster, revision: moment.revision, after: 0, time: moment.time };
     let cuts: Vec<String> = said.cuts.iter().map(|cut| hex(cut)).collect();
-    let sign = Sign::give(&work.place, name, run).await?;
-    let others = (others::put(work, name, run, others).await?, moment);
+    let sign = BackupHeartbeat::start(&work.destination, name, run).await?;
+    let others = (metadata::put(work, name, run, others).await?, moment);
     let compacted = said.compacted;
     let begun = serde_json::to_vec(&ResumeState { cuts: cuts.clone(), metadata: Some(others.clone()), compacted })?;
-    work.place.put(name, &format!("{BEGUN}-{run}"), begun).await?;
-    Ok((sign, Plan { history, name, cuts, others, compacted, done: Vec::new() }))
+    work.destination.put(name, &format!("{BEGUN}-{run}"), begun).await?;
+    Ok((sign, FullBackupPlan { history, name, cuts, metadata: others, compacted, done: Vec::new() }))
 }
 
 /// The rest of an interrupted backup. Only reading it shows whether the stores still have its revision.
-async fn resume(work: &Work, name: Name, files: &Files) -> Result<Option<Plan>> {
-    let history = History::keep_resumable(&work.client, name.revision).await?;
+async fn resume(work: &FullBackupContext, name: Name, files: &FileSizes) -> Result<Option<FullBackupPlan>> {
+    let history = HistoryHoldGuard::keep_resumable(&work.client, name.revision).await?;
     if history.said.compacted > name.revision && super::now() - name.time > RESUME_SECONDS_MAX {
         return Ok(None);
     }
     let Some(file) = files.keys().find(|file| file.starts_with(BEGUN)) else { return Ok(None) };
-    let Some(begun) = work.place.get_if_there(name, file).await? else { return Ok(None) };
+    let Some(begun) = work.destination.get_if_exists(name, file).await? else { return Ok(None) };
     let ResumeState { cuts, metadata, compacted } = serde_json::from_slice(&begun).context(BEGUN)?;
     let is_there = |part: &Part| files.get(&part.name) == Some(&part.bytes);
     let Some(others) = metadata.filter(|(part, _)| is_there(part)) else { return Ok(None) };
-    let records = files.keys().filter(|file| file.ends_with(DONE)).map(|file| work.place.get_if_there(name, file));
+    let records =
+        files.keys().filter(|file| file.ends_with(DONE)).map(|file| work.destination.get_if_exists(name, file));
     let records: Vec<_> = stream::iter(records).buffered(RECORDS_AT_ONCE).try_collect().await?;
     // The part of a record that a crash has cut off, or that has another format, is copied again.
     let done = records.iter().flatten().filter_map(|record| serde_json::from_slice::<FinishedPart>(record).ok());
     let done: Vec<FinishedPart> = done.filter(|done| is_there(&done.part)).collect();
-    super::say(format_args!("continuing {}, which has {} parts already", work.place.shown(name), done.len()));
-    Ok(Some(Plan { history, name, cuts, others, compacted, done }))
+    super::say(format_args!("continuing {}, which has {} parts already", work.destination.shown(name), done.len()));
+    Ok(Some(FullBackupPlan { history, name, cuts, metadata: others, compacted, done }))
 }
 
 /// Writes the missing parts, and then the manifest.
-async fn write(work: &Work, plan: Plan, run: &str, with_hash: bool) -> Result<Manifest> {
-    let Plan { history: _held, name, cuts, others: (others, moment), compacted, done } = plan;
+async fn write(work: &FullBackupContext, plan: FullBackupPlan, run: &str, with_hash: bool) -> Result<Manifest> {
+    let FullBackupPlan { history: _held, name, cuts, metadata: (others, moment), compacted, done } = plan;
     // Several runs may have written the same part, or divided the keys differently.
     let mut done: HashMap<_, _> =
         done.into_iter().map(|done| ((done.part.from.clone(), done.part.to.clone()), done)).collect();
@@ -212,11 +224,16 @@ async fn write(work: &Work, plan: Plan, run: &str, with_hash: bool) -> Result<Ma
         ..Manifest::default()
     };
     let manifest = manifest.made_at(name.time);
-    work.place.finish(name, &manifest).await?;
+    work.destination.finish(name, &manifest).await?;
     Ok(manifest)
 }
 
-async fn copy_parts(work: &Work, backup: Name, compacted: i64, parts: Vec<Part>) -> Result<Vec<FinishedPart>> {
+async fn copy_parts(
+    work: &FullBackupContext,
+    backup: Name,
+    compacted: i64,
+    parts: Vec<Part>,
+) -> Result<Vec<FinishedPart>> {
     let (bar, read) = (progress::items("backing up regions", Some(parts.len() as u64)), Cell::new(0));
     let on_page = |bytes: usize| {
         read.set(read.get() + bytes as u64);
@@ -226,7 +243,7 @@ async fn copy_parts(work: &Work, backup: Name, compacted: i64, parts: Vec<Part>)
     let copier = PartCopier { work, backup, compacted, on_page: &on_page };
     let copy = async |(part, turn): (Part, usize)| {
         let done = copier.copy(part, turn).await?;
-        work.place.put(backup, &format!("{}{DONE}", done.part.name), serde_json::to_vec(&done)?).await?;
+        work.destination.put(backup, &format!("{}{DONE}", done.part.name), serde_json::to_vec(&done)?).await?;
         bar.inc(1);
         anyhow::Ok(done)
     };

@@ -7,20 +7,20 @@ use braid_archive::chain::{Chain, linked};
 use braid_archive::name::{Name, shown};
 use braid_proto::text::counted;
 
-use super::place::{Listing, Place, State};
-use super::{now, print, size, whole};
+use super::destination::{BackupCompleteness, BackupListing, Destination};
+use super::{complete_chain, now, print, size};
 
 /// A run in progress writes something at least this often, in seconds, with some tolerance for clocks that differ.
 const SILENT: i64 = 300;
 
 pub async fn run(dest: &str, simple: bool) -> Result<()> {
-    let place = Place::open(dest, false)?;
-    let found = place.find().await?;
-    let mut states = whole::states(&place, &found, found.names()).await?;
+    let destination = Destination::open(dest, false)?;
+    let found = destination.find().await?;
+    let mut states = complete_chain::states(&destination, &found, found.names()).await?;
     mark_unlinked(&mut states);
     // Sorted by age, without backups that were deleted in the meantime.
-    let mut all: Vec<(Name, &State)> = states.iter().map(|(name, state)| (*name, state)).collect();
-    all.retain(|(_, state)| **state != State::Gone);
+    let mut all: Vec<(Name, &BackupCompleteness)> = states.iter().map(|(name, state)| (*name, state)).collect();
+    all.retain(|(_, state)| **state != BackupCompleteness::Gone);
     all.sort_by_key(|(name, _)| (name.cluster, name.revision, name.time));
     if simple {
         return all.into_iter().try_for_each(|(name, state)| print(simply(&found, name, state)));
@@ -33,10 +33,12 @@ pub async fn run(dest: &str, simple: bool) -> Result<()> {
         let of_it = || all.iter().copied().filter(move |(name, _)| name.cluster == cluster);
         for (name, state) in of_it() {
             let kind = match (state, name.after) {
-                (State::Broken(why), _) => format!("cannot be restored: {why}"),
-                (State::Whole(_), 0) => "full".to_owned(),
-                (State::Whole(_), _) if name.is_without_keys() => "users, roles and settings".to_owned(),
-                (State::Whole(_), after) => format!("changes after {after}"),
+                (BackupCompleteness::Broken(why), _) => format!("cannot be restored: {why}"),
+                (BackupCompleteness::Complete(_), 0) => "full".to_owned(),
+                (BackupCompleteness::Complete(_), _) if name.is_without_keys() => {
+                    "users, roles and settings".to_owned()
+                }
+                (BackupCompleteness::Complete(_), after) => format!("changes after {after}"),
                 _ if found.written(name) > now() - SILENT => {
                     "unfinished: a run is writing it, or has just ended".to_owned()
                 }
@@ -45,38 +47,41 @@ pub async fn run(dest: &str, simple: bool) -> Result<()> {
             let (time, bytes) = (shown(name.time), size(bytes(&found, name)));
             print(format_args!("  {time}  revision {:<12} {bytes:>12}  {kind}", name.revision))?;
         }
-        let whole: Vec<Name> =
-            of_it().filter(|(_, state)| matches!(state, State::Whole(_))).map(|(name, _)| name).collect();
-        let broken = of_it().filter(|(_, state)| matches!(state, State::Broken(_))).count();
+        let whole: Vec<Name> = of_it()
+            .filter(|(_, state)| matches!(state, BackupCompleteness::Complete(_)))
+            .map(|(name, _)| name)
+            .collect();
+        let broken = of_it().filter(|(_, state)| matches!(state, BackupCompleteness::Broken(_))).count();
         print(format_args!("  {}", coverage(&whole, broken)))?;
     }
     Ok(())
 }
 
 /// Marks backups as broken whose own files are there, but which no chain reaches.
-fn mark_unlinked(states: &mut BTreeMap<Name, State>) {
+fn mark_unlinked(states: &mut BTreeMap<Name, BackupCompleteness>) {
     // One that has gone since the listing was replaced by `follow`, or is no longer needed.
-    let usable = states.iter().filter(|(_, state)| matches!(state, State::Whole(_) | State::Gone));
+    let usable =
+        states.iter().filter(|(_, state)| matches!(state, BackupCompleteness::Complete(_) | BackupCompleteness::Gone));
     let usable: Vec<Name> = usable.map(|(name, _)| *name).collect();
     let linked: BTreeSet<Name> = usable.chunk_by(|one, next| one.cluster == next.cluster).flat_map(linked).collect();
     for (name, state) in states {
-        if matches!(state, State::Whole(_)) && !linked.contains(name) {
-            *state = State::Broken(whole::UNLINKED.to_owned());
+        if matches!(state, BackupCompleteness::Complete(_)) && !linked.contains(name) {
+            *state = BackupCompleteness::Broken(complete_chain::UNLINKED.to_owned());
         }
     }
 }
 
-fn simply(found: &Listing, name: Name, state: &State) -> String {
+fn simply(found: &BackupListing, name: Name, state: &BackupCompleteness) -> String {
     let state = match state {
-        State::Whole(_) => "whole",
-        State::Broken(_) => "broken",
-        State::Unfinished | State::Gone => "unfinished",
+        BackupCompleteness::Complete(_) => "whole",
+        BackupCompleteness::Broken(_) => "broken",
+        BackupCompleteness::Unfinished | BackupCompleteness::Gone => "unfinished",
     };
     let (time, after, revision, bytes) = (shown(name.time), name.after, name.revision, bytes(found, name));
     format!("{:016x}\t{time}\t{after}\t{revision}\t{bytes}\t{state}", name.cluster)
 }
 
-fn bytes(found: &Listing, name: Name) -> u64 {
+fn bytes(found: &BackupListing, name: Name) -> u64 {
     found.files(name).values().sum()
 }
 
@@ -110,8 +115,11 @@ mod tests {
     fn a_backup_is_whole_only_with_those_that_it_depends_on() {
         let names = [(1, 0, 10), (1, 10, 20), (1, 30, 40), (2, 10, 20)];
         let names = names.map(|(cluster, after, revision)| Name { cluster, revision, after, time: revision });
-        let mut states = BTreeMap::from(names.map(|name| (name, State::Whole(Manifest::default()))));
+        let mut states = BTreeMap::from(names.map(|name| (name, BackupCompleteness::Complete(Manifest::default()))));
         mark_unlinked(&mut states);
-        assert_eq!(names.map(|name| matches!(states[&name], State::Whole(_))), [true, true, false, false]);
+        assert_eq!(
+            names.map(|name| matches!(states[&name], BackupCompleteness::Complete(_))),
+            [true, true, false, false]
+        );
     }
 }

@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tonic::{Code, Status};
 
-use super::full::Work;
-use super::growing::GrowingFile;
-use super::history::must_be;
-use crate::sort::{RUN_BYTES, Sorter, Versions};
+use super::file_writer::BackupFileWriter;
+use super::full::FullBackupContext;
+use super::history_hold::must_be;
+use crate::sort::{RUN_BYTES, Sorter, VersionIter};
 
 /// Compressed bytes per write.
 const WRITE_BYTES: usize = 1 << 20;
@@ -28,7 +28,7 @@ const WRITE_BYTES: usize = 1 << 20;
 /// A store has dropped history that the backup needs.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Overtaken(String);
+pub struct HistoryDropped(String);
 
 /// A part that has been written.
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ impl FinishedPart {
 
 /// What the parts of one backup share.
 pub struct PartCopier<'a> {
-    pub work: &'a Work,
+    pub work: &'a FullBackupContext,
     pub backup: Name,
     /// The compacted revision when the backup began.
     pub compacted: i64,
@@ -64,7 +64,7 @@ impl PartCopier<'_> {
             match self.attempt(&session, &part).await.map_err(anyhow::Error::downcast::<Status>) {
                 Ok(done) => Ok(Ok(done)),
                 Err(Ok(status)) if status.code() == Code::OutOfRange => {
-                    Ok(Err(Overtaken(status.message().to_owned()).into()))
+                    Ok(Err(HistoryDropped(status.message().to_owned()).into()))
                 }
                 Err(Ok(status)) => Err(status),
                 Err(Err(local)) => Ok(Err(local)),
@@ -86,7 +86,7 @@ impl PartCopier<'_> {
         };
         let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pages = archival.read_versions(session.request(request)).await?.into_inner();
-        let mut file = self.work.place.begin(self.backup, &part.name)?;
+        let mut file = self.work.destination.begin(self.backup, &part.name)?;
         let (mut encoder, mut unordered) = (PartEncoder::new()?, Sorter::new(Order::Key, RUN_BYTES));
         let (compacted, mut last_floor) = (self.compacted, None);
         while let Some(page) = pages.message().await? {
@@ -132,7 +132,7 @@ impl PartEncoder {
     }
 
     /// Encodes on another thread, so that parts use several cores.
-    async fn write(mut self, mut versions: Versions, file: &mut GrowingFile) -> Result<Self> {
+    async fn write(mut self, mut versions: VersionIter, file: &mut BackupFileWriter) -> Result<Self> {
         loop {
             (self, versions) = spawn_blocking(move || self.fill(&mut versions).map(|()| (self, versions))).await??;
             if !self.is_full() {
@@ -142,7 +142,7 @@ impl PartEncoder {
         }
     }
 
-    async fn write_block(mut self, block: BackupBlock, file: &mut GrowingFile) -> Result<Self> {
+    async fn write_block(mut self, block: BackupBlock, file: &mut BackupFileWriter) -> Result<Self> {
         let add = move || {
             for txn in self.writer.compressed(&block.compressed, block.uncompressed_bytes as usize)?.txns {
                 txn.changes.iter().for_each(|change| self.count(txn.revision, change));
@@ -168,7 +168,7 @@ impl PartEncoder {
         self.writer.out().len() >= WRITE_BYTES
     }
 
-    fn fill(&mut self, versions: &mut Versions) -> Result<()> {
+    fn fill(&mut self, versions: &mut VersionIter) -> Result<()> {
         while !self.is_full()
             && let Some((revision, change)) = versions.next().transpose()?
         {

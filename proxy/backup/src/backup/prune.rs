@@ -9,47 +9,49 @@ use braid_archive::manifest::MANIFEST;
 use braid_archive::name::Name;
 use braid_proto::text::counted;
 
-use super::place::{Listing, Place, State};
-use super::{now, print, say, size, whole};
+use super::destination::{BackupCompleteness, BackupListing, Destination};
+use super::{complete_chain, now, print, say, size};
 
 /// Seconds without a sign of life after which an interrupted backup is given up.
 const GIVEN_UP: i64 = 86_400;
 
 pub async fn run(dest: &str, keep: usize, older_than: Option<Duration>, dry_run: bool) -> Result<()> {
-    prune(&Place::open(dest, false)?, keep, older_than, dry_run).await
+    prune(&Destination::open(dest, false)?, keep, older_than, dry_run).await
 }
 
-/// Like [`run`], for an open folder or bucket.
-pub async fn prune(place: &Place, keep: usize, older_than: Option<Duration>, dry_run: bool) -> Result<()> {
-    let found = place.find().await?;
-    let states = whole::states(place, &found, found.names()).await?;
+/// Like [`run`], for an open directory or bucket.
+pub async fn prune(destination: &Destination, keep: usize, older_than: Option<Duration>, dry_run: bool) -> Result<()> {
+    let found = destination.find().await?;
+    let states = complete_chain::states(destination, &found, found.names()).await?;
     let now = now();
     let since = older_than.map(|time| now - i64::try_from(time.as_secs()).unwrap_or(i64::MAX));
-    let gone = gone(&found, &states, keep, since, now);
+    let gone = backups_to_delete(&found, &states, keep, since, now);
     let mut bytes = 0;
     for name in &gone {
         let files = found.files(*name);
         bytes += files.values().sum::<u64>();
         if dry_run {
-            print(format_args!("would delete {}", place.shown(*name)))?;
+            print(format_args!("would delete {}", destination.shown(*name)))?;
         } else {
-            say(format_args!("deleting {}", place.shown(*name)));
-            place.delete_all(*name, files).await?;
+            say(format_args!("deleting {}", destination.shown(*name)));
+            destination.delete_all(*name, files).await?;
         }
     }
     let mut left = 0;
     for (name, state) in states.iter().filter(|(name, _)| !gone.contains(name)) {
         match state {
-            State::Whole(manifest) if found.written(*name) < now - GIVEN_UP => {
+            BackupCompleteness::Complete(manifest) if found.written(*name) < now - GIVEN_UP => {
                 let is_left = |file: &&String| manifest.files.iter().all(|part| part.name != **file);
                 let left_over = found.files(*name).keys().filter(|file| *file != MANIFEST).filter(is_left);
                 let left_over: Vec<&String> = left_over.collect();
                 left += left_over.len();
                 if !dry_run {
-                    place.delete(*name, left_over).await?;
+                    destination.delete(*name, left_over).await?;
                 }
             }
-            State::Broken(why) => say(format_args!("{} cannot be restored, but is kept: {why}", place.shown(*name))),
+            BackupCompleteness::Broken(why) => {
+                say(format_args!("{} cannot be restored, but is kept: {why}", destination.shown(*name)))
+            }
             _ => {}
         }
     }
@@ -62,23 +64,35 @@ pub async fn prune(place: &Place, keep: usize, older_than: Option<Duration>, dry
         say(format_args!("{} left behind by interrupted runs {}", counted(left, "file", "files"), fate(left == 1)));
     }
     let (count, what) = (counted(gone.len(), "backup", "backups"), fate(gone.len() == 1));
-    let stay = states.iter().filter(|(name, state)| matches!(state, State::Whole(_)) && !gone.contains(name)).count();
+    let stay = states
+        .iter()
+        .filter(|(name, state)| matches!(state, BackupCompleteness::Complete(_)) && !gone.contains(name))
+        .count();
     say(format_args!("{count} with {} {what}, {stay} kept", size(bytes)));
     Ok(())
 }
 
 /// The backups to delete, in order. Only complete backups count as kept; damaged ones are deleted together with those of the same age.
-fn gone(found: &Listing, states: &BTreeMap<Name, State>, keep: usize, since: Option<i64>, now: i64) -> Vec<Name> {
+fn backups_to_delete(
+    found: &BackupListing,
+    states: &BTreeMap<Name, BackupCompleteness>,
+    keep: usize,
+    since: Option<i64>,
+    now: i64,
+) -> Vec<Name> {
     let is_given_up = |name: &Name| found.written(*name) < now - GIVEN_UP;
-    let unfinished = states.iter().filter(|(_, state)| **state == State::Unfinished).map(|(name, _)| *name);
+    let unfinished =
+        states.iter().filter(|(_, state)| **state == BackupCompleteness::Unfinished).map(|(name, _)| *name);
     let mut gone: Vec<Name> = unfinished.filter(is_given_up).collect();
     for cluster in states.keys().map(|name| name.cluster).collect::<BTreeSet<_>>() {
         let of_it = || states.iter().filter(move |(name, _)| name.cluster == cluster);
-        let whole: Vec<Name> =
-            of_it().filter(|(_, state)| matches!(state, State::Whole(_))).map(|(name, _)| *name).collect();
+        let whole: Vec<Name> = of_it()
+            .filter(|(_, state)| matches!(state, BackupCompleteness::Complete(_)))
+            .map(|(name, _)| *name)
+            .collect();
         let unneeded = unneeded(&whole, keep, since);
         let newest = unneeded.iter().map(|name| name.revision).max();
-        let broken = of_it().filter(|(_, state)| matches!(state, State::Broken(_))).map(|(name, _)| *name);
+        let broken = of_it().filter(|(_, state)| matches!(state, BackupCompleteness::Broken(_))).map(|(name, _)| *name);
         gone.extend(broken.filter(|name| newest.is_some_and(|newest| name.revision <= newest)));
         gone.extend(unneeded);
     }

@@ -17,13 +17,13 @@ use braid_proto::text::counted;
 use bytes::Bytes;
 use tokio::runtime::Handle;
 
+use super::complete_chain::{self, ChainChoice, CompleteChain};
+use super::destination::{BackupListing, Destination, ObjectReader};
 use super::full::has_keys;
-use super::moment::{self, Others};
-use super::place::{Listing, Object, Place};
-use super::planted::sabotage;
+use super::injected_bugs::sabotage;
+use super::point_in_time::{self, RestoredMetadata};
 use super::size;
-use super::whole::{self, Choice, CompleteChain};
-use crate::sort::{RUN_BYTES, Sorter, Versions};
+use crate::sort::{RUN_BYTES, Sorter, VersionIter};
 
 /// Small files are read together, up to this many bytes and files, so that their requests overlap.
 const GROUP_BYTES: u64 = 8 << 20;
@@ -38,7 +38,7 @@ const HELD_BYTES: u64 = 64 << 20;
 
 /// A moment to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum RestorePoint {
     Newest,
     Revision(i64),
     /// Seconds since 1970.
@@ -46,8 +46,8 @@ pub enum Target {
 }
 
 /// A chain of backups that leads to a moment, in order.
-pub struct Past {
-    place: Place,
+pub struct ChainReader {
+    destination: Destination,
     /// The newest files, in memory because `braid backup follow` may replace and delete them while others are being read.
     held: LoadedFiles,
     pub links: Vec<(Name, Manifest)>,
@@ -59,50 +59,52 @@ pub struct Past {
 
 type LoadedFiles = HashMap<(Name, String), Bytes>;
 
-impl Past {
+impl ChainReader {
     /// Finds the chain among the backups of `cluster`. `None` is possible if there are backups of only one cluster.
-    pub async fn find(place: Place, cluster: Option<u64>, target: Target) -> Result<Self> {
-        let found = place.find().await?;
+    pub async fn find(destination: Destination, cluster: Option<u64>, target: RestorePoint) -> Result<Self> {
+        let found = destination.find().await?;
         let cluster = one_of(&found, cluster)?;
         match target {
-            Target::Newest => Self::newest(place, cluster).await,
-            Target::Revision(revision) => Self::to(place, cluster, &|whole| Chain::to(whole, revision)).await,
-            Target::Time(time) => {
-                let moment = moment::at(&place, cluster, time).await?;
-                let past = Self::to(place, cluster, &|whole| chain_at(whole, moment.revision, time)).await?;
+            RestorePoint::Newest => Self::newest(destination, cluster).await,
+            RestorePoint::Revision(revision) => {
+                Self::to(destination, cluster, &|whole| Chain::to(whole, revision)).await
+            }
+            RestorePoint::Time(time) => {
+                let moment = point_in_time::at(&destination, cluster, time).await?;
+                let past = Self::to(destination, cluster, &|whole| chain_at(whole, moment.revision, time)).await?;
                 Ok(Self { time: Some(moment.time), ..past })
             }
         }
     }
 
     /// The newest revision. Fails if the newest backup cannot be restored, because an older one may not be what the user wants.
-    async fn newest(place: Place, cluster: u64) -> Result<Self> {
-        let (choice, held) = choose_and_hold(&place, cluster, &Chain::to_newest).await?;
+    async fn newest(destination: Destination, cluster: u64) -> Result<Self> {
+        let (choice, held) = choose_and_hold(&destination, cluster, &Chain::to_newest).await?;
         let end = choice.chain.as_ref().and_then(|chain| chain.links.last()).map(|(last, _)| last.end());
         let is_newer = |name: &Name| end.is_none_or(|end| name.end().order() > end.order());
         let broken = choice.broken.iter().find(|(name, _)| is_newer(name)).map(|(name, why)| (*name, why.as_str()));
         let unlinked = choice.newest.filter(is_newer);
         sabotage!(GapOverlooked, let unlinked = None);
-        if let Some((name, why)) = broken.or(unlinked.map(|name| (name, whole::UNLINKED))) {
+        if let Some((name, why)) = broken.or(unlinked.map(|name| (name, complete_chain::UNLINKED))) {
             let instead = match end {
                 Some(end) => format!("use --revision {} to restore the state at {}", end.revision, shown(end.time)),
                 None => "no older one can be restored either".to_owned(),
             };
-            bail!("the newest backup cannot be restored: {}: {why}; {instead}", place.shown(name));
+            bail!("the newest backup cannot be restored: {}: {why}; {instead}", destination.shown(name));
         }
-        Ok(Self { time: end.map(|end| end.time), ..Self::of(place, choice.chain, held)? })
+        Ok(Self { time: end.map(|end| end.time), ..Self::of(destination, choice.chain, held)? })
     }
 
     /// The chain that `choose` picks from the complete backups of `cluster`.
-    pub async fn to(place: Place, cluster: u64, choose: &dyn Fn(&[Name]) -> Option<Chain>) -> Result<Self> {
-        let (choice, held) = choose_and_hold(&place, cluster, choose).await?;
+    pub async fn to(destination: Destination, cluster: u64, choose: &dyn Fn(&[Name]) -> Option<Chain>) -> Result<Self> {
+        let (choice, held) = choose_and_hold(&destination, cluster, choose).await?;
         if let (None, Some((name, why))) = (&choice.chain, choice.broken.first()) {
-            bail!("no full backup covers that point in time: {} cannot be restored: {why}", place.shown(*name));
+            bail!("no full backup covers that point in time: {} cannot be restored: {why}", destination.shown(*name));
         }
-        Self::of(place, choice.chain, held)
+        Self::of(destination, choice.chain, held)
     }
 
-    fn of(place: Place, chain: Option<CompleteChain>, held: LoadedFiles) -> Result<Self> {
+    fn of(destination: Destination, chain: Option<CompleteChain>, held: LoadedFiles) -> Result<Self> {
         let CompleteChain { links, revision } =
             chain.context("no full backup covers that point in time; see braid backup list")?;
         let compacted = links[0].1.compacted;
@@ -112,7 +114,7 @@ impl Past {
                  {compacted}"
             );
         }
-        Ok(Self { place, held, links, revision, time: None })
+        Ok(Self { destination, held, links, revision, time: None })
     }
 
     pub fn last(&self) -> Name {
@@ -120,13 +122,13 @@ impl Past {
     }
 
     /// The leases, users, roles and settings of the moment.
-    pub async fn others(&self) -> Result<Others> {
-        Others::find(&self.place, self.last(), self.revision, self.time).await
+    pub async fn metadata(&self) -> Result<RestoredMetadata> {
+        RestoredMetadata::find(&self.destination, self.last(), self.revision, self.time).await
     }
 
     /// The highest revision of any backup in the same place, of whichever cluster. Clients may have seen it.
     pub async fn highest_revision(&self) -> Result<i64> {
-        Ok(self.place.find().await?.names().iter().map(|name| name.revision).fold(self.revision, i64::max))
+        Ok(self.destination.find().await?.names().iter().map(|name| name.revision).fold(self.revision, i64::max))
     }
 
     /// Whether the last backup ends exactly at the requested revision.
@@ -159,9 +161,9 @@ impl Past {
     }
 
     /// The versions in files of the full backup, up to the restored revision.
-    pub fn read_group(&self, group: &[Part]) -> Result<Versions> {
+    pub fn read_group(&self, group: &[Part]) -> Result<VersionIter> {
         let (full, last) = (self.links[0].0, self.revision);
-        let all = versions(&self.place, full, group)?;
+        let all = versions(&self.destination, full, group)?;
         if full.revision <= last {
             return Ok(all);
         }
@@ -171,7 +173,7 @@ impl Past {
     }
 
     /// The same in key order.
-    pub fn read_group_by_key(&self, group: &[Part]) -> Result<Versions> {
+    pub fn read_group_by_key(&self, group: &[Part]) -> Result<VersionIter> {
         match self.links[0].1.order() {
             Order::Key => self.read_group(group),
             Order::Revision => Sorter::new(Order::Key, RUN_BYTES).sort(self.read_group(group)?),
@@ -182,8 +184,8 @@ impl Past {
     pub fn read_increments(&self, after: i64, take: &mut dyn FnMut(i64, RestoredChange) -> Result<()>) -> Result<()> {
         let open = |(name, manifest): &(Name, Manifest)| {
             let file = |part: &Part| match self.held.get(&(*name, part.name.clone())) {
-                Some(bytes) => (Object::of(bytes.clone()), part.seal()),
-                None => (self.place.read(*name, &part.name, part.bytes), part.seal()),
+                Some(bytes) => (ObjectReader::of(bytes.clone()), part.seal()),
+                None => (self.destination.read(*name, &part.name, part.bytes), part.seal()),
             };
             (*name, manifest.files.iter().filter(|part| has_keys(part)).map(file).collect::<Vec<_>>())
         };
@@ -192,7 +194,7 @@ impl Past {
         let mut done = after.max(self.links[0].0.revision);
         while let Some((name, files)) = opened.pop_front() {
             opened.extend(links.next());
-            for version in merge(&self.place, name, files)? {
+            for version in merge(&self.destination, name, files)? {
                 let (revision, change) = version?;
                 // Backups may overlap. The rest of the last one is read in any case, because its checksum comes at the end.
                 if revision > done && revision <= self.revision {
@@ -214,12 +216,16 @@ pub fn copied(mut change: RestoredChange) -> RestoredChange {
 }
 
 /// Reads files of one backup as a single sequence, in their order.
-pub fn versions(place: &Place, name: Name, files: &[Part]) -> Result<Versions> {
-    merge(place, name, files.iter().map(|part| (place.read(name, &part.name, part.bytes), part.seal())).collect())
+pub fn versions(destination: &Destination, name: Name, files: &[Part]) -> Result<VersionIter> {
+    merge(
+        destination,
+        name,
+        files.iter().map(|part| (destination.read(name, &part.name, part.bytes), part.seal())).collect(),
+    )
 }
 
-fn merge(place: &Place, name: Name, files: Vec<(Object, Seal)>) -> Result<Versions> {
-    let failed = format!("{} cannot be read", place.shown(name));
+fn merge(destination: &Destination, name: Name, files: Vec<(ObjectReader, Seal)>) -> Result<VersionIter> {
+    let failed = format!("{} cannot be read", destination.shown(name));
     let mut merge = Merge::of(files).with_context(|| failed.clone())?;
     Ok(Box::new(std::iter::from_fn(move || merge.next_change().with_context(|| failed.clone()).transpose())))
 }
@@ -268,7 +274,7 @@ fn overlaps(part: &Part, (start, end): (&[u8], &[u8])) -> bool {
 }
 
 /// The cluster to restore: `cluster`, or the only one. With several, the newest is often the empty cluster that is to be filled.
-fn one_of(found: &Listing, cluster: Option<u64>) -> Result<u64> {
+fn one_of(found: &BackupListing, cluster: Option<u64>) -> Result<u64> {
     let finished = found.finished();
     let clusters: BTreeSet<u64> = finished.iter().map(|name| name.cluster).collect();
     if let Some(cluster) = cluster {
@@ -301,22 +307,22 @@ fn one_of(found: &Listing, cluster: Option<u64>) -> Result<u64> {
 
 /// Chooses a chain, and reads the files of its newest backups into memory, up to [`HELD_BYTES`].
 async fn choose_and_hold(
-    place: &Place,
+    destination: &Destination,
     cluster: u64,
     choose: &dyn Fn(&[Name]) -> Option<Chain>,
-) -> Result<(Choice, LoadedFiles)> {
-    for _ in 0..whole::LISTED_AGAIN {
-        let choice = whole::chain(place, cluster, choose).await?;
+) -> Result<(ChainChoice, LoadedFiles)> {
+    for _ in 0..complete_chain::LISTED_AGAIN {
+        let choice = complete_chain::chain(destination, cluster, choose).await?;
         let links = choice.chain.as_ref().map_or(&[][..], |chain| &chain.links[..]);
-        if let Some(held) = hold(place, links).await? {
+        if let Some(held) = hold(destination, links).await? {
             return Ok((choice, held));
         }
     }
-    bail!(whole::TOO_FAST)
+    bail!(complete_chain::TOO_FAST)
 }
 
 /// Returns `None` if one of the files was deleted after the choice.
-async fn hold(place: &Place, links: &[(Name, Manifest)]) -> Result<Option<LoadedFiles>> {
+async fn hold(destination: &Destination, links: &[(Name, Manifest)]) -> Result<Option<LoadedFiles>> {
     let (mut held, mut bytes) = (HashMap::new(), 0);
     for (name, manifest) in links.iter().rev().filter(|(name, _)| !name.is_full()) {
         bytes += manifest.files.iter().map(|part| part.bytes).sum::<u64>();
@@ -324,7 +330,7 @@ async fn hold(place: &Place, links: &[(Name, Manifest)]) -> Result<Option<Loaded
             break;
         }
         for part in &manifest.files {
-            let Some(file) = place.get_if_there(*name, &part.name).await? else { return Ok(None) };
+            let Some(file) = destination.get_if_exists(*name, &part.name).await? else { return Ok(None) };
             held.insert((*name, part.name.clone()), file);
         }
     }

@@ -23,43 +23,48 @@ pub fn created(dest: &str) -> String {
     format!("{} (braid backup create)", bare(dest))
 }
 
-/// Shells add a slash when they complete the name of a folder. It is the same folder without.
-fn bare(place: &str) -> &str {
-    place.trim_end_matches('/')
+/// Shells add a slash when they complete the name of a directory. It is the same directory without.
+fn bare(destination: &str) -> &str {
+    destination.trim_end_matches('/')
 }
 
 /// Reports that a backup is about to be made, which should be complete within `next`; 0: it follows the cluster.
-pub async fn announce(client: &CommandClient, place: &str, next: Duration) -> Result<()> {
-    tell(client, || backup_status::announced(bare(place), next)).await
+pub async fn announce(client: &CommandClient, destination: &str, next: Duration) -> Result<()> {
+    send_report(client, || backup_status::announced(bare(destination), next)).await
 }
 
 /// Reports that the backup has everything up to `time`, in seconds since 1970. The next report is due after `next`, if that is not 0.
-pub async fn is_at(client: &CommandClient, place: &str, time: i64, next: Duration) -> Result<()> {
+pub async fn is_at(client: &CommandClient, destination: &str, time: i64, next: Duration) -> Result<()> {
     let next_ms = next.as_millis() as u64;
-    tell(client, || {
+    send_report(client, || {
         let behind_ms = (now() - time).max(0).unsigned_abs() * 1_000;
-        FollowingBackup { place: bare(place).to_owned(), behind_ms, next_ms, ..FollowingBackup::default() }
+        FollowingBackup { place: bare(destination).to_owned(), behind_ms, next_ms, ..FollowingBackup::default() }
     })
     .await
 }
 
 /// Reports that the backup ends on purpose.
-pub async fn end(client: &CommandClient, place: &str) -> Result<()> {
-    tell(client, || FollowingBackup { place: bare(place).to_owned(), ended: true, ..FollowingBackup::default() }).await
+pub async fn end(client: &CommandClient, destination: &str) -> Result<()> {
+    send_report(client, || FollowingBackup {
+        place: bare(destination).to_owned(),
+        ended: true,
+        ..FollowingBackup::default()
+    })
+    .await
 }
 
 /// Runs `braid backup forget`.
 pub async fn forget(args: &ConnectionArgs, dest: &str) -> Result<()> {
     let client = args.client()?;
-    for place in [dest.to_owned(), created(dest)] {
-        end(&client, &place).await?;
+    for destination in [dest.to_owned(), created(dest)] {
+        end(&client, &destination).await?;
     }
     say(format_args!("the cluster expects no more backups in {dest}, until the next run there"));
     Ok(())
 }
 
 /// Asks one endpoint after another until one of them has taken the report, which is made anew for each.
-async fn tell(client: &CommandClient, report: impl Fn() -> FollowingBackup) -> Result<()> {
+async fn send_report(client: &CommandClient, report: impl Fn() -> FollowingBackup) -> Result<()> {
     let told = client.call_with_retry(async |session| {
         let request = session.request(FollowedRequest { backup: Some(report()) });
         let told = timeout(RESPONSE_TIMEOUT, ArchivalClient::new(session.channel.clone()).followed(request)).await;

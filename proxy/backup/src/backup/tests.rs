@@ -25,23 +25,23 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::create::{self, CreateOutcome};
-use super::full::Work;
-use super::place::{Place, State};
-use super::read::{Past, Target};
-use super::{follow, prune, report, verify, whole};
-use crate::args::backup::{ConnectionArgs, Level};
-use crate::behind::Behind;
+use super::destination::{BackupCompleteness, Destination};
+use super::full::FullBackupContext;
+use super::read::{ChainReader, RestorePoint};
+use super::{complete_chain, follow, prune, report, verify};
+use crate::args::backup::{ConnectionArgs, VerifyLevel};
+use crate::lag_metrics::LagMetrics;
 
 mod catch_up;
 mod cluster;
-mod dice;
 mod model;
-mod moments;
-mod steps;
+mod point_in_time;
+mod shared_rng;
+mod stepped_store;
 
 use cluster::{Cluster, Keys};
-use dice::SharedDice;
-use steps::Steps;
+use shared_rng::SharedRng;
+use stepped_store::SteppedStore;
 
 /// Simulated time limit for everything, including waits for runs that have died.
 const RUN_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -57,7 +57,7 @@ const KEYS: u64 = 6;
 /// Clock and random numbers of one seed.
 struct Machine {
     begun: Instant,
-    dice: SharedDice,
+    dice: SharedRng,
 }
 
 impl SimulatedEnv for Machine {
@@ -71,7 +71,7 @@ impl SimulatedEnv for Machine {
 }
 
 /// Whether a `follow` that was stopped claims to have everything. It does not during its first backup, or if it reports a compaction.
-fn has_promised(followed: Result<()>, behind: &Behind) -> Result<bool> {
+fn has_promised(followed: Result<()>, behind: &LagMetrics) -> Result<bool> {
     match followed {
         Err(error) if error.to_string().starts_with(follow::OVERTAKEN) => Ok(false),
         followed => followed.map(|()| behind.revision() > 0),
@@ -103,8 +103,8 @@ impl World {
         Self { cluster, store, promises: RefCell::default(), prunes: Cell::default() }
     }
 
-    fn place(&self, dice: &SharedDice) -> Place {
-        Place::within(Arc::new(Steps::new(&self.store, dice.fork())))
+    fn place(&self, rng: &SharedRng) -> Destination {
+        Destination::within(Arc::new(SteppedStore::new(&self.store, rng.fork())))
     }
 
     /// The newest promised revision; 0 if there is none.
@@ -113,33 +113,33 @@ impl World {
     }
 
     /// Changes keys for ever, and compacts often, rarely or never.
-    async fn live(&self, dice: SharedDice) {
-        let compacts = [12, 60, u64::MAX][dice.below(3) as usize];
+    async fn live(&self, rng: SharedRng) {
+        let compacts = [12, 60, u64::MAX][rng.below(3) as usize];
         loop {
-            let key = format!("k{}", dice.below(KEYS));
-            let value = (!dice.one_in(4)).then(|| dice.draw().to_string().into());
+            let key = format!("k{}", rng.below(KEYS));
+            let value = (!rng.one_in(4)).then(|| rng.draw().to_string().into());
             self.cluster.change(key, value);
-            if dice.one_in(compacts) {
+            if rng.one_in(compacts) {
                 self.cluster.compact();
             }
-            sleep(Duration::from_millis(dice.below(PAUSE_MS_MAX))).await;
+            sleep(Duration::from_millis(rng.below(PAUSE_MS_MAX))).await;
         }
     }
 
     /// Runs some commands in sequence.
-    async fn administrate(&self, dice: SharedDice) -> Result<()> {
-        for _ in 0..1 + dice.below(3) {
-            sleep(Duration::from_millis(dice.below(LIFE_MS_MAX / 10))).await;
-            let life = Duration::from_millis(dice.below(LIFE_MS_MAX));
-            let is_killed = dice.one_in(4);
-            let command = self.command(&dice, life);
+    async fn administrate(&self, rng: SharedRng) -> Result<()> {
+        for _ in 0..1 + rng.below(3) {
+            sleep(Duration::from_millis(rng.below(LIFE_MS_MAX / 10))).await;
+            let life = Duration::from_millis(rng.below(LIFE_MS_MAX));
+            let is_killed = rng.one_in(4);
+            let command = self.command(&rng, life);
             if is_killed {
                 _ = timeout(life, command).await;
             } else {
                 command.await?;
             }
             let prunes = self.prunes.get();
-            let restored = self.restore_listed(&dice, 1).await;
+            let restored = self.restore_listed(&rng, 1).await;
             if !self.was_pruned_since(prunes) {
                 restored?;
             }
@@ -147,21 +147,23 @@ impl World {
         Ok(())
     }
 
-    async fn command(&self, dice: &SharedDice, life: Duration) -> Result<()> {
-        let place = self.place(dice);
-        match dice.below(8) {
-            0..3 => self.create(place, dice.one_in(4)).await.context("create"),
-            3 | 4 => self.follow(place, life).await.context("follow"),
+    async fn command(&self, rng: &SharedRng, life: Duration) -> Result<()> {
+        let destination = self.place(rng);
+        match rng.below(8) {
+            0..3 => self.create(destination, rng.one_in(4)).await.context("create"),
+            3 | 4 => self.follow(destination, life).await.context("follow"),
             5 => {
                 let mut pruning = Pruning::begin(&self.prunes);
-                let pruned = prune::prune(&place, 1 + dice.below(2) as usize, None, false).await;
+                let pruned = prune::prune(&destination, 1 + rng.below(2) as usize, None, false).await;
                 pruning.is_done = true;
                 pruned.context("prune")
             }
-            6 if self.promised() > 0 => verify::verify(&place, Level::Checksums, None).await.context("verify"),
+            6 if self.promised() > 0 => {
+                verify::verify(&destination, VerifyLevel::Checksums, None).await.context("verify")
+            }
             _ => {
                 let (promised, prunes) = (self.promised(), self.prunes.get());
-                let restored = self.restore(place, Target::Newest, promised).await;
+                let restored = self.restore(destination, RestorePoint::Newest, promised).await;
                 if promised == 0 || self.was_pruned_since(prunes) { Ok(()) } else { restored }
             }
         }
@@ -172,24 +174,24 @@ impl World {
         prunes.running > 0 || self.prunes.get().begun > prunes.begun
     }
 
-    fn work(&self, place: Place) -> Arc<Work> {
-        Arc::new(Work {
+    fn work(&self, destination: Destination) -> Arc<FullBackupContext> {
+        Arc::new(FullBackupContext {
             client: Arc::new(CommandClient::through(self.cluster.dial())),
-            place,
+            destination,
             pace: ByteRateLimiter::new(0),
         })
     }
 
-    async fn create(&self, place: Place, full: bool) -> Result<()> {
+    async fn create(&self, destination: Destination, full: bool) -> Result<()> {
         let newest = self.cluster.newest();
-        let CreateOutcome { last, .. } = create::make(&self.work(place), full, false).await?;
+        let CreateOutcome { last, .. } = create::make(&self.work(destination), full, false).await?;
         assert!(last.revision >= newest, "create was called at @{newest} and has ended at @{}", last.revision);
         self.promises.borrow_mut().push(last.revision);
         Ok(())
     }
 
     /// Follows for a while. Once stopped, everything up to then must be backed up.
-    async fn follow(&self, place: Place, life: Duration) -> Result<()> {
+    async fn follow(&self, destination: Destination, life: Duration) -> Result<()> {
         let (wish, stop) = StopSignal::manual();
         let stopping = async {
             sleep(life).await;
@@ -197,7 +199,7 @@ impl World {
             wish.send_replace(true);
             newest
         };
-        let (work, behind) = (self.work(place), Behind::begin());
+        let (work, behind) = (self.work(destination), LagMetrics::begin());
         let following = follow::run_on(&work, "backups", Duration::from_secs(1), &behind, &stop);
         let (followed, newest) = tokio::join!(following, stopping);
         if has_promised(followed, &behind)? {
@@ -207,11 +209,11 @@ impl World {
     }
 
     /// Restores exactly the moments of backups that `braid backup list` shows as complete: all, or `count` of them.
-    async fn restore_listed(&self, dice: &SharedDice, count: usize) -> Result<()> {
-        let place = self.place(dice);
-        let found = place.find().await?;
-        let states = whole::states(&place, &found, found.names()).await?;
-        let whole = states.into_iter().filter(|(_, state)| matches!(state, State::Whole(_)));
+    async fn restore_listed(&self, rng: &SharedRng, count: usize) -> Result<()> {
+        let destination = self.place(rng);
+        let found = destination.find().await?;
+        let states = complete_chain::states(&destination, &found, found.names()).await?;
+        let whole = states.into_iter().filter(|(_, state)| matches!(state, BackupCompleteness::Complete(_)));
         let mut whole: Vec<Name> = whole.map(|(name, _)| name).collect();
         if self.prunes.get().begun > 0 {
             // A prune may have left some without the backups that they depend on, and `list` says so.
@@ -221,27 +223,27 @@ impl World {
             };
             whole = whole.iter().copied().filter(is_linked).collect();
         }
-        let (length, first) = (whole.len(), dice.below(whole.len().max(1) as u64) as usize);
+        let (length, first) = (whole.len(), rng.below(whole.len().max(1) as u64) as usize);
         for name in whole.into_iter().cycle().skip(first).take(count.min(length)) {
-            self.restore(place.clone(), Target::Revision(name.revision), name.revision).await?;
+            self.restore(destination.clone(), RestorePoint::Revision(name.revision), name.revision).await?;
         }
         Ok(())
     }
 
     /// Restores every promised moment, except those older than what prunes have left.
-    async fn restore_promises(&self, dice: &SharedDice) -> Result<()> {
-        let left = self.place(dice).find().await?.finished();
+    async fn restore_promises(&self, rng: &SharedRng) -> Result<()> {
+        let left = self.place(rng).find().await?.finished();
         let oldest = left.iter().filter(|name| name.is_full()).map(|name| name.revision).min();
         let promises = self.promises.borrow().clone();
         for revision in promises.into_iter().filter(|revision| Some(*revision) >= oldest) {
-            self.restore(self.place(dice), Target::Revision(revision), revision).await?;
+            self.restore(self.place(rng), RestorePoint::Revision(revision), revision).await?;
         }
         Ok(())
     }
 
     /// Checks that a restore returns what the cluster had.
-    async fn restore(&self, place: Place, target: Target, at_least: i64) -> Result<()> {
-        let past = Past::find(place, None, target).await.context("restore")?;
+    async fn restore(&self, destination: Destination, target: RestorePoint, at_least: i64) -> Result<()> {
+        let past = ChainReader::find(destination, None, target).await.context("restore")?;
         let revision = past.revision;
         assert!(revision >= at_least, "restored @{revision}, and everything up to @{at_least} was backed up");
         let keys = tokio::task::spawn_blocking(move || read(&past)).await?.context("restore")?;
@@ -272,7 +274,7 @@ impl Drop for Pruning<'_> {
 }
 
 /// The live keys at a moment.
-fn read(past: &Past) -> Result<Keys> {
+fn read(past: &ChainReader) -> Result<Keys> {
     let mut keys = BTreeMap::new();
     past.read((&[], &[]), &mut |revision, change| {
         let kv = change.kv.unwrap_or_default();
@@ -284,41 +286,41 @@ fn read(past: &Past) -> Result<Keys> {
     Ok(keys)
 }
 
-async fn run(dice: SharedDice) -> Result<()> {
+async fn run(rng: SharedRng) -> Result<()> {
     let world = World::new();
-    let all = try_join_all((0..2 + dice.below(3)).map(|_| world.administrate(dice.fork())));
+    let all = try_join_all((0..2 + rng.below(3)).map(|_| world.administrate(rng.fork())));
     tokio::select! {
         ended = timeout(RUN_TIMEOUT, all) => {
             ended.context("they wait for each other")??;
         }
-        () = world.live(dice.fork()) => {}
+        () = world.live(rng.fork()) => {}
     }
     // Whatever was killed, the next command completes it.
     if world.prunes.get().was_killed {
-        prune::prune(&world.place(&dice), 1, None, false).await?;
+        prune::prune(&world.place(&rng), 1, None, false).await?;
     }
-    world.restore_listed(&dice, usize::MAX).await?;
+    world.restore_listed(&rng, usize::MAX).await?;
     let promised = world.promised();
     if promised > 0 {
-        world.restore(world.place(&dice), Target::Newest, promised).await?;
-        world.restore_promises(&dice).await?;
-        verify::verify(&world.place(&dice), Level::Checksums, None).await?;
+        world.restore(world.place(&rng), RestorePoint::Newest, promised).await?;
+        world.restore_promises(&rng).await?;
+        verify::verify(&world.place(&rng), VerifyLevel::Checksums, None).await?;
     }
     // If there is nothing else to back up, this is backed up alone.
     world.cluster.add_user("ann");
-    world.create(world.place(&dice), false).await?;
-    prune::prune(&world.place(&dice), 1, None, false).await?;
-    assert_eq!(users(&world, &dice, Target::Newest).await, 1);
-    world.restore(world.place(&dice), Target::Newest, world.promised()).await
+    world.create(world.place(&rng), false).await?;
+    prune::prune(&world.place(&rng), 1, None, false).await?;
+    assert_eq!(users(&world, &rng, RestorePoint::Newest).await, 1);
+    world.restore(world.place(&rng), RestorePoint::Newest, world.promised()).await
 }
 
 /// Runs `test` with the clock and random numbers of a seed.
-fn simulated<F: Future>(seed: u64, test: impl FnOnce(SharedDice) -> F) -> F::Output {
+fn simulated<F: Future>(seed: u64, test: impl FnOnce(SharedRng) -> F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
     runtime.expect("a runtime").block_on(async {
-        let dice = SharedDice::new(seed);
-        world::simulate(Some(Rc::new(Machine { begun: Instant::now(), dice: dice.fork() })));
-        let ended = test(dice).await;
+        let rng = SharedRng::new(seed);
+        world::simulate(Some(Rc::new(Machine { begun: Instant::now(), dice: rng.fork() })));
+        let ended = test(rng).await;
         world::simulate(None);
         ended
     })
@@ -331,9 +333,9 @@ fn try_seed(seed: u64) {
 }
 
 /// Prints the seed if the test fails in any way.
-struct Named(u64);
+struct SeedReporter(u64);
 
-impl Drop for Named {
+impl Drop for SeedReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("that was seed {}", self.0);
@@ -345,7 +347,7 @@ impl Drop for Named {
 fn what_a_command_has_promised_can_be_restored_whatever_ran_beside_it() {
     let first = seeds::first();
     for seed in first..first + seeds::count(15, 400) {
-        let _named = Named(seed);
+        let _named = SeedReporter(seed);
         try_seed(seed);
     }
 }
@@ -355,14 +357,15 @@ const CHANGES: u64 = 300;
 const BYTES: usize = 1_000;
 
 /// Follows a cluster with `steps`, until everything is backed up.
-async fn follow_changes(cluster: &Cluster, dice: &SharedDice, steps: &Steps) -> Result<()> {
-    let (client, place) = (Arc::new(CommandClient::through(cluster.dial())), Place::within(Arc::new(steps.clone())));
-    let work = Arc::new(Work { client, place, pace: ByteRateLimiter::new(0) });
-    let ((wish, stop), behind) = (StopSignal::manual(), Behind::begin());
+async fn follow_changes(cluster: &Cluster, rng: &SharedRng, steps: &SteppedStore) -> Result<()> {
+    let (client, destination) =
+        (Arc::new(CommandClient::through(cluster.dial())), Destination::within(Arc::new(steps.clone())));
+    let work = Arc::new(FullBackupContext { client, destination, pace: ByteRateLimiter::new(0) });
+    let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
     let living = async {
         for _ in 0..CHANGES {
             // No compressor makes it smaller.
-            let noise: Vec<u8> = (0..BYTES).map(|_| dice.draw() as u8).collect();
+            let noise: Vec<u8> = (0..BYTES).map(|_| rng.draw() as u8).collect();
             cluster.change("k1", Some(noise.into()));
             sleep(Duration::from_secs(1)).await;
         }
@@ -376,10 +379,10 @@ async fn follow_changes(cluster: &Cluster, dice: &SharedDice, steps: &Steps) -> 
 
 #[test]
 fn somebody_who_follows_writes_each_change_only_a_few_times() {
-    let written = simulated(1, |dice: SharedDice| async move {
+    let written = simulated(1, |rng: SharedRng| async move {
         let world = World::new();
-        let steps = Steps::new(&world.store, dice.fork());
-        follow_changes(&world.cluster, &dice, &steps).await.expect("nothing fails");
+        let steps = SteppedStore::new(&world.store, rng.fork());
+        follow_changes(&world.cluster, &rng, &steps).await.expect("nothing fails");
         steps.written()
     });
     assert!(written < 6 * CHANGES * BYTES as u64, "{written}");
@@ -387,29 +390,29 @@ fn somebody_who_follows_writes_each_change_only_a_few_times() {
 
 #[test]
 fn changes_are_backed_up_where_there_is_no_room_to_join_them() {
-    let restored = simulated(1, |dice: SharedDice| async move {
+    let restored = simulated(1, |rng: SharedRng| async move {
         let world = World::new();
-        let steps = Steps::new(&world.store, dice.fork());
+        let steps = SteppedStore::new(&world.store, rng.fork());
         steps.set_room(30 * BYTES as u64);
-        follow_changes(&world.cluster, &dice, &steps).await?;
-        world.restore(world.place(&dice), Target::Newest, world.cluster.newest()).await?;
-        world.restore_listed(&dice, usize::MAX).await
+        follow_changes(&world.cluster, &rng, &steps).await?;
+        world.restore(world.place(&rng), RestorePoint::Newest, world.cluster.newest()).await?;
+        world.restore_listed(&rng, usize::MAX).await
     });
     restored.expect("everything is there");
 }
 
 /// The number of users that a restore of `target` brings back.
-async fn users(world: &World, dice: &SharedDice, target: Target) -> usize {
-    let past = Past::find(world.place(dice), None, target).await.expect("a backup");
-    past.others().await.expect("readable").users.users.len()
+async fn users(world: &World, rng: &SharedRng, target: RestorePoint) -> usize {
+    let past = ChainReader::find(world.place(rng), None, target).await.expect("a backup");
+    past.metadata().await.expect("readable").users.users.len()
 }
 
 #[test]
 fn users_are_backed_up_though_no_key_has_changed() {
-    simulated(1, |dice: SharedDice| async move {
+    simulated(1, |rng: SharedRng| async move {
         let world = World::new();
         let create = async || {
-            let made = create::make(&world.work(world.place(&dice)), false, false).await;
+            let made = create::make(&world.work(world.place(&rng)), false, false).await;
             made.expect("nothing fails")
         };
         let first = create().await;
@@ -418,11 +421,11 @@ fn users_are_backed_up_though_no_key_has_changed() {
         let second = create().await;
         assert!(second.is_new && second.last.is_without_keys(), "{}", second.last);
         assert!(!create().await.is_new);
-        assert_eq!(users(&world, &dice, Target::Newest).await, 1);
-        assert_eq!(users(&world, &dice, Target::Time(first.last.time)).await, 0);
+        assert_eq!(users(&world, &rng, RestorePoint::Newest).await, 1);
+        assert_eq!(users(&world, &rng, RestorePoint::Time(first.last.time)).await, 0);
 
-        let ((wish, stop), behind) = (StopSignal::manual(), Behind::begin());
-        let work = world.work(world.place(&dice));
+        let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
+        let work = world.work(world.place(&rng));
         let following = follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop);
         let living = async {
             sleep(Duration::from_secs(60)).await;
@@ -432,15 +435,15 @@ fn users_are_backed_up_though_no_key_has_changed() {
         };
         let (followed, ()) = tokio::join!(following, living);
         followed.expect("nothing fails");
-        assert_eq!(users(&world, &dice, Target::Newest).await, 2);
+        assert_eq!(users(&world, &rng, RestorePoint::Newest).await, 2);
 
         // If this were continued, the users above would still count as the latest ones.
         let interrupted = Name { time: first.last.time - 60, ..first.last };
         let begun = br#"{"cuts":[]}"#.to_vec();
-        world.place(&dice).put(interrupted, "begun-0", begun).await.expect("there is room");
+        world.place(&rng).put(interrupted, "begun-0", begun).await.expect("there is room");
         world.cluster.add_user("third");
-        create::make(&world.work(world.place(&dice)), true, false).await.expect("nothing fails");
-        assert_eq!(users(&world, &dice, Target::Newest).await, 3);
+        create::make(&world.work(world.place(&rng)), true, false).await.expect("nothing fails");
+        assert_eq!(users(&world, &rng, RestorePoint::Newest).await, 3);
     });
 }
 
@@ -449,15 +452,15 @@ fn users_are_backed_up_though_no_key_has_changed() {
 fn a_new_cluster_is_not_backed_up_in_place_of_the_lost_one() {
     let mut lost = 0;
     for moment in 0..60 {
-        let (made, left) = simulated(moment, |dice: SharedDice| async move {
+        let (made, left) = simulated(moment, |rng: SharedRng| async move {
             let world = World::new();
             let losing = async {
                 // The command has asked which cluster it is.
                 sleep(Duration::from_millis(10 + 100 * moment)).await;
                 world.cluster.be_replaced_by(8);
             };
-            let (made, ()) = tokio::join!(world.create(world.place(&dice), false), losing);
-            (made, world.place(&dice).find().await.expect("it can be listed").finished())
+            let (made, ()) = tokio::join!(world.create(world.place(&rng), false), losing);
+            (made, world.place(&rng).find().await.expect("it can be listed").finished())
         });
         let Err(why) = made else {
             assert!(left.iter().all(|name| name.cluster == 7), "{left:?}");
@@ -473,15 +476,15 @@ fn a_new_cluster_is_not_backed_up_in_place_of_the_lost_one() {
 
 #[test]
 fn a_cluster_that_has_gone_back_is_not_taken_for_backed_up() {
-    simulated(1, |dice: SharedDice| async move {
+    simulated(1, |rng: SharedRng| async move {
         let world = World::new();
         let copied = world.cluster.newest();
         ["second", "third"].into_iter().for_each(|value| world.cluster.change("k0", Some(value.into())));
-        world.create(world.place(&dice), false).await.expect("it is there");
+        world.create(world.place(&rng), false).await.expect("it is there");
         world.cluster.go_back_to(copied);
         world.cluster.change("k0", Some("other".into()));
         for full in [false, true] {
-            let why = world.create(world.place(&dice), full).await.expect_err("the last change is in no backup");
+            let why = world.create(world.place(&rng), full).await.expect_err("the last change is in no backup");
             assert!(why.to_string().contains("restored from an older copy"), "{why}");
         }
     });
@@ -490,23 +493,23 @@ fn a_cluster_that_has_gone_back_is_not_taken_for_backed_up() {
 /// No run has seen the cluster below the revision of its last backup.
 #[test]
 fn a_cluster_that_has_gone_back_and_caught_up_is_backed_up_anew() {
-    simulated(1, |dice: SharedDice| async move {
+    simulated(1, |rng: SharedRng| async move {
         let world = World::new();
         let copied = world.cluster.newest();
-        world.create(world.place(&dice), false).await.expect("it is there");
+        world.create(world.place(&rng), false).await.expect("it is there");
         world.cluster.change("k1", Some("lost".into()));
-        world.create(world.place(&dice), false).await.expect("it is there");
+        world.create(world.place(&rng), false).await.expect("it is there");
         world.cluster.add_user("ann");
-        world.create(world.place(&dice), false).await.expect("it is there");
+        world.create(world.place(&rng), false).await.expect("it is there");
         world.cluster.go_back_to(copied);
         ["k2", "k3"].into_iter().for_each(|key| world.cluster.change(key, Some("other".into())));
-        world.create(world.place(&dice), false).await.expect("it is there");
-        world.restore(world.place(&dice), Target::Newest, world.cluster.newest()).await.expect("it is whole");
+        world.create(world.place(&rng), false).await.expect("it is there");
+        world.restore(world.place(&rng), RestorePoint::Newest, world.cluster.newest()).await.expect("it is whole");
 
         // From here on, changes are enough again.
         for key in ["k4", "k5"] {
             world.cluster.change(key, Some("more".into()));
-            let made = create::make(&world.work(world.place(&dice)), false, false).await.expect("it is there");
+            let made = create::make(&world.work(world.place(&rng)), false, false).await.expect("it is there");
             assert!(!made.last.is_full(), "{}", made.last);
         }
     });
@@ -514,16 +517,16 @@ fn a_cluster_that_has_gone_back_and_caught_up_is_backed_up_anew() {
 
 #[test]
 fn another_history_up_to_the_same_revision_is_not_taken_for_backed_up() {
-    simulated(1, |dice: SharedDice| async move {
+    simulated(1, |rng: SharedRng| async move {
         let world = World::new();
         let copied = world.cluster.newest();
-        world.create(world.place(&dice), false).await.expect("it is there");
+        world.create(world.place(&rng), false).await.expect("it is there");
         world.cluster.change("k1", Some("lost".into()));
-        world.create(world.place(&dice), false).await.expect("it is there");
+        world.create(world.place(&rng), false).await.expect("it is there");
         world.cluster.go_back_to(copied);
         world.cluster.change("k2", Some("other".into()));
-        world.create(world.place(&dice), false).await.expect("it is there");
-        world.restore(world.place(&dice), Target::Newest, world.cluster.newest()).await.expect("it is whole");
+        world.create(world.place(&rng), false).await.expect("it is there");
+        world.restore(world.place(&rng), RestorePoint::Newest, world.cluster.newest()).await.expect("it is whole");
     });
 }
 
@@ -531,20 +534,23 @@ fn another_history_up_to_the_same_revision_is_not_taken_for_backed_up() {
 #[test]
 fn rollback_is_detected_after_a_full_backup_with_or_without_a_tail() {
     for (has_tail, is_rolled_back) in [(true, true), (false, true), (false, false)] {
-        simulated(1, |dice: SharedDice| async move {
+        simulated(1, |rng: SharedRng| async move {
             let world = World::new();
-            let (copied, place) = (world.cluster.newest(), world.place(&dice));
+            let (copied, destination) = (world.cluster.newest(), world.place(&rng));
             world.cluster.change("k1", Some("first".into()));
-            world.create(place.clone(), false).await.expect("it is there");
-            let (name, manifest) =
-                Past::find(place.clone(), None, Target::Newest).await.expect("a backup").links.remove(0);
+            world.create(destination.clone(), false).await.expect("it is there");
+            let (name, manifest) = ChainReader::find(destination.clone(), None, RestorePoint::Newest)
+                .await
+                .expect("a backup")
+                .links
+                .remove(0);
             let manifest = Manifest { tail: manifest.tail.filter(|_| has_tail), ..manifest };
-            place.put(name, MANIFEST, manifest.encode()).await.expect("there is room");
+            destination.put(name, MANIFEST, manifest.encode()).await.expect("there is room");
             if is_rolled_back {
                 world.cluster.go_back_to(copied);
             }
             ["other", "later"].into_iter().for_each(|value| world.cluster.change("k1", Some(value.into())));
-            let made = create::make(&world.work(place), false, false).await.expect("it is there");
+            let made = create::make(&world.work(destination), false, false).await.expect("it is there");
             assert_eq!(made.last.is_full(), is_rolled_back, "{has_tail}");
         });
     }
@@ -554,15 +560,15 @@ fn rollback_is_detected_after_a_full_backup_with_or_without_a_tail() {
 #[test]
 fn compacted_last_change_forces_a_full_backup() {
     for is_compacted in [false, true] {
-        simulated(1, |dice: SharedDice| async move {
+        simulated(1, |rng: SharedRng| async move {
             let world = World::new();
             if is_compacted {
                 world.cluster.skip_revision();
             }
-            world.create(world.place(&dice), false).await.expect("it is there");
+            world.create(world.place(&rng), false).await.expect("it is there");
             world.cluster.compact_physically();
             world.cluster.change("k1", Some("later".into()));
-            let made = create::make(&world.work(world.place(&dice)), false, false).await.expect("it is there");
+            let made = create::make(&world.work(world.place(&rng)), false, false).await.expect("it is there");
             assert_eq!(made.last.is_full(), is_compacted, "{}", made.last);
         });
     }
@@ -570,26 +576,26 @@ fn compacted_last_change_forces_a_full_backup() {
 
 #[test]
 fn large_increment_is_split_into_several_backups() {
-    simulated(1, |dice: SharedDice| async move {
+    simulated(1, |rng: SharedRng| async move {
         let world = World::new();
-        world.create(world.place(&dice), false).await.expect("it is there");
-        for _ in 0..6 * super::changes::INCREMENT_BYTES / 4_096 {
-            world.cluster.change("k1", Some((0..512).flat_map(|_| dice.draw().to_le_bytes()).collect()));
+        world.create(world.place(&rng), false).await.expect("it is there");
+        for _ in 0..6 * super::incremental::INCREMENT_BYTES / 4_096 {
+            world.cluster.change("k1", Some((0..512).flat_map(|_| rng.draw().to_le_bytes()).collect()));
         }
-        world.create(world.place(&dice), false).await.expect("it is there");
-        let past = Past::find(world.place(&dice), None, Target::Newest).await.expect("a backup");
+        world.create(world.place(&rng), false).await.expect("it is there");
+        let past = ChainReader::find(world.place(&rng), None, RestorePoint::Newest).await.expect("a backup");
         let partial: Vec<bool> = past.links.iter().map(|(_, manifest)| manifest.is_partial).collect();
         assert!(matches!(partial[..], [false, true, .., false]), "{:?}", past.links);
-        world.restore_listed(&dice, usize::MAX).await.expect("each is whole");
+        world.restore_listed(&rng, usize::MAX).await.expect("each is whole");
     });
 }
 
 #[test]
 fn somebody_who_follows_a_cluster_that_goes_back_begins_anew() {
-    simulated(1, |dice: SharedDice| async move {
+    simulated(1, |rng: SharedRng| async move {
         let world = World::new();
-        let ((wish, stop), behind) = (StopSignal::manual(), Behind::begin());
-        let work = world.work(world.place(&dice));
+        let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
+        let work = world.work(world.place(&rng));
         let following = follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop);
         let living = async {
             let copied = world.cluster.newest();
@@ -603,7 +609,7 @@ fn somebody_who_follows_a_cluster_that_goes_back_begins_anew() {
         };
         let (followed, ()) = tokio::join!(following, living);
         followed.expect("nothing fails");
-        world.restore(world.place(&dice), Target::Newest, world.cluster.newest()).await.expect("it is whole");
+        world.restore(world.place(&rng), RestorePoint::Newest, world.cluster.newest()).await.expect("it is whole");
     });
 }
 

@@ -27,9 +27,9 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Uploads that were given up and are being aborted.
 #[derive(Clone, Default)]
-pub struct GivenUp(Arc<Mutex<JoinSet<()>>>);
+pub struct AbortingUploads(Arc<Mutex<JoinSet<()>>>);
 
-impl GivenUp {
+impl AbortingUploads {
     /// Waits until they are aborted.
     pub async fn end(&self) {
         let mut all = std::mem::take(&mut *self.0.lock());
@@ -50,12 +50,12 @@ pub struct Upload {
     parts: usize,
     rest: BytesMut,
     bytes: u64,
-    given_up: GivenUp,
+    given_up: AbortingUploads,
 }
 
 impl Upload {
     /// Sends nothing yet.
-    pub fn new(store: Arc<dyn ObjectStore>, path: Path, given_up: GivenUp) -> Self {
+    pub fn new(store: Arc<dyn ObjectStore>, path: Path, given_up: AbortingUploads) -> Self {
         let (begun, sending, rest) = (None, JoinSet::new(), BytesMut::new());
         Self { store, path, begun, sending, parts: 0, rest, bytes: 0, given_up }
     }

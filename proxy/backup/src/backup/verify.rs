@@ -20,36 +20,38 @@ use braid_proto::text::counted;
 use braid_store_core::hash::{RangeHash, never_zero};
 use parking_lot::Mutex;
 
+use super::destination::{BackupCompleteness, BackupListing, Destination};
 use super::full::has_keys;
-use super::place::{Listing, Place, State};
-use super::read::{self, Past};
-use super::{say, whole};
-use crate::args::backup::{Level, VerifyPosition};
+use super::read::{self, ChainReader};
+use super::{complete_chain, say};
+use crate::args::backup::{VerifyLevel, VerifyPosition};
 use crate::sort::{RUN_BYTES, Sorter};
 
 /// What to check of one backup.
 #[derive(Clone)]
-struct Scope {
+struct VerifyScope {
     name: Name,
-    level: Level,
+    level: VerifyLevel,
     /// Files with keys before this one are skipped, unless the hash needs them.
     first_file: Option<String>,
     /// The first backup that has failed in this run.
     first_failed: Option<Name>,
 }
 
-impl Scope {
+impl VerifyScope {
     /// Where to resume if the files before `unread` are intact. It never passes a failure, which the next run would not report.
     fn resume_hint(&self, unread: Option<&Part>) -> String {
         match (self.first_failed, unread) {
-            (None, Some(file)) if self.level < Level::Hash => format!("(--resume-from {}/{})", self.name, file.name),
+            (None, Some(file)) if self.level < VerifyLevel::Hash => {
+                format!("(--resume-from {}/{})", self.name, file.name)
+            }
             (failed, _) => format!("(--resume-from {})", failed.unwrap_or(self.name)),
         }
     }
 
     /// Removes the skipped files and their changes from `manifest`. Returns their number.
     fn skip_files(&self, manifest: &mut Manifest) -> usize {
-        let first = self.first_file.as_ref().filter(|_| self.level < Level::Hash);
+        let first = self.first_file.as_ref().filter(|_| self.level < VerifyLevel::Hash);
         let before = manifest.files.iter().position(|file| Some(&file.name) == first).unwrap_or(0);
         // Format 1 has no counts per file, so its total can only be checked as a whole.
         let counts: Vec<u64> = manifest.files[..before].iter().map_while(|file| Some(file.by_key?.changes)).collect();
@@ -59,31 +61,31 @@ impl Scope {
     }
 }
 
-pub async fn run(dest: &str, level: Level, start: Option<&VerifyPosition>) -> Result<()> {
-    verify(&Place::open(dest, false)?, level, start).await
+pub async fn run(dest: &str, level: VerifyLevel, start: Option<&VerifyPosition>) -> Result<()> {
+    verify(&Destination::open(dest, false)?, level, start).await
 }
 
-/// Like [`run`], for an open folder or bucket.
-pub async fn verify(place: &Place, level: Level, start: Option<&VerifyPosition>) -> Result<()> {
-    let found = place.find().await?;
-    let covered = if level == Level::Hash { hashed_later(place, &found).await? } else { BTreeSet::new() };
+/// Like [`run`], for an open directory or bucket.
+pub async fn verify(destination: &Destination, level: VerifyLevel, start: Option<&VerifyPosition>) -> Result<()> {
+    let found = destination.find().await?;
+    let covered = if level == VerifyLevel::Hash { hashed_later(destination, &found).await? } else { BTreeSet::new() };
     let (skipped, names): (Vec<Name>, Vec<Name>) =
         found.finished().into_iter().partition(|name| start.is_some_and(|start| *name < start.backup));
     if !skipped.is_empty() {
-        ensure!(!names.is_empty(), "there is no backup at or after --resume-from in {}", place.called());
+        ensure!(!names.is_empty(), "there is no backup at or after --resume-from in {}", destination.display_name());
         say(format_args!("{} skipped, not verified", counted(skipped.len(), "earlier backup", "earlier backups")));
     }
     let linked: BTreeSet<Name> =
         found.finished().chunk_by(|one, next| one.cluster == next.cluster).flat_map(chain::linked).collect();
     let (mut whole, mut wrong, mut first_failed) = (0, 0, None);
     for name in names {
-        let level = if covered.contains(&name) { Level::Checksums } else { level };
+        let level = if covered.contains(&name) { VerifyLevel::Checksums } else { level };
         let first_file = start.filter(|start| start.backup == name).and_then(|start| start.file.clone());
-        let checked = check(place, &found, &linked, Scope { name, level, first_file, first_failed }).await;
+        let checked = check(destination, &found, &linked, VerifyScope { name, level, first_file, first_failed }).await;
         let said = match checked {
             Ok(said) => said,
             // `braid backup follow` constantly replaces its newest backup, and a prune may be running.
-            Err(_) if place.state(name, found.files(name)).await? == State::Gone => continue,
+            Err(_) if destination.state(name, found.files(name)).await? == BackupCompleteness::Gone => continue,
             Err(error) => {
                 wrong += 1;
                 first_failed.get_or_insert(name);
@@ -91,25 +93,25 @@ pub async fn verify(place: &Place, level: Level, start: Option<&VerifyPosition>)
             }
         };
         whole += 1;
-        say(format_args!("{}: {said}", place.shown(name)));
+        say(format_args!("{}: {said}", destination.shown(name)));
     }
     for name in found.unfinished() {
-        say(format_args!("{}: unfinished, not used by any restore", place.shown(name)));
+        say(format_args!("{}: unfinished, not used by any restore", destination.shown(name)));
     }
-    ensure!(whole > 0, "there is no complete backup in {}", place.called());
+    ensure!(whole > 0, "there is no complete backup in {}", destination.display_name());
     ensure!(wrong == 0, "{wrong} of {whole} backups cannot be restored");
     Ok(())
 }
 
 /// Incremental backups that a later one with a hash continues.
-async fn hashed_later(place: &Place, found: &Listing) -> Result<BTreeSet<Name>> {
+async fn hashed_later(destination: &Destination, found: &BackupListing) -> Result<BTreeSet<Name>> {
     let increments: Vec<Name> = found.finished().into_iter().filter(|name| !name.is_full()).collect();
-    let states = whole::states(place, found, increments).await?;
+    let states = complete_chain::states(destination, found, increments).await?;
     let (mut starts, mut covered) = (BTreeSet::new(), BTreeSet::new());
     for (name, state) in states.into_iter().rev() {
         let is_covered = starts.contains(&(name.cluster, name.revision));
         covered.extend(is_covered.then_some(name));
-        if is_covered || matches!(state, State::Whole(Manifest { hash: Some(_), .. })) {
+        if is_covered || matches!(state, BackupCompleteness::Complete(Manifest { hash: Some(_), .. })) {
             starts.insert((name.cluster, name.after));
         }
     }
@@ -117,26 +119,31 @@ async fn hashed_later(place: &Place, found: &Listing) -> Result<BTreeSet<Name>> 
 }
 
 /// `linked` has the backups that an earlier full one reaches.
-async fn check(place: &Place, found: &Listing, linked: &BTreeSet<Name>, scope: Scope) -> Result<String> {
-    let Scope { name, level, .. } = scope;
-    let mut manifest = match place.state(name, found.files(name)).await? {
-        State::Whole(manifest) => manifest,
-        State::Broken(why) => bail!(why),
-        State::Unfinished | State::Gone => bail!("it was deleted"),
+async fn check(
+    destination: &Destination,
+    found: &BackupListing,
+    linked: &BTreeSet<Name>,
+    scope: VerifyScope,
+) -> Result<String> {
+    let VerifyScope { name, level, .. } = scope;
+    let mut manifest = match destination.state(name, found.files(name)).await? {
+        BackupCompleteness::Complete(manifest) => manifest,
+        BackupCompleteness::Broken(why) => bail!(why),
+        BackupCompleteness::Unfinished | BackupCompleteness::Gone => bail!("it was deleted"),
     };
     if !linked.contains(&name) {
         // The history in a later full backup may include its revision.
         let of_it: Vec<Name> = found.finished().into_iter().filter(|other| other.cluster == name.cluster).collect();
         Chain::to(&of_it, name.revision).context("the backup that it depends on is missing")?;
     }
-    if level == Level::Files {
+    if level == VerifyLevel::Files {
         return Ok("all files are present".to_owned());
     }
     let skipped = scope.skip_files(&mut manifest);
-    let is_hashed_at_once = level == Level::Hash && manifest.order() == Order::Key;
+    let is_hashed_at_once = level == VerifyLevel::Hash && manifest.order() == Order::Key;
     let (changes, mut hash) = {
-        let (place, scope, manifest) = (place.clone(), scope.clone(), manifest.clone());
-        tokio::task::spawn_blocking(move || read_files(&place, &scope, &manifest, is_hashed_at_once)).await??
+        let (destination, scope, manifest) = (destination.clone(), scope.clone(), manifest.clone());
+        tokio::task::spawn_blocking(move || read_files(&destination, &scope, &manifest, is_hashed_at_once)).await??
     };
     let found = counted(changes, "change", "changes");
     ensure!(changes == manifest.changes, "it has {found} instead of {}", manifest.changes);
@@ -144,8 +151,8 @@ async fn check(place: &Place, found: &Listing, linked: &BTreeSet<Name>, scope: S
         let skipped = counted(skipped, "file", "files");
         return Ok(format!("{skipped} skipped, not verified; the rest has {found}, and its checksums match"));
     }
-    let (Level::Hash, Some(said)) = (level, manifest.hash) else {
-        let without = if level == Level::Hash && name.is_full() {
+    let (VerifyLevel::Hash, Some(said)) = (level, manifest.hash) else {
+        let without = if level == VerifyLevel::Hash && name.is_full() {
             "; it has no hash from the cluster to compare with"
         } else {
             ""
@@ -153,7 +160,7 @@ async fn check(place: &Place, found: &Listing, linked: &BTreeSet<Name>, scope: S
         return Ok(format!("{found}, all checksums match{without}"));
     };
     if !is_hashed_at_once {
-        let past = Past::to(place.clone(), name.cluster, &|whole| Chain::to(whole, name.revision)).await?;
+        let past = ChainReader::to(destination.clone(), name.cluster, &|whole| Chain::to(whole, name.revision)).await?;
         hash = tokio::task::spawn_blocking(move || hash_chain(&past, &scope)).await??;
     }
     if never_zero(hash) != never_zero(said) {
@@ -163,7 +170,12 @@ async fn check(place: &Place, found: &Listing, linked: &BTreeSet<Name>, scope: S
 }
 
 /// Reads the files of `manifest`. Returns the number of changes, and the hash if it is asked for, which needs key order.
-fn read_files(place: &Place, scope: &Scope, manifest: &Manifest, with_hash: bool) -> Result<(u64, u32)> {
+fn read_files(
+    destination: &Destination,
+    scope: &VerifyScope,
+    manifest: &Manifest,
+    with_hash: bool,
+) -> Result<(u64, u32)> {
     let bar = progress::items("verifying changes", Some(manifest.changes));
     let mut groups = read::groups(manifest);
     groups.extend(manifest.files.iter().filter(|part| !has_keys(part)).map(std::slice::from_ref));
@@ -171,7 +183,7 @@ fn read_files(place: &Place, scope: &Scope, manifest: &Manifest, with_hash: bool
     bar.set_message(scope.resume_hint(manifest.files.first()));
     let read = read::in_parallel(&groups, |group| {
         let (mut changes, mut hasher) = (0, KeyHasher::default());
-        for version in read::versions(place, scope.name, group)? {
+        for version in read::versions(destination, scope.name, group)? {
             let (revision, change) = version?;
             if with_hash {
                 hasher.add(revision, &change);
@@ -192,7 +204,7 @@ fn read_files(place: &Place, scope: &Scope, manifest: &Manifest, with_hash: bool
 }
 
 /// The hash of the keys at the end of `past`.
-fn hash_chain(past: &Past, scope: &Scope) -> Result<u32> {
+fn hash_chain(past: &ChainReader, scope: &VerifyScope) -> Result<u32> {
     let bar = progress::items("hashing changes", Some(past.links.iter().map(|(_, manifest)| manifest.changes).sum()));
     bar.set_message(scope.resume_hint(None));
     let mut newer = Sorter::new(Order::Key, RUN_BYTES);
@@ -223,9 +235,10 @@ mod tests {
     fn resume_position_passes_neither_a_failure_nor_a_part_of_a_hash() {
         let [failed, name] = [5, 9].map(|revision| Name { cluster: 7, revision, after: 0, time: 0 });
         let file = Part { name: "keys-03".to_owned(), ..Part::default() };
-        let hint = |level, first_failed| Scope { name, level, first_file: None, first_failed }.resume_hint(Some(&file));
-        assert_eq!(hint(Level::Checksums, None), format!("(--resume-from {name}/keys-03)"));
-        assert_eq!(hint(Level::Hash, None), format!("(--resume-from {name})"));
-        assert_eq!(hint(Level::Checksums, Some(failed)), format!("(--resume-from {failed})"));
+        let hint =
+            |level, first_failed| VerifyScope { name, level, first_file: None, first_failed }.resume_hint(Some(&file));
+        assert_eq!(hint(VerifyLevel::Checksums, None), format!("(--resume-from {name}/keys-03)"));
+        assert_eq!(hint(VerifyLevel::Hash, None), format!("(--resume-from {name})"));
+        assert_eq!(hint(VerifyLevel::Checksums, Some(failed)), format!("(--resume-from {failed})"));
     }
 }

@@ -21,9 +21,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::events::{ChangeBatch, Events};
+use super::clusters::OLD;
+use super::events::{ChangeBatch, SideWatch};
 use super::interruption::Interruption;
-use super::sides::OLD;
 
 /// Size of the header before each transaction.
 const HEAD: usize = 8;
@@ -35,16 +35,16 @@ const BACKOFF: Backoff = Backoff::from_millis(1_000, 2_000);
 /// The file, and the watch that writes it.
 pub struct ChangeLog {
     place: PathBuf,
-    writer: Option<Writer>,
+    writer: Option<ChangeLogWriter>,
 }
 
-struct Writer {
-    task: JoinHandle<Result<Events, Interruption>>,
+struct ChangeLogWriter {
+    task: JoinHandle<Result<SideWatch, Interruption>>,
     /// Set to true to ask for the watch.
     wish: watch::Sender<bool>,
 }
 
-impl Drop for Writer {
+impl Drop for ChangeLogWriter {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -66,7 +66,7 @@ impl ChangeLog {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file.with_context(failed)?,
         };
-        let mut reader = Reader { file: file.try_clone().with_context(failed)?, at: 0, after: 0 };
+        let mut reader = ChangeLogReader { file: file.try_clone().with_context(failed)?, at: 0, after: 0 };
         while reader.next().with_context(failed)?.is_some() {}
         let Some(after) = continues_after(reader.after, revision, base) else {
             fs::remove_file(&place).with_context(failed)?;
@@ -87,7 +87,7 @@ impl ChangeLog {
         let events = events.await.context(OLD)??;
         let (wish, wanted) = watch::channel(false);
         let task = tokio::spawn(write(old, events, BulkWriter::new(file), revision, wanted));
-        Ok(Self { place, writer: Some(Writer { task, wish }) })
+        Ok(Self { place, writer: Some(ChangeLogWriter { task, wish }) })
     }
 }
 
@@ -98,8 +98,8 @@ fn continues_after(written: i64, revision: i64, base: i64) -> Option<i64> {
 }
 
 /// Opens a watch, and waits until the old side has registered it.
-async fn open(session: &EndpointSession, revision: i64) -> Result<Events, Interruption> {
-    let mut events = Events::of_old(session, revision).await?;
+async fn open(session: &EndpointSession, revision: i64) -> Result<SideWatch, Interruption> {
+    let mut events = SideWatch::of_old(session, revision).await?;
     // The first response only confirms the creation.
     events.next().await?;
     Ok(events)
@@ -108,11 +108,11 @@ async fn open(session: &EndpointSession, revision: i64) -> Result<Events, Interr
 /// Writes `events` to the file until the watch is asked for.
 async fn write(
     old: CommandClient,
-    mut events: Events,
+    mut events: SideWatch,
     mut file: BulkWriter,
     mut revision: i64,
     mut wanted: watch::Receiver<bool>,
-) -> Result<Events, Interruption> {
+) -> Result<SideWatch, Interruption> {
     loop {
         let told = tokio::select! {
             told = events.next() => told,
@@ -156,7 +156,7 @@ fn frame(txn: &RestoredTxn) -> Vec<u8> {
 }
 
 /// Reads the file while it grows.
-struct Reader {
+struct ChangeLogReader {
     file: File,
     /// Position of the next transaction.
     at: u64,
@@ -164,7 +164,7 @@ struct Reader {
     after: i64,
 }
 
-impl Reader {
+impl ChangeLogReader {
     fn open(place: &Path, revision: i64) -> io::Result<Self> {
         Ok(Self { file: File::open(place)?, at: 0, after: revision })
     }
@@ -213,30 +213,30 @@ fn is_read(read: io::Result<()>) -> io::Result<bool> {
 }
 
 /// The changes of the old side: first from the file, if there is one, then live.
-pub struct Changes<'a> {
+pub struct OldSideChanges<'a> {
     change_log: &'a mut Option<ChangeLog>,
     session: &'a EndpointSession,
-    file: Option<Reader>,
-    live: Option<Events>,
+    file: Option<ChangeLogReader>,
+    live: Option<SideWatch>,
     after: i64,
 }
 
-impl<'a> Changes<'a> {
+impl<'a> OldSideChanges<'a> {
     /// `paused` is from [`Self::into_watch`].
     pub async fn after(
         revision: i64,
         change_log: &'a mut Option<ChangeLog>,
-        paused: Option<Events>,
+        paused: Option<SideWatch>,
         session: &'a EndpointSession,
     ) -> Result<Self, Interruption> {
         let file = change_log.as_ref().map(|change_log| {
-            let opened = Reader::open(&change_log.place, revision);
+            let opened = ChangeLogReader::open(&change_log.place, revision);
             opened.with_context(|| format!("cannot read {}", change_log.place.display()))
         });
         let live = match paused {
             _ if file.is_some() => None,
             Some(paused) if paused.revision() <= revision => Some(paused),
-            _ => Some(Events::of_old(session, revision).await?),
+            _ => Some(SideWatch::of_old(session, revision).await?),
         };
         Ok(Self { change_log, session, file: file.transpose()?, live, after: revision })
     }
@@ -246,13 +246,13 @@ impl<'a> Changes<'a> {
         self.file.is_none() && self.live.is_some()
     }
 
-    pub fn into_watch(self) -> Option<Events> {
+    pub fn into_watch(self) -> Option<SideWatch> {
         self.live
     }
 
     /// Asks the old side for its progress, once the file has been read.
-    pub fn ask(&self) {
-        self.live.iter().for_each(Events::ask);
+    pub fn request_progress(&self) {
+        self.live.iter().for_each(SideWatch::request_progress);
     }
 
     /// The next changes. Cancel-safe.
@@ -280,7 +280,7 @@ impl<'a> Changes<'a> {
             if let Some(live) = &mut self.live {
                 return live.next().await;
             }
-            self.live = Some(Events::of_old(self.session, self.after).await?);
+            self.live = Some(SideWatch::of_old(self.session, self.after).await?);
         }
     }
 
@@ -314,11 +314,11 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_up_to_where_it_is_whole() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let place = folder.path().join("changes");
+        let dir = tempfile::tempdir().expect("a folder");
+        let place = dir.path().join("changes");
         let txn = |revision| frame(&RestoredTxn { revision, changes: Vec::new() });
         fs::write(&place, [txn(5), txn(7), txn(9)].concat()).expect("room");
-        let mut reader = Reader::open(&place, 5).expect("a file");
+        let mut reader = ChangeLogReader::open(&place, 5).expect("a file");
         assert_eq!(revisions(reader.next().expect("readable")), [7, 9]);
         assert!(reader.next().expect("readable").is_none());
         let whole = reader.at;

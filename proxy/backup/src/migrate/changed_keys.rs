@@ -9,7 +9,7 @@ use braid_command::client::{CommandClient, EndpointSession};
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::events::{ChangeBatch, Events};
+use super::events::{ChangeBatch, SideWatch};
 use super::interruption::Interruption;
 
 /// Time after which braid is asked again for its progress.
@@ -19,7 +19,7 @@ const PENDING_MAX: usize = 10_000;
 
 /// The side that clients write to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub enum ActiveSide {
     Old,
     New,
 }
@@ -40,14 +40,14 @@ pub struct ChangedKey {
 pub struct ChangedKeys {
     /// In order of revision. The caller removes what it has compared.
     pub pending: VecDeque<ChangedKey>,
-    source: Source,
-    watch: Option<Events>,
+    source: ActiveSide,
+    watch: Option<SideWatch>,
     /// All changes up to here were received. Inclusive.
     received: i64,
 }
 
 impl ChangedKeys {
-    pub fn after(source: Source, revision: i64) -> Self {
+    pub fn after(source: ActiveSide, revision: i64) -> Self {
         Self { pending: VecDeque::new(), source, watch: None, received: revision }
     }
 
@@ -69,13 +69,13 @@ impl ChangedKeys {
     async fn receive_by(&mut self, session: &EndpointSession, revision: i64) -> Result<(), Interruption> {
         let mut watch = match (self.watch.take(), self.source) {
             (Some(watch), _) => watch,
-            (None, Source::Old) => Events::of_old(session, self.received).await?,
-            (None, Source::New) => Events::of_new(session, self.received).await?,
+            (None, ActiveSide::Old) => SideWatch::of_old(session, self.received).await?,
+            (None, ActiveSide::New) => SideWatch::of_new(session, self.received).await?,
         };
         while self.received < revision && self.pending.len() < PENDING_MAX {
             match timeout(PROGRESS_TIMEOUT, watch.next()).await {
                 Ok(batch) => self.add(batch?).map_err(anyhow::Error::from)?,
-                Err(_) => watch.ask(),
+                Err(_) => watch.request_progress(),
             }
         }
         self.watch = Some(watch);
@@ -86,7 +86,7 @@ impl ChangedKeys {
         let known = self.received;
         for txn in batch.txns.into_iter().filter(|txn| txn.revision > known) {
             // Each revision of etcd has a change.
-            if self.source == Source::Old && txn.revision != self.received + 1 {
+            if self.source == ActiveSide::Old && txn.revision != self.received + 1 {
                 return Err(MissedChanges(self.received));
             }
             self.received = txn.revision;
@@ -101,7 +101,7 @@ impl ChangedKeys {
                 }
             }));
         }
-        if self.source == Source::New && batch.is_report {
+        if self.source == ActiveSide::New && batch.is_report {
             self.received = self.received.max(batch.newest);
         }
         Ok(())
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn only_braid_may_skip_revisions_or_report_progress() {
-        for (source, may_skip, done) in [(Source::Old, false, 6), (Source::New, true, 20)] {
+        for (source, may_skip, done) in [(ActiveSide::Old, false, 6), (ActiveSide::New, true, 20)] {
             let mut changed = ChangedKeys::after(source, 5);
             assert_eq!(changed.add(batch(&[5, 6, 8])).is_ok(), may_skip);
             changed.add(batch(&[])).expect("a report");

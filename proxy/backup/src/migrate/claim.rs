@@ -11,10 +11,10 @@ use braid_command::client::NoResponseError;
 use braid_proto::alarm::UNFINISHED_MOVE;
 use tokio::time::timeout;
 
-use super::filling::Filling;
-use super::notes::MoveState;
-use super::sides::{self, NEW, OLD, Sides};
-use super::{fence, gate, leases};
+use super::clusters::{self, NEW, OLD, Sides};
+use super::import_stream::ImportStream;
+use super::state_dir::MoveState;
+use super::{fence, leases, lockout};
 use crate::backup::say;
 
 /// The id of the lease: "braid" in ASCII.
@@ -29,7 +29,7 @@ pub async fn must_be_free(sides: &Sides, id: u64) -> Result<()> {
     has_old(sides, id).await?;
     fence::must_be_alone(&sides.new, id).await.context(NEW)?;
     // The new side itself checks whether it is empty, and the error says what it has.
-    sides.new.call_with_retry(async |session| Filling::begin(&session, false).await.map(drop)).await.context(NEW)
+    sides.new.call_with_retry(async |session| ImportStream::begin(&session, false).await.map(drop)).await.context(NEW)
 }
 
 /// Claims the old side. Idempotent.
@@ -68,7 +68,7 @@ pub async fn withdraw(sides: &Sides, state: &MoveState) -> Result<()> {
 /// Lets clients write to the new side, unless the old one says that it is open. Idempotent.
 pub async fn open_new(sides: &Sides, state: &MoveState) -> Result<()> {
     if fence::is_up(&sides.new, state.id).await.context(NEW)? {
-        unless_silent(OLD, old_must_be_closed(sides, state)).await?;
+        unless_unresponsive(OLD, old_must_be_closed(sides, state)).await?;
     }
     fence::withdraw(&sides.new, UNFINISHED_MOVE.member_id).await.context(NEW)?;
     fence::lower(&sides.new, state.id).await.context(NEW)
@@ -77,9 +77,9 @@ pub async fn open_new(sides: &Sides, state: &MoveState) -> Result<()> {
 /// Fails unless this move keeps clients from writing to the old side.
 pub async fn old_must_be_closed(sides: &Sides, state: &MoveState) -> Result<()> {
     // If it was lost, another cluster may have its addresses by now.
-    let is_closed = sides::now(&sides.old).await.context(OLD)?.cluster != state.from
+    let is_closed = clusters::now(&sides.old).await.context(OLD)?.cluster != state.from
         || fence::is_up(&sides.old, state.id).await.context(OLD)?
-        || state.has_gate() && gate::has_users(&sides.old).await.context(OLD)?;
+        || state.has_gate() && lockout::has_users(&sides.old).await.context(OLD)?;
     ensure!(is_closed, is_open(OLD));
     Ok(())
 }
@@ -87,12 +87,12 @@ pub async fn old_must_be_closed(sides: &Sides, state: &MoveState) -> Result<()> 
 /// Fails if the new side says that it is open.
 pub async fn new_must_be_closed(sides: &Sides, state: &MoveState) -> Result<()> {
     let asked = async {
-        // If its folders were emptied, it is another cluster.
-        let is_ours = sides::now(&sides.new).await.context(NEW)?.cluster == state.to;
+        // If its directories were emptied, it is another cluster.
+        let is_ours = clusters::now(&sides.new).await.context(NEW)?.cluster == state.to;
         ensure!(!is_ours || fence::is_up(&sides.new, state.id).await.context(NEW)?, is_open(NEW));
         Ok(())
     };
-    unless_silent(NEW, asked).await
+    unless_unresponsive(NEW, asked).await
 }
 
 /// Whether the move `id` has claimed the old side. Fails if another one has, or has fenced it.
@@ -119,7 +119,7 @@ fn is_open(side: &str) -> String {
 }
 
 /// The result of a check at a side that may be lost. Without an answer, the notes count.
-async fn unless_silent(side: &str, check: impl Future<Output = Result<()>>) -> Result<()> {
+async fn unless_unresponsive(side: &str, check: impl Future<Output = Result<()>>) -> Result<()> {
     match timeout(RESPONSE_TIMEOUT, check).await {
         Ok(Ok(())) => {}
         Ok(Err(why)) if !why.is::<NoResponseError>() => return Err(why),

@@ -25,9 +25,9 @@ use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::changed_keys::{ChangedKeys, MissedChanges, Source};
-use super::reads::{Compacted, FIRST, PAGE_BYTES, View};
-use super::sides::{NEW, OLD, Sides};
+use super::changed_keys::{ActiveSide, ChangedKeys, MissedChanges};
+use super::clusters::{NEW, OLD, Sides};
+use super::reads::{Compacted, FIRST, PAGE_BYTES, SideReader};
 use crate::backup::say;
 
 /// Pages or batches that are compared in parallel.
@@ -50,8 +50,8 @@ pub struct Checkpoint {
     scanned: u64,
 }
 
-pub struct Comparison {
-    source: Source,
+pub struct SideComparison {
+    source: ActiveSide,
     /// As in [`Checkpoint`].
     next_key: Option<Bytes>,
     scanned: u64,
@@ -64,8 +64,8 @@ pub struct Comparison {
     bar: Option<ProgressBar>,
 }
 
-impl Comparison {
-    pub fn new(source: Source) -> Self {
+impl SideComparison {
+    pub fn new(source: ActiveSide) -> Self {
         Self {
             source,
             next_key: Some(FIRST.into()),
@@ -77,7 +77,7 @@ impl Comparison {
         }
     }
 
-    pub fn resume(source: Source, Checkpoint { next_key, revision, scanned }: Checkpoint) -> Self {
+    pub fn resume(source: ActiveSide, Checkpoint { next_key, revision, scanned }: Checkpoint) -> Self {
         let changed = Some(ChangedKeys::after(source, revision));
         Self { next_key: next_key.map(Bytes::from), scanned, changed, ..Self::new(source) }
     }
@@ -96,8 +96,8 @@ impl Comparison {
         scan_time: Duration,
     ) -> Result<Option<String>> {
         let views = [
-            View { client: &sides.old, side: OLD, revision: old },
-            View { client: &sides.new, side: NEW, revision: new },
+            SideReader { client: &sides.old, side: OLD, revision: old },
+            SideReader { client: &sides.new, side: NEW, revision: new },
         ];
         let why = match self.advance(views, scan_time).await {
             Ok(keys) => {
@@ -119,8 +119,8 @@ impl Comparison {
     }
 
     /// Returns the number of keys if the scan is complete.
-    async fn advance(&mut self, [old, new]: [View<'_>; 2], scan_time: Duration) -> Result<Option<u64>> {
-        let (source, target) = if self.source == Source::Old { (old, new) } else { (new, old) };
+    async fn advance(&mut self, [old, new]: [SideReader<'_>; 2], scan_time: Duration) -> Result<Option<u64>> {
+        let (source, target) = if self.source == ActiveSide::Old { (old, new) } else { (new, old) };
         self.compare_changed(source, [old, new]).await?;
         self.scan([old, new], scan_time).await?;
         if self.next_key.is_some() {
@@ -139,7 +139,7 @@ impl Comparison {
         Ok(Some(found.unsigned_abs()))
     }
 
-    async fn compare_changed(&mut self, source: View<'_>, views: [View<'_>; 2]) -> Result<()> {
+    async fn compare_changed(&mut self, source: SideReader<'_>, views: [SideReader<'_>; 2]) -> Result<()> {
         let changed = self.changed.get_or_insert_with(|| ChangedKeys::after(self.source, source.revision));
         loop {
             changed.receive(source.client, source.revision).await.context(source.side)?;
@@ -157,7 +157,7 @@ impl Comparison {
         }
     }
 
-    async fn scan(&mut self, [old, new]: [View<'_>; 2], scan_time: Duration) -> Result<()> {
+    async fn scan(&mut self, [old, new]: [SideReader<'_>; 2], scan_time: Duration) -> Result<()> {
         let Some(start) = self.next_key.clone() else { return Ok(()) };
         let bar = match &self.bar {
             Some(bar) => bar,
@@ -183,7 +183,7 @@ impl Comparison {
 }
 
 /// Compares single keys. Each comes with its approximate size.
-async fn compare_keys([old, new]: [View<'_>; 2], keys: BTreeMap<Bytes, usize>) -> Result<()> {
+async fn compare_keys([old, new]: [SideReader<'_>; 2], keys: BTreeMap<Bytes, usize>) -> Result<()> {
     let (mut batches, mut bytes) = (Vec::<Vec<Bytes>>::new(), 0);
     for (key, size) in keys {
         bytes += size;

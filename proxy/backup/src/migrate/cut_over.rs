@@ -3,7 +3,7 @@
 //! Whatever takes long is done in advance, while clients use the old side: users are read, and all keys are compared. The rest
 //! depends only on the last changes and on the leases:
 //!
-//! 1. The old side starts to refuse writes.
+//! 1. The old side starts to reject writes.
 //! 2. The new side receives everything up to that revision, and shows it to reads.
 //! 3. The keys that have changed since the comparison, and the numbers of keys, are compared.
 //! 4. The new side receives the leases, each with its full TTL, and the users.
@@ -20,16 +20,16 @@ use braid_proto::pb::{RestoreEnd, RestorePart, RestoredLease, UserChange};
 use prost::Message as _;
 use tokio::time::{Instant, timeout};
 
-use super::changed_keys::Source;
-use super::compare::Comparison;
-use super::filling::one_step;
-use super::follow::{self, Goal};
-use super::notes::{MoveState, Notes, Stage};
-use super::sides::{self, NEW, OLD, Sides};
-use super::undo::GivenUp;
-use super::users::Users;
-use super::{alive, claim, fence, leases, servers, take_over, undo, users};
-use crate::Program;
+use super::changed_keys::ActiveSide;
+use super::clusters::{self, NEW, OLD, Sides};
+use super::compare::SideComparison;
+use super::follow::{self, FollowUntil};
+use super::import_stream::one_step;
+use super::state_dir::{MigrationDir, MigrationStage, MoveState};
+use super::undo::AcceptedLosses;
+use super::users::UsersSnapshot;
+use super::{claim, fence, lease_renewal, leases, servers, take_over, undo, users};
+use crate::ProgramHooks;
 use crate::backup::say;
 
 /// Approximate bytes of leases and their keys per step.
@@ -42,32 +42,34 @@ const SHORT_ROUND: Duration = Duration::from_millis(200);
 const NEAR: i64 = 1_000;
 
 pub async fn run(
-    program: &dyn Program,
+    program: &dyn ProgramHooks,
     sides: &Sides,
-    notes: &mut Notes,
+    notes: &mut MigrationDir,
     at_most: Duration,
     old_side_is_gone: bool,
 ) -> Result<()> {
     // Once the new side has everything, the old one is not needed in any case.
-    if old_side_is_gone && !matches!(notes.state()?.stage, Stage::Opening | Stage::Moved | Stage::Returning) {
+    if old_side_is_gone
+        && !matches!(notes.state()?.stage, MigrationStage::Opening | MigrationStage::Moved | MigrationStage::Returning)
+    {
         return take_over::run(sides, notes).await;
     }
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     match notes.state()?.stage {
-        Stage::Begun | Stage::Following | Stage::Moving | Stage::Granting => {}
+        MigrationStage::Begun | MigrationStage::Following | MigrationStage::Moving | MigrationStage::Granting => {}
         // The new side has everything, and the old one may be gone by now.
-        Stage::Opening => sides.must_be_new(notes.state()?).await?,
-        Stage::Moved | Stage::Returning => return reopen(sides, notes.state()?).await,
-        Stage::Undoing | Stage::Reopening => {
+        MigrationStage::Opening => sides.must_be_new(notes.state()?).await?,
+        MigrationStage::Moved | MigrationStage::Returning => return reopen(sides, notes.state()?).await,
+        MigrationStage::Undoing | MigrationStage::Reopening => {
             bail!("clients are being moved back to the old side: run braid migrate undo again")
         }
-        Stage::Undone => {
+        MigrationStage::Undone => {
             bail!(
                 "this migration was undone; start again with empty directories for the new cluster and for this migration"
             )
         }
     }
-    let was_killed = matches!(notes.state()?.stage, Stage::Moving | Stage::Granting);
+    let was_killed = matches!(notes.state()?.stage, MigrationStage::Moving | MigrationStage::Granting);
     let prepared = tokio::select! {
         prepared = prepare(sides, notes) => prepared,
         () = stop.requested() => Err(anyhow!("stopped before anything was changed")),
@@ -86,7 +88,7 @@ pub async fn run(
 
     let begun = Instant::now();
     let moved = tokio::select! {
-        moved = timeout(at_most, go(sides, notes, &users, &mut comparison)) => {
+        moved = timeout(at_most, switch_sides(sides, notes, &users, &mut comparison)) => {
             moved.unwrap_or_else(|_| Err(anyhow!("it took longer than --at-most {at_most:?}")))
         }
         () = stop.requested() => Err(anyhow!("it was stopped")),
@@ -104,15 +106,15 @@ pub async fn run(
     let undone = async {
         // Until now, it was not needed if an earlier command had been killed while it opened the new side.
         sides.must_be_old(notes.state()?).await?;
-        undo::back(sides, notes, GivenUp::default()).await
+        undo::back(sides, notes, AcceptedLosses::default()).await
     };
     match undone.await {
-        Ok(()) if notes.state()?.stage == Stage::Undone => Err(why.context(
+        Ok(()) if notes.state()?.stage == MigrationStage::Undone => Err(why.context(
             "clients were not moved, and the old side accepts writes as before. The new cluster has leases or users \
              already: start again with empty directories for it and for this migration",
         )),
         Ok(()) => Err(why.context("clients were not moved, and the old side accepts writes as before")),
-        Err(error) if notes.state().is_ok_and(|state| state.stage == Stage::Moved) => Err(why.context(format!(
+        Err(error) if notes.state().is_ok_and(|state| state.stage == MigrationStage::Moved) => Err(why.context(format!(
             "clients can use the new cluster anyway, and the old side rejects writes, because the cut-over could not \
              be reverted ({error:#})"
         ))),
@@ -124,10 +126,10 @@ pub async fn run(
 }
 
 /// Does whatever takes long while clients use the old side. Returns its users, and the comparison so far.
-async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<(Users, Comparison)> {
+async fn prepare(sides: &Sides, notes: &mut MigrationDir) -> Result<(UsersSnapshot, SideComparison)> {
     let is_first = match notes.state()?.stage {
-        Stage::Opening => return Ok((Users::default(), Comparison::new(Source::Old))),
-        Stage::Moving | Stage::Granting => {
+        MigrationStage::Opening => return Ok((UsersSnapshot::default(), SideComparison::new(ActiveSide::Old))),
+        MigrationStage::Moving | MigrationStage::Granting => {
             sides.must_be(notes.state()?).await?;
             claim::take_old(sides, notes.state()?.id).await?;
             false
@@ -137,15 +139,15 @@ async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<(Users, Comparison)
             true
         }
     };
-    follow::until(sides, notes, Goal::Near(NEAR)).await?;
-    let users = Users::take(sides, notes).await?;
-    servers::note(&sides.new, notes).await?;
+    follow::until(sides, notes, FollowUntil::Near(NEAR)).await?;
+    let users = UsersSnapshot::take(sides, notes).await?;
+    servers::record_addresses(&sides.new, notes).await?;
     let mut comparison = match notes.state()?.compared.clone() {
         Some(checkpoint) => {
             say("resuming the comparison");
-            Comparison::resume(Source::Old, checkpoint)
+            SideComparison::resume(ActiveSide::Old, checkpoint)
         }
-        None => Comparison::new(Source::Old),
+        None => SideComparison::new(ActiveSide::Old),
     };
     if is_first {
         compare_in_advance(sides, notes, &mut comparison).await?;
@@ -167,7 +169,7 @@ async fn reopen(sides: &Sides, state: &MoveState) -> Result<()> {
 }
 
 /// Compares all keys while clients keep working, and then their changes, for as long as the rounds get shorter.
-async fn compare_in_advance(sides: &Sides, notes: &mut Notes, comparison: &mut Comparison) -> Result<()> {
+async fn compare_in_advance(sides: &Sides, notes: &mut MigrationDir, comparison: &mut SideComparison) -> Result<()> {
     let begun = Instant::now();
     let same = compare(sides, notes, comparison, 0).await?;
     let (mut before, mut last) = (Duration::MAX, begun.elapsed());
@@ -182,10 +184,15 @@ async fn compare_in_advance(sides: &Sides, notes: &mut Notes, comparison: &mut C
 
 /// Replicates and compares in turn, until both sides are known to be equal at a revision that is no older than this call. The new side is
 /// compacted at `compacted` first.
-async fn compare(sides: &Sides, notes: &mut Notes, comparison: &mut Comparison, compacted: i64) -> Result<String> {
+async fn compare(
+    sides: &Sides,
+    notes: &mut MigrationDir,
+    comparison: &mut SideComparison,
+    compacted: i64,
+) -> Result<String> {
     loop {
         let revision = follow::catch_up(sides, notes).await?;
-        let newest = show(sides, revision, compacted).await?;
+        let newest = make_visible(sides, revision, compacted).await?;
         let same = comparison.round(sides, (revision, newest), SCAN_TIME).await?;
         notes.set_compared(comparison.checkpoint())?;
         if let Some(same) = same {
@@ -195,16 +202,21 @@ async fn compare(sides: &Sides, notes: &mut Notes, comparison: &mut Comparison, 
 }
 
 /// Makes the data of the new side visible to reads. Returns its newest revision.
-pub async fn show(sides: &Sides, revision: i64, compacted: i64) -> Result<i64> {
+pub async fn make_visible(sides: &Sides, revision: i64, compacted: i64) -> Result<i64> {
     let end = RestoreEnd { revision, compacted };
     step(sides, RestorePart { end: Some(end), ..RestorePart::default() }).await
 }
 
 /// Does the cut-over. The old side is fenced from the start.
-async fn go(sides: &Sides, notes: &mut Notes, users: &Users, comparison: &mut Comparison) -> Result<()> {
-    if notes.state()?.stage != Stage::Opening {
-        if notes.state()?.stage != Stage::Granting {
-            notes.is_at(Stage::Moving)?;
+async fn switch_sides(
+    sides: &Sides,
+    notes: &mut MigrationDir,
+    users: &UsersSnapshot,
+    comparison: &mut SideComparison,
+) -> Result<()> {
+    if notes.state()?.stage != MigrationStage::Opening {
+        if notes.state()?.stage != MigrationStage::Granting {
+            notes.is_at(MigrationStage::Moving)?;
         }
         say("the old side rejects writes from now on");
         fence::raise(&sides.old, notes.state()?.id).await.context(OLD)?;
@@ -221,26 +233,30 @@ async fn go(sides: &Sides, notes: &mut Notes, users: &Users, comparison: &mut Co
 
         // Read before the next stage, in which a failure ends the move.
         let leases = leases::of(&sides.old).await.context(OLD)?;
-        notes.set_state(MoveState { old_users: users.revision, stage: Stage::Granting, ..notes.state()?.clone() })?;
+        notes.set_state(MoveState {
+            old_users: users.revision,
+            stage: MigrationStage::Granting,
+            ..notes.state()?.clone()
+        })?;
         grant(sides, leases, users.changes.clone()).await?;
-        users.are_heard(&sides.new).await.context(NEW)?;
+        users.wait_until_applied(&sides.new).await.context(NEW)?;
         // A command that was killed may have granted some of them long ago.
         let granted = leases::ids(&sides.new).await.context(NEW)?;
-        let renewed = alive::renew(&sides.new, &granted).await.context(NEW)?;
+        let renewed = lease_renewal::renew(&sides.new, &granted).await.context(NEW)?;
         ensure!(renewed.is_some(), "a lease has expired on the new side before clients could use it");
     }
     open(sides, notes).await
 }
 
 /// Lets clients write to the new side, which has everything.
-pub async fn open(sides: &Sides, notes: &mut Notes) -> Result<()> {
-    if notes.state()?.stage != Stage::Opening {
-        let opened = sides::now(&sides.new).await.context(NEW)?.revision;
+pub async fn open(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
+    if notes.state()?.stage != MigrationStage::Opening {
+        let opened = clusters::now(&sides.new).await.context(NEW)?.revision;
         let users = users::revision(&sides.new).await.context(NEW)?;
-        notes.set_state(MoveState { opened, users, stage: Stage::Opening, ..notes.state()?.clone() })?;
+        notes.set_state(MoveState { opened, users, stage: MigrationStage::Opening, ..notes.state()?.clone() })?;
     }
     claim::open_new(sides, notes.state()?).await?;
-    notes.is_at(Stage::Moved)
+    notes.is_at(MigrationStage::Moved)
 }
 
 async fn grant(sides: &Sides, leases: Vec<RestoredLease>, users: Vec<UserChange>) -> Result<()> {

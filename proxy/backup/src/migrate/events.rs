@@ -30,11 +30,11 @@ const READ_AHEAD_BYTES: usize = 32 << 20;
 const OVERHEAD_BYTES: usize = 256;
 
 /// A response, and its share of [`READ_AHEAD_BYTES`].
-type Buffered = Result<(WatchResponse, OwnedSemaphorePermit), Status>;
+type BufferedResponse = Result<(WatchResponse, OwnedSemaphorePermit), Status>;
 
 /// A watch.
-pub struct Events {
-    responses: mpsc::UnboundedReceiver<Buffered>,
+pub struct SideWatch {
+    responses: mpsc::UnboundedReceiver<BufferedResponse>,
     wants_progress: Arc<Notify>,
     _reader: JoinSet<()>,
     /// Events of a transaction that may continue in the next fragment.
@@ -57,7 +57,7 @@ pub struct ChangeBatch {
     pub is_report: bool,
 }
 
-impl Events {
+impl SideWatch {
     /// The changes of the old side after `revision`.
     pub async fn of_old(session: &EndpointSession, revision: i64) -> Result<Self, Interruption> {
         let advice =
@@ -85,7 +85,7 @@ impl Events {
     }
 
     /// Asks the side for its progress.
-    pub fn ask(&self) {
+    pub fn request_progress(&self) {
         self.wants_progress.notify_one();
     }
 
@@ -121,7 +121,11 @@ impl Events {
     }
 }
 
-async fn read_ahead(mut stream: WatchAll, wants_progress: Arc<Notify>, responses: mpsc::UnboundedSender<Buffered>) {
+async fn read_ahead(
+    mut stream: WatchAll,
+    wants_progress: Arc<Notify>,
+    responses: mpsc::UnboundedSender<BufferedResponse>,
+) {
     let room = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
     let failure = loop {
         tokio::select! {

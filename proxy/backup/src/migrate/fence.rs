@@ -1,6 +1,6 @@
 //! Blocks clients' writes to a cluster.
 //!
-//! etcd has no read-only mode. But while an alarm of type CORRUPT is raised, every member refuses every change: puts, deletes,
+//! etcd has no read-only mode. But while an alarm of type CORRUPT is raised, every member rejects every change: puts, deletes,
 //! transactions, granting and ending leases, compactions. The alarm goes through etcd's log like a write, so no write can follow it, and it
 //! survives restarts. Reads, watches and lease renewals keep working. braid's alarms do the same, but each of its servers learns of them
 //! separately, and confirms that ([`super::servers`]).
@@ -19,12 +19,12 @@ use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmResponse, AlarmType, DeleteRangeRequest};
 use tokio::time::{Instant, sleep};
 
-use super::sides::UNUSED_KEY;
+use super::clusters::UNUSED_KEY;
 
 /// Time for writes that a braid server of 0.1.0 (508803b) let in before it learnt of the fence. Later servers confirm the fence
 /// only once such writes have ended.
 pub const SETTLED: Duration = Duration::from_secs(3);
-/// Time within which a server must refuse writes. Those of braid ask for alarms once a second.
+/// Time within which a server must reject writes. Those of braid ask for alarms once a second.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two checks whether writes are accepted.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub async fn raise(client: &CommandClient, id: u64) -> Result<()> {
     alarm(client, AlarmAction::Activate, id).await?;
     let raised = Instant::now();
-    while !refuses(client).await? {
+    while !rejects_writes(client).await? {
         ensure!(
             raised.elapsed() < REFUSAL_TIMEOUT,
             "writes are accepted in spite of an alarm; is every member running etcd 3.4 or later?"
@@ -46,7 +46,7 @@ pub async fn raise(client: &CommandClient, id: u64) -> Result<()> {
 /// Removes this fence, and verifies that writes are accepted.
 pub async fn lower(client: &CommandClient, id: u64) -> Result<()> {
     withdraw(client, id).await?;
-    while refuses(client).await? {
+    while rejects_writes(client).await? {
         if let Some(other) = foreign(client, id).await? {
             bail!("another alarm, CORRUPT of member {other}, still blocks writes: see etcdctl alarm list");
         }
@@ -98,8 +98,8 @@ async fn alarm(client: &CommandClient, action: AlarmAction, id: u64) -> Result<A
     answered.await
 }
 
-/// Checks whether writes are refused, with a write that changes nothing.
-async fn refuses(client: &CommandClient) -> Result<bool> {
+/// Checks whether writes are rejected, with a write that changes nothing.
+async fn rejects_writes(client: &CommandClient) -> Result<bool> {
     let tried = client.call_with_retry(async |session| {
         let delete = DeleteRangeRequest { key: UNUSED_KEY.into(), ..DeleteRangeRequest::default() };
         match KvClient::new(session.channel.clone()).delete_range(session.request(delete)).await {

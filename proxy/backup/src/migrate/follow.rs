@@ -17,15 +17,15 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::StreamExt as _;
 
-use super::base::{self, Parts};
-use super::change_log::{ChangeLog, Changes};
-use super::distance::Distance;
-use super::filling::{Filling, steps};
+use super::base_snapshot::{self, SnapshotParts};
+use super::change_log::{ChangeLog, OldSideChanges};
+use super::clusters::{NEW, OLD, Sides, now};
+use super::import_stream::{ImportStream, steps};
 use super::interruption::Interruption;
-use super::notes::{MoveState, Notes, Stage};
-use super::sides::{NEW, OLD, Sides, now};
-use super::{back, claim, fence, gate, replay};
-use crate::Program;
+use super::replication_lag::ReplicationLag;
+use super::state_dir::{MigrationDir, MigrationStage, MoveState};
+use super::{claim, fence, lockout, replay, reverse_sync};
+use crate::ProgramHooks;
 use crate::backup::say;
 
 /// Names of the files for the snapshot and for the changes after it.
@@ -42,7 +42,7 @@ const SAY_AGAIN: Duration = Duration::from_secs(60);
 
 /// When to stop following.
 #[derive(Clone, Copy, Debug)]
-pub enum Goal {
+pub enum FollowUntil {
     /// Only when it is cancelled.
     Never,
     /// When the following side lags behind by at most this many revisions.
@@ -51,7 +51,7 @@ pub enum Goal {
     Revision(i64),
 }
 
-impl Goal {
+impl FollowUntil {
     /// Whether a side at `revision` has reached the goal. `newest` is the other side's revision, if known.
     pub fn is_reached(self, revision: i64, newest: Option<i64>) -> bool {
         match self {
@@ -63,30 +63,30 @@ impl Goal {
 }
 
 /// Runs the command until it is stopped. `pages` serve the metrics.
-pub async fn run(program: &dyn Program, sides: &Sides, notes: &mut Notes, pages: &[Url]) -> Result<()> {
+pub async fn run(program: &dyn ProgramHooks, sides: &Sides, notes: &mut MigrationDir, pages: &[Url]) -> Result<()> {
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
-    sides.behind.show(program, "migrate", pages, &stop).await?;
+    sides.behind.serve_metrics(program, "migrate", pages, &stop).await?;
     tokio::select! {
         ended = async {
-            if notes.begun().is_some_and(|state| matches!(state.stage, Stage::Moved | Stage::Returning)) {
-                return back::follow(&back::begin(sides, notes).await?, notes, Goal::Never).await.map(drop);
+            if notes.begun().is_some_and(|state| matches!(state.stage, MigrationStage::Moved | MigrationStage::Returning)) {
+                return reverse_sync::follow(&reverse_sync::begin(sides, notes).await?, notes, FollowUntil::Never).await.map(drop);
             }
             begin(sides, notes).await?;
             // The next cut-over may be days away.
             notes.set_compared(None)?;
-            until(sides, notes, Goal::Never).await
+            until(sides, notes, FollowUntil::Never).await
         } => ended?,
         () = stop.requested() => {}
     }
     notes.write()?;
-    if let Some(state) = notes.begun().filter(|state| state.stage == Stage::Following) {
+    if let Some(state) = notes.begun().filter(|state| state.stage == MigrationStage::Following) {
         say(format_args!("stopped: the new cluster has everything up to revision {}", state.revision));
     }
     Ok(())
 }
 
 /// Checks that both sides belong to this move, and starts the move if necessary.
-pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
+pub async fn begin(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
     let state = match notes.begun() {
         Some(state) => state.clone(),
         None => first(sides, notes).await?,
@@ -100,24 +100,24 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
         state.revision
     );
     match state.stage {
-        Stage::Begun | Stage::Following => {}
-        Stage::Moving | Stage::Granting | Stage::Opening => bail!(
+        MigrationStage::Begun | MigrationStage::Following => {}
+        MigrationStage::Moving | MigrationStage::Granting | MigrationStage::Opening => bail!(
             "a cut-over was interrupted, and {OLD} may reject writes: run braid migrate cut-over again, or braid \
              migrate undo"
         ),
-        Stage::Moved | Stage::Returning => bail!("this migration is finished"),
-        Stage::Undoing | Stage::Reopening => {
+        MigrationStage::Moved | MigrationStage::Returning => bail!("this migration is finished"),
+        MigrationStage::Undoing | MigrationStage::Reopening => {
             bail!("clients are being moved back to the old side: run braid migrate undo again")
         }
-        Stage::Undone => bail!(
+        MigrationStage::Undone => bail!(
             "this migration was undone, and the new cluster can no longer be used: start again with empty directories \
              for it and for this migration"
         ),
     }
     claim::take_old(sides, state.id).await?;
-    if state.stage == Stage::Begun {
+    if state.stage == MigrationStage::Begun {
         claim::take_new(sides, state.id).await?;
-        notes.is_at(Stage::Following)?;
+        notes.is_at(MigrationStage::Following)?;
     }
     ensure!(
         fence::is_up(&sides.new, state.id).await.context(NEW)?,
@@ -126,14 +126,14 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
     );
     // Another fence would keep the new side closed at the end of a cut-over.
     fence::must_be_alone(&sides.new, state.id).await.context(NEW)?;
-    if let Some(why) = gate::leak(sides).await? {
+    if let Some(why) = lockout::leak(sides).await? {
         say(why);
     }
     fence::raise(&sides.new, UNFINISHED_MOVE.member_id).await.context(NEW)
 }
 
 /// Takes the snapshot, and creates the notes.
-async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
+async fn first(sides: &Sides, notes: &mut MigrationDir) -> Result<MoveState> {
     let (old, new) = sides.now().await?;
     sides.must_come_from_etcd().await?;
     let id = world::random_u64().max(1);
@@ -142,9 +142,9 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
     // The way back of 0.1.0 has left it there.
     replay::delete_void(&sides.old).await?;
     *sides.change_log.lock().await =
-        Some(ChangeLog::begin(sides.old_anew()?, notes.path(CHANGES), old.revision).await?);
-    let saved = base::take(&sides.old, &notes.path(SNAPSHOT)).await?;
-    let summary = base::check(saved).await?;
+        Some(ChangeLog::begin(sides.reconnect_old()?, notes.path(CHANGES), old.revision).await?);
+    let saved = base_snapshot::take(&sides.old, &notes.path(SNAPSHOT)).await?;
+    let summary = base_snapshot::check(saved).await?;
     let state = MoveState {
         id,
         from: old.cluster,
@@ -161,7 +161,7 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
         has_diverged: false,
         seen: None,
         compared: None,
-        stage: Stage::Begun,
+        stage: MigrationStage::Begun,
     };
     say(format_args!(
         "the snapshot has {} up to revision {}",
@@ -172,12 +172,12 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
     Ok(state)
 }
 
-pub async fn until(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<()> {
+pub async fn until(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> Result<()> {
     {
         let mut change_log = sides.change_log.lock().await;
         if change_log.is_none() {
             let MoveState { revision, base, .. } = *notes.state()?;
-            *change_log = ChangeLog::resume(sides.old_anew()?, notes.path(CHANGES), revision, base).await?;
+            *change_log = ChangeLog::resume(sides.reconnect_old()?, notes.path(CHANGES), revision, base).await?;
         }
     }
     through(sides, async || session(sides, notes, goal).await).await?;
@@ -185,18 +185,18 @@ pub async fn until(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<()> {
 }
 
 /// After [`until`], copies what the old side has now. Returns the exact revision at which the new side then is.
-pub async fn catch_up(sides: &Sides, notes: &mut Notes) -> Result<i64> {
+pub async fn catch_up(sides: &Sides, notes: &mut MigrationDir) -> Result<i64> {
     // Each attempt needs a new goal, because a failed one may have copied more than it has recorded.
     let attempt = async || {
         let newest = now(&sides.old).await.context(OLD)?.revision;
-        session(sides, notes, Goal::Revision(newest)).await
+        session(sides, notes, FollowUntil::Revision(newest)).await
     };
     through(sides, attempt).await?;
     Ok(notes.state()?.revision)
 }
 
 /// Keeps following during `work`, which may outlast a compaction.
-pub async fn during<T>(sides: &Sides, notes: &mut Notes, work: impl Future<Output = Result<T>>) -> Result<T> {
+pub async fn during<T>(sides: &Sides, notes: &mut MigrationDir, work: impl Future<Output = Result<T>>) -> Result<T> {
     let done = Notify::new();
     let following = async {
         while timeout(ASK_EVERY, done.notified()).await.is_err() {
@@ -246,18 +246,18 @@ pub async fn retry_unanswered<T>(mut attempt: impl AsyncFnMut() -> Result<T>) ->
 }
 
 /// Follows through one endpoint of each side.
-async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Interruption> {
+async fn session(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> Result<(), Interruption> {
     let old = sides.old.session().await.map_err(Interruption::Old)?;
     let new = sides.new.session().await.map_err(Interruption::New)?;
-    let mut filling = Filling::begin(&new, true).await.map_err(Interruption::New)?;
+    let mut filling = ImportStream::begin(&new, true).await.map_err(Interruption::New)?;
     if notes.state()?.revision < notes.state()?.base {
         fill(&mut filling, notes).await?;
     }
     let mut change_log = sides.change_log.lock().await;
     let mut paused = sides.paused_watch.lock().await;
-    let mut events = Changes::after(notes.state()?.revision, &mut change_log, paused.take(), &old).await?;
+    let mut events = OldSideChanges::after(notes.state()?.revision, &mut change_log, paused.take(), &old).await?;
     let (mut waiting, mut bytes, mut ready) = (Vec::<RestoredTxn>::new(), 0, VecDeque::new());
-    let mut distance = Distance::towards(goal, &sides.behind);
+    let mut distance = ReplicationLag::towards(goal, &sides.behind);
     let mut ticks = interval(ASK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // braid's headers are as old as their events, so the old side is asked directly. Failures are left to the watch.
@@ -289,15 +289,15 @@ async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Int
             told = events.next(), if !is_ending && bytes < WAITING_BYTES => {
                 let told = told?;
                 if distance.newest().is_some() {
-                    distance.hears(told.newest);
+                    distance.observe_newest(told.newest);
                 }
                 bytes += told.bytes;
                 waiting.extend(told.txns);
             }
-            Some(now) = newest.next() => distance.hears(now.revision),
+            Some(now) = newest.next() => distance.observe_newest(now.revision),
             done = filling.done(), if filling.is_busy() => notes.reached(done?)?,
             _ = ticks.tick() => {
-                events.ask();
+                events.request_progress();
                 events.reached(revision);
             }
         }
@@ -305,9 +305,10 @@ async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Int
 }
 
 /// Copies the snapshot to the new side.
-async fn fill(filling: &mut Filling, notes: &mut Notes) -> Result<(), Interruption> {
+async fn fill(filling: &mut ImportStream, notes: &mut MigrationDir) -> Result<(), Interruption> {
     let (place, base) = (notes.path(SNAPSHOT), notes.state()?.base);
-    let Parts { mut ready, reading } = base::read(&place, notes.state()?.revision, notes.state()?.base_changes);
+    let SnapshotParts { mut ready, reading } =
+        base_snapshot::read(&place, notes.state()?.revision, notes.state()?.base_changes);
     let mut goes_on = true;
     while goes_on || filling.is_busy() {
         tokio::select! {
@@ -344,7 +345,7 @@ mod tests {
     use tower::service_fn;
 
     use super::*;
-    use crate::migrate::sides;
+    use crate::migrate::clusters;
 
     #[tokio::test(start_paused = true)]
     async fn only_silence_is_waited_out() {
@@ -355,7 +356,7 @@ mod tests {
         let ended = retry_unanswered(async || {
             attempts += 1;
             match attempts {
-                1 => sides::now(&nobody).await.context(NEW).context("cannot keep the old side in sync"),
+                1 => clusters::now(&nobody).await.context(NEW).context("cannot keep the old side in sync"),
                 _ => Err(anyhow!("a lease has expired")),
             }
         });

@@ -11,7 +11,7 @@ use braid_proto::pb::RestoredLease;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use super::claim;
-use super::sides::{self, NEW, OLD, Sides};
+use super::clusters::{self, NEW, OLD, Sides};
 pub use crate::calls::grant_lease as grant;
 use crate::calls::look_up_lease;
 
@@ -69,10 +69,10 @@ async fn revoke_empty(sides: &Sides, id: i64) -> Result<Option<i64>> {
 pub async fn ids(client: &CommandClient) -> Result<BTreeSet<i64>> {
     let asked = client.call_with_retry(async |session| {
         // Members of etcd list what they know themselves. After a read, that is every lease granted so far.
-        sides::now_by(&session).await?;
+        clusters::now_by(&session).await?;
         let mut lessor = LeaseClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-        let answer = lessor.lease_leases(session.request(LeaseLeasesRequest {})).await?.into_inner();
-        Ok(answer.leases.into_iter().map(|lease| lease.id).filter(|id| *id != claim::LEASE).collect())
+        let response = lessor.lease_leases(session.request(LeaseLeasesRequest {})).await?.into_inner();
+        Ok(response.leases.into_iter().map(|lease| lease.id).filter(|id| *id != claim::LEASE).collect())
     });
     asked.await
 }

@@ -31,7 +31,7 @@ const PAGE_KEYS_MAX: i64 = 10_000;
 pub struct Compacted(i64);
 
 #[derive(Clone, Copy)]
-pub struct View<'a> {
+pub struct SideReader<'a> {
     pub client: &'a CommandClient,
     /// The side's name in errors.
     pub side: &'static str,
@@ -39,28 +39,28 @@ pub struct View<'a> {
 }
 
 /// All keys of a range.
-pub struct Page {
+pub struct SidePage {
     pub start: Bytes,
     /// Exclusive; `None` in the last page.
     pub end: Option<Bytes>,
     pub kvs: Vec<KeyValue>,
 }
 
-impl View<'_> {
+impl SideReader<'_> {
     /// The keys from `start` on. Only for braid: etcd would count all remaining keys for each page.
-    pub fn pages(self, start: Bytes) -> impl Stream<Item = Result<Page>> {
+    pub fn pages(self, start: Bytes) -> impl Stream<Item = Result<SidePage>> {
         stream::try_unfold((Some(start), PAGE_KEYS), move |(start, limit)| async move {
             let Some(start) = start else { return Ok(None) };
             let response = self.page(&start, limit).await?;
             let limit = next_limit(response.kvs.len().max(1) as i64, response.encoded_len());
             let last = response.kvs.last().filter(|_| response.more);
             let end = last.map(|last| Bytes::from([&last.key[..], &[0]].concat()));
-            Ok(Some((Page { start, end: end.clone(), kvs: without_void(response.kvs) }, (end, limit))))
+            Ok(Some((SidePage { start, end: end.clone(), kvs: without_void(response.kvs) }, (end, limit))))
         })
     }
 
     /// The keys in the range of the other side's `page`. If there are more than there, only enough to show that.
-    pub async fn counterpart(self, page: &Page) -> Result<Vec<KeyValue>> {
+    pub async fn counterpart(self, page: &SidePage) -> Result<Vec<KeyValue>> {
         let range_end = page.end.clone().unwrap_or(END.into());
         // One key too many, and `VOID`.
         let limit = page.kvs.len() as i64 + 2;
@@ -77,7 +77,7 @@ impl View<'_> {
     /// Those of `keys` that exist, in the same order.
     pub async fn get_all(self, keys: &[Bytes]) -> Result<Vec<KeyValue>> {
         let get = |key: &Bytes| RequestOp { request: Some(request_op::Request::RequestRange(self.get(key.clone()))) };
-        let found = self.ask(async |session| {
+        let found = self.send_request(async |session| {
             let (mut found, mut rest, mut ops_max) = (Vec::new(), keys, keys.len());
             while !rest.is_empty() {
                 let (batch, later) = rest.split_at(ops_max.min(rest.len()));
@@ -100,7 +100,7 @@ impl View<'_> {
     }
 
     async fn page(self, start: &Bytes, mut limit: i64) -> Result<RangeResponse> {
-        let page = self.ask(async |session| {
+        let page = self.send_request(async |session| {
             loop {
                 let request = RangeRequest { range_end: END.into(), limit, ..self.get(start.clone()) };
                 match kv(&session, limit > 1).range(session.request(request)).await {
@@ -117,11 +117,13 @@ impl View<'_> {
     }
 
     async fn range(self, request: RangeRequest) -> Result<RangeResponse> {
-        self.ask(async |session| Ok(kv(&session, false).range(session.request(request.clone())).await?.into_inner()))
-            .await
+        self.send_request(async |session| {
+            Ok(kv(&session, false).range(session.request(request.clone())).await?.into_inner())
+        })
+        .await
     }
 
-    async fn ask<T>(self, mut call: impl AsyncFnMut(EndpointSession) -> Result<T, Status>) -> Result<T> {
+    async fn send_request<T>(self, mut call: impl AsyncFnMut(EndpointSession) -> Result<T, Status>) -> Result<T> {
         let asked = self.client.call_with_retry(async |session| match call(session).await {
             Err(status) if status.message() == error::COMPACTED.message => Ok(Err(Compacted(self.revision))),
             response => response.map(Ok),

@@ -20,7 +20,7 @@ use braid_proto::pb::{RestoredChange, RestoredTxn};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
-use super::sides::OLD;
+use super::clusters::OLD;
 
 #[cfg(test)]
 mod tests;
@@ -138,10 +138,10 @@ async fn voids(old: &CommandClient, revision: i64) -> Result<i64> {
 async fn commit(old: &CommandClient, before: Compare, ops: Vec<Request>) -> Result<i64> {
     let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
     let request = TxnRequest { compare: vec![before], success, failure: Vec::new() };
-    let answer = old.call_with_retry(async |session| {
+    let response = old.call_with_retry(async |session| {
         Ok(KvClient::new(session.channel.clone()).txn(session.request(request.clone())).await?.into_inner())
     });
-    Ok(answer.await.context(OLD)?.header.unwrap_or_default().revision)
+    Ok(response.await.context(OLD)?.header.unwrap_or_default().revision)
 }
 
 /// Fails with [`Diverged`] unless the old side, which is `at` a revision, is at the expected one.
@@ -235,7 +235,7 @@ fn nested(mut ops: Vec<Request>) -> Vec<Request> {
     ops
 }
 
-/// Deletes exactly these keys, using ranges, which are smaller than a list of all keys. etcd refuses a range with a key that is `put`.
+/// Deletes exactly these keys, using ranges, which are smaller than a list of all keys. etcd rejects a range with a key that is `put`.
 async fn ranges(old: &CommandClient, mut keys: Vec<Bytes>, put: &BTreeSet<Bytes>) -> Result<Vec<Request>> {
     keys.sort_unstable();
     let (mut ops, mut left) = (Vec::new(), VecDeque::from([&keys[..]]));

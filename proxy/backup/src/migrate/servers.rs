@@ -1,4 +1,4 @@
-//! Asks every server of the new side whether it refuses writes.
+//! Asks every server of the new side whether it rejects writes.
 //!
 //! braid's servers learn of a [`super::fence`] separately, and one that was paused does not know of it when it continues. So the old side
 //! is reopened only after each server has confirmed the fence. Servers are found in the member list, and are reached at their client
@@ -18,13 +18,13 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::notes::{MoveState, Notes};
-use super::sides::{NEW, OLD, Sides};
+use super::clusters::{NEW, OLD, Sides};
+use super::state_dir::{MigrationDir, MoveState};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the servers are asked, and how long a connection may take. They poll for alarms once a second.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause before silent servers are asked again.
+/// Pause before unresponsive servers are asked again.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// What the server at one address has said.
@@ -39,23 +39,23 @@ const ADVICE: &str = "If it was stopped permanently, remove it (etcdctl member r
      if it is unreachable from here";
 
 /// Fails unless every server answers.
-pub async fn must_answer(sides: &Sides, state: &MoveState) -> Result<()> {
-    match silent(sides, state, |_| true).await? {
+pub async fn must_respond(sides: &Sides, state: &MoveState) -> Result<()> {
+    match find_unconfirmed(sides, state, |_| true).await? {
         Some(server) => bail!("{server} does not respond. {ADVICE}"),
         None => Ok(()),
     }
 }
 
-/// Fails unless every server knows of the fence, and so refuses writes. Servers say so only once the writes that they had let in have ended.
-pub async fn must_refuse(sides: &Sides, state: &MoveState) -> Result<()> {
-    match silent(sides, state, |word| word.fences.contains(&state.id)).await? {
+/// Fails unless every server knows of the fence, and so rejects writes. Servers say so only once the writes that they had let in have ended.
+pub async fn must_reject(sides: &Sides, state: &MoveState) -> Result<()> {
+    match find_unconfirmed(sides, state, |word| word.fences.contains(&state.id)).await? {
         Some(server) => bail!("{server} does not confirm that it rejects writes. {ADVICE}"),
         None => Ok(()),
     }
 }
 
 /// Notes where the servers of the new side are, for when that side is gone.
-pub async fn note(new: &CommandClient, notes: &mut Notes) -> Result<()> {
+pub async fn record_addresses(new: &CommandClient, notes: &mut MigrationDir) -> Result<()> {
     let members = members(new).await.context(NEW)?;
     let servers: BTreeSet<String> = members.into_iter().flat_map(|member| member.client_ur_ls).collect();
     if notes.state()?.servers != servers {
@@ -94,14 +94,18 @@ async fn any_running(ways: &[CommandClient], cluster: u64) -> Option<String> {
 }
 
 /// Returns a server whose responses were not `enough` in time.
-async fn silent(sides: &Sides, state: &MoveState, enough: impl Fn(&ServerReply) -> bool) -> Result<Option<String>> {
+async fn find_unconfirmed(
+    sides: &Sides,
+    state: &MoveState,
+    enough: impl Fn(&ServerReply) -> bool,
+) -> Result<Option<String>> {
     let members = members(&sides.new).await.context(NEW)?;
     let urls: Vec<&str> = members.iter().flat_map(|member| &member.client_ur_ls).map(String::as_str).collect();
     let ways = sides.new_each(&urls, true)?;
     let (begun, mut heard) = (Instant::now(), BTreeSet::new());
     let find_silent = |heard: &BTreeSet<u64>| members.iter().find(|member| !heard.contains(&member.id));
     loop {
-        let mut words: FuturesUnordered<_> = ways.iter().map(ask).collect();
+        let mut words: FuturesUnordered<_> = ways.iter().map(query_server).collect();
         // Once every server has been heard, the remaining addresses do not matter.
         while find_silent(&heard).is_some()
             && let Some(word) = words.next().await
@@ -141,9 +145,9 @@ async fn running(way: &CommandClient, cluster: u64) -> Option<String> {
         return None;
     }
     let mut client = MaintenanceClient::new(session.channel.clone());
-    let answer =
+    let response =
         timeout(RESPONSE_TIMEOUT, client.status(session.request(StatusRequest {}))).await.ok().and_then(Result::ok);
-    let found = answer.and_then(|answer| answer.into_inner().header).map(|header| header.cluster_id);
+    let found = response.and_then(|response| response.into_inner().header).map(|header| header.cluster_id);
     found.is_none_or(|found| found == cluster).then(|| url.to_string())
 }
 
@@ -159,14 +163,14 @@ async fn accepts(url: &Url) -> bool {
 }
 
 /// `None` if nobody answers in time. An address may also lead to another cluster, for example if it is a loopback address.
-async fn ask(way: &CommandClient) -> Option<ServerReply> {
+async fn query_server(way: &CommandClient) -> Option<ServerReply> {
     let asked = async {
         let session = way.session().await.ok()?;
         // Without an action, it lists all alarms.
         let request = session.request(AlarmRequest::default());
-        let answer = MaintenanceClient::new(session.channel.clone()).alarm(request).await.ok()?.into_inner();
-        let header = answer.header?;
-        let fences = answer.alarms.iter().map(|alarm| alarm.member_id).collect();
+        let response = MaintenanceClient::new(session.channel.clone()).alarm(request).await.ok()?.into_inner();
+        let header = response.header?;
+        let fences = response.alarms.iter().map(|alarm| alarm.member_id).collect();
         Some(ServerReply { cluster: header.cluster_id, member: header.member_id, fences })
     };
     timeout(RESPONSE_TIMEOUT, asked).await.ok().flatten()

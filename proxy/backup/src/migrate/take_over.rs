@@ -18,12 +18,12 @@ use braid_proto::pb::RestoredLease;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 
-use super::cut_over::{grant_leases, open, show};
+use super::clusters::{NEW, OLD, Sides};
+use super::cut_over::{grant_leases, make_visible, open};
 use super::follow::SNAPSHOT;
-use super::notes::{Notes, Stage};
-use super::reads::{FIRST, View};
-use super::sides::{NEW, OLD, Sides};
-use super::{alive, leases, servers};
+use super::reads::{FIRST, SideReader};
+use super::state_dir::{MigrationDir, MigrationStage};
+use super::{lease_renewal, leases, servers};
 use crate::backup::say;
 
 /// As many revisions as `braid restore` skips.
@@ -32,10 +32,10 @@ const SKIPPED: i64 = 1_000_000_000;
 /// have ended should not stay for long.
 const TTL: i64 = 60;
 
-pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
+pub async fn run(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
     let state = notes.state()?.clone();
     ensure!(
-        state.stage != Stage::Undone,
+        state.stage != MigrationStage::Undone,
         "this migration was undone, so {NEW} lacks what clients have written to {OLD} since: start a new cluster from \
          a backup"
     );
@@ -50,12 +50,12 @@ pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
     servers::old_must_be_gone(sides, &state).await?;
 
     let revision = state.revision + SKIPPED;
-    let newest = show(sides, revision, revision).await?;
+    let newest = make_visible(sides, revision, revision).await?;
     let leases = lost_leases(sides, newest).await?;
     grant_leases(sides, &leases).await?;
     // A command that was killed may have granted some of them long ago.
     let granted = leases::ids(&sides.new).await.context(NEW)?;
-    alive::renew(&sides.new, &granted).await.context(NEW)?;
+    lease_renewal::renew(&sides.new, &granted).await.context(NEW)?;
     open(sides, notes).await?;
     say(format_args!(
         "clients can use the new cluster, from revision {newest} on. It has everything up to revision {} of the old \
@@ -70,7 +70,7 @@ pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
 /// The leases that keys of the new side belong to, and that it does not have.
 async fn lost_leases(sides: &Sides, revision: i64) -> Result<Vec<RestoredLease>> {
     let known = leases::ids(&sides.new).await.context(NEW)?;
-    let new = View { client: &sides.new, side: NEW, revision };
+    let new = SideReader { client: &sides.new, side: NEW, revision };
     let bar = progress::items("reading the leases of keys", Some(new.count().await?.unsigned_abs()));
     let (mut pages, mut lost) = (pin!(new.pages(FIRST.into())), BTreeMap::<i64, Vec<Bytes>>::new());
     while let Some(page) = pages.try_next().await? {

@@ -1,6 +1,6 @@
 //! `braid migrate undo`: moves clients back to the old side.
 //!
-//! An old side that `braid migrate follow` keeps in sync gets the last writes first ([`mod@back`]). Otherwise it has the data from when it
+//! An old side that `braid migrate follow` keeps in sync gets the last writes first ([`mod@reverse_sync`]). Otherwise it has the data from when it
 //! was fenced. What clients have written to the new side beyond that is lost, so that has to be confirmed. If the new side is gone for
 //! good, nothing is asked of it.
 
@@ -10,12 +10,12 @@ use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::{CommandClient, NoResponseError};
 use tokio::time::{sleep, timeout};
 
-use super::events::{ChangeBatch, Events};
+use super::clusters::{self, NEW, OLD, Sides};
+use super::events::{ChangeBatch, SideWatch};
 use super::interruption::Interruption;
-use super::notes::{ClosedRevisions, MoveState, Notes, Stage};
-use super::sides::{self, NEW, OLD, Sides};
-use super::{alive, back, claim, fence, gate, replay, seen, servers, users};
-use crate::Program;
+use super::state_dir::{ClosedRevisions, MigrationDir, MigrationStage, MoveState};
+use super::{claim, fence, lease_renewal, lockout, replay, reverse_sync, revision_bump, servers, users};
+use crate::ProgramHooks;
 use crate::backup::say;
 
 /// Time after which the new side is asked again for its progress.
@@ -26,7 +26,7 @@ const AHEAD: i64 = 10_000;
 const RESTART: &str = "restart all clients that have used the new side, or their watches may miss changes";
 
 #[derive(Clone, Copy, Debug, Default)]
-pub struct GivenUp {
+pub struct AcceptedLosses {
     /// Writes to the new side that the old one does not have.
     pub writes: bool,
     /// The new side itself: all of its servers have stopped for good.
@@ -34,18 +34,18 @@ pub struct GivenUp {
 }
 
 pub async fn run(
-    program: &dyn Program,
+    program: &dyn ProgramHooks,
     sides: &Sides,
-    notes: &mut Notes,
+    notes: &mut MigrationDir,
     at_most: Duration,
-    given_up: GivenUp,
+    given_up: AcceptedLosses,
 ) -> Result<()> {
     let state = notes.state()?.clone();
     match state.stage {
-        Stage::Begun | Stage::Following => sides.must_be_old(&state).await?,
-        Stage::Returning if !given_up.writes && !given_up.new_side => {
+        MigrationStage::Begun | MigrationStage::Following => sides.must_be_old(&state).await?,
+        MigrationStage::Returning if !given_up.writes && !given_up.new_side => {
             let stop = program.stop_on_signals().context("cannot install signal handlers")?;
-            back::run(sides, notes, at_most, &stop).await?;
+            reverse_sync::run(sides, notes, at_most, &stop).await?;
         }
         _ => {
             must_reach(sides, &state, given_up).await?;
@@ -55,7 +55,7 @@ pub async fn run(
     claim::release_old(sides, state.id).await?;
     must_be_as_before(sides, &state).await?;
     say(match notes.state()?.stage {
-        Stage::Begun | Stage::Following => {
+        MigrationStage::Begun | MigrationStage::Following => {
             "no clients were moved. braid migrate follow continues with the same new cluster; another migration needs \
              an empty one"
         }
@@ -72,13 +72,13 @@ pub async fn run(
 }
 
 /// Fails unless the sides that are needed answer, and those that are given up are gone.
-async fn must_reach(sides: &Sides, state: &MoveState, given_up: GivenUp) -> Result<()> {
+async fn must_reach(sides: &Sides, state: &MoveState, given_up: AcceptedLosses) -> Result<()> {
     match state.stage {
         _ if given_up.new_side => {
             sides.must_be_old(state).await?;
             servers::must_be_gone(sides, state).await
         }
-        Stage::Opening | Stage::Moved | Stage::Returning => {
+        MigrationStage::Opening | MigrationStage::Moved | MigrationStage::Returning => {
             let hint = "cannot reach both clusters; if the new one is permanently lost, use --new-side-is-gone";
             sides.must_be(state).await.context(hint).map(drop)
         }
@@ -89,21 +89,21 @@ async fn must_reach(sides: &Sides, state: &MoveState, given_up: GivenUp) -> Resu
 
 /// Fails if the old side still has the lock or the fence of this move. It is asked without the password in the notes, as after their loss.
 async fn must_be_as_before(sides: &Sides, before: &MoveState) -> Result<()> {
-    let old = sides.old_anew()?;
+    let old = sides.reconnect_old()?;
     let keep = "keep the state directory, and run braid migrate undo again";
-    let is_locked = before.has_gate() && gate::has_users(&old).await.context(OLD).context(keep)?;
+    let is_locked = before.has_gate() && lockout::has_users(&old).await.context(OLD).context(keep)?;
     let is_fenced = fence::is_up(&old, before.id).await.context(OLD).context(keep)?;
     ensure!(!is_locked && !is_fenced, "{OLD} is still closed by this migration: {keep}");
     Ok(())
 }
 
 /// Opens the old side without bringing it anything more.
-pub async fn back(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<()> {
+pub async fn back(sides: &Sides, notes: &mut MigrationDir, given_up: AcceptedLosses) -> Result<()> {
     match notes.state()?.stage {
-        Stage::Opening | Stage::Moved | Stage::Returning => {
+        MigrationStage::Opening | MigrationStage::Moved | MigrationStage::Returning => {
             renew_leases(sides, notes).await?;
             if !given_up.new_side {
-                let closed = alive::during(sides, close(sides, notes.state()?, given_up.writes)).await;
+                let closed = lease_renewal::during(sides, close(sides, notes.state()?, given_up.writes)).await;
                 if let Err(why) = closed {
                     return Err(stay(sides, notes, why).await);
                 }
@@ -117,36 +117,36 @@ pub async fn back(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result
 }
 
 /// Notes that clients go back, and which revisions they may have seen.
-async fn note_closed(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<()> {
+async fn note_closed(sides: &Sides, notes: &mut MigrationDir, given_up: AcceptedLosses) -> Result<()> {
     let state = notes.state()?.clone();
-    let old = sides::now(&sides.old).await.context(OLD)?.revision;
+    let old = clusters::now(&sides.old).await.context(OLD)?.revision;
     let new = if given_up.new_side {
         say(format_args!("the newest revision of the new side is not known: {RESTART}"));
         old.max(state.opened) + AHEAD
     } else {
-        sides::now(&sides.new).await.context(NEW)?.revision
+        clusters::now(&sides.new).await.context(NEW)?.revision
     };
     let is_lost = given_up.writes || given_up.new_side;
     if is_lost {
         say(format_args!("the old side has everything up to revision {old}; later writes are lost"));
     }
     let seen = (is_lost || new > old).then_some(ClosedRevisions { old, new, is_lost });
-    let stage = if state.has_gate() { Stage::Reopening } else { Stage::Undoing };
+    let stage = if state.has_gate() { MigrationStage::Reopening } else { MigrationStage::Undoing };
     notes.set_state(MoveState { seen, stage, ..state })
 }
 
 /// Gives the leases of the old side their full time again, because it ends those that have run out as soon as it is reopened.
-async fn renew_leases(sides: &Sides, notes: &Notes) -> Result<()> {
-    let renewed = alive::renew_all(&sides.old).await;
+async fn renew_leases(sides: &Sides, notes: &MigrationDir) -> Result<()> {
+    let renewed = lease_renewal::renew_all(&sides.old).await;
     let is_fenced = fence::is_up(&sides.old, notes.state()?.id).await.context(OLD)?;
     // Without a fence, the old side has ended them already.
     if is_fenced { renewed } else { Ok(()) }
 }
 
-/// Makes every server of the new side refuse writes. Unless writes may be lost, this fails if clients have changed anything there.
+/// Makes every server of the new side reject writes. Unless writes may be lost, this fails if clients have changed anything there.
 async fn close(sides: &Sides, state: &MoveState, may_lose_writes: bool) -> Result<()> {
     fence::raise(&sides.new, state.id).await.context(NEW)?;
-    match servers::must_refuse(sides, state).await {
+    match servers::must_reject(sides, state).await {
         Err(why) if may_lose_writes => say(format_args!("{why:#}. Any writes that it still accepts are lost")),
         refused => refused?,
     }
@@ -159,11 +159,11 @@ async fn close(sides: &Sides, state: &MoveState, may_lose_writes: bool) -> Resul
 }
 
 /// Reopens the new side, because clients cannot leave it. Returns `why`.
-async fn stay(sides: &Sides, notes: &mut Notes, why: anyhow::Error) -> anyhow::Error {
+async fn stay(sides: &Sides, notes: &mut MigrationDir, why: anyhow::Error) -> anyhow::Error {
     let reopened = async {
         claim::open_new(sides, notes.state()?).await?;
-        if notes.state()?.stage == Stage::Opening {
-            notes.is_at(Stage::Moved)?;
+        if notes.state()?.stage == MigrationStage::Opening {
+            notes.is_at(MigrationStage::Moved)?;
         }
         anyhow::Ok(())
     };
@@ -177,7 +177,7 @@ async fn stay(sides: &Sides, notes: &mut Notes, why: anyhow::Error) -> anyhow::E
 async fn must_be_unchanged(sides: &Sides, opened: i64, users: Option<u64>) -> Result<()> {
     let advice =
         "Use --lose-writes to discard these changes, or restore etcd from a snapshot of the new side to keep them";
-    let newest = sides::now(&sides.new).await.context(NEW)?.revision;
+    let newest = clusters::now(&sides.new).await.context(NEW)?.revision;
     if newest > opened && has_changes(&sides.new, opened, newest).await.context(NEW)? {
         bail!(
             "clients have written to the new side, or leases have ended there: it was opened at revision {opened}, and \
@@ -193,9 +193,9 @@ async fn must_be_unchanged(sides: &Sides, opened: i64, users: Option<u64>) -> Re
 async fn has_changes(new: &CommandClient, since: i64, newest: i64) -> Result<bool> {
     let found = new.call_with_retry(async |session| {
         let found = async {
-            let mut events = Events::of_new(&session, since).await?;
+            let mut events = SideWatch::of_new(&session, since).await?;
             loop {
-                events.ask();
+                events.request_progress();
                 // The question may get no answer while a region has no leader.
                 let Ok(told) = timeout(ASK_AGAIN, events.next()).await else { continue };
                 let ChangeBatch { txns, newest: told, is_report, .. } = told?;
@@ -215,20 +215,20 @@ async fn has_changes(new: &CommandClient, since: i64, newest: i64) -> Result<boo
     found.await
 }
 
-/// Lets clients write to the old side. The new side refuses writes by now. Idempotent.
-pub async fn reopen(sides: &Sides, notes: &mut Notes) -> Result<()> {
+/// Lets clients write to the old side. The new side rejects writes by now. Idempotent.
+pub async fn reopen(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
     let state = notes.state()?.clone();
     match state.stage {
         // An earlier command may have been killed here long ago. In the other stages, clients renew their leases on the old side.
-        Stage::Undoing | Stage::Reopening => alive::lower_fence(&sides.old, state.id).await?,
+        MigrationStage::Undoing | MigrationStage::Reopening => lease_renewal::lower_fence(&sides.old, state.id).await?,
         _ => fence::lower(&sides.old, state.id).await.context(OLD)?,
     }
-    if matches!(state.stage, Stage::Begun | Stage::Following | Stage::Moving) {
+    if matches!(state.stage, MigrationStage::Begun | MigrationStage::Following | MigrationStage::Moving) {
         // The new side has no leases yet, so it can continue to follow.
-        return notes.set_state(MoveState { compared: None, stage: Stage::Following, ..state });
+        return notes.set_state(MoveState { compared: None, stage: MigrationStage::Following, ..state });
     }
     if let Some(seen) = state.seen {
-        match alive::during(sides, seen::pass(&sides.old, seen)).await {
+        match lease_renewal::during(sides, revision_bump::bump_past_seen(&sides.old, seen)).await {
             // Clients have no other side to use, so it is opened even if it is full, for example.
             Err(why) if !why.is::<NoResponseError>() => say(format_args!("{why:#}: {RESTART}")),
             passed => passed?,
@@ -236,8 +236,8 @@ pub async fn reopen(sides: &Sides, notes: &mut Notes) -> Result<()> {
     }
     replay::delete_void(&sides.old).await?;
     if state.has_gate() {
-        gate::open(&sides.old).await?;
+        lockout::open(&sides.old).await?;
     }
     claim::release_old(sides, state.id).await?;
-    notes.set_state(MoveState { seen: None, stage: Stage::Undone, ..state })
+    notes.set_state(MoveState { seen: None, stage: MigrationStage::Undone, ..state })
 }

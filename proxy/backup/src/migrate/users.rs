@@ -13,9 +13,9 @@ use braid_proto::pb::UserChange;
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::notes::Notes;
-use super::sides::{OLD, Sides};
-use super::{base, follow};
+use super::clusters::{OLD, Sides};
+use super::state_dir::MigrationDir;
+use super::{base_snapshot, follow};
 
 /// Name of the file for the snapshot.
 const SNAPSHOT: &str = "users";
@@ -23,16 +23,16 @@ const SNAPSHOT: &str = "users";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
-pub struct Users {
+pub struct UsersSnapshot {
     /// The changes that create them in an empty cluster.
     pub changes: Vec<UserChange>,
     /// The number of changes on the old side. Releases before 3.5 do not report it.
     pub revision: Option<u64>,
 }
 
-impl Users {
+impl UsersSnapshot {
     /// Reads them from the old side. Takes a snapshot if there are any.
-    pub async fn take(sides: &Sides, notes: &mut Notes) -> Result<Self> {
+    pub async fn take(sides: &Sides, notes: &mut MigrationDir) -> Result<Self> {
         let revision = revision(&sides.old).await.context(OLD)?;
         let any = sides.old.call_with_retry(async |session| {
             let mut client = AuthClient::new(session.channel.clone());
@@ -44,7 +44,7 @@ impl Users {
             return Ok(Self { changes: Vec::new(), revision });
         }
         let place = notes.path(SNAPSHOT);
-        let saved = follow::during(sides, notes, base::take(&sides.old, &place)).await?;
+        let saved = follow::during(sides, notes, base_snapshot::take(&sides.old, &place)).await?;
         let changes = tokio::task::spawn_blocking(move || saved.users()).await?;
         _ = fs::remove_file(place);
         Ok(Self { changes: changes.with_context(|| format!("users of {OLD}"))?, revision })
@@ -56,7 +56,7 @@ impl Users {
     }
 
     /// If authentication is on, waits until the server behind `client` enforces it.
-    pub async fn are_heard(&self, client: &CommandClient) -> Result<()> {
+    pub async fn wait_until_applied(&self, client: &CommandClient) -> Result<()> {
         use braid_proto::pb::user_change::Change;
         if self.changes.iter().any(|change| matches!(change.change, Some(Change::Enable(_)))) {
             while !status(client).await?.is_some_and(|status| status.enabled) {
@@ -75,7 +75,7 @@ pub async fn revision(client: &CommandClient) -> Result<Option<u64>> {
 async fn status(client: &CommandClient) -> Result<Option<AuthStatusResponse>> {
     let asked = client.call_with_retry(async |session| {
         match AuthClient::new(session.channel.clone()).auth_status(session.request(AuthStatusRequest {})).await {
-            Ok(answer) => Ok(Some(answer.into_inner())),
+            Ok(response) => Ok(Some(response.into_inner())),
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(status),
         }

@@ -1,4 +1,4 @@
-//! `braid restore --branch`: serves a moment of the past as a temporary cluster, in this process and in a temporary folder.
+//! `braid restore --branch`: serves a moment of the past as a temporary cluster, in this process and in a temporary directory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,16 +8,16 @@ use braid_command::security::EndpointDialler;
 use braid_proto::url::{EndpointArg, Url};
 use tonic::transport::Endpoint;
 
-use super::source::Source;
-use crate::Program;
+use super::source::BackupSource;
+use crate::ProgramHooks;
 use crate::args::restore::RestoreArgs;
 
 /// Time between two checks whether it is listening.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves it until a signal or a failure.
-pub async fn run(program: &dyn Program, mut args: RestoreArgs, source: Arc<Source>, url: Url) -> Result<()> {
-    let folder = tempfile::tempdir()?;
+pub async fn run(program: &dyn ProgramHooks, mut args: RestoreArgs, source: Arc<BackupSource>, url: Url) -> Result<()> {
+    let dir = tempfile::tempdir()?;
     // No client has seen revisions of this cluster before, so it can keep those of the backup.
     args.bump_revision = Some(0);
     args.connection.endpoints = vec![EndpointArg::Url(url.clone())];
@@ -32,7 +32,7 @@ pub async fn run(program: &dyn Program, mut args: RestoreArgs, source: Arc<Sourc
         std::future::pending::<Result<()>>().await
     };
     tokio::select! {
-        ended = program.serve_cluster(&url, folder.path().join("data")) => ended,
+        ended = program.serve_cluster(&url, dir.path().join("data")) => ended,
         failed = filled => failed,
     }
 }

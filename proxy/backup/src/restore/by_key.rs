@@ -5,12 +5,12 @@ use anyhow::Result;
 use braid_archive::order::{Order, Version, key_of};
 use braid_proto::pb::{RestorePart, RestoredTxn};
 
-use super::parts::Parts;
-use super::source::Take;
-use crate::sort::{RUN_BYTES, Sorter, Versions, memory_of};
+use super::parts::PartBuilder;
+use super::source::PartSink;
+use crate::sort::{RUN_BYTES, Sorter, VersionIter, memory_of};
 
 /// Passes the keys from `start` on to `take`, in parts that need about `part_bytes` of memory.
-pub fn divide(versions: Versions, start: &[u8], part_bytes: usize, take: Take<'_>) -> Result<()> {
+pub fn divide(versions: VersionIter, start: &[u8], part_bytes: usize, take: PartSink<'_>) -> Result<()> {
     let mut versions =
         versions.skip_while(|next| matches!(next, Ok((_, change)) if &key_of(change)[..] < start)).peekable();
     let (mut txns, mut bytes, mut history) = (Vec::new(), 0, Vec::new());
@@ -53,8 +53,8 @@ pub fn drop_history(part: &mut RestorePart) {
 }
 
 /// Passes on a history that is larger than a part, as transactions.
-fn replay(history: impl Iterator<Item = Result<Version>>, take: Take<'_>) -> Result<()> {
-    let mut parts = Parts::default();
+fn replay(history: impl Iterator<Item = Result<Version>>, take: PartSink<'_>) -> Result<()> {
+    let mut parts = PartBuilder::default();
     for version in Sorter::new(Order::Revision, RUN_BYTES).sort(history)? {
         let (revision, change) = version?;
         parts.add(revision, change).map_or(Ok(()), &mut *take)?;
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
     use crate::tests::put;
 
-    fn versions() -> Versions {
+    fn versions() -> VersionIter {
         let all = [
             ("a", 4, 10),
             ("a", 2, 10),

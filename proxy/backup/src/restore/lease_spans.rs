@@ -43,9 +43,9 @@ mod tests {
     #[test]
     fn spans_cover_all_keys_but_not_the_gap_between_prefixes() {
         for seed in 0..20 {
-            let (mut dice, mut all) = (Dice::new(seed), LeaseSpans::default());
+            let (mut rng, mut all) = (Dice::new(seed), LeaseSpans::default());
             let keys: Vec<String> =
-                (0..200).map(|_| format!("/{}/{}", ["a", "z"][dice.roll(2)], dice.roll(500))).collect();
+                (0..200).map(|_| format!("/{}/{}", ["a", "z"][rng.roll(2)], rng.roll(500))).collect();
             keys.iter().for_each(|key| all.add(7, key.as_bytes()));
             let spans = all.remove(7);
             let covers = |key: &str| spans.iter().any(|span| span.first <= key && span.last >= key);

@@ -28,7 +28,7 @@ use tonic::transport::Channel;
 
 use super::by_key;
 use super::scan::BackupScan;
-use super::source::{LoadTask, Source, Take};
+use super::source::{BackupSource, LoadTask, PartSink};
 
 /// Key ranges that are loaded in parallel. Each needs memory for four parts, and about 90 MiB with what the allocator retains.
 const TASKS_AT_ONCE: usize = 4;
@@ -42,7 +42,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 /// The cluster that is filled.
 pub struct RestoreTarget {
     pub client: CommandClient,
-    /// See [`Source::identity`].
+    /// See [`BackupSource::identity`].
     pub source: String,
     /// False if the restore ends with a compaction of all history.
     pub keeps_history: bool,
@@ -58,7 +58,12 @@ impl RestoreTarget {
     }
 
     /// Loads the keys that `begun` reports as missing.
-    pub async fn load(&self, source: &Arc<Source>, scan: &mut BackupScan, begun: BeginRestoreResponse) -> Result<()> {
+    pub async fn load(
+        &self,
+        source: &Arc<BackupSource>,
+        scan: &mut BackupScan,
+        begun: BeginRestoreResponse,
+    ) -> Result<()> {
         let done = begun.progress.unwrap_or_default();
         if done.is_loaded {
             return Ok(());
@@ -82,7 +87,7 @@ impl RestoreTarget {
 
     async fn load_full(
         &self,
-        source: &Arc<Source>,
+        source: &Arc<BackupSource>,
         tasks: Vec<LoadTask>,
         bytes_max: usize,
         bar: &ProgressBar,
@@ -173,7 +178,7 @@ struct PartReader {
     thread: tokio::task::JoinHandle<Result<()>>,
 }
 
-fn read_ahead(read: impl FnOnce(Take<'_>) -> Result<()> + Send + 'static) -> PartReader {
+fn read_ahead(read: impl FnOnce(PartSink<'_>) -> Result<()> + Send + 'static) -> PartReader {
     let (sender, parts) = mpsc::channel(1);
     PartReader { parts, thread: tokio::task::spawn_blocking(move || read(&mut |part| Ok(sender.blocking_send(part)?))) }
 }

@@ -7,17 +7,17 @@ use prost::Message as _;
 const BYTES: usize = 4 << 20;
 /// The maximum, if a single transaction is larger.
 const BYTES_MAX: usize = 16 << 20;
-/// A change that would make the part larger than this begins the next one, because 0.3.0 refuses parts of more than 40 MiB.
+/// A change that would make the part larger than this begins the next one, because 0.3.0 rejects parts of more than 40 MiB.
 const ROOM: usize = 36 << 20;
 
 /// Groups changes, which must be added in order.
 #[derive(Default)]
-pub struct Parts {
+pub struct PartBuilder {
     next: RestorePart,
     bytes: usize,
 }
 
-impl Parts {
+impl PartBuilder {
     /// Adds a change. Returns the changes before it if they fill a part, which includes at least everything up to the previous revision.
     pub fn add(&mut self, revision: i64, change: RestoredChange) -> Option<RestorePart> {
         let is_next = self.next.txns.last().is_some_and(|last| last.revision < revision);
@@ -49,7 +49,7 @@ mod tests {
     fn a_part_ends_between_transactions_unless_one_is_too_large() {
         let small = BYTES / 2 + 1;
         let changes = [(3, small), (4, small), (4, 10), (7, 1), (9, BYTES_MAX), (9, 5), (10, 1)];
-        let mut parts = Parts::default();
+        let mut parts = PartBuilder::default();
         let mut made: Vec<RestorePart> = Vec::new();
         for (revision, bytes) in changes {
             let kv = KeyValue { value: vec![0; bytes].into(), ..KeyValue::default() };
@@ -60,7 +60,7 @@ mod tests {
             |part: &RestorePart| -> Vec<_> { part.txns.iter().map(|txn| (txn.revision, txn.changes.len())).collect() };
         let made: Vec<Vec<(i64, usize)>> = made.iter().map(shape).collect();
         assert_eq!(made, [vec![(3, 1), (4, 2)], vec![(7, 1), (9, 1)], vec![(9, 1), (10, 1)]]);
-        assert!(Parts::default().rest().is_none());
+        assert!(PartBuilder::default().rest().is_none());
     }
 
     #[test]
@@ -69,7 +69,7 @@ mod tests {
             let kv = KeyValue { value: vec![0; bytes].into(), ..KeyValue::default() };
             RestoredChange { kv: Some(kv), ..RestoredChange::default() }
         };
-        let mut parts = Parts::default();
+        let mut parts = PartBuilder::default();
         assert!(parts.add(3, change(BYTES_MAX - 100)).is_none());
         assert!(parts.add(3, change(30 << 20)).is_some_and(|part| part.txns[0].changes.len() == 1));
         assert!(parts.rest().is_some_and(|part| part.encoded_len() < ROOM));

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::source::{SortedRange, Source};
+use super::source::{BackupSource, SortedRange};
 use crate::args::restore::RestoreArgs;
 use crate::backup::{print, say, warn};
 
@@ -37,7 +37,7 @@ mod revision;
 mod write;
 
 use leases::ImportedLeases;
-use plan::{Plan, PlanOptions};
+use plan::{PlanOptions, PrefixRestorePlan};
 use write::KeyWriter;
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,7 +47,7 @@ const BUMP_RISK: &str = "A raised revision is permanent: --auto-compaction-mode 
                          and braid migrate can no longer keep an etcd in sync.";
 
 /// Runs the command for [`RestoreArgs::keys`].
-pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: Bytes) -> Result<()> {
+pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, end: Bytes) -> Result<()> {
     if !end.is_empty() && (end <= *start || end[..] == [0]) {
         bail!("there are no keys between --from and --to: --to must be greater than --from");
     }
@@ -72,11 +72,11 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: By
         warn(format_args!(
             "the {} is at revision {saved}, this cluster at {current}: clients that move here would miss events; \
              specify --bump-revision 1000000",
-            source.called()
+            source.display_name()
         ));
     }
 
-    let plan = Plan::compare(&client, &options, versions, count).await?;
+    let plan = PrefixRestorePlan::compare(&client, &options, versions, count).await?;
     let leases = ImportedLeases::new(&client, &plan.leases, &ttls);
     leases.must_be_unshared(|key| options.contains(key)).await?;
     if plan.reorders_leased_keys() {
@@ -136,7 +136,7 @@ async fn report(client: &CommandClient, request: &ReportRestoreRequest) {
     }
 }
 
-async fn apply(plan: Plan, leases: &ImportedLeases<'_>, writer: KeyWriter<'_>) -> Result<()> {
+async fn apply(plan: PrefixRestorePlan, leases: &ImportedLeases<'_>, writer: KeyWriter<'_>) -> Result<()> {
     writer.write(plan.deletes.finish()?).await.context(UNFINISHED)?;
     writer.write(plan.puts.finish()?).await.context(UNFINISHED)?;
     leases.keep_during(writer.write_in_order(plan.leased_puts.finish()?)).await.context(UNFINISHED)?;

@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 
 use super::lease_spans::LeaseSpans;
 use super::sampler::KeySampler;
-use super::source::{Source, is_loaded};
-use crate::backup::moment::Others;
-use crate::backup::read::{self, Past};
+use super::source::{BackupSource, is_loaded};
+use crate::backup::point_in_time::RestoredMetadata;
+use crate::backup::read::{self, ChainReader};
 
 #[derive(Default)]
 pub struct BackupScan {
@@ -34,10 +34,10 @@ pub struct BackupScan {
 }
 
 /// Blocks. `done` is the progress of an earlier run, whose files are skipped if possible. `keeps_history`: the restore does not compact.
-pub fn scan(source: &Source, done: &RestoreProgress, keeps_history: bool) -> Result<BackupScan> {
+pub fn scan(source: &BackupSource, done: &RestoreProgress, keeps_history: bool) -> Result<BackupScan> {
     match source {
-        Source::Etcds(saved) => scan_snapshot(saved, done),
-        Source::Own(past, others) => scan_chain(past, others, done, keeps_history),
+        BackupSource::EtcdSnapshot(saved) => scan_snapshot(saved, done),
+        BackupSource::Archive(past, others) => scan_chain(past, others, done, keeps_history),
     }
 }
 
@@ -60,7 +60,12 @@ fn scan_snapshot(saved: &Saved, done: &RestoreProgress) -> Result<BackupScan> {
     Ok(scan)
 }
 
-fn scan_chain(past: &Past, others: &Others, done: &RestoreProgress, keeps_history: bool) -> Result<BackupScan> {
+fn scan_chain(
+    past: &ChainReader,
+    others: &RestoredMetadata,
+    done: &RestoreProgress,
+    keeps_history: bool,
+) -> Result<BackupScan> {
     let full = &past.links[0].1;
     let is_plain = |counts: PartCounts| counts.leased == 0 && (counts.deletes == 0 || !keeps_history);
     let can_skip =
@@ -114,7 +119,7 @@ impl BackupScan {
     }
 
     /// The change must be the newest of its key so far.
-    fn track_lease(&mut self, change: &RestoredChange, others: &Others) {
+    fn track_lease(&mut self, change: &RestoredChange, others: &RestoredMetadata) {
         let Some(kv) = &change.kv else { return };
         if !self.orphans.is_empty() {
             self.orphans.remove(&kv.key);

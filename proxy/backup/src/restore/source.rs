@@ -1,4 +1,4 @@
-//! The backup to restore: a file in etcd's format, or a folder or bucket written by `braid backup`.
+//! The backup to restore: a file in etcd's format, or a directory or bucket written by `braid backup`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,16 +18,16 @@ use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 
 use super::by_key;
-use super::parts::Parts;
+use super::parts::PartBuilder;
 use crate::args::restore::RestoreArgs;
-use crate::backup::moment::Others;
-use crate::backup::place::{Place, dest_around};
-use crate::backup::read::{Past, Target, copied};
+use crate::backup::destination::{Destination, dest_around};
+use crate::backup::point_in_time::RestoredMetadata;
+use crate::backup::read::{ChainReader, RestorePoint, copied};
 use crate::backup::warn;
-use crate::sort::{SNAPSHOT_RUN_BYTES, Sorter, Versions};
+use crate::sort::{SNAPSHOT_RUN_BYTES, Sorter, VersionIter};
 
 /// Receives parts, until it fails.
-pub type Take<'t> = &'t mut dyn FnMut(RestorePart) -> Result<()>;
+pub type PartSink<'t> = &'t mut dyn FnMut(RestorePart) -> Result<()>;
 
 /// A key range that can be loaded independently of the others.
 pub struct LoadTask {
@@ -40,7 +40,7 @@ pub struct LoadTask {
 /// What a backup has of a key range.
 pub struct SortedRange {
     /// In [`Order::Key`]. Older versions of a key may be missing.
-    pub versions: Versions,
+    pub versions: VersionIter,
     pub count: u64,
     /// The revision of the whole backup.
     pub revision: i64,
@@ -49,27 +49,27 @@ pub struct SortedRange {
 }
 
 /// A backup.
-pub enum Source {
+pub enum BackupSource {
     /// One file with the whole cluster at one revision.
-    Etcds(Saved),
+    EtcdSnapshot(Saved),
     /// Backups that can restore any moment.
-    Own(Past, Box<Others>),
+    Archive(ChainReader, Box<RestoredMetadata>),
 }
 
-impl Source {
+impl BackupSource {
     /// Opens the backup that the command line names.
     pub async fn open(args: &RestoreArgs) -> Result<Self> {
         let path = Path::new(&args.backup);
         let target = match (args.revision, args.at) {
-            (Some(revision), _) => Target::Revision(revision),
-            (None, Some(time)) => Target::Time(time),
-            (None, None) => Target::Newest,
+            (Some(revision), _) => RestorePoint::Revision(revision),
+            (None, Some(time)) => RestorePoint::Time(time),
+            (None, None) => RestorePoint::Newest,
         };
         if args.backup.starts_with("s3://") || path.is_dir() {
             if args.skip_hash_check {
                 warn("--skip-hash-check has no effect on backups made by braid backup");
             }
-            let past = Past::find(Place::open(&args.backup, false)?, args.cluster, target).await;
+            let past = ChainReader::find(Destination::open(&args.backup, false)?, args.cluster, target).await;
             let past = match dest_around(&args.backup) {
                 Some(dest) => past
                     .with_context(|| format!("this is a part of {dest}: specify that path, the DEST of braid backup")),
@@ -82,9 +82,12 @@ impl Source {
                 past.revision,
                 counted(past.links.len(), "backup", "backups")
             ));
-            let others =
-                if args.keys().is_some() && !args.with_leases { Others::default() } else { past.others().await? };
-            return Ok(Self::Own(past, Box::new(others)));
+            let others = if args.keys().is_some() && !args.with_leases {
+                RestoredMetadata::default()
+            } else {
+                past.metadata().await?
+            };
+            return Ok(Self::Archive(past, Box::new(others)));
         }
         let (path, skip_hash) = (path.to_owned(), args.skip_hash_check);
         let saved = tokio::task::spawn_blocking(move || {
@@ -101,28 +104,28 @@ impl Source {
         });
         let saved = saved.await??;
         ensure!(
-            target == Target::Newest,
+            target == RestorePoint::Newest,
             "a file in etcd's format has only one revision: --revision and --at are for backups made by braid backup"
         );
         if args.cluster.is_some() {
             warn("--cluster has no effect on a file in etcd's format");
         }
-        Ok(Self::Etcds(saved))
+        Ok(Self::EtcdSnapshot(saved))
     }
 
     /// Its name for people.
-    pub fn called(&self) -> &'static str {
+    pub fn display_name(&self) -> &'static str {
         match self {
-            Self::Etcds(_) => "file",
-            Self::Own(..) => "backup",
+            Self::EtcdSnapshot(_) => "file",
+            Self::Archive(..) => "backup",
         }
     }
 
     /// Tells it apart from all other backups and revisions, wherever it is stored. May block.
     pub fn identity(&self) -> Result<String> {
         Ok(match self {
-            Self::Etcds(saved) => format!("the snapshot file with the hash {}", hex(&saved.hash()?)),
-            Self::Own(past, _) => {
+            Self::EtcdSnapshot(saved) => format!("the snapshot file with the hash {}", hex(&saved.hash()?)),
+            Self::Archive(past, _) => {
                 let (full, manifest) = &past.links[0];
                 let manifest = hex(&digest(&SHA256, &manifest.encode()).as_ref()[..8]);
                 format!("--revision {} from {full} (manifest {manifest})", past.revision)
@@ -132,7 +135,7 @@ impl Source {
 
     /// What remains of the full backup after `done`, in key order.
     pub fn tasks(&self, done: &RestoreProgress) -> Vec<LoadTask> {
-        let Self::Own(past, _) = self else {
+        let Self::Archive(past, _) = self else {
             return vec![LoadTask { start: done.next_key.clone(), files: Vec::new() }];
         };
         let left = past.full_groups().into_iter().filter(|group| !group.iter().all(|part| is_loaded(part, done)));
@@ -141,18 +144,18 @@ impl Source {
     }
 
     /// Passes the keys of `task` to `take`, in order. Blocks.
-    pub fn read_task(&self, task: &LoadTask, part_bytes: usize, take: Take<'_>) -> Result<()> {
+    pub fn read_task(&self, task: &LoadTask, part_bytes: usize, take: PartSink<'_>) -> Result<()> {
         let versions = match self {
-            Self::Etcds(saved) => sort_snapshot(saved, &task.start)?,
-            Self::Own(past, _) => past.read_group_by_key(&task.files)?,
+            Self::EtcdSnapshot(saved) => sort_snapshot(saved, &task.start)?,
+            Self::Archive(past, _) => past.read_group_by_key(&task.files)?,
         };
         by_key::divide(versions, &task.start, part_bytes, take)
     }
 
     /// Passes the changes after both the full backup and the revision `after` to `take`, as they happened. Blocks.
-    pub fn read_increments(&self, after: i64, take: Take<'_>) -> Result<()> {
-        let Self::Own(past, _) = self else { return Ok(()) };
-        let mut parts = Parts::default();
+    pub fn read_increments(&self, after: i64, take: PartSink<'_>) -> Result<()> {
+        let Self::Archive(past, _) = self else { return Ok(()) };
+        let mut parts = PartBuilder::default();
         past.read_increments(after, &mut |revision, change| parts.add(revision, change).map_or(Ok(()), &mut *take))?;
         parts.rest().map_or(Ok(()), take)
     }
@@ -160,7 +163,7 @@ impl Source {
     /// The revision `bump` above all backups. They may be far above the `restored` one: recoveries and restores skip revisions too.
     pub async fn bumped_revision(&self, restored: i64, bump: u64) -> Result<i64> {
         let highest = match self {
-            Self::Own(past, _) if bump > 0 => past.highest_revision().await?,
+            Self::Archive(past, _) if bump > 0 => past.highest_revision().await?,
             _ => restored,
         };
         let revision = highest.checked_add_unsigned(bump).filter(|revision| *revision < 1 << 61);
@@ -182,14 +185,14 @@ impl Source {
         };
         let mut ttls = BTreeMap::new();
         let revision = match self {
-            Self::Etcds(saved) => {
+            Self::EtcdSnapshot(saved) => {
                 let read = saved.read(&mut |part| {
                     ttls.extend(part.leases.iter().map(|lease| (lease.id, lease.ttl)));
                     versions_of(part).all(&mut add)
                 });
                 read.map(|summary| summary.revision).map_err(anyhow::Error::from)
             }
-            Self::Own(past, others) => {
+            Self::Archive(past, others) => {
                 ttls.clone_from(&others.ttls);
                 past.read((start, end), &mut |revision, change| _ = add((revision, change))).map(|()| past.revision)
             }
@@ -211,7 +214,7 @@ fn versions_of(part: RestorePart) -> impl Iterator<Item = Version> {
 }
 
 /// The versions of the keys from `start` on.
-fn sort_snapshot(saved: &Saved, start: &Bytes) -> Result<Versions> {
+fn sort_snapshot(saved: &Saved, start: &Bytes) -> Result<VersionIter> {
     let (mut sorter, mut added) = (Sorter::new(Order::Key, SNAPSHOT_RUN_BYTES), Ok(()));
     let read = saved.read(&mut |part| {
         let mut left = versions_of(part).filter(|(_, change)| key_of(change) >= start);

@@ -7,31 +7,32 @@ use anyhow::Result;
 use braid_command::stop::StopSignal;
 use tokio::time::{sleep, timeout};
 
-use super::dice::SharedDice;
-use super::steps::Steps;
+use super::shared_rng::SharedRng;
+use super::stepped_store::SteppedStore;
 use super::{World, simulated};
 use crate::backup::catch_up::STALL_TIMEOUT;
-use crate::backup::changes::INCREMENT_BYTES;
+use crate::backup::destination::{BackupListing, Destination};
 use crate::backup::follow;
-use crate::backup::place::{Listing, Place};
-use crate::backup::read::Target;
-use crate::behind::Behind;
+use crate::backup::incremental::INCREMENT_BYTES;
+use crate::backup::read::RestorePoint;
+use crate::lag_metrics::LagMetrics;
 
 struct Follower {
     world: World,
-    steps: Steps,
-    behind: Behind,
-    dice: SharedDice,
+    steps: SteppedStore,
+    behind: LagMetrics,
+    dice: SharedRng,
 }
 
 impl Follower {
-    fn new(dice: SharedDice) -> Self {
+    fn new(rng: SharedRng) -> Self {
         let world = World::new();
-        Self { steps: Steps::new(&world.store, dice.fork()), world, behind: Behind::begin(), dice }
+        Self { steps: SteppedStore::new(&world.store, rng.fork()), world, behind: LagMetrics::begin(), dice: rng }
     }
 
     async fn run_during(&self, meanwhile: impl Future<Output = ()>) -> Result<()> {
-        let ((wish, stop), work) = (StopSignal::manual(), self.world.work(Place::within(Arc::new(self.steps.clone()))));
+        let ((wish, stop), work) =
+            (StopSignal::manual(), self.world.work(Destination::within(Arc::new(self.steps.clone()))));
         let stopping = async {
             timeout(2 * STALL_TIMEOUT, meanwhile).await.expect("the awaited conditions occur");
             wish.send_replace(true);
@@ -47,8 +48,8 @@ impl Follower {
         }
     }
 
-    async fn list(&self) -> Listing {
-        Place::within(self.world.store.clone()).find().await.expect("it can be listed")
+    async fn list(&self) -> BackupListing {
+        Destination::within(self.world.store.clone()).find().await.expect("it can be listed")
     }
 
     async fn caught_up(&self) {
@@ -63,7 +64,10 @@ impl Follower {
             // The limit is checked after whole blocks and responses.
             assert!(found.files(name).values().sum::<u64>() < 4 * INCREMENT_BYTES, "{name} is too large");
         }
-        world.restore(world.place(&self.dice), Target::Newest, world.cluster.newest()).await.expect("it is whole");
+        world
+            .restore(world.place(&self.dice), RestorePoint::Newest, world.cluster.newest())
+            .await
+            .expect("it is whole");
     }
 }
 
@@ -76,8 +80,8 @@ async fn until(condition: impl AsyncFn() -> bool) {
 
 #[test]
 fn follow_catches_up_in_bounded_backups_after_a_compaction_during_its_full_backup() {
-    simulated(1, |dice: SharedDice| async move {
-        let follower = Follower::new(dice);
+    simulated(1, |rng: SharedRng| async move {
+        let follower = Follower::new(rng);
         let followed = follower.run_during(async {
             until(async || !follower.list().await.unfinished().is_empty()).await;
             follower.write(7);
@@ -92,8 +96,8 @@ fn follow_catches_up_in_bounded_backups_after_a_compaction_during_its_full_backu
 #[test]
 fn follow_holds_history_for_a_limited_time_while_its_destination_fails() {
     for outlasts_hold in [false, true] {
-        simulated(1, |dice: SharedDice| async move {
-            let follower = Follower::new(dice);
+        simulated(1, |rng: SharedRng| async move {
+            let follower = Follower::new(rng);
             let cluster = &follower.world.cluster;
             let followed = follower.run_during(async {
                 follower.caught_up().await;
@@ -116,8 +120,8 @@ fn follow_holds_history_for_a_limited_time_while_its_destination_fails() {
 #[test]
 fn follow_that_is_stopped_with_a_backlog_saves_it_or_fails() {
     for (backlog, is_saved) in [(5, true), (30, false)] {
-        simulated(1, |dice: SharedDice| async move {
-            let follower = Follower::new(dice);
+        simulated(1, |rng: SharedRng| async move {
+            let follower = Follower::new(rng);
             let followed = follower.run_during(async {
                 follower.caught_up().await;
                 follower.write(backlog);

@@ -88,7 +88,7 @@ impl Cluster {
         self.newest.send_replace(EMPTY);
     }
 
-    /// From now on, the cluster continues from a copy of its folders that was made at `revision`.
+    /// From now on, the cluster continues from a copy of its directories that was made at `revision`.
     pub fn go_back_to(&self, revision: i64) {
         self.held.lock().changes.retain(|(at, ..)| *at <= revision);
         self.held.lock().restarts += 1;
@@ -170,7 +170,7 @@ impl Cluster {
     /// A connection to the cluster. The server ends with the runtime.
     pub fn dial(&self) -> Channel {
         let (pipes, accepted) = mpsc::channel(1);
-        // Reads of compacted revisions are refused.
+        // Reads of compacted revisions are rejected.
         let refused = [
             ("content-type", "application/grpc".to_owned()),
             ("grpc-status", "11".to_owned()),
@@ -233,14 +233,14 @@ impl Archival for Cluster {
         let Contents { id: cluster_id, compacted, .. } = *self.held.lock();
         let revision = if request.get_ref().revision == 0 { newest } else { request.get_ref().revision };
         let cuts = vec![Bytes::from_static(CUT)];
-        let answer = KeepHistoryResponse { cluster_id, revision, newest, compacted, cuts };
+        let response = KeepHistoryResponse { cluster_id, revision, newest, compacted, cuts };
         let hold = Arc::new(revision);
         self.held.lock().holds.push(Arc::downgrade(&hold));
         let holding = stream::once(async move {
             let _hold = hold;
             std::future::pending().await
         });
-        Ok(Response::new(stream::iter([Ok(answer)]).chain(holding).boxed()))
+        Ok(Response::new(stream::iter([Ok(response)]).chain(holding).boxed()))
     }
 
     async fn read_versions(
@@ -287,9 +287,9 @@ impl Watch for Cluster {
     type WatchStream = Answers<WatchResponse>;
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
-        let (answers, told) = mpsc::channel(16);
+        let (responses, told) = mpsc::channel(16);
         let cluster = self.clone();
-        tokio::spawn(async move { cluster.tell(request, answers).await });
+        tokio::spawn(async move { cluster.tell(request, responses).await });
         Ok(Response::new(ReceiverStream::new(told).boxed()))
     }
 }
@@ -299,7 +299,7 @@ impl Cluster {
     async fn tell(
         &self,
         request: Request<Streaming<WatchRequest>>,
-        answers: mpsc::Sender<Result<WatchResponse, Status>>,
+        responses: mpsc::Sender<Result<WatchResponse, Status>>,
     ) {
         let (is_held, mut asked) = (request.metadata().contains_key(HELD_HISTORY), request.into_inner());
         let Ok(Some(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })) = asked.message().await
@@ -310,13 +310,13 @@ impl Cluster {
         let Contents { id: cluster_id, compacted, floor, restarts, .. } = *self.held.lock();
         let compact_revision = if is_held { floor } else { compacted };
         let is_late = next < compact_revision;
-        let answer = |revision| {
+        let response = |revision| {
             let header = Some(ResponseHeader { revision, cluster_id, ..ResponseHeader::default() });
             WatchResponse { header, ..WatchResponse::default() }
         };
-        let created = WatchResponse { created: true, ..answer(self.newest()) };
-        let late = WatchResponse { canceled: true, compact_revision, ..answer(self.newest()) };
-        if answers.send(Ok(created)).await.is_err() || is_late && answers.send(Ok(late)).await.is_err() {
+        let created = WatchResponse { created: true, ..response(self.newest()) };
+        let late = WatchResponse { canceled: true, compact_revision, ..response(self.newest()) };
+        if responses.send(Ok(created)).await.is_err() || is_late && responses.send(Ok(late)).await.is_err() {
             return;
         }
         loop {
@@ -337,11 +337,11 @@ impl Cluster {
             let events = self.events(next, revision);
             next = revision + 1;
             for events in events.chunks(64) {
-                if answers.send(Ok(WatchResponse { events: events.to_vec(), ..answer(revision) })).await.is_err() {
+                if responses.send(Ok(WatchResponse { events: events.to_vec(), ..response(revision) })).await.is_err() {
                     return;
                 }
             }
-            if is_question && answers.send(Ok(answer(revision))).await.is_err() {
+            if is_question && responses.send(Ok(response(revision))).await.is_err() {
                 return;
             }
         }

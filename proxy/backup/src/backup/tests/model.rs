@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::KEYS;
 use super::cluster::Cluster;
-use super::dice::SharedDice;
+use super::shared_rng::SharedRng;
 use crate::backup::now;
 
 /// The cluster between two changes.
@@ -59,14 +59,14 @@ impl Model {
     }
 
     /// Makes changes for ever. Keys stay as they are unless `with_keys`.
-    pub async fn live(&self, dice: SharedDice, with_keys: bool) {
+    pub async fn live(&self, rng: SharedRng, with_keys: bool) {
         loop {
-            sleep(Duration::from_millis(dice.below(1_500))).await;
+            sleep(Duration::from_millis(rng.below(1_500))).await;
             let (unique, leases) = (self.states.borrow().len() as i64, self.last().leases);
-            let lease = leases.get(dice.below(leases.len() as u64 + 1) as usize).copied();
-            let key = format!("k{}", dice.below(KEYS));
-            match dice.below(20) {
-                0 => self.change(|state| state.users.users = users(unique, dice.one_in(2))),
+            let lease = leases.get(rng.below(leases.len() as u64 + 1) as usize).copied();
+            let key = format!("k{}", rng.below(KEYS));
+            match rng.below(20) {
+                0 => self.change(|state| state.users.users = users(unique, rng.one_in(2))),
                 1 => {
                     let setting = RestoredSetting { name: "split-keys".to_owned(), value: unique.to_string() };
                     self.change(|state| state.users.settings = vec![setting]);
@@ -74,7 +74,7 @@ impl Model {
                 2..5 => self.change(|state| state.leases.push(unique)),
                 _ if !with_keys => {}
                 5..9 => lease.into_iter().for_each(|lease| self.revoke(lease)),
-                9 if dice.one_in(6) => self.cluster.compact(),
+                9 if rng.one_in(6) => self.cluster.compact(),
                 9 | 10 => self.write(key, None, None),
                 _ => self.write(key, Some(unique.to_string()), lease),
             }

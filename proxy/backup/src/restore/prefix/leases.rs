@@ -16,7 +16,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use crate::backup::moment::UNKNOWN_TTL;
+use crate::backup::point_in_time::UNKNOWN_TTL;
 use crate::backup::warn;
 use crate::calls::{grant_lease, look_up_lease};
 

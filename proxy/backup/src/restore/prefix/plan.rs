@@ -21,7 +21,7 @@ use super::write::{KUBERNETES_ENCRYPTED, may_be_queued};
 use crate::args::restore::{RestoreArgs, prefix_range};
 use crate::backup::print;
 use crate::backup::read::copied;
-use crate::sort::{RUN_BYTES, SNAPSHOT_RUN_BYTES, Sorter, Versions};
+use crate::sort::{RUN_BYTES, SNAPSHOT_RUN_BYTES, Sorter, VersionIter};
 
 /// Keys in the first page of the cluster. Later pages grow towards [`PAGE_BYTES`].
 const PAGE_KEYS_FIRST: i64 = 16;
@@ -78,7 +78,7 @@ impl PlanOptions {
 }
 
 /// The changes to make. The `mod_revision` of each is the one that its key has in the cluster, or 0 if it does not exist.
-pub struct Plan {
+pub struct PrefixRestorePlan {
     pub deletes: Sorter,
     pub puts: Sorter,
     /// Ordered by create revision.
@@ -96,12 +96,12 @@ pub struct Plan {
     last_existing: i64,
 }
 
-impl Plan {
+impl PrefixRestorePlan {
     /// `versions` are in [`Order::Key`], and there are `count` of them.
     pub async fn compare(
         client: &CommandClient,
         options: &PlanOptions,
-        versions: Versions,
+        versions: VersionIter,
         count: u64,
     ) -> Result<Self> {
         let mut plan = Self {

@@ -8,7 +8,7 @@ use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
 use braid_proto::pb::{RestoreEnd, RestorePart};
 use bytes::Bytes;
 
-use crate::backup::history;
+use crate::backup::history_hold;
 use crate::calls::one_step;
 
 const FAILED: &str = "cannot raise the cluster's revision (--bump-revision)";
@@ -26,7 +26,7 @@ pub async fn current(client: &CommandClient, key: Bytes) -> Result<i64> {
 pub async fn must_be_open(client: &CommandClient) -> Result<()> {
     let alarms = client.call_with_retry(async |session| {
         // Servers reject backups on the same conditions.
-        history::cluster_at(&session).await?;
+        history_hold::cluster_at(&session).await?;
         MaintenanceClient::new(session.channel.clone()).alarm(session.request(AlarmRequest::default())).await
     });
     let alarms = alarms.await.context(FAILED)?.into_inner().alarms;

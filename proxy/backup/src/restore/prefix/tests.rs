@@ -92,12 +92,12 @@ fn numbered(count: usize) -> Vec<Version> {
     (0..count).map(|number| put(1, &format!("k{number:04}"), "v", 0)).collect()
 }
 
-async fn compare(client: &CommandClient, options: &PlanOptions, saved: &[Version]) -> Result<Plan> {
+async fn compare(client: &CommandClient, options: &PlanOptions, saved: &[Version]) -> Result<PrefixRestorePlan> {
     let versions = Sorter::new(Order::Key, RUN_BYTES).sort(saved.iter().cloned().map(Ok))?;
-    Plan::compare(client, options, versions, saved.len() as u64).await
+    PrefixRestorePlan::compare(client, options, versions, saved.len() as u64).await
 }
 
-async fn apply(client: &CommandClient, plan: Plan) -> Result<(u64, u64)> {
+async fn apply(client: &CommandClient, plan: PrefixRestorePlan) -> Result<(u64, u64)> {
     let writer = KeyWriter::new(client, true, plan.missing + plan.different + plan.extra);
     writer.write(plan.deletes.finish()?).await?;
     writer.write(plan.puts.finish()?).await?;

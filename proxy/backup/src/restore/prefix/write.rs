@@ -25,7 +25,7 @@ use futures::stream::{self, TryStreamExt as _};
 use indicatif::ProgressBar;
 use tonic::Status;
 
-use crate::sort::{Versions, memory_of};
+use crate::sort::{VersionIter, memory_of};
 
 /// How the values of Kubernetes begin.
 pub const KUBERNETES_ENCRYPTED: &[u8] = b"k8s:enc:";
@@ -60,12 +60,12 @@ impl<'c> KeyWriter<'c> {
         Self { client, batch_keys: Cell::new(batch_keys), at_once, conflicts: Cell::new(0), bar }
     }
 
-    pub async fn write(&self, changes: Versions) -> Result<()> {
+    pub async fn write(&self, changes: VersionIter) -> Result<()> {
         stream::iter(self.batches(changes)).try_for_each_concurrent(self.at_once, |batch| self.write_batch(batch)).await
     }
 
     /// Gives each key that [`may_be_queued`] a higher revision than all before it.
-    pub async fn write_in_order(&self, changes: Versions) -> Result<()> {
+    pub async fn write_in_order(&self, changes: VersionIter) -> Result<()> {
         stream::iter(self.batches(changes)).try_for_each(|batch| self.write_batch(batch)).await
     }
 
@@ -74,7 +74,7 @@ impl<'c> KeyWriter<'c> {
         (self.bar.position() - self.conflicts.get(), self.conflicts.get())
     }
 
-    fn batches(&self, changes: Versions) -> impl Iterator<Item = Result<Vec<RestoredChange>>> {
+    fn batches(&self, changes: VersionIter) -> impl Iterator<Item = Result<Vec<RestoredChange>>> {
         let mut changes = changes.peekable();
         std::iter::from_fn(move || {
             let (mut bytes, mut batch) = match changes.next()? {

@@ -12,7 +12,7 @@ use braid_archive::manifest::Manifest;
 use braid_archive::name::Name;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
-use super::place::{Listing, Place, State};
+use super::destination::{BackupCompleteness, BackupListing, Destination};
 
 /// Manifests that are read in parallel. In a bucket, each takes a round trip.
 const AT_ONCE: usize = 16;
@@ -24,8 +24,12 @@ pub const TOO_FAST: &str =
 /// Why a backup cannot be restored although its own files are there.
 pub const UNLINKED: &str = "a backup that it depends on is missing or incomplete";
 
-pub async fn states(place: &Place, found: &Listing, names: Vec<Name>) -> Result<BTreeMap<Name, State>> {
-    let state = |name| async move { anyhow::Ok((name, place.state(name, found.files(name)).await?)) };
+pub async fn states(
+    destination: &Destination,
+    found: &BackupListing,
+    names: Vec<Name>,
+) -> Result<BTreeMap<Name, BackupCompleteness>> {
+    let state = |name| async move { anyhow::Ok((name, destination.state(name, found.files(name)).await?)) };
     stream::iter(names).map(state).buffer_unordered(AT_ONCE).try_collect().await
 }
 
@@ -37,7 +41,7 @@ pub struct CompleteChain {
 
 /// The result of [`chain`].
 #[derive(Default)]
-pub struct Choice {
+pub struct ChainChoice {
     /// `None` if no complete backups lead there.
     pub chain: Option<CompleteChain>,
     /// Backups that would have been chosen, and why they were not.
@@ -49,7 +53,7 @@ pub struct Choice {
 /// The result of [`ManifestCache::pick`].
 pub struct Selection {
     pub whole: Vec<(Name, Manifest)>,
-    /// As in [`Choice`].
+    /// As in [`ChainChoice`].
     pub broken: Vec<(Name, String)>,
     newest: Option<Name>,
 }
@@ -59,38 +63,42 @@ pub struct Selection {
 pub struct ManifestCache(BTreeMap<Name, Manifest>);
 
 /// The chain that `choose` picks from the backups of `cluster`, if all of it is complete.
-pub async fn chain(place: &Place, cluster: u64, choose: impl Fn(&[Name]) -> Option<Chain>) -> Result<Choice> {
-    ManifestCache::default().chain(place, cluster, choose).await
+pub async fn chain(
+    destination: &Destination,
+    cluster: u64,
+    choose: impl Fn(&[Name]) -> Option<Chain>,
+) -> Result<ChainChoice> {
+    ManifestCache::default().chain(destination, cluster, choose).await
 }
 
 impl ManifestCache {
     /// See [`chain`].
     pub async fn chain(
         &mut self,
-        place: &Place,
+        destination: &Destination,
         cluster: u64,
         choose: impl Fn(&[Name]) -> Option<Chain>,
-    ) -> Result<Choice> {
+    ) -> Result<ChainChoice> {
         let revision = Cell::new(None);
         let links = |names: &[Name]| {
             let chain = choose(names);
             revision.set(chain.as_ref().map(|chain| chain.revision));
             chain.map_or_else(Vec::new, |chain| chain.links)
         };
-        let Selection { whole: links, broken, newest } = self.pick(place, cluster, links).await?;
-        Ok(Choice { chain: revision.get().map(|revision| CompleteChain { links, revision }), broken, newest })
+        let Selection { whole: links, broken, newest } = self.pick(destination, cluster, links).await?;
+        Ok(ChainChoice { chain: revision.get().map(|revision| CompleteChain { links, revision }), broken, newest })
     }
 
     /// What `choose` picks from the complete backups of `cluster`.
     pub async fn pick(
         &mut self,
-        place: &Place,
+        destination: &Destination,
         cluster: u64,
         choose: impl Fn(&[Name]) -> Vec<Name>,
     ) -> Result<Selection> {
         for _ in 0..LISTED_AGAIN {
-            let found = place.find().await?;
-            if let Some(picked) = self.pick_from(place, &found, cluster, &choose).await? {
+            let found = destination.find().await?;
+            if let Some(picked) = self.pick_from(destination, &found, cluster, &choose).await? {
                 return Ok(picked);
             }
         }
@@ -100,8 +108,8 @@ impl ManifestCache {
     /// Returns `None` if one of them was deleted after `found` was listed.
     async fn pick_from(
         &mut self,
-        place: &Place,
-        found: &Listing,
+        destination: &Destination,
+        found: &BackupListing,
         cluster: u64,
         choose: impl Fn(&[Name]) -> Vec<Name>,
     ) -> Result<Option<Selection>> {
@@ -113,11 +121,11 @@ impl ManifestCache {
             let chosen = choose(&names);
             let unknown = chosen.iter().copied().filter(|name| !self.0.contains_key(name)).collect();
             let lacked = broken.len();
-            for (name, state) in states(place, found, unknown).await? {
+            for (name, state) in states(destination, found, unknown).await? {
                 match state {
-                    State::Whole(manifest) => _ = self.0.insert(name, manifest),
-                    State::Broken(why) => broken.push((name, why)),
-                    State::Unfinished | State::Gone => return Ok(None),
+                    BackupCompleteness::Complete(manifest) => _ = self.0.insert(name, manifest),
+                    BackupCompleteness::Broken(why) => broken.push((name, why)),
+                    BackupCompleteness::Unfinished | BackupCompleteness::Gone => return Ok(None),
                 }
             }
             if broken.len() == lacked {

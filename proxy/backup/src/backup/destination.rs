@@ -1,4 +1,4 @@
-//! The folder or bucket with the backups, behind one interface. Files appear as a whole or not at all.
+//! The directory or bucket with the backups, behind one interface. Files appear as a whole or not at all.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::env;
@@ -26,9 +26,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
-use super::growing::{GrowingFile, clear, settle_name};
+use super::file_writer::{BackupFileWriter, clear, settle_name};
 use super::https;
-use super::upload::{GivenUp, Upload};
+use super::upload::{AbortingUploads, Upload};
 
 /// Bytes per read or write.
 const CHUNK: u64 = 1 << 20;
@@ -59,16 +59,16 @@ const PAUSES: BackoffConfig =
 /// After this time without a listing, the user is told about the wait.
 const NOTICE_AFTER: Duration = Duration::from_secs(10);
 
-/// A folder or bucket with backups.
+/// A directory or bucket with backups.
 #[derive(Clone)]
-pub struct Place {
+pub struct Destination {
     store: Arc<dyn ObjectStore>,
     /// `None` for a bucket.
-    folder: Option<PathBuf>,
-    /// `None` for a folder.
+    dir: Option<PathBuf>,
+    /// `None` for a directory.
     bucket: Option<Bucket>,
     shown: String,
-    given_up: GivenUp,
+    given_up: AbortingUploads,
 }
 
 /// A whole bucket.
@@ -80,23 +80,23 @@ struct Bucket {
 }
 
 /// The files of one backup, with their sizes.
-pub type Files = BTreeMap<String, u64>;
+pub type FileSizes = BTreeMap<String, u64>;
 
 #[derive(Debug, Default)]
 struct BackupFiles {
-    files: Files,
-    /// When the last of them was written, in seconds since 1970, by the clock of the folder or bucket.
+    files: FileSizes,
+    /// When the last of them was written, in seconds since 1970, by the clock of the directory or bucket.
     written: i64,
 }
 
 /// Everything that a listing found.
 #[derive(Debug, Default)]
-pub struct Listing(BTreeMap<Name, BackupFiles>);
+pub struct BackupListing(BTreeMap<Name, BackupFiles>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum BackupCompleteness {
     /// It has a manifest, and all files listed there exist with the right sizes.
-    Whole(Manifest),
+    Complete(Manifest),
     /// It has no manifest: a run is writing it, or was interrupted.
     Unfinished,
     /// It has a manifest, but cannot be restored for this reason.
@@ -105,8 +105,8 @@ pub enum State {
     Gone,
 }
 
-impl Place {
-    /// Opens `dest`. Creates a missing folder if `new`.
+impl Destination {
+    /// Opens `dest`. Creates a missing directory if `new`.
     pub fn open(dest: &str, new: bool) -> Result<Self> {
         let shown = dest.trim_end_matches('/').to_owned();
         let failed = || format!("cannot use {dest}");
@@ -116,7 +116,7 @@ impl Place {
             let store = Arc::new(PrefixStore::new(whole.clone(), prefix.clone()));
             let prefix = if prefix.as_ref().is_empty() { String::new() } else { format!("{prefix}/") };
             let bucket = Some(Bucket { store: whole, prefix });
-            return Ok(Self { store, folder: None, bucket, shown, given_up: GivenUp::default() });
+            return Ok(Self { store, dir: None, bucket, shown, given_up: AbortingUploads::default() });
         }
         if dest.contains("://") {
             bail!("{dest}: must be a directory or s3://bucket/prefix");
@@ -124,20 +124,20 @@ impl Place {
         if new {
             durable::create_dir(dest.as_ref()).with_context(failed)?;
         }
-        let folder = absolute(dest).with_context(failed)?;
-        let store = LocalFileSystem::new_with_prefix(&folder).with_context(failed)?.with_automatic_cleanup(true);
-        let given_up = GivenUp::default();
-        Ok(Self { store: Arc::new(store), folder: Some(folder), bucket: None, shown, given_up })
+        let dir = absolute(dest).with_context(failed)?;
+        let store = LocalFileSystem::new_with_prefix(&dir).with_context(failed)?.with_automatic_cleanup(true);
+        let given_up = AbortingUploads::default();
+        Ok(Self { store: Arc::new(store), dir: Some(dir), bucket: None, shown, given_up })
     }
 
     /// What `store` holds.
     #[cfg(test)]
     pub fn within(store: Arc<dyn ObjectStore>) -> Self {
-        Self { store, folder: None, bucket: None, shown: "backups".to_owned(), given_up: GivenUp::default() }
+        Self { store, dir: None, bucket: None, shown: "backups".to_owned(), given_up: AbortingUploads::default() }
     }
 
     /// Its name for people.
-    pub fn called(&self) -> &str {
+    pub fn display_name(&self) -> &str {
         &self.shown
     }
 
@@ -147,18 +147,18 @@ impl Place {
     }
 
     /// All backups, whole or not.
-    pub async fn find(&self) -> Result<Listing> {
+    pub async fn find(&self) -> Result<BackupListing> {
         self.list(None).await
     }
 
     /// The files of one backup as they are now.
-    pub async fn files(&self, backup: Name) -> Result<Files> {
+    pub async fn files(&self, backup: Name) -> Result<FileSizes> {
         let found = self.list(Some(&Path::from(backup.to_string()))).await?;
         Ok(found.files(backup).clone())
     }
 
     /// Lists everything, or only what is below a path.
-    async fn list(&self, below: Option<&Path>) -> Result<Listing> {
+    async fn list(&self, below: Option<&Path>) -> Result<BackupListing> {
         let mut listed = pin!(self.listed(below));
         let listed = match timeout(NOTICE_AFTER, &mut listed).await {
             Ok(listed) => listed,
@@ -171,28 +171,28 @@ impl Place {
         listed.map_err(https::shorten).with_context(|| format!("cannot list {}", self.shown))
     }
 
-    async fn listed(&self, below: Option<&Path>) -> Result<Listing> {
+    async fn listed(&self, below: Option<&Path>) -> Result<BackupListing> {
         let folders = match below {
             Some(below) => vec![below.clone()],
-            // Other folders are not opened, because they may be unreadable, or contain names that this store does not allow.
+            // Other directories are not opened, because they may be unreadable, or contain names that this store does not allow.
             None => {
-                let all = self.folders().await?;
-                all.into_iter().filter(|folder| cluster_of(folder.as_ref()).is_some()).collect()
+                let all = self.dirs().await?;
+                all.into_iter().filter(|dir| cluster_of(dir.as_ref()).is_some()).collect()
             }
         };
-        let (mut found, mut misnamed) = (Listing::default(), BTreeMap::new());
-        for folder in folders {
-            let mut files = self.store.list(Some(&folder));
+        let (mut found, mut misnamed) = (BackupListing::default(), BTreeMap::new());
+        for dir in folders {
+            let mut files = self.store.list(Some(&dir));
             while let Some(file) = files.try_next().await? {
                 let parts: Vec<_> = file.location.parts().collect();
-                let [cluster, folder, name] = &parts[..] else { continue };
-                let [cluster, folder, name]: [&str; 3] = [cluster.as_ref(), folder.as_ref(), name.as_ref()];
-                if let Some(backup) = Name::parse_in_any_case(cluster, folder) {
-                    if Name::parse(cluster, folder).is_none() {
-                        misnamed.insert(format!("{cluster}/{folder}"), backup);
+                let [cluster, dir, name] = &parts[..] else { continue };
+                let [cluster, dir, name]: [&str; 3] = [cluster.as_ref(), dir.as_ref(), name.as_ref()];
+                if let Some(backup) = Name::parse_in_any_case(cluster, dir) {
+                    if Name::parse(cluster, dir).is_none() {
+                        misnamed.insert(format!("{cluster}/{dir}"), backup);
                         continue;
                     }
-                    must_be_called(backup, [cluster, folder, name])?;
+                    must_be_called(backup, [cluster, dir, name])?;
                     let held = found.0.entry(backup).or_default();
                     held.files.insert(name.to_owned(), file.size);
                     held.written = held.written.max(file.last_modified.timestamp());
@@ -205,12 +205,12 @@ impl Place {
         Ok(found)
     }
 
-    /// The folders right here. In a bucket with names that the library refuses, only those that may belong to clusters.
-    async fn folders(&self) -> object_store::Result<Vec<Path>> {
+    /// The directories right here. In a bucket with names that the library rejects, only those that may belong to clusters.
+    async fn dirs(&self) -> object_store::Result<Vec<Path>> {
         match (self.store.list_with_delimiter(None).await, &self.bucket) {
             (Err(object_store::Error::InvalidPath { source }), Some(bucket)) => {
                 _ = writeln!(io::stderr(), "ignored files of another program in {}: {source}", self.shown);
-                bucket.folders_of_clusters().await
+                bucket.cluster_dirs().await
             }
             (listed, _) => Ok(listed?.common_prefixes),
         }
@@ -222,24 +222,24 @@ impl Place {
     }
 
     /// The state of `backup`, whose `files` were listed before.
-    pub async fn state(&self, backup: Name, files: &Files) -> Result<State> {
+    pub async fn state(&self, backup: Name, files: &FileSizes) -> Result<BackupCompleteness> {
         if !files.contains_key(MANIFEST) {
-            return Ok(State::Unfinished);
+            return Ok(BackupCompleteness::Unfinished);
         }
-        let Some(bytes) = self.get_if_there(backup, MANIFEST).await? else { return Ok(State::Gone) };
+        let Some(bytes) = self.get_if_exists(backup, MANIFEST).await? else { return Ok(BackupCompleteness::Gone) };
         let manifest = match manifest_of(backup, &bytes) {
             Ok(manifest) => manifest,
-            Err(error) => return Ok(State::Broken(format!("{error:#}"))),
+            Err(error) => return Ok(BackupCompleteness::Broken(format!("{error:#}"))),
         };
         if manifest.lacks(files).is_none() {
-            return Ok(State::Whole(manifest));
+            return Ok(BackupCompleteness::Complete(manifest));
         }
         // The listing may be older than the manifest.
         let files = self.files(backup).await?;
         Ok(match manifest.lacks(&files) {
-            None => State::Whole(manifest),
-            Some(_) if !files.contains_key(MANIFEST) => State::Gone,
-            Some(what) => State::Broken(what),
+            None => BackupCompleteness::Complete(manifest),
+            Some(_) if !files.contains_key(MANIFEST) => BackupCompleteness::Gone,
+            Some(what) => BackupCompleteness::Broken(what),
         })
     }
 
@@ -252,7 +252,7 @@ impl Place {
         if let Some(what) = manifest.lacks(&files) {
             bail!("{}: {what}: it was deleted while in use; run the command again", self.shown(backup));
         }
-        if matches!(self.state(backup, &files).await?, State::Whole(_)) {
+        if matches!(self.state(backup, &files).await?, BackupCompleteness::Complete(_)) {
             return Ok(());
         }
         self.put(backup, MANIFEST, manifest.encode()).await
@@ -262,7 +262,7 @@ impl Place {
     pub async fn put(&self, backup: Name, name: &str, bytes: Vec<u8>) -> Result<()> {
         self.put_soon(backup, name, bytes).await?;
         let path = path(backup, name);
-        self.settle(&path).with_context(|| format!("cannot write {}/{path}", self.shown))
+        self.sync_file(&path).with_context(|| format!("cannot write {}/{path}", self.shown))
     }
 
     /// The same, without syncing to disk.
@@ -273,14 +273,14 @@ impl Place {
     }
 
     /// Starts a large file.
-    pub fn begin(&self, backup: Name, name: &str) -> Result<GrowingFile> {
+    pub fn begin(&self, backup: Name, name: &str) -> Result<BackupFileWriter> {
         let path = path(backup, name);
         let shown = format!("{}/{path}", self.shown);
-        match &self.folder {
-            Some(folder) => GrowingFile::in_folder(&folder.join(path.as_ref()), shown),
+        match &self.dir {
+            Some(dir) => BackupFileWriter::in_dir(&dir.join(path.as_ref()), shown),
             None => {
                 let upload = Upload::new(Arc::clone(&self.store), path, self.given_up.clone());
-                Ok(GrowingFile::in_bucket(upload, shown))
+                Ok(BackupFileWriter::in_bucket(upload, shown))
             }
         }
     }
@@ -301,15 +301,15 @@ impl Place {
     }
 
     /// Syncs a file and its name.
-    fn settle(&self, path: &Path) -> io::Result<()> {
-        let Some(folder) = &self.folder else { return Ok(()) };
-        let file = folder.join(path.as_ref());
+    fn sync_file(&self, path: &Path) -> io::Result<()> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        let file = dir.join(path.as_ref());
         File::open(&file)?.sync_all()?;
         settle_name(&file)
     }
 
     /// Reads a small file; `None` if it does not exist.
-    pub async fn get_if_there(&self, backup: Name, name: &str) -> Result<Option<Bytes>> {
+    pub async fn get_if_exists(&self, backup: Name, name: &str) -> Result<Option<Bytes>> {
         let path = path(backup, name);
         match async { self.store.get(&path).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes)),
@@ -319,17 +319,17 @@ impl Place {
     }
 
     /// Returns a reader for a large file, for threads that may block.
-    pub fn read(&self, backup: Name, name: &str, bytes: u64) -> Object {
+    pub fn read(&self, backup: Name, name: &str, bytes: u64) -> ObjectReader {
         let from = Some((Arc::clone(&self.store), path(backup, name)));
         let mut object =
-            Object { from, bytes, asked: 0, chunk: Bytes::new(), next: VecDeque::new(), on: Handle::current() };
+            ObjectReader { from, bytes, asked: 0, chunk: Bytes::new(), next: VecDeque::new(), on: Handle::current() };
         (0..READS_AHEAD).for_each(|_| object.fetch());
         object
     }
 
     /// Whether `manifest` is the current one of `backup`.
     pub async fn has(&self, backup: Name, manifest: &Manifest) -> Result<bool> {
-        Ok(self.get_if_there(backup, MANIFEST).await?.is_some_and(|there| there[..] == manifest.encode()))
+        Ok(self.get_if_exists(backup, MANIFEST).await?.is_some_and(|there| there[..] == manifest.encode()))
     }
 
     /// Deletes the files listed in `manifest`, which this run has written, and the manifest itself if it is still the current one.
@@ -353,21 +353,21 @@ impl Place {
     }
 
     /// Deletes a whole backup, its manifest first.
-    pub async fn delete_all(&self, backup: Name, files: &Files) -> Result<()> {
+    pub async fn delete_all(&self, backup: Name, files: &FileSizes) -> Result<()> {
         let manifest = files.keys().filter(|name| *name == MANIFEST);
         self.delete(backup, manifest.chain(files.keys().filter(|name| *name != MANIFEST))).await?;
-        let Some(folder) = &self.folder else { return Ok(()) };
-        let folder = folder.join(backup.to_string());
-        clear(&folder).with_context(|| format!("cannot delete {}", self.shown(backup)))
+        let Some(dir) = &self.dir else { return Ok(()) };
+        let dir = dir.join(backup.to_string());
+        clear(&dir).with_context(|| format!("cannot delete {}", self.shown(backup)))
     }
 }
 
-impl Listing {
+impl BackupListing {
     pub fn names(&self) -> Vec<Name> {
         self.0.keys().copied().collect()
     }
 
-    /// Those with a manifest. [`Place::state`] checks whether their files exist.
+    /// Those with a manifest. [`Destination::state`] checks whether their files exist.
     pub fn finished(&self) -> Vec<Name> {
         self.0.iter().filter(|(_, held)| held.files.contains_key(MANIFEST)).map(|(name, _)| *name).collect()
     }
@@ -377,18 +377,18 @@ impl Listing {
         self.0.iter().filter(|(_, held)| !held.files.contains_key(MANIFEST)).map(|(name, _)| *name).collect()
     }
 
-    pub fn files(&self, backup: Name) -> &Files {
-        static NONE: Files = Files::new();
+    pub fn files(&self, backup: Name) -> &FileSizes {
+        static NONE: FileSizes = FileSizes::new();
         self.0.get(&backup).map_or(&NONE, |held| &held.files)
     }
 
-    /// When one of its files was last written, in seconds since 1970, by the clock of the folder or bucket.
+    /// When one of its files was last written, in seconds since 1970, by the clock of the directory or bucket.
     pub fn written(&self, backup: Name) -> i64 {
         self.0.get(&backup).map_or(0, |held| held.written)
     }
 }
 
-/// The folder or bucket with the backups, if `path` leads to one of them, or to those of one cluster.
+/// The directory or bucket with the backups, if `path` leads to one of them, or to those of one cluster.
 pub fn dest_around(path: &str) -> Option<&str> {
     let (above, last) = path.trim_end_matches('/').rsplit_once('/')?;
     if cluster_of(last).is_some() {
@@ -400,8 +400,8 @@ pub fn dest_around(path: &str) -> Option<&str> {
 
 /// Fails if letters in the cluster or the file's name have been changed to upper or lower case, as by a copy through some shares. Nothing
 /// would find the file, and the next run would build on a backup that cannot be restored.
-fn must_be_called(backup: Name, [cluster, folder, name]: [&str; 3]) -> Result<()> {
-    let (is, right) = (format!("{cluster}/{folder}"), backup.to_string());
+fn must_be_called(backup: Name, [cluster, dir, name]: [&str; 3]) -> Result<()> {
+    let (is, right) = (format!("{cluster}/{dir}"), backup.to_string());
     if is != right {
         bail!("the letter case has changed in {is}: rename it to {right}");
     }
@@ -419,7 +419,7 @@ fn manifest_of(backup: Name, bytes: &[u8]) -> Result<Manifest> {
     Ok(manifest)
 }
 
-/// The absolute path of the folder `dest`, which `object_store` needs.
+/// The absolute path of the directory `dest`, which `object_store` needs.
 fn absolute(dest: &str) -> Result<PathBuf> {
     std::fs::canonicalize(dest).map_err(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => {
@@ -472,9 +472,9 @@ fn with_retries(bucket: AmazonS3Builder) -> AmazonS3Builder {
 }
 
 impl Bucket {
-    /// Folders whose names begin with a digit of a cluster's id. The library refuses a whole list if it refuses one name in it, so the
+    /// Directories whose names begin with a digit of a cluster's id. The library rejects a whole list if it rejects one name in it, so the
     /// others are not listed.
-    async fn folders_of_clusters(&self) -> object_store::Result<Vec<Path>> {
+    async fn cluster_dirs(&self) -> object_store::Result<Vec<Path>> {
         let mut folders = Vec::new();
         for digit in "0123456789abcdefABCDEF".chars() {
             let begin = format!("{}{digit}", self.prefix);
@@ -493,7 +493,7 @@ impl Bucket {
 }
 
 /// A large file, read in order. The next pieces are fetched while the current one is used.
-pub struct Object {
+pub struct ObjectReader {
     /// `None` if all of it is in `chunk`.
     from: Option<(Arc<dyn ObjectStore>, Path)>,
     bytes: u64,
@@ -504,7 +504,7 @@ pub struct Object {
     on: Handle,
 }
 
-impl Object {
+impl ObjectReader {
     /// A file that is already in memory.
     pub fn of(file: Bytes) -> Self {
         Self { from: None, bytes: 0, asked: 0, chunk: file, next: VecDeque::new(), on: Handle::current() }
@@ -519,7 +519,7 @@ impl Object {
     }
 }
 
-impl Read for Object {
+impl Read for ObjectReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() {
             let Some(next) = self.next.pop_front() else { return Ok(0) };
@@ -565,13 +565,13 @@ mod tests {
             .with_bucket_name("bucket")
             .with_access_key_id("id")
             .with_secret_access_key("secret");
-        let place = Place::within(Arc::new(bucket.build().expect("a bucket")));
+        let destination = Destination::within(Arc::new(bucket.build().expect("a bucket")));
         let second_attempt = async {
             let _first = acceptor.accept(Socket::Tcp(port.accept().await.expect("a connection").0)).await;
             port.accept().await
         };
         let error = tokio::select! {
-            found = place.find() => format!("{:#}", found.expect_err("nobody has signed the certificate")),
+            found = destination.find() => format!("{:#}", found.expect_err("nobody has signed the certificate")),
             _ = second_attempt => panic!("the request was repeated"),
         };
         assert!(error.starts_with("cannot list backups: the server's certificate "), "{error}");
@@ -597,8 +597,8 @@ mod tests {
                 lines.into_inner().into_inner().write_all(response.as_bytes()).await.expect("the client waits");
             }
         });
-        let place = Place::within(Arc::new(bucket.build().expect("a bucket")));
-        assert!(place.find().await.expect("the second listing is complete").names().is_empty());
+        let destination = Destination::within(Arc::new(bucket.build().expect("a bucket")));
+        assert!(destination.find().await.expect("the second listing is complete").names().is_empty());
     }
 
     #[test]
@@ -612,19 +612,19 @@ mod tests {
     #[tokio::test]
     async fn a_backup_whose_letters_have_changed_is_named_and_not_overlooked() {
         let backup = Name { cluster: 0xab, revision: 5, after: 0, time: 1_797_775_200 };
-        let (cluster, folder) = ("00000000000000ab", backup.folder());
+        let (cluster, dir) = ("00000000000000ab", backup.folder());
         let found = async |path: String| {
             let store = object_store::memory::InMemory::new();
             store.put(&Path::from(path), PutPayload::from_static(b"{}")).await.expect("room");
-            Place::within(Arc::new(store)).find().await.map_err(|error| format!("{error:#}"))
+            Destination::within(Arc::new(store)).find().await.map_err(|error| format!("{error:#}"))
         };
         assert_eq!(found(format!("{backup}/{MANIFEST}")).await.expect("as it was written").names(), [backup]);
         let right = format!("rename it to {backup}");
-        let changed = format!("{}/{folder}", cluster.to_uppercase());
+        let changed = format!("{}/{dir}", cluster.to_uppercase());
         let error = found(format!("{changed}/{MANIFEST}")).await.expect_err(&changed);
         assert!(error.contains(&changed) && error.ends_with(&right), "{error}");
         // Nothing builds on a backup whose own name is unknown, so the next run makes a new one.
-        let unknown = format!("{cluster}/{}/{MANIFEST}", folder.to_lowercase());
+        let unknown = format!("{cluster}/{}/{MANIFEST}", dir.to_lowercase());
         assert!(found(unknown).await.expect("other backups can be used").names().is_empty());
         let error = found(format!("{backup}/MANIFEST")).await.expect_err("its files are renamed");
         assert!(error.ends_with("rename all files there to lower case"), "{error}");
@@ -634,11 +634,11 @@ mod tests {
     async fn folders_that_are_no_clusters_are_not_opened() {
         let dest = tempfile::tempdir().expect("a folder");
         let backup = Name { cluster: 7, revision: 5, after: 0, time: 1_797_775_200 };
-        let place = Place::open(&dest.path().display().to_string(), false).expect("a folder");
-        place.put(backup, "keys", vec![1]).await.expect("room");
+        let destination = Destination::open(&dest.path().display().to_string(), false).expect("a folder");
+        destination.put(backup, "keys", vec![1]).await.expect("room");
         // Reading this one fails, even for root.
         std::fs::create_dir(dest.path().join("lost+found")).expect("room");
         std::os::unix::fs::symlink("loop", dest.path().join("lost+found/loop")).expect("room");
-        assert_eq!(place.find().await.expect("it can be listed").names(), [backup]);
+        assert_eq!(destination.find().await.expect("it can be listed").names(), [backup]);
     }
 }

@@ -25,7 +25,7 @@ use futures::stream::{self, TryStreamExt as _};
 use tokio::time::{sleep, timeout};
 use tonic::{Response, Status};
 
-use super::sides::{OLD, Sides};
+use super::clusters::{OLD, Sides};
 use super::{fence, leases};
 
 #[cfg(test)]
@@ -103,23 +103,23 @@ async fn renew_part(client: &CommandClient, ids: &[i64]) -> Result<Option<Durati
     let renewed = client.call_with_retry(async |session| {
         let requests: Vec<_> = ids.iter().map(|id| LeaseKeepAliveRequest { id: *id }).collect();
         let mut lessor = LeaseClient::new(session.channel.clone());
-        let answers = lessor.lease_keep_alive(session.request(stream::iter(requests)));
-        let mut answers = pin!(answers.map_ok(Response::into_inner).try_flatten_stream());
+        let responses = lessor.lease_keep_alive(session.request(stream::iter(requests)));
+        let mut responses = pin!(responses.map_ok(Response::into_inner).try_flatten_stream());
         let (mut left, mut shortest) = (ids.iter().copied().collect::<BTreeSet<i64>>(), Duration::MAX);
         while let Some(next) = left.first().copied() {
-            let Ok(answer) = timeout(RENEW_TIMEOUT, answers.try_next()).await else {
+            let Ok(response) = timeout(RENEW_TIMEOUT, responses.try_next()).await else {
                 // Only the lease itself tells whether it has expired, or whether etcd is slow.
                 return match has_expired(&session, next).await? {
                     true => Ok(None),
                     false => Err(Status::unavailable("a lease was not renewed in time")),
                 };
             };
-            let answer = answer?.ok_or_else(|| Status::unavailable("the stream was closed"))?;
-            if answer.ttl <= 0 {
+            let response = response?.ok_or_else(|| Status::unavailable("the stream was closed"))?;
+            if response.ttl <= 0 {
                 return Ok(None);
             }
-            left.remove(&answer.id);
-            shortest = shortest.min(Duration::from_secs(answer.ttl.unsigned_abs()));
+            left.remove(&response.id);
+            shortest = shortest.min(Duration::from_secs(response.ttl.unsigned_abs()));
         }
         Ok(Some(shortest))
     });
@@ -128,8 +128,8 @@ async fn renew_part(client: &CommandClient, ids: &[i64]) -> Result<Option<Durati
 
 async fn has_expired(session: &EndpointSession, id: i64) -> Result<bool, Status> {
     let request = session.request(LeaseTimeToLiveRequest { id, keys: false });
-    let answer = LeaseClient::new(session.channel.clone()).lease_time_to_live(request).await?;
-    Ok(answer.into_inner().ttl < 0)
+    let response = LeaseClient::new(session.channel.clone()).lease_time_to_live(request).await?;
+    Ok(response.into_inner().ttl < 0)
 }
 
 /// Transfers the leadership to another member. Returns false if there is none, or if it does not take over.

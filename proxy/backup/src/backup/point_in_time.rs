@@ -16,10 +16,10 @@ use braid_archive::timeline;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{RestorePart, RestoredLease, UsersAndSettings};
 
-use super::others;
-use super::place::Place;
-use super::planted::sabotage;
-use super::whole::{self, ManifestCache, Selection};
+use super::complete_chain::{self, ManifestCache, Selection};
+use super::destination::Destination;
+use super::injected_bugs::sabotage;
+use super::metadata;
 
 /// TTL in seconds of a lease that was granted and ended between two readings. Its client may still exist and renew it.
 pub const UNKNOWN_TTL: i64 = 60;
@@ -28,7 +28,7 @@ const ENDED_TTL: i64 = 1;
 
 /// What is restored besides keys.
 #[derive(Debug, Default)]
-pub struct Others {
+pub struct RestoredMetadata {
     pub users: UsersAndSettings,
     /// Why those may not be the moment's.
     doubt: Option<String>,
@@ -40,7 +40,7 @@ pub struct Others {
 
 /// One reading in a backup.
 #[derive(Clone, Copy)]
-struct Sample<'f> {
+struct MetadataSample<'f> {
     backup: Name,
     moment: Moment,
     /// The backup's file, and the moment's position in its manifest.
@@ -49,9 +49,9 @@ struct Sample<'f> {
 }
 
 /// The last moment up to `time` that a backup of `cluster` knows. Fails if a later one was probably in a backup that is lost.
-pub async fn at(place: &Place, cluster: u64, time: i64) -> Result<Moment> {
+pub async fn at(destination: &Destination, cluster: u64, time: i64) -> Result<Moment> {
     let Selection { mut whole, broken, .. } =
-        ManifestCache::default().pick(place, cluster, |names| around_time(names, time)).await?;
+        ManifestCache::default().pick(destination, cluster, |names| around_time(names, time)).await?;
     let next = whole.iter().map(|(name, _)| *name).find(|name| name.time > time);
     sabotage!(NextBackupOnly, whole.retain(|(name, _)| name.time <= time || Some(*name) == next));
     let known = whole.iter().filter_map(|(name, manifest)| match name.time <= time {
@@ -59,7 +59,7 @@ pub async fn at(place: &Place, cluster: u64, time: i64) -> Result<Moment> {
         false => manifest.at(time),
     });
     let moment = known.max_by_key(|moment| moment.order()).with_context(|| match (broken.first(), next) {
-        (Some((name, why)), _) => format!("{} cannot be restored: {why}", place.shown(*name)),
+        (Some((name, why)), _) => format!("{} cannot be restored: {why}", destination.shown(*name)),
         (None, Some(first)) => format!("the oldest backup is from {}", shown(first.time)),
         (None, None) => "there is no backup".to_owned(),
     })?;
@@ -70,7 +70,7 @@ pub async fn at(place: &Place, cluster: u64, time: i64) -> Result<Moment> {
     let is_needed =
         |name: &Name| name.time <= time && name.end().order() > moment.order() || !is_covered && continues(name);
     if let Some((name, why)) = broken.iter().find(|(name, _)| is_needed(name)) {
-        bail!("the backup for {asked} cannot be restored: {}: {why}; {instead}", place.shown(*name));
+        bail!("the backup for {asked} cannot be restored: {}: {why}; {instead}", destination.shown(*name));
     }
     match next {
         _ if is_covered => Ok(moment),
@@ -86,17 +86,17 @@ pub async fn at(place: &Place, cluster: u64, time: i64) -> Result<Moment> {
     }
 }
 
-impl Others {
+impl RestoredMetadata {
     /// Those at `revision`, whose keys come from a chain that ends with `last`. `time` is that of a moment with this revision.
-    pub async fn find(place: &Place, last: Name, revision: i64, time: Option<i64>) -> Result<Self> {
-        let files = files_around(place, last, revision).await?;
-        let mut all: Vec<Sample<'_>> =
+    pub async fn find(destination: &Destination, last: Name, revision: i64, time: Option<i64>) -> Result<Self> {
+        let files = files_around(destination, last, revision).await?;
+        let mut all: Vec<MetadataSample<'_>> =
             files.iter().flat_map(|(name, manifest, file)| samples(*name, manifest, file)).collect();
         // Within one second, `last` counts, because `create` compares the cluster with that.
         all.sort_by_key(|sample| (sample.moment.order(), sample.backup == last));
         let mut others = choose(&all, revision, time).context("the backup was deleted while it was being read")?;
         sabotage!(ShortLeases, {
-            let left = all.last().map(Sample::leases).unwrap_or_default();
+            let left = all.last().map(MetadataSample::leases).unwrap_or_default();
             others.ttls.iter_mut().filter(|(id, _)| !left.contains_key(*id)).for_each(|(_, ttl)| *ttl = ENDED_TTL);
         });
         Ok(others)
@@ -125,7 +125,7 @@ impl Others {
     }
 }
 
-impl Sample<'_> {
+impl MetadataSample<'_> {
     fn users(&self) -> UsersAndSettings {
         sabotage!(LaterUsers, return timeline::users_at(self.file, usize::MAX));
         timeline::users_at(self.file, self.position)
@@ -147,33 +147,38 @@ impl Sample<'_> {
 }
 
 /// The backups around `revision`, with what they have besides keys. Damaged ones are left out, unless that is `last`.
-async fn files_around(place: &Place, last: Name, revision: i64) -> Result<Vec<(Name, Manifest, RestorePart)>> {
+async fn files_around(
+    destination: &Destination,
+    last: Name,
+    revision: i64,
+) -> Result<Vec<(Name, Manifest, RestorePart)>> {
     let mut checked = ManifestCache::default();
-    'listing: for _ in 0..whole::LISTED_AGAIN {
-        let picked = checked.pick(place, last.cluster, |names| around_revision(names, revision)).await?;
+    'listing: for _ in 0..complete_chain::LISTED_AGAIN {
+        let picked = checked.pick(destination, last.cluster, |names| around_revision(names, revision)).await?;
         let mut files = Vec::new();
         for (name, manifest) in picked.whole {
-            match others::of(place, name, &manifest).await? {
+            match metadata::of(destination, name, &manifest).await? {
                 None => continue 'listing,
                 Some(Ok(file)) => files.push((name, manifest, file)),
-                Some(Err(why)) if name == last => bail!("{} cannot be read: {why}", place.shown(name)),
-                Some(Err(why)) => super::say(format_args!("ignored {}: {why}", place.shown(name))),
+                Some(Err(why)) if name == last => bail!("{} cannot be read: {why}", destination.shown(name)),
+                Some(Err(why)) => super::say(format_args!("ignored {}: {why}", destination.shown(name))),
             }
         }
         return Ok(files);
     }
-    bail!(whole::TOO_FAST)
+    bail!(complete_chain::TOO_FAST)
 }
 
 /// The readings in a backup. Version 0.1.0 has made a single one, after writing the keys.
-fn samples<'f>(backup: Name, manifest: &Manifest, file: &'f RestorePart) -> Vec<Sample<'f>> {
+fn samples<'f>(backup: Name, manifest: &Manifest, file: &'f RestorePart) -> Vec<MetadataSample<'f>> {
     let read = manifest.moments.iter().copied().enumerate().filter(|(_, moment)| moment.read_by.is_some());
-    let all: Vec<Sample<'f>> = read.map(|(position, moment)| Sample { backup, moment, file, position }).collect();
-    if all.is_empty() { vec![Sample { backup, moment: backup.end(), file, position: usize::MAX }] } else { all }
+    let all: Vec<MetadataSample<'f>> =
+        read.map(|(position, moment)| MetadataSample { backup, moment, file, position }).collect();
+    if all.is_empty() { vec![MetadataSample { backup, moment: backup.end(), file, position: usize::MAX }] } else { all }
 }
 
 /// Applies the rules of the module documentation to `all`, which are in order. `None` if there are none.
-fn choose(all: &[Sample<'_>], revision: i64, time: Option<i64>) -> Option<Others> {
+fn choose(all: &[MetadataSample<'_>], revision: i64, time: Option<i64>) -> Option<RestoredMetadata> {
     // The last reading that was complete before the revision, and the number of those that are not after the moment.
     let before = all.iter().rposition(|sample| sample.moment.read_by.unwrap_or(sample.moment.revision) < revision);
     let until = all.partition_point(|sample| sample.moment.order() <= (revision, time.unwrap_or(i64::MAX)));
@@ -220,8 +225,9 @@ fn choose(all: &[Sample<'_>], revision: i64, time: Option<i64>) -> Option<Others
     let kept = if own.is_some() { vec![preferred] } else { vec![first, last] };
     let leases = kept.into_iter().flat_map(|sample| sample.leases().into_keys()).collect();
     // If an id was granted twice, the later entry wins.
-    let ttls = all[before.unwrap_or(0).min(begin)..end].iter().rev().chain([preferred]).flat_map(Sample::leases);
-    let mut others = Others { users, doubt, leases, ttls: BTreeMap::new() };
+    let ttls =
+        all[before.unwrap_or(0).min(begin)..end].iter().rev().chain([preferred]).flat_map(MetadataSample::leases);
+    let mut others = RestoredMetadata { users, doubt, leases, ttls: BTreeMap::new() };
     others.ttls.extend(ttls);
     Some(others)
 }

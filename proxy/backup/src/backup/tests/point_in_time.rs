@@ -16,17 +16,17 @@ use braid_proto::pb::{RestorePart, UsersAndSettings};
 use tokio::time::{sleep, timeout};
 
 use super::cluster::Keys;
-use super::dice::SharedDice;
 use super::model::{Model, State, ttl_of};
-use super::{Named, World, has_promised, simulated};
-use crate::backup::moment::UNKNOWN_TTL;
-use crate::backup::place::Place;
-use crate::backup::planted::{Bug, PLANTED};
-use crate::backup::read::{Past, Target};
+use super::shared_rng::SharedRng;
+use super::{SeedReporter, World, has_promised, simulated};
+use crate::backup::destination::Destination;
+use crate::backup::injected_bugs::{InjectedBug, PLANTED};
+use crate::backup::point_in_time::UNKNOWN_TTL;
+use crate::backup::read::{ChainReader, RestorePoint};
 use crate::backup::{follow, now, prune};
-use crate::behind::Behind;
+use crate::lag_metrics::LagMetrics;
 use crate::restore::scan::scan;
-use crate::restore::source::Source;
+use crate::restore::source::BackupSource;
 
 mod cases;
 
@@ -40,7 +40,7 @@ const TARGETS: usize = 8;
 struct Trial {
     world: World,
     model: Model,
-    dice: SharedDice,
+    dice: SharedRng,
     /// Times at which a command has reported a revision as backed up.
     reported: RefCell<Vec<(i64, i64)>>,
     /// Whether any file was removed. From then on, commands may fail.
@@ -73,12 +73,12 @@ impl Restored {
 }
 
 impl Trial {
-    fn new(dice: SharedDice) -> Self {
+    fn new(rng: SharedRng) -> Self {
         let world = World::new();
         Self {
             model: Model::of(&world.cluster),
             world,
-            dice,
+            dice: rng,
             reported: RefCell::default(),
             is_damaged: Cell::default(),
         }
@@ -91,12 +91,12 @@ impl Trial {
             if self.dice.one_in(4) {
                 self.remove().await?;
             }
-            self.check(Target::Newest).await?;
+            self.check(RestorePoint::Newest).await?;
             let first = self.model.states.borrow()[0].clone();
             for _ in 0..TARGETS {
                 let draw = |from: i64, to: i64| from + self.dice.below((to - from + 1) as u64) as i64;
-                self.check(Target::Time(draw(first.time, now()))).await?;
-                self.check(Target::Revision(draw(first.revision, self.world.cluster.newest()))).await?;
+                self.check(RestorePoint::Time(draw(first.time, now()))).await?;
+                self.check(RestorePoint::Revision(draw(first.revision, self.world.cluster.newest()))).await?;
             }
         }
         // Whatever has happened, the next run makes up for it.
@@ -106,8 +106,8 @@ impl Trial {
     }
 
     /// The place without delays.
-    fn place(&self) -> Place {
-        Place::within(self.world.store.clone())
+    fn place(&self) -> Destination {
+        Destination::within(self.world.store.clone())
     }
 
     fn up_to(&self, time: Duration) -> Duration {
@@ -134,7 +134,7 @@ impl Trial {
 
     /// Follows until it is stopped or killed. Returns the state that it has promised.
     async fn follow(&self, life: Duration) -> Result<Option<State>> {
-        let ((wish, stop), behind) = (StopSignal::manual(), Behind::begin());
+        let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
         let work = self.world.work(self.world.place(&self.dice));
         let stopping = async {
             for _ in 0..life.as_secs() {
@@ -159,10 +159,10 @@ impl Trial {
             sleep(self.up_to(life / 2)).await;
             timeout(killed(), self.create(self.dice.one_in(4))).await.unwrap_or(Ok(()))?;
             if self.dice.one_in(3) {
-                let place = self.world.place(&self.dice);
-                timeout(killed(), prune::prune(&place, 1, None, false)).await.unwrap_or(Ok(()))?;
+                let destination = self.world.place(&self.dice);
+                timeout(killed(), prune::prune(&destination, 1, None, false)).await.unwrap_or(Ok(()))?;
                 // What a killed one has left is half of a chain.
-                prune::prune(&place, 1, None, false).await?;
+                prune::prune(&destination, 1, None, false).await?;
             }
         }
         Ok(())
@@ -177,16 +177,16 @@ impl Trial {
 
     /// Removes a backup, its manifest, or any one of its files.
     async fn remove(&self) -> Result<()> {
-        let (place, any) = (self.place(), |count: usize| self.dice.below(count.max(1) as u64) as usize);
-        let found = place.find().await?;
+        let (destination, any) = (self.place(), |count: usize| self.dice.below(count.max(1) as u64) as usize);
+        let found = destination.find().await?;
         let names = found.finished();
         let Some(&name) = names.get(any(names.len())) else { return Ok(()) };
         self.is_damaged.set(true);
         let files = found.files(name);
         match self.dice.below(3) {
-            0 => place.delete_all(name, files).await,
-            1 => place.delete(name, &[MANIFEST.to_owned()]).await,
-            _ => place.delete(name, files.keys().nth(any(files.len()))).await,
+            0 => destination.delete_all(name, files).await,
+            1 => destination.delete(name, &[MANIFEST.to_owned()]).await,
+            _ => destination.delete(name, files.keys().nth(any(files.len()))).await,
         }
     }
 
@@ -203,11 +203,11 @@ impl Trial {
         self.must_have(&self.model.last()).await
     }
 
-    async fn restore(&self, target: Target) -> Result<Restored> {
-        let past = Past::find(self.place(), None, target).await?;
+    async fn restore(&self, target: RestorePoint) -> Result<Restored> {
+        let past = ChainReader::find(self.place(), None, target).await?;
         let mut restored = Restored { revision: past.revision, time: past.time, ..Restored::default() };
-        let others = Box::new(past.others().await?);
-        let source = Source::Own(past, others);
+        let others = Box::new(past.metadata().await?);
+        let source = BackupSource::Archive(past, others);
         let reading = tokio::task::spawn_blocking(move || {
             let scan = scan(&source, &Default::default(), true)?;
             let mut take = |part| {
@@ -224,7 +224,7 @@ impl Trial {
 
     /// The newest moment can be restored, and its keys and users are not older than `promised`.
     async fn must_have(&self, promised: &State) -> Result<()> {
-        let restored = self.restore(Target::Newest).await?;
+        let restored = self.restore(RestorePoint::Newest).await?;
         let age = |users: &UsersAndSettings| self.model.states.borrow().iter().position(|state| state.users == *users);
         let is_kept = restored.revision >= promised.revision && age(&restored.users) >= age(&promised.users);
         ensure!(is_kept, "{promised:?} was promised: {restored:?}");
@@ -232,13 +232,13 @@ impl Trial {
     }
 
     /// A restore of `target` takes the right moment, or has a reason to refuse.
-    async fn check(&self, target: Target) -> Result<()> {
+    async fn check(&self, target: RestorePoint) -> Result<()> {
         let names = self.place().find().await?.finished();
         let asked = match target {
-            Target::Newest => names.iter().map(|name| name.time).max().unwrap_or(0),
-            Target::Time(asked) | Target::Revision(asked) => asked,
+            RestorePoint::Newest => names.iter().map(|name| name.time).max().unwrap_or(0),
+            RestorePoint::Time(asked) | RestorePoint::Revision(asked) => asked,
         };
-        let of = |name: &Name| if matches!(target, Target::Revision(_)) { name.revision } else { name.time };
+        let of = |name: &Name| if matches!(target, RestorePoint::Revision(_)) { name.revision } else { name.time };
         let is_covered = !self.is_damaged.get()
             && names.iter().any(|name| name.is_full() && of(name) <= asked)
             && names.iter().any(|name| of(name) >= asked);
@@ -248,7 +248,7 @@ impl Trial {
             Err(why) => return Err(why.context(format!("{target:?} is refused: {names:?}"))),
         };
         let revision = restored.revision;
-        if let Target::Revision(_) = target {
+        if let RestorePoint::Revision(_) = target {
             ensure!(revision == asked, "{target:?} is @{revision}");
         } else {
             ensure!(restored.time.is_some_and(|time| time <= asked), "{target:?} is too late: {restored:?}");
@@ -293,19 +293,20 @@ impl Trial {
 
     /// Rewrites all manifests as version 0.1.0 has written them.
     async fn make_old(&self) -> Result<()> {
-        let place = self.place();
-        for name in place.find().await?.finished() {
-            let mut manifest = Manifest::decode(&place.get_if_there(name, MANIFEST).await?.context("it is listed")?)?;
+        let destination = self.place();
+        for name in destination.find().await?.finished() {
+            let mut manifest =
+                Manifest::decode(&destination.get_if_exists(name, MANIFEST).await?.context("it is listed")?)?;
             manifest.moments.iter_mut().for_each(|moment| moment.read_by = None);
-            place.put(name, MANIFEST, manifest.encode()).await?;
+            destination.put(name, MANIFEST, manifest.encode()).await?;
         }
         Ok(())
     }
 }
 
 fn try_seed(seed: u64) -> Result<(), String> {
-    let _named = Named(seed);
-    simulated(seed, |dice| Trial::new(dice).run()).map_err(|error| format!("seed {seed}: {error:#}"))
+    let _named = SeedReporter(seed);
+    simulated(seed, |rng| Trial::new(rng).run()).map_err(|error| format!("seed {seed}: {error:#}"))
 }
 
 #[test]
@@ -319,12 +320,12 @@ fn a_restore_equals_the_model_or_says_why_not() {
 fn the_model_finds_planted_bugs() {
     // Each search begins at a seed that is likely to end it.
     for (bug, first, finding) in [
-        (Bug::LaterUsers, 1, "wrong users"),
-        (Bug::ShortLeases, 1, "wrong TTL"),
-        (Bug::NextBackupOnly, 102, "too early"),
-        (Bug::GapOverlooked, 15, "overlooks"),
-        (Bug::BaseOverlooked, 42, "after follow: the newest backup cannot be restored"),
-        (Bug::FullContinues, 4, "after create --full: wrong keys"),
+        (InjectedBug::LaterUsers, 1, "wrong users"),
+        (InjectedBug::ShortLeases, 1, "wrong TTL"),
+        (InjectedBug::NextBackupOnly, 102, "too early"),
+        (InjectedBug::GapOverlooked, 15, "overlooks"),
+        (InjectedBug::BaseOverlooked, 42, "after follow: the newest backup cannot be restored"),
+        (InjectedBug::FullContinues, 4, "after create --full: wrong keys"),
     ] {
         PLANTED.set(Some(bug));
         let seed = (first..400).find(|seed| try_seed(*seed).is_err_and(|why| why.contains(finding)));

@@ -18,7 +18,7 @@ const BACKOFF: Backoff = Backoff::from_millis(500, 4_000);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The history is kept until this is dropped.
-pub struct History {
+pub struct HistoryHoldGuard {
     /// The cluster's response.
     pub said: KeepHistoryResponse,
     asking: JoinHandle<()>,
@@ -37,7 +37,7 @@ pub struct OtherCluster {
     pub other: u64,
 }
 
-impl History {
+impl HistoryHoldGuard {
     /// Keeps the history from `revision` on; 0 means from the newest revision on.
     pub async fn keep(client: &Arc<CommandClient>, revision: i64) -> Result<Self> {
         Self::request(client, KeepHistoryRequest { revision, ..KeepHistoryRequest::default() }).await
@@ -49,13 +49,13 @@ impl History {
     }
 
     async fn request(client: &Arc<CommandClient>, request: KeepHistoryRequest) -> Result<Self> {
-        let (said, answers) = client.call_with_retry(async |session| ask(&session, request).await).await?;
+        let (said, responses) = client.call_with_retry(async |session| request_hold(&session, request).await).await?;
         let request = KeepHistoryRequest { revision: said.revision, ..request };
-        Ok(Self { said, asking: tokio::spawn(go_on(Arc::clone(client), answers, request)) })
+        Ok(Self { said, asking: tokio::spawn(keep_holding(Arc::clone(client), responses, request)) })
     }
 }
 
-impl Drop for History {
+impl Drop for HistoryHoldGuard {
     fn drop(&mut self) {
         self.asking.abort();
     }
@@ -64,20 +64,20 @@ impl Drop for History {
 /// Tells the cluster that the backup at `revision` will not be resumed. If that fails, the hold expires.
 pub async fn release(client: &CommandClient, revision: i64) {
     let request = KeepHistoryRequest { revision, resumable: false, release: true };
-    let released = client.call_with_retry(async |session| ask(&session, request).await);
+    let released = client.call_with_retry(async |session| request_hold(&session, request).await);
     if !matches!(tokio::time::timeout(RELEASE_TIMEOUT, released).await, Ok(Ok(_))) {
         tracing::debug!(revision, "cannot release the hold on history");
     }
 }
 
 pub async fn cluster_at(session: &EndpointSession) -> Result<u64, Status> {
-    Ok(ask(session, KeepHistoryRequest::default()).await?.0.cluster_id)
+    Ok(request_hold(session, KeepHistoryRequest::default()).await?.0.cluster_id)
 }
 
 /// Fails if another cluster than `cluster` answers at `session` by now. Requests are repeated for so long that a lost cluster can be replaced
 /// in the meantime, and nothing of the new one belongs into the backup. Returns the newest revision.
 pub async fn must_be(cluster: u64, session: &EndpointSession) -> Result<i64, Status> {
-    let (said, _) = ask(session, KeepHistoryRequest::default()).await?;
+    let (said, _) = request_hold(session, KeepHistoryRequest::default()).await?;
     match said.cluster_id {
         same if same == cluster => Ok(said.newest),
         other => Err(Status::failed_precondition(OtherCluster { cluster, other }.to_string())),
@@ -86,29 +86,32 @@ pub async fn must_be(cluster: u64, session: &EndpointSession) -> Result<i64, Sta
 
 /// The revision at which the cluster at `session` is compacted; 0 if it never was.
 pub async fn compacted_at(session: &EndpointSession) -> Result<i64, Status> {
-    Ok(ask(session, KeepHistoryRequest::default()).await?.0.compacted)
+    Ok(request_hold(session, KeepHistoryRequest::default()).await?.0.compacted)
 }
 
-type Answers = Streaming<KeepHistoryResponse>;
+type HoldResponses = Streaming<KeepHistoryResponse>;
 
-async fn ask(session: &EndpointSession, request: KeepHistoryRequest) -> Result<(KeepHistoryResponse, Answers), Status> {
+async fn request_hold(
+    session: &EndpointSession,
+    request: KeepHistoryRequest,
+) -> Result<(KeepHistoryResponse, HoldResponses), Status> {
     let mut client = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-    let mut answers = client.keep_history(session.request(request)).await?.into_inner();
-    let said = answers.message().await?.ok_or_else(|| Status::unavailable("no response"))?;
-    Ok((said, answers))
+    let mut responses = client.keep_history(session.request(request)).await?.into_inner();
+    let said = responses.message().await?.ok_or_else(|| Status::unavailable("no response"))?;
+    Ok((said, responses))
 }
 
 /// Whenever the call ends, because its endpoint has gone, starts it again at another one.
-async fn go_on(client: Arc<CommandClient>, mut answers: Answers, request: KeepHistoryRequest) {
+async fn keep_holding(client: Arc<CommandClient>, mut responses: HoldResponses, request: KeepHistoryRequest) {
     loop {
-        while let Ok(Some(_)) = answers.message().await {}
+        while let Ok(Some(_)) = responses.message().await {}
         let mut backoff = BACKOFF;
-        answers = loop {
+        responses = loop {
             client.skip_endpoint();
             if let Ok(session) = client.session().await
-                && let Ok((_, answers)) = ask(&session, request).await
+                && let Ok((_, responses)) = request_hold(&session, request).await
             {
-                break answers;
+                break responses;
             }
             tokio::time::sleep(backoff.advance()).await;
         };

@@ -4,7 +4,7 @@
 //! backup, and can still grow afterwards. If the watch breaks, a new one starts at the last change seen, and events that were received
 //! before are skipped.
 //!
-//! A revision does not identify a history: a cluster that continues from an older copy of its folders assigns revisions a second time, and
+//! A revision does not identify a history: a cluster that continues from an older copy of its directories assigns revisions a second time, and
 //! a restore or a move can add keys below the newest revision. So the skipped events must be the same as before ([`Tail`]).
 
 use std::fs::File;
@@ -29,9 +29,9 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use super::full::{self, Work};
-use super::history::{History, OtherCluster, cluster_at};
-use super::others::{self, Reading};
+use super::full::{self, FullBackupContext};
+use super::history_hold::{HistoryHoldGuard, OtherCluster, cluster_at};
+use super::metadata::{self, MetadataReading};
 use super::read;
 use crate::calls::{WatchAll, cancelled, is_auth_failure};
 
@@ -45,7 +45,7 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 pub const INCREMENT_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 128 << 20 };
 
 /// Changes on this machine's disk.
-struct Log {
+struct ChangeSpool {
     /// The changes are those after this revision.
     after: i64,
     file: Arc<File>,
@@ -55,7 +55,7 @@ struct Log {
 }
 
 /// A watch and the changes received from it.
-pub struct Changes {
+pub struct ChangeCollector {
     cluster: u64,
     /// Revision of the last change received, and its index within that revision.
     written: (i64, u32),
@@ -74,12 +74,12 @@ pub struct Changes {
     /// Counts the revisions after `bar_start`.
     bar: ProgressBar,
     bar_start: i64,
-    all: Log,
+    all: ChangeSpool,
     /// The changes since the last backup; `None`: there was none, so these are all.
-    recent: Option<Log>,
-    watch: Option<Watch>,
+    recent: Option<ChangeSpool>,
+    watch: Option<BackupWatch>,
     /// What was read after the last progress response.
-    reading: Option<Reading>,
+    reading: Option<MetadataReading>,
 }
 
 /// Some changes could not be written to this machine's disk, so what follows them is of no use.
@@ -87,7 +87,7 @@ pub struct Changes {
 #[error("cannot buffer the latest changes on local disk; set TMPDIR to use another directory")]
 pub struct SpoolError;
 
-struct Watch {
+struct BackupWatch {
     stream: WatchAll,
     /// Revision and index of the last change received.
     heard: (i64, u32),
@@ -97,7 +97,7 @@ struct Watch {
 
 /// Why changes cannot follow a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gap {
+pub enum HistoryGap {
     /// Some of them have been compacted.
     Compacted,
     /// The server has not enough memory to send those of one revision.
@@ -112,12 +112,12 @@ pub enum WatchOutcome {
     /// Everything up to this revision was received.
     UpTo(i64),
     /// The changes cannot follow those received before.
-    Gap(Gap),
+    Gap(HistoryGap),
     /// Another cluster, this one, now answers at the addresses.
     Elsewhere(u64),
 }
 
-impl Log {
+impl ChangeSpool {
     fn after(revision: i64) -> Result<Self> {
         tempfile::tempfile().and_then(|file| Self::within(file, revision)).context(SpoolError)
     }
@@ -141,7 +141,7 @@ impl Log {
     /// Makes a backup, whose newest revision is `revision`.
     async fn put(
         &mut self,
-        work: &Work,
+        work: &FullBackupContext,
         cluster: u64,
         revision: i64,
         tail: Tail,
@@ -150,11 +150,11 @@ impl Log {
         let time = self.timeline.moments().last().map_or_else(super::now, |moment| moment.time);
         let name = Name { cluster, revision, after: self.after, time };
         let (end, seal) = end_of(self.pause()?);
-        let run = full::word();
+        let run = full::new_run_id();
         let file = format!("{CHANGES}-{run}");
-        work.place.put_file(name, &file, &self.file, seal.bytes - end.len() as u64, &end).await?;
+        work.destination.put_file(name, &file, &self.file, seal.bytes - end.len() as u64, &end).await?;
         let changes = Part { name: file, bytes: seal.bytes, check: seal.check, ..Part::default() };
-        let others = others::put(work, name, &run, self.timeline.others().clone()).await?;
+        let others = metadata::put(work, name, &run, self.timeline.others().clone()).await?;
         let manifest = Manifest {
             revision,
             after: self.after,
@@ -166,14 +166,14 @@ impl Log {
             ..Manifest::default()
         };
         let manifest = manifest.made_at(time);
-        work.place.finish(name, &manifest).await?;
+        work.destination.finish(name, &manifest).await?;
         Ok((name, manifest))
     }
 }
 
-impl Changes {
+impl ChangeCollector {
     pub fn after(cluster: u64, revision: i64, bar: ProgressBar) -> Result<Self> {
-        let (written, all) = ((revision, u32::MAX), Log::after(revision)?);
+        let (written, all) = ((revision, u32::MAX), ChangeSpool::after(revision)?);
         let tail = TailBuilder::new(Tail::empty(revision));
         Ok(Self {
             cluster,
@@ -205,7 +205,7 @@ impl Changes {
     }
 
     /// What the cluster had besides keys at that revision.
-    pub fn reading(&self) -> Option<&Reading> {
+    pub fn reading(&self) -> Option<&MetadataReading> {
         self.reading.as_ref()
     }
 
@@ -220,7 +220,7 @@ impl Changes {
     }
 
     /// Receives changes until `then`, and then everything that had happened by that time, up to the size limit. Returns the gap, if any.
-    pub async fn take_until(&mut self, work: &Work, then: Instant) -> Result<Option<Gap>> {
+    pub async fn take_until(&mut self, work: &FullBackupContext, then: Instant) -> Result<Option<HistoryGap>> {
         if self.is_at_limit && self.reading().is_some_and(|reading| reading.moment.revision == self.revision()) {
             return Ok(None);
         }
@@ -240,8 +240,8 @@ impl Changes {
             bail!("the watch revision went backwards from {} to {revision}; is this the same cluster?", self.written.0);
         }
         self.written = (revision, u32::MAX);
-        let reading = others::read(work, self.cluster, revision).await?;
-        self.logs().for_each(|log| log.timeline.add(reading.moment, &reading.others));
+        let reading = metadata::read(work, self.cluster, revision).await?;
+        self.logs().for_each(|log| log.timeline.add(reading.moment, &reading.metadata));
         self.is_partial = self.is_at_limit && reading.moment.read_by > Some(revision);
         self.reading = Some(reading);
         Ok(None)
@@ -250,7 +250,7 @@ impl Changes {
     /// Returns how far the watch is. The inner error is the disk's.
     async fn listen(
         &mut self,
-        work: &Work,
+        work: &FullBackupContext,
         session: &EndpointSession,
         then: Instant,
     ) -> Result<io::Result<WatchOutcome>, Status> {
@@ -274,7 +274,7 @@ impl Changes {
         };
         let (mut asked, mut next_ask) = (false, then);
         loop {
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
                 // A progress request gets no response at all while a region has no leader, so it is repeated.
                 () = sleep_until(next_ask) => {
@@ -282,15 +282,15 @@ impl Changes {
                     (asked, next_ask) = (true, Instant::now() + ASK_EVERY);
                     continue;
                 }
-                answer = watch.stream.next() => answer?,
+                response = watch.stream.next() => response?,
             };
-            if answer.canceled && answer.compact_revision > 0 && !is_auth_failure(&answer.cancel_reason) {
-                let (gap, start_max) = match answer.cancel_reason.is_empty() {
-                    true if self.is_compared => (Gap::Compacted, self.written.0),
-                    true => return Ok(Ok(WatchOutcome::Gap(Gap::Compacted))),
-                    false => (Gap::TooLarge, self.written.0 + i64::from(self.written.1 == u32::MAX)),
+            if response.canceled && response.compact_revision > 0 && !is_auth_failure(&response.cancel_reason) {
+                let (gap, start_max) = match response.cancel_reason.is_empty() {
+                    true if self.is_compared => (HistoryGap::Compacted, self.written.0),
+                    true => return Ok(Ok(WatchOutcome::Gap(HistoryGap::Compacted))),
+                    false => (HistoryGap::TooLarge, self.written.0 + i64::from(self.written.1 == u32::MAX)),
                 };
-                let start = answer.compact_revision;
+                let start = response.compact_revision;
                 if watch.skipped.is_none() || start <= self.start_revision() || start > start_max {
                     return Ok(Ok(WatchOutcome::Gap(gap)));
                 }
@@ -299,20 +299,20 @@ impl Changes {
                 (watch, asked) = (self.begin(session).await?, false);
                 continue;
             }
-            if answer.canceled {
-                return Err(cancelled(&answer.cancel_reason));
+            if response.canceled {
+                return Err(cancelled(&response.cancel_reason));
             }
-            work.pace.took(answer.encoded_len()).await;
-            let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-            if answer.created && self.start_revision() > self.written.0.max(revision) {
+            work.pace.took(response.encoded_len()).await;
+            let revision = response.header.as_ref().map_or(0, |header| header.revision);
+            if response.created && self.start_revision() > self.written.0.max(revision) {
                 return Ok(Ok(WatchOutcome::UpTo(revision)));
             }
-            let is_report = asked && !answer.created && answer.events.is_empty();
-            let ends_revision = !answer.events.is_empty() && !answer.fragment;
-            for event in answer.events {
+            let is_report = asked && !response.created && response.events.is_empty();
+            let ends_revision = !response.events.is_empty() && !response.fragment;
+            for event in response.events {
                 match self.take(&mut watch, event) {
                     Ok(true) => {}
-                    Ok(false) => return Ok(Ok(WatchOutcome::Gap(Gap::OtherHistory))),
+                    Ok(false) => return Ok(Ok(WatchOutcome::Gap(HistoryGap::OtherHistory))),
                     Err(error) => return Ok(Err(error)),
                 }
             }
@@ -323,7 +323,7 @@ impl Changes {
             }
             if is_report {
                 if revision >= self.written.0 && !self.is_continued_by(&mut watch) {
-                    return Ok(Ok(WatchOutcome::Gap(Gap::OtherHistory)));
+                    return Ok(Ok(WatchOutcome::Gap(HistoryGap::OtherHistory)));
                 }
                 self.watch = Some(watch);
                 return Ok(Ok(WatchOutcome::UpTo(revision)));
@@ -336,13 +336,13 @@ impl Changes {
         self.tail.revision()
     }
 
-    async fn begin(&self, session: &EndpointSession) -> Result<Watch, Status> {
+    async fn begin(&self, session: &EndpointSession) -> Result<BackupWatch, Status> {
         let stream = WatchAll::open(session, self.start_revision(), self.is_held).await?;
-        Ok(Watch { stream, heard: (0, 0), skipped: Some(TailBuilder::new(Tail::empty(self.start_revision()))) })
+        Ok(BackupWatch { stream, heard: (0, 0), skipped: Some(TailBuilder::new(Tail::empty(self.start_revision()))) })
     }
 
     /// Returns false if the event does not follow the changes received before.
-    fn take(&mut self, watch: &mut Watch, event: Event) -> io::Result<bool> {
+    fn take(&mut self, watch: &mut BackupWatch, event: Event) -> io::Result<bool> {
         let deleted = event.r#type() == EventType::Delete;
         let Some(kv) = event.kv else { return Ok(true) };
         let revision = kv.mod_revision;
@@ -366,7 +366,7 @@ impl Changes {
     }
 
     /// Whether the watch began with the changes that were received last. Call it when all of those must have been skipped.
-    fn is_continued_by(&mut self, watch: &mut Watch) -> bool {
+    fn is_continued_by(&mut self, watch: &mut BackupWatch) -> bool {
         let Some(skipped) = watch.skipped.take() else { return true };
         if self.is_tail_known {
             self.is_compared = skipped.tail() == self.tail.tail();
@@ -376,48 +376,52 @@ impl Changes {
         true
     }
 
-    fn logs(&mut self) -> impl Iterator<Item = &mut Log> {
+    fn logs(&mut self) -> impl Iterator<Item = &mut ChangeSpool> {
         [&mut self.all].into_iter().chain(&mut self.recent)
     }
 
     /// Makes a backup of all changes received so far. Call it after [`Self::take_until`].
-    pub async fn put(&mut self, work: &Work) -> Result<(Name, Manifest)> {
+    pub async fn put(&mut self, work: &FullBackupContext) -> Result<(Name, Manifest)> {
         let made = self.all.put(work, self.cluster, self.written.0, self.tail.tail(), self.is_partial).await?;
         if let Some(recent) = &mut self.recent {
-            *recent = Log::after(made.0.revision)?;
+            *recent = ChangeSpool::after(made.0.revision)?;
         }
         Ok(made)
     }
 
     /// Makes a backup of the changes since the last one.
-    pub async fn put_recent(&mut self, work: &Work) -> Result<(Name, Manifest)> {
+    pub async fn put_recent(&mut self, work: &FullBackupContext) -> Result<(Name, Manifest)> {
         let recent = self.recent.as_mut().unwrap_or(&mut self.all);
         let made = recent.put(work, self.cluster, self.written.0, self.tail.tail(), self.is_partial).await?;
-        self.recent = Some(Log::after(made.0.revision)?);
+        self.recent = Some(ChangeSpool::after(made.0.revision)?);
         Ok(made)
     }
 }
 
 /// The result of backing up what changed after a backup.
-pub enum Since {
+pub enum IncrementOutcome {
     /// A new backup.
     Made(Name, Manifest),
     /// No key has changed, and this is what the cluster has besides keys.
-    NoKeys(Reading),
+    NoKeys(MetadataReading),
     /// Only a full backup is possible.
-    Gap(Gap),
+    Gap(HistoryGap),
 }
 
 /// Backs up what has changed since `last`, or the first [`INCREMENT_BYTES`] of that.
 /// `known` is a backup with that revision to compare the cluster with; `None` if this run has made `last`.
-pub async fn since(work: &Work, last: Name, known: Option<&(Name, Manifest)>) -> Result<Since> {
-    let history = History::keep(&work.client, last.revision).await?;
+pub async fn back_up_since(
+    work: &FullBackupContext,
+    last: Name,
+    known: Option<&(Name, Manifest)>,
+) -> Result<IncrementOutcome> {
+    let history = HistoryHoldGuard::keep(&work.client, last.revision).await?;
     // Below the compacted revision, only this run's own hold proves that history is complete: a restore may have left some out.
     if known.is_some() && history.said.compacted > last.revision {
-        return Ok(Since::Gap(Gap::Compacted));
+        return Ok(IncrementOutcome::Gap(HistoryGap::Compacted));
     }
     let bar = progress::items("backing up revisions", Some(history.said.newest.abs_diff(last.revision)));
-    let mut changes = Changes { is_held: true, ..Changes::after(last.cluster, last.revision, bar)? };
+    let mut changes = ChangeCollector { is_held: true, ..ChangeCollector::after(last.cluster, last.revision, bar)? };
     if let Some((name, manifest)) = known {
         let tail = match manifest.tail {
             Some(tail) => tail,
@@ -426,23 +430,23 @@ pub async fn since(work: &Work, last: Name, known: Option<&(Name, Manifest)>) ->
         (changes.tail, changes.is_tail_known, changes.is_compared) = (TailBuilder::new(tail), true, false);
     }
     if let Some(gap) = changes.take_until(work, Instant::now()).await? {
-        return Ok(Since::Gap(gap));
+        return Ok(IncrementOutcome::Gap(gap));
     }
     if let Some(reading) = changes.reading.take_if(|reading| reading.moment.revision == last.revision) {
-        return Ok(Since::NoKeys(reading));
+        return Ok(IncrementOutcome::NoKeys(reading));
     }
     changes.is_partial &= changes.revision() < history.said.newest;
     let (name, manifest) = changes.put(work).await?;
-    Ok(Since::Made(name, manifest))
+    Ok(IncrementOutcome::Made(name, manifest))
 }
 
 /// The tail of a backup from before 0.5.0, whose manifest has only a CRC.
-async fn read_tail(work: &Work, name: Name, manifest: Manifest) -> Result<Tail> {
-    let (place, none) = (work.place.clone(), Tail::empty(manifest.compacted.max(manifest.after + 1)));
+async fn read_tail(work: &FullBackupContext, name: Name, manifest: Manifest) -> Result<Tail> {
+    let (destination, none) = (work.destination.clone(), Tail::empty(manifest.compacted.max(manifest.after + 1)));
     let tails = tokio::task::spawn_blocking(move || {
         read::in_parallel(&read::groups(&manifest), |group| {
             let mut tail = TailBuilder::default();
-            for version in read::versions(&place, name, group)? {
+            for version in read::versions(&destination, name, group)? {
                 let (revision, change) = version?;
                 tail.add(revision, &change);
             }
@@ -464,7 +468,7 @@ mod tests {
         let path = tempfile::NamedTempFile::new().expect("room").into_temp_path();
         // Like on a full disk, nothing can be written to it.
         let file = File::open(&path).expect("it is there");
-        let mut log = Log::within(file, 1).expect("nothing is written yet");
+        let mut log = ChangeSpool::within(file, 1).expect("nothing is written yet");
         log.add(2, RestoredChange::default()).expect("it is in memory");
         assert!(log.pause().expect_err("it cannot be written").is::<SpoolError>());
     }

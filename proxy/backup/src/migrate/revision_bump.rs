@@ -6,19 +6,19 @@
 use anyhow::{Context as _, Result, ensure};
 use braid_command::client::CommandClient;
 
-use super::notes::ClosedRevisions;
+use super::clusters::{self, OLD};
 use super::replay::{Diverged, compact, void};
-use super::sides::{self, OLD};
+use super::state_dir::ClosedRevisions;
 use crate::backup::say;
 
 /// The most revisions that are used up. etcd takes minutes for as many.
 const SKIPPED_MAX: i64 = 1_000_000;
 
 /// Brings the old side, which accepts the move's writes, beyond what clients have seen. Idempotent.
-pub async fn pass(old: &CommandClient, seen: ClosedRevisions) -> Result<()> {
+pub async fn bump_past_seen(old: &CommandClient, seen: ClosedRevisions) -> Result<()> {
     // A watch continues at the next revision, and ends only if that is below the compacted one.
     let beyond = seen.new + 2;
-    let at = sides::now(old).await.context(OLD)?.revision;
+    let at = clusters::now(old).await.context(OLD)?.revision;
     ensure!(seen.new - at <= SKIPPED_MAX, "{} revisions are too many to skip", seen.new - at);
     // After an interrupted command, it is not known who has written since.
     let mut differs = seen.is_lost || at != seen.old;

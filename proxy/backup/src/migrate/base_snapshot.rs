@@ -15,7 +15,7 @@ use braid_world::durable::BulkWriter;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::sides::OLD;
+use super::clusters::OLD;
 
 /// Parts that are read ahead of sending.
 const PARTS_READY: usize = 2;
@@ -68,7 +68,7 @@ pub async fn check(saved: Saved) -> Result<Summary> {
 }
 
 /// The snapshot's transactions in parts, and the outcome of reading them.
-pub struct Parts {
+pub struct SnapshotParts {
     /// In order. Ends after the last part, or after an error.
     pub ready: mpsc::Receiver<Vec<RestoredTxn>>,
     /// The outcome.
@@ -76,7 +76,7 @@ pub struct Parts {
 }
 
 /// Reads what follows `revision`. `changes` is the total in the snapshot, if known.
-pub fn read(place: &Path, revision: i64, changes: Option<u64>) -> Parts {
+pub fn read(place: &Path, revision: i64, changes: Option<u64>) -> SnapshotParts {
     let bar = progress::items("copying the snapshot's changes", changes);
     let (parts, ready) = mpsc::channel(PARTS_READY);
     let place = place.to_owned();
@@ -91,7 +91,7 @@ pub fn read(place: &Path, revision: i64, changes: Option<u64>) -> Parts {
         })?;
         Ok(())
     });
-    Parts { ready, reading }
+    SnapshotParts { ready, reading }
 }
 
 fn count_changes(txns: &[RestoredTxn]) -> u64 {

@@ -1,6 +1,6 @@
 //! Shows other runs that a full backup is in progress: the run that makes it keeps rewriting a small file next to its parts.
 //!
-//! The file has a different length each time, so a listing is enough to notice that it was rewritten, in a folder as in a bucket, without
+//! The file has a different length each time, so a listing is enough to notice that it was rewritten, in a directory as in a bucket, without
 //! comparing clocks. Correctness does not depend on it; it only keeps two runs from doing the same work.
 
 use std::time::Duration;
@@ -10,7 +10,7 @@ use braid_archive::name::Name;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::place::{Files, Place};
+use super::destination::{Destination, FileSizes};
 
 /// Prefix of the file's name. The run's id follows.
 const ALIVE: &str = "alive-";
@@ -22,21 +22,21 @@ const DEAD_AFTER: Duration = Duration::from_secs(10);
 const LENGTHS: usize = 60;
 
 /// A run's sign of life, renewed until this is dropped.
-pub struct Sign {
+pub struct BackupHeartbeat {
     renewing: JoinHandle<()>,
 }
 
-impl Sign {
+impl BackupHeartbeat {
     /// Starts renewing it.
-    pub async fn give(place: &Place, backup: Name, run: &str) -> Result<Self> {
+    pub async fn start(destination: &Destination, backup: Name, run: &str) -> Result<Self> {
         let name = format!("{ALIVE}{run}");
-        place.put_soon(backup, &name, text(0)).await?;
-        let place = place.clone();
+        destination.put_soon(backup, &name, text(0)).await?;
+        let destination = destination.clone();
         let renewing = tokio::spawn(async move {
             for at in (0..LENGTHS).cycle().skip(1) {
                 sleep(RENEW_INTERVAL).await;
                 // Other runs may then consider this one dead and repeat its work.
-                if let Err(error) = place.put_soon(backup, &name, text(at)).await {
+                if let Err(error) = destination.put_soon(backup, &name, text(at)).await {
                     tracing::debug!(%error, "cannot renew the backup's heartbeat file");
                 }
             }
@@ -51,7 +51,7 @@ impl Sign {
     }
 }
 
-impl Drop for Sign {
+impl Drop for BackupHeartbeat {
     fn drop(&mut self) {
         self.renewing.abort();
     }
@@ -61,19 +61,19 @@ fn text(at: usize) -> Vec<u8> {
     format!("a run of braid backup is writing here{}\n", ".".repeat(at)).into_bytes()
 }
 
-fn signs(files: &Files) -> Files {
+fn heartbeats(files: &FileSizes) -> FileSizes {
     files.iter().filter(|(name, _)| name.starts_with(ALIVE)).map(|(name, bytes)| (name.clone(), *bytes)).collect()
 }
 
 /// Whether a run is writing `backup`, whose `files` were just listed. Waits until the run renews its sign of life, or until it should have.
-pub async fn is_written(place: &Place, backup: Name, files: &Files) -> Result<bool> {
-    let (seen, since) = (signs(files), Instant::now());
+pub async fn is_written(destination: &Destination, backup: Name, files: &FileSizes) -> Result<bool> {
+    let (seen, since) = (heartbeats(files), Instant::now());
     if seen.is_empty() {
         return Ok(false);
     }
     while since.elapsed() < DEAD_AFTER {
         sleep(RENEW_INTERVAL).await;
-        if signs(&place.files(backup).await?) != seen {
+        if heartbeats(&destination.files(backup).await?) != seen {
             return Ok(true);
         }
     }

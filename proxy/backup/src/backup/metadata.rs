@@ -12,27 +12,27 @@ use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{ReadOthersRequest, RestorePart, UsersAndSettings};
 use prost::Message as _;
 
-use super::full::{self, OTHERS, Work};
-use super::history::must_be;
+use super::destination::Destination;
+use super::full::{self, FullBackupContext, OTHERS};
+use super::history_hold::must_be;
 use super::now;
-use super::place::Place;
 
 /// What a cluster had besides keys.
-pub struct Reading {
+pub struct MetadataReading {
     pub moment: Moment,
     /// Leases, users, roles and settings.
-    pub others: RestorePart,
+    pub metadata: RestorePart,
 }
 
 /// The users, roles and settings that a restore of the newest moment would bring back.
-pub struct Stored {
+pub struct StoredMetadata {
     pub newest: Name,
     /// `None` if that cannot be restored.
     pub users: Option<UsersAndSettings>,
 }
 
 /// Reads them from `cluster`, whose newest revision was `revision` a moment ago.
-pub async fn read(work: &Work, cluster: u64, revision: i64) -> Result<Reading> {
+pub async fn read(work: &FullBackupContext, cluster: u64, revision: i64) -> Result<MetadataReading> {
     let read = work.client.call_with_retry(async |session| {
         let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         // Names no leases, because the cluster would make up a TTL for those that have ended.
@@ -42,53 +42,69 @@ pub async fn read(work: &Work, cluster: u64, revision: i64) -> Result<Reading> {
     let (others, newest) = read.await?;
     let moment = Moment { time: now(), revision, read_by: Some(newest) };
     work.pace.took(others.encoded_len()).await;
-    Ok(Reading { moment, others })
+    Ok(MetadataReading { moment, metadata: others })
 }
 
 /// Writes them as a file of `backup`.
-pub async fn put(work: &Work, backup: Name, run: &str, others: RestorePart) -> Result<Part> {
+pub async fn put(work: &FullBackupContext, backup: Name, run: &str, others: RestorePart) -> Result<Part> {
     let mut writer = Writer::begin(Vec::new())?;
     writer.others(others)?;
     let (bytes, seal) = writer.finish()?;
     let name = format!("{OTHERS}-{run}");
-    work.place.put(backup, &name, bytes).await?;
+    work.destination.put(backup, &name, bytes).await?;
     Ok(Part { name, bytes: seal.bytes, check: seal.check, ..Part::default() })
 }
 
 /// What `backup` has besides keys; `None` if it was deleted. The inner error is about the file's content.
-pub async fn of(place: &Place, backup: Name, manifest: &Manifest) -> Result<Option<Result<RestorePart, Unreadable>>> {
+pub async fn of(
+    destination: &Destination,
+    backup: Name,
+    manifest: &Manifest,
+) -> Result<Option<Result<RestorePart, Unreadable>>> {
     let Some(part) = manifest.files.iter().find(|part| !full::has_keys(part)) else {
         return Ok(Some(Ok(RestorePart::default())));
     };
-    let file = place.get_if_there(backup, &part.name).await?;
+    let file = destination.get_if_exists(backup, &part.name).await?;
     Ok(file.map(|file| Merge::of([(&file[..], part.seal())]).map(Merge::into_others)))
 }
 
-impl Stored {
+impl StoredMetadata {
     /// Those of a chain that ends with `last`; `None` if that was deleted. `newest` is the newest finished backup, complete or not.
-    pub async fn of(place: &Place, last: Name, manifest: &Manifest, newest: Option<Name>) -> Result<Option<Self>> {
+    pub async fn of(
+        destination: &Destination,
+        last: Name,
+        manifest: &Manifest,
+        newest: Option<Name>,
+    ) -> Result<Option<Self>> {
         if let Some(newest) = newest.filter(|newest| newest.revision == last.revision && newest.time > last.time) {
             return Ok(Some(Self { newest, users: None }));
         }
-        let others = of(place, last, manifest).await?.transpose().with_context(|| {
-            format!("{} cannot be restored; braid backup create --full backs up everything again", place.shown(last))
+        let others = of(destination, last, manifest).await?.transpose().with_context(|| {
+            format!(
+                "{} cannot be restored; braid backup create --full backs up everything again",
+                destination.shown(last)
+            )
         })?;
         Ok(others.map(|others| Self { newest: last, users: Some(timeline::users(&others)) }))
     }
 
     /// Makes a backup without keys if `reading`, which is later, has the same revision but other users, roles or settings. Leases are not
     /// compared: those without keys come and go all the time.
-    pub async fn update(&mut self, work: &Work, reading: &Reading) -> Result<Option<(Name, Manifest)>> {
-        let (revision, users) = (self.newest.revision, Some(timeline::users(&reading.others)));
+    pub async fn update(
+        &mut self,
+        work: &FullBackupContext,
+        reading: &MetadataReading,
+    ) -> Result<Option<(Name, Manifest)>> {
+        let (revision, users) = (self.newest.revision, Some(timeline::users(&reading.metadata)));
         if reading.moment.revision != revision || self.users == users {
             return Ok(None);
         }
         let moment = reading.moment.after(self.newest);
         let name = Name { after: revision, time: moment.time, ..self.newest };
-        let files = vec![put(work, name, &full::word(), reading.others.clone()).await?];
+        let files = vec![put(work, name, &full::new_run_id(), reading.metadata.clone()).await?];
         let manifest = Manifest { revision, after: revision, moments: vec![moment], files, ..Manifest::default() };
         let manifest = manifest.made_at(name.time);
-        work.place.finish(name, &manifest).await?;
+        work.destination.finish(name, &manifest).await?;
         *self = Self { newest: name, users };
         Ok(Some((name, manifest)))
     }

@@ -11,63 +11,63 @@ use tonic::{Status, Streaming};
 
 use super::interruption::Interruption;
 pub use crate::calls::one_step;
-use crate::restore::parts::Parts;
+use crate::restore::parts::PartBuilder;
 
 /// Maximum number of steps in progress.
 const AHEAD: usize = 4;
 
 /// A call.
-pub struct Filling {
+pub struct ImportStream {
     steps: mpsc::Sender<RestoreStep>,
-    answers: Streaming<RestoreDone>,
+    responses: Streaming<RestoreDone>,
     /// For each unacknowledged step: the revision up to which the data is complete after it.
-    under_way: VecDeque<i64>,
+    in_flight: VecDeque<i64>,
 }
 
-impl Filling {
+impl ImportStream {
     /// Starts in an empty cluster, or continues in one that has already received steps.
     pub async fn begin(session: &EndpointSession, again: bool) -> Result<Self, Status> {
         let (steps, sent) = mpsc::channel(AHEAD + 1);
         _ = steps.send(RestoreStep { part: None, again }).await;
         let mut client = RestorationClient::new(session.channel.clone());
-        let answers = client.restore_steps(session.request(ReceiverStream::new(sent))).await?.into_inner();
-        let mut filling = Self { steps, answers, under_way: VecDeque::from([0]) };
-        filling.answer().await?;
+        let responses = client.restore_steps(session.request(ReceiverStream::new(sent))).await?.into_inner();
+        let mut filling = Self { steps, responses, in_flight: VecDeque::from([0]) };
+        filling.next_response().await?;
         Ok(filling)
     }
 
     /// Whether steps are in progress.
     pub fn is_busy(&self) -> bool {
-        !self.under_way.is_empty()
+        !self.in_flight.is_empty()
     }
 
     /// Whether another step can start.
     pub fn has_room(&self) -> bool {
-        self.under_way.len() < AHEAD
+        self.in_flight.len() < AHEAD
     }
 
     /// Starts a step. After it, everything up to `revision` is complete.
     pub async fn begin_step(&mut self, part: RestorePart, revision: i64) {
-        self.under_way.push_back(revision);
+        self.in_flight.push_back(revision);
         // If the call has ended, its responses say why.
         _ = self.steps.send(RestoreStep { part: Some(part), again: false }).await;
     }
 
     /// Waits for the oldest step. Returns the revision up to which the data is complete. Cancel-safe.
     pub async fn done(&mut self) -> Result<i64, Interruption> {
-        self.answer().await.map_err(Interruption::New)
+        self.next_response().await.map_err(Interruption::New)
     }
 
-    async fn answer(&mut self) -> Result<i64, Status> {
-        let answer = self.answers.message().await?;
-        answer.ok_or_else(|| Status::unavailable("the stream was closed"))?;
-        Ok(self.under_way.pop_front().unwrap_or_default())
+    async fn next_response(&mut self) -> Result<i64, Status> {
+        let response = self.responses.message().await?;
+        response.ok_or_else(|| Status::unavailable("the stream was closed"))?;
+        Ok(self.in_flight.pop_front().unwrap_or_default())
     }
 }
 
 /// Groups transactions into steps, each with the revision up to which the data is complete after it.
 pub fn steps(txns: Vec<RestoredTxn>) -> VecDeque<(RestorePart, i64)> {
-    let (mut steps, mut parts, mut newest) = (VecDeque::new(), Parts::default(), 0);
+    let (mut steps, mut parts, mut newest) = (VecDeque::new(), PartBuilder::default(), 0);
     for RestoredTxn { revision, changes } in txns {
         for change in changes {
             steps.extend(parts.add(revision, change).map(|part| (part, revision - 1)));

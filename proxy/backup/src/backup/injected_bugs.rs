@@ -1,8 +1,8 @@
-//! Bugs that tests switch on, to show that the model in `tests/moments.rs` finds them. The program has no such switch.
+//! Bugs that tests switch on, to show that the model in `tests/point_in_time.rs` finds them. The program has no such switch.
 
 /// A rule that is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
+pub enum InjectedBug {
     /// Every moment of a backup gets the users of its end.
     LaterUsers,
     /// A lease that has ended by the end of a backup gets one second.
@@ -20,25 +20,25 @@ pub enum Bug {
 #[cfg(test)]
 thread_local! {
     /// The bug of this thread's test.
-    pub static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+    pub static PLANTED: std::cell::Cell<Option<InjectedBug>> = const { std::cell::Cell::new(None) };
 }
 
 /// Whether the test has switched the bug on.
 #[cfg(test)]
-pub fn is_planted(bug: Bug) -> bool {
+pub fn is_planted(bug: InjectedBug) -> bool {
     PLANTED.get() == Some(bug)
 }
 
 /// Never, outside of tests.
 #[cfg(not(test))]
-pub fn is_planted(_: Bug) -> bool {
+pub fn is_planted(_: InjectedBug) -> bool {
     false
 }
 
 /// Like [`braid_world::sabotage`], for bugs that break no rule of the protocol. The code around it is right without this statement.
 macro_rules! sabotage {
     (@is $bug:ident) => {
-        $crate::backup::planted::is_planted($crate::backup::planted::Bug::$bug)
+        $crate::backup::injected_bugs::is_planted($crate::backup::injected_bugs::InjectedBug::$bug)
     };
     ($bug:ident, let $name:ident = $wrong:expr) => {
         let $name = if sabotage!(@is $bug) { $wrong } else { $name };

@@ -11,12 +11,12 @@ use tokio::sync::{Mutex, RwLock};
 use tonic::{Code, Status};
 
 use super::change_log::ChangeLog;
-use super::events::Events;
-use super::gate::ROOT;
-use super::notes::MoveState;
+use super::events::SideWatch;
+use super::lockout::ROOT;
+use super::state_dir::MoveState;
 use crate::args::backup::ConnectionArgs;
 use crate::args::migrate::SidesArgs;
-use crate::behind::Behind;
+use crate::lag_metrics::LagMetrics;
 
 /// A key that does not exist, so reading or deleting it changes nothing.
 pub const UNUSED_KEY: &[u8] = b"\0braid migrate";
@@ -33,11 +33,11 @@ pub struct Sides {
     /// The braid that they will use.
     pub new: CommandClient,
     /// How far the following side lags behind.
-    pub behind: Behind,
+    pub behind: LagMetrics,
     /// Changes of the old side that the new one cannot receive yet.
     pub change_log: Mutex<Option<ChangeLog>>,
     /// The watch on the old side, which stays open while replication pauses.
-    pub paused_watch: Mutex<Option<Events>>,
+    pub paused_watch: Mutex<Option<SideWatch>>,
     /// Locked for writing while leases of the old side are renewed, and for reading while one is revoked. Otherwise a revoked lease would
     /// look like an expired one.
     pub leases: RwLock<()>,
@@ -46,7 +46,7 @@ pub struct Sides {
 
 /// A cluster at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Now {
+pub struct ClusterRevision {
     /// Its id.
     pub cluster: u64,
     /// Its newest revision.
@@ -66,7 +66,7 @@ impl Sides {
         Ok(Self {
             old,
             new,
-            behind: Behind::begin(),
+            behind: LagMetrics::begin(),
             change_log: Mutex::default(),
             paused_watch: Mutex::default(),
             leases: RwLock::default(),
@@ -75,7 +75,7 @@ impl Sides {
     }
 
     /// Another connection to the old side, for work in parallel.
-    pub fn old_anew(&self) -> Result<CommandClient> {
+    pub fn reconnect_old(&self) -> Result<CommandClient> {
         self.args.old_side().client().context("--from")
     }
 
@@ -104,17 +104,17 @@ impl Sides {
     }
 
     /// New connections that use the current notes.
-    pub fn again(&self, state: &MoveState) -> Result<Self> {
+    pub fn reconnect(&self, state: &MoveState) -> Result<Self> {
         Ok(Self { behind: self.behind.clone(), ..Self::open(&self.args, Some(state))? })
     }
 
     /// The current state of both clusters.
-    pub async fn now(&self) -> Result<(Now, Now)> {
+    pub async fn now(&self) -> Result<(ClusterRevision, ClusterRevision)> {
         Ok((now(&self.old).await.context(OLD)?, now(&self.new).await.context(NEW)?))
     }
 
     /// Fails unless these are the clusters of the move in the notes.
-    pub async fn must_be(&self, state: &MoveState) -> Result<(Now, Now)> {
+    pub async fn must_be(&self, state: &MoveState) -> Result<(ClusterRevision, ClusterRevision)> {
         let (old, new) = self.now().await?;
         ensure!(
             (old.cluster, new.cluster) == (state.from, state.to),
@@ -162,7 +162,7 @@ impl Sides {
     }
 }
 
-fn must_be_cluster(state: Now, side: &str, cluster: u64) -> Result<()> {
+fn must_be_cluster(state: ClusterRevision, side: &str, cluster: u64) -> Result<()> {
     let found = state.cluster;
     ensure!(
         found == cluster,
@@ -172,14 +172,14 @@ fn must_be_cluster(state: Now, side: &str, cluster: u64) -> Result<()> {
 }
 
 /// The state of a cluster, including everything acknowledged so far.
-pub async fn now(client: &CommandClient) -> Result<Now> {
+pub async fn now(client: &CommandClient) -> Result<ClusterRevision> {
     client.call_with_retry(async |session| now_by(&session).await).await
 }
 
 /// The same, from one endpoint.
-pub async fn now_by(session: &EndpointSession) -> Result<Now, Status> {
+pub async fn now_by(session: &EndpointSession) -> Result<ClusterRevision, Status> {
     let request = RangeRequest { key: UNUSED_KEY.into(), count_only: true, ..RangeRequest::default() };
-    let answer = KvClient::new(session.channel.clone()).range(session.request(request)).await?.into_inner();
-    let ResponseHeader { cluster_id, revision, .. } = answer.header.unwrap_or_default();
-    Ok(Now { cluster: cluster_id, revision })
+    let response = KvClient::new(session.channel.clone()).range(session.request(request)).await?.into_inner();
+    let ResponseHeader { cluster_id, revision, .. } = response.header.unwrap_or_default();
+    Ok(ClusterRevision { cluster: cluster_id, revision })
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::follow::Goal;
+use super::follow::FollowUntil;
 use crate::backup::{now, say};
-use crate::behind::Behind;
+use crate::lag_metrics::LagMetrics;
 
 /// Time between two messages.
 const SAY_EVERY: Duration = Duration::from_secs(10);
 
-pub struct Distance {
-    behind: Behind,
+pub struct ReplicationLag {
+    behind: LagMetrics,
     /// When each revision was the newest, in seconds, for revisions that this side has not reached yet.
     ahead: VecDeque<(i64, i64)>,
     newest: Option<i64>,
@@ -21,15 +21,15 @@ pub struct Distance {
     reported: Option<(i64, i64)>,
 }
 
-impl Distance {
+impl ReplicationLag {
     /// The first message is printed immediately.
-    fn begin(behind: &Behind) -> Self {
+    fn begin(behind: &LagMetrics) -> Self {
         Self { behind: behind.clone(), ahead: VecDeque::new(), newest: None, next: Instant::now(), reported: None }
     }
 
     /// The same, but a short catch-up to a given revision prints nothing.
-    pub fn towards(goal: Goal, behind: &Behind) -> Self {
-        let delay = if matches!(goal, Goal::Revision(_)) { SAY_EVERY } else { Duration::ZERO };
+    pub fn towards(goal: FollowUntil, behind: &LagMetrics) -> Self {
+        let delay = if matches!(goal, FollowUntil::Revision(_)) { SAY_EVERY } else { Duration::ZERO };
         Self { next: Instant::now() + delay, ..Self::begin(behind) }
     }
 
@@ -39,7 +39,7 @@ impl Distance {
     }
 
     /// The other side is now at `newest`.
-    pub fn hears(&mut self, newest: i64) {
+    pub fn observe_newest(&mut self, newest: i64) {
         self.newest = self.newest.max(Some(newest));
         self.takes_in(newest, now());
     }
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn a_side_is_as_old_as_the_last_moment_of_which_it_has_everything() {
-        let mut distance = Distance::begin(&Behind::begin());
+        let mut distance = ReplicationLag::begin(&LagMetrics::begin());
         for (newest, time) in [(10, 100), (12, 101), (14, 101), (14, 102), (20, 104)] {
             distance.takes_in(newest, time);
         }

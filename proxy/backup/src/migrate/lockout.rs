@@ -14,7 +14,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use tonic::Status;
 
-use super::sides::{OLD, Sides};
+use super::clusters::{OLD, Sides};
 
 /// The user with all rights, and its role. etcd requires this name for both.
 pub const ROOT: &str = "root";
@@ -77,8 +77,8 @@ fn auth(session: &EndpointSession) -> AuthClient<tonic::transport::Channel> {
 }
 
 /// Ignores errors which say that the change was already made.
-fn unless<T>(answer: Result<T, Status>, texts: &[&str]) -> Result<(), Status> {
-    match answer {
+fn unless<T>(response: Result<T, Status>, texts: &[&str]) -> Result<(), Status> {
+    match response {
         Err(status) if !texts.contains(&status.message()) => Err(status),
         _ => Ok(()),
     }

@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 
 /// Clones share the same sequence.
 #[derive(Clone, Debug)]
-pub struct SharedDice(Arc<Mutex<Dice>>);
+pub struct SharedRng(Arc<Mutex<Dice>>);
 
-impl SharedDice {
+impl SharedRng {
     /// The sequence of `seed`.
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(Dice::new(seed))))

@@ -1,11 +1,11 @@
 //! The way back: after the cut-over, the old side is kept in sync with the new one, revision by revision, until clients return to it or
 //! this is stopped.
 //!
-//! 1. A [`gate`] locks out everyone else, and only then is the fence removed.
+//! 1. A [`lockout`] locks out everyone else, and only then is the fence removed.
 //! 2. Both sides are compared at the old side's revision, which also shows where to continue after a crash.
 //! 3. Each revision of the new side is [`replay`]ed as one transaction. A revision that no transaction has is replayed as a put to a key
 //!    that only the move uses.
-//! 4. Leases are granted when a put needs them, the others from time to time. They are kept [`alive`].
+//! 4. Leases are granted when a put needs them, the others from time to time. They are kept [`lease_renewal`].
 //! 5. What the new side compacts is compacted on the old one, too.
 //! 6. If anything else writes to the old side, it is fenced again, and stays so.
 
@@ -18,17 +18,17 @@ use braid_command::stop::StopSignal;
 use braid_proto::pb::RestoredTxn;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
-use super::changed_keys::Source;
-use super::compare::{Comparison, Mismatch};
-use super::distance::Distance;
-use super::events::{ChangeBatch, Events};
-use super::follow::{Goal, retry_unanswered, through};
+use super::changed_keys::ActiveSide;
+use super::clusters::{self, NEW, OLD, Sides};
+use super::compare::{Mismatch, SideComparison};
+use super::events::{ChangeBatch, SideWatch};
+use super::follow::{FollowUntil, retry_unanswered, through};
 use super::interruption::Interruption;
-use super::notes::{MoveState, Notes, Stage};
 use super::replay::{Diverged, compact, must_be_at, replay, void};
-use super::sides::{self, NEW, OLD, Sides};
-use super::{alive, claim, fence, gate, leases, servers, undo};
-use crate::backup::{history, say};
+use super::replication_lag::ReplicationLag;
+use super::state_dir::{MigrationDir, MigrationStage, MoveState};
+use super::{claim, fence, lease_renewal, leases, lockout, servers, undo};
+use crate::backup::{history_hold, say};
 
 /// Time between two queries for the new side's revision.
 const ASK_EVERY: Duration = Duration::from_millis(200);
@@ -36,7 +36,7 @@ const ASK_EVERY: Duration = Duration::from_millis(200);
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
 /// A server that takes longer than this to answer may have been paused.
 const PAUSED: Duration = Duration::from_secs(1);
-/// Pause after the new side has started to refuse writes.
+/// Pause after the new side has started to reject writes.
 const MOMENT: Duration = Duration::from_millis(500);
 /// A lag of this many revisions takes only a moment to replay, even if each takes a round trip over a slow line.
 const NEAR: i64 = 200;
@@ -52,48 +52,49 @@ const DIVERGED: &str = "the old side can no longer be kept in sync, and rejects 
 pub struct SyncState {
     /// Its revision.
     at: i64,
-    comparison: Comparison,
+    comparison: SideComparison,
 }
 
-/// Changes the old side from refusing all writes to accepting only ours. Returns connections that can write to it. Idempotent.
-pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<Sides> {
+/// Changes the old side from rejecting all writes to accepting only ours. Returns connections that can write to it. Idempotent.
+pub async fn begin(sides: &Sides, notes: &mut MigrationDir) -> Result<Sides> {
     sides.must_be(&notes.state()?.clone()).await?;
     ensure!(
         !fence::is_up(&sides.new, notes.state()?.id).await.context(NEW)?,
         "an undo was interrupted, and {NEW} rejects writes: run braid migrate undo again, or cut-over to stay there"
     );
-    if notes.state()?.stage == Stage::Moved {
-        if let Some(why) = gate::leak(sides).await? {
+    if notes.state()?.stage == MigrationStage::Moved {
+        if let Some(why) = lockout::leak(sides).await? {
             bail!(why);
         }
         claim::old_must_be_closed(sides, notes.state()?).await?;
         fence::must_be_alone(&sides.old, notes.state()?.id).await.context(OLD)?;
         // Before anything changes, because an expired lease would end at once.
-        alive::renew_all(&sides.old).await?;
-        notes.is_at(Stage::Returning)?;
+        lease_renewal::renew_all(&sides.old).await?;
+        notes.is_at(MigrationStage::Returning)?;
     }
-    let sides = sides.again(notes.state()?)?;
+    let sides = sides.reconnect(notes.state()?)?;
     lock(&sides, notes).await?;
     Ok(sides)
 }
 
 /// Locks everyone else out of the old side, and removes its fence. Idempotent.
-async fn lock(sides: &Sides, notes: &Notes) -> Result<()> {
+async fn lock(sides: &Sides, notes: &MigrationDir) -> Result<()> {
     let state = notes.state()?;
     ensure!(!state.has_diverged, DIVERGED);
     claim::old_must_be_closed(sides, state).await?;
-    gate::close(&sides.old, &state.password).await?;
-    alive::lower_fence(&sides.old, state.id).await
+    lockout::close(&sides.old, &state.password).await?;
+    lease_renewal::lower_fence(&sides.old, state.id).await
 }
 
 /// Keeps the old side in sync until `goal` is reached.
-pub async fn follow(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<SyncState> {
-    let followed = retry_unanswered(async || alive::during(sides, compare_and_follow(sides, notes, goal)).await).await;
+pub async fn follow(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> Result<SyncState> {
+    let followed =
+        retry_unanswered(async || lease_renewal::during(sides, compare_and_follow(sides, notes, goal)).await).await;
     fence_if_diverged(sides, notes, followed).await
 }
 
 /// Passes `result` on. If it shows that the old side has changes of its own, that side is fenced first, so that it accepts no more.
-async fn fence_if_diverged<T>(sides: &Sides, notes: &mut Notes, result: Result<T>) -> Result<T> {
+async fn fence_if_diverged<T>(sides: &Sides, notes: &mut MigrationDir, result: Result<T>) -> Result<T> {
     match result {
         Err(why) if why.is::<Diverged>() || why.is::<Mismatch>() => {
             let fenced = fence::raise(&sides.old, notes.state()?.id).await;
@@ -105,14 +106,14 @@ async fn fence_if_diverged<T>(sides: &Sides, notes: &mut Notes, result: Result<T
     }
 }
 
-async fn compare_and_follow(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<SyncState> {
-    let at = sides::now(&sides.old).await.context(OLD)?.revision;
-    must_be_at(at.min(sides::now(&sides.new).await.context(NEW)?.revision), at)?;
-    let mut sync = SyncState { at, comparison: Comparison::new(Source::New) };
+async fn compare_and_follow(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> Result<SyncState> {
+    let at = clusters::now(&sides.old).await.context(OLD)?.revision;
+    must_be_at(at.min(clusters::now(&sides.new).await.context(NEW)?.revision), at)?;
+    let mut sync = SyncState { at, comparison: SideComparison::new(ActiveSide::New) };
     say(compare(sides, notes, &mut sync).await.context("cannot keep the old side in sync")?);
-    if matches!(goal, Goal::Never) {
+    if matches!(goal, FollowUntil::Never) {
         // Closes its watch, which nothing would read.
-        sync.comparison = Comparison::new(Source::New);
+        sync.comparison = SideComparison::new(ActiveSide::New);
     }
     until(sides, notes, &mut sync.at, goal).await?;
     compare(sides, notes, &mut sync).await?;
@@ -121,29 +122,29 @@ async fn compare_and_follow(sides: &Sides, notes: &mut Notes, goal: Goal) -> Res
 }
 
 /// Compares and replays in turn, until both sides are known to be equal at the old side's revision.
-async fn compare(sides: &Sides, notes: &mut Notes, sync: &mut SyncState) -> Result<String> {
+async fn compare(sides: &Sides, notes: &mut MigrationDir, sync: &mut SyncState) -> Result<String> {
     loop {
         if let Some(same) = sync.comparison.round(sides, (sync.at, sync.at), SCAN_TIME).await? {
             return Ok(same);
         }
-        let newest = sides::now(&sides.new).await.context(NEW)?.revision;
-        until(sides, notes, &mut sync.at, Goal::Revision(newest)).await?;
+        let newest = clusters::now(&sides.new).await.context(NEW)?.revision;
+        until(sides, notes, &mut sync.at, FollowUntil::Revision(newest)).await?;
     }
 }
 
 /// Replays from `at`, where the old side must still be, and advances it. A comparison of the new side's changes would miss other writes.
-async fn until(sides: &Sides, notes: &mut Notes, at: &mut i64, goal: Goal) -> Result<()> {
-    must_be_at(*at, sides::now(&sides.old).await.context(OLD)?.revision)?;
+async fn until(sides: &Sides, notes: &mut MigrationDir, at: &mut i64, goal: FollowUntil) -> Result<()> {
+    must_be_at(*at, clusters::now(&sides.old).await.context(OLD)?.revision)?;
     let leases = leases::ids(&sides.old).await.context(OLD)?;
-    let mut replaying = Replaying { sides, notes, old: &sides.old, new: &sides.new, at: *at, leases, compacted: 0 };
+    let mut replaying = Replayer { sides, notes, old: &sides.old, new: &sides.new, at: *at, leases, compacted: 0 };
     through(sides, async || replaying.session(goal).await).await?;
     *at = replaying.at;
     Ok(())
 }
 
-struct Replaying<'r> {
+struct Replayer<'r> {
     sides: &'r Sides,
-    notes: &'r mut Notes,
+    notes: &'r mut MigrationDir,
     old: &'r CommandClient,
     new: &'r CommandClient,
     /// The old side's revision.
@@ -153,20 +154,20 @@ struct Replaying<'r> {
     compacted: i64,
 }
 
-impl Replaying<'_> {
+impl Replayer<'_> {
     /// Replays the events of one watch.
-    async fn session(&mut self, goal: Goal) -> Result<(), Interruption> {
+    async fn session(&mut self, goal: FollowUntil) -> Result<(), Interruption> {
         let session = self.new.session().await.map_err(Interruption::New)?;
-        let mut events = Events::of_new(&session, self.at).await?;
+        let mut events = SideWatch::of_new(&session, self.at).await?;
         let (mut distance, mut next_sweep) =
-            (Distance::towards(goal, &self.sides.behind), Instant::now() + SWEEP_EVERY);
+            (ReplicationLag::towards(goal, &self.sides.behind), Instant::now() + SWEEP_EVERY);
         let mut ticks = interval(ASK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !goal.is_reached(self.at, distance.newest()) {
             distance.tells("the old side", self.at);
             if next_sweep <= Instant::now() {
                 self.leases = leases::copy_back(self.sides).await?;
-                servers::note(self.new, self.notes).await?;
+                servers::record_addresses(self.new, self.notes).await?;
                 self.compact(&session).await?;
                 next_sweep = Instant::now() + SWEEP_EVERY;
             }
@@ -183,9 +184,9 @@ impl Replaying<'_> {
                 }
                 // The newest revision reported by the watch is as old as its events, so the new side is asked directly.
                 _ = ticks.tick() => {
-                    distance.hears(sides::now_by(&session).await.map_err(Interruption::New)?.revision);
-                    events.ask();
-                    must_be_at(self.at, sides::now(self.old).await.context(OLD)?.revision)?;
+                    distance.observe_newest(clusters::now_by(&session).await.map_err(Interruption::New)?.revision);
+                    events.request_progress();
+                    must_be_at(self.at, clusters::now(self.old).await.context(OLD)?.revision)?;
                 }
             }
         }
@@ -217,7 +218,7 @@ impl Replaying<'_> {
 
     /// Compacts the old side where the new one is compacted, because otherwise it would keep all history until its quota is used up.
     async fn compact(&mut self, new: &EndpointSession) -> Result<(), Interruption> {
-        let revision = history::compacted_at(new).await.map_err(Interruption::New)?.min(self.at);
+        let revision = history_hold::compacted_at(new).await.map_err(Interruption::New)?.min(self.at);
         if revision > self.compacted {
             compact(self.old, revision).await?;
             self.compacted = revision;
@@ -227,7 +228,7 @@ impl Replaying<'_> {
 }
 
 /// Moves clients back to an old side that was kept in sync, without losing a write.
-pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &StopSignal) -> Result<()> {
+pub async fn run(sides: &Sides, notes: &mut MigrationDir, at_most: Duration, stop: &StopSignal) -> Result<()> {
     let moving = async {
         let mut sync = prepare(sides, notes).await?;
         let begun = Instant::now();
@@ -246,7 +247,7 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
         }
         Err(why) => why,
     };
-    if notes.state()?.stage == Stage::Reopening {
+    if notes.state()?.stage == MigrationStage::Reopening {
         return Err(
             why.context("the old side may be open, and the new one rejects writes: run braid migrate undo again")
         );
@@ -266,7 +267,7 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
 }
 
 /// Does whatever takes long while clients still write to the new side.
-async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<SyncState> {
+async fn prepare(sides: &Sides, notes: &mut MigrationDir) -> Result<SyncState> {
     sides.must_be_old(notes.state()?).await?;
     // The command that started this may have been killed before.
     lock(sides, notes).await?;
@@ -274,53 +275,53 @@ async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<SyncState> {
         let hint = "if the new cluster is permanently lost, use --new-side-is-gone";
         sides.must_be_new(notes.state()?).await.context(hint)?;
         must_have_no_users(sides).await?;
-        servers::must_answer(sides, notes.state()?).await?;
+        servers::must_respond(sides, notes.state()?).await?;
         leases::copy_back(sides).await
     };
-    alive::during(sides, ready).await?;
-    follow(sides, notes, Goal::Near(NEAR)).await
+    lease_renewal::during(sides, ready).await?;
+    follow(sides, notes, FollowUntil::Near(NEAR)).await
 }
 
 /// Fails if the new side has users. Nobody can read their passwords, so the old side would serve everyone.
 async fn must_have_no_users(sides: &Sides) -> Result<()> {
     ensure!(
-        !gate::has_users(&sides.new).await.context(NEW)?,
+        !lockout::has_users(&sides.new).await.context(NEW)?,
         "{NEW} has users. They cannot be copied back, so the old side would allow unauthenticated access. Disable \
          authentication and delete them, or restore a snapshot of the new side"
     );
     Ok(())
 }
 
-async fn go(sides: &Sides, notes: &mut Notes, sync: &mut SyncState) -> Result<()> {
-    let closed = alive::during(sides, close(sides, notes, sync)).await;
+async fn go(sides: &Sides, notes: &mut MigrationDir, sync: &mut SyncState) -> Result<()> {
+    let closed = lease_renewal::during(sides, close(sides, notes, sync)).await;
     fence_if_diverged(sides, notes, closed).await?;
-    notes.is_at(Stage::Reopening)?;
+    notes.is_at(MigrationStage::Reopening)?;
     claim::new_must_be_closed(sides, notes.state()?).await?;
     undo::reopen(sides, notes).await
 }
 
-/// Makes the new side refuse writes, and brings the rest to the old one.
-async fn close(sides: &Sides, notes: &mut Notes, sync: &mut SyncState) -> Result<()> {
+/// Makes the new side reject writes, and brings the rest to the old one.
+async fn close(sides: &Sides, notes: &mut MigrationDir, sync: &mut SyncState) -> Result<()> {
     let state = notes.state()?.clone();
     say("the new side rejects writes from now on");
     fence::raise(&sides.new, state.id).await.context(NEW)?;
-    servers::must_refuse(sides, &state).await?;
+    servers::must_reject(sides, &state).await?;
     let mut settled = Instant::now() + fence::SETTLED;
     // Most writes that were let in before end within moments.
     sleep(MOMENT).await;
-    let mut last = sides::now(&sides.new).await.context(NEW)?.revision;
+    let mut last = clusters::now(&sides.new).await.context(NEW)?.revision;
     loop {
-        until(sides, notes, &mut sync.at, Goal::Revision(last)).await?;
+        until(sides, notes, &mut sync.at, FollowUntil::Revision(last)).await?;
         say(compare(sides, notes, sync).await?);
         leases::copy_back(sides).await?;
         sleep_until(settled).await;
         let asked = Instant::now();
-        servers::must_refuse(sides, &state).await?;
+        servers::must_reject(sides, &state).await?;
         if asked.elapsed() > PAUSED {
             // A server that was paused may only now continue with what it had let in.
             settled = Instant::now() + fence::SETTLED;
         }
-        let now = sides::now(&sides.new).await.context(NEW)?.revision;
+        let now = clusters::now(&sides.new).await.context(NEW)?.revision;
         if now == last && settled <= Instant::now() {
             return must_have_no_users(sides).await;
         }

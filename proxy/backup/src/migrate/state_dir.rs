@@ -1,4 +1,4 @@
-//! The state of a move that is kept between commands, in a separate folder.
+//! The state of a move that is kept between commands, in a separate directory.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -59,7 +59,7 @@ pub struct MoveState {
     /// How far an interrupted cut-over has compared both sides.
     #[serde(default)]
     pub compared: Option<Checkpoint>,
-    pub stage: Stage,
+    pub stage: MigrationStage,
 }
 
 /// The newest revisions of both sides while both were closed.
@@ -76,18 +76,18 @@ pub struct ClosedRevisions {
 impl MoveState {
     /// Whether the old side may be locked with [`Self::password`].
     pub fn has_gate(&self) -> bool {
-        matches!(self.stage, Stage::Returning | Stage::Reopening)
+        matches!(self.stage, MigrationStage::Returning | MigrationStage::Reopening)
     }
 
     /// Whether users and roles of the old side, which have changed `now` times, are others than an interrupted command began to copy.
     pub fn has_outdated_users(&self, now: Option<u64>) -> bool {
-        self.stage == Stage::Granting && self.old_users.is_some() && self.old_users != now
+        self.stage == MigrationStage::Granting && self.old_users.is_some() && self.old_users != now
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Stage {
+pub enum MigrationStage {
     /// The snapshot is saved. The new side may be fenced, but has received nothing.
     Begun,
     /// The new side is receiving changes.
@@ -110,37 +110,36 @@ pub enum Stage {
     Undone,
 }
 
-/// An open folder. No other command can use it in the meantime.
-pub struct Notes {
-    folder: PathBuf,
+/// An open directory. No other command can use it in the meantime.
+pub struct MigrationDir {
+    dir: PathBuf,
     state: Option<MoveState>,
     written: Instant,
     reached: File,
     _lock: File,
 }
 
-impl Notes {
-    /// Opens the folder, and creates it if it is missing.
-    pub fn open(folder: &Path) -> Result<Self> {
-        let failed = || format!("cannot use {}", folder.display());
+impl MigrationDir {
+    /// Opens the directory, and creates it if it is missing.
+    pub fn open(dir: &Path) -> Result<Self> {
+        let failed = || format!("cannot use {}", dir.display());
         // A snapshot contains all data in plain text.
-        durable::create_private_dir(folder).with_context(failed)?;
-        let lock = File::options().create(true).append(true).open(folder.join(LOCK)).with_context(failed)?;
+        durable::create_private_dir(dir).with_context(failed)?;
+        let lock = File::options().create(true).append(true).open(dir.join(LOCK)).with_context(failed)?;
         match lock.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => bail!(
-                "{} is in use by another braid migrate: stop that first (Ctrl-C); nothing is lost",
-                folder.display()
-            ),
+            Err(TryLockError::WouldBlock) => {
+                bail!("{} is in use by another braid migrate: stop that first (Ctrl-C); nothing is lost", dir.display())
+            }
             Err(TryLockError::Error(error)) => return Err(error).with_context(failed),
         }
-        let state = match fs::read(folder.join(NOTES)) {
+        let state = match fs::read(dir.join(NOTES)) {
             Ok(text) => Some(serde_json::from_slice::<MoveState>(&text).with_context(|| format!("{NOTES} is damaged"))),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => Some(Err(error.into())),
         };
         let mut state = state.transpose().with_context(failed)?;
-        let reached = File::options().read(true).write(true).create(true).truncate(false).open(folder.join(REACHED));
+        let reached = File::options().read(true).write(true).create(true).truncate(false).open(dir.join(REACHED));
         let reached = reached.with_context(failed)?;
         if let Some(state) = &mut state {
             let mut bytes = [0; 24];
@@ -149,11 +148,11 @@ impl Notes {
             state.revision =
                 state.revision.max(read.then(|| revision_in(bytes, state.id)).flatten().unwrap_or_default());
         }
-        Ok(Self { folder: folder.to_owned(), state, written: Instant::now(), reached, _lock: lock })
+        Ok(Self { dir: dir.to_owned(), state, written: Instant::now(), reached, _lock: lock })
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+        self.dir.join(name)
     }
 
     /// The saved state; `None` if no move has started.
@@ -167,7 +166,7 @@ impl Notes {
     /// No move has started.
     pub fn state(&self) -> Result<&MoveState> {
         let nothing =
-            || format!("{} does not contain a migration: start one with braid migrate follow", self.folder.display());
+            || format!("{} does not contain a migration: start one with braid migrate follow", self.dir.display());
         self.state.as_ref().with_context(nothing)
     }
 
@@ -176,7 +175,7 @@ impl Notes {
         self.write()
     }
 
-    pub fn is_at(&mut self, stage: Stage) -> Result<()> {
+    pub fn is_at(&mut self, stage: MigrationStage) -> Result<()> {
         let state = MoveState { stage, ..self.state()?.clone() };
         self.set_state(state)
     }
@@ -190,7 +189,7 @@ impl Notes {
         if let Some(state) = self.state.as_mut().filter(|state| state.revision < revision) {
             state.revision = revision;
             let written = self.reached.write_all_at(&bytes_of(revision, state.id), 0);
-            written.with_context(|| format!("cannot write {}", self.folder.join(REACHED).display()))?;
+            written.with_context(|| format!("cannot write {}", self.dir.join(REACHED).display()))?;
         }
         if self.written.elapsed() < SYNC_INTERVAL { Ok(()) } else { self.write() }
     }
@@ -198,7 +197,7 @@ impl Notes {
     /// Writes the notes to disk atomically.
     pub fn write(&mut self) -> Result<()> {
         let Some(state) = &self.state else { return Ok(()) };
-        let written = durable::replace(&self.folder, NOTES, "migration.next", &serde_json::to_vec_pretty(state)?);
+        let written = durable::replace(&self.dir, NOTES, "migration.next", &serde_json::to_vec_pretty(state)?);
         written.with_context(|| format!("cannot write {}", self.path(NOTES).display()))?;
         self.written = Instant::now();
         Ok(())
@@ -241,50 +240,53 @@ mod tests {
             has_diverged: false,
             seen: None,
             compared: None,
-            stage: Stage::Following,
+            stage: MigrationStage::Following,
         }
     }
 
     #[test]
     fn what_the_new_side_has_is_known_after_a_kill() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut notes = Notes::open(folder.path()).expect("a new one");
+        let dir = tempfile::tempdir().expect("a folder");
+        let mut notes = MigrationDir::open(dir.path()).expect("a new one");
         notes.set_state(state()).expect("it is written");
         for revision in [11, 12, 11] {
             notes.reached(revision).expect("it is noted");
         }
         // Nothing more is written, like after a kill.
         drop(notes);
-        let mut notes = Notes::open(folder.path()).expect("it is free");
+        let mut notes = MigrationDir::open(dir.path()).expect("it is free");
         assert_eq!(notes.state().expect("notes").revision, 12);
         notes.set_state(MoveState { id: 7, ..state() }).expect("it is written");
         drop(notes);
-        let notes = Notes::open(folder.path()).expect("it is free");
+        let notes = MigrationDir::open(dir.path()).expect("it is free");
         assert_eq!(notes.state().expect("notes").revision, 10, "that was another move");
     }
 
     #[test]
     fn users_that_have_changed_after_a_kill_are_not_mixed_with_those_from_before() {
-        let killed = MoveState { old_users: Some(4), stage: Stage::Granting, ..state() };
+        let killed = MoveState { old_users: Some(4), stage: MigrationStage::Granting, ..state() };
         assert!(killed.has_outdated_users(Some(5)) && !killed.has_outdated_users(Some(4)));
-        assert!(!MoveState { stage: Stage::Moving, ..killed }.has_outdated_users(Some(5)), "none are copied yet");
         assert!(
-            !MoveState { stage: Stage::Granting, ..state() }.has_outdated_users(Some(5)),
+            !MoveState { stage: MigrationStage::Moving, ..killed }.has_outdated_users(Some(5)),
+            "none are copied yet"
+        );
+        assert!(
+            !MoveState { stage: MigrationStage::Granting, ..state() }.has_outdated_users(Some(5)),
             "an older version's notes"
         );
     }
 
     #[test]
     fn notes_are_found_again_and_used_by_one_at_a_time() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut notes = Notes::open(folder.path()).expect("a new one");
+        let dir = tempfile::tempdir().expect("a folder");
+        let mut notes = MigrationDir::open(dir.path()).expect("a new one");
         assert!(notes.state().unwrap_err().to_string().contains("braid migrate follow"));
         notes.set_state(state()).expect("it is written");
         notes.reached(12).expect("it is noted");
-        assert!(Notes::open(folder.path()).err().expect("it is locked").to_string().contains("stop that first"));
-        notes.is_at(Stage::Moving).expect("it is written");
+        assert!(MigrationDir::open(dir.path()).err().expect("it is locked").to_string().contains("stop that first"));
+        notes.is_at(MigrationStage::Moving).expect("it is written");
         drop(notes);
-        let state = Notes::open(folder.path()).expect("it is free").state().expect("notes").clone();
-        assert_eq!((state.id, state.revision, state.stage), (u64::MAX, 12, Stage::Moving));
+        let state = MigrationDir::open(dir.path()).expect("it is free").state().expect("notes").clone();
+        assert_eq!((state.id, state.revision, state.stage), (u64::MAX, 12, MigrationStage::Moving));
     }
 }

@@ -17,26 +17,26 @@ use object_store::{
 };
 use tokio::time::sleep;
 
-use super::dice::SharedDice;
+use super::shared_rng::SharedRng;
 
 /// Maximum duration of a call in milliseconds.
 const STEP_MS_MAX: u64 = 400;
 
 /// The place as one command sees it.
 #[derive(Clone, Debug)]
-pub struct Steps {
+pub struct SteppedStore {
     store: Arc<InMemory>,
-    dice: SharedDice,
+    dice: SharedRng,
     /// How many bytes were written.
     written: Arc<AtomicU64>,
-    /// Larger files are refused.
+    /// Larger files are rejected.
     file_bytes_max: Arc<AtomicU64>,
 }
 
-impl Steps {
-    /// Access to `store` for a command with its own `dice`.
-    pub fn new(store: &Arc<InMemory>, dice: SharedDice) -> Self {
-        Self { store: Arc::clone(store), dice, written: Arc::default(), file_bytes_max: Arc::new(u64::MAX.into()) }
+impl SteppedStore {
+    /// Access to `store` for a command with its own `rng`.
+    pub fn new(store: &Arc<InMemory>, rng: SharedRng) -> Self {
+        Self { store: Arc::clone(store), dice: rng, written: Arc::default(), file_bytes_max: Arc::new(u64::MAX.into()) }
     }
 
     /// From now on, the disk is so full that larger files fail.
@@ -54,7 +54,7 @@ impl Steps {
     }
 }
 
-impl fmt::Display for Steps {
+impl fmt::Display for SteppedStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("steps")
     }
@@ -71,7 +71,7 @@ macro_rules! in_steps {
 }
 
 #[tonic::async_trait]
-impl ObjectStore for Steps {
+impl ObjectStore for SteppedStore {
     async fn put_opts(&self, path: &Path, bytes: PutPayload, how: PutOptions) -> Result<PutResult> {
         let length = bytes.content_length() as u64;
         if length > self.file_bytes_max.load(Ordering::Relaxed) {

@@ -8,26 +8,32 @@ use braid_command::stop::StopSignal;
 use braid_proto::url::Url;
 use parking_lot::Mutex;
 
-use crate::Program;
+use crate::ProgramHooks;
 use crate::backup::now;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress of the follower. Cheap to clone.
 #[derive(Clone)]
-pub struct Behind {
+pub struct LagMetrics {
     /// Revision, and its time in seconds since 1970.
     at: Arc<Mutex<(i64, i64)>>,
 }
 
-impl Behind {
+impl LagMetrics {
     /// Starts without any progress.
     pub fn begin() -> Self {
         Self { at: Arc::new(Mutex::new((0, now()))) }
     }
 
     /// Starts serving `braid_WHAT_behind_seconds` and `braid_WHAT_revision` on `pages`.
-    pub async fn show(&self, program: &dyn Program, what: &str, pages: &[Url], stop: &StopSignal) -> Result<()> {
+    pub async fn serve_metrics(
+        &self,
+        program: &dyn ProgramHooks,
+        what: &str,
+        pages: &[Url],
+        stop: &StopSignal,
+    ) -> Result<()> {
         if !pages.is_empty() {
             program.start_metrics(pages, stop).await?;
         }

@@ -12,39 +12,39 @@ use tempfile::TempPath;
 
 use super::upload::Upload;
 
-pub struct GrowingFile {
-    out: Out,
+pub struct BackupFileWriter {
+    out: FileSink,
     /// The name for people.
     shown: String,
 }
 
-enum Out {
-    Folder(PendingFile),
+enum FileSink {
+    Dir(PendingFile),
     Bucket(Upload),
 }
 
-impl GrowingFile {
-    pub fn in_folder(path: &FilePath, shown: String) -> Result<Self> {
+impl BackupFileWriter {
+    pub fn in_dir(path: &FilePath, shown: String) -> Result<Self> {
         let steady = PendingFile::begin(path).with_context(|| format!("cannot write {shown}"))?;
-        Ok(Self { out: Out::Folder(steady), shown })
+        Ok(Self { out: FileSink::Dir(steady), shown })
     }
 
     pub fn in_bucket(upload: Upload, shown: String) -> Self {
-        Self { out: Out::Bucket(upload), shown }
+        Self { out: FileSink::Bucket(upload), shown }
     }
 
     pub async fn add(&mut self, bytes: Bytes) -> Result<()> {
         let added = match &mut self.out {
-            Out::Folder(file) => file.add(bytes).await.map_err(Into::into),
-            Out::Bucket(upload) => upload.add(bytes).await,
+            FileSink::Dir(file) => file.add(bytes).await.map_err(Into::into),
+            FileSink::Bucket(upload) => upload.add(bytes).await,
         };
         added.with_context(|| format!("cannot write {}", self.shown))
     }
 
     pub async fn end(self) -> Result<()> {
         let ended = match self.out {
-            Out::Folder(file) => file.end().map_err(Into::into),
-            Out::Bucket(upload) => upload.end().await,
+            FileSink::Dir(file) => file.end().map_err(Into::into),
+            FileSink::Bucket(upload) => upload.end().await,
         };
         ended.with_context(|| format!("cannot write {}", self.shown))
     }
@@ -123,14 +123,14 @@ fn own(staged: &FilePath) -> io::Result<Option<File>> {
 
 /// Whether the open file still has this name.
 fn is_at(file: &File, path: &FilePath) -> bool {
-    let place = |found: fs::Metadata| (found.dev(), found.ino());
+    let destination = |found: fs::Metadata| (found.dev(), found.ino());
     match (file.metadata(), fs::metadata(path)) {
-        (Ok(open), Ok(named)) => place(open) == place(named),
+        (Ok(open), Ok(named)) => destination(open) == destination(named),
         _ => false,
     }
 }
 
-/// Deletes the unfinished files in the folder of a backup, and the folder itself.
+/// Deletes the unfinished files in the directory of a backup, and the directory itself.
 pub fn clear(folder: &FilePath) -> io::Result<()> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -144,13 +144,13 @@ pub fn clear(folder: &FilePath) -> io::Result<()> {
         }
     }
     match fs::remove_dir(folder) {
-        // The folder contains files that are not ours.
+        // The directory contains files that are not ours.
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
         removed => removed,
     }
 }
 
-/// Syncs the folders above a file of a backup, so that its name survives a crash.
+/// Syncs the directories above a file of a backup, so that its name survives a crash.
 pub fn settle_name(file: &FilePath) -> io::Result<()> {
     file.ancestors().skip(1).take(3).try_for_each(|folder| File::open(folder)?.sync_all())
 }
@@ -169,7 +169,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let folder = dir.path().join("cluster/backup");
         let path = folder.join("keys");
-        let mut file = GrowingFile::in_folder(&path, "it".to_owned()).expect("room");
+        let mut file = BackupFileWriter::in_dir(&path, "it".to_owned()).expect("room");
         let piece = Bytes::from(vec![7; braid_world::durable::BYTES_PER_SYNC / 2 + 1]);
         for _ in 0..3 {
             file.add(piece.clone()).await.expect("room");
@@ -179,7 +179,7 @@ mod tests {
         assert_eq!(fs::read(&path).expect("there"), vec![7; piece.len() * 3]);
         assert_eq!(names(&folder), ["keys"]);
 
-        let mut given_up = GrowingFile::in_folder(&folder.join("other"), "it".to_owned()).expect("room");
+        let mut given_up = BackupFileWriter::in_dir(&folder.join("other"), "it".to_owned()).expect("room");
         given_up.add(piece).await.expect("room");
         drop(given_up);
         assert_eq!(names(&folder), ["keys"]);
@@ -187,7 +187,7 @@ mod tests {
         // Like the file of a killed process.
         fs::write(folder.join("keys#1"), vec![1; 100]).expect("room");
         // Two processes in different containers can have the same process id and write the same file.
-        let [mut one, mut other] = [(); 2].map(|()| GrowingFile::in_folder(&path, "it".to_owned()).expect("room"));
+        let [mut one, mut other] = [(); 2].map(|()| BackupFileWriter::in_dir(&path, "it".to_owned()).expect("room"));
         for _ in 0..3 {
             one.add(Bytes::from_static(b"one")).await.expect("room");
             other.add(Bytes::from_static(b"other")).await.expect("room");

@@ -20,9 +20,14 @@ async fn hour(trial: &Trial, is_enabled: bool, ttl: i64) -> i64 {
 }
 
 /// Follows with `every` seconds, and stops as soon as `meanwhile` has ended.
-async fn follow_during(trial: &Trial, place: Place, every: u64, meanwhile: impl Future<Output = ()>) -> Result<()> {
-    let ((wish, stop), behind) = (StopSignal::manual(), Behind::begin());
-    let work = trial.world.work(place);
+async fn follow_during(
+    trial: &Trial,
+    destination: Destination,
+    every: u64,
+    meanwhile: impl Future<Output = ()>,
+) -> Result<()> {
+    let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
+    let work = trial.world.work(destination);
     let stopping = async {
         meanwhile.await;
         wish.send_replace(true);
@@ -32,8 +37,8 @@ async fn follow_during(trial: &Trial, place: Place, every: u64, meanwhile: impl 
 
 #[test]
 fn in_doubt_authentication_is_on_and_the_restore_says_so() {
-    simulated(1, |dice: SharedDice| async move {
-        let (trial, mut revisions) = (Trial::new(dice), Vec::new());
+    simulated(1, |rng: SharedRng| async move {
+        let (trial, mut revisions) = (Trial::new(rng), Vec::new());
         for is_enabled in [false, false, true, true, false] {
             revisions.push(hour(&trial, is_enabled, 600).await);
         }
@@ -41,14 +46,14 @@ fn in_doubt_authentication_is_on_and_the_restore_says_so() {
             // Whether authentication is on, and whether there is a warning.
             let expected = [(false, true), (false, false), (true, true), (true, false), (true, true)];
             for (revision, expected) in revisions.iter().zip(expected) {
-                let restored = trial.restore(Target::Revision(*revision)).await.expect("it is there");
+                let restored = trial.restore(RestorePoint::Revision(*revision)).await.expect("it is there");
                 let found = (!restored.users.users.is_empty(), !restored.warnings.is_empty());
                 assert_eq!(found, expected, "{version}: {restored:?}");
             }
             let second = trial.place().find().await.expect("it can be listed").finished()[1];
-            let open = trial.restore(Target::Time(second.time + 1_800)).await.expect("it is there");
+            let open = trial.restore(RestorePoint::Time(second.time + 1_800)).await.expect("it is there");
             assert!(open.warnings.contains("with authentication off"), "{version}: {open:?}");
-            let newest = trial.restore(Target::Newest).await.expect("it is there");
+            let newest = trial.restore(RestorePoint::Newest).await.expect("it is there");
             assert!(newest.users.users.is_empty() && newest.warnings.is_empty(), "{version}: {newest:?}");
             trial.make_old().await.expect("there is room");
         }
@@ -57,13 +62,13 @@ fn in_doubt_authentication_is_on_and_the_restore_says_so() {
 
 #[test]
 fn one_second_in_an_old_backup_is_no_ttl() {
-    simulated(1, |dice: SharedDice| async move {
-        let trial = Trial::new(dice);
+    simulated(1, |rng: SharedRng| async move {
+        let trial = Trial::new(rng);
         hour(&trial, false, 600).await;
         let (known, unknown) = (hour(&trial, false, 1).await, hour(&trial, false, 1).await);
         trial.make_old().await.expect("there is room");
         for (revision, ttl) in [(known, 600), (unknown, UNKNOWN_TTL)] {
-            let restored = trial.restore(Target::Revision(revision)).await.expect("it is there");
+            let restored = trial.restore(RestorePoint::Revision(revision)).await.expect("it is there");
             assert_eq!((restored.leases[&7], restored.warnings.is_empty()), (ttl, ttl == 600), "{restored:?}");
         }
     });
@@ -71,15 +76,15 @@ fn one_second_in_an_old_backup_is_no_ttl() {
 
 #[test]
 fn a_time_after_a_missing_backup_is_refused() {
-    simulated(1, |dice: SharedDice| async move {
-        let trial = Trial::new(dice);
+    simulated(1, |rng: SharedRng| async move {
+        let trial = Trial::new(rng);
         for _ in 0..3 {
             hour(&trial, false, 600).await;
         }
         let found = trial.place().find().await.expect("it can be listed");
         let second = found.finished()[1];
         trial.place().delete_all(second, found.files(second)).await.expect("it is there");
-        for target in [Target::Time(second.time + 60), Target::Newest] {
+        for target in [RestorePoint::Time(second.time + 60), RestorePoint::Newest] {
             let why = trial.restore(target).await.expect_err("an hour is missing").to_string();
             assert!(why.contains(&format!("use --revision {} ", second.after)), "{why}");
         }
@@ -88,8 +93,8 @@ fn a_time_after_a_missing_backup_is_refused() {
 
 #[test]
 fn follow_replaces_a_full_backup_that_is_gone() {
-    simulated(1, |dice: SharedDice| async move {
-        let trial = Trial::new(dice);
+    simulated(1, |rng: SharedRng| async move {
+        let trial = Trial::new(rng);
         let removing = async {
             sleep(Duration::from_secs(30)).await;
             let found = trial.place().find().await.expect("it can be listed");
@@ -104,8 +109,8 @@ fn follow_replaces_a_full_backup_that_is_gone() {
 
 #[test]
 fn follow_replaces_a_backup_of_users_that_is_gone_just_before_it_stops() {
-    simulated(1, |dice: SharedDice| async move {
-        let trial = Trial::new(dice);
+    simulated(1, |rng: SharedRng| async move {
+        let trial = Trial::new(rng);
         let users = vec![UserChange { change: Some(Change::Enable(AuthEnableRequest {})) }];
         let removing = async {
             sleep(Duration::from_secs(20)).await;
@@ -116,14 +121,14 @@ fn follow_replaces_a_backup_of_users_that_is_gone_just_before_it_stops() {
             trial.place().delete_all(name, found.files(name)).await.expect("it is there");
         };
         follow_during(&trial, trial.place(), 5, removing).await.expect("nothing fails");
-        assert_eq!(trial.restore(Target::Newest).await.expect("it is there").users.users, users);
+        assert_eq!(trial.restore(RestorePoint::Newest).await.expect("it is there").users.users, users);
     });
 }
 
 #[test]
 fn follow_keeps_the_changes_of_its_first_interval_when_it_stops() {
-    simulated(1, |dice: SharedDice| async move {
-        let trial = Trial::new(dice);
+    simulated(1, |rng: SharedRng| async move {
+        let trial = Trial::new(rng);
         let writing = async {
             sleep(Duration::from_secs(60)).await;
             trial.model.write("k1".to_owned(), Some("late".to_owned()), None);
@@ -135,8 +140,8 @@ fn follow_keeps_the_changes_of_its_first_interval_when_it_stops() {
 
 #[test]
 fn follow_fails_if_it_finds_a_gap_when_it_stops() {
-    simulated(1, |dice: SharedDice| async move {
-        let trial = Trial::new(dice);
+    simulated(1, |rng: SharedRng| async move {
+        let trial = Trial::new(rng);
         let cluster = &trial.world.cluster;
         let going_back = async {
             let copied = cluster.newest();
@@ -155,8 +160,8 @@ fn follow_fails_if_it_finds_a_gap_when_it_stops() {
 
 #[test]
 fn follow_gives_up_on_backups_of_users_that_keep_being_deleted() {
-    simulated(1, |dice: SharedDice| async move {
-        let trial = Trial::new(dice);
+    simulated(1, |rng: SharedRng| async move {
+        let trial = Trial::new(rng);
         let adding = async {
             sleep(Duration::from_secs(30)).await;
             let users = vec![UserChange { change: Some(Change::Enable(AuthEnableRequest {})) }];
@@ -182,8 +187,8 @@ fn follow_gives_up_on_backups_of_users_that_keep_being_deleted() {
 
 #[test]
 fn a_time_inside_an_old_backup_is_restored_with_a_warning() {
-    simulated(1, |dice: SharedDice| async move {
-        let trial = Trial::new(dice);
+    simulated(1, |rng: SharedRng| async move {
+        let trial = Trial::new(rng);
         let living = async {
             for _ in 0..6 {
                 sleep(Duration::from_secs(5)).await;
@@ -192,7 +197,7 @@ fn a_time_inside_an_old_backup_is_restored_with_a_warning() {
         };
         follow_during(&trial, trial.place(), 5, living).await.expect("nothing fails");
         trial.make_old().await.expect("there is room");
-        let restored = trial.restore(Target::Time(now() - 10)).await.expect("it is there");
+        let restored = trial.restore(RestorePoint::Time(now() - 10)).await.expect("it is there");
         assert!(restored.warnings.starts_with("no backup has the users"), "{restored:?}");
     });
 }
