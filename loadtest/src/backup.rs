@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
-use braid_archive::block::Writer;
+use braid_archive::block::ArchiveWriter;
 use braid_archive::manifest::{MANIFEST, Manifest, Part, hex};
-use braid_archive::name::Name;
+use braid_archive::name::BackupName;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::RestoredChange;
 use bytes::Bytes;
@@ -37,13 +37,13 @@ pub struct Written {
 pub fn write(dest: &Path, count: u64, entry: impl Fn(u64) -> (Bytes, Bytes)) -> Result<Written> {
     let revision = FIRST + i64::try_from(count)? - 1;
     let time = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())?;
-    let name = Name { cluster: CLUSTER, revision, after: 0, time };
+    let name = BackupName { cluster: CLUSTER, revision, after: 0, time };
     let folder = dest.join(name.to_string());
     let failed = || format!("cannot write {}", folder.display());
     fs::create_dir_all(&folder).with_context(failed)?;
 
     let cuts = cuts(count, |index| entry(index).0);
-    let file = |at| File::create(folder.join(file_name(at))).map(BufWriter::new).and_then(Writer::begin);
+    let file = |at| File::create(folder.join(file_name(at))).map(BufWriter::new).and_then(ArchiveWriter::begin);
     let mut files = (0..=cuts.len()).map(file).collect::<Result<Vec<_>, _>>().with_context(failed)?;
     let mut bytes = 0;
     for index in 0..count {
@@ -90,7 +90,7 @@ fn cuts(count: u64, key_of: impl Fn(u64) -> Bytes) -> Vec<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use braid_archive::merge::Merge;
+    use braid_archive::merge::ArchiveMerger;
 
     use super::*;
     use crate::dataset::Dataset;
@@ -106,7 +106,7 @@ mod tests {
             let mut found = 0;
             for part in &manifest.files {
                 let file = File::open(folder.join(&part.name)).expect("a file");
-                let mut changes = Merge::of([(file, part.seal())]).expect("a whole file");
+                let mut changes = ArchiveMerger::of([(file, part.seal())]).expect("a whole file");
                 while let Some((revision, change)) = changes.next_change().expect("a whole file") {
                     let kv = change.kv.expect("a key");
                     assert_eq!((kv.key.clone(), kv.value), entry((revision - FIRST) as u64));

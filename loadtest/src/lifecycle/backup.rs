@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use braid_archive::manifest::MANIFEST;
-use braid_archive::name::Name;
+use braid_archive::name::BackupName;
 
 use super::servers::Servers;
 use crate::resources::written_bytes;
@@ -34,7 +34,7 @@ pub(super) fn revision(servers: &Servers<'_>) -> anyhow::Result<i64> {
     let (path, mut newest) = (path(servers), None);
     for cluster in fs::read_dir(&path)?.flatten().filter(|entry| entry.path().is_dir()) {
         for backup in fs::read_dir(cluster.path())?.flatten().filter(|entry| entry.path().join(MANIFEST).exists()) {
-            let name = Name::parse(&cluster.file_name().to_string_lossy(), &backup.file_name().to_string_lossy());
+            let name = BackupName::parse(&cluster.file_name().to_string_lossy(), &backup.file_name().to_string_lossy());
             newest = newest.max(name.map(|name| name.revision));
         }
     }

@@ -6,9 +6,9 @@ use std::fs::File;
 use std::io::{BufReader, BufWriter, Seek as _};
 
 use anyhow::{Context as _, Result};
-use braid_archive::block::{Seal, Writer};
-use braid_archive::merge::Merge;
-use braid_archive::order::{Order, Version};
+use braid_archive::block::{ArchiveWriter, FileDigest};
+use braid_archive::merge::ArchiveMerger;
+use braid_archive::order::{ChangeOrder, RevisionedChange};
 use braid_proto::pb::RestoredChange;
 use braid_world::durable::BulkWriter;
 
@@ -25,36 +25,36 @@ const CHANGE_BYTES: usize = 192;
 const FAILED: &str = "cannot sort on local disk; set TMPDIR to use another directory";
 
 /// Reading them may block.
-pub type VersionIter = Box<dyn Iterator<Item = Result<Version>> + Send>;
+pub type VersionIter = Box<dyn Iterator<Item = Result<RevisionedChange>> + Send>;
 
-type SortedRun = (BufReader<File>, Seal);
+type SortedRun = (BufReader<File>, FileDigest);
 
 pub fn memory_of(change: &RestoredChange) -> usize {
     CHANGE_BYTES + change.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len())
 }
 
 pub struct Sorter {
-    order: Order,
+    order: ChangeOrder,
     run_bytes_max: usize,
-    run: Vec<Version>,
+    run: Vec<RevisionedChange>,
     run_bytes: usize,
     /// Runs on disk, by how often they were merged.
     tiers: Vec<Vec<SortedRun>>,
 }
 
 impl Sorter {
-    pub fn new(order: Order, run_bytes_max: usize) -> Self {
+    pub fn new(order: ChangeOrder, run_bytes_max: usize) -> Self {
         Self { order, run_bytes_max, run: Vec::new(), run_bytes: 0, tiers: Vec::new() }
     }
 
-    pub fn add(&mut self, version: Version) -> Result<()> {
+    pub fn add(&mut self, version: RevisionedChange) -> Result<()> {
         self.run_bytes += memory_of(&version.1);
         self.run.push(version);
         if self.run_bytes >= self.run_bytes_max { self.spill().context(FAILED) } else { Ok(()) }
     }
 
     /// Adds `versions`, and returns everything in order.
-    pub fn sort(mut self, versions: impl IntoIterator<Item = Result<Version>>) -> Result<VersionIter> {
+    pub fn sort(mut self, versions: impl IntoIterator<Item = Result<RevisionedChange>>) -> Result<VersionIter> {
         versions.into_iter().try_for_each(|version| self.add(version?))?;
         self.finish()
     }
@@ -88,9 +88,9 @@ impl Sorter {
     }
 }
 
-fn write(versions: VersionIter, order: Order) -> Result<SortedRun> {
+fn write(versions: VersionIter, order: ChangeOrder) -> Result<SortedRun> {
     let mut file = tempfile::tempfile()?;
-    let mut writer = Writer::in_order(BufWriter::new(BulkWriter::new(file.try_clone()?)), order)?;
+    let mut writer = ArchiveWriter::in_order(BufWriter::new(BulkWriter::new(file.try_clone()?)), order)?;
     for version in versions {
         let (revision, change) = version?;
         writer.change(revision, change)?;
@@ -101,7 +101,7 @@ fn write(versions: VersionIter, order: Order) -> Result<SortedRun> {
 }
 
 fn merge(runs: Vec<SortedRun>) -> Result<VersionIter> {
-    let mut merge = Merge::of(runs).context(FAILED)?;
+    let mut merge = ArchiveMerger::of(runs).context(FAILED)?;
     Ok(Box::new(std::iter::from_fn(move || merge.next_change().context(FAILED).transpose())))
 }
 
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn runs_of_an_8_gib_snapshot_are_written_once() {
-        let (mut sorter, change) = (Sorter::new(Order::Key, SNAPSHOT_RUN_BYTES), put("k", 1_024));
+        let (mut sorter, change) = (Sorter::new(ChangeOrder::Key, SNAPSHOT_RUN_BYTES), put("k", 1_024));
         for _ in 0..(memory_of(&change) << 23).div_ceil(SNAPSHOT_RUN_BYTES) {
             sorter.spill().expect("room");
         }
@@ -126,11 +126,12 @@ mod tests {
     fn versions_are_sorted_in_memory_and_over_several_tiers() {
         for run_bytes in [RUN_BYTES, 100 * CHANGE_BYTES, 5 * CHANGE_BYTES] {
             let mut rng = Dice::new(run_bytes as u64);
-            let by_revision: Vec<Version> = (1..400).map(|at| (at, put(&rng.roll(50).to_string(), 3))).collect();
-            let mut by_key: Vec<Version> = by_revision.iter().rev().cloned().collect();
+            let by_revision: Vec<RevisionedChange> =
+                (1..400).map(|at| (at, put(&rng.roll(50).to_string(), 3))).collect();
+            let mut by_key: Vec<RevisionedChange> = by_revision.iter().rev().cloned().collect();
             by_key.sort_by_key(|(_, change)| key_of(change).clone());
             for (order, input, expected) in
-                [(Order::Key, &by_revision, &by_key), (Order::Revision, &by_key, &by_revision)]
+                [(ChangeOrder::Key, &by_revision, &by_key), (ChangeOrder::Revision, &by_key, &by_revision)]
             {
                 let sorted = Sorter::new(order, run_bytes).sort(input.iter().cloned().map(Ok)).expect("room");
                 assert_eq!(sorted.collect::<Result<Vec<_>>>().expect("readable"), *expected);

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use zstd::bulk::{Compressor, Decompressor};
 
-use crate::Unreadable;
-use crate::order::Order;
+use crate::ArchiveReadError;
+use crate::order::ChangeOrder;
 
 /// The first word of every file and manifest. The number is that of the format.
 pub const FORMAT: &str = "braid-backup-1";
@@ -35,32 +35,32 @@ const HEAD: usize = 12;
 
 /// Identifies the content of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seal {
+pub struct FileDigest {
     /// Its length.
     pub bytes: u64,
     /// The checksum at its end.
     pub check: u32,
 }
 
-pub struct Writer<W> {
+pub struct ArchiveWriter<W> {
     out: W,
-    seal: Seal,
+    seal: FileDigest,
     packer: Compressor<'static>,
     /// The current block.
     part: RestorePart,
     part_bytes: usize,
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> ArchiveWriter<W> {
     /// Starts a file in revision order.
     pub fn begin(out: W) -> io::Result<Self> {
-        Self::in_order(out, Order::Revision)
+        Self::in_order(out, ChangeOrder::Revision)
     }
 
-    pub fn in_order(mut out: W, order: Order) -> io::Result<Self> {
+    pub fn in_order(mut out: W, order: ChangeOrder) -> io::Result<Self> {
         let first = format!("{}\n", format_of(order));
         out.write_all(first.as_bytes())?;
-        let seal = Seal { bytes: first.len() as u64, check: 0 };
+        let seal = FileDigest { bytes: first.len() as u64, check: 0 };
         Ok(Self { out, seal, packer: Compressor::new(LEVEL)?, part: RestorePart::default(), part_bytes: 0 })
     }
 
@@ -75,7 +75,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// Adds leases and users.
-    pub fn others(&mut self, others: RestorePart) -> io::Result<()> {
+    pub fn add_metadata(&mut self, others: RestorePart) -> io::Result<()> {
         self.end_block()?;
         self.part = others;
         self.end_block()
@@ -119,7 +119,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// Completes the file.
-    pub fn finish(mut self) -> io::Result<(W, Seal)> {
+    pub fn finish(mut self) -> io::Result<(W, FileDigest)> {
         self.end_block()?;
         self.head(0, 0)?;
         self.out.flush()?;
@@ -128,23 +128,23 @@ impl<W: Write> Writer<W> {
 }
 
 /// The bytes that complete a file whose blocks were written up to `seal`, and its seal with them.
-pub fn end_of(seal: Seal) -> ([u8; HEAD], Seal) {
+pub fn end_of(seal: FileDigest) -> ([u8; HEAD], FileDigest) {
     let mut end = [0; HEAD];
     end[8..].copy_from_slice(&seal.check.to_le_bytes());
-    (end, Seal { bytes: seal.bytes + HEAD as u64, ..seal })
+    (end, FileDigest { bytes: seal.bytes + HEAD as u64, ..seal })
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> ArchiveWriter<W> {
     /// Writes everything added so far. What is written is a complete file if the bytes from [`end_of`] are appended, while this one keeps
     /// growing.
-    pub fn pause(&mut self) -> io::Result<Seal> {
+    pub fn pause(&mut self) -> io::Result<FileDigest> {
         self.end_block()?;
         self.out.flush()?;
         Ok(self.seal)
     }
 
     /// What has been written so far.
-    pub fn seal(&self) -> Seal {
+    pub fn seal(&self) -> FileDigest {
         self.seal
     }
 
@@ -157,34 +157,34 @@ impl<W: Write> Writer<W> {
     }
 }
 
-pub struct Reader<R> {
+pub struct ArchiveReader<R> {
     from: R,
-    order: Order,
-    seal: Seal,
+    order: ChangeOrder,
+    seal: FileDigest,
     unpacker: Decompressor<'static>,
     ended: bool,
 }
 
-impl<R: Read> Reader<R> {
+impl<R: Read> ArchiveReader<R> {
     /// Starts reading.
     ///
     /// # Errors
     /// It is not a file of braid's, or has a newer format.
-    pub fn begin(mut from: R) -> Result<Self, Unreadable> {
+    pub fn begin(mut from: R) -> Result<Self, ArchiveReadError> {
         let mut first = [0; FORMAT.len() + 1];
         let mut read = 0;
         while read < first.len() {
             match from.read(&mut first[read..])? {
-                0 => return Err(Unreadable::Foreign),
+                0 => return Err(ArchiveReadError::Foreign),
                 bytes => read += bytes,
             }
         }
         let order = must_be_known(&first)?;
-        let seal = Seal { bytes: first.len() as u64, check: 0 };
+        let seal = FileDigest { bytes: first.len() as u64, check: 0 };
         Ok(Self { from, order, seal, unpacker: Decompressor::new()?, ended: false })
     }
 
-    pub fn order(&self) -> Order {
+    pub fn order(&self) -> ChangeOrder {
         self.order
     }
 
@@ -192,7 +192,7 @@ impl<R: Read> Reader<R> {
     ///
     /// # Errors
     /// It has changed since it was written, or reading failed.
-    pub fn next_part(&mut self) -> Result<Option<RestorePart>, Unreadable> {
+    pub fn next_part(&mut self) -> Result<Option<RestorePart>, ArchiveReadError> {
         if self.ended {
             return Ok(None);
         }
@@ -201,7 +201,7 @@ impl<R: Read> Reader<R> {
         let number = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte]));
         let (length, bytes, check) = (number(0) as usize, number(4) as usize, number(8));
         self.seal.bytes += HEAD as u64;
-        let damaged = |what: &str| Unreadable::Damaged(format!("{what} at byte {}", self.seal.bytes));
+        let damaged = |what: &str| ArchiveReadError::Damaged(format!("{what} at byte {}", self.seal.bytes));
         if length == 0 {
             if (bytes, check) != (0, self.seal.check) {
                 return Err(damaged("invalid end marker"));
@@ -215,19 +215,19 @@ impl<R: Read> Reader<R> {
         // Grows as bytes arrive, so that a damaged length does not allocate memory at once.
         let mut packed = Vec::with_capacity(length.min(BLOCK_BYTES));
         if self.from.by_ref().take(length as u64).read_to_end(&mut packed)? < length {
-            return Err(Unreadable::CutOff);
+            return Err(ArchiveReadError::CutOff);
         }
         if crc32c::crc32c_append(self.seal.check, &packed) != check {
             return Err(damaged("checksum mismatch"));
         }
         let part = unpack(&mut self.unpacker, &packed, bytes);
         let part = part.ok_or_else(|| damaged("a block that cannot be decompressed"))?;
-        self.seal = Seal { bytes: self.seal.bytes + length as u64, check };
+        self.seal = FileDigest { bytes: self.seal.bytes + length as u64, check };
         Ok(Some(part))
     }
 
     /// What has been read so far. At the end, it must match the file's entry in the manifest.
-    pub fn seal(&self) -> Seal {
+    pub fn seal(&self) -> FileDigest {
         self.seal
     }
 }
@@ -237,10 +237,10 @@ fn unpack(unpacker: &mut Decompressor<'_>, packed: &[u8], bytes: usize) -> Optio
     RestorePart::decode(Bytes::from(part)).ok()
 }
 
-pub(crate) fn format_of(order: Order) -> &'static str {
+pub(crate) fn format_of(order: ChangeOrder) -> &'static str {
     match order {
-        Order::Revision => FORMAT,
-        Order::Key => FORMAT_2,
+        ChangeOrder::Revision => FORMAT,
+        ChangeOrder::Key => FORMAT_2,
     }
 }
 
@@ -248,17 +248,17 @@ pub(crate) fn format_of(order: Order) -> &'static str {
 ///
 /// # Errors
 /// It does not.
-pub fn must_be_known(first: &[u8]) -> Result<Order, Unreadable> {
-    for order in [Order::Revision, Order::Key] {
+pub fn must_be_known(first: &[u8]) -> Result<ChangeOrder, ArchiveReadError> {
+    for order in [ChangeOrder::Revision, ChangeOrder::Key] {
         if let Some([b' ' | b'\n', ..]) = first.strip_prefix(format_of(order).as_bytes()) {
             return Ok(order);
         }
     }
     if !is_ours(first) {
-        return Err(Unreadable::Foreign);
+        return Err(ArchiveReadError::Foreign);
     }
     let word = first.split(u8::is_ascii_whitespace).next().unwrap_or_default();
-    Err(Unreadable::Later(String::from_utf8_lossy(word).into_owned()))
+    Err(ArchiveReadError::Later(String::from_utf8_lossy(word).into_owned()))
 }
 
 /// Whether a file with this start belongs to a backup of any version of braid.

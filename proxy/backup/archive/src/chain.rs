@@ -5,25 +5,25 @@
 
 use std::cmp::Reverse;
 
-use crate::name::Name;
+use crate::name::BackupName;
 
 /// Backups that are read one after the other.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Chain {
+pub struct BackupChain {
     /// A full backup, followed by the changes after it.
-    pub links: Vec<Name>,
+    pub links: Vec<BackupName>,
     /// The revision to restore. The last link may go beyond it.
     pub revision: i64,
 }
 
-impl Chain {
+impl BackupChain {
     /// The chain for `revision`; if there are several, the one with the least to read. `None` if a link is missing, or if all backups are
     /// newer.
     ///
     /// If there are only newer full backups, the chain is the next one of them alone, because its history may include the revision.
-    pub fn to(backups: &[Name], revision: i64) -> Option<Self> {
+    pub fn to(backups: &[BackupName], revision: i64) -> Option<Self> {
         let full = || backups.iter().copied().filter(|backup| backup.is_full());
-        let mut below: Vec<Name> = full().filter(|base| base.revision <= revision).collect();
+        let mut below: Vec<BackupName> = full().filter(|base| base.revision <= revision).collect();
         below.sort_by_key(|base| Reverse((base.revision, base.time)));
         let linked = below.into_iter().find_map(|base| follow(backups, base, revision));
         let above = || full().filter(|base| base.revision > revision).min_by_key(|base| (base.revision, base.time));
@@ -32,7 +32,7 @@ impl Chain {
     }
 
     /// The chain for the newest revision that any chain reaches.
-    pub fn to_newest(backups: &[Name]) -> Option<Self> {
+    pub fn to_newest(backups: &[BackupName]) -> Option<Self> {
         Self::to(backups, linked(backups).last()?.revision)
     }
 
@@ -40,12 +40,12 @@ impl Chain {
     ///
     /// # Panics
     /// Never: there is always one.
-    pub fn end(&self) -> Name {
+    pub fn end(&self) -> BackupName {
         *self.links.last().expect("a chain has a link")
     }
 }
 
-fn follow(backups: &[Name], base: Name, revision: i64) -> Option<Vec<Name>> {
+fn follow(backups: &[BackupName], base: BackupName, revision: i64) -> Option<Vec<BackupName>> {
     let mut links = vec![base];
     let mut at = base.revision;
     while at < revision {
@@ -58,17 +58,17 @@ fn follow(backups: &[Name], base: Name, revision: i64) -> Option<Vec<Name>> {
     }
     if at == revision {
         let end = links.last().map_or(0, |link| link.time);
-        let is_later = |next: &Name| !next.is_full() && next.revision == revision && next.time > end;
+        let is_later = |next: &BackupName| !next.is_full() && next.revision == revision && next.time > end;
         links.extend(backups.iter().copied().filter(is_later).max_by_key(|next| next.time));
     }
     Some(links)
 }
 
 /// The full backups, and those that a chain from one of them reaches, sorted. `backups` are those of one cluster.
-pub fn linked(backups: &[Name]) -> Vec<Name> {
+pub fn linked(backups: &[BackupName]) -> Vec<BackupName> {
     let mut all = backups.to_vec();
     all.sort_unstable();
-    let (mut linked, mut unlinked) = (Vec::<Name>::new(), Vec::<Name>::new());
+    let (mut linked, mut unlinked) = (Vec::<BackupName>::new(), Vec::<BackupName>::new());
     for backup in all {
         if backup.after > linked.last().map_or(0, |last| last.revision) {
             unlinked.push(backup);
@@ -88,7 +88,7 @@ pub fn linked(backups: &[Name]) -> Vec<Name> {
 }
 
 /// The newest backup that was complete at `time`, the next one, and all others that may have moments in between, in order.
-pub fn around_time(backups: &[Name], time: i64) -> Vec<Name> {
+pub fn around_time(backups: &[BackupName], time: i64) -> Vec<BackupName> {
     let all = in_order(backups);
     let before = all.iter().copied().rfind(|backup| backup.time <= time);
     let revision = before.map_or(0, |before| before.revision);
@@ -101,7 +101,7 @@ pub fn around_time(backups: &[Name], time: i64) -> Vec<Name> {
 
 /// The backups with the moments next to `revision`, in order: those that include it, the next one, and two before it. The users of the
 /// last one before it may have been read after the revision.
-pub fn around_revision(backups: &[Name], revision: i64) -> Vec<Name> {
+pub fn around_revision(backups: &[BackupName], revision: i64) -> Vec<BackupName> {
     let all = in_order(backups);
     let begin = all.partition_point(|backup| backup.revision < revision).saturating_sub(2);
     let end = all.len().min(all.partition_point(|backup| backup.revision <= revision) + 1);
@@ -109,7 +109,7 @@ pub fn around_revision(backups: &[Name], revision: i64) -> Vec<Name> {
     all[begin..end].iter().chain(overlapping).copied().collect()
 }
 
-fn in_order(backups: &[Name]) -> Vec<Name> {
+fn in_order(backups: &[BackupName]) -> Vec<BackupName> {
     let mut all = backups.to_vec();
     all.sort_by_key(|backup| backup.end().order());
     all
@@ -117,8 +117,8 @@ fn in_order(backups: &[Name]) -> Vec<Name> {
 
 /// The backups that can be deleted. The newest `keep` full ones and everything after them are kept, and every moment from `since` on can
 /// still be restored. `backups` are those of one cluster.
-pub fn unneeded(backups: &[Name], keep: usize, since: Option<i64>) -> Vec<Name> {
-    let mut full: Vec<Name> = backups.iter().copied().filter(|backup| backup.is_full()).collect();
+pub fn unneeded(backups: &[BackupName], keep: usize, since: Option<i64>) -> Vec<BackupName> {
+    let mut full: Vec<BackupName> = backups.iter().copied().filter(|backup| backup.is_full()).collect();
     full.sort_by_key(|base| Reverse((base.revision, base.time)));
     let kept = full.get(keep.max(1) - 1);
     let needed = match since {
@@ -128,17 +128,17 @@ pub fn unneeded(backups: &[Name], keep: usize, since: Option<i64>) -> Vec<Name> 
     let (Some(kept), Some(needed)) = (kept, needed) else { return Vec::new() };
     let oldest = kept.min_by_age(needed);
     // Later ones of the same revision may have other users.
-    let is_unneeded = |backup: &Name| match backup.is_full() || backup.is_without_keys() {
+    let is_unneeded = |backup: &BackupName| match backup.is_full() || backup.is_without_keys() {
         true => (backup.revision, backup.time) < (oldest.revision, oldest.time),
         false => (backup.revision, backup.time) <= (oldest.revision, oldest.time),
     };
-    let mut unneeded: Vec<Name> = backups.iter().copied().filter(is_unneeded).collect();
+    let mut unneeded: Vec<BackupName> = backups.iter().copied().filter(is_unneeded).collect();
     // Followers first, so that an interruption leaves no follower without the backup that it depends on.
     unneeded.sort_by_key(|backup| (backup.is_full(), Reverse((backup.revision, backup.after))));
     unneeded
 }
 
-impl Name {
+impl BackupName {
     fn min_by_age(&self, other: &Self) -> Self {
         if (self.revision, self.time) <= (other.revision, other.time) { *self } else { *other }
     }
@@ -149,12 +149,13 @@ mod tests {
     use super::*;
 
     /// A full backup at `revision`, or one with the changes after another; `revision` is also its time in seconds since 1970.
-    fn name(after: i64, revision: i64) -> Name {
-        Name { cluster: 1, revision, after, time: revision }
+    fn name(after: i64, revision: i64) -> BackupName {
+        BackupName { cluster: 1, revision, after, time: revision }
     }
 
-    fn links(backups: &[Name], revision: i64) -> Option<Vec<(i64, i64)>> {
-        Chain::to(backups, revision).map(|chain| chain.links.iter().map(|link| (link.after, link.revision)).collect())
+    fn links(backups: &[BackupName], revision: i64) -> Option<Vec<(i64, i64)>> {
+        BackupChain::to(backups, revision)
+            .map(|chain| chain.links.iter().map(|link| (link.after, link.revision)).collect())
     }
 
     #[test]
@@ -166,8 +167,8 @@ mod tests {
         assert_eq!(links(&all, 35), Some(vec![(0, 25), (20, 30), (30, 40)]));
         assert_eq!(links(&all, 55), None, "what came between 40 and 50 is missing");
         assert_eq!(links(&all, 5), Some(vec![(0, 10)]), "its history may have it");
-        assert_eq!(Chain::to_newest(&all).map(|chain| chain.revision), Some(40));
-        assert_eq!(Chain::to_newest(&[name(10, 20)]), None);
+        assert_eq!(BackupChain::to_newest(&all).map(|chain| chain.revision), Some(40));
+        assert_eq!(BackupChain::to_newest(&[name(10, 20)]), None);
     }
 
     #[test]
@@ -176,7 +177,7 @@ mod tests {
         assert_eq!(around_time(&all, 9), all[..2]);
         assert_eq!(around_time(&all, 20), all[1..]);
         assert_eq!(around_time(&all, 31), all[2..]);
-        let (same, long) = (Name { time: 40, ..name(0, 30) }, name(10, 50));
+        let (same, long) = (BackupName { time: 40, ..name(0, 30) }, name(10, 50));
         let all = [&[same, long, name(50, 60)][..], &all].concat();
         assert_eq!(around_time(&all, 31), [name(20, 30), same, long]);
     }
@@ -196,18 +197,18 @@ mod tests {
 
     #[test]
     fn the_newest_users_of_a_revision_come_last() {
-        let users = |revision, time| Name { time, ..name(revision, revision) };
+        let users = |revision, time| BackupName { time, ..name(revision, revision) };
         let all = [name(0, 10), users(10, 12), users(10, 14), name(10, 20), users(20, 19)];
-        let ends = |revision| Chain::to(&all, revision).map(|chain| chain.end());
+        let ends = |revision| BackupChain::to(&all, revision).map(|chain| chain.end());
         assert_eq!([10, 15, 20].map(ends), [Some(all[2]), Some(all[3]), Some(all[3])]);
-        assert_eq!(Chain::to_newest(&all[..3]).map(|chain| chain.links), Some(vec![all[0], all[2]]));
-        assert_eq!(Chain::to(&all[1..], 10), None, "there are no keys");
+        assert_eq!(BackupChain::to_newest(&all[..3]).map(|chain| chain.links), Some(vec![all[0], all[2]]));
+        assert_eq!(BackupChain::to(&all[1..], 10), None, "there are no keys");
     }
 
     #[test]
     fn later_ones_of_the_same_revision_stay() {
-        let [first, second] = [10, 20].map(|time| Name { time, ..name(0, 5) });
-        let users = [15, 25].map(|time| Name { time, ..name(5, 5) });
+        let [first, second] = [10, 20].map(|time| BackupName { time, ..name(0, 5) });
+        let users = [15, 25].map(|time| BackupName { time, ..name(5, 5) });
         let all = [first, users[0], second, users[1]];
         assert!(unneeded(&all, 1, Some(15)).is_empty());
         assert_eq!(unneeded(&all, 1, Some(25)), [users[0], first]);
@@ -215,8 +216,9 @@ mod tests {
 
     #[test]
     fn what_goes_takes_nothing_from_what_stays() {
-        let all: Vec<Name> = (1..=9).map(|at| name(if at % 3 == 1 { 0 } else { at * 10 - 10 }, at * 10)).collect();
-        let ends = |gone: Vec<Name>| gone.iter().map(|backup| backup.revision).collect::<Vec<_>>();
+        let all: Vec<BackupName> =
+            (1..=9).map(|at| name(if at % 3 == 1 { 0 } else { at * 10 - 10 }, at * 10)).collect();
+        let ends = |gone: Vec<BackupName>| gone.iter().map(|backup| backup.revision).collect::<Vec<_>>();
         assert_eq!(ends(unneeded(&all, 1, None)), [60, 50, 30, 20, 40, 10]);
         assert_eq!(ends(unneeded(&all, 2, None)), [30, 20, 10]);
         assert_eq!(ends(unneeded(&all, 3, None)), [] as [i64; 0]);
@@ -226,7 +228,7 @@ mod tests {
         for keep in 1..4 {
             for since in (5..100).step_by(7) {
                 let gone = unneeded(&all, keep, Some(since));
-                let left: Vec<Name> = all.iter().copied().filter(|backup| !gone.contains(backup)).collect();
+                let left: Vec<BackupName> = all.iter().copied().filter(|backup| !gone.contains(backup)).collect();
                 for moment in all.iter().filter(|backup| backup.time >= since.max(10)) {
                     assert!(links(&left, moment.revision).is_some(), "{keep} {since} {moment}");
                 }

@@ -7,7 +7,7 @@ use braid_store_core::record::RecordHead;
 
 use crate::order::NewestFilter;
 
-/// Hashes the live keys among versions in [`crate::order::Order::Key`].
+/// Hashes the live keys among versions in [`crate::order::ChangeOrder::Key`].
 #[derive(Default)]
 pub struct KeyHasher {
     newest: NewestFilter,

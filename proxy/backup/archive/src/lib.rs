@@ -34,7 +34,7 @@ use std::io;
 use thiserror::Error;
 
 #[derive(Debug, Error)]
-pub enum Unreadable {
+pub enum ArchiveReadError {
     #[error(transparent)]
     Io(io::Error),
     /// It is a file of another kind.
@@ -51,7 +51,7 @@ pub enum Unreadable {
     Damaged(String),
 }
 
-impl From<io::Error> for Unreadable {
+impl From<io::Error> for ArchiveReadError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => Self::CutOff,

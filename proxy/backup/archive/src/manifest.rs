@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::block::{Seal, format_of, must_be_known};
-use crate::order::Order;
+use crate::block::{FileDigest, format_of, must_be_known};
+use crate::order::ChangeOrder;
 use crate::tail::Tail;
-use crate::{Unreadable, name};
+use crate::{ArchiveReadError, name};
 
 /// Name of the file.
 pub const MANIFEST: &str = "manifest";
@@ -64,7 +64,7 @@ impl Moment {
 
     /// The same, but sorted behind `backup`, which is known to be earlier. Names differ only by the second.
     #[must_use]
-    pub fn after(self, backup: name::Name) -> Self {
+    pub fn after(self, backup: name::BackupName) -> Self {
         if self.revision == backup.revision { Self { time: self.time.max(backup.time + 1), ..self } } else { self }
     }
 }
@@ -100,15 +100,15 @@ pub struct PartCounts {
 
 impl Part {
     /// What a reader must have found at the end.
-    pub fn seal(&self) -> Seal {
-        Seal { bytes: self.bytes, check: self.check }
+    pub fn seal(&self) -> FileDigest {
+        FileDigest { bytes: self.bytes, check: self.check }
     }
 }
 
 impl Manifest {
     /// The order of its files with keys.
-    pub fn order(&self) -> Order {
-        if self.files.iter().any(|part| part.by_key.is_some()) { Order::Key } else { Order::Revision }
+    pub fn order(&self) -> ChangeOrder {
+        if self.files.iter().any(|part| part.by_key.is_some()) { ChangeOrder::Key } else { ChangeOrder::Revision }
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -120,12 +120,12 @@ impl Manifest {
     ///
     /// # Errors
     /// It is none, of a later format, or has changed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, ArchiveReadError> {
         let order = must_be_known(bytes)?;
-        let damaged = |what: String| Unreadable::Damaged(what);
+        let damaged = |what: String| ArchiveReadError::Damaged(what);
         let text = std::str::from_utf8(bytes).map_err(|error| damaged(error.to_string()))?;
-        let (first, json) = text.split_once('\n').ok_or(Unreadable::CutOff)?;
-        let json = json.strip_suffix('\n').ok_or(Unreadable::CutOff)?;
+        let (first, json) = text.split_once('\n').ok_or(ArchiveReadError::CutOff)?;
+        let json = json.strip_suffix('\n').ok_or(ArchiveReadError::CutOff)?;
         if first != first_line(order, json) {
             return Err(damaged("checksum mismatch".to_owned()));
         }
@@ -137,7 +137,7 @@ impl Manifest {
         self.moments.iter().rev().find(|moment| moment.time <= time).copied()
     }
 
-    /// What is wrong with `files`, the names and sizes in its folder; `None` if all listed files are there.
+    /// What is wrong with `files`, the names and sizes in its directory; `None` if all listed files are there.
     pub fn lacks(&self, files: &BTreeMap<String, u64>) -> Option<String> {
         self.files.iter().find_map(|part| match files.get(&part.name) {
             None => Some(format!("{} is missing", part.name)),
@@ -151,12 +151,12 @@ impl Manifest {
     /// Sets the time when it was made.
     #[must_use]
     pub fn made_at(self, seconds: i64) -> Self {
-        Self { time: name::shown(seconds), ..self }
+        Self { time: name::format_time(seconds), ..self }
     }
 }
 
 /// The line above `json`.
-fn first_line(order: Order, json: &str) -> String {
+fn first_line(order: ChangeOrder, json: &str) -> String {
     format!("{} manifest {:08x}", format_of(order), crc32c::crc32c(json.as_bytes()))
 }
 
@@ -188,9 +188,9 @@ mod tests {
             assert!(Manifest::decode(&bytes[..at]).is_err(), "cut at {at}");
         }
         let json = r#"{"time":"","revision":1,"changes":0,"files":[],"later":{"x":[1]}}"#;
-        let later = format!("{}\n{json}\n", first_line(Order::Revision, json));
+        let later = format!("{}\n{json}\n", first_line(ChangeOrder::Revision, json));
         assert_eq!(Manifest::decode(later.as_bytes()).expect("known").revision, 1);
-        assert!(matches!(Manifest::decode(b"braid-backup-3 manifest"), Err(Unreadable::Later(_))));
+        assert!(matches!(Manifest::decode(b"braid-backup-3 manifest"), Err(ArchiveReadError::Later(_))));
     }
 
     #[test]

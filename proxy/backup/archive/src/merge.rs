@@ -7,24 +7,24 @@ use std::io::Read;
 use braid_proto::pb::{RestorePart, RestoredChange};
 use bytes::Bytes;
 
-use crate::Unreadable;
-use crate::block::{Reader, Seal};
+use crate::ArchiveReadError;
+use crate::block::{ArchiveReader, FileDigest};
 
-/// See [`crate::order::Order::sort_key`].
+/// See [`crate::order::ChangeOrder::sort_key`].
 type SortKey = (Bytes, i64, u32);
 
 /// The files of one backup.
-pub struct Merge<R> {
-    files: Vec<Open<R>>,
+pub struct ArchiveMerger<R> {
+    files: Vec<MergeInput<R>>,
     /// The next change of each file.
     next: BinaryHeap<Reverse<(SortKey, usize)>>,
-    others: RestorePart,
+    metadata: RestorePart,
 }
 
-struct Open<R> {
-    reader: Reader<R>,
+struct MergeInput<R> {
+    reader: ArchiveReader<R>,
     /// The expected seal at its end.
-    seal: Seal,
+    seal: FileDigest,
     changes: VecDeque<(i64, RestoredChange)>,
 }
 
@@ -36,13 +36,13 @@ fn join(others: &mut RestorePart, more: RestorePart) {
     others.steps.extend(more.steps);
 }
 
-impl<R: Read> Merge<R> {
+impl<R: Read> ArchiveMerger<R> {
     /// Starts reading `files`, each with its expected seal.
-    pub fn of(files: impl IntoIterator<Item = (R, Seal)>) -> Result<Self, Unreadable> {
-        let mut merge = Self { files: Vec::new(), next: BinaryHeap::new(), others: RestorePart::default() };
+    pub fn of(files: impl IntoIterator<Item = (R, FileDigest)>) -> Result<Self, ArchiveReadError> {
+        let mut merge = Self { files: Vec::new(), next: BinaryHeap::new(), metadata: RestorePart::default() };
         for (at, (file, seal)) in files.into_iter().enumerate() {
-            let reader = Reader::begin(file)?;
-            merge.files.push(Open { reader, seal, changes: VecDeque::new() });
+            let reader = ArchiveReader::begin(file)?;
+            merge.files.push(MergeInput { reader, seal, changes: VecDeque::new() });
             merge.advance(at, None)?;
         }
         Ok(merge)
@@ -52,7 +52,7 @@ impl<R: Read> Merge<R> {
     ///
     /// # Errors
     /// One of the files cannot be read.
-    pub fn next_change(&mut self) -> Result<Option<(i64, RestoredChange)>, Unreadable> {
+    pub fn next_change(&mut self) -> Result<Option<(i64, RestoredChange)>, ArchiveReadError> {
         let Some(Reverse((last, at))) = self.next.pop() else { return Ok(None) };
         let change = self.files[at].changes.pop_front();
         self.advance(at, Some(last))?;
@@ -60,21 +60,21 @@ impl<R: Read> Merge<R> {
     }
 
     /// Everything other than keys. Complete once there are no more changes.
-    pub fn into_others(self) -> RestorePart {
-        self.others
+    pub fn into_metadata(self) -> RestorePart {
+        self.metadata
     }
 
-    fn advance(&mut self, at: usize, last: Option<SortKey>) -> Result<(), Unreadable> {
+    fn advance(&mut self, at: usize, last: Option<SortKey>) -> Result<(), ArchiveReadError> {
         let file = &mut self.files[at];
         while file.changes.is_empty() {
             let Some(part) = file.reader.next_part()? else {
                 return match file.reader.seal() == file.seal {
                     true => Ok(()),
-                    false => Err(Unreadable::Damaged("it is not the file that the manifest lists".to_owned())),
+                    false => Err(ArchiveReadError::Damaged("it is not the file that the manifest lists".to_owned())),
                 };
             };
             let RestorePart { txns, leases, users, settings, steps, .. } = part;
-            join(&mut self.others, RestorePart { leases, users, settings, steps, ..RestorePart::default() });
+            join(&mut self.metadata, RestorePart { leases, users, settings, steps, ..RestorePart::default() });
             for txn in txns {
                 file.changes.extend(txn.changes.into_iter().map(|change| (txn.revision, change)));
             }
@@ -83,7 +83,7 @@ impl<R: Read> Merge<R> {
             let (key, revision, sub) = file.reader.order().sort_key(version);
             let next = (key.clone(), revision, sub);
             if last.is_some_and(|last| next < last) {
-                return Err(Unreadable::Damaged(format!("@{} is out of order", version.0)));
+                return Err(ArchiveReadError::Damaged(format!("@{} is out of order", version.0)));
             }
             self.next.push(Reverse((next, at)));
         }

@@ -4,19 +4,19 @@ use braid_proto::pb::RestoredChange;
 use bytes::Bytes;
 
 /// A change with its revision.
-pub type Version = (i64, RestoredChange);
+pub type RevisionedChange = (i64, RestoredChange);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum ChangeOrder {
     /// As they happened, and as a watch reports them.
     Revision,
     /// By key, with the newest version of each first, as stores keep them.
     Key,
 }
 
-impl Order {
+impl ChangeOrder {
     /// What versions are sorted by.
-    pub fn sort_key(self, (revision, change): &Version) -> (&Bytes, i64, u32) {
+    pub fn sort_key(self, (revision, change): &RevisionedChange) -> (&Bytes, i64, u32) {
         match self {
             Self::Revision => (&NO_KEY, *revision, change.sub),
             Self::Key => (key_of(change), !*revision, !change.sub),

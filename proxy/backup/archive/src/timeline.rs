@@ -15,30 +15,30 @@ const STEP_BYTES_MAX: usize = 64 << 20;
 
 /// The readings for one backup.
 #[derive(Debug, Default)]
-pub struct Timeline {
+pub struct MetadataTimeline {
     moments: Vec<Moment>,
-    others: RestorePart,
+    metadata: RestorePart,
     step_bytes: usize,
 }
 
-impl Timeline {
+impl MetadataTimeline {
     /// Adds what was read at `moment`, which is not before any other.
     pub fn add(&mut self, moment: Moment, read: &RestorePart) {
         // While nothing changes, the first and the last moment are enough.
         let same = self.moments.iter().rev().take(2).filter(|known| known.revision == moment.revision).count();
-        if same == 2 && self.others.steps.last().is_none_or(|step| step.from as usize + 1 < self.moments.len()) {
+        if same == 2 && self.metadata.steps.last().is_none_or(|step| step.from as usize + 1 < self.moments.len()) {
             self.moments.pop();
         }
         let step = StepBack {
             from: self.moments.len() as u32,
-            granted: without(&read.leases, &self.others.leases).iter().map(|lease| lease.id).collect(),
-            ended: without(&self.others.leases, &read.leases),
-            before: Some(users(&self.others)).filter(|before| *before != users(read)),
+            granted: without(&read.leases, &self.metadata.leases).iter().map(|lease| lease.id).collect(),
+            ended: without(&self.metadata.leases, &read.leases),
+            before: Some(users(&self.metadata)).filter(|before| *before != users(read)),
         };
-        self.others = RestorePart { steps: std::mem::take(&mut self.others.steps), ..read.clone() };
+        self.metadata = RestorePart { steps: std::mem::take(&mut self.metadata.steps), ..read.clone() };
         if step.from > 0 && step != (StepBack { from: step.from, ..StepBack::default() }) {
             self.step_bytes += step.encoded_len();
-            self.others.steps.push(step);
+            self.metadata.steps.push(step);
         }
         self.moments.push(moment);
         self.shrink_to(STEP_BYTES_MAX);
@@ -49,8 +49,8 @@ impl Timeline {
     }
 
     /// The content of the file.
-    pub fn others(&self) -> &RestorePart {
-        &self.others
+    pub fn metadata(&self) -> &RestorePart {
+        &self.metadata
     }
 
     pub fn step_bytes(&self) -> usize {
@@ -59,7 +59,7 @@ impl Timeline {
 
     fn shrink_to(&mut self, bytes: usize) {
         while self.step_bytes > bytes {
-            let step = self.others.steps.remove(0);
+            let step = self.metadata.steps.remove(0);
             self.step_bytes -= step.encoded_len();
             self.moments[..step.from as usize].iter_mut().for_each(|moment| moment.read_by = None);
         }
@@ -114,18 +114,18 @@ mod tests {
     fn every_reading_comes_back_until_its_step_is_dropped() {
         let idle = read(&[(1, 10), (2, 20)], "a");
         let all = [read(&[(1, 10)], "a"), idle.clone(), idle.clone(), idle, read(&[(1, 30)], "b"), read(&[], "a")];
-        let mut timeline = Timeline::default();
+        let mut timeline = MetadataTimeline::default();
         for (time, read) in (0..).zip(&all) {
             timeline.add(Moment { time, revision: 5, read_by: Some(5) }, read);
         }
-        let known = |timeline: &Timeline| -> Vec<i64> {
+        let known = |timeline: &MetadataTimeline| -> Vec<i64> {
             timeline.moments().iter().filter(|moment| moment.read_by.is_some()).map(|moment| moment.time).collect()
         };
         assert_eq!(known(&timeline), [0, 1, 4, 5]);
         for (position, moment) in timeline.moments().iter().enumerate() {
             let read = &all[moment.time as usize];
-            assert_eq!(users_at(timeline.others(), position), users(read));
-            assert_eq!(leases_at(timeline.others(), position), leases_at(read, 0));
+            assert_eq!(users_at(timeline.metadata(), position), users(read));
+            assert_eq!(leases_at(timeline.metadata(), position), leases_at(read, 0));
         }
         timeline.shrink_to(timeline.step_bytes() - 1);
         assert_eq!(known(&timeline), [1, 4, 5]);

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use braid_archive::chain::Chain;
+use braid_archive::chain::BackupChain;
 use braid_archive::manifest::{MANIFEST, Manifest};
-use braid_archive::merge::Merge;
-use braid_archive::name::Name;
+use braid_archive::merge::ArchiveMerger;
+use braid_archive::name::BackupName;
 use braid_archive::timeline::{leases_at, users_at};
 use braid_proto::pb::RestorePart;
 
@@ -13,16 +13,16 @@ fn folder() -> PathBuf {
     PathBuf::from("tests/format-1")
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let entries = std::fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("a file").file_name());
+fn names(dir: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(dir).expect("a folder").map(|entry| entry.expect("a file").file_name());
     entries.map(|name| name.into_string().expect("text")).collect()
 }
 
 /// All changes of a backup as text, and everything other than keys.
-fn told(name: Name, manifest: &Manifest) -> (Vec<String>, RestorePart) {
+fn told(name: BackupName, manifest: &Manifest) -> (Vec<String>, RestorePart) {
     let read = |file: &str| std::fs::read(folder().join(name.to_string()).join(file)).expect("a file");
     let files: Vec<_> = manifest.files.iter().map(|part| (read(&part.name), part.seal())).collect();
-    let mut merge = Merge::of(files.iter().map(|(bytes, seal)| (&bytes[..], *seal))).expect("whole files");
+    let mut merge = ArchiveMerger::of(files.iter().map(|(bytes, seal)| (&bytes[..], *seal))).expect("whole files");
     let mut told = Vec::new();
     while let Some((revision, change)) = merge.next_change().expect("whole files") {
         let kv = change.kv.expect("a key");
@@ -32,18 +32,18 @@ fn told(name: Name, manifest: &Manifest) -> (Vec<String>, RestorePart) {
             false => format!("@{revision} put {key}={value} @{} v{}", kv.create_revision, kv.version),
         });
     }
-    (told, merge.into_others())
+    (told, merge.into_metadata())
 }
 
 #[test]
 fn the_first_format_is_read() {
     let cluster = names(&folder()).remove(0);
     let backups = names(&folder().join(&cluster));
-    let backups: Vec<Name> = backups.iter().filter_map(|folder| Name::parse(&cluster, folder)).collect();
-    let chain = Chain::to_newest(&backups).expect("a chain");
+    let backups: Vec<BackupName> = backups.iter().filter_map(|dir| BackupName::parse(&cluster, dir)).collect();
+    let chain = BackupChain::to_newest(&backups).expect("a chain");
     assert_eq!(chain.links.iter().map(|link| (link.after, link.revision)).collect::<Vec<_>>(), [(0, 7), (7, 10)]);
 
-    let manifest = |name: Name| {
+    let manifest = |name: BackupName| {
         let bytes = std::fs::read(folder().join(name.to_string()).join(MANIFEST)).expect("a manifest");
         Manifest::decode(&bytes).expect("a whole one")
     };
@@ -73,7 +73,7 @@ fn the_steps_to_earlier_moments_are_read() {
     let read = |file: &str| std::fs::read(Path::new("tests/format-1-steps").join(file)).expect("a file");
     let manifest = Manifest::decode(&read(MANIFEST)).expect("a whole one");
     let (file, seal) = (read(&manifest.files[1].name), manifest.files[1].seal());
-    let others = Merge::of([(&file[..], seal)]).expect("a whole file").into_others();
+    let others = ArchiveMerger::of([(&file[..], seal)]).expect("a whole file").into_metadata();
     let at = |position: usize| {
         let ttls: Vec<i64> = leases_at(&others, position).into_values().collect();
         (manifest.moments[position].read_by, ttls, users_at(&others, position).users.len())

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_archive::name::Name;
+use braid_archive::name::BackupName;
 use braid_command::client::{ClientUser, CommandClient};
 use braid_command::duration::duration;
 use braid_command::security::SecurityArgs;
@@ -173,14 +173,14 @@ pub enum VerifyLevel {
 #[derive(Clone, Debug)]
 pub struct VerifyPosition {
     /// The first backup to check.
-    pub backup: Name,
+    pub backup: BackupName,
     /// The first of its files to read.
     pub file: Option<String>,
 }
 
 fn position(text: &str) -> Result<VerifyPosition, String> {
     let mut words = text.splitn(3, '/');
-    let backup = words.next().zip(words.next()).and_then(|(cluster, dir)| Name::parse(cluster, dir));
+    let backup = words.next().zip(words.next()).and_then(|(cluster, dir)| BackupName::parse(cluster, dir));
     let backup = backup.ok_or("expected a position such as 619ae9db3c334798/20261230T090529Z-4-full")?;
     Ok(VerifyPosition { backup, file: words.next().map(str::to_owned) })
 }

@@ -7,9 +7,9 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
-use braid_archive::chain::Chain;
+use braid_archive::chain::BackupChain;
 use braid_archive::manifest::Manifest;
-use braid_archive::name::Name;
+use braid_archive::name::BackupName;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use super::destination::{BackupCompleteness, BackupListing, Destination};
@@ -27,14 +27,14 @@ pub const UNLINKED: &str = "a backup that it depends on is missing or incomplete
 pub async fn states(
     destination: &Destination,
     found: &BackupListing,
-    names: Vec<Name>,
-) -> Result<BTreeMap<Name, BackupCompleteness>> {
+    names: Vec<BackupName>,
+) -> Result<BTreeMap<BackupName, BackupCompleteness>> {
     let state = |name| async move { anyhow::Ok((name, destination.state(name, found.files(name)).await?)) };
     stream::iter(names).map(state).buffer_unordered(AT_ONCE).try_collect().await
 }
 
 pub struct CompleteChain {
-    pub links: Vec<(Name, Manifest)>,
+    pub links: Vec<(BackupName, Manifest)>,
     /// The revision that the chain was chosen for.
     pub revision: i64,
 }
@@ -45,28 +45,28 @@ pub struct ChainChoice {
     /// `None` if no complete backups lead there.
     pub chain: Option<CompleteChain>,
     /// Backups that would have been chosen, and why they were not.
-    pub broken: Vec<(Name, String)>,
+    pub broken: Vec<(BackupName, String)>,
     /// The newest finished backup, whether it can be restored or not.
-    pub newest: Option<Name>,
+    pub newest: Option<BackupName>,
 }
 
 /// The result of [`ManifestCache::pick`].
 pub struct Selection {
-    pub whole: Vec<(Name, Manifest)>,
+    pub whole: Vec<(BackupName, Manifest)>,
     /// As in [`ChainChoice`].
-    pub broken: Vec<(Name, String)>,
-    newest: Option<Name>,
+    pub broken: Vec<(BackupName, String)>,
+    newest: Option<BackupName>,
 }
 
 /// The manifests of the last choice. With them, a listing is enough to check the same backups again.
 #[derive(Default)]
-pub struct ManifestCache(BTreeMap<Name, Manifest>);
+pub struct ManifestCache(BTreeMap<BackupName, Manifest>);
 
 /// The chain that `choose` picks from the backups of `cluster`, if all of it is complete.
 pub async fn chain(
     destination: &Destination,
     cluster: u64,
-    choose: impl Fn(&[Name]) -> Option<Chain>,
+    choose: impl Fn(&[BackupName]) -> Option<BackupChain>,
 ) -> Result<ChainChoice> {
     ManifestCache::default().chain(destination, cluster, choose).await
 }
@@ -77,10 +77,10 @@ impl ManifestCache {
         &mut self,
         destination: &Destination,
         cluster: u64,
-        choose: impl Fn(&[Name]) -> Option<Chain>,
+        choose: impl Fn(&[BackupName]) -> Option<BackupChain>,
     ) -> Result<ChainChoice> {
         let revision = Cell::new(None);
-        let links = |names: &[Name]| {
+        let links = |names: &[BackupName]| {
             let chain = choose(names);
             revision.set(chain.as_ref().map(|chain| chain.revision));
             chain.map_or_else(Vec::new, |chain| chain.links)
@@ -94,7 +94,7 @@ impl ManifestCache {
         &mut self,
         destination: &Destination,
         cluster: u64,
-        choose: impl Fn(&[Name]) -> Vec<Name>,
+        choose: impl Fn(&[BackupName]) -> Vec<BackupName>,
     ) -> Result<Selection> {
         for _ in 0..LISTED_AGAIN {
             let found = destination.find().await?;
@@ -111,9 +111,9 @@ impl ManifestCache {
         destination: &Destination,
         found: &BackupListing,
         cluster: u64,
-        choose: impl Fn(&[Name]) -> Vec<Name>,
+        choose: impl Fn(&[BackupName]) -> Vec<BackupName>,
     ) -> Result<Option<Selection>> {
-        let mut names: Vec<Name> = found.finished().into_iter().filter(|name| name.cluster == cluster).collect();
+        let mut names: Vec<BackupName> = found.finished().into_iter().filter(|name| name.cluster == cluster).collect();
         let newest = names.iter().copied().max_by_key(|name| name.end().order());
         self.0.retain(|name, manifest| manifest.lacks(found.files(*name)).is_none());
         let mut broken = Vec::new();
@@ -129,7 +129,7 @@ impl ManifestCache {
                 }
             }
             if broken.len() == lacked {
-                let whole: Vec<(Name, Manifest)> =
+                let whole: Vec<(BackupName, Manifest)> =
                     chosen.into_iter().filter_map(|name| Some((name, self.0.remove(&name)?))).collect();
                 self.0 = whole.iter().cloned().collect();
                 return Ok(Some(Selection { whole, broken, newest }));

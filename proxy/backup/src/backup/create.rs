@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use braid_archive::chain::Chain;
+use braid_archive::chain::BackupChain;
 use braid_archive::manifest::Manifest;
-use braid_archive::name::{Name, shown};
+use braid_archive::name::{BackupName, format_time};
 use braid_command::client::CommandClient;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -52,7 +52,7 @@ pub async fn run(
     work.destination.clean_up().await;
     let CreateOutcome { last, is_new } = made?;
     if !is_new {
-        say(format_args!("nothing has changed since {}, at revision {}", shown(last.time), last.revision));
+        say(format_args!("nothing has changed since {}, at revision {}", format_time(last.time), last.revision));
     }
     if let Some(next) = next_within
         && let Err(error) = report::is_at(&work.client, &name, begun, next).await
@@ -75,7 +75,7 @@ pub fn begin(client: Arc<CommandClient>, dest: &str, rate: Option<u64>) -> Resul
 
 pub struct CreateOutcome {
     /// The newest backup.
-    pub last: Name,
+    pub last: BackupName,
     /// Whether this run has made a backup.
     pub is_new: bool,
 }
@@ -104,7 +104,7 @@ async fn make_missing(
     // The full backup that this run has made from its start.
     let mut fresh = None;
     loop {
-        let choice = complete_chain::chain(&work.destination, cluster, Chain::to_newest).await?;
+        let choice = complete_chain::chain(&work.destination, cluster, BackupChain::to_newest).await?;
         for (name, why) in choice.broken.into_iter().filter(|(name, _)| told.insert(*name)) {
             say(format_args!("{} cannot be restored: {why}; continuing without it", work.destination.shown(name)));
         }
@@ -211,7 +211,7 @@ async fn keep_history(work: &FullBackupContext, full: bool) -> Result<HistoryHol
 
 /// Checks that the cluster has had the revision of `last`, which another run may have made a moment ago. A cluster that continues from an
 /// older copy of its directories gives out revisions a second time, for other changes. They cannot follow those in the backups.
-async fn must_have_reached(work: &FullBackupContext, last: Name) -> Result<()> {
+async fn must_have_reached(work: &FullBackupContext, last: BackupName) -> Result<()> {
     let newest = HistoryHoldGuard::keep(&work.client, 0).await?.said.revision;
     ensure!(
         newest >= last.revision,
@@ -236,17 +236,21 @@ async fn has_keys(client: &CommandClient) -> Result<bool> {
 }
 
 /// The newest unfinished full backup that is not older than `last`.
-async fn unfinished(work: &FullBackupContext, cluster: u64, last: Option<Name>) -> Result<Option<(Name, FileSizes)>> {
+async fn unfinished(
+    work: &FullBackupContext,
+    cluster: u64,
+    last: Option<BackupName>,
+) -> Result<Option<(BackupName, FileSizes)>> {
     let found = work.destination.find().await?;
     // One with a higher revision but an earlier time is of a history that the cluster has lost.
     let (revision, time) = last.map_or((0, 0), |last| (last.revision, last.time));
     let of_it =
-        |name: &Name| name.cluster == cluster && name.is_full() && name.revision >= revision && name.time >= time;
+        |name: &BackupName| name.cluster == cluster && name.is_full() && name.revision >= revision && name.time >= time;
     let unfinished = found.unfinished().into_iter().filter(of_it).max_by_key(|name| (name.revision, name.time));
     Ok(unfinished.map(|name| (name, found.files(name).clone())))
 }
 
-pub fn line(work: &FullBackupContext, name: Name, manifest: &Manifest) -> String {
+pub fn line(work: &FullBackupContext, name: BackupName, manifest: &Manifest) -> String {
     let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
     let what = match name.is_full() {
         true => "everything",

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use braid_archive::manifest::{MANIFEST, Manifest};
-use braid_archive::name::{Name, cluster_of};
+use braid_archive::name::{BackupName, cluster_of};
 use braid_world::durable;
 use bytes::Bytes;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
@@ -91,7 +91,7 @@ struct BackupFiles {
 
 /// Everything that a listing found.
 #[derive(Debug, Default)]
-pub struct BackupListing(BTreeMap<Name, BackupFiles>);
+pub struct BackupListing(BTreeMap<BackupName, BackupFiles>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupCompleteness {
@@ -142,7 +142,7 @@ impl Destination {
     }
 
     /// The name of one of its backups for people.
-    pub fn shown(&self, name: Name) -> String {
+    pub fn shown(&self, name: BackupName) -> String {
         format!("{}/{name}", self.shown)
     }
 
@@ -152,7 +152,7 @@ impl Destination {
     }
 
     /// The files of one backup as they are now.
-    pub async fn files(&self, backup: Name) -> Result<FileSizes> {
+    pub async fn files(&self, backup: BackupName) -> Result<FileSizes> {
         let found = self.list(Some(&Path::from(backup.to_string()))).await?;
         Ok(found.files(backup).clone())
     }
@@ -187,8 +187,8 @@ impl Destination {
                 let parts: Vec<_> = file.location.parts().collect();
                 let [cluster, dir, name] = &parts[..] else { continue };
                 let [cluster, dir, name]: [&str; 3] = [cluster.as_ref(), dir.as_ref(), name.as_ref()];
-                if let Some(backup) = Name::parse_in_any_case(cluster, dir) {
-                    if Name::parse(cluster, dir).is_none() {
+                if let Some(backup) = BackupName::parse_in_any_case(cluster, dir) {
+                    if BackupName::parse(cluster, dir).is_none() {
                         misnamed.insert(format!("{cluster}/{dir}"), backup);
                         continue;
                     }
@@ -222,7 +222,7 @@ impl Destination {
     }
 
     /// The state of `backup`, whose `files` were listed before.
-    pub async fn state(&self, backup: Name, files: &FileSizes) -> Result<BackupCompleteness> {
+    pub async fn state(&self, backup: BackupName, files: &FileSizes) -> Result<BackupCompleteness> {
         if !files.contains_key(MANIFEST) {
             return Ok(BackupCompleteness::Unfinished);
         }
@@ -247,7 +247,7 @@ impl Destination {
     ///
     /// If another run has completed the same backup in the meantime, its manifest stays. Two runs that do so at the same moment overwrite
     /// each other's manifest, and either is correct, because runs never share file names.
-    pub async fn finish(&self, backup: Name, manifest: &Manifest) -> Result<()> {
+    pub async fn finish(&self, backup: BackupName, manifest: &Manifest) -> Result<()> {
         let files = self.files(backup).await?;
         if let Some(what) = manifest.lacks(&files) {
             bail!("{}: {what}: it was deleted while in use; run the command again", self.shown(backup));
@@ -259,21 +259,21 @@ impl Destination {
     }
 
     /// Writes a small file.
-    pub async fn put(&self, backup: Name, name: &str, bytes: Vec<u8>) -> Result<()> {
+    pub async fn put(&self, backup: BackupName, name: &str, bytes: Vec<u8>) -> Result<()> {
         self.put_soon(backup, name, bytes).await?;
         let path = path(backup, name);
         self.sync_file(&path).with_context(|| format!("cannot write {}/{path}", self.shown))
     }
 
     /// The same, without syncing to disk.
-    pub async fn put_soon(&self, backup: Name, name: &str, bytes: Vec<u8>) -> Result<()> {
+    pub async fn put_soon(&self, backup: BackupName, name: &str, bytes: Vec<u8>) -> Result<()> {
         let path = path(backup, name);
         let put = self.store.put(&path, PutPayload::from(bytes)).await;
         put.map(drop).with_context(|| format!("cannot write {}/{path}", self.shown))
     }
 
     /// Starts a large file.
-    pub fn begin(&self, backup: Name, name: &str) -> Result<BackupFileWriter> {
+    pub fn begin(&self, backup: BackupName, name: &str) -> Result<BackupFileWriter> {
         let path = path(backup, name);
         let shown = format!("{}/{path}", self.shown);
         match &self.dir {
@@ -286,7 +286,14 @@ impl Destination {
     }
 
     /// Writes the first `length` bytes of `file`, followed by `end`. The file may grow in the meantime.
-    pub async fn put_file(&self, backup: Name, name: &str, file: &Arc<File>, length: u64, end: &[u8]) -> Result<()> {
+    pub async fn put_file(
+        &self,
+        backup: BackupName,
+        name: &str,
+        file: &Arc<File>,
+        length: u64,
+        end: &[u8],
+    ) -> Result<()> {
         let mut out = self.begin(backup, name)?;
         for begin in (0..length).step_by(CHUNK as usize) {
             let (file, bytes) = (Arc::clone(file), (length - begin).min(CHUNK) as usize);
@@ -309,7 +316,7 @@ impl Destination {
     }
 
     /// Reads a small file; `None` if it does not exist.
-    pub async fn get_if_exists(&self, backup: Name, name: &str) -> Result<Option<Bytes>> {
+    pub async fn get_if_exists(&self, backup: BackupName, name: &str) -> Result<Option<Bytes>> {
         let path = path(backup, name);
         match async { self.store.get(&path).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes)),
@@ -319,7 +326,7 @@ impl Destination {
     }
 
     /// Returns a reader for a large file, for threads that may block.
-    pub fn read(&self, backup: Name, name: &str, bytes: u64) -> ObjectReader {
+    pub fn read(&self, backup: BackupName, name: &str, bytes: u64) -> ObjectReader {
         let from = Some((Arc::clone(&self.store), path(backup, name)));
         let mut object =
             ObjectReader { from, bytes, asked: 0, chunk: Bytes::new(), next: VecDeque::new(), on: Handle::current() };
@@ -328,19 +335,19 @@ impl Destination {
     }
 
     /// Whether `manifest` is the current one of `backup`.
-    pub async fn has(&self, backup: Name, manifest: &Manifest) -> Result<bool> {
+    pub async fn has(&self, backup: BackupName, manifest: &Manifest) -> Result<bool> {
         Ok(self.get_if_exists(backup, MANIFEST).await?.is_some_and(|there| there[..] == manifest.encode()))
     }
 
     /// Deletes the files listed in `manifest`, which this run has written, and the manifest itself if it is still the current one.
-    pub async fn take_back(&self, backup: Name, manifest: &Manifest) -> Result<()> {
+    pub async fn take_back(&self, backup: BackupName, manifest: &Manifest) -> Result<()> {
         // The manifest goes first, because it makes the files a backup.
         let first = self.has(backup, manifest).await?.then(|| MANIFEST.to_owned());
         let names: Vec<String> = first.into_iter().chain(manifest.files.iter().map(|file| file.name.clone())).collect();
         self.delete(backup, &names).await
     }
 
-    pub async fn delete(&self, backup: Name, names: impl IntoIterator<Item = &String>) -> Result<()> {
+    pub async fn delete(&self, backup: BackupName, names: impl IntoIterator<Item = &String>) -> Result<()> {
         for name in names {
             let path = path(backup, name);
             match self.store.delete(&path).await {
@@ -353,7 +360,7 @@ impl Destination {
     }
 
     /// Deletes a whole backup, its manifest first.
-    pub async fn delete_all(&self, backup: Name, files: &FileSizes) -> Result<()> {
+    pub async fn delete_all(&self, backup: BackupName, files: &FileSizes) -> Result<()> {
         let manifest = files.keys().filter(|name| *name == MANIFEST);
         self.delete(backup, manifest.chain(files.keys().filter(|name| *name != MANIFEST))).await?;
         let Some(dir) = &self.dir else { return Ok(()) };
@@ -363,27 +370,27 @@ impl Destination {
 }
 
 impl BackupListing {
-    pub fn names(&self) -> Vec<Name> {
+    pub fn names(&self) -> Vec<BackupName> {
         self.0.keys().copied().collect()
     }
 
     /// Those with a manifest. [`Destination::state`] checks whether their files exist.
-    pub fn finished(&self) -> Vec<Name> {
+    pub fn finished(&self) -> Vec<BackupName> {
         self.0.iter().filter(|(_, held)| held.files.contains_key(MANIFEST)).map(|(name, _)| *name).collect()
     }
 
     /// Those that have none.
-    pub fn unfinished(&self) -> Vec<Name> {
+    pub fn unfinished(&self) -> Vec<BackupName> {
         self.0.iter().filter(|(_, held)| !held.files.contains_key(MANIFEST)).map(|(name, _)| *name).collect()
     }
 
-    pub fn files(&self, backup: Name) -> &FileSizes {
+    pub fn files(&self, backup: BackupName) -> &FileSizes {
         static NONE: FileSizes = FileSizes::new();
         self.0.get(&backup).map_or(&NONE, |held| &held.files)
     }
 
     /// When one of its files was last written, in seconds since 1970, by the clock of the directory or bucket.
-    pub fn written(&self, backup: Name) -> i64 {
+    pub fn written(&self, backup: BackupName) -> i64 {
         self.0.get(&backup).map_or(0, |held| held.written)
     }
 }
@@ -395,12 +402,12 @@ pub fn dest_around(path: &str) -> Option<&str> {
         return Some(above);
     }
     let (dest, cluster) = above.rsplit_once('/')?;
-    Name::parse(cluster, last).map(|_| dest)
+    BackupName::parse(cluster, last).map(|_| dest)
 }
 
 /// Fails if letters in the cluster or the file's name have been changed to upper or lower case, as by a copy through some shares. Nothing
 /// would find the file, and the next run would build on a backup that cannot be restored.
-fn must_be_called(backup: Name, [cluster, dir, name]: [&str; 3]) -> Result<()> {
+fn must_be_called(backup: BackupName, [cluster, dir, name]: [&str; 3]) -> Result<()> {
     let (is, right) = (format!("{cluster}/{dir}"), backup.to_string());
     if is != right {
         bail!("the letter case has changed in {is}: rename it to {right}");
@@ -411,7 +418,7 @@ fn must_be_called(backup: Name, [cluster, dir, name]: [&str; 3]) -> Result<()> {
     Ok(())
 }
 
-fn manifest_of(backup: Name, bytes: &[u8]) -> Result<Manifest> {
+fn manifest_of(backup: BackupName, bytes: &[u8]) -> Result<Manifest> {
     let manifest = Manifest::decode(bytes).context(MANIFEST)?;
     if (manifest.revision, manifest.after) != (backup.revision, backup.after) {
         bail!("its {MANIFEST} belongs to another backup");
@@ -429,7 +436,7 @@ fn absolute(dest: &str) -> Result<PathBuf> {
     })
 }
 
-fn path(backup: Name, name: &str) -> Path {
+fn path(backup: BackupName, name: &str) -> Path {
     Path::from(format!("{backup}/{name}"))
 }
 
@@ -603,7 +610,7 @@ mod tests {
 
     #[test]
     fn a_part_of_a_place_leads_to_all_of_it() {
-        let backup = Name { cluster: 7, revision: 5, after: 0, time: 1_797_775_200 };
+        let backup = BackupName { cluster: 7, revision: 5, after: 0, time: 1_797_775_200 };
         assert_eq!(dest_around(&format!("s3://bucket/of/{backup}/")), Some("s3://bucket/of"));
         assert_eq!(dest_around(&format!("/backup/{:016x}", backup.cluster)), Some("/backup"));
         assert_eq!(["/backup/braid", "braid", "/"].map(dest_around), [None; 3]);
@@ -611,8 +618,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_backup_whose_letters_have_changed_is_named_and_not_overlooked() {
-        let backup = Name { cluster: 0xab, revision: 5, after: 0, time: 1_797_775_200 };
-        let (cluster, dir) = ("00000000000000ab", backup.folder());
+        let backup = BackupName { cluster: 0xab, revision: 5, after: 0, time: 1_797_775_200 };
+        let (cluster, dir) = ("00000000000000ab", backup.dir_name());
         let found = async |path: String| {
             let store = object_store::memory::InMemory::new();
             store.put(&Path::from(path), PutPayload::from_static(b"{}")).await.expect("room");
@@ -633,7 +640,7 @@ mod tests {
     #[tokio::test]
     async fn folders_that_are_no_clusters_are_not_opened() {
         let dest = tempfile::tempdir().expect("a folder");
-        let backup = Name { cluster: 7, revision: 5, after: 0, time: 1_797_775_200 };
+        let backup = BackupName { cluster: 7, revision: 5, after: 0, time: 1_797_775_200 };
         let destination = Destination::open(&dest.path().display().to_string(), false).expect("a folder");
         destination.put(backup, "keys", vec![1]).await.expect("room");
         // Reading this one fails, even for root.

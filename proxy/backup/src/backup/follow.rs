@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use braid_archive::chain::Chain;
+use braid_archive::chain::BackupChain;
 use braid_archive::manifest::Manifest;
-use braid_archive::name::{Name, shown};
+use braid_archive::name::{BackupName, format_time};
 use braid_archive::timeline;
 use braid_command::progress;
 use braid_command::stop::StopSignal;
@@ -127,7 +127,7 @@ pub async fn run_on(
 }
 
 /// Does what `braid backup create` does. Returns the newest backup, and a hold on the history after it.
-async fn make_base(work: &Arc<FullBackupContext>) -> Result<(Name, HistoryHoldGuard)> {
+async fn make_base(work: &Arc<FullBackupContext>) -> Result<(BackupName, HistoryHoldGuard)> {
     let _held_meanwhile = HistoryHoldGuard::keep(&work.client, 0).await?;
     let last = create::make(work, false, true).await?.last;
     Ok((last, HistoryHoldGuard::keep(&work.client, last.revision).await?))
@@ -136,7 +136,7 @@ async fn make_base(work: &Arc<FullBackupContext>) -> Result<(Name, HistoryHoldGu
 /// What is backed up of the changes that are being followed.
 struct BackupProgress {
     /// Backups that will be replaced by one. Each continues the one before.
-    parts: Vec<(Name, Manifest)>,
+    parts: Vec<(BackupName, Manifest)>,
     /// The newest backup, with its users.
     stored: StoredMetadata,
     /// The chain that leads there.
@@ -147,7 +147,7 @@ struct BackupProgress {
 async fn follow(
     work: &FullBackupContext,
     dest: &str,
-    last: Name,
+    last: BackupName,
     history: HistoryHoldGuard,
     every: Duration,
     behind: &LagMetrics,
@@ -204,7 +204,7 @@ async fn follow(
         }
         if let Some(last) = changes.reading().map(|reading| reading.moment).filter(|_| is_checked && !is_behind) {
             bar.unset_length();
-            bar.set_message(format!("(saved revision {} of {})", last.revision, shown(last.time)));
+            bar.set_message(format!("(saved revision {} of {})", last.revision, format_time(last.time)));
             behind.is_at(last.revision, last.time);
             await_report(report::is_at(&work.client, dest, last.time, Duration::ZERO)).await;
         }
@@ -254,7 +254,7 @@ async fn follow(
 /// Whether what was written can be restored. Also looks up which users that would bring back, because other runs write here too.
 async fn check(work: &FullBackupContext, written: &mut BackupProgress) -> Result<bool> {
     let own = written.stored.newest;
-    let choice = written.checked.chain(&work.destination, own.cluster, Chain::to_newest).await?;
+    let choice = written.checked.chain(&work.destination, own.cluster, BackupChain::to_newest).await?;
     let last = choice.chain.and_then(|mut chain| chain.links.pop()).filter(|(last, _)| last.revision >= own.revision);
     let Some((last, manifest)) = last else {
         sabotage!(BaseOverlooked, return Ok(true));

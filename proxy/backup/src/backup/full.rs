@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use braid_archive::manifest::{Manifest, Moment, Part, hex};
-use braid_archive::name::Name;
+use braid_archive::name::BackupName;
 use braid_archive::tail::Tail;
 use braid_command::client::CommandClient;
 use braid_command::progress;
@@ -83,7 +83,7 @@ struct HashMismatch;
 /// The work to do.
 struct FullBackupPlan {
     history: HistoryHoldGuard,
-    name: Name,
+    name: BackupName,
     cuts: Vec<String>,
     metadata: (Part, Moment),
     compacted: i64,
@@ -96,10 +96,10 @@ struct FullBackupPlan {
 pub async fn make(
     work: &Arc<FullBackupContext>,
     cluster: u64,
-    newest: Option<Name>,
-    unfinished: Option<(Name, FileSizes)>,
+    newest: Option<BackupName>,
+    unfinished: Option<(BackupName, FileSizes)>,
     with_hash: bool,
-) -> Result<(Name, Manifest)> {
+) -> Result<(BackupName, Manifest)> {
     let run = new_run_id();
     if let Some((name, files)) = unfinished {
         if let Some(plan) = resume(work, name, &files).await? {
@@ -125,7 +125,7 @@ async fn complete(
     plan: FullBackupPlan,
     run: &str,
     with_hash: bool,
-) -> Result<(Name, Manifest)> {
+) -> Result<(BackupName, Manifest)> {
     let name = plan.name;
     let manifest = write(work, plan, run, with_hash).await?;
     sign.end().await;
@@ -140,7 +140,7 @@ async fn complete(
 async fn begin(
     work: &FullBackupContext,
     cluster: u64,
-    newest: Option<Name>,
+    newest: Option<BackupName>,
     run: &str,
 ) -> Result<(BackupHeartbeat, FullBackupPlan)> {
     let history = HistoryHoldGuard::keep_resumable(&work.client, 0).await?;
@@ -150,7 +150,7 @@ async fn begin(
     }
     let MetadataReading { moment, metadata: others } = metadata::read(work, cluster, said.revision).await?;
     let moment = newest.map_or(moment, |newest| moment.after(newest));
-    let name = Name { cluster, revision: moment.revision, after: 0, time: moment.time };
+    let name = BackupName { cluster, revision: moment.revision, after: 0, time: moment.time };
     let cuts: Vec<String> = said.cuts.iter().map(|cut| hex(cut)).collect();
     let sign = BackupHeartbeat::start(&work.destination, name, run).await?;
     let others = (metadata::put(work, name, run, others).await?, moment);
@@ -161,7 +161,7 @@ async fn begin(
 }
 
 /// The rest of an interrupted backup. Only reading it shows whether the stores still have its revision.
-async fn resume(work: &FullBackupContext, name: Name, files: &FileSizes) -> Result<Option<FullBackupPlan>> {
+async fn resume(work: &FullBackupContext, name: BackupName, files: &FileSizes) -> Result<Option<FullBackupPlan>> {
     let history = HistoryHoldGuard::keep_resumable(&work.client, name.revision).await?;
     if history.said.compacted > name.revision && super::now() - name.time > RESUME_SECONDS_MAX {
         return Ok(None);
@@ -230,7 +230,7 @@ async fn write(work: &FullBackupContext, plan: FullBackupPlan, run: &str, with_h
 
 async fn copy_parts(
     work: &FullBackupContext,
-    backup: Name,
+    backup: BackupName,
     compacted: i64,
     parts: Vec<Part>,
 ) -> Result<Vec<FinishedPart>> {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_archive::name::Name;
+use braid_archive::name::BackupName;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -28,7 +28,7 @@ pub struct BackupHeartbeat {
 
 impl BackupHeartbeat {
     /// Starts renewing it.
-    pub async fn start(destination: &Destination, backup: Name, run: &str) -> Result<Self> {
+    pub async fn start(destination: &Destination, backup: BackupName, run: &str) -> Result<Self> {
         let name = format!("{ALIVE}{run}");
         destination.put_soon(backup, &name, text(0)).await?;
         let destination = destination.clone();
@@ -66,7 +66,7 @@ fn heartbeats(files: &FileSizes) -> FileSizes {
 }
 
 /// Whether a run is writing `backup`, whose `files` were just listed. Waits until the run renews its sign of life, or until it should have.
-pub async fn is_written(destination: &Destination, backup: Name, files: &FileSizes) -> Result<bool> {
+pub async fn is_written(destination: &Destination, backup: BackupName, files: &FileSizes) -> Result<bool> {
     let (seen, since) = (heartbeats(files), Instant::now());
     if seen.is_empty() {
         return Ok(false);

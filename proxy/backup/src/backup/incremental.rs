@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use braid_archive::block::{Seal, Writer, end_of};
+use braid_archive::block::{ArchiveWriter, FileDigest, end_of};
 use braid_archive::manifest::{Manifest, Part};
-use braid_archive::name::Name;
+use braid_archive::name::BackupName;
 use braid_archive::tail::{Tail, TailBuilder};
-use braid_archive::timeline::Timeline;
+use braid_archive::timeline::MetadataTimeline;
 use braid_command::client::EndpointSession;
 use braid_command::progress;
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
@@ -49,9 +49,9 @@ struct ChangeSpool {
     /// The changes are those after this revision.
     after: i64,
     file: Arc<File>,
-    writer: Writer<BufWriter<BulkWriter<Arc<File>>>>,
+    writer: ArchiveWriter<BufWriter<BulkWriter<Arc<File>>>>,
     count: u64,
-    timeline: Timeline,
+    timeline: MetadataTimeline,
 }
 
 /// A watch and the changes received from it.
@@ -124,8 +124,8 @@ impl ChangeSpool {
 
     fn within(file: File, revision: i64) -> io::Result<Self> {
         let file = Arc::new(file);
-        let writer = Writer::begin(BufWriter::new(BulkWriter::new(Arc::clone(&file))))?;
-        Ok(Self { after: revision, file, writer, count: 0, timeline: Timeline::default() })
+        let writer = ArchiveWriter::begin(BufWriter::new(BulkWriter::new(Arc::clone(&file))))?;
+        Ok(Self { after: revision, file, writer, count: 0, timeline: MetadataTimeline::default() })
     }
 
     fn add(&mut self, revision: i64, change: RestoredChange) -> io::Result<()> {
@@ -134,7 +134,7 @@ impl ChangeSpool {
     }
 
     /// Writes everything added so far. If that fails, the file lacks some of it for good.
-    fn pause(&mut self) -> Result<Seal> {
+    fn pause(&mut self) -> Result<FileDigest> {
         self.writer.pause().context(SpoolError)
     }
 
@@ -146,15 +146,15 @@ impl ChangeSpool {
         revision: i64,
         tail: Tail,
         is_partial: bool,
-    ) -> Result<(Name, Manifest)> {
+    ) -> Result<(BackupName, Manifest)> {
         let time = self.timeline.moments().last().map_or_else(super::now, |moment| moment.time);
-        let name = Name { cluster, revision, after: self.after, time };
+        let name = BackupName { cluster, revision, after: self.after, time };
         let (end, seal) = end_of(self.pause()?);
         let run = full::new_run_id();
         let file = format!("{CHANGES}-{run}");
         work.destination.put_file(name, &file, &self.file, seal.bytes - end.len() as u64, &end).await?;
         let changes = Part { name: file, bytes: seal.bytes, check: seal.check, ..Part::default() };
-        let others = metadata::put(work, name, &run, self.timeline.others().clone()).await?;
+        let others = metadata::put(work, name, &run, self.timeline.metadata().clone()).await?;
         let manifest = Manifest {
             revision,
             after: self.after,
@@ -381,7 +381,7 @@ impl ChangeCollector {
     }
 
     /// Makes a backup of all changes received so far. Call it after [`Self::take_until`].
-    pub async fn put(&mut self, work: &FullBackupContext) -> Result<(Name, Manifest)> {
+    pub async fn put(&mut self, work: &FullBackupContext) -> Result<(BackupName, Manifest)> {
         let made = self.all.put(work, self.cluster, self.written.0, self.tail.tail(), self.is_partial).await?;
         if let Some(recent) = &mut self.recent {
             *recent = ChangeSpool::after(made.0.revision)?;
@@ -390,7 +390,7 @@ impl ChangeCollector {
     }
 
     /// Makes a backup of the changes since the last one.
-    pub async fn put_recent(&mut self, work: &FullBackupContext) -> Result<(Name, Manifest)> {
+    pub async fn put_recent(&mut self, work: &FullBackupContext) -> Result<(BackupName, Manifest)> {
         let recent = self.recent.as_mut().unwrap_or(&mut self.all);
         let made = recent.put(work, self.cluster, self.written.0, self.tail.tail(), self.is_partial).await?;
         self.recent = Some(ChangeSpool::after(made.0.revision)?);
@@ -401,7 +401,7 @@ impl ChangeCollector {
 /// The result of backing up what changed after a backup.
 pub enum IncrementOutcome {
     /// A new backup.
-    Made(Name, Manifest),
+    Made(BackupName, Manifest),
     /// No key has changed, and this is what the cluster has besides keys.
     NoKeys(MetadataReading),
     /// Only a full backup is possible.
@@ -412,8 +412,8 @@ pub enum IncrementOutcome {
 /// `known` is a backup with that revision to compare the cluster with; `None` if this run has made `last`.
 pub async fn back_up_since(
     work: &FullBackupContext,
-    last: Name,
-    known: Option<&(Name, Manifest)>,
+    last: BackupName,
+    known: Option<&(BackupName, Manifest)>,
 ) -> Result<IncrementOutcome> {
     let history = HistoryHoldGuard::keep(&work.client, last.revision).await?;
     // Below the compacted revision, only this run's own hold proves that history is complete: a restore may have left some out.
@@ -441,7 +441,7 @@ pub async fn back_up_since(
 }
 
 /// The tail of a backup from before 0.5.0, whose manifest has only a CRC.
-async fn read_tail(work: &FullBackupContext, name: Name, manifest: Manifest) -> Result<Tail> {
+async fn read_tail(work: &FullBackupContext, name: BackupName, manifest: Manifest) -> Result<Tail> {
     let (destination, none) = (work.destination.clone(), Tail::empty(manifest.compacted.max(manifest.after + 1)));
     let tails = tokio::task::spawn_blocking(move || {
         read::in_parallel(&read::groups(&manifest), |group| {

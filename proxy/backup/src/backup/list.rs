@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
-use braid_archive::chain::{Chain, linked};
-use braid_archive::name::{Name, shown};
+use braid_archive::chain::{BackupChain, linked};
+use braid_archive::name::{BackupName, format_time};
 use braid_proto::text::counted;
 
 use super::destination::{BackupCompleteness, BackupListing, Destination};
@@ -19,7 +19,7 @@ pub async fn run(dest: &str, simple: bool) -> Result<()> {
     let mut states = complete_chain::states(&destination, &found, found.names()).await?;
     mark_unlinked(&mut states);
     // Sorted by age, without backups that were deleted in the meantime.
-    let mut all: Vec<(Name, &BackupCompleteness)> = states.iter().map(|(name, state)| (*name, state)).collect();
+    let mut all: Vec<(BackupName, &BackupCompleteness)> = states.iter().map(|(name, state)| (*name, state)).collect();
     all.retain(|(_, state)| **state != BackupCompleteness::Gone);
     all.sort_by_key(|(name, _)| (name.cluster, name.revision, name.time));
     if simple {
@@ -44,10 +44,10 @@ pub async fn run(dest: &str, simple: bool) -> Result<()> {
                 }
                 _ => "unfinished: braid backup create resumes it if possible".to_owned(),
             };
-            let (time, bytes) = (shown(name.time), size(bytes(&found, name)));
+            let (time, bytes) = (format_time(name.time), size(bytes(&found, name)));
             print(format_args!("  {time}  revision {:<12} {bytes:>12}  {kind}", name.revision))?;
         }
-        let whole: Vec<Name> = of_it()
+        let whole: Vec<BackupName> = of_it()
             .filter(|(_, state)| matches!(state, BackupCompleteness::Complete(_)))
             .map(|(name, _)| name)
             .collect();
@@ -58,12 +58,13 @@ pub async fn run(dest: &str, simple: bool) -> Result<()> {
 }
 
 /// Marks backups as broken whose own files are there, but which no chain reaches.
-fn mark_unlinked(states: &mut BTreeMap<Name, BackupCompleteness>) {
+fn mark_unlinked(states: &mut BTreeMap<BackupName, BackupCompleteness>) {
     // One that has gone since the listing was replaced by `follow`, or is no longer needed.
     let usable =
         states.iter().filter(|(_, state)| matches!(state, BackupCompleteness::Complete(_) | BackupCompleteness::Gone));
-    let usable: Vec<Name> = usable.map(|(name, _)| *name).collect();
-    let linked: BTreeSet<Name> = usable.chunk_by(|one, next| one.cluster == next.cluster).flat_map(linked).collect();
+    let usable: Vec<BackupName> = usable.map(|(name, _)| *name).collect();
+    let linked: BTreeSet<BackupName> =
+        usable.chunk_by(|one, next| one.cluster == next.cluster).flat_map(linked).collect();
     for (name, state) in states {
         if matches!(state, BackupCompleteness::Complete(_)) && !linked.contains(name) {
             *state = BackupCompleteness::Broken(complete_chain::UNLINKED.to_owned());
@@ -71,24 +72,24 @@ fn mark_unlinked(states: &mut BTreeMap<Name, BackupCompleteness>) {
     }
 }
 
-fn simply(found: &BackupListing, name: Name, state: &BackupCompleteness) -> String {
+fn simply(found: &BackupListing, name: BackupName, state: &BackupCompleteness) -> String {
     let state = match state {
         BackupCompleteness::Complete(_) => "whole",
         BackupCompleteness::Broken(_) => "broken",
         BackupCompleteness::Unfinished | BackupCompleteness::Gone => "unfinished",
     };
-    let (time, after, revision, bytes) = (shown(name.time), name.after, name.revision, bytes(found, name));
+    let (time, after, revision, bytes) = (format_time(name.time), name.after, name.revision, bytes(found, name));
     format!("{:016x}\t{time}\t{after}\t{revision}\t{bytes}\t{state}", name.cluster)
 }
 
-fn bytes(found: &BackupListing, name: Name) -> u64 {
+fn bytes(found: &BackupListing, name: BackupName) -> u64 {
     found.files(name).values().sum()
 }
 
 /// Describes the range of moments that can be restored.
-fn coverage(whole: &[Name], broken: usize) -> String {
+fn coverage(whole: &[BackupName], broken: usize) -> String {
     let first = whole.iter().filter(|name| name.is_full()).min_by_key(|name| name.revision);
-    let (Some(first), Some(last)) = (first, Chain::to_newest(whole)) else {
+    let (Some(first), Some(last)) = (first, BackupChain::to_newest(whole)) else {
         return "nothing can be restored: there is no complete full backup".to_owned();
     };
     let last = last.end();
@@ -98,8 +99,8 @@ fn coverage(whole: &[Name], broken: usize) -> String {
     };
     format!(
         "any moment from {} to {} can be restored, revisions {} to {}{but}",
-        shown(first.time),
-        shown(last.time),
+        format_time(first.time),
+        format_time(last.time),
         first.revision,
         last.revision
     )
@@ -114,7 +115,7 @@ mod tests {
     #[test]
     fn a_backup_is_whole_only_with_those_that_it_depends_on() {
         let names = [(1, 0, 10), (1, 10, 20), (1, 30, 40), (2, 10, 20)];
-        let names = names.map(|(cluster, after, revision)| Name { cluster, revision, after, time: revision });
+        let names = names.map(|(cluster, after, revision)| BackupName { cluster, revision, after, time: revision });
         let mut states = BTreeMap::from(names.map(|name| (name, BackupCompleteness::Complete(Manifest::default()))));
         mark_unlinked(&mut states);
         assert_eq!(

@@ -2,11 +2,11 @@
 //! file is written, so that both belong to the same moment.
 
 use anyhow::{Context as _, Result};
-use braid_archive::Unreadable;
-use braid_archive::block::Writer;
+use braid_archive::ArchiveReadError;
+use braid_archive::block::ArchiveWriter;
 use braid_archive::manifest::{Manifest, Moment, Part};
-use braid_archive::merge::Merge;
-use braid_archive::name::Name;
+use braid_archive::merge::ArchiveMerger;
+use braid_archive::name::BackupName;
 use braid_archive::timeline;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{ReadOthersRequest, RestorePart, UsersAndSettings};
@@ -26,7 +26,7 @@ pub struct MetadataReading {
 
 /// The users, roles and settings that a restore of the newest moment would bring back.
 pub struct StoredMetadata {
-    pub newest: Name,
+    pub newest: BackupName,
     /// `None` if that cannot be restored.
     pub users: Option<UsersAndSettings>,
 }
@@ -46,9 +46,9 @@ pub async fn read(work: &FullBackupContext, cluster: u64, revision: i64) -> Resu
 }
 
 /// Writes them as a file of `backup`.
-pub async fn put(work: &FullBackupContext, backup: Name, run: &str, others: RestorePart) -> Result<Part> {
-    let mut writer = Writer::begin(Vec::new())?;
-    writer.others(others)?;
+pub async fn put(work: &FullBackupContext, backup: BackupName, run: &str, others: RestorePart) -> Result<Part> {
+    let mut writer = ArchiveWriter::begin(Vec::new())?;
+    writer.add_metadata(others)?;
     let (bytes, seal) = writer.finish()?;
     let name = format!("{OTHERS}-{run}");
     work.destination.put(backup, &name, bytes).await?;
@@ -58,23 +58,23 @@ pub async fn put(work: &FullBackupContext, backup: Name, run: &str, others: Rest
 /// What `backup` has besides keys; `None` if it was deleted. The inner error is about the file's content.
 pub async fn of(
     destination: &Destination,
-    backup: Name,
+    backup: BackupName,
     manifest: &Manifest,
-) -> Result<Option<Result<RestorePart, Unreadable>>> {
+) -> Result<Option<Result<RestorePart, ArchiveReadError>>> {
     let Some(part) = manifest.files.iter().find(|part| !full::has_keys(part)) else {
         return Ok(Some(Ok(RestorePart::default())));
     };
     let file = destination.get_if_exists(backup, &part.name).await?;
-    Ok(file.map(|file| Merge::of([(&file[..], part.seal())]).map(Merge::into_others)))
+    Ok(file.map(|file| ArchiveMerger::of([(&file[..], part.seal())]).map(ArchiveMerger::into_metadata)))
 }
 
 impl StoredMetadata {
     /// Those of a chain that ends with `last`; `None` if that was deleted. `newest` is the newest finished backup, complete or not.
     pub async fn of(
         destination: &Destination,
-        last: Name,
+        last: BackupName,
         manifest: &Manifest,
-        newest: Option<Name>,
+        newest: Option<BackupName>,
     ) -> Result<Option<Self>> {
         if let Some(newest) = newest.filter(|newest| newest.revision == last.revision && newest.time > last.time) {
             return Ok(Some(Self { newest, users: None }));
@@ -94,13 +94,13 @@ impl StoredMetadata {
         &mut self,
         work: &FullBackupContext,
         reading: &MetadataReading,
-    ) -> Result<Option<(Name, Manifest)>> {
+    ) -> Result<Option<(BackupName, Manifest)>> {
         let (revision, users) = (self.newest.revision, Some(timeline::users(&reading.metadata)));
         if reading.moment.revision != revision || self.users == users {
             return Ok(None);
         }
         let moment = reading.moment.after(self.newest);
-        let name = Name { after: revision, time: moment.time, ..self.newest };
+        let name = BackupName { after: revision, time: moment.time, ..self.newest };
         let files = vec![put(work, name, &full::new_run_id(), reading.metadata.clone()).await?];
         let manifest = Manifest { revision, after: revision, moments: vec![moment], files, ..Manifest::default() };
         let manifest = manifest.made_at(name.time);

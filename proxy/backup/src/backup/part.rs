@@ -1,11 +1,11 @@
 //! Copies one key range of a full backup from the cluster into a file, page by page, and hashes it on the way.
 
 use anyhow::{Context as _, Result};
-use braid_archive::block::Writer;
+use braid_archive::block::ArchiveWriter;
 use braid_archive::hash::KeyHasher;
 use braid_archive::manifest::{Part, PartCounts, unhex};
-use braid_archive::name::Name;
-use braid_archive::order::Order;
+use braid_archive::name::BackupName;
+use braid_archive::order::ChangeOrder;
 use braid_archive::tail::{Tail, TailBuilder};
 use braid_command::client::EndpointSession;
 use braid_common::backup_versions::visible;
@@ -50,7 +50,7 @@ impl FinishedPart {
 /// What the parts of one backup share.
 pub struct PartCopier<'a> {
     pub work: &'a FullBackupContext,
-    pub backup: Name,
+    pub backup: BackupName,
     /// The compacted revision when the backup began.
     pub compacted: i64,
     /// Called with the size of each page.
@@ -87,7 +87,7 @@ impl PartCopier<'_> {
         let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pages = archival.read_versions(session.request(request)).await?.into_inner();
         let mut file = self.work.destination.begin(self.backup, &part.name)?;
-        let (mut encoder, mut unordered) = (PartEncoder::new()?, Sorter::new(Order::Key, RUN_BYTES));
+        let (mut encoder, mut unordered) = (PartEncoder::new()?, Sorter::new(ChangeOrder::Key, RUN_BYTES));
         let (compacted, mut last_floor) = (self.compacted, None);
         while let Some(page) = pages.message().await? {
             let bytes =
@@ -119,7 +119,7 @@ impl PartCopier<'_> {
 }
 
 struct PartEncoder {
-    writer: Writer<Vec<u8>>,
+    writer: ArchiveWriter<Vec<u8>>,
     hasher: KeyHasher,
     tail: TailBuilder,
     counts: PartCounts,
@@ -127,7 +127,7 @@ struct PartEncoder {
 
 impl PartEncoder {
     fn new() -> Result<Self> {
-        let writer = Writer::in_order(Vec::new(), Order::Key)?;
+        let writer = ArchiveWriter::in_order(Vec::new(), ChangeOrder::Key)?;
         Ok(Self { writer, hasher: KeyHasher::default(), tail: TailBuilder::default(), counts: PartCounts::default() })
     }
 

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result, bail};
 use braid_archive::chain::{around_revision, around_time};
 use braid_archive::manifest::{Manifest, Moment};
-use braid_archive::name::{Name, shown};
+use braid_archive::name::{BackupName, format_time};
 use braid_archive::timeline;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{RestorePart, RestoredLease, UsersAndSettings};
@@ -41,7 +41,7 @@ pub struct RestoredMetadata {
 /// One reading in a backup.
 #[derive(Clone, Copy)]
 struct MetadataSample<'f> {
-    backup: Name,
+    backup: BackupName,
     moment: Moment,
     /// The backup's file, and the moment's position in its manifest.
     file: &'f RestorePart,
@@ -60,15 +60,15 @@ pub async fn at(destination: &Destination, cluster: u64, time: i64) -> Result<Mo
     });
     let moment = known.max_by_key(|moment| moment.order()).with_context(|| match (broken.first(), next) {
         (Some((name, why)), _) => format!("{} cannot be restored: {why}", destination.shown(*name)),
-        (None, Some(first)) => format!("the oldest backup is from {}", shown(first.time)),
+        (None, Some(first)) => format!("the oldest backup is from {}", format_time(first.time)),
         (None, None) => "there is no backup".to_owned(),
     })?;
-    let (revision, then, asked) = (moment.revision, shown(moment.time), shown(time));
+    let (revision, then, asked) = (moment.revision, format_time(moment.time), format_time(time));
     let instead = format!("use --revision {revision} to restore the state at {then}");
-    let continues = |name: &Name| name.time > time && !name.is_full() && name.after <= revision;
+    let continues = |name: &BackupName| name.time > time && !name.is_full() && name.after <= revision;
     let is_covered = moment.time == time || whole.iter().any(|(name, _)| continues(name));
     let is_needed =
-        |name: &Name| name.time <= time && name.end().order() > moment.order() || !is_covered && continues(name);
+        |name: &BackupName| name.time <= time && name.end().order() > moment.order() || !is_covered && continues(name);
     if let Some((name, why)) = broken.iter().find(|(name, _)| is_needed(name)) {
         bail!("the backup for {asked} cannot be restored: {}: {why}; {instead}", destination.shown(*name));
     }
@@ -88,7 +88,7 @@ pub async fn at(destination: &Destination, cluster: u64, time: i64) -> Result<Mo
 
 impl RestoredMetadata {
     /// Those at `revision`, whose keys come from a chain that ends with `last`. `time` is that of a moment with this revision.
-    pub async fn find(destination: &Destination, last: Name, revision: i64, time: Option<i64>) -> Result<Self> {
+    pub async fn find(destination: &Destination, last: BackupName, revision: i64, time: Option<i64>) -> Result<Self> {
         let files = files_around(destination, last, revision).await?;
         let mut all: Vec<MetadataSample<'_>> =
             files.iter().flat_map(|(name, manifest, file)| samples(*name, manifest, file)).collect();
@@ -142,16 +142,16 @@ impl MetadataSample<'_> {
     }
 
     fn shown(&self) -> String {
-        format!("{} (revision {})", shown(self.moment.time), self.moment.revision)
+        format!("{} (revision {})", format_time(self.moment.time), self.moment.revision)
     }
 }
 
 /// The backups around `revision`, with what they have besides keys. Damaged ones are left out, unless that is `last`.
 async fn files_around(
     destination: &Destination,
-    last: Name,
+    last: BackupName,
     revision: i64,
-) -> Result<Vec<(Name, Manifest, RestorePart)>> {
+) -> Result<Vec<(BackupName, Manifest, RestorePart)>> {
     let mut checked = ManifestCache::default();
     'listing: for _ in 0..complete_chain::LISTED_AGAIN {
         let picked = checked.pick(destination, last.cluster, |names| around_revision(names, revision)).await?;
@@ -170,7 +170,7 @@ async fn files_around(
 }
 
 /// The readings in a backup. Version 0.1.0 has made a single one, after writing the keys.
-fn samples<'f>(backup: Name, manifest: &Manifest, file: &'f RestorePart) -> Vec<MetadataSample<'f>> {
+fn samples<'f>(backup: BackupName, manifest: &Manifest, file: &'f RestorePart) -> Vec<MetadataSample<'f>> {
     let read = manifest.moments.iter().copied().enumerate().filter(|(_, moment)| moment.read_by.is_some());
     let all: Vec<MetadataSample<'f>> =
         read.map(|(position, moment)| MetadataSample { backup, moment, file, position }).collect();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use braid_archive::chain::unneeded;
 use braid_archive::manifest::MANIFEST;
-use braid_archive::name::Name;
+use braid_archive::name::BackupName;
 use braid_proto::text::counted;
 
 use super::destination::{BackupCompleteness, BackupListing, Destination};
@@ -75,18 +75,18 @@ pub async fn prune(destination: &Destination, keep: usize, older_than: Option<Du
 /// The backups to delete, in order. Only complete backups count as kept; damaged ones are deleted together with those of the same age.
 fn backups_to_delete(
     found: &BackupListing,
-    states: &BTreeMap<Name, BackupCompleteness>,
+    states: &BTreeMap<BackupName, BackupCompleteness>,
     keep: usize,
     since: Option<i64>,
     now: i64,
-) -> Vec<Name> {
-    let is_given_up = |name: &Name| found.written(*name) < now - GIVEN_UP;
+) -> Vec<BackupName> {
+    let is_given_up = |name: &BackupName| found.written(*name) < now - GIVEN_UP;
     let unfinished =
         states.iter().filter(|(_, state)| **state == BackupCompleteness::Unfinished).map(|(name, _)| *name);
-    let mut gone: Vec<Name> = unfinished.filter(is_given_up).collect();
+    let mut gone: Vec<BackupName> = unfinished.filter(is_given_up).collect();
     for cluster in states.keys().map(|name| name.cluster).collect::<BTreeSet<_>>() {
         let of_it = || states.iter().filter(move |(name, _)| name.cluster == cluster);
-        let whole: Vec<Name> = of_it()
+        let whole: Vec<BackupName> = of_it()
             .filter(|(_, state)| matches!(state, BackupCompleteness::Complete(_)))
             .map(|(name, _)| *name)
             .collect();

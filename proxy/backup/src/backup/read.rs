@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use anyhow::{Context as _, Result, bail};
-use braid_archive::block::Seal;
-use braid_archive::chain::Chain;
+use braid_archive::block::FileDigest;
+use braid_archive::chain::BackupChain;
 use braid_archive::manifest::{Manifest, Part, unhex};
-use braid_archive::merge::Merge;
-use braid_archive::name::{Name, shown};
-use braid_archive::order::{NewestFilter, Order};
+use braid_archive::merge::ArchiveMerger;
+use braid_archive::name::{BackupName, format_time};
+use braid_archive::order::{ChangeOrder, NewestFilter};
 use braid_proto::pb::RestoredChange;
 use braid_proto::text::counted;
 use bytes::Bytes;
@@ -50,14 +50,14 @@ pub struct ChainReader {
     destination: Destination,
     /// The newest files, in memory because `braid backup follow` may replace and delete them while others are being read.
     held: LoadedFiles,
-    pub links: Vec<(Name, Manifest)>,
+    pub links: Vec<(BackupName, Manifest)>,
     /// The requested revision. The last backup may go beyond it.
     pub revision: i64,
     /// The time of the moment; `None` if a revision was requested.
     pub time: Option<i64>,
 }
 
-type LoadedFiles = HashMap<(Name, String), Bytes>;
+type LoadedFiles = HashMap<(BackupName, String), Bytes>;
 
 impl ChainReader {
     /// Finds the chain among the backups of `cluster`. `None` is possible if there are backups of only one cluster.
@@ -67,7 +67,7 @@ impl ChainReader {
         match target {
             RestorePoint::Newest => Self::newest(destination, cluster).await,
             RestorePoint::Revision(revision) => {
-                Self::to(destination, cluster, &|whole| Chain::to(whole, revision)).await
+                Self::to(destination, cluster, &|whole| BackupChain::to(whole, revision)).await
             }
             RestorePoint::Time(time) => {
                 let moment = point_in_time::at(&destination, cluster, time).await?;
@@ -79,15 +79,17 @@ impl ChainReader {
 
     /// The newest revision. Fails if the newest backup cannot be restored, because an older one may not be what the user wants.
     async fn newest(destination: Destination, cluster: u64) -> Result<Self> {
-        let (choice, held) = choose_and_hold(&destination, cluster, &Chain::to_newest).await?;
+        let (choice, held) = choose_and_hold(&destination, cluster, &BackupChain::to_newest).await?;
         let end = choice.chain.as_ref().and_then(|chain| chain.links.last()).map(|(last, _)| last.end());
-        let is_newer = |name: &Name| end.is_none_or(|end| name.end().order() > end.order());
+        let is_newer = |name: &BackupName| end.is_none_or(|end| name.end().order() > end.order());
         let broken = choice.broken.iter().find(|(name, _)| is_newer(name)).map(|(name, why)| (*name, why.as_str()));
         let unlinked = choice.newest.filter(is_newer);
         sabotage!(GapOverlooked, let unlinked = None);
         if let Some((name, why)) = broken.or(unlinked.map(|name| (name, complete_chain::UNLINKED))) {
             let instead = match end {
-                Some(end) => format!("use --revision {} to restore the state at {}", end.revision, shown(end.time)),
+                Some(end) => {
+                    format!("use --revision {} to restore the state at {}", end.revision, format_time(end.time))
+                }
                 None => "no older one can be restored either".to_owned(),
             };
             bail!("the newest backup cannot be restored: {}: {why}; {instead}", destination.shown(name));
@@ -96,7 +98,11 @@ impl ChainReader {
     }
 
     /// The chain that `choose` picks from the complete backups of `cluster`.
-    pub async fn to(destination: Destination, cluster: u64, choose: &dyn Fn(&[Name]) -> Option<Chain>) -> Result<Self> {
+    pub async fn to(
+        destination: Destination,
+        cluster: u64,
+        choose: &dyn Fn(&[BackupName]) -> Option<BackupChain>,
+    ) -> Result<Self> {
         let (choice, held) = choose_and_hold(&destination, cluster, choose).await?;
         if let (None, Some((name, why))) = (&choice.chain, choice.broken.first()) {
             bail!("no full backup covers that point in time: {} cannot be restored: {why}", destination.shown(*name));
@@ -117,7 +123,7 @@ impl ChainReader {
         Ok(Self { destination, held, links, revision, time: None })
     }
 
-    pub fn last(&self) -> Name {
+    pub fn last(&self) -> BackupName {
         self.links.last().map(|(name, _)| *name).expect("a chain has a link")
     }
 
@@ -175,14 +181,14 @@ impl ChainReader {
     /// The same in key order.
     pub fn read_group_by_key(&self, group: &[Part]) -> Result<VersionIter> {
         match self.links[0].1.order() {
-            Order::Key => self.read_group(group),
-            Order::Revision => Sorter::new(Order::Key, RUN_BYTES).sort(self.read_group(group)?),
+            ChangeOrder::Key => self.read_group(group),
+            ChangeOrder::Revision => Sorter::new(ChangeOrder::Key, RUN_BYTES).sort(self.read_group(group)?),
         }
     }
 
     /// Passes the changes after both the full backup and the revision `after` to `take`, as they happened.
     pub fn read_increments(&self, after: i64, take: &mut dyn FnMut(i64, RestoredChange) -> Result<()>) -> Result<()> {
-        let open = |(name, manifest): &(Name, Manifest)| {
+        let open = |(name, manifest): &(BackupName, Manifest)| {
             let file = |part: &Part| match self.held.get(&(*name, part.name.clone())) {
                 Some(bytes) => (ObjectReader::of(bytes.clone()), part.seal()),
                 None => (self.destination.read(*name, &part.name, part.bytes), part.seal()),
@@ -216,7 +222,7 @@ pub fn copied(mut change: RestoredChange) -> RestoredChange {
 }
 
 /// Reads files of one backup as a single sequence, in their order.
-pub fn versions(destination: &Destination, name: Name, files: &[Part]) -> Result<VersionIter> {
+pub fn versions(destination: &Destination, name: BackupName, files: &[Part]) -> Result<VersionIter> {
     merge(
         destination,
         name,
@@ -224,9 +230,9 @@ pub fn versions(destination: &Destination, name: Name, files: &[Part]) -> Result
     )
 }
 
-fn merge(destination: &Destination, name: Name, files: Vec<(ObjectReader, Seal)>) -> Result<VersionIter> {
+fn merge(destination: &Destination, name: BackupName, files: Vec<(ObjectReader, FileDigest)>) -> Result<VersionIter> {
     let failed = format!("{} cannot be read", destination.shown(name));
-    let mut merge = Merge::of(files).with_context(|| failed.clone())?;
+    let mut merge = ArchiveMerger::of(files).with_context(|| failed.clone())?;
     Ok(Box::new(std::iter::from_fn(move || merge.next_change().with_context(|| failed.clone()).transpose())))
 }
 
@@ -295,7 +301,7 @@ fn one_of(found: &BackupListing, cluster: Option<u64>) -> Result<u64> {
         let bytes: u64 = of_it.clone().flat_map(|name| found.files(*name).values()).sum();
         format!(
             "\n  --cluster {cluster:016x}   last backed up {} at revision {}; {} in {}",
-            shown(last.time),
+            format_time(last.time),
             last.revision,
             size(bytes),
             counted(of_it.count(), "backup", "backups")
@@ -309,7 +315,7 @@ fn one_of(found: &BackupListing, cluster: Option<u64>) -> Result<u64> {
 async fn choose_and_hold(
     destination: &Destination,
     cluster: u64,
-    choose: &dyn Fn(&[Name]) -> Option<Chain>,
+    choose: &dyn Fn(&[BackupName]) -> Option<BackupChain>,
 ) -> Result<(ChainChoice, LoadedFiles)> {
     for _ in 0..complete_chain::LISTED_AGAIN {
         let choice = complete_chain::chain(destination, cluster, choose).await?;
@@ -322,7 +328,7 @@ async fn choose_and_hold(
 }
 
 /// Returns `None` if one of the files was deleted after the choice.
-async fn hold(destination: &Destination, links: &[(Name, Manifest)]) -> Result<Option<LoadedFiles>> {
+async fn hold(destination: &Destination, links: &[(BackupName, Manifest)]) -> Result<Option<LoadedFiles>> {
     let (mut held, mut bytes) = (HashMap::new(), 0);
     for (name, manifest) in links.iter().rev().filter(|(name, _)| !name.is_full()) {
         bytes += manifest.files.iter().map(|part| part.bytes).sum::<u64>();
@@ -338,12 +344,12 @@ async fn hold(destination: &Destination, links: &[(Name, Manifest)]) -> Result<O
 }
 
 /// The chain for `revision` as it was at `time`. Later backups of the same revision may be of another history.
-fn chain_at(whole: &[Name], revision: i64, time: i64) -> Option<Chain> {
+fn chain_at(whole: &[BackupName], revision: i64, time: i64) -> Option<BackupChain> {
     let is_later =
-        |name: &Name| (name.is_full() || name.is_without_keys()) && name.revision == revision && name.time > time;
-    let then: Vec<Name> = whole.iter().copied().filter(|name| !is_later(name)).collect();
-    let exact = Chain::to(&then, revision).filter(|chain| chain.end().revision == revision);
-    exact.or_else(|| Chain::to(whole, revision))
+        |name: &BackupName| (name.is_full() || name.is_without_keys()) && name.revision == revision && name.time > time;
+    let then: Vec<BackupName> = whole.iter().copied().filter(|name| !is_later(name)).collect();
+    let exact = BackupChain::to(&then, revision).filter(|chain| chain.end().revision == revision);
+    exact.or_else(|| BackupChain::to(whole, revision))
 }
 
 #[cfg(test)]

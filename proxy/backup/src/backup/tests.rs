@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use braid_archive::chain::Chain;
+use braid_archive::chain::BackupChain;
 use braid_archive::manifest::{MANIFEST, Manifest};
-use braid_archive::name::Name;
+use braid_archive::name::BackupName;
 use braid_command::client::CommandClient;
 use braid_command::security::SecurityArgs;
 use braid_command::stop::StopSignal;
@@ -214,11 +214,11 @@ impl World {
         let found = destination.find().await?;
         let states = complete_chain::states(&destination, &found, found.names()).await?;
         let whole = states.into_iter().filter(|(_, state)| matches!(state, BackupCompleteness::Complete(_)));
-        let mut whole: Vec<Name> = whole.map(|(name, _)| name).collect();
+        let mut whole: Vec<BackupName> = whole.map(|(name, _)| name).collect();
         if self.prunes.get().begun > 0 {
             // A prune may have left some without the backups that they depend on, and `list` says so.
-            let is_linked = |name: &Name| {
-                let chain = Chain::to(&whole, name.revision);
+            let is_linked = |name: &BackupName| {
+                let chain = BackupChain::to(&whole, name.revision);
                 chain.is_some_and(|chain| chain.links[0].revision <= name.revision)
             };
             whole = whole.iter().copied().filter(is_linked).collect();
@@ -438,7 +438,7 @@ fn users_are_backed_up_though_no_key_has_changed() {
         assert_eq!(users(&world, &rng, RestorePoint::Newest).await, 2);
 
         // If this were continued, the users above would still count as the latest ones.
-        let interrupted = Name { time: first.last.time - 60, ..first.last };
+        let interrupted = BackupName { time: first.last.time - 60, ..first.last };
         let begun = br#"{"cuts":[]}"#.to_vec();
         world.place(&rng).put(interrupted, "begun-0", begun).await.expect("there is room");
         world.cluster.add_user("third");

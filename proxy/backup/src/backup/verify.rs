@@ -10,11 +10,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use braid_archive::chain::{self, Chain};
+use braid_archive::chain::{self, BackupChain};
 use braid_archive::hash::KeyHasher;
 use braid_archive::manifest::{Manifest, Part};
-use braid_archive::name::Name;
-use braid_archive::order::{Order, Version, key_of};
+use braid_archive::name::BackupName;
+use braid_archive::order::{ChangeOrder, RevisionedChange, key_of};
 use braid_command::progress;
 use braid_proto::text::counted;
 use braid_store_core::hash::{RangeHash, never_zero};
@@ -30,12 +30,12 @@ use crate::sort::{RUN_BYTES, Sorter};
 /// What to check of one backup.
 #[derive(Clone)]
 struct VerifyScope {
-    name: Name,
+    name: BackupName,
     level: VerifyLevel,
     /// Files with keys before this one are skipped, unless the hash needs them.
     first_file: Option<String>,
     /// The first backup that has failed in this run.
-    first_failed: Option<Name>,
+    first_failed: Option<BackupName>,
 }
 
 impl VerifyScope {
@@ -69,13 +69,13 @@ pub async fn run(dest: &str, level: VerifyLevel, start: Option<&VerifyPosition>)
 pub async fn verify(destination: &Destination, level: VerifyLevel, start: Option<&VerifyPosition>) -> Result<()> {
     let found = destination.find().await?;
     let covered = if level == VerifyLevel::Hash { hashed_later(destination, &found).await? } else { BTreeSet::new() };
-    let (skipped, names): (Vec<Name>, Vec<Name>) =
+    let (skipped, names): (Vec<BackupName>, Vec<BackupName>) =
         found.finished().into_iter().partition(|name| start.is_some_and(|start| *name < start.backup));
     if !skipped.is_empty() {
         ensure!(!names.is_empty(), "there is no backup at or after --resume-from in {}", destination.display_name());
         say(format_args!("{} skipped, not verified", counted(skipped.len(), "earlier backup", "earlier backups")));
     }
-    let linked: BTreeSet<Name> =
+    let linked: BTreeSet<BackupName> =
         found.finished().chunk_by(|one, next| one.cluster == next.cluster).flat_map(chain::linked).collect();
     let (mut whole, mut wrong, mut first_failed) = (0, 0, None);
     for name in names {
@@ -104,8 +104,8 @@ pub async fn verify(destination: &Destination, level: VerifyLevel, start: Option
 }
 
 /// Incremental backups that a later one with a hash continues.
-async fn hashed_later(destination: &Destination, found: &BackupListing) -> Result<BTreeSet<Name>> {
-    let increments: Vec<Name> = found.finished().into_iter().filter(|name| !name.is_full()).collect();
+async fn hashed_later(destination: &Destination, found: &BackupListing) -> Result<BTreeSet<BackupName>> {
+    let increments: Vec<BackupName> = found.finished().into_iter().filter(|name| !name.is_full()).collect();
     let states = complete_chain::states(destination, found, increments).await?;
     let (mut starts, mut covered) = (BTreeSet::new(), BTreeSet::new());
     for (name, state) in states.into_iter().rev() {
@@ -122,7 +122,7 @@ async fn hashed_later(destination: &Destination, found: &BackupListing) -> Resul
 async fn check(
     destination: &Destination,
     found: &BackupListing,
-    linked: &BTreeSet<Name>,
+    linked: &BTreeSet<BackupName>,
     scope: VerifyScope,
 ) -> Result<String> {
     let VerifyScope { name, level, .. } = scope;
@@ -133,14 +133,15 @@ async fn check(
     };
     if !linked.contains(&name) {
         // The history in a later full backup may include its revision.
-        let of_it: Vec<Name> = found.finished().into_iter().filter(|other| other.cluster == name.cluster).collect();
-        Chain::to(&of_it, name.revision).context("the backup that it depends on is missing")?;
+        let of_it: Vec<BackupName> =
+            found.finished().into_iter().filter(|other| other.cluster == name.cluster).collect();
+        BackupChain::to(&of_it, name.revision).context("the backup that it depends on is missing")?;
     }
     if level == VerifyLevel::Files {
         return Ok("all files are present".to_owned());
     }
     let skipped = scope.skip_files(&mut manifest);
-    let is_hashed_at_once = level == VerifyLevel::Hash && manifest.order() == Order::Key;
+    let is_hashed_at_once = level == VerifyLevel::Hash && manifest.order() == ChangeOrder::Key;
     let (changes, mut hash) = {
         let (destination, scope, manifest) = (destination.clone(), scope.clone(), manifest.clone());
         tokio::task::spawn_blocking(move || read_files(&destination, &scope, &manifest, is_hashed_at_once)).await??
@@ -160,7 +161,8 @@ async fn check(
         return Ok(format!("{found}, all checksums match{without}"));
     };
     if !is_hashed_at_once {
-        let past = ChainReader::to(destination.clone(), name.cluster, &|whole| Chain::to(whole, name.revision)).await?;
+        let past =
+            ChainReader::to(destination.clone(), name.cluster, &|whole| BackupChain::to(whole, name.revision)).await?;
         hash = tokio::task::spawn_blocking(move || hash_chain(&past, &scope)).await??;
     }
     if never_zero(hash) != never_zero(said) {
@@ -207,10 +209,10 @@ fn read_files(
 fn hash_chain(past: &ChainReader, scope: &VerifyScope) -> Result<u32> {
     let bar = progress::items("hashing changes", Some(past.links.iter().map(|(_, manifest)| manifest.changes).sum()));
     bar.set_message(scope.resume_hint(None));
-    let mut newer = Sorter::new(Order::Key, RUN_BYTES);
+    let mut newer = Sorter::new(ChangeOrder::Key, RUN_BYTES);
     past.read_increments(0, &mut |revision, change| newer.add((revision, change)))?;
     let (mut newer, mut hasher) = (newer.finish()?.peekable(), KeyHasher::default());
-    let mut add = |(revision, change): Version| {
+    let mut add = |(revision, change): RevisionedChange| {
         hasher.add(revision, &change);
         bar.inc(1);
     };
@@ -233,7 +235,7 @@ mod tests {
 
     #[test]
     fn resume_position_passes_neither_a_failure_nor_a_part_of_a_hash() {
-        let [failed, name] = [5, 9].map(|revision| Name { cluster: 7, revision, after: 0, time: 0 });
+        let [failed, name] = [5, 9].map(|revision| BackupName { cluster: 7, revision, after: 0, time: 0 });
         let file = Part { name: "keys-03".to_owned(), ..Part::default() };
         let hint =
             |level, first_failed| VerifyScope { name, level, first_file: None, first_failed }.resume_hint(Some(&file));

@@ -2,7 +2,7 @@
 //! than one transaction at a time.
 
 use anyhow::Result;
-use braid_archive::order::{Order, Version, key_of};
+use braid_archive::order::{ChangeOrder, RevisionedChange, key_of};
 use braid_proto::pb::{RestorePart, RestoredTxn};
 
 use super::parts::PartBuilder;
@@ -53,9 +53,9 @@ pub fn drop_history(part: &mut RestorePart) {
 }
 
 /// Passes on a history that is larger than a part, as transactions.
-fn replay(history: impl Iterator<Item = Result<Version>>, take: PartSink<'_>) -> Result<()> {
+fn replay(history: impl Iterator<Item = Result<RevisionedChange>>, take: PartSink<'_>) -> Result<()> {
     let mut parts = PartBuilder::default();
-    for version in Sorter::new(Order::Revision, RUN_BYTES).sort(history)? {
+    for version in Sorter::new(ChangeOrder::Revision, RUN_BYTES).sort(history)? {
         let (revision, change) = version?;
         parts.add(revision, change).map_or(Ok(()), &mut *take)?;
     }

@@ -8,8 +8,8 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_archive::block::is_ours;
 use braid_archive::manifest::{Part, hex, unhex};
-use braid_archive::name::shown;
-use braid_archive::order::{Order, Version, key_of};
+use braid_archive::name::format_time;
+use braid_archive::order::{ChangeOrder, RevisionedChange, key_of};
 use braid_command::progress;
 use braid_proto::pb::{RestorePart, RestoreProgress, RestoredTxn};
 use braid_proto::text::counted;
@@ -39,7 +39,7 @@ pub struct LoadTask {
 
 /// What a backup has of a key range.
 pub struct SortedRange {
-    /// In [`Order::Key`]. Older versions of a key may be missing.
+    /// In [`ChangeOrder::Key`]. Older versions of a key may be missing.
     pub versions: VersionIter,
     pub count: u64,
     /// The revision of the whole backup.
@@ -76,7 +76,7 @@ impl BackupSource {
                 None => past,
             }?;
             let time = past.time.or(past.is_at_an_end().then(|| past.last().time));
-            let of = time.map_or_else(String::new, |time| format!(" of {}", shown(time)));
+            let of = time.map_or_else(String::new, |time| format!(" of {}", format_time(time)));
             crate::backup::say(format_args!(
                 "restoring revision {}{of}, from {}",
                 past.revision,
@@ -173,8 +173,8 @@ impl BackupSource {
     /// Reads and sorts the keys in `[start, end)`. An empty `end` means up to the last key. Blocks.
     pub fn sort_range(&self, (start, end): (&[u8], &[u8])) -> Result<SortedRange> {
         let bar = progress::items("reading changes", None);
-        let (mut sorter, mut added, mut count) = (Sorter::new(Order::Key, SNAPSHOT_RUN_BYTES), anyhow::Ok(()), 0);
-        let mut add = |(revision, change): Version| {
+        let (mut sorter, mut added, mut count) = (Sorter::new(ChangeOrder::Key, SNAPSHOT_RUN_BYTES), anyhow::Ok(()), 0);
+        let mut add = |(revision, change): RevisionedChange| {
             bar.inc(1);
             let key = &key_of(&change)[..];
             if added.is_ok() && key >= start && (end.is_empty() || key < end) {
@@ -208,14 +208,14 @@ pub fn is_loaded(part: &Part, done: &RestoreProgress) -> bool {
     done.is_loaded || done.revision > 0 || !part.to.is_empty() && unhex(&part.to) <= done.next_key
 }
 
-fn versions_of(part: RestorePart) -> impl Iterator<Item = Version> {
+fn versions_of(part: RestorePart) -> impl Iterator<Item = RevisionedChange> {
     let versions = |txn: RestoredTxn| txn.changes.into_iter().map(move |change| (txn.revision, change));
     part.txns.into_iter().flat_map(versions)
 }
 
 /// The versions of the keys from `start` on.
 fn sort_snapshot(saved: &Saved, start: &Bytes) -> Result<VersionIter> {
-    let (mut sorter, mut added) = (Sorter::new(Order::Key, SNAPSHOT_RUN_BYTES), Ok(()));
+    let (mut sorter, mut added) = (Sorter::new(ChangeOrder::Key, SNAPSHOT_RUN_BYTES), Ok(()));
     let read = saved.read(&mut |part| {
         let mut left = versions_of(part).filter(|(_, change)| key_of(change) >= start);
         added = left.try_for_each(|version| sorter.add(version));
@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn resumed_restore_sorts_only_the_rest_of_a_snapshot() {
         let saved = Saved::open(Path::new("../tests/fixtures/etcd-3.7.1.snapshot"), false).expect("a snapshot");
-        let sorted = |start: &'static str| -> Vec<Version> {
+        let sorted = |start: &'static str| -> Vec<RevisionedChange> {
             sort_snapshot(&saved, &start.into()).and_then(Iterator::collect).expect("readable")
         };
         let all = sorted("");

@@ -5,7 +5,7 @@ use braid_proto::pb::RestoredLease;
 use braid_scripts::dice::Dice;
 
 use super::*;
-use crate::merge::Merge;
+use crate::merge::ArchiveMerger;
 
 fn change(random: &mut Dice, revision: i64, sub: u32) -> RestoredChange {
     let value = vec![b'a' + random.roll(4) as u8; random.roll(40_000)];
@@ -26,17 +26,17 @@ fn changes(random: &mut Dice) -> Vec<(i64, RestoredChange)> {
     all
 }
 
-fn write(changes: &[(i64, RestoredChange)], others: RestorePart) -> (Vec<u8>, Seal) {
-    let mut writer = Writer::begin(Vec::new()).expect("memory takes it");
+fn write(changes: &[(i64, RestoredChange)], others: RestorePart) -> (Vec<u8>, FileDigest) {
+    let mut writer = ArchiveWriter::begin(Vec::new()).expect("memory takes it");
     for (revision, change) in changes {
         writer.change(*revision, change.clone()).expect("memory takes it");
     }
-    writer.others(others).expect("memory takes it");
+    writer.add_metadata(others).expect("memory takes it");
     writer.finish().expect("memory takes it")
 }
 
-fn read(bytes: &[u8]) -> Result<Seal, Unreadable> {
-    let mut reader = Reader::begin(bytes)?;
+fn read(bytes: &[u8]) -> Result<FileDigest, ArchiveReadError> {
+    let mut reader = ArchiveReader::begin(bytes)?;
     while reader.next_part()?.is_some() {}
     Ok(reader.seal())
 }
@@ -56,12 +56,13 @@ fn what_is_cut_into_files_comes_back_in_order() {
             ..RestorePart::default()
         };
         let written: Vec<_> = files.iter().map(|changes| write(changes, others.clone())).collect();
-        let mut merge = Merge::of(written.iter().map(|(bytes, seal)| (&bytes[..], *seal))).expect("whole files");
+        let mut merge =
+            ArchiveMerger::of(written.iter().map(|(bytes, seal)| (&bytes[..], *seal))).expect("whole files");
         for expected in all {
             assert_eq!(merge.next_change().expect("whole files"), Some(expected), "seed {seed}");
         }
         assert_eq!(merge.next_change().expect("whole files"), None);
-        assert_eq!(merge.into_others().leases.len(), files.len());
+        assert_eq!(merge.into_metadata().leases.len(), files.len());
     }
 }
 
@@ -90,16 +91,16 @@ fn whatever_has_changed_or_is_missing_is_found() {
 
 #[test]
 fn others_files_are_told_apart() {
-    assert!(matches!(Reader::begin(&b"milk, bread and butter"[..]), Err(Unreadable::Foreign)));
-    assert!(matches!(Reader::begin(&b""[..]), Err(Unreadable::Foreign)));
-    assert!(matches!(Reader::begin(&b"braid-backup-3\n........"[..]), Err(Unreadable::Later(_))));
+    assert!(matches!(ArchiveReader::begin(&b"milk, bread and butter"[..]), Err(ArchiveReadError::Foreign)));
+    assert!(matches!(ArchiveReader::begin(&b""[..]), Err(ArchiveReadError::Foreign)));
+    assert!(matches!(ArchiveReader::begin(&b"braid-backup-3\n........"[..]), Err(ArchiveReadError::Later(_))));
     assert!(is_ours(b"braid-backup-12\n") && !is_ours(b"\0\0\0\0"));
 }
 
 #[test]
 fn a_file_can_be_ended_while_it_grows() {
     let random = &mut Dice::new(3);
-    let mut writer = Writer::begin(Vec::new()).expect("memory takes it");
+    let mut writer = ArchiveWriter::begin(Vec::new()).expect("memory takes it");
     for revision in 1..20 {
         writer.change(revision, change(random, revision, 0)).expect("memory takes it");
         let (end, seal) = end_of(writer.pause().expect("memory takes it"));
@@ -112,7 +113,7 @@ fn block_of_a_store_keeps_its_place_and_must_be_readable() {
     let txns = vec![RestoredTxn { revision: 2, changes: vec![RestoredChange::default()] }];
     let encoded = RestorePart { txns, ..RestorePart::default() }.encode_to_vec();
     let packed = zstd::bulk::compress(&encoded, LEVEL).unwrap();
-    let mut writer = Writer::begin(Vec::new()).unwrap();
+    let mut writer = ArchiveWriter::begin(Vec::new()).unwrap();
     writer.change(1, RestoredChange::default()).unwrap();
     assert!(
         writer.compressed(&packed[1..], encoded.len()).is_err()
@@ -121,6 +122,6 @@ fn block_of_a_store_keeps_its_place_and_must_be_readable() {
     writer.compressed(&packed, encoded.len()).unwrap();
     writer.change(3, RestoredChange::default()).unwrap();
     let (file, _) = writer.finish().unwrap();
-    let mut reader = Reader::begin(&file[..]).unwrap();
+    let mut reader = ArchiveReader::begin(&file[..]).unwrap();
     assert!(std::iter::from_fn(|| reader.next_part().unwrap()).map(|part| part.txns[0].revision).eq(1..=3));
 }

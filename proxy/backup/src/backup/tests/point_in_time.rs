@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use braid_archive::manifest::{MANIFEST, Manifest};
-use braid_archive::name::Name;
+use braid_archive::name::BackupName;
 use braid_command::stop::StopSignal;
 use braid_judges::seeds;
 use braid_proto::pb::{RestorePart, UsersAndSettings};
@@ -238,7 +238,8 @@ impl Trial {
             RestorePoint::Newest => names.iter().map(|name| name.time).max().unwrap_or(0),
             RestorePoint::Time(asked) | RestorePoint::Revision(asked) => asked,
         };
-        let of = |name: &Name| if matches!(target, RestorePoint::Revision(_)) { name.revision } else { name.time };
+        let of =
+            |name: &BackupName| if matches!(target, RestorePoint::Revision(_)) { name.revision } else { name.time };
         let is_covered = !self.is_damaged.get()
             && names.iter().any(|name| name.is_full() && of(name) <= asked)
             && names.iter().any(|name| of(name) >= asked);

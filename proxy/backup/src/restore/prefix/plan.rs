@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use anyhow::{Result, ensure};
-use braid_archive::order::Order;
+use braid_archive::order::ChangeOrder;
 use braid_command::client::CommandClient;
 use braid_command::key_text::escape;
 use braid_command::progress;
@@ -97,7 +97,7 @@ pub struct PrefixRestorePlan {
 }
 
 impl PrefixRestorePlan {
-    /// `versions` are in [`Order::Key`], and there are `count` of them.
+    /// `versions` are in [`ChangeOrder::Key`], and there are `count` of them.
     pub async fn compare(
         client: &CommandClient,
         options: &PlanOptions,
@@ -105,9 +105,9 @@ impl PrefixRestorePlan {
         count: u64,
     ) -> Result<Self> {
         let mut plan = Self {
-            deletes: Sorter::new(Order::Key, RUN_BYTES),
-            puts: Sorter::new(Order::Key, SNAPSHOT_RUN_BYTES),
-            leased_puts: Sorter::new(Order::Revision, RUN_BYTES),
+            deletes: Sorter::new(ChangeOrder::Key, RUN_BYTES),
+            puts: Sorter::new(ChangeOrder::Key, SNAPSHOT_RUN_BYTES),
+            leased_puts: Sorter::new(ChangeOrder::Revision, RUN_BYTES),
             leases: BTreeMap::new(),
             missing: 0,
             different: 0,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use braid_archive::order::{Order, Version};
+use braid_archive::order::{ChangeOrder, RevisionedChange};
 use braid_command::client::CommandClient;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
@@ -82,18 +82,22 @@ fn start() -> (Cluster, CommandClient) {
     (cluster.clone(), serve_kv(cluster))
 }
 
-fn put(revision: i64, key: &str, value: &'static str, lease: i64) -> Version {
+fn put(revision: i64, key: &str, value: &'static str, lease: i64) -> RevisionedChange {
     let (key, value) = (key.to_owned().into(), value.into());
     let kv = Some(KeyValue { key, value, lease, create_revision: revision, ..KeyValue::default() });
     (revision, RestoredChange { kv, sub: 0, deleted: false })
 }
 
-fn numbered(count: usize) -> Vec<Version> {
+fn numbered(count: usize) -> Vec<RevisionedChange> {
     (0..count).map(|number| put(1, &format!("k{number:04}"), "v", 0)).collect()
 }
 
-async fn compare(client: &CommandClient, options: &PlanOptions, saved: &[Version]) -> Result<PrefixRestorePlan> {
-    let versions = Sorter::new(Order::Key, RUN_BYTES).sort(saved.iter().cloned().map(Ok))?;
+async fn compare(
+    client: &CommandClient,
+    options: &PlanOptions,
+    saved: &[RevisionedChange],
+) -> Result<PrefixRestorePlan> {
+    let versions = Sorter::new(ChangeOrder::Key, RUN_BYTES).sort(saved.iter().cloned().map(Ok))?;
     PrefixRestorePlan::compare(client, options, versions, saved.len() as u64).await
 }
 
@@ -105,7 +109,7 @@ async fn apply(client: &CommandClient, plan: PrefixRestorePlan) -> Result<(u64, 
     Ok(writer.finish())
 }
 
-async fn import(client: &CommandClient, options: &PlanOptions, saved: &[Version]) -> Result<(u64, u64)> {
+async fn import(client: &CommandClient, options: &PlanOptions, saved: &[RevisionedChange]) -> Result<(u64, u64)> {
     apply(client, compare(client, options, saved).await?).await
 }
 

@@ -6,7 +6,7 @@
 use std::cell::Cell;
 
 use anyhow::{Context as _, Result};
-use braid_archive::order::{Version, key_of};
+use braid_archive::order::{RevisionedChange, key_of};
 use braid_command::client::{CommandClient, EndpointSession};
 use braid_command::key_text::escape;
 use braid_command::progress;
@@ -129,7 +129,7 @@ impl<'c> KeyWriter<'c> {
 }
 
 /// Whether `next` can be added to a batch of this size.
-fn can_join(next: &Result<Version>, bytes: usize) -> bool {
+fn can_join(next: &Result<RevisionedChange>, bytes: usize) -> bool {
     let Ok((_, change)) = next else { return false };
     bytes + memory_of(change) <= BATCH_BYTES_MAX && !change.kv.as_ref().is_some_and(may_be_queued)
 }
