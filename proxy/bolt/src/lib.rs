@@ -1,4 +1,4 @@
-//! The files of bbolt, etcd's database. [`Writer`] writes one from sorted rows, in one pass and with memory for a few pages. [`Database`]
+//! The files of bbolt, etcd's database. [`BoltWriter`] writes one from sorted rows, in one pass and with memory for a few pages. [`BoltDatabase`]
 //! reads one, and validates everything that it uses.
 //!
 //! ```text
@@ -19,5 +19,5 @@ mod reader;
 mod tests;
 mod writer;
 
-pub use reader::{Database, Row, Rows, Source, Unreadable};
-pub use writer::{KEY_BYTES_MAX, Layout, Writer};
+pub use reader::{BoltDatabase, BoltReadError, BucketCursor, BucketRow, ReadAtOffset};
+pub use writer::{BoltWriter, KEY_BYTES_MAX, Layout};

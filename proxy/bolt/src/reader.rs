@@ -15,7 +15,7 @@ use crate::page::{BRANCH, BUCKET, ELEMENT, HEADER, Header, IS_BUCKET, LEAF, META
 /// Valid page sizes. bbolt uses the page size of the machine.
 const PAGE_SIZES: [u32; 7] = [1 << 10, 1 << 11, 1 << 12, 1 << 13, 1 << 14, 1 << 15, 1 << 16];
 
-pub trait Source {
+pub trait ReadAtOffset {
     /// Fills `buffer` from position `place` on.
     ///
     /// # Errors
@@ -23,13 +23,13 @@ pub trait Source {
     fn read_at(&self, buffer: &mut [u8], place: u64) -> io::Result<()>;
 }
 
-impl Source for File {
+impl ReadAtOffset for File {
     fn read_at(&self, buffer: &mut [u8], place: u64) -> io::Result<()> {
         self.read_exact_at(buffer, place)
     }
 }
 
-impl Source for [u8] {
+impl ReadAtOffset for [u8] {
     fn read_at(&self, buffer: &mut [u8], place: u64) -> io::Result<()> {
         let start = usize::try_from(place).unwrap_or(usize::MAX);
         let found = self.get(start..).and_then(|rest| rest.get(..buffer.len()));
@@ -39,7 +39,7 @@ impl Source for [u8] {
 }
 
 #[derive(Debug, Error)]
-pub enum Unreadable {
+pub enum BoltReadError {
     /// It is not an etcd database.
     #[error("it is not an etcd database")]
     Foreign,
@@ -59,31 +59,31 @@ pub enum Unreadable {
 }
 
 #[derive(Debug)]
-pub struct Database<'s, S: ?Sized> {
+pub struct BoltDatabase<'s, S: ?Sized> {
     source: &'s S,
     page_size: u64,
     pages: u64,
     root: u64,
 }
 
-impl<'s, S: Source + ?Sized> Database<'s, S> {
+impl<'s, S: ReadAtOffset + ?Sized> BoltDatabase<'s, S> {
     /// Opens the database in the first `bytes` of `source`.
-    pub fn open(source: &'s S, bytes: u64) -> Result<Self, Unreadable> {
+    pub fn open(source: &'s S, bytes: u64) -> Result<Self, BoltReadError> {
         let meta = newest_meta(source, bytes)?;
         let (page_size, pages) = (u64::from(meta.page_size), meta.pages);
         if !PAGE_SIZES.contains(&meta.page_size) {
-            return Err(Unreadable::Damaged(format!("its pages have {page_size} bytes")));
+            return Err(BoltReadError::Damaged(format!("its pages have {page_size} bytes")));
         }
         let needs = pages.saturating_mul(page_size);
         if needs > bytes {
-            return Err(Unreadable::CutOff { has: bytes, needs });
+            return Err(BoltReadError::CutOff { has: bytes, needs });
         }
         Ok(Self { source, page_size, pages, root: meta.root })
     }
 
     /// The rows of a bucket; `None` if the bucket does not exist.
-    pub fn bucket(&self, name: &[u8]) -> Result<Option<Rows<'_, S>>, Unreadable> {
-        let mut buckets = Rows::new(self, self.page(self.root)?);
+    pub fn bucket(&self, name: &[u8]) -> Result<Option<BucketCursor<'_, S>>, BoltReadError> {
+        let mut buckets = BucketCursor::new(self, self.page(self.root)?);
         while let Some(((key, value), flags)) = buckets.next_of_any_kind()? {
             if key != name || flags & IS_BUCKET == 0 {
                 continue;
@@ -91,23 +91,23 @@ impl<'s, S: Source + ?Sized> Database<'s, S> {
             let first = match u64_at(value, 0) {
                 Some(0) => value.get(BUCKET..).unwrap_or_default().to_vec(),
                 Some(page) => self.page(page)?,
-                None => return Err(Unreadable::Damaged("a bucket has no first page".to_owned())),
+                None => return Err(BoltReadError::Damaged("a bucket has no first page".to_owned())),
             };
-            return Ok(Some(Rows::new(self, first)));
+            return Ok(Some(BucketCursor::new(self, first)));
         }
         Ok(None)
     }
 
     /// Reads a page, including the ones that continue it.
-    fn page(&self, number: u64) -> Result<Vec<u8>, Unreadable> {
-        let damaged = |what: String| Err(Unreadable::Damaged(format!("page {number} {what}")));
+    fn page(&self, number: u64) -> Result<Vec<u8>, BoltReadError> {
+        let damaged = |what: String| Err(BoltReadError::Damaged(format!("page {number} {what}")));
         if !(2..self.pages).contains(&number) {
             return damaged(format!("is not one of its {} pages", self.pages));
         }
         let place = number * self.page_size;
         let mut page = vec![0; self.page_size as usize];
         self.source.read_at(&mut page, place)?;
-        let header = Header::decode(&page).ok_or_else(|| Unreadable::Damaged("a page has no header".to_owned()))?;
+        let header = Header::decode(&page).ok_or_else(|| BoltReadError::Damaged("a page has no header".to_owned()))?;
         if header.page != number {
             return damaged(format!("has the page id {}", header.page));
         }
@@ -123,7 +123,7 @@ impl<'s, S: Source + ?Sized> Database<'s, S> {
 }
 
 /// The newer of the two meta pages. If the machine stopped while one was being written, the other is intact.
-fn newest_meta<S: Source + ?Sized>(source: &S, bytes: u64) -> Result<Meta, Unreadable> {
+fn newest_meta<S: ReadAtOffset + ?Sized>(source: &S, bytes: u64) -> Result<Meta, BoltReadError> {
     let read = |place: u64| -> Result<Result<Option<Meta>, &'static str>, io::Error> {
         let mut start = [0; HEADER + META];
         if place + start.len() as u64 > bytes {
@@ -151,16 +151,16 @@ fn newest_meta<S: Source + ?Sized>(source: &S, bytes: u64) -> Result<Meta, Unrea
     }
     match (newest, damage) {
         (Some(meta), _) => Ok(meta),
-        (None, Some(what)) => Err(Unreadable::Damaged(format!("first page: {what}"))),
-        (None, None) => Err(Unreadable::Foreign),
+        (None, Some(what)) => Err(BoltReadError::Damaged(format!("first page: {what}"))),
+        (None, None) => Err(BoltReadError::Foreign),
     }
 }
 
 /// A row's key and value.
-pub type Row<'r> = (&'r [u8], &'r [u8]);
+pub type BucketRow<'r> = (&'r [u8], &'r [u8]);
 
 /// A page that is being read.
-struct Frame {
+struct CursorFrame {
     page: Vec<u8>,
     header: Header,
     next: u16,
@@ -169,32 +169,32 @@ struct Frame {
 }
 
 /// A row's key, value and flags, as positions in its page.
-type Found = (std::ops::Range<usize>, std::ops::Range<usize>, u32);
+type RowPosition = (std::ops::Range<usize>, std::ops::Range<usize>, u32);
 
 /// The rows of a bucket, in order.
-pub struct Rows<'d, S: ?Sized> {
-    database: &'d Database<'d, S>,
+pub struct BucketCursor<'d, S: ?Sized> {
+    database: &'d BoltDatabase<'d, S>,
     /// Not visited yet.
     first: Option<Vec<u8>>,
     /// From the root to a leaf.
-    stack: Vec<Frame>,
+    stack: Vec<CursorFrame>,
     /// Bytes of the pages read. They exceed the size of the file only if a page is referenced twice.
     read: u64,
     last: Vec<u8>,
 }
 
-impl<'d, S: Source + ?Sized> Rows<'d, S> {
-    fn new(database: &'d Database<'d, S>, first: Vec<u8>) -> Self {
+impl<'d, S: ReadAtOffset + ?Sized> BucketCursor<'d, S> {
+    fn new(database: &'d BoltDatabase<'d, S>, first: Vec<u8>) -> Self {
         Self { database, first: Some(first), stack: Vec::new(), read: 0, last: Vec::new() }
     }
 
     /// The next row; `None` after the last one.
     #[allow(clippy::should_implement_trait, reason = "a row is lent for as long as nobody asks for the next")]
-    pub fn next(&mut self) -> Result<Option<Row<'_>>, Unreadable> {
+    pub fn next(&mut self) -> Result<Option<BucketRow<'_>>, BoltReadError> {
         Ok(self.next_of_any_kind()?.map(|(row, _)| row))
     }
 
-    fn next_of_any_kind(&mut self) -> Result<Option<(Row<'_>, u32)>, Unreadable> {
+    fn next_of_any_kind(&mut self) -> Result<Option<(BucketRow<'_>, u32)>, BoltReadError> {
         if let Some(first) = self.first.take() {
             self.enter(first)?;
         }
@@ -202,7 +202,7 @@ impl<'d, S: Source + ?Sized> Rows<'d, S> {
         let page = &self.stack.last().expect("the row's page").page;
         let (key, value) = (&page[key], &page[value]);
         if key <= &self.last[..] {
-            return Err(Unreadable::Damaged("keys are not sorted".to_owned()));
+            return Err(BoltReadError::Damaged("keys are not sorted".to_owned()));
         }
         self.last.clear();
         self.last.extend_from_slice(key);
@@ -210,7 +210,7 @@ impl<'d, S: Source + ?Sized> Rows<'d, S> {
     }
 
     /// Moves to the next row, which is in the last page of the stack.
-    fn find(&mut self) -> Result<Option<Found>, Unreadable> {
+    fn find(&mut self) -> Result<Option<RowPosition>, BoltReadError> {
         while let Some(frame) = self.stack.last_mut() {
             if frame.next == frame.header.count {
                 self.stack.pop();
@@ -228,24 +228,24 @@ impl<'d, S: Source + ?Sized> Rows<'d, S> {
         Ok(None)
     }
 
-    fn enter(&mut self, page: Vec<u8>) -> Result<(), Unreadable> {
+    fn enter(&mut self, page: Vec<u8>) -> Result<(), BoltReadError> {
         self.read += page.len() as u64;
         if self.read > self.database.pages * self.database.page_size {
-            return Err(Unreadable::Damaged("a page is referenced twice".to_owned()));
+            return Err(BoltReadError::Damaged("a page is referenced twice".to_owned()));
         }
-        let header = Header::decode(&page).ok_or_else(|| Unreadable::Damaged("a page has no header".to_owned()))?;
+        let header = Header::decode(&page).ok_or_else(|| BoltReadError::Damaged("a page has no header".to_owned()))?;
         if header.flags != LEAF && header.flags != BRANCH {
             let what = format!("page {} should have rows, but has the type {:#x}", header.page, header.flags);
-            return Err(Unreadable::Damaged(what));
+            return Err(BoltReadError::Damaged(what));
         }
-        self.stack.push(Frame { page, header, next: 0, used: HEADER + usize::from(header.count) * ELEMENT });
+        self.stack.push(CursorFrame { page, header, next: 0, used: HEADER + usize::from(header.count) * ELEMENT });
         Ok(())
     }
 }
 
-impl Frame {
+impl CursorFrame {
     /// The row whose element is at `at`; `None` if it is outside the rest of the page.
-    fn take_row(&mut self, at: usize) -> Option<Found> {
+    fn take_row(&mut self, at: usize) -> Option<RowPosition> {
         let number = |place: usize| Some(u32_at(&self.page, at + place)? as usize);
         let start = at.checked_add(number(4)?)?;
         let middle = start.checked_add(number(8)?)?;
@@ -255,7 +255,7 @@ impl Frame {
         (used <= start && end <= self.page.len()).then_some((start..middle, middle..end, flags))
     }
 
-    fn damaged(&self) -> Unreadable {
-        Unreadable::Damaged(format!("a row of page {} is outside the page or overlaps another", self.header.page))
+    fn damaged(&self) -> BoltReadError {
+        BoltReadError::Damaged(format!("a row of page {} is outside the page or overlaps another", self.header.page))
     }
 }

@@ -7,7 +7,7 @@ use std::io;
 use crate::page::{BRANCH, ELEMENT, HEADER, META, Meta};
 use braid_scripts::dice::Dice;
 
-use crate::{Database, KEY_BYTES_MAX, Layout, Source, Unreadable, Writer};
+use crate::{BoltDatabase, BoltReadError, BoltWriter, KEY_BYTES_MAX, Layout, ReadAtOffset};
 
 type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
@@ -38,7 +38,7 @@ fn some_buckets(random: &mut Dice) -> Buckets {
 }
 
 fn write(out: &mut dyn io::Write, layout: Layout, buckets: &Buckets) -> io::Result<Layout> {
-    let mut writer = Writer::begin(out, layout)?;
+    let mut writer = BoltWriter::begin(out, layout)?;
     for (name, rows) in buckets.iter().rev() {
         writer.bucket(name)?;
         for (key, value) in rows {
@@ -56,8 +56,8 @@ fn file(buckets: &Buckets) -> Vec<u8> {
     file
 }
 
-fn read(file: &[u8], names: impl Iterator<Item = Vec<u8>>) -> Result<Buckets, Unreadable> {
-    let database = Database::open(file, file.len() as u64)?;
+fn read(file: &[u8], names: impl Iterator<Item = Vec<u8>>) -> Result<Buckets, BoltReadError> {
+    let database = BoltDatabase::open(file, file.len() as u64)?;
     let mut buckets = Buckets::new();
     for name in names {
         let Some(mut rows) = database.bucket(&name)? else { continue };
@@ -110,21 +110,21 @@ fn a_damaged_file_ends_with_an_error_or_other_rows_and_never_worse() {
 fn files_that_are_cut_off_or_something_else_are_told_apart() {
     let buckets = Buckets::from([(b"key".to_vec(), BTreeMap::from([(b"a".to_vec(), vec![1; 9_000])]))]);
     let whole = file(&buckets);
-    let open = |bytes: &[u8]| Database::open(bytes, bytes.len() as u64).map(drop);
-    assert!(matches!(open(&whole[..whole.len() - 1]), Err(Unreadable::CutOff { .. })));
-    assert!(matches!(open(&[]), Err(Unreadable::Foreign)));
-    assert!(matches!(open(&[b'x'; 70_000]), Err(Unreadable::Foreign)));
+    let open = |bytes: &[u8]| BoltDatabase::open(bytes, bytes.len() as u64).map(drop);
+    assert!(matches!(open(&whole[..whole.len() - 1]), Err(BoltReadError::CutOff { .. })));
+    assert!(matches!(open(&[]), Err(BoltReadError::Foreign)));
+    assert!(matches!(open(&[b'x'; 70_000]), Err(BoltReadError::Foreign)));
     // One of the two meta pages may be lost.
     let mut half = whole.clone();
     half[..4_096].fill(0);
     assert!(read(&half, buckets.keys().cloned()).expect("the other one is whole") == buckets);
     half[4_096 + 20] ^= 1;
-    assert!(matches!(open(&half), Err(Unreadable::Damaged(_))));
+    assert!(matches!(open(&half), Err(BoltReadError::Damaged(_))));
 }
 
 #[test]
 fn rows_that_bbolt_cannot_hold_are_refused_and_so_are_others_than_were_announced() {
-    let mut writer = Writer::begin(io::sink(), Layout::default()).expect("nowhere takes everything");
+    let mut writer = BoltWriter::begin(io::sink(), Layout::default()).expect("nowhere takes everything");
     writer.bucket(b"key").expect("nowhere takes everything");
     assert!(writer.put(b"", b"value").is_err());
     assert!(writer.put(&vec![0; KEY_BYTES_MAX + 1], b"value").is_err());
@@ -145,7 +145,7 @@ fn file_with(values: &[&[u8]]) -> Vec<u8> {
 #[test]
 fn a_long_page_that_refers_to_itself_is_not_read_again_and_again() {
     struct Counting(Vec<u8>, Cell<usize>);
-    impl Source for Counting {
+    impl ReadAtOffset for Counting {
         fn read_at(&self, buffer: &mut [u8], place: u64) -> io::Result<()> {
             self.1.set(self.1.get() + buffer.len());
             self.0[..].read_at(buffer, place)
@@ -155,9 +155,9 @@ fn a_long_page_that_refers_to_itself_is_not_read_again_and_again() {
     file[FIRST_LEAF + 8..][..2].copy_from_slice(&BRANCH.to_le_bytes());
     file[FIRST_LEAF + HEADER + 8..][..8].copy_from_slice(&3_u64.to_le_bytes());
     let source = Counting(file, Cell::new(0));
-    let database = Database::open(&source, source.0.len() as u64).expect("intact meta pages");
+    let database = BoltDatabase::open(&source, source.0.len() as u64).expect("intact meta pages");
     let mut rows = database.bucket(b"key").expect("an intact root").expect("the bucket");
-    assert!(matches!(rows.next(), Err(Unreadable::Damaged(_))));
+    assert!(matches!(rows.next(), Err(BoltReadError::Damaged(_))));
     assert!(source.1.get() < 3 * source.0.len(), "{} bytes were read", source.1.get());
 }
 
@@ -166,7 +166,7 @@ fn overlapping_rows_are_refused() {
     let mut file = file_with(&[b"one", b"two"]);
     // The length of the first value.
     file[FIRST_LEAF + HEADER + ELEMENT - 4] += 1;
-    assert!(matches!(read(&file, [b"key".to_vec()].into_iter()), Err(Unreadable::Damaged(_))));
+    assert!(matches!(read(&file, [b"key".to_vec()].into_iter()), Err(BoltReadError::Damaged(_))));
 }
 
 #[test]

@@ -35,18 +35,18 @@ impl Layout {
 }
 
 /// Buckets may be written in any order, but their rows must be sorted.
-pub struct Writer<W> {
-    pages: Pages<W>,
+pub struct BoltWriter<W> {
+    pages: PageWriter<W>,
     layout: Layout,
     /// Name and first page of each complete bucket.
     buckets: Vec<(Vec<u8>, u64)>,
-    current: Option<(Vec<u8>, Tree)>,
+    current: Option<(Vec<u8>, TreeBuilder)>,
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> BoltWriter<W> {
     /// Starts a file with this layout; pass [`Layout::default`] to compute it.
     pub fn begin(out: W, layout: Layout) -> io::Result<Self> {
-        let mut pages = Pages { out, next: 0 };
+        let mut pages = PageWriter { out, next: 0 };
         for transaction in 0..2 {
             let Layout { pages: count, root } = layout;
             let meta = Meta { page_size: PAGE as u32, root, freelist: 2, pages: count, transaction };
@@ -59,7 +59,7 @@ impl<W: Write> Writer<W> {
     /// Starts a bucket, and ends the previous one. Names must be unique.
     pub fn bucket(&mut self, name: &[u8]) -> io::Result<()> {
         self.end_bucket()?;
-        self.current = Some((name.to_vec(), Tree::default()));
+        self.current = Some((name.to_vec(), TreeBuilder::default()));
         Ok(())
     }
 
@@ -82,7 +82,7 @@ impl<W: Write> Writer<W> {
     pub fn finish(mut self) -> io::Result<Layout> {
         self.end_bucket()?;
         self.buckets.sort();
-        let mut root = Tree::default();
+        let mut root = TreeBuilder::default();
         for (name, first) in std::mem::take(&mut self.buckets) {
             let mut bucket = [0; BUCKET];
             bucket[..8].copy_from_slice(&first.to_le_bytes());
@@ -110,13 +110,13 @@ impl<W: Write> Writer<W> {
     }
 }
 
-struct Pages<W> {
+struct PageWriter<W> {
     out: W,
     /// Number of the next page.
     next: u64,
 }
 
-impl<W: Write> Pages<W> {
+impl<W: Write> PageWriter<W> {
     /// Writes a page, and as many following ones as it needs. Returns its number.
     fn write(&mut self, flags: u16, count: usize, content: &[u8]) -> io::Result<u64> {
         let page = self.next;
@@ -135,7 +135,7 @@ impl<W: Write> Pages<W> {
 
 /// The unwritten rows and branches of a bucket.
 #[derive(Default)]
-struct Tree {
+struct TreeBuilder {
     leaf: Leaf,
     /// First key and page of each child, from the leaves up.
     branches: Vec<Vec<(Vec<u8>, u64)>>,
@@ -160,8 +160,8 @@ impl Leaf {
     }
 }
 
-impl Tree {
-    fn put<W: Write>(&mut self, pages: &mut Pages<W>, key: &[u8], value: &[u8], flags: u32) -> io::Result<()> {
+impl TreeBuilder {
+    fn put<W: Write>(&mut self, pages: &mut PageWriter<W>, key: &[u8], value: &[u8], flags: u32) -> io::Result<()> {
         if key.is_empty() || key.len() > KEY_BYTES_MAX || u32::try_from(value.len()).is_err() {
             let what =
                 format!("a key of {} bytes with a value of {} bytes is too large for a row", key.len(), value.len());
@@ -176,7 +176,7 @@ impl Tree {
         Ok(())
     }
 
-    fn end_leaf<W: Write>(&mut self, pages: &mut Pages<W>) -> io::Result<()> {
+    fn end_leaf<W: Write>(&mut self, pages: &mut PageWriter<W>) -> io::Result<()> {
         let Leaf { rows, data } = &mut self.leaf;
         let mut content = Vec::with_capacity(rows.len() * ELEMENT + data.len());
         let mut at = 0;
@@ -195,7 +195,13 @@ impl Tree {
         self.add_child(pages, 0, first, page)
     }
 
-    fn add_child<W: Write>(&mut self, pages: &mut Pages<W>, level: usize, first: Vec<u8>, page: u64) -> io::Result<()> {
+    fn add_child<W: Write>(
+        &mut self,
+        pages: &mut PageWriter<W>,
+        level: usize,
+        first: Vec<u8>,
+        page: u64,
+    ) -> io::Result<()> {
         if level == self.branches.len() {
             self.branches.push(Vec::new());
         }
@@ -212,7 +218,7 @@ impl Tree {
 
     fn end_branch<W: Write>(
         &mut self,
-        pages: &mut Pages<W>,
+        pages: &mut PageWriter<W>,
         level: usize,
         children: Vec<(Vec<u8>, u64)>,
     ) -> io::Result<()> {
@@ -232,7 +238,7 @@ impl Tree {
     }
 
     /// Writes the remaining pages. Returns the root page.
-    fn finish<W: Write>(mut self, pages: &mut Pages<W>) -> io::Result<u64> {
+    fn finish<W: Write>(mut self, pages: &mut PageWriter<W>) -> io::Result<u64> {
         if !self.leaf.rows.is_empty() || self.branches.is_empty() {
             self.end_leaf(pages)?;
         }

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_bolt::{Database, Rows, Source, Unreadable};
+use braid_bolt::{BoltDatabase, BoltReadError, BucketCursor, ReadAtOffset};
 use braid_proto::etcd::authpb::{Role, User};
 use braid_proto::etcd::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
@@ -47,7 +47,7 @@ const PACKED: [(&str, usize, &[u8]); 6] = [
 #[derive(Debug, Error)]
 pub enum Unusable {
     #[error(transparent)]
-    Unreadable(#[from] Unreadable),
+    Unreadable(#[from] BoltReadError),
     /// It is an archive, or compressed.
     #[error("it is compressed or archived ({0}): unpack it first")]
     Packed(&'static str),
@@ -110,18 +110,18 @@ pub struct Saved {
 impl Saved {
     /// Opens `path` and checks its hash. A missing hash is accepted only with `skip_hash`.
     pub fn open(path: &Path, skip_hash: bool) -> Result<Self, Unusable> {
-        let file = File::open(path).map_err(Unreadable::from)?;
-        let whole = file.metadata().map_err(Unreadable::from)?.len();
+        let file = File::open(path).map_err(BoltReadError::from)?;
+        let whole = file.metadata().map_err(BoltReadError::from)?.len();
         let has_hash = whole % BLOCK == HASH;
         let saved = Self { file, bytes: if has_hash { whole - HASH } else { whole }, is_checked: !skip_hash };
         // Whether it is a database is checked first, because that gives the better error.
-        if let Err(why) = Database::open(&saved.file, saved.bytes) {
-            let packed = if matches!(why, Unreadable::Foreign) { packed(&saved.file) } else { None };
+        if let Err(why) = BoltDatabase::open(&saved.file, saved.bytes) {
+            let packed = if matches!(why, BoltReadError::Foreign) { packed(&saved.file) } else { None };
             return Err(packed.map_or(Unusable::Unreadable(why), Unusable::Packed));
         }
         match has_hash {
             _ if skip_hash => {}
-            true => saved.compare_hash().map_err(Unreadable::from)?.then_some(()).ok_or(Unusable::WrongHash)?,
+            true => saved.compare_hash().map_err(BoltReadError::from)?.then_some(()).ok_or(Unusable::WrongHash)?,
             false => return Err(Unusable::NoHash),
         }
         Ok(saved)
@@ -158,7 +158,7 @@ impl Saved {
     /// # Errors
     /// See [`Unusable`]. Some parts may have been passed on before.
     pub fn read(&self, take: &mut dyn FnMut(RestorePart) -> bool) -> Result<Summary, Unusable> {
-        let database = Database::open(&self.file, self.bytes)?;
+        let database = BoltDatabase::open(&self.file, self.bytes)?;
         let mut take = |part| if take(part) { Ok(()) } else { Err(Unusable::GivenUp) };
         let mut summary = Summary::default();
         let keys = database.bucket(schema::KEY)?.ok_or(Unusable::NoBucket("key"))?;
@@ -189,7 +189,7 @@ fn packed(file: &File) -> Option<&'static str> {
 impl Saved {
     /// Reads only the users and roles, as the changes that create them.
     pub fn users(&self) -> Result<Vec<UserChange>, Unusable> {
-        read_users(&Database::open(&self.file, self.bytes)?, &mut Summary::default())
+        read_users(&BoltDatabase::open(&self.file, self.bytes)?, &mut Summary::default())
     }
 }
 
@@ -200,7 +200,11 @@ fn damaged(what: &str, bytes: &[u8]) -> Unusable {
 }
 
 /// `summary` must have the compacted revision already.
-fn read_keys<S: Source + ?Sized>(mut rows: Rows<'_, S>, summary: &mut Summary, take: Take<'_>) -> Result<(), Unusable> {
+fn read_keys<S: ReadAtOffset + ?Sized>(
+    mut rows: BucketCursor<'_, S>,
+    summary: &mut Summary,
+    take: Take<'_>,
+) -> Result<(), Unusable> {
     let (mut txns, mut bytes) = (Vec::<RestoredTxn>::new(), 0);
     while let Some((key, value)) = rows.next()? {
         let place = Place::decode(key).ok_or_else(|| damaged("a revision", key))?;
@@ -233,7 +237,7 @@ fn read_keys<S: Source + ?Sized>(mut rows: Rows<'_, S>, summary: &mut Summary, t
     take(RestorePart { txns, ..RestorePart::default() })
 }
 
-fn read_leases(database: &Database<'_, File>, summary: &mut Summary, take: Take<'_>) -> Result<(), Unusable> {
+fn read_leases(database: &BoltDatabase<'_, File>, summary: &mut Summary, take: Take<'_>) -> Result<(), Unusable> {
     let Some(mut rows) = database.bucket(schema::LEASE)? else { return Ok(()) };
     let mut leases = Vec::new();
     while let Some((_, value)) = rows.next()? {
@@ -248,7 +252,7 @@ fn read_leases(database: &Database<'_, File>, summary: &mut Summary, take: Take<
 }
 
 /// The changes that create these users and roles.
-fn read_users(database: &Database<'_, File>, summary: &mut Summary) -> Result<Vec<UserChange>, Unusable> {
+fn read_users(database: &BoltDatabase<'_, File>, summary: &mut Summary) -> Result<Vec<UserChange>, Unusable> {
     let mut changes = Vec::new();
     if let Some(mut rows) = database.bucket(schema::ROLES)? {
         while let Some((name, value)) = rows.next()? {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
 
 use braid_auth::AuthStore;
-use braid_bolt::{Layout, Writer};
+use braid_bolt::{BoltWriter, Layout};
 use braid_proto::etcd::authpb::{Role, User, UserAddOptions};
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, SnapshotResponse};
 use braid_snapshot::schema::{self, Lease, Place};
@@ -94,7 +94,7 @@ impl Write for FileStream<'_> {
 impl SnapshotFileMetadata {
     /// Writes the file. Without `bodies`, only the lengths are correct.
     fn write(&self, out: &mut dyn Write, layout: Layout, spooled: &mut Spooled, bodies: bool) -> io::Result<Layout> {
-        let mut file = Writer::begin(out, layout)?;
+        let mut file = BoltWriter::begin(out, layout)?;
         file.bucket(schema::KEY)?;
         self.write_keys(&mut file, spooled, bodies)?;
         file.bucket(schema::LEASE)?;
@@ -117,7 +117,7 @@ impl SnapshotFileMetadata {
         file.finish()
     }
 
-    fn write_keys<W: Write>(&self, file: &mut Writer<W>, spooled: &mut Spooled, bodies: bool) -> io::Result<()> {
+    fn write_keys<W: Write>(&self, file: &mut BoltWriter<W>, spooled: &mut Spooled, bodies: bool) -> io::Result<()> {
         let mut rows = spooled.read()?;
         let (mut body, mut last) = (Vec::new(), 0);
         while let Some(head) = rows.next()? {
@@ -137,7 +137,7 @@ impl SnapshotFileMetadata {
         Ok(())
     }
 
-    fn write_users<W: Write>(&self, file: &mut Writer<W>) -> io::Result<()> {
+    fn write_users<W: Write>(&self, file: &mut BoltWriter<W>) -> io::Result<()> {
         file.bucket(schema::AUTH)?;
         file.put(schema::ENABLED, &[self.users.is_enabled().into()])?;
         file.put(schema::AUTH_REVISION, &self.users.revision().to_be_bytes())?;

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::io;
 
-use braid_bolt::{Database, Layout, Source, Unreadable, Writer};
+use braid_bolt::{BoltDatabase, BoltReadError, BoltWriter, Layout, ReadAtOffset};
 
 use crate::Target;
 use crate::page::{BRANCH, BUCKET, ELEMENT, HEADER, Header, IS_BUCKET, LEAF, META, META_PAGE, Meta, checksum};
@@ -54,7 +54,7 @@ fn check(input: &[u8]) -> Option<()> {
         sum.copy_from_slice(&checksum(meta).to_le_bytes());
     }
     let rows = read(&file)
-        .inspect_err(|error| assert!(!matches!(error, Unreadable::Io(_)), "a read beyond the end"))
+        .inspect_err(|error| assert!(!matches!(error, BoltReadError::Io(_)), "a read beyond the end"))
         .ok()??;
     assert!(rows.is_sorted_by(|a, b| a.0 < b.0), "keys are out of order");
     assert!(rows.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() <= file.len(), "rows overlap");
@@ -65,10 +65,10 @@ fn check(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-fn read(file: &[u8]) -> Result<Option<Rows>, Unreadable> {
+fn read(file: &[u8]) -> Result<Option<Rows>, BoltReadError> {
     // The root and the bucket may each read the file, and one long page that shows a cycle.
     let source = Limited { file, bytes_left: Cell::new(4 * file.len()) };
-    let database = Database::open(&source, file.len() as u64)?;
+    let database = BoltDatabase::open(&source, file.len() as u64)?;
     let Some(mut bucket) = database.bucket(NAME)? else { return Ok(None) };
     let mut rows = Rows::new();
     while let Some((key, value)) = bucket.next()? {
@@ -78,7 +78,7 @@ fn read(file: &[u8]) -> Result<Option<Rows>, Unreadable> {
 }
 
 fn write(out: &mut dyn io::Write, layout: Layout, rows: &Rows) -> io::Result<Layout> {
-    let mut writer = Writer::begin(out, layout)?;
+    let mut writer = BoltWriter::begin(out, layout)?;
     writer.bucket(NAME)?;
     rows.iter().try_for_each(|(key, value)| writer.put(key, value))?;
     writer.finish()
@@ -89,7 +89,7 @@ struct Limited<'a> {
     bytes_left: Cell<usize>,
 }
 
-impl Source for Limited<'_> {
+impl ReadAtOffset for Limited<'_> {
     fn read_at(&self, buffer: &mut [u8], place: u64) -> io::Result<()> {
         self.bytes_left.set(self.bytes_left.get().checked_sub(buffer.len()).expect("work in proportion to the file"));
         self.file.read_at(buffer, place)
