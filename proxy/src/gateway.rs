@@ -11,7 +11,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
-use braid_gateway::{Route, admin_route, error_text, http_status, route};
+use braid_gateway::{GatewayRoute, admin_route, error_text, http_status, route};
 use braid_store_client::deadline::Timeouts;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, TE, WWW_AUTHENTICATE};
@@ -82,7 +82,7 @@ pub async fn handle(
     let deadline = deadline(call.headers());
     let mut responses = GrpcResponses::new(client_service.grpc(call), deadline, budget.clone());
     let first = std::future::poll_fn(|context| responses.poll_next(context)).await;
-    let response = if route.gives_stream {
+    let response = if route.is_server_streaming {
         stream_response(route, first, responses)
     } else {
         unary_response(route, first, budget)
@@ -96,7 +96,7 @@ pub async fn handle(
 }
 
 /// The gRPC call for a request with these messages.
-fn call(route: &'static Route, headers: &HeaderMap, requests: axum::body::Body) -> Request<axum::body::Body> {
+fn call(route: &'static GatewayRoute, headers: &HeaderMap, requests: axum::body::Body) -> Request<axum::body::Body> {
     let mut call = Request::new(requests);
     *call.method_mut() = Method::POST;
     *call.uri_mut() = Uri::from_static(route.method);
@@ -124,7 +124,7 @@ fn deadline(headers: &HeaderMap) -> Option<Instant> {
 
 /// The response of a unary call.
 fn unary_response(
-    route: &'static Route,
+    route: &'static GatewayRoute,
     answer: Option<Result<Bytes, Status>>,
     budget: MemoryBudget,
 ) -> Response<Body> {
@@ -144,7 +144,7 @@ fn unary_response(
 
 /// The responses of a stream, of which the first is known. If a stream fails immediately, the HTTP status shows it.
 fn stream_response(
-    route: &'static Route,
+    route: &'static GatewayRoute,
     first: Option<Result<Bytes, Status>>,
     responses: GrpcResponses,
 ) -> Response<Body> {

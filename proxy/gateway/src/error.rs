@@ -2,12 +2,12 @@
 
 use thiserror::Error;
 
-use crate::write::put_text;
+use crate::to_json::put_text;
 
 /// Why a text is not a valid message, with the same wording as etcd.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{0}")]
-pub struct Malformed(pub String);
+pub struct MalformedJson(pub String);
 
 pub fn http_status(code: i32) -> u16 {
     match code {

@@ -8,23 +8,23 @@
 //!
 //! - The mapping follows the descriptors of the proto files ([`Schema`]), and converts directly between text and protobuf.
 //!   `prost-reflect`'s own JSON differs from Go's (`docs/decisions/0030-libraries.md`).
-//! - Errors have the wording of Go's libraries, which clients know from etcd ([`Malformed`]).
+//! - Errors have the wording of Go's libraries, which clients know from etcd ([`MalformedJson`]).
 //! - Not included: connections, headers, streams (`braid_proxy`).
 
 mod error;
-mod read;
+mod from_json;
 mod routes;
 mod scan;
 mod schema;
+mod to_json;
 mod wire;
-mod write;
 
-pub use error::{Malformed, error_text, http_status};
-pub use read::read;
-pub use routes::{Route, admin_route, route};
-pub use scan::Scan;
+pub use error::{MalformedJson, error_text, http_status};
+pub use from_json::read;
+pub use routes::{GatewayRoute, admin_route, route};
+pub use scan::JsonScanner;
 pub use schema::{MessageId, Schema};
-pub use write::Writer;
+pub use to_json::JsonWriter;
 
 #[cfg(test)]
 mod tests;

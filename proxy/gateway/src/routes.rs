@@ -65,30 +65,30 @@ const ADMIN: &str = "/braid.Admin/";
 
 /// A method that the gateway can call.
 #[derive(Clone, Copy, Debug)]
-pub struct Route {
+pub struct GatewayRoute {
     pub schema: &'static Schema,
     /// `/package.Service/Method`.
     pub method: &'static str,
     pub request: MessageId,
     /// Type of the response.
-    pub answer: MessageId,
+    pub response: MessageId,
     /// Whether the client sends a stream of requests.
-    pub takes_stream: bool,
+    pub is_client_streaming: bool,
     /// Whether the server sends a stream of responses.
-    pub gives_stream: bool,
+    pub is_server_streaming: bool,
 }
 
 /// The method for a path below `/v3/`.
-pub fn route(path: &str) -> Option<&'static Route> {
-    static ROUTES: LazyLock<BTreeMap<&str, Route>> = LazyLock::new(|| {
+pub fn route(path: &str) -> Option<&'static GatewayRoute> {
+    static ROUTES: LazyLock<BTreeMap<&str, GatewayRoute>> = LazyLock::new(|| {
         let route = |method| Schema::etcd().method(method).expect("etcd's methods are in its proto files");
         PATHS.into_iter().map(|(path, method)| (path, route(method))).collect()
     });
     ROUTES.get(path)
 }
 
-pub fn admin_route(name: &str) -> Option<&'static Route> {
-    static ROUTES: LazyLock<BTreeMap<&str, Route>> = LazyLock::new(|| {
+pub fn admin_route(name: &str) -> Option<&'static GatewayRoute> {
+    static ROUTES: LazyLock<BTreeMap<&str, GatewayRoute>> = LazyLock::new(|| {
         let methods = Schema::admin().methods();
         methods.filter_map(|route| Some((route.method.strip_prefix(ADMIN)?, route))).collect()
     });

@@ -1,17 +1,17 @@
-//! Finds the end of a JSON value in bytes that arrive in pieces, and refuses invalid JSON.
+//! Finds the end of a JSON value in bytes that arrive in pieces, and rejects invalid JSON.
 //!
 //! It looks at each byte once, remembers only the open brackets, and does not interpret the value.
 
 use std::ops::Range;
 
-use crate::error::{Malformed, quoted_char};
+use crate::error::{MalformedJson, quoted_char};
 
 /// Maximum nesting of brackets, as in Go.
 const DEPTH_MAX: usize = 10_000;
 
 /// Finds one value after the other.
 #[derive(Debug)]
-pub struct Scan {
+pub struct JsonScanner {
     expects: Expects,
     /// Open brackets; true for an object.
     open: Vec<bool>,
@@ -52,13 +52,13 @@ enum Expects {
     Nothing,
 }
 
-impl Default for Scan {
+impl Default for JsonScanner {
     fn default() -> Self {
         Self { expects: Expects::Value, open: Vec::new(), in_name: false, at: 0, start: None }
     }
 }
 
-impl Scan {
+impl JsonScanner {
     /// The position of the next value in `bytes`, which must start with the same bytes as before, except for those that were removed.
     /// `None` if more bytes are needed or, if they have `ended`, if there is no value.
     ///
@@ -66,7 +66,7 @@ impl Scan {
     ///
     /// # Errors
     /// The input is not valid JSON.
-    pub fn next(&mut self, bytes: &[u8], ended: bool) -> Result<Option<Range<usize>>, Malformed> {
+    pub fn next(&mut self, bytes: &[u8], ended: bool) -> Result<Option<Range<usize>>, MalformedJson> {
         while let Some(byte) = bytes.get(self.at) {
             if self.start.is_none() && !is_space(*byte) {
                 self.start = Some(self.at);
@@ -88,7 +88,7 @@ impl Scan {
         // The end of the input terminates a number, as a space does.
         match (self.step(b' '), self.expects) {
             (Ok(_), Expects::Nothing) => Ok(self.finish()),
-            _ => Err(Malformed("unexpected EOF".to_owned())),
+            _ => Err(MalformedJson("unexpected EOF".to_owned())),
         }
     }
 
@@ -98,7 +98,7 @@ impl Scan {
     }
 
     /// Examines one byte. Returns false if it ends a number without belonging to it.
-    fn step(&mut self, byte: u8) -> Result<bool, Malformed> {
+    fn step(&mut self, byte: u8) -> Result<bool, MalformedJson> {
         use Expects::*;
         let is_digit = byte.is_ascii_digit();
         self.expects = match self.expects {
@@ -154,11 +154,11 @@ impl Scan {
     }
 
     /// The first byte of a value.
-    fn begin(&mut self, byte: u8) -> Result<Expects, Malformed> {
+    fn begin(&mut self, byte: u8) -> Result<Expects, MalformedJson> {
         Ok(match byte {
             b'{' | b'[' => {
                 if self.open.len() == DEPTH_MAX {
-                    return Err(Malformed("exceeded max depth".to_owned()));
+                    return Err(MalformedJson("exceeded max depth".to_owned()));
                 }
                 let is_object = byte == b'{';
                 self.open.push(is_object);
@@ -176,7 +176,7 @@ impl Scan {
     }
 
     /// What can follow a value inside brackets.
-    fn go_on(&mut self, byte: u8) -> Result<Expects, Malformed> {
+    fn go_on(&mut self, byte: u8) -> Result<Expects, MalformedJson> {
         match (self.open.last(), byte) {
             (Some(true), b',') => Ok(Expects::Name),
             (Some(false), b',') => Ok(Expects::Value),
@@ -205,6 +205,6 @@ fn is_plain(byte: u8) -> bool {
     byte >= b' ' && byte != b'"' && byte != b'\\'
 }
 
-fn wrong(byte: u8, place: &str) -> Malformed {
-    Malformed(format!("invalid character {} {place}", quoted_char(byte)))
+fn wrong(byte: u8, place: &str) -> MalformedJson {
+    MalformedJson(format!("invalid character {} {place}", quoted_char(byte)))
 }

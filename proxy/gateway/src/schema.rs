@@ -9,7 +9,7 @@ use prost_reflect::{
     self as reflect, Cardinality, DescriptorPool, EnumDescriptor, FieldDescriptor, MessageDescriptor, MethodDescriptor,
 };
 
-use crate::routes::Route;
+use crate::routes::GatewayRoute;
 
 /// A message type: its index in the schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,39 +18,39 @@ pub struct MessageId(usize);
 /// All messages and methods.
 #[derive(Debug)]
 pub struct Schema {
-    messages: Vec<Message>,
+    messages: Vec<MessageSchema>,
     enums: Vec<EnumDescriptor>,
-    methods: Vec<Method>,
+    methods: Vec<MethodSchema>,
 }
 
 #[derive(Debug)]
-struct Method {
+struct MethodSchema {
     /// `/package.Service/Method`.
     path: String,
     request: MessageId,
-    answer: MessageId,
-    takes_stream: bool,
-    gives_stream: bool,
+    response: MessageId,
+    is_client_streaming: bool,
+    is_server_streaming: bool,
 }
 
 #[derive(Debug)]
-pub struct Message {
+pub struct MessageSchema {
     /// The full name.
     name: String,
     /// In the order of the proto file, which is also the order in JSON.
-    pub fields: Vec<Field>,
+    pub fields: Vec<FieldSchema>,
     pub oneofs: Vec<String>,
 }
 
 #[derive(Debug)]
-pub struct Field {
+pub struct FieldSchema {
     /// As in the proto file. Used for output.
     pub name: String,
     /// The same in camel case, which is also accepted.
     pub json_name: String,
     pub number: u32,
     /// The type of its value.
-    pub kind: Kind,
+    pub kind: FieldKind,
     pub repeated: bool,
     /// The index of its oneof in the message.
     pub oneof: Option<usize>,
@@ -58,7 +58,7 @@ pub struct Field {
 
 /// The type of a value. These messages have no others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FieldKind {
     Bool,
     Int32,
     Int64,
@@ -88,36 +88,36 @@ impl Schema {
         let pool = DescriptorPool::decode(descriptors).expect("the build has written them");
         let mut methods = Vec::new();
         for service in pool.services() {
-            methods.extend(service.methods().map(|method| Method::new(&method)));
+            methods.extend(service.methods().map(|method| MethodSchema::new(&method)));
         }
-        let messages = pool.all_messages().map(|message| Message::new(&message)).collect();
+        let messages = pool.all_messages().map(|message| MessageSchema::new(&message)).collect();
         Self { messages, enums: pool.all_enums().collect(), methods }
     }
 
     /// The message with this full name, `package.Message`.
     pub fn message(&self, name: &str) -> Option<MessageId> {
-        let has_name = |message: &Message| message.name == name;
+        let has_name = |message: &MessageSchema| message.name == name;
         self.messages.iter().position(has_name).map(MessageId)
     }
 
     /// The method with this gRPC path.
-    pub fn method(&'static self, path: &str) -> Option<Route> {
+    pub fn method(&'static self, path: &str) -> Option<GatewayRoute> {
         self.methods().find(|route| route.method == path)
     }
 
     /// All methods, sorted by file and service.
-    pub fn methods(&'static self) -> impl Iterator<Item = Route> {
-        self.methods.iter().map(move |method| Route {
+    pub fn methods(&'static self) -> impl Iterator<Item = GatewayRoute> {
+        self.methods.iter().map(move |method| GatewayRoute {
             schema: self,
             method: &method.path,
             request: method.request,
-            answer: method.answer,
-            takes_stream: method.takes_stream,
-            gives_stream: method.gives_stream,
+            response: method.response,
+            is_client_streaming: method.is_client_streaming,
+            is_server_streaming: method.is_server_streaming,
         })
     }
 
-    pub(crate) fn of(&self, id: MessageId) -> &Message {
+    pub(crate) fn of(&self, id: MessageId) -> &MessageSchema {
         &self.messages[id.0]
     }
 
@@ -141,44 +141,44 @@ fn index<T: PartialEq>(mut all: impl Iterator<Item = T>, wanted: &T) -> usize {
     all.position(|known| known == *wanted).expect("a descriptor is in its parent")
 }
 
-impl Method {
+impl MethodSchema {
     fn new(method: &MethodDescriptor) -> Self {
         Self {
             path: format!("/{}/{}", method.parent_service().full_name(), method.name()),
             request: MessageId::of(&method.input()),
-            answer: MessageId::of(&method.output()),
-            takes_stream: method.is_client_streaming(),
-            gives_stream: method.is_server_streaming(),
+            response: MessageId::of(&method.output()),
+            is_client_streaming: method.is_client_streaming(),
+            is_server_streaming: method.is_server_streaming(),
         }
     }
 }
 
-impl Message {
+impl MessageSchema {
     fn new(message: &MessageDescriptor) -> Self {
         let declared = message.descriptor_proto().field.iter();
         let fields = declared.filter_map(|field| message.get_field_by_name(field.name()));
         Self {
             name: message.full_name().to_owned(),
-            fields: fields.map(|field| Field::new(&field)).collect(),
+            fields: fields.map(|field| FieldSchema::new(&field)).collect(),
             oneofs: message.oneofs().map(|oneof| oneof.full_name().to_owned()).collect(),
         }
     }
 }
 
-impl Field {
+impl FieldSchema {
     fn new(field: &FieldDescriptor) -> Self {
         let kind = match field.kind() {
-            reflect::Kind::Bool => Kind::Bool,
-            reflect::Kind::Int32 => Kind::Int32,
-            reflect::Kind::Int64 => Kind::Int64,
-            reflect::Kind::Uint32 => Kind::Uint32,
-            reflect::Kind::Uint64 => Kind::Uint64,
-            reflect::Kind::Fixed64 => Kind::Fixed64,
-            reflect::Kind::Double => Kind::Double,
-            reflect::Kind::String => Kind::String,
-            reflect::Kind::Bytes => Kind::Bytes,
-            reflect::Kind::Enum(values) => Kind::Enum(index(field.parent_pool().all_enums(), &values)),
-            reflect::Kind::Message(message) => Kind::Message(MessageId::of(&message)),
+            reflect::Kind::Bool => FieldKind::Bool,
+            reflect::Kind::Int32 => FieldKind::Int32,
+            reflect::Kind::Int64 => FieldKind::Int64,
+            reflect::Kind::Uint32 => FieldKind::Uint32,
+            reflect::Kind::Uint64 => FieldKind::Uint64,
+            reflect::Kind::Fixed64 => FieldKind::Fixed64,
+            reflect::Kind::Double => FieldKind::Double,
+            reflect::Kind::String => FieldKind::String,
+            reflect::Kind::Bytes => FieldKind::Bytes,
+            reflect::Kind::Enum(values) => FieldKind::Enum(index(field.parent_pool().all_enums(), &values)),
+            reflect::Kind::Message(message) => FieldKind::Message(MessageId::of(&message)),
             other => unreachable!("no message here has a field of type {other:?}"),
         };
         Self {
@@ -192,7 +192,7 @@ impl Field {
     }
 }
 
-impl Kind {
+impl FieldKind {
     /// Go's name for it.
     pub fn name(self) -> &'static str {
         match self {

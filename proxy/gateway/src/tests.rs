@@ -7,7 +7,7 @@ use prost::Message as _;
 use prost::encoding::encode_varint;
 
 use super::*;
-use crate::schema::{Field, Kind};
+use crate::schema::{FieldKind, FieldSchema};
 use crate::wire::{put_bytes_field, put_number_field, put_wide_field};
 
 fn id(name: &str) -> MessageId {
@@ -15,8 +15,8 @@ fn id(name: &str) -> MessageId {
 }
 
 /// Parses a request body like the gateway.
-fn body(name: &str, text: &[u8]) -> Result<Vec<u8>, Malformed> {
-    match Scan::default().next(text, true)? {
+fn body(name: &str, text: &[u8]) -> Result<Vec<u8>, MalformedJson> {
+    match JsonScanner::default().next(text, true)? {
         Some(value) => read(Schema::etcd(), id(name), &text[value]),
         None => Ok(Vec::new()),
     }
@@ -24,7 +24,7 @@ fn body(name: &str, text: &[u8]) -> Result<Vec<u8>, Malformed> {
 
 fn written(schema: &'static Schema, id: MessageId, message: &[u8]) -> String {
     let mut text = Vec::new();
-    assert!(!Writer::new(schema, id, message).next(&mut text, usize::MAX));
+    assert!(!JsonWriter::new(schema, id, message).next(&mut text, usize::MAX));
     String::from_utf8(text).expect("UTF-8")
 }
 
@@ -40,9 +40,11 @@ fn refused(text: &str) -> String {
 #[test]
 fn every_path_leads_to_a_method() {
     let unary = route("kv/range").expect("a path");
-    assert_eq!((unary.method, unary.gives_stream), ("/etcdserverpb.KV/Range", false));
-    assert!(route("watch").is_some_and(|watch| watch.takes_stream && watch.gives_stream));
-    assert!(route("election/observe").is_some_and(|observe| !observe.takes_stream && observe.gives_stream));
+    assert_eq!((unary.method, unary.is_server_streaming), ("/etcdserverpb.KV/Range", false));
+    assert!(route("watch").is_some_and(|watch| watch.is_client_streaming && watch.is_server_streaming));
+    assert!(
+        route("election/observe").is_some_and(|observe| !observe.is_client_streaming && observe.is_server_streaming)
+    );
     assert!(route("kv").is_none() && route("kv/range/").is_none());
 }
 
@@ -67,7 +69,7 @@ fn takes_what_etcd_takes() {
     assert_eq!(String::from_utf8_lossy(&user[2..]), "ä😀\n/ö");
 }
 
-/// etcd 3.7.1 refused each of these texts with the same message.
+/// etcd 3.7.1 rejected each of these texts with the same message.
 #[test]
 fn refuses_in_etcds_words() {
     let cases = [
@@ -130,7 +132,7 @@ fn finds_values_one_after_the_other_however_they_are_cut() {
     let text = br#" {"a":"}\""} [1,{}]7 "x"{} "#;
     let expected: [&[u8]; 5] = [br#"{"a":"}\""}"#, b"[1,{}]", b"7", b"\"x\"", b"{}"];
     for size in 1..text.len() {
-        let (mut scan, mut buffer, mut found) = (Scan::default(), Vec::new(), Vec::new());
+        let (mut scan, mut buffer, mut found) = (JsonScanner::default(), Vec::new(), Vec::new());
         let mut chunks = text.chunks(size).peekable();
         while let Some(chunk) = chunks.next() {
             buffer.extend_from_slice(chunk);
@@ -151,7 +153,7 @@ fn errors_look_as_in_etcd() {
 }
 
 /// A random message as services encode it: without default values, and with fields in the order of the JSON output.
-fn random(schema: &Schema, id: MessageId, depth: usize, dice: &mut Dice) -> Vec<u8> {
+fn random(schema: &Schema, id: MessageId, depth: usize, rng: &mut Dice) -> Vec<u8> {
     let mut message = Vec::new();
     let mut oneofs = 0_u64;
     for field in &schema.of(id).fields {
@@ -159,28 +161,28 @@ fn random(schema: &Schema, id: MessageId, depth: usize, dice: &mut Dice) -> Vec<
             if oneofs & 1 << oneof != 0 {
                 continue;
             }
-            oneofs |= u64::from(dice.one_in(2)) << oneof;
+            oneofs |= u64::from(rng.one_in(2)) << oneof;
             if oneofs & 1 << oneof == 0 {
                 continue;
             }
         }
-        let count = if field.repeated { dice.roll(4) } else { usize::from(dice.roll(10) < 7) };
-        let numbers: Vec<u64> = (0..count).map(|_| number(schema, field, dice)).collect();
+        let count = if field.repeated { rng.roll(4) } else { usize::from(rng.roll(10) < 7) };
+        let numbers: Vec<u64> = (0..count).map(|_| number(schema, field, rng)).collect();
         match field.kind {
-            Kind::Message(_) if depth == 0 => {}
-            Kind::Message(id) => {
+            FieldKind::Message(_) if depth == 0 => {}
+            FieldKind::Message(id) => {
                 (0..count)
-                    .for_each(|_| put_bytes_field(field.number, &random(schema, id, depth - 1, dice), &mut message));
+                    .for_each(|_| put_bytes_field(field.number, &random(schema, id, depth - 1, rng), &mut message));
             }
-            Kind::Bytes | Kind::String => (0..count).for_each(|_| {
-                let length = 1 + dice.roll(8);
+            FieldKind::Bytes | FieldKind::String => (0..count).for_each(|_| {
+                let length = 1 + rng.roll(8);
                 let bytes: Vec<u8> = match field.kind {
-                    Kind::Bytes => dice.bytes(length),
-                    _ => (0..length).map(|_| character(dice)).collect::<String>().into_bytes(),
+                    FieldKind::Bytes => rng.bytes(length),
+                    _ => (0..length).map(|_| character(rng)).collect::<String>().into_bytes(),
                 };
                 put_bytes_field(field.number, &bytes, &mut message);
             }),
-            Kind::Fixed64 | Kind::Double => {
+            FieldKind::Fixed64 | FieldKind::Double => {
                 numbers.iter().for_each(|number| put_wide_field(field.number, *number, &mut message));
             }
             _ if field.repeated && count > 0 => {
@@ -195,44 +197,44 @@ fn random(schema: &Schema, id: MessageId, depth: usize, dice: &mut Dice) -> Vec<
 }
 
 /// Often one that JSON escapes.
-fn character(dice: &mut Dice) -> char {
-    char::from_u32((dice.below(0x11_0000) >> dice.roll(16)) as u32).unwrap_or('"')
+fn character(rng: &mut Dice) -> char {
+    char::from_u32((rng.below(0x11_0000) >> rng.roll(16)) as u32).unwrap_or('"')
 }
 
-fn number(schema: &Schema, field: &Field, dice: &mut Dice) -> u64 {
-    let number = dice.draw() >> dice.roll(64) | 1;
+fn number(schema: &Schema, field: &FieldSchema, rng: &mut Dice) -> u64 {
+    let number = rng.draw() >> rng.roll(64) | 1;
     match field.kind {
-        Kind::Bool => 1,
-        Kind::Uint32 => number & 0xffff_ffff,
-        Kind::Int32 => i64::from(number as i32) as u64,
-        Kind::Enum(id) => {
+        FieldKind::Bool => 1,
+        FieldKind::Uint32 => number & 0xffff_ffff,
+        FieldKind::Int32 => i64::from(number as i32) as u64,
+        FieldKind::Enum(id) => {
             let known = schema.enumeration(id).values().map(|value| value.number());
             known.filter(|number| *number != 0).max().map_or(1, |number| number as u64)
         }
-        Kind::Double => (number as f64 / 1_024.0).to_bits(),
+        FieldKind::Double => (number as f64 / 1_024.0).to_bits(),
         _ => number,
     }
 }
 
 #[test]
 fn random_messages_come_back_as_they_were() {
-    let mut dice = Dice::new(7);
+    let mut rng = Dice::new(7);
     for schema in [Schema::etcd(), Schema::admin()] {
         for round in 0..200 {
-            schema.ids().for_each(|id| comes_back(schema, id, round, &mut dice));
+            schema.ids().for_each(|id| comes_back(schema, id, round, &mut rng));
         }
     }
 }
 
-fn comes_back(schema: &'static Schema, id: MessageId, round: usize, dice: &mut Dice) {
-    let message = random(schema, id, 3, dice);
+fn comes_back(schema: &'static Schema, id: MessageId, round: usize, rng: &mut Dice) {
+    let message = random(schema, id, 3, rng);
     let text = written(schema, id, &message);
-    let value = Scan::default().next(text.as_bytes(), true).expect("JSON").expect("a value");
+    let value = JsonScanner::default().next(text.as_bytes(), true).expect("JSON").expect("a value");
     assert_eq!(value, 0..text.len());
     let back = read(schema, id, text.as_bytes()).unwrap_or_else(|error| panic!("{text}: {error}"));
     assert_eq!(back, message, "round {round}: {text}");
     // Writing in parts gives the same result.
-    let (mut writer, mut parts) = (Writer::new(schema, id, &message[..]), Vec::new());
+    let (mut writer, mut parts) = (JsonWriter::new(schema, id, &message[..]), Vec::new());
     while {
         let more = parts.len() + 1;
         writer.next(&mut parts, more)

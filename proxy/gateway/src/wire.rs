@@ -4,7 +4,7 @@ use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_va
 
 /// The encoded value of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Value<'a> {
+pub enum WireValue<'a> {
     /// A varint.
     Number(u64),
     /// Eight bytes: a fixed-width integer or a double.
@@ -31,24 +31,24 @@ pub fn put_bytes_field(field: u32, bytes: &[u8], to: &mut Vec<u8>) {
 }
 
 /// Removes a field from the start, and returns its number and value. `None` if there is none, or if its type is unknown.
-pub fn take_field<'a>(from: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
+pub fn take_field<'a>(from: &mut &'a [u8]) -> Option<(u32, WireValue<'a>)> {
     // prost's errors allocate, and the end is reached once for each field.
     if from.is_empty() {
         return None;
     }
     let (field, wire_type) = decode_key(from).ok()?;
     let value = match wire_type {
-        WireType::Varint => Value::Number(decode_varint(from).ok()?),
+        WireType::Varint => WireValue::Number(decode_varint(from).ok()?),
         WireType::SixtyFourBit => {
             let (bytes, rest) = from.split_first_chunk()?;
             *from = rest;
-            Value::Wide(u64::from_le_bytes(*bytes))
+            WireValue::Wide(u64::from_le_bytes(*bytes))
         }
         WireType::LengthDelimited => {
             let length = usize::try_from(decode_varint(from).ok()?).ok()?;
             let (bytes, rest) = from.split_at_checked(length)?;
             *from = rest;
-            Value::Bytes(bytes)
+            WireValue::Bytes(bytes)
         }
         _ => return None,
     };

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use braid_common::budget::{MemoryBudget, MemoryCharge, WRITE_COPIES};
-use braid_gateway::{Malformed, Route, Scan, read};
+use braid_gateway::{GatewayRoute, JsonScanner, MalformedJson, read};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use hyper::body::{Body, Frame};
 use tonic::Status;
@@ -20,8 +20,8 @@ const OVERRUN_FACTOR: usize = 4;
 /// message.
 pub struct JsonRequestBody<B> {
     body: B,
-    route: &'static Route,
-    scan: Scan,
+    route: &'static GatewayRoute,
+    scan: JsonScanner,
     /// What has arrived, without the messages that were returned.
     text: BytesMut,
     /// Its maximum size.
@@ -46,11 +46,11 @@ where
     B: Body<Data = Bytes, Error: fmt::Display> + Unpin,
 {
     /// Reads requests for the method of `route` from `body`, with messages of at most `text_max` bytes.
-    pub fn new(body: B, route: &'static Route, text_max: usize, budget: MemoryBudget) -> Self {
+    pub fn new(body: B, route: &'static GatewayRoute, text_max: usize, budget: MemoryBudget) -> Self {
         Self {
             body,
             route,
-            scan: Scan::default(),
+            scan: JsonScanner::default(),
             text: BytesMut::new(),
             text_max,
             budget,
@@ -70,11 +70,11 @@ where
     }
 
     /// The next message in what has arrived.
-    fn message(&mut self) -> Result<Option<Bytes>, Malformed> {
+    fn message(&mut self) -> Result<Option<Bytes>, MalformedJson> {
         let Some(value) = self.scan.next(&self.text, self.is_read)? else { return Ok(None) };
         let message = read(self.route.schema, self.route.request, &self.text[value.clone()])?;
         self.text.advance(value.end);
-        if self.text.is_empty() && self.route.takes_stream {
+        if self.text.is_empty() && self.route.is_client_streaming {
             (self.text, self.charge) = Default::default();
         }
         Ok(Some(framed(&message)))
@@ -96,11 +96,13 @@ where
     }
 
     fn next(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        let malformed = |error: Malformed| Status::invalid_argument(error.0);
+        let malformed = |error: MalformedJson| Status::invalid_argument(error.0);
         loop {
             if self.overrun == 0 && self.found.is_none() {
                 match self.message().map_err(malformed)? {
-                    Some(message) if self.route.takes_stream || self.at_once => return Poll::Ready(Ok(Some(message))),
+                    Some(message) if self.route.is_client_streaming || self.at_once => {
+                        return Poll::Ready(Ok(Some(message)));
+                    }
                     found => self.found = found,
                 }
             }
@@ -115,7 +117,7 @@ where
             }
             if self.is_read {
                 self.is_over = true;
-                let empty = (!self.route.takes_stream).then(|| framed(&[]));
+                let empty = (!self.route.is_client_streaming).then(|| framed(&[]));
                 return Poll::Ready(Ok(self.found.take().or(empty)));
             }
             match ready!(Pin::new(&mut self.body).poll_frame(context)) {
@@ -149,7 +151,7 @@ where
             return Poll::Ready(None);
         }
         let next = ready!(self.next(context));
-        self.is_over |= next.is_err() || (self.at_once && !self.route.takes_stream);
+        self.is_over |= next.is_err() || (self.at_once && !self.route.is_client_streaming);
         Poll::Ready(next.transpose().map(|message| message.map(Frame::data)))
     }
 }

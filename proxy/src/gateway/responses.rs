@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use braid_common::budget::MemoryBudget;
-use braid_gateway::{Route, Writer, error_text};
+use braid_gateway::{GatewayRoute, JsonWriter, error_text};
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -96,7 +96,7 @@ fn end(headers: &HeaderMap) -> Option<Result<(), Status>> {
 
 /// The messages as JSON, with one line each.
 pub struct JsonLines {
-    route: &'static Route,
+    route: &'static GatewayRoute,
     /// The first message, which was read before the response began.
     first: Option<Option<Result<Bytes, Status>>>,
     responses: GrpcResponses,
@@ -107,7 +107,7 @@ pub struct JsonLines {
 
 impl JsonLines {
     /// Returns `first` and then the rest.
-    pub fn new(route: &'static Route, first: Option<Result<Bytes, Status>>, responses: GrpcResponses) -> Self {
+    pub fn new(route: &'static GatewayRoute, first: Option<Result<Bytes, Status>>, responses: GrpcResponses) -> Self {
         Self { route, first: Some(first), responses, text: None, is_over: false }
     }
 }
@@ -137,7 +137,7 @@ impl hyper::body::Body for JsonLines {
 pub struct JsonChunks {
     /// What comes first; `None` once it is returned.
     begun: Option<Vec<u8>>,
-    writer: Option<Writer<'static>>,
+    writer: Option<JsonWriter<'static>>,
     /// What comes last.
     end: Vec<u8>,
     budget: MemoryBudget,
@@ -145,16 +145,16 @@ pub struct JsonChunks {
 
 impl JsonChunks {
     /// The text of `answer`. In a stream, it is wrapped in an object that says whether it is a result or an error.
-    pub fn new(route: &'static Route, answer: Result<Bytes, Status>, budget: MemoryBudget) -> Self {
+    pub fn new(route: &'static GatewayRoute, answer: Result<Bytes, Status>, budget: MemoryBudget) -> Self {
         let name = if answer.is_ok() { "result" } else { "error" };
-        let (mut begun, end) = match route.gives_stream {
+        let (mut begun, end) = match route.is_server_streaming {
             true => (format!("{{\"{name}\":").into_bytes(), b"}".to_vec()),
             false => (Vec::new(), Vec::new()),
         };
         if let Err(status) = &answer {
             begun.extend(error_text(status.code() as i32, status.message()));
         }
-        let writer = answer.ok().map(|message| Writer::new(route.schema, route.answer, message));
+        let writer = answer.ok().map(|message| JsonWriter::new(route.schema, route.response, message));
         Self { begun: Some(begun), writer, end, budget }
     }
 

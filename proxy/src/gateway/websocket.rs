@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
-use braid_gateway::Route;
+use braid_gateway::GatewayRoute;
 use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _};
 use http::header::{
@@ -49,7 +49,7 @@ pub fn is_wanted(headers: &HeaderMap) -> bool {
 /// Opens a websocket for calls of `route`, which `client_service` handles. It is closed if a message exceeds `text_max` bytes.
 pub fn open(
     client_service: ClientService,
-    route: &'static Route,
+    route: &'static GatewayRoute,
     mut request: Request<Incoming>,
     text_max: usize,
     budget: MemoryBudget,
@@ -89,7 +89,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 /// Runs the call until it or the client ends.
 async fn run_call(
     client_service: ClientService,
-    route: &'static Route,
+    route: &'static GatewayRoute,
     call: Request<axum::body::Body>,
     say: mpsc::Sender<Bytes>,
     upgrade: OnUpgrade,

@@ -7,25 +7,25 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use prost::encoding::decode_varint;
 
-use crate::schema::{Field, Kind, Message, MessageId, Schema};
-use crate::wire::{Value, take_field};
+use crate::schema::{FieldKind, FieldSchema, MessageId, MessageSchema, Schema};
+use crate::wire::{WireValue, take_field};
 
 /// A message in another one is converted step by step too, if it has more bytes than this.
 const AT_ONCE_MAX: usize = 64 << 10;
 
 /// Converts a message step by step, because a response may be large.
-pub struct Writer<'a, B = Bytes> {
+pub struct JsonWriter<'a, B = Bytes> {
     schema: &'a Schema,
     bytes: B,
     /// The message that is being written.
-    level: Level<'a>,
+    level: MessageCursor<'a>,
     /// Those that contain it, the outermost first.
-    around: Vec<Level<'a>>,
+    around: Vec<MessageCursor<'a>>,
 }
 
 /// How far a message is written.
-struct Level<'a> {
-    message: &'a Message,
+struct MessageCursor<'a> {
+    message: &'a MessageSchema,
     /// Where it is in the bytes.
     start: usize,
     end: usize,
@@ -33,12 +33,12 @@ struct Level<'a> {
     field: usize,
     /// Position in the bytes.
     at: usize,
-    stage: Stage,
+    stage: MessageStage,
     in_list: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum MessageStage {
     /// Nothing has been written yet.
     Begins,
     /// An opening bracket.
@@ -48,53 +48,54 @@ enum Stage {
     Ended,
 }
 
-impl<'a> Level<'a> {
-    fn new(message: &'a Message, start: usize, end: usize) -> Self {
-        Self { message, start, end, field: 0, at: start, stage: Stage::Begins, in_list: false }
+impl<'a> MessageCursor<'a> {
+    fn new(message: &'a MessageSchema, start: usize, end: usize) -> Self {
+        Self { message, start, end, field: 0, at: start, stage: MessageStage::Begins, in_list: false }
     }
 }
 
-impl<'a, B: AsRef<[u8]>> Writer<'a, B> {
+impl<'a, B: AsRef<[u8]>> JsonWriter<'a, B> {
     /// Converts the message in `bytes`, which has the type `id` and contains each non-repeated field at most once.
     pub fn new(schema: &'a Schema, id: MessageId, bytes: B) -> Self {
-        let level = Level::new(schema.of(id), 0, bytes.as_ref().len());
+        let level = MessageCursor::new(schema.of(id), 0, bytes.as_ref().len());
         Self { schema, bytes, level, around: Vec::new() }
     }
 
     /// Appends the next part of the text to `to`, until it has at least `enough` bytes. Returns false when the message is complete.
     pub fn next(&mut self, to: &mut Vec<u8>, enough: usize) -> bool {
-        while self.level.stage == Stage::Begins || (self.level.stage != Stage::Ended && to.len() < enough) {
+        while self.level.stage == MessageStage::Begins || (self.level.stage != MessageStage::Ended && to.len() < enough)
+        {
             self.step(to);
         }
-        self.level.stage != Stage::Ended
+        self.level.stage != MessageStage::Ended
     }
 
     /// Writes a bracket or one value, or moves to the next field.
     fn step(&mut self, to: &mut Vec<u8>) {
         let level = &mut self.level;
-        if level.stage == Stage::Begins {
+        if level.stage == MessageStage::Begins {
             to.push(b'{');
-            level.stage = Stage::Empty;
+            level.stage = MessageStage::Empty;
             return;
         }
         let Some(field) = level.message.fields.get(level.field) else {
             to.push(b'}');
             match self.around.pop() {
                 Some(outer) => *level = outer,
-                None => level.stage = Stage::Ended,
+                None => level.stage = MessageStage::Ended,
             }
             return;
         };
         let mut rest = &self.bytes.as_ref()[level.at..level.end];
         while let Some((number, value)) = take_field(&mut rest) {
-            if number == field.number && says_something(field, value) {
+            if number == field.number && is_non_default(field, value) {
                 let behind = level.end - rest.len();
                 level.at = if field.repeated { behind } else { level.end };
                 match (level.in_list, level.stage) {
-                    (true, _) | (false, Stage::Filled) => to.push(b','),
+                    (true, _) | (false, MessageStage::Filled) => to.push(b','),
                     _ => {}
                 }
-                level.stage = Stage::Filled;
+                level.stage = MessageStage::Filled;
                 if !level.in_list {
                     put_text(&field.name, to);
                     to.push(b':');
@@ -103,8 +104,8 @@ impl<'a, B: AsRef<[u8]>> Writer<'a, B> {
                     to.push(b'[');
                 }
                 match (field.kind, value) {
-                    (Kind::Message(id), Value::Bytes(inner)) if inner.len() > AT_ONCE_MAX => {
-                        let inner = Level::new(self.schema.of(id), behind - inner.len(), behind);
+                    (FieldKind::Message(id), WireValue::Bytes(inner)) if inner.len() > AT_ONCE_MAX => {
+                        let inner = MessageCursor::new(self.schema.of(id), behind - inner.len(), behind);
                         self.around.push(std::mem::replace(level, inner));
                     }
                     _ => put_values(self.schema, field, value, to),
@@ -120,25 +121,27 @@ impl<'a, B: AsRef<[u8]>> Writer<'a, B> {
 }
 
 /// Whether a field is written: fields with their default value are omitted.
-fn says_something(field: &Field, value: Value<'_>) -> bool {
-    let may_be_zero = field.repeated || field.oneof.is_some() || matches!(field.kind, Kind::Message(_));
-    may_be_zero || !matches!(value, Value::Number(0) | Value::Bytes([]))
+fn is_non_default(field: &FieldSchema, value: WireValue<'_>) -> bool {
+    let may_be_zero = field.repeated || field.oneof.is_some() || matches!(field.kind, FieldKind::Message(_));
+    may_be_zero || !matches!(value, WireValue::Number(0) | WireValue::Bytes([]))
 }
 
 /// Writes one value, or a list of packed numbers.
-fn put_values(schema: &Schema, field: &Field, value: Value<'_>, to: &mut Vec<u8>) {
+fn put_values(schema: &Schema, field: &FieldSchema, value: WireValue<'_>, to: &mut Vec<u8>) {
     match (field.kind, value) {
-        (Kind::Message(id), Value::Bytes(bytes)) => _ = Writer::new(schema, id, bytes).next(to, usize::MAX),
-        (Kind::String, Value::Bytes(bytes)) => put_text(&String::from_utf8_lossy(bytes), to),
-        (Kind::Bytes, Value::Bytes(bytes)) => put_base64(bytes, to),
-        (Kind::Double, Value::Wide(bits)) => {
+        (FieldKind::Message(id), WireValue::Bytes(bytes)) => {
+            _ = JsonWriter::new(schema, id, bytes).next(to, usize::MAX)
+        }
+        (FieldKind::String, WireValue::Bytes(bytes)) => put_text(&String::from_utf8_lossy(bytes), to),
+        (FieldKind::Bytes, WireValue::Bytes(bytes)) => put_base64(bytes, to),
+        (FieldKind::Double, WireValue::Wide(bits)) => {
             let number = f64::from_bits(bits);
             // JSON has no notation for NaN and infinity.
             let text = if number.is_finite() { number.to_string() } else { "null".to_owned() };
             to.extend_from_slice(text.as_bytes());
         }
-        (_, Value::Number(number) | Value::Wide(number)) => put_number(schema, field.kind, number, to),
-        (_, Value::Bytes(mut numbers)) => {
+        (_, WireValue::Number(number) | WireValue::Wide(number)) => put_number(schema, field.kind, number, to),
+        (_, WireValue::Bytes(mut numbers)) => {
             let mut between = false;
             while let Ok(number) = decode_varint(&mut numbers) {
                 if std::mem::replace(&mut between, true) {
@@ -150,17 +153,17 @@ fn put_values(schema: &Schema, field: &Field, value: Value<'_>, to: &mut Vec<u8>
     }
 }
 
-fn put_number(schema: &Schema, kind: Kind, number: u64, to: &mut Vec<u8>) {
+fn put_number(schema: &Schema, kind: FieldKind, number: u64, to: &mut Vec<u8>) {
     let text = match kind {
-        Kind::Bool => (number != 0).to_string(),
-        Kind::Int32 => (number as i32).to_string(),
-        Kind::Uint32 => (number as u32).to_string(),
-        Kind::Enum(id) => match schema.enumeration(id).get_value(number as i32) {
+        FieldKind::Bool => (number != 0).to_string(),
+        FieldKind::Int32 => (number as i32).to_string(),
+        FieldKind::Uint32 => (number as u32).to_string(),
+        FieldKind::Enum(id) => match schema.enumeration(id).get_value(number as i32) {
             Some(value) => format!("\"{}\"", value.name()),
             None => (number as i32).to_string(),
         },
         // Many parsers treat JSON numbers as doubles, with 53 bits of precision.
-        Kind::Int64 => format!("\"{}\"", number as i64),
+        FieldKind::Int64 => format!("\"{}\"", number as i64),
         _ => format!("\"{number}\""),
     };
     to.extend_from_slice(text.as_bytes());

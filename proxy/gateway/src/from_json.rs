@@ -1,6 +1,6 @@
 //! Converts text to messages.
 //!
-//! [`Scan`](crate::Scan) has verified that the text is a single JSON value. So commas and colons are redundant here, and are skipped like
+//! [`JsonScanner`](crate::JsonScanner) has verified that the text is a single JSON value. So commas and colons are redundant here, and are skipped like
 //! spaces. What is accepted follows Go's protojson: fields by either of their names, unknown ones ignored, numbers also as strings, enums
 //! by name or number, both alphabets of base64.
 
@@ -11,8 +11,8 @@ use base64::alphabet::{Alphabet, STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use prost::encoding::encode_varint;
 
-use crate::error::{Malformed, quoted};
-use crate::schema::{Field, Kind, MessageId, Schema};
+use crate::error::{MalformedJson, quoted};
+use crate::schema::{FieldKind, FieldSchema, MessageId, Schema};
 use crate::wire::{put_bytes_field, put_number_field, put_wide_field};
 
 /// Maximum nesting of messages, as in gRPC services.
@@ -24,30 +24,30 @@ const DIGITS_MAX: usize = 20;
 ///
 /// # Errors
 /// It is not such a message.
-pub fn read(schema: &Schema, id: MessageId, text: &[u8]) -> Result<Vec<u8>, Malformed> {
-    let mut reader = Reader { schema, text, at: 0, depth: 0 };
+pub fn read(schema: &Schema, id: MessageId, text: &[u8]) -> Result<Vec<u8>, MalformedJson> {
+    let mut reader = JsonReader { schema, text, at: 0, depth: 0 };
     let mut message = Vec::with_capacity(text.len());
     let token = reader.token()?;
     reader.message(id, &token, &mut message)?;
     Ok(message)
 }
 
-struct Reader<'a> {
+struct JsonReader<'a> {
     schema: &'a Schema,
     text: &'a [u8],
     at: usize,
     depth: usize,
 }
 
-struct Token<'a> {
-    is: Is<'a>,
+struct JsonToken<'a> {
+    is: JsonTokenKind<'a>,
     start: usize,
     /// As written in the text.
     raw: &'a [u8],
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Is<'a> {
+enum JsonTokenKind<'a> {
     Object,
     List,
     End,
@@ -58,29 +58,29 @@ enum Is<'a> {
     Null,
 }
 
-impl<'a> Reader<'a> {
-    fn token(&mut self) -> Result<Token<'a>, Malformed> {
+impl<'a> JsonReader<'a> {
+    fn token(&mut self) -> Result<JsonToken<'a>, MalformedJson> {
         let is_between = |byte: &&u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n' | b',' | b':');
         self.at += self.text[self.at..].iter().take_while(is_between).count();
         let (start, rest) = (self.at, &self.text[self.at..]);
         let word = |length: usize, is| (length, is);
         let (length, is) = match rest.first() {
-            Some(b'{') => word(1, Is::Object),
-            Some(b'[') => word(1, Is::List),
-            Some(b'}' | b']') => word(1, Is::End),
-            Some(b't') => word(4, Is::True),
-            Some(b'f') => word(5, Is::False),
-            Some(b'n') => word(4, Is::Null),
+            Some(b'{') => word(1, JsonTokenKind::Object),
+            Some(b'[') => word(1, JsonTokenKind::List),
+            Some(b'}' | b']') => word(1, JsonTokenKind::End),
+            Some(b't') => word(4, JsonTokenKind::True),
+            Some(b'f') => word(5, JsonTokenKind::False),
+            Some(b'n') => word(4, JsonTokenKind::Null),
             Some(b'"') => self.quoted_text(start)?,
-            Some(_) => word(rest.iter().take_while(|byte| is_of_number(**byte)).count().max(1), Is::Number),
-            None => return Err(Malformed("proto: unexpected EOF".to_owned())),
+            Some(_) => word(rest.iter().take_while(|byte| is_of_number(**byte)).count().max(1), JsonTokenKind::Number),
+            None => return Err(MalformedJson("proto: unexpected EOF".to_owned())),
         };
         self.at = (start + length).min(self.text.len());
-        Ok(Token { is, start, raw: &self.text[start..self.at] })
+        Ok(JsonToken { is, start, raw: &self.text[start..self.at] })
     }
 
     /// The string that begins at `start`, and its length including quotes.
-    fn quoted_text(&self, start: usize) -> Result<(usize, Is<'a>), Malformed> {
+    fn quoted_text(&self, start: usize) -> Result<(usize, JsonTokenKind<'a>), MalformedJson> {
         let inner = &self.text[start + 1..];
         let mut length = 0;
         while let Some(byte) = inner.get(length).filter(|byte| **byte != b'"') {
@@ -89,10 +89,10 @@ impl<'a> Reader<'a> {
         let inner = &inner[..length.min(inner.len())];
         let text = str::from_utf8(inner).map_err(|_| self.syntax(start, "invalid UTF-8 in string"))?;
         let text = if inner.contains(&b'\\') { Cow::Owned(self.unescape(start, text)?) } else { Cow::Borrowed(text) };
-        Ok((length + 2, Is::Text(text)))
+        Ok((length + 2, JsonTokenKind::Text(text)))
     }
 
-    fn unescape(&self, start: usize, text: &str) -> Result<String, Malformed> {
+    fn unescape(&self, start: usize, text: &str) -> Result<String, MalformedJson> {
         let mut plain = String::with_capacity(text.len());
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('\\') {
@@ -124,11 +124,11 @@ impl<'a> Reader<'a> {
         Ok(plain)
     }
 
-    fn message(&mut self, id: MessageId, opening: &Token<'_>, to: &mut Vec<u8>) -> Result<(), Malformed> {
+    fn message(&mut self, id: MessageId, opening: &JsonToken<'_>, to: &mut Vec<u8>) -> Result<(), MalformedJson> {
         if self.depth == DEPTH_MAX {
-            return Err(Malformed("proto: exceeded max recursion depth".to_owned()));
+            return Err(MalformedJson("proto: exceeded max recursion depth".to_owned()));
         }
-        if opening.is != Is::Object {
+        if opening.is != JsonTokenKind::Object {
             return Err(self.unexpected(opening));
         }
         self.depth += 1;
@@ -136,10 +136,10 @@ impl<'a> Reader<'a> {
         let (mut seen, mut seen_oneofs) = (0_u64, 0_u64);
         loop {
             let token = self.token()?;
-            let Is::Text(name) = &token.is else { break };
+            let JsonTokenKind::Text(name) = &token.is else { break };
             let Some(place) = message.fields.iter().position(|field| field.json_name == *name || field.name == *name)
             else {
-                self.pass_over()?;
+                self.skip_value()?;
                 continue;
             };
             let field = &message.fields[place];
@@ -148,7 +148,7 @@ impl<'a> Reader<'a> {
             }
             seen |= 1 << place;
             let value = self.token()?;
-            if value.is == Is::Null {
+            if value.is == JsonTokenKind::Null {
                 continue;
             }
             if let Some(oneof) = field.oneof.filter(|_| !field.repeated) {
@@ -164,16 +164,20 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    fn list(&mut self, field: &Field, opening: &Token<'_>, to: &mut Vec<u8>) -> Result<(), Malformed> {
-        if opening.is != Is::List {
+    fn list(&mut self, field: &FieldSchema, opening: &JsonToken<'_>, to: &mut Vec<u8>) -> Result<(), MalformedJson> {
+        if opening.is != JsonTokenKind::List {
             return Err(self.unexpected(opening));
         }
         let mut numbers = Vec::new();
         loop {
             let token = self.token()?;
             match field.kind {
-                _ if token.is == Is::End => break,
-                Kind::String | Kind::Bytes | Kind::Double | Kind::Fixed64 | Kind::Message(_) => {
+                _ if token.is == JsonTokenKind::End => break,
+                FieldKind::String
+                | FieldKind::Bytes
+                | FieldKind::Double
+                | FieldKind::Fixed64
+                | FieldKind::Message(_) => {
                     self.value(field, &token, to)?;
                 }
                 _ => {
@@ -190,25 +194,25 @@ impl<'a> Reader<'a> {
     }
 
     /// Writes one value, preceded by its field number.
-    fn value(&mut self, field: &Field, token: &Token<'_>, to: &mut Vec<u8>) -> Result<(), Malformed> {
+    fn value(&mut self, field: &FieldSchema, token: &JsonToken<'_>, to: &mut Vec<u8>) -> Result<(), MalformedJson> {
         match (field.kind, &token.is) {
-            (Kind::Message(id), _) => {
+            (FieldKind::Message(id), _) => {
                 let mut message = Vec::new();
                 self.message(id, token, &mut message)?;
                 put_bytes_field(field.number, &message, to);
             }
-            (Kind::String, Is::Text(text)) => put_bytes_field(field.number, text.as_bytes(), to),
-            (Kind::Bytes, Is::Text(text)) => {
+            (FieldKind::String, JsonTokenKind::Text(text)) => put_bytes_field(field.number, text.as_bytes(), to),
+            (FieldKind::Bytes, JsonTokenKind::Text(text)) => {
                 let bytes = bytes(text).ok_or_else(|| self.invalid(field, token))?;
                 put_bytes_field(field.number, &bytes, to);
             }
-            (Kind::String | Kind::Bytes, _) => return Err(self.invalid(field, token)),
-            (Kind::Double, Is::Number) => {
+            (FieldKind::String | FieldKind::Bytes, _) => return Err(self.invalid(field, token)),
+            (FieldKind::Double, JsonTokenKind::Number) => {
                 let number = str::from_utf8(token.raw).ok().and_then(|text| text.parse::<f64>().ok());
                 put_wide_field(field.number, number.ok_or_else(|| self.invalid(field, token))?.to_bits(), to);
             }
-            (Kind::Double, _) => return Err(self.invalid(field, token)),
-            (Kind::Fixed64, _) => {
+            (FieldKind::Double, _) => return Err(self.invalid(field, token)),
+            (FieldKind::Fixed64, _) => {
                 if let Some(number) = self.number(field, token)? {
                     put_wide_field(field.number, number, to);
                 }
@@ -223,39 +227,41 @@ impl<'a> Reader<'a> {
     }
 
     /// A value that is encoded as a number. `None` for an unknown name of an enum, which is ignored.
-    fn number(&self, field: &Field, token: &Token<'_>) -> Result<Option<u64>, Malformed> {
+    fn number(&self, field: &FieldSchema, token: &JsonToken<'_>) -> Result<Option<u64>, MalformedJson> {
         let digits = match &token.is {
-            Is::Number => Some(token.raw),
-            Is::Text(text) => Some(text.as_bytes()),
+            JsonTokenKind::Number => Some(token.raw),
+            JsonTokenKind::Text(text) => Some(text.as_bytes()),
             _ => None,
         };
         let number = || digits.and_then(integer);
         let found = match (field.kind, &token.is) {
-            (Kind::Bool, Is::True) => Some(1),
-            (Kind::Bool, Is::False) => Some(0),
-            (Kind::Bool, _) => None,
-            (Kind::Enum(id), Is::Text(name)) => match self.schema.enumeration(id).get_value_by_name(name) {
-                Some(value) => Some(i64::from(value.number()) as u64),
-                None => return Ok(None),
-            },
+            (FieldKind::Bool, JsonTokenKind::True) => Some(1),
+            (FieldKind::Bool, JsonTokenKind::False) => Some(0),
+            (FieldKind::Bool, _) => None,
+            (FieldKind::Enum(id), JsonTokenKind::Text(name)) => {
+                match self.schema.enumeration(id).get_value_by_name(name) {
+                    Some(value) => Some(i64::from(value.number()) as u64),
+                    None => return Ok(None),
+                }
+            }
             // Negative numbers are encoded with 64 bits.
-            (Kind::Enum(_) | Kind::Int32, _) => {
+            (FieldKind::Enum(_) | FieldKind::Int32, _) => {
                 number().and_then(|number| i32::try_from(number).ok()).map(|number| i64::from(number) as u64)
             }
-            (Kind::Int64, _) => number().and_then(|number| i64::try_from(number).ok()).map(|number| number as u64),
-            (Kind::Uint32, _) => number().and_then(|number| u32::try_from(number).ok()).map(u64::from),
+            (FieldKind::Int64, _) => number().and_then(|number| i64::try_from(number).ok()).map(|number| number as u64),
+            (FieldKind::Uint32, _) => number().and_then(|number| u32::try_from(number).ok()).map(u64::from),
             _ => number().and_then(|number| u64::try_from(number).ok()),
         };
         found.map(Some).ok_or_else(|| self.invalid(field, token))
     }
 
     /// Skips a value of any kind.
-    fn pass_over(&mut self) -> Result<(), Malformed> {
+    fn skip_value(&mut self) -> Result<(), MalformedJson> {
         let mut open = 0_usize;
         loop {
             match self.token()?.is {
-                Is::Object | Is::List => open += 1,
-                Is::End => open = open.saturating_sub(1),
+                JsonTokenKind::Object | JsonTokenKind::List => open += 1,
+                JsonTokenKind::End => open = open.saturating_sub(1),
                 _ => {}
             }
             if open == 0 {
@@ -264,21 +270,21 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn invalid(&self, field: &Field, token: &Token<'_>) -> Malformed {
+    fn invalid(&self, field: &FieldSchema, token: &JsonToken<'_>) -> MalformedJson {
         let (kind, name) = (field.kind.name(), &field.json_name);
         self.wrong(token.start, &format!("invalid value for {kind} field {name}: {}", lossy(token.raw)))
     }
 
-    fn unexpected(&self, token: &Token<'_>) -> Malformed {
+    fn unexpected(&self, token: &JsonToken<'_>) -> MalformedJson {
         self.syntax(token.start, &format!("unexpected token {}", lossy(token.raw)))
     }
 
-    fn syntax(&self, place: usize, what: &str) -> Malformed {
-        Malformed(format!("proto: syntax error {}: {what}", self.position(place)))
+    fn syntax(&self, place: usize, what: &str) -> MalformedJson {
+        MalformedJson(format!("proto: syntax error {}: {what}", self.position(place)))
     }
 
-    fn wrong(&self, place: usize, what: &str) -> Malformed {
-        Malformed(format!("proto: {}: {what}", self.position(place)))
+    fn wrong(&self, place: usize, what: &str) -> MalformedJson {
+        MalformedJson(format!("proto: {}: {what}", self.position(place)))
     }
 
     /// Line and column, starting at 1.
