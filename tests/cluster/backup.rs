@@ -15,7 +15,7 @@ use braid_proto::pb::{
     BeginRestoreRequest, FinishRestoreRequest, LoadRestoreRequest, RestoreEnd, RestorePart, RestoreStep,
     RestoredChange, RestoredTxn, UserChange,
 };
-use braid_snapshot::saved::Saved;
+use braid_snapshot::reader::EtcdSnapshot;
 use etcd_client::{Client, Txn, TxnOp};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -413,7 +413,7 @@ async fn write(endpoint: String, acked: Arc<Mutex<Vec<i64>>>) {
 /// Everything that was acknowledged is in the file as a whole, from what is compacted on.
 fn must_be_whole(file: &str, acked: &[i64], before: i64) {
     let mut changes = BTreeMap::<i64, usize>::new();
-    let saved = Saved::open(Path::new(file), false).expect("a backup");
+    let saved = EtcdSnapshot::open(Path::new(file), false).expect("a backup");
     let summary = saved.read(&mut |part| {
         part.txns.iter().for_each(|txn| *changes.entry(txn.revision).or_default() += txn.changes.len());
         true

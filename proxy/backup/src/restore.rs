@@ -12,7 +12,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use braid_proto::pb::{RestoreEnd, RestoreProgress};
 use braid_proto::text::counted;
-use braid_snapshot::saved::Summary;
+use braid_snapshot::reader::EtcdSnapshotSummary;
 use tokio::task::spawn_blocking;
 
 use crate::ProgramHooks;
@@ -84,7 +84,7 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>) -> Result<()> {
     target.load(&source, &mut scan, begun).await.context(UNFINISHED)?;
     let done = target.finish(scan, end).await.context(UNFINISHED)?;
     let what = source.display_name();
-    let Summary { changes, leases, users, revision, .. } = summary;
+    let EtcdSnapshotSummary { changes, leases, users, revision, .. } = summary;
     let kept = if end.compacted == done.revision { ", and earlier history is compacted" } else { "" };
     // The cluster is restored even if this line cannot be printed.
     _ = writeln!(
@@ -103,7 +103,7 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>) -> Result<()> {
 }
 
 /// How a restore ends whose cluster continues at `revision`.
-fn end(args: &RestoreArgs, summary: &Summary, revision: i64) -> Result<RestoreEnd> {
+fn end(args: &RestoreArgs, summary: &EtcdSnapshotSummary, revision: i64) -> Result<RestoreEnd> {
     let mark = marks_compacted(args);
     if mark && args.full_bump() == 0 {
         bail!("--mark-compacted needs --bump-revision: otherwise, watches could start only at the newest revision");

@@ -37,14 +37,14 @@ const PLACE: usize = 17;
 
 /// The key of a version: its position in the order of all changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct RevisionKey {
     pub revision: i64,
     /// Index within the transaction.
     pub sub: i64,
     pub deleted: bool,
 }
 
-impl Place {
+impl RevisionKey {
     /// The place of a revision as a whole.
     pub fn whole(revision: i64) -> Self {
         Self { revision, sub: 0, deleted: false }
@@ -94,13 +94,13 @@ mod tests {
 
     #[test]
     fn places_are_etcds_and_come_back() {
-        let place = Place { revision: 0x0102, sub: 3, deleted: true };
+        let place = RevisionKey { revision: 0x0102, sub: 3, deleted: true };
         assert_eq!(place.encode(), b"\0\0\0\0\0\0\x01\x02_\0\0\0\0\0\0\0\x03t");
-        for place in [place, Place::whole(7), Place { deleted: false, ..place }] {
-            assert_eq!(Place::decode(&place.encode()), Some(place));
+        for place in [place, RevisionKey::whole(7), RevisionKey { deleted: false, ..place }] {
+            assert_eq!(RevisionKey::decode(&place.encode()), Some(place));
         }
         for wrong in [&b""[..], b"12345678", b"12345678-12345678", b"12345678_12345678x", b"\xff2345678_12345678"] {
-            assert_eq!(Place::decode(wrong), None, "{wrong:?}");
+            assert_eq!(RevisionKey::decode(wrong), None, "{wrong:?}");
         }
     }
 }

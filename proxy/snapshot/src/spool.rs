@@ -20,7 +20,7 @@ use braid_world::durable::{BYTES_PER_SYNC, BulkWriter};
 use braid_world::world;
 use prost::Message;
 
-use super::schema::Place;
+use super::schema::RevisionKey;
 
 /// Size of a run in memory, unless the caller has less.
 pub const RUN_BYTES: usize = 32 << 20;
@@ -36,16 +36,16 @@ const HEAD: usize = 29;
 
 /// Everything about a version except its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct VersionHeader {
     /// When it was written.
-    pub place: Place,
+    pub place: RevisionKey,
     /// Revision of the change that replaced it; 0 if it is live.
     pub until: i64,
     /// Size of its body.
     pub bytes: u32,
 }
 
-impl Head {
+impl VersionHeader {
     /// Whether reads and watches can return it after compaction at `compacted`.
     pub fn is_shown_from(self, compacted: i64) -> bool {
         match self.place.deleted {
@@ -66,23 +66,23 @@ impl Head {
 
     fn decode(bytes: &[u8; HEAD]) -> Self {
         let number = |at: usize| i64::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
-        let place = Place { revision: number(0), sub: number(8), deleted: bytes[28] != 0 };
+        let place = RevisionKey { revision: number(0), sub: number(8), deleted: bytes[28] != 0 };
         Self { place, until: number(16), bytes: u32::from_le_bytes(std::array::from_fn(|byte| bytes[24 + byte])) }
     }
 }
 
 /// Accepts versions in any order.
 pub struct Spool {
-    folder: Folder,
+    dir: SpoolDir,
     /// Heads of the run in memory, with the positions of their bodies.
-    heads: Vec<(Head, usize)>,
+    heads: Vec<(VersionHeader, usize)>,
     bodies: Vec<u8>,
     run_bytes: usize,
-    tiers: Vec<Vec<Run>>,
+    tiers: Vec<Vec<SpoolRun>>,
     leases: HashSet<i64>,
 }
 
-struct Folder {
+struct SpoolDir {
     path: PathBuf,
     /// Space to be left free on its disk.
     free_bytes_kept: u64,
@@ -90,18 +90,18 @@ struct Folder {
 
 /// All versions, sorted.
 pub struct Spooled {
-    runs: Vec<Run>,
+    runs: Vec<SpoolRun>,
     leases: HashSet<i64>,
     floor: i64,
 }
 
 /// A sorted run.
-struct Run {
+struct SpoolRun {
     heads: File,
     bodies: File,
 }
 
-impl Drop for Run {
+impl Drop for SpoolRun {
     /// Frees the space in steps: with the mount option `discard`, other writes wait while the disk discards a large extent.
     fn drop(&mut self) {
         let steps = self.bodies.metadata().map_or(0, |file| file.len() / FREED_BYTES);
@@ -112,9 +112,9 @@ impl Drop for Run {
 impl Spool {
     /// An empty spool with its files in `path`, whose disk a store may be using.
     pub fn new(path: PathBuf) -> Self {
-        let folder = Folder { path, free_bytes_kept: free_space::SPOOL_LEAVES };
+        let dir = SpoolDir { path, free_bytes_kept: free_space::SPOOL_LEAVES };
         Self {
-            folder,
+            dir,
             heads: Vec::new(),
             bodies: Vec::new(),
             run_bytes: RUN_BYTES,
@@ -130,7 +130,7 @@ impl Spool {
     pub fn add(&mut self, versions: Vec<KeyVersion>) -> io::Result<()> {
         for KeyVersion { kv, sub, deleted, until } in versions {
             let mut kv = kv.unwrap_or_default();
-            let place = Place { revision: kv.mod_revision, sub: sub.into(), deleted };
+            let place = RevisionKey { revision: kv.mod_revision, sub: sub.into(), deleted };
             if deleted {
                 kv = KeyValue { key: kv.key, ..KeyValue::default() };
             } else if until == 0 && kv.lease != 0 {
@@ -139,8 +139,8 @@ impl Spool {
             let (begin, bytes) = (self.bodies.len(), kv.encoded_len());
             let bytes = u32::try_from(bytes).map_err(|_| io::Error::other("a value exceeds 4 GiB"))?;
             kv.encode(&mut self.bodies).map_err(io::Error::other)?;
-            self.heads.push((Head { place, until, bytes }, begin));
-            if self.bodies.len() + self.heads.len() * size_of::<(Head, usize)>() >= self.run_bytes {
+            self.heads.push((VersionHeader { place, until, bytes }, begin));
+            if self.bodies.len() + self.heads.len() * size_of::<(VersionHeader, usize)>() >= self.run_bytes {
                 self.end_run()?;
             }
         }
@@ -149,9 +149,9 @@ impl Spool {
 
     pub fn finish(mut self) -> io::Result<Spooled> {
         self.end_run()?;
-        let mut runs: Vec<Run> = self.tiers.into_iter().flatten().collect();
+        let mut runs: Vec<SpoolRun> = self.tiers.into_iter().flatten().collect();
         while runs.len() > RUNS_MERGED {
-            let merged = merge(&self.folder, runs.drain(..RUNS_MERGED).collect())?;
+            let merged = merge(&self.dir, runs.drain(..RUNS_MERGED).collect())?;
             runs.push(merged);
         }
         Ok(Spooled { runs, leases: self.leases, floor: 0 })
@@ -162,7 +162,7 @@ impl Spool {
             return Ok(());
         }
         self.heads.sort_unstable_by_key(|(head, _)| head.place);
-        let mut run = NewRun::begin(&self.folder, self.bodies.len() as u64)?;
+        let mut run = SpoolRunWriter::begin(&self.dir, self.bodies.len() as u64)?;
         for (head, begin) in self.heads.drain(..) {
             run.add(head, &self.bodies[begin..begin + head.bytes as usize])?;
         }
@@ -176,7 +176,7 @@ impl Spool {
             if self.tiers[tier].len() < RUNS_MERGED {
                 break;
             }
-            run = merge(&self.folder, std::mem::take(&mut self.tiers[tier]))?;
+            run = merge(&self.dir, std::mem::take(&mut self.tiers[tier]))?;
         }
         Ok(())
     }
@@ -199,18 +199,18 @@ impl Spooled {
     }
 
     /// All versions, in order.
-    pub fn read(&mut self) -> io::Result<Merge<'_>> {
-        Merge::of(&mut self.runs)
+    pub fn read(&mut self) -> io::Result<RunMerger<'_>> {
+        RunMerger::of(&mut self.runs)
     }
 }
 
-struct NewRun {
+struct SpoolRunWriter {
     heads: BufWriter<BulkWriter>,
     bodies: BufWriter<BulkWriter>,
 }
 
-impl NewRun {
-    fn begin(Folder { path, free_bytes_kept }: &Folder, bytes: u64) -> io::Result<Self> {
+impl SpoolRunWriter {
+    fn begin(SpoolDir { path, free_bytes_kept }: &SpoolDir, bytes: u64) -> io::Result<Self> {
         let free = world::disk(path)?.available;
         if free < free_bytes_kept.saturating_add(bytes) {
             let what = format!(
@@ -226,14 +226,14 @@ impl NewRun {
         Ok(Self { heads: file()?, bodies: file()? })
     }
 
-    fn add(&mut self, head: Head, body: &[u8]) -> io::Result<()> {
+    fn add(&mut self, head: VersionHeader, body: &[u8]) -> io::Result<()> {
         self.heads.write_all(&head.encode())?;
         self.bodies.write_all(body)
     }
 
-    fn finish(self) -> io::Result<Run> {
+    fn finish(self) -> io::Result<SpoolRun> {
         let file = |file: BufWriter<BulkWriter>| file.into_inner().map_err(io::IntoInnerError::into_error);
-        let run = Run { heads: file(self.heads)?.file, bodies: file(self.bodies)?.file };
+        let run = SpoolRun { heads: file(self.heads)?.file, bodies: file(self.bodies)?.file };
         // The unsynced ends of many runs would add up. Only the last run is small.
         if run.bodies.metadata()?.len() > BYTES_PER_SYNC as u64 {
             world::sync(&run.heads)?;
@@ -243,11 +243,11 @@ impl NewRun {
     }
 }
 
-fn merge(folder: &Folder, mut runs: Vec<Run>) -> io::Result<Run> {
+fn merge(dir: &SpoolDir, mut runs: Vec<SpoolRun>) -> io::Result<SpoolRun> {
     let bytes = runs.iter().map(|run| run.bodies.metadata().map(|file| file.len())).sum::<io::Result<u64>>()?;
-    let mut merged = NewRun::begin(folder, bytes)?;
+    let mut merged = SpoolRunWriter::begin(dir, bytes)?;
     let mut body = Vec::new();
-    let mut rows = Merge::of(&mut runs)?;
+    let mut rows = RunMerger::of(&mut runs)?;
     while let Some(head) = rows.next()? {
         rows.body(&mut body)?;
         merged.add(head, &body)?;
@@ -256,17 +256,17 @@ fn merge(folder: &Folder, mut runs: Vec<Run>) -> io::Result<Run> {
 }
 
 /// Merges sorted runs.
-pub struct Merge<'r> {
+pub struct RunMerger<'r> {
     runs: Vec<(BufReader<&'r File>, BufReader<&'r File>)>,
     /// The next head of each run, sorted by place.
-    next: BinaryHeap<Reverse<(Place, usize)>>,
-    heads: Vec<Option<Head>>,
+    next: BinaryHeap<Reverse<(RevisionKey, usize)>>,
+    heads: Vec<Option<VersionHeader>>,
     /// Run and size of the body that has not been read yet.
     body: Option<(usize, u32)>,
 }
 
-impl<'r> Merge<'r> {
-    fn of(runs: &'r mut [Run]) -> io::Result<Self> {
+impl<'r> RunMerger<'r> {
+    fn of(runs: &'r mut [SpoolRun]) -> io::Result<Self> {
         for run in &mut *runs {
             run.heads.seek(SeekFrom::Start(0))?;
             run.bodies.seek(SeekFrom::Start(0))?;
@@ -280,7 +280,7 @@ impl<'r> Merge<'r> {
     }
 
     #[allow(clippy::should_implement_trait, reason = "its body is read by another call")]
-    pub fn next(&mut self) -> io::Result<Option<Head>> {
+    pub fn next(&mut self) -> io::Result<Option<VersionHeader>> {
         let Some(Reverse((_, run))) = self.next.pop() else { return Ok(None) };
         let head = self.heads[run].take();
         self.body = head.map(|head| (run, head.bytes));
@@ -299,7 +299,7 @@ impl<'r> Merge<'r> {
         let mut head = [0; HEAD];
         match self.runs[run].0.read_exact(&mut head) {
             Ok(()) => {
-                let head = Head::decode(&head);
+                let head = VersionHeader::decode(&head);
                 self.next.push(Reverse((head.place, run)));
                 self.heads[run] = Some(head);
                 Ok(())
@@ -316,8 +316,8 @@ mod tests {
 
     #[test]
     fn versions_come_out_in_order_with_their_bodies_however_many_runs_there_are() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut spool = Spool::new(folder.path().into());
+        let dir = tempfile::tempdir().expect("a folder");
+        let mut spool = Spool::new(dir.path().into());
         let total = 70 * 40;
         for run in 0..70_i64 {
             let version = |n: i64| {
@@ -329,7 +329,7 @@ mod tests {
             spool.end_run().expect("room");
         }
         let mut spooled = spool.finish().expect("room");
-        assert_eq!(std::fs::read_dir(folder.path()).expect("a folder").count(), 0, "no file has a name");
+        assert_eq!(std::fs::read_dir(dir.path()).expect("a folder").count(), 0, "no file has a name");
         let mut heads = spooled.read().expect("it can be read");
         assert_eq!((1..=total).filter(|_| heads.next().expect("it can be read").is_some()).count() as i64, total);
         let (mut rows, mut body) = (spooled.read().expect("it can be read"), Vec::new());

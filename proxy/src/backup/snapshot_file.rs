@@ -10,7 +10,7 @@ use braid_auth::AuthStore;
 use braid_bolt::{BoltWriter, Layout};
 use braid_proto::etcd::authpb::{Role, User, UserAddOptions};
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, SnapshotResponse};
-use braid_snapshot::schema::{self, Lease, Place};
+use braid_snapshot::schema::{self, Lease, RevisionKey};
 use braid_snapshot::spool::Spooled;
 use bytes::Bytes;
 use prost::Message;
@@ -106,7 +106,7 @@ impl SnapshotFileMetadata {
         file.put(b"confState", format!(r#"{{"voters":[{}],"auto_leave":false}}"#, self.member).as_bytes())?;
         file.put(b"consistent_index", &1_u64.to_be_bytes())?;
         if self.compacted > 0 {
-            let compacted = Place::whole(self.compacted).encode();
+            let compacted = RevisionKey::whole(self.compacted).encode();
             file.put(schema::FINISHED, &compacted)?;
             file.put(schema::SCHEDULED, &compacted)?;
         }
@@ -132,7 +132,7 @@ impl SnapshotFileMetadata {
             }
         }
         if last < self.revision {
-            file.put(&Place { deleted: true, ..Place::whole(self.revision) }.encode(), b"")?;
+            file.put(&RevisionKey { deleted: true, ..RevisionKey::whole(self.revision) }.encode(), b"")?;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use braid_command::progress;
 use braid_proto::etcd::etcdserverpb::SnapshotRequest;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::pb::RestoredTxn;
-use braid_snapshot::saved::{Saved, Summary};
+use braid_snapshot::reader::{EtcdSnapshot, EtcdSnapshotSummary};
 use braid_world::durable::BulkWriter;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -21,7 +21,7 @@ use super::clusters::OLD;
 const PARTS_READY: usize = 2;
 
 /// Saves a snapshot at `place`. The file appears only if it is complete and its hash is correct.
-pub async fn take(client: &CommandClient, place: &Path) -> Result<Saved> {
+pub async fn take(client: &CommandClient, place: &Path) -> Result<EtcdSnapshot> {
     let part = place.with_extension("part");
     let taken = progress::bytes("downloading the snapshot", None);
     let saved = client.call_with_retry(async |session| {
@@ -46,14 +46,14 @@ pub async fn take(client: &CommandClient, place: &Path) -> Result<Saved> {
     saved.with_context(|| format!("cannot write {}", part.display()))?;
     let _hashing = progress::waiting("verifying the hash of the snapshot");
     let whole = part.clone();
-    let saved = tokio::task::spawn_blocking(move || Saved::open(&whole, false)).await?;
+    let saved = tokio::task::spawn_blocking(move || EtcdSnapshot::open(&whole, false)).await?;
     let saved = saved.with_context(|| format!("the snapshot of {OLD} cannot be used"))?;
     fs::rename(&part, place)?;
     Ok(saved)
 }
 
 /// Reads the whole snapshot once, before anything is done with it. The result's compacted revision is the one for the new side.
-pub async fn check(saved: Saved) -> Result<Summary> {
+pub async fn check(saved: EtcdSnapshot) -> Result<EtcdSnapshotSummary> {
     let bar = progress::items("verifying the snapshot's changes", None);
     let read = tokio::task::spawn_blocking(move || {
         saved.read(&mut |part| {
@@ -64,7 +64,7 @@ pub async fn check(saved: Saved) -> Result<Summary> {
     let summary = read.await?.with_context(|| format!("the snapshot of {OLD} cannot be used"))?;
     // Unlike a restore, a move cannot skip a revision to compact it: the old side may still assign that one.
     let compacted = summary.compacted_when_restored().min(summary.revision);
-    Ok(Summary { compacted, ..summary })
+    Ok(EtcdSnapshotSummary { compacted, ..summary })
 }
 
 /// The snapshot's transactions in parts, and the outcome of reading them.
@@ -82,7 +82,7 @@ pub fn read(place: &Path, revision: i64, changes: Option<u64>) -> SnapshotParts 
     let place = place.to_owned();
     let reading = tokio::task::spawn_blocking(move || {
         // The hash was checked when the snapshot was saved.
-        let saved = Saved::open(&place, true)?;
+        let saved = EtcdSnapshot::open(&place, true)?;
         saved.read(&mut |part| {
             let (newer, copied): (Vec<_>, Vec<_>) = part.txns.into_iter().partition(|txn| txn.revision > revision);
             bar.dec_length(count_changes(&copied));

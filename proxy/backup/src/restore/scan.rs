@@ -8,7 +8,7 @@ use braid_archive::order::NewestFilter;
 use braid_command::progress;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{RestoreProgress, RestoredChange, RestoredLease, UsersAndSettings};
-use braid_snapshot::saved::{Saved, Summary};
+use braid_snapshot::reader::{EtcdSnapshot, EtcdSnapshotSummary};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
@@ -20,7 +20,7 @@ use crate::backup::read::{self, ChainReader};
 
 #[derive(Default)]
 pub struct BackupScan {
-    pub summary: Summary,
+    pub summary: EtcdSnapshotSummary,
     /// Changes that an earlier run has not loaded.
     pub changes_left: u64,
     pub sampler: KeySampler,
@@ -41,7 +41,7 @@ pub fn scan(source: &BackupSource, done: &RestoreProgress, keeps_history: bool) 
     }
 }
 
-fn scan_snapshot(saved: &Saved, done: &RestoreProgress) -> Result<BackupScan> {
+fn scan_snapshot(saved: &EtcdSnapshot, done: &RestoreProgress) -> Result<BackupScan> {
     let (bar, mut scan) = (progress::items("verifying changes", None), BackupScan::default());
     scan.summary = saved.read(&mut |part| {
         for change in part.txns.iter().flat_map(|txn| &txn.changes) {
@@ -76,7 +76,12 @@ fn scan_chain(
     let total: u64 = past.links.iter().map(|(_, manifest)| manifest.changes).sum();
     let bar = progress::items("verifying changes", Some(total.saturating_sub(changes)));
 
-    let summary = Summary { revision: past.revision, compacted: full.compacted, changes, ..Summary::default() };
+    let summary = EtcdSnapshotSummary {
+        revision: past.revision,
+        compacted: full.compacted,
+        changes,
+        ..EtcdSnapshotSummary::default()
+    };
     let scan = Mutex::new(BackupScan { summary, users: others.users.clone(), ..BackupScan::default() });
     read::in_parallel(&groups, |group| {
         let mut newest = NewestFilter::default();

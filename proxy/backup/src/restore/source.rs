@@ -13,7 +13,7 @@ use braid_archive::order::{ChangeOrder, RevisionedChange, key_of};
 use braid_command::progress;
 use braid_proto::pb::{RestorePart, RestoreProgress, RestoredTxn};
 use braid_proto::text::counted;
-use braid_snapshot::saved::Saved;
+use braid_snapshot::reader::EtcdSnapshot;
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 
@@ -51,7 +51,7 @@ pub struct SortedRange {
 /// A backup.
 pub enum BackupSource {
     /// One file with the whole cluster at one revision.
-    EtcdSnapshot(Saved),
+    EtcdSnapshot(EtcdSnapshot),
     /// Backups that can restore any moment.
     Archive(ChainReader, Box<RestoredMetadata>),
 }
@@ -100,7 +100,7 @@ impl BackupSource {
                      backup"
                 );
             }
-            Ok(Saved::open(&path, skip_hash)?)
+            Ok(EtcdSnapshot::open(&path, skip_hash)?)
         });
         let saved = saved.await??;
         ensure!(
@@ -214,7 +214,7 @@ fn versions_of(part: RestorePart) -> impl Iterator<Item = RevisionedChange> {
 }
 
 /// The versions of the keys from `start` on.
-fn sort_snapshot(saved: &Saved, start: &Bytes) -> Result<VersionIter> {
+fn sort_snapshot(saved: &EtcdSnapshot, start: &Bytes) -> Result<VersionIter> {
     let (mut sorter, mut added) = (Sorter::new(ChangeOrder::Key, SNAPSHOT_RUN_BYTES), Ok(()));
     let read = saved.read(&mut |part| {
         let mut left = versions_of(part).filter(|(_, change)| key_of(change) >= start);
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn resumed_restore_sorts_only_the_rest_of_a_snapshot() {
-        let saved = Saved::open(Path::new("../tests/fixtures/etcd-3.7.1.snapshot"), false).expect("a snapshot");
+        let saved = EtcdSnapshot::open(Path::new("../tests/fixtures/etcd-3.7.1.snapshot"), false).expect("a snapshot");
         let sorted = |start: &'static str| -> Vec<RevisionedChange> {
             sort_snapshot(&saved, &start.into()).and_then(Iterator::collect).expect("readable")
         };

@@ -10,7 +10,7 @@ fn fixture(name: &str) -> PathBuf {
 }
 
 /// The whole content of a file as text.
-fn contents(saved: &Saved) -> (Summary, Vec<String>) {
+fn contents(saved: &EtcdSnapshot) -> (EtcdSnapshotSummary, Vec<String>) {
     let mut lines = Vec::new();
     let summary = saved.read(&mut |part| {
         for txn in part.txns {
@@ -66,10 +66,16 @@ fn what_etcd_has_saved_is_read() {
         "on",
     ];
     for name in ["etcd-3.5.1.snapshot", "etcd-3.7.1.snapshot"] {
-        let (summary, lines) = contents(&Saved::open(&fixture(name), false).expect(name));
+        let (summary, lines) = contents(&EtcdSnapshot::open(&fixture(name), false).expect(name));
         assert_eq!(lines, expected, "{name}");
-        let whole =
-            Summary { revision: 10, compacted: 5, has_delete_at_compacted: false, changes: 8, leases: 1, users: 3 };
+        let whole = EtcdSnapshotSummary {
+            revision: 10,
+            compacted: 5,
+            has_delete_at_compacted: false,
+            changes: 8,
+            leases: 1,
+            users: 3,
+        };
         assert_eq!(summary, whole, "{name}");
     }
 }
@@ -77,11 +83,11 @@ fn what_etcd_has_saved_is_read() {
 #[test]
 fn files_that_are_not_whole_are_refused_with_the_reason() {
     let whole = fs::read(fixture("etcd-3.7.1.snapshot")).expect("a fixture");
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("file");
+    let dir = tempfile::tempdir().expect("a folder");
+    let path = dir.path().join("file");
     let refused = |bytes: &[u8], skip_hash: bool| {
         fs::write(&path, bytes).expect("it can be written");
-        Saved::open(&path, skip_hash).map(drop).map_err(|why| why.to_string())
+        EtcdSnapshot::open(&path, skip_hash).map(drop).map_err(|why| why.to_string())
     };
     assert_eq!(refused(&whole, false), Ok(()));
     let database = &whole[..whole.len() - 32];

@@ -21,7 +21,7 @@ use prost::Message;
 use ring::digest;
 use thiserror::Error;
 
-use super::schema::{self, Lease, Place};
+use super::schema::{self, Lease, RevisionKey};
 
 /// Size of the hash at the end. Databases consist of whole blocks, so the length shows whether there is a hash.
 const HASH: u64 = 32;
@@ -30,7 +30,7 @@ const BLOCK: u64 = 512;
 const PART_BYTES: usize = 4 << 20;
 /// The maximum, if a single transaction is larger.
 const PART_BYTES_MAX: usize = 16 << 20;
-/// A change that would make the part larger than this begins the next one, because 0.3.0 refuses parts of more than 40 MiB.
+/// A change that would make the part larger than this begins the next one, because 0.3.0 rejects parts of more than 40 MiB.
 const PART_ROOM: usize = 36 << 20;
 const PART_LEASES: usize = 10_000;
 /// Formats in which people keep snapshots: name, and the bytes that show it, with their position.
@@ -45,7 +45,7 @@ const PACKED: [(&str, usize, &[u8]); 6] = [
 
 /// Why a file cannot be restored.
 #[derive(Debug, Error)]
-pub enum Unusable {
+pub enum EtcdSnapshotError {
     #[error(transparent)]
     Unreadable(#[from] BoltReadError),
     /// It is an archive, or compressed.
@@ -73,7 +73,7 @@ pub enum Unusable {
 
 /// A short description of a file's content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct EtcdSnapshotSummary {
     /// The newest revision.
     pub revision: i64,
     /// The newest compacted revision; 0 if there is none.
@@ -86,12 +86,12 @@ pub struct Summary {
     pub users: u64,
 }
 
-impl Summary {
+impl EtcdSnapshotSummary {
     /// The revision at which a cluster with this content has to be compacted, so that no watch misses an event. Can be above
     /// [`Self::revision`].
     ///
     /// A compaction keeps a delete at its own revision, but not the put before it. Regions store a delete only as the end of a put, so they
-    /// cannot restore this one, and a watch from there has to be refused.
+    /// cannot restore this one, and a watch from there has to be rejected.
     pub fn compacted_when_restored(&self) -> i64 {
         self.compacted.saturating_add(i64::from(self.has_delete_at_compacted))
     }
@@ -99,7 +99,7 @@ impl Summary {
 
 /// An open file.
 #[derive(Debug)]
-pub struct Saved {
+pub struct EtcdSnapshot {
     file: File,
     /// Size of the database.
     bytes: u64,
@@ -107,9 +107,9 @@ pub struct Saved {
     is_checked: bool,
 }
 
-impl Saved {
+impl EtcdSnapshot {
     /// Opens `path` and checks its hash. A missing hash is accepted only with `skip_hash`.
-    pub fn open(path: &Path, skip_hash: bool) -> Result<Self, Unusable> {
+    pub fn open(path: &Path, skip_hash: bool) -> Result<Self, EtcdSnapshotError> {
         let file = File::open(path).map_err(BoltReadError::from)?;
         let whole = file.metadata().map_err(BoltReadError::from)?.len();
         let has_hash = whole % BLOCK == HASH;
@@ -117,12 +117,14 @@ impl Saved {
         // Whether it is a database is checked first, because that gives the better error.
         if let Err(why) = BoltDatabase::open(&saved.file, saved.bytes) {
             let packed = if matches!(why, BoltReadError::Foreign) { packed(&saved.file) } else { None };
-            return Err(packed.map_or(Unusable::Unreadable(why), Unusable::Packed));
+            return Err(packed.map_or(EtcdSnapshotError::Unreadable(why), EtcdSnapshotError::Packed));
         }
         match has_hash {
             _ if skip_hash => {}
-            true => saved.compare_hash().map_err(BoltReadError::from)?.then_some(()).ok_or(Unusable::WrongHash)?,
-            false => return Err(Unusable::NoHash),
+            true => {
+                saved.compare_hash().map_err(BoltReadError::from)?.then_some(()).ok_or(EtcdSnapshotError::WrongHash)?
+            }
+            false => return Err(EtcdSnapshotError::NoHash),
         }
         Ok(saved)
     }
@@ -156,16 +158,16 @@ impl Saved {
     /// Passes everything to `take`, in order, until that returns false.
     ///
     /// # Errors
-    /// See [`Unusable`]. Some parts may have been passed on before.
-    pub fn read(&self, take: &mut dyn FnMut(RestorePart) -> bool) -> Result<Summary, Unusable> {
+    /// See [`EtcdSnapshotError`]. Some parts may have been passed on before.
+    pub fn read(&self, take: &mut dyn FnMut(RestorePart) -> bool) -> Result<EtcdSnapshotSummary, EtcdSnapshotError> {
         let database = BoltDatabase::open(&self.file, self.bytes)?;
-        let mut take = |part| if take(part) { Ok(()) } else { Err(Unusable::GivenUp) };
-        let mut summary = Summary::default();
-        let keys = database.bucket(schema::KEY)?.ok_or(Unusable::NoBucket("key"))?;
-        let mut meta = database.bucket(schema::META)?.ok_or(Unusable::NoBucket("meta"))?;
+        let mut take = |part| if take(part) { Ok(()) } else { Err(EtcdSnapshotError::GivenUp) };
+        let mut summary = EtcdSnapshotSummary::default();
+        let keys = database.bucket(schema::KEY)?.ok_or(EtcdSnapshotError::NoBucket("key"))?;
+        let mut meta = database.bucket(schema::META)?.ok_or(EtcdSnapshotError::NoBucket("meta"))?;
         while let Some((key, value)) = meta.next()? {
             if key == schema::FINISHED || key == schema::SCHEDULED {
-                let place = Place::decode(value).ok_or_else(|| damaged("a compacted revision", value))?;
+                let place = RevisionKey::decode(value).ok_or_else(|| damaged("a compacted revision", value))?;
                 summary.compacted = summary.compacted.max(place.revision);
             }
         }
@@ -186,28 +188,28 @@ fn packed(file: &File) -> Option<&'static str> {
     PACKED.iter().find(is_it).map(|(name, ..)| *name)
 }
 
-impl Saved {
+impl EtcdSnapshot {
     /// Reads only the users and roles, as the changes that create them.
-    pub fn users(&self) -> Result<Vec<UserChange>, Unusable> {
-        read_users(&BoltDatabase::open(&self.file, self.bytes)?, &mut Summary::default())
+    pub fn users(&self) -> Result<Vec<UserChange>, EtcdSnapshotError> {
+        read_users(&BoltDatabase::open(&self.file, self.bytes)?, &mut EtcdSnapshotSummary::default())
     }
 }
 
-type Take<'t> = &'t mut dyn FnMut(RestorePart) -> Result<(), Unusable>;
+type SnapshotPartSink<'t> = &'t mut dyn FnMut(RestorePart) -> Result<(), EtcdSnapshotError>;
 
-fn damaged(what: &str, bytes: &[u8]) -> Unusable {
-    Unusable::Damaged(format!("{:02x?} is not {what}", &bytes[..bytes.len().min(32)]))
+fn damaged(what: &str, bytes: &[u8]) -> EtcdSnapshotError {
+    EtcdSnapshotError::Damaged(format!("{:02x?} is not {what}", &bytes[..bytes.len().min(32)]))
 }
 
 /// `summary` must have the compacted revision already.
 fn read_keys<S: ReadAtOffset + ?Sized>(
     mut rows: BucketCursor<'_, S>,
-    summary: &mut Summary,
-    take: Take<'_>,
-) -> Result<(), Unusable> {
+    summary: &mut EtcdSnapshotSummary,
+    take: SnapshotPartSink<'_>,
+) -> Result<(), EtcdSnapshotError> {
     let (mut txns, mut bytes) = (Vec::<RestoredTxn>::new(), 0);
     while let Some((key, value)) = rows.next()? {
-        let place = Place::decode(key).ok_or_else(|| damaged("a revision", key))?;
+        let place = RevisionKey::decode(key).ok_or_else(|| damaged("a revision", key))?;
         let kv = KeyValue::decode(value).map_err(|_| damaged("a key", value))?;
         // No transaction has this revision; see `file`.
         summary.revision = place.revision;
@@ -237,7 +239,11 @@ fn read_keys<S: ReadAtOffset + ?Sized>(
     take(RestorePart { txns, ..RestorePart::default() })
 }
 
-fn read_leases(database: &BoltDatabase<'_, File>, summary: &mut Summary, take: Take<'_>) -> Result<(), Unusable> {
+fn read_leases(
+    database: &BoltDatabase<'_, File>,
+    summary: &mut EtcdSnapshotSummary,
+    take: SnapshotPartSink<'_>,
+) -> Result<(), EtcdSnapshotError> {
     let Some(mut rows) = database.bucket(schema::LEASE)? else { return Ok(()) };
     let mut leases = Vec::new();
     while let Some((_, value)) = rows.next()? {
@@ -252,7 +258,10 @@ fn read_leases(database: &BoltDatabase<'_, File>, summary: &mut Summary, take: T
 }
 
 /// The changes that create these users and roles.
-fn read_users(database: &BoltDatabase<'_, File>, summary: &mut Summary) -> Result<Vec<UserChange>, Unusable> {
+fn read_users(
+    database: &BoltDatabase<'_, File>,
+    summary: &mut EtcdSnapshotSummary,
+) -> Result<Vec<UserChange>, EtcdSnapshotError> {
     let mut changes = Vec::new();
     if let Some(mut rows) = database.bucket(schema::ROLES)? {
         while let Some((name, value)) = rows.next()? {
@@ -295,7 +304,7 @@ fn read_users(database: &BoltDatabase<'_, File>, summary: &mut Summary) -> Resul
     Ok(changes.into_iter().map(|change| UserChange { change: Some(change) }).collect())
 }
 
-fn text(name: &[u8]) -> Result<String, Unusable> {
+fn text(name: &[u8]) -> Result<String, EtcdSnapshotError> {
     String::from_utf8(name.to_vec()).map_err(|_| damaged("a name in UTF-8", name))
 }
 
