@@ -6,9 +6,9 @@
 //!
 //! 1. [`go_flags`] rewrites flags for clap, because etcd accepts them in Go's syntax. [`lists`] removes empty entries.
 //! 2. clap reads flags and environment ([`layers`] gives every flag its variable).
-//! 3. The values of a config file ([`mod@file`]) and of etcd's variables ([`variables`]) become defaults, and the line is parsed again.
+//! 3. The values of a config file ([`mod@file`]) and of etcd's variables ([`etcd_env`]) become defaults, and the line is parsed again.
 //! 4. If the line is invalid, the error is one line of text ([`usage`]), not a page. Messages for the log are kept until logging has
-//!    started ([`Remark`]).
+//!    started ([`SettingRemark`]).
 //!
 //! Settings are checked against each other where they are used (`braid_member::cluster`, `crate::roles`).
 
@@ -27,6 +27,7 @@ pub mod discovery;
 pub mod effective;
 pub mod elections;
 pub mod etcd;
+mod etcd_env;
 mod file;
 mod go_flags;
 pub mod groups;
@@ -40,13 +41,12 @@ pub mod roles;
 pub mod security;
 pub mod types;
 pub mod usage;
-mod variables;
 
-use effective::Effective;
-use etcd::Remark;
-use file::File;
-use usage::Exit;
-use variables::Variables;
+use effective::EffectiveSettings;
+use etcd::SettingRemark;
+use etcd_env::EnvVariables;
+use file::ConfigFile;
+use usage::ParseExit;
 
 use crate::version;
 
@@ -143,31 +143,31 @@ impl Command {
 }
 
 /// Parses a command line, with the environment and the config file that they name.
-pub fn parse(argv: impl IntoIterator<Item = OsString>) -> Result<Cli, Exit> {
-    parse_with(argv, &Variables::of(std::env::vars_os()))
+pub fn parse(argv: impl IntoIterator<Item = OsString>) -> Result<Cli, ParseExit> {
+    parse_with(argv, &EnvVariables::of(std::env::vars_os()))
 }
 
 /// The same, with the given variables of etcd.
-fn parse_with(argv: impl IntoIterator<Item = OsString>, variables: &Variables) -> Result<Cli, Exit> {
+fn parse_with(argv: impl IntoIterator<Item = OsString>, variables: &EnvVariables) -> Result<Cli, ParseExit> {
     let command = layers::with_environment(command());
     let argv = lists::on_line(&command, called_etcd(&command, argv.into_iter().collect())?);
     let role = argv.get(1).and_then(|word| word.to_str()).filter(|word| ROLES.contains(word)).map(str::to_owned);
     let Some(role) = role else {
         let matches = command.clone().try_get_matches_from(&argv).map_err(|error| {
             let one_dash = usage::one_dash(&error, &argv).or_else(|| usage::as_etcdutl(&error, &argv));
-            one_dash.map_or_else(|| Exit::of(&error, None), Exit::Usage)
+            one_dash.map_or_else(|| ParseExit::of(&error, None), ParseExit::Usage)
         })?;
         for warning in ignored::warnings(&command, &matches, false) {
             braid_admin::stderr::print_stderr(format_args!("warning: {warning}\n"));
         }
-        return Cli::from_arg_matches(&matches).map_err(|error| Exit::of(&error, None));
+        return Cli::from_arg_matches(&matches).map_err(|error| ParseExit::of(&error, None));
     };
-    let strays = variables.strays(&command);
+    let strays = variables.unknown_variables(&command);
     let flags = command.find_subcommand(&role).expect("a role is a command").clone();
     let (matches, mut remarks) = read_role(command.clone(), &role, &argv, variables)?;
     remarks.extend(strays);
-    remarks.extend(ignored::warnings(&command, &matches, true).into_iter().map(Remark::warning));
-    let mut cli = Cli::from_arg_matches(&matches).map_err(|error| Exit::of(&error, None))?;
+    remarks.extend(ignored::warnings(&command, &matches, true).into_iter().map(SettingRemark::warning));
+    let mut cli = Cli::from_arg_matches(&matches).map_err(|error| ParseExit::of(&error, None))?;
     match &mut cli.command {
         Command::Dev(args) => remarks.extend(args.client.clamp().into_iter().chain(args.compaction.remark())),
         Command::Server(args) => {
@@ -181,10 +181,11 @@ fn parse_with(argv: impl IntoIterator<Item = OsString>, variables: &Variables) -
     if let Some(process) = cli.command.process_mut() {
         remarks.extend(process.protocol.leave_out_old_suites());
         let years = &mut process.protocol.self_signed_cert_validity;
-        remarks.extend(Remark::replacing("self-signed-cert-validity", years, (*years).clamp(1, 100)));
+        remarks.extend(SettingRemark::replacing("self-signed-cert-validity", years, (*years).clamp(1, 100)));
         remarks.extend(process.elections.read().1);
         process.remarks = remarks;
-        process.effective = Effective::of(&flags, matches.subcommand_matches(&role).expect("it is the command"), &argv);
+        process.effective =
+            EffectiveSettings::of(&flags, matches.subcommand_matches(&role).expect("it is the command"), &argv);
     }
     Ok(cli)
 }
@@ -194,10 +195,10 @@ fn read_role(
     mut command: clap::Command,
     role: &str,
     argv: &[OsString],
-    variables: &Variables,
-) -> Result<(ArgMatches, Vec<Remark>), Exit> {
-    let none = Variables::default();
-    let variables = if role == variables::ROLE { variables } else { &none };
+    variables: &EnvVariables,
+) -> Result<(ArgMatches, Vec<SettingRemark>), ParseExit> {
+    let none = EnvVariables::default();
+    let variables = if role == etcd_env::ROLE { variables } else { &none };
     let flags = |command: &clap::Command| command.find_subcommand(role).expect("a role is a command").clone();
     let mut line = argv[..2].to_vec();
     let (words, mut remarks) = go_flags::rewrite(&flags(&command), &argv[2..]);
@@ -205,45 +206,45 @@ fn read_role(
 
     let named = variables.config_file(&flags(&command));
     command = layers::with_defaults(command, role, named);
-    let mut matches = command.clone().try_get_matches_from(&line).map_err(|error| Exit::of(&error, None))?;
+    let mut matches = command.clone().try_get_matches_from(&line).map_err(|error| ParseExit::of(&error, None))?;
     let mut etcds_file = None;
     if let Some((_, path)) = layers::config_file(&matches) {
-        let wrong = |error: file::FileError| Exit::Usage(error.to_string());
-        let file = File::read(&path).map_err(wrong)?;
+        let wrong = |error: file::FileError| ParseExit::Usage(error.to_string());
+        let file = ConfigFile::read(&path).map_err(wrong)?;
         let (defaults, unknown) = file.defaults(&flags(&command)).map_err(wrong)?;
         remarks.extend(unknown);
         command = layers::with_defaults(command, role, defaults);
         let from = path.display().to_string();
-        matches = command.clone().try_get_matches_from(&line).map_err(|error| Exit::of(&error, Some(&from)))?;
+        matches = command.clone().try_get_matches_from(&line).map_err(|error| ParseExit::of(&error, Some(&from)))?;
         etcds_file = Some(file).filter(|file| file.is_etcds);
     }
     if etcds_file.is_none() {
         let settings = variables.settings(&flags(&command));
         command = layers::with_defaults(command, role, settings);
         let from = "ETCD_ variables";
-        matches = command.clone().try_get_matches_from(&line).map_err(|error| Exit::of(&error, Some(from)))?;
+        matches = command.clone().try_get_matches_from(&line).map_err(|error| ParseExit::of(&error, Some(from)))?;
     }
 
     let (role, given) = (flags(&command), matches.subcommand_matches(role).expect("it is the command"));
-    remarks.extend(etcds_file.as_ref().and_then(|file| file.beaten(&role, given)));
+    remarks.extend(etcds_file.as_ref().and_then(|file| file.overridden(&role, given)));
     remarks.extend(variables.remarks(&role, given, etcds_file.is_some()));
-    remarks.extend(etcd::remarks(given).map_err(Exit::Usage)?);
+    remarks.extend(etcd::remarks(given).map_err(ParseExit::Usage)?);
     Ok((matches, remarks))
 }
 
 /// Containers and units run the program as `etcd`. That means `braid server`, unless the first argument is one of braid's commands.
-fn called_etcd(command: &clap::Command, mut argv: Vec<OsString>) -> Result<Vec<OsString>, Exit> {
+fn called_etcd(command: &clap::Command, mut argv: Vec<OsString>) -> Result<Vec<OsString>, ParseExit> {
     let name = argv.first().and_then(|program| Path::new(program).file_name());
     let is_command = |word: &OsString| command.find_subcommand(word).is_some() || word == "help";
     if name != Some(OsStr::new("etcd")) || argv.get(1).is_some_and(is_command) {
         return Ok(argv);
     }
     if argv.get(1).is_some_and(|word| word == "--version" || word == "-version") {
-        return Err(Exit::Text(format!("etcd Version: {ETCD_VERSION}\nbraid Version: {}\n", version())));
+        return Err(ParseExit::Text(format!("etcd Version: {ETCD_VERSION}\nbraid Version: {}\n", version())));
     }
     if argv.get(1).is_some_and(|word| word == "gateway" || word == "grpc-proxy") {
         let instead = "`braid proxy` serves v3 clients and stores no data";
-        return Err(Exit::Usage(format!("braid has no {}; {instead}", argv[1].display())));
+        return Err(ParseExit::Usage(format!("braid has no {}; {instead}", argv[1].display())));
     }
     argv.insert(1, "server".into());
     Ok(argv)

@@ -1,6 +1,6 @@
 //! `braid certificates`: creates a certificate authority and signs certificates with it, for clusters without an authority of their own.
 //!
-//! The authority is kept in the folder and reused by later calls. A certificate with an existing name is replaced, one file after the
+//! The authority is kept in the directory and reused by later calls. A certificate with an existing name is replaced, one file after the
 //! other, and running processes notice it by themselves. It keeps the hosts of the old one, unless others are given.
 
 use std::fs::{self, OpenOptions};
@@ -47,7 +47,7 @@ fn read_certificate(path: &Path) -> Option<Certificate> {
     Certificate::read(pem::certificates(&fs::read(path).ok()?).ok()?.first()?)
 }
 
-/// The authority in the folder, or a new one.
+/// The authority in the directory, or a new one.
 fn authority(dir: &Path) -> Result<CertificateAuthority> {
     let read = |file: String| match fs::read_to_string(dir.join(&file)) {
         Ok(text) => Ok(Some(text)),

@@ -86,8 +86,8 @@ mod tests {
     async fn callers_are_told_to_wait_until_the_service_is_set() {
         let deferred = DeferredService::default();
         let code = async |deferred: &DeferredService<Echo>| {
-            let answer = deferred.clone().call(Request::new(Body::empty())).await.unwrap();
-            answer.headers().get("grpc-status").map(|code| code.to_str().unwrap().to_owned())
+            let response = deferred.clone().call(Request::new(Body::empty())).await.unwrap();
+            response.headers().get("grpc-status").map(|code| code.to_str().unwrap().to_owned())
         };
         assert_eq!(code(&deferred).await, Some((tonic::Code::Unavailable as i32).to_string()));
         deferred.set(Echo);

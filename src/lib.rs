@@ -16,19 +16,19 @@ mod certificates;
 mod deferred_service;
 mod listen;
 mod logging;
-mod manual;
+mod man_pages;
 mod memory;
 mod metrics;
-mod notify;
 mod open_files;
 mod program;
 mod roles;
+mod sd_notify;
 mod security;
 mod stop;
 mod threads;
 
-/// Exit code after `--force-new-cluster` was refused. A supervisor must not retry: it would succeed during the next network outage.
-const EXIT_RECOVERY_REFUSED: u8 = 4;
+/// Exit code after `--force-new-cluster` was rejected. A supervisor must not retry: it would succeed during the next network outage.
+const EXIT_RECOVERY_REJECTED: u8 = 4;
 
 static VERSION: OnceLock<&str> = OnceLock::new();
 
@@ -40,7 +40,7 @@ pub fn run(version: &'static str) -> ExitCode {
     VERSION.get_or_init(|| version);
     memory::keep_small();
     memory::return_large_blocks();
-    memory::keep_little();
+    memory::limit_allocator_caches();
     let cli = match args::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(exit) => return exit.report(),
@@ -49,7 +49,7 @@ pub fn run(version: &'static str) -> ExitCode {
     let code = start(cli).unwrap_or_else(|error| {
         logging::fatal(&error, log_format);
         match error.downcast_ref() {
-            Some(PlacementError::RecoveryRefused(_)) => ExitCode::from(EXIT_RECOVERY_REFUSED),
+            Some(PlacementError::RecoveryRefused(_)) => ExitCode::from(EXIT_RECOVERY_REJECTED),
             _ => ExitCode::FAILURE,
         }
     });
@@ -86,11 +86,11 @@ fn start(cli: Cli) -> Result<ExitCode> {
         .build()
         .context("cannot start threads")?;
     runtime.block_on(async {
-        tokio::spawn(memory::give_back());
+        tokio::spawn(memory::release_free_memory());
         match cli.command {
             Command::Version => braid_admin::output::write(&format!("braid {}\n", version())),
-            Command::Completion { shell } => manual::complete(shell),
-            Command::Manual { folder } => manual::write(&folder),
+            Command::Completion { shell } => man_pages::complete(shell),
+            Command::Manual { folder } => man_pages::write(&folder),
             Command::Certificates(args) => certificates::run(&args),
             Command::Admin(args) => return braid_admin::run(args, version(), export).await,
             Command::Top(args) => return braid_admin::top::run(args).await,
@@ -107,7 +107,7 @@ fn start(cli: Cli) -> Result<ExitCode> {
     })
 }
 
-/// Prints the keys in the data folder of a stopped store. Needs no cluster.
+/// Prints the keys in the data directory of a stopped store. Needs no cluster.
 fn export(dir: &Path) -> Result<()> {
     braid_store::export(dir, &mut io::BufWriter::new(io::stdout().lock()))
         .map_err(|why| anyhow!("{}: {why}", dir.display()))

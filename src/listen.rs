@@ -1,4 +1,4 @@
-//! Ports, bound before anything else happens, and served with gRPC and HTTP together. Requests that nobody may send are refused
+//! Ports, bound before anything else happens, and served with gRPC and HTTP together. Requests that nobody may send are rejected
 //! ([`braid_proxy::port::request_filter`]).
 
 use std::io;
@@ -34,10 +34,10 @@ use crate::open_files::PEERS;
 use crate::stop::StopSignal;
 
 mod bind;
-mod handshakes;
+mod tls_handshakes;
 
 pub use bind::share_ports;
-use handshakes::Handshakes;
+use tls_handshakes::Handshakes;
 
 /// How often to probe an idle connection, and how long to wait for the response.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
@@ -68,18 +68,18 @@ pub enum ListenError {
 }
 
 /// The ports of one flag.
-pub struct Ports {
+pub struct BoundPorts {
     kind: paths::PortKind,
-    bound: Vec<Port>,
+    bound: Vec<BoundPort>,
 }
 
 /// Ports whose proxy is not ready yet.
-pub struct Waiting {
+pub struct WaitingPorts {
     ports: Vec<JoinHandle<ClientAcceptor>>,
     begun: watch::Sender<bool>,
 }
 
-impl Waiting {
+impl WaitingPorts {
     /// The proxy is ready: passes on the connections that are waiting and all later ones.
     pub fn begin(self) -> impl Iterator<Item = impl Future<Output = ClientAcceptor> + Send> {
         self.begun.send_replace(true);
@@ -92,7 +92,7 @@ impl Waiting {
     }
 }
 
-struct Port {
+struct BoundPort {
     url: Url,
     /// One for each address of its host that no other port is using.
     listeners: Vec<SocketListener>,
@@ -100,10 +100,10 @@ struct Port {
     tls: Option<Acceptor>,
 }
 
-impl Ports {
+impl BoundPorts {
     /// Binds every address of `flag`, each only once. `tls` does the handshakes for URLs with TLS.
     pub async fn bind(flag: &'static str, urls: &[Url], tls: Option<Acceptor>) -> Result<Self, ListenError> {
-        let mut bound: Vec<Port> = Vec::with_capacity(urls.len());
+        let mut bound: Vec<BoundPort> = Vec::with_capacity(urls.len());
         // 0.0.0.0 takes its port in IPv6 too, unless that is in use.
         let is_beside_wildcard = |url: &Url| {
             let wildcard = format!("0.0.0.0{}", &url.addr[url.addr.rfind(':').unwrap_or(0)..]);
@@ -116,13 +116,13 @@ impl Ports {
                 (true, Some(tls)) => Some(tls.clone()),
                 (true, None) => return Err(ListenError::NoCertificate { flag, url: url.clone() }),
             };
-            if let Some(port) = bound.iter_mut().find(|port| port.takes(url)) {
-                port.also(url, tls);
+            if let Some(port) = bound.iter_mut().find(|port| port.can_serve(url)) {
+                port.add_url(url, tls);
                 continue;
             }
-            let held = bound.iter().filter(|port| port.url.scheme == url.scheme).flat_map(Port::addresses);
+            let held = bound.iter().filter(|port| port.url.scheme == url.scheme).flat_map(BoundPort::addresses);
             let listeners = bind::bind(flag, url, &held.collect::<Vec<_>>()).await?;
-            bound.push(Port { url: url.clone(), listeners, tls });
+            bound.push(BoundPort { url: url.clone(), listeners, tls });
         }
         bound.sort_by_key(|port| urls.iter().position(|url| *url == port.url));
         Ok(Self { kind: paths::PortKind::of(flag), bound })
@@ -133,7 +133,7 @@ impl Ports {
         let url = Url::of_address(listener.local_addr()?.to_string());
         Ok(Self {
             kind: paths::PortKind::Cluster,
-            bound: vec![Port { url, listeners: vec![listener.into()], tls: None }],
+            bound: vec![BoundPort { url, listeners: vec![listener.into()], tls: None }],
         })
     }
 
@@ -150,7 +150,7 @@ impl Ports {
                 vec![(Ipv6Addr::LOCALHOST, address.port()).into(), (Ipv4Addr::LOCALHOST, address.port()).into()]
             }
         };
-        self.bound.iter().flat_map(Port::addresses).flat_map(local).collect()
+        self.bound.iter().flat_map(BoundPort::addresses).flat_map(local).collect()
     }
 
     /// The TLS acceptor, for binding the ports again.
@@ -159,9 +159,9 @@ impl Ports {
     }
 
     /// Answers requests for `pages`, and holds all other connections until the proxy is ready.
-    pub fn wait(self, pages: &Router) -> Waiting {
+    pub fn wait(self, pages: &Router) -> WaitingPorts {
         let begun = watch::Sender::new(false);
-        let listeners = self.bound.into_iter().flat_map(|Port { listeners, tls, .. }| {
+        let listeners = self.bound.into_iter().flat_map(|BoundPort { listeners, tls, .. }| {
             listeners.into_iter().map(move |listener| ClientAcceptor::at(listener, tls.clone()))
         });
         let ports = listeners.map(|arrivals| {
@@ -169,7 +169,7 @@ impl Ports {
             // Also ends when the sender is dropped.
             tokio::spawn(arrivals.wait(pages.clone(), async move { _ = begins.wait_for(|begun| *begun).await }))
         });
-        Waiting { ports: ports.collect(), begun }
+        WaitingPorts { ports: ports.collect(), begun }
     }
 
     /// Serves `routes` on all ports until `stop`, then gives running requests `grace` to finish. Returns early only with an error.
@@ -178,7 +178,7 @@ impl Ports {
         let guard = from_fn(move |request: Request, next: Next| guarded(kind, request, next));
         let routes = Routes::from(routes.into_axum_router().layer(guard));
         let mut servers = JoinSet::new();
-        for Port { url, listeners, tls } in self.bound {
+        for BoundPort { url, listeners, tls } in self.bound {
             info!(%url, "serving");
             for listener in listeners {
                 servers.spawn(serve(url.clone(), listener, tls.clone(), routes.clone(), stop.clone(), grace));
@@ -195,16 +195,16 @@ impl Ports {
     }
 }
 
-impl Port {
+impl BoundPort {
     /// Whether it can serve `url` as well: that has the same address. A socket takes connections either with TLS or without it, and its
     /// file may have the name of a port.
-    fn takes(&self, url: &Url) -> bool {
+    fn can_serve(&self, url: &Url) -> bool {
         let are_ports = self.url.socket().is_none() && url.socket().is_none();
         self.url == *url && (are_ports || self.url.scheme == url.scheme)
     }
 
     /// Serves `url` as well, which has the same address. With TLS in only one of them, the port accepts connections of both kinds.
-    fn also(&mut self, url: &Url, tls: Option<Acceptor>) {
+    fn add_url(&mut self, url: &Url, tls: Option<Acceptor>) {
         if url.has_tls() != self.url.has_tls() {
             self.tls = self.tls.take().or(tls).map(|tls| tls.with_plain(true));
         }
@@ -233,7 +233,7 @@ async fn serve(
     stop: StopSignal,
     grace: Duration,
 ) -> Result<(), ListenError> {
-    let incoming = Incoming { listener, limit: &PEERS, pause: None };
+    let incoming = IncomingConnections { listener, limit: &PEERS, pause: None };
     let server = Server::builder()
         .accept_http1(true)
         .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
@@ -248,7 +248,7 @@ async fn serve(
         .add_routes(routes);
     let served = async {
         match tls {
-            None => server.serve_with_incoming_shutdown(handshakes::without_tls(incoming), stop.requested()).await,
+            None => server.serve_with_incoming_shutdown(tls_handshakes::without_tls(incoming), stop.requested()).await,
             Some(tls) => server.serve_with_incoming_shutdown(Handshakes::of(incoming, tls), stop.requested()).await,
         }
     };
@@ -266,14 +266,14 @@ async fn serve(
 }
 
 /// Incoming connections. Failing to accept one does not end the server, and is followed by a pause.
-struct Incoming {
+struct IncomingConnections {
     listener: SocketListener,
     limit: &'static DescriptorLimit,
     /// Set after a failure.
     pause: Option<Pin<Box<Sleep>>>,
 }
 
-impl Stream for Incoming {
+impl Stream for IncomingConnections {
     type Item = io::Result<Socket>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -310,14 +310,14 @@ mod tests {
     #[tokio::test]
     async fn a_connection_without_a_place_is_closed_and_the_next_one_is_taken() {
         static LIMIT: DescriptorLimit = DescriptorLimit::all();
-        let Port { url, mut listeners, .. } = Ports::bind_any().await.unwrap().bound.remove(0);
+        let BoundPort { url, mut listeners, .. } = BoundPorts::bind_any().await.unwrap().bound.remove(0);
         let listener = listeners.remove(0);
-        let mut incoming = Incoming { listener, limit: &LIMIT, pause: None };
+        let mut incoming = IncomingConnections { listener, limit: &LIMIT, pause: None };
         LIMIT.end_at(0);
-        let mut refused = TcpStream::connect(&url.addr).await.unwrap();
+        let mut rejected = TcpStream::connect(&url.addr).await.unwrap();
         tokio::select! {
             _ = incoming.next() => panic!("it has no place"),
-            closed = refused.read_u8() => assert!(closed.is_err()),
+            closed = rejected.read_u8() => assert!(closed.is_err()),
         }
         LIMIT.end_at(u64::MAX);
         let taken = TcpStream::connect(&url.addr).await.unwrap();
@@ -327,9 +327,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_port_in_use_is_named_with_its_flag() {
-        let held = Ports::bind_any().await.unwrap();
+        let held = BoundPorts::bind_any().await.unwrap();
         let url = held.urls().remove(0);
-        let error = Ports::bind("--listen-client-urls", std::slice::from_ref(&url), None).await.err().unwrap();
+        let error = BoundPorts::bind("--listen-client-urls", std::slice::from_ref(&url), None).await.err().unwrap();
         assert_eq!(
             error.to_string(),
             format!("--listen-client-urls: {url} is in use by another process; stop that one or choose another port")
@@ -339,8 +339,9 @@ mod tests {
     #[test]
     fn only_ports_take_connections_with_and_without_tls() {
         let url = |text: &str| Url::or_socket(text).unwrap();
-        let takes =
-            |one: &str, other: &str| Port { url: url(one), listeners: Vec::new(), tls: None }.takes(&url(other));
+        let takes = |one: &str, other: &str| {
+            BoundPort { url: url(one), listeners: Vec::new(), tls: None }.can_serve(&url(other))
+        };
         assert!(takes("http://localhost:2379", "https://localhost:2379"));
         assert!(takes("unix://localhost:2379", "unix://localhost:2379"));
         assert!(!takes("http://localhost:2379", "http://localhost:2380"));
@@ -351,22 +352,23 @@ mod tests {
     #[tokio::test]
     async fn an_address_of_another_machine_is_refused() {
         let url: Url = "http://192.0.2.1:2379".parse().unwrap();
-        let error = Ports::bind("--listen-peer-urls", &[url], None).await.err().unwrap();
+        let error = BoundPorts::bind("--listen-peer-urls", &[url], None).await.err().unwrap();
         assert!(matches!(error, ListenError::NotHere { .. }), "{error}");
     }
 
     #[tokio::test]
     async fn a_socket_named_like_a_port_is_served_beside_it() {
         let url = |scheme| Url { addr: "127.0.0.1:0".to_owned(), scheme };
-        let ports = Ports::bind("--listen-client-urls", &[Scheme::Unix, Scheme::Http].map(url), None).await.unwrap();
-        let is_socket = |port: &Port| matches!(port.listeners[..], [SocketListener::Unix(_)]);
+        let ports =
+            BoundPorts::bind("--listen-client-urls", &[Scheme::Unix, Scheme::Http].map(url), None).await.unwrap();
+        let is_socket = |port: &BoundPort| matches!(port.listeners[..], [SocketListener::Unix(_)]);
         assert_eq!(ports.bound.iter().map(is_socket).collect::<Vec<_>>(), [true, false]);
     }
 
     #[tokio::test]
     async fn serving_ends_when_asked() {
         let (sender, stop) = StopSignal::manual();
-        let ports = Ports::bind_any().await.unwrap();
+        let ports = BoundPorts::bind_any().await.unwrap();
         let serving = tokio::spawn(ports.serve(Routes::default(), stop, Duration::from_secs(5)));
         sender.send_replace(true);
         serving.await.unwrap().unwrap();

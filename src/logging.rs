@@ -5,7 +5,7 @@
 //! ```
 //!
 //! stderr may be a file on a full disk, a pipe that is no longer read, or one whose reader hangs. None of that is a reason to stop serving,
-//! so logging never fails, and never blocks except for a moment after an error ([`outlet`]).
+//! so logging never fails, and never blocks except for a moment after an error ([`queue`]).
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fs::File;
@@ -22,19 +22,19 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::args::types::{LogFormat, LogOutput};
-use outlet::{Out, Outlet};
+use queue::{LogLineQueue, LogSink};
 use recent::RecentLog;
 
 pub mod audit_file;
-mod outlet;
+mod queue;
 pub mod recent;
 mod repeats;
 
 /// All log lines of the process pass through it.
-static OUTLET: Outlet = Outlet::new();
+static OUTLET: LogLineQueue = LogLineQueue::new();
 
 #[derive(Debug, Error)]
-pub enum LogError {
+pub enum LogSetupError {
     #[error("--log-level {0:?} is neither debug, info, warn or error nor a list of tracing directives ({1})")]
     Level(String, String),
     #[error("--log-outputs: cannot write to {path}: {source}", path = path.display())]
@@ -44,18 +44,18 @@ pub enum LogError {
 }
 
 /// Starts logging for the whole process, also to `recent`. Call it once.
-pub fn start(level: &str, format: LogFormat, outputs: &[LogOutput], recent: RecentLog) -> Result<(), LogError> {
+pub fn start(level: &str, format: LogFormat, outputs: &[LogOutput], recent: RecentLog) -> Result<(), LogSetupError> {
     let filter = filter(level)?;
     let is_new = |(at, output): &(usize, &LogOutput)| !outputs[..*at].contains(output);
     let outs = outputs.iter().enumerate().filter(is_new).map(|(_, output)| open(output));
     OUTLET.start(outs.collect::<Result<_, _>>()?)?;
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(Lines);
+    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(MakeLogWriter);
     match format {
         LogFormat::Text => lines.with_ansi(false).finish().with(recent.clone()).init(),
         LogFormat::Json => lines.json().flatten_event(true).finish().with(recent.clone()).init(),
     }
     std::panic::set_hook(Box::new(move |panic| {
-        say_panic(panic, format);
+        log_panic(panic, format);
         // Its message can show data in any form.
         if let Some(place) = panic.location() {
             recent.add("panic", Level::ERROR, &format!("braid: panicked at {place}"));
@@ -64,14 +64,14 @@ pub fn start(level: &str, format: LogFormat, outputs: &[LogOutput], recent: Rece
     Ok(())
 }
 
-fn open(output: &LogOutput) -> Result<Out<Box<dyn Write + Send>>, LogError> {
+fn open(output: &LogOutput) -> Result<LogSink<Box<dyn Write + Send>>, LogSetupError> {
     Ok(match output {
-        LogOutput::Stderr => Out::new(Box::new(io::stderr()), "stderr"),
-        LogOutput::Stdout => Out::new(Box::new(io::stdout()), "stdout"),
+        LogOutput::Stderr => LogSink::new(Box::new(io::stderr()), "stderr"),
+        LogOutput::Stdout => LogSink::new(Box::new(io::stdout()), "stdout"),
         LogOutput::File(path) => {
             let file = File::options().create(true).append(true).open(path);
-            let file = file.map_err(|source| LogError::File { path: path.clone(), source })?;
-            Out::new(Box::new(file), path.display().to_string())
+            let file = file.map_err(|source| LogSetupError::File { path: path.clone(), source })?;
+            LogSink::new(Box::new(file), path.display().to_string())
         }
     })
 }
@@ -94,7 +94,7 @@ pub fn fatal(why: &anyhow::Error, format: LogFormat) {
 
 /// Logs a panic like everything else. The standard library would write plain text between lines of JSON, and if stderr is stuck, the
 /// process could not end.
-fn say_panic(panic: &std::panic::PanicHookInfo<'_>, format: LogFormat) {
+fn log_panic(panic: &std::panic::PanicHookInfo<'_>, format: LogFormat) {
     let thread = std::thread::current();
     let backtrace = Backtrace::capture();
     let backtrace = match backtrace.status() {
@@ -106,7 +106,7 @@ fn say_panic(panic: &std::panic::PanicHookInfo<'_>, format: LogFormat) {
 
 /// Logs errors regardless of the log level, and even before logging has started.
 fn always(format: LogFormat, log: impl FnOnce()) {
-    let lines = tracing_subscriber::fmt().with_max_level(Level::ERROR).with_writer(Lines);
+    let lines = tracing_subscriber::fmt().with_max_level(Level::ERROR).with_writer(MakeLogWriter);
     match format {
         LogFormat::Text => tracing::subscriber::with_default(lines.with_ansi(false).finish(), log),
         LogFormat::Json => tracing::subscriber::with_default(lines.json().flatten_event(true).finish(), log),
@@ -117,7 +117,7 @@ fn always(format: LogFormat, log: impl FnOnce()) {
 ///
 /// After every unclean end, the library of the raft log warns that the last file ends in the middle of a record ("Corruption"). That is
 /// normal after a process was killed, and `braid-host` reports what it means.
-fn filter(level: &str) -> Result<EnvFilter, LogError> {
+fn filter(level: &str) -> Result<EnvFilter, LogSetupError> {
     let directives = match level.to_ascii_lowercase().as_str() {
         "debug" => "debug,h2=info,hyper=info,hyper_util=info,tower=info,tonic=info",
         "info" => "info,h2=warn,hyper=warn,hyper_util=warn,raft_engine=error,tower=warn,tonic=warn",
@@ -127,38 +127,38 @@ fn filter(level: &str) -> Result<EnvFilter, LogError> {
         "trace" => "trace",
         "off" => "off",
         word if !word.contains(['=', ',']) => {
-            return Err(LogError::Level(level.to_owned(), "not a log level".to_owned()));
+            return Err(LogSetupError::Level(level.to_owned(), "not a log level".to_owned()));
         }
         _ => level,
     };
     let filter =
-        EnvFilter::try_new(directives).map_err(|error| LogError::Level(level.to_owned(), error.to_string()))?;
+        EnvFilter::try_new(directives).map_err(|error| LogSetupError::Level(level.to_owned(), error.to_string()))?;
     Ok(filter.add_directive(format!("{}=info", audit::LOG_TARGET).parse().expect("a valid directive")))
 }
 
 #[derive(Clone, Copy)]
-struct Lines;
+struct MakeLogWriter;
 
 /// Receives one whole line.
-struct Line {
+struct LogLineWriter {
     /// The place in the code that it comes from; `None` if its repetitions are kept.
     place: Option<&'static str>,
     level: Level,
 }
 
-impl MakeWriter<'_> for Lines {
-    type Writer = Line;
+impl MakeWriter<'_> for MakeLogWriter {
+    type Writer = LogLineWriter;
 
-    fn make_writer(&self) -> Line {
-        Line { place: Some(""), level: Level::INFO }
+    fn make_writer(&self) -> LogLineWriter {
+        LogLineWriter { place: Some(""), level: Level::INFO }
     }
 
-    fn make_writer_for(&self, event: &Metadata<'_>) -> Line {
-        Line { place: (event.target() != audit::LOG_TARGET).then_some(event.name()), level: *event.level() }
+    fn make_writer_for(&self, event: &Metadata<'_>) -> LogLineWriter {
+        LogLineWriter { place: (event.target() != audit::LOG_TARGET).then_some(event.name()), level: *event.level() }
     }
 }
 
-impl io::Write for Line {
+impl io::Write for LogLineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         // At levels below `info`, nothing is suppressed.
         let place = self.place.filter(|_| self.level <= Level::INFO);
@@ -196,9 +196,9 @@ mod tests {
     #[test]
     fn a_cause_is_written_once() {
         let source = || io::Error::other("the disk is gone");
-        let file = LogError::File { path: "/x".into(), source: source() };
+        let file = LogSetupError::File { path: "/x".into(), source: source() };
         assert_eq!(with_causes(&file.into()), "--log-outputs: cannot write to /x: the disk is gone");
-        let wrapped = anyhow::Error::from(LogError::Thread(source())).context("braid cannot start");
+        let wrapped = anyhow::Error::from(LogSetupError::Thread(source())).context("braid cannot start");
         assert_eq!(with_causes(&wrapped), "braid cannot start: cannot start the logging thread: the disk is gone");
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-pub mod shares;
+pub mod budgets;
 
 /// Interval of returning free memory, for each thread.
 const GIVE_BACK: Duration = Duration::from_secs(2);
@@ -69,8 +69,8 @@ pub fn return_large_blocks() {}
 /// Call this before there are threads. The less memory the process has, the less the allocators keep of it, which costs some CPU. Their own
 /// environment variables take precedence.
 #[allow(unsafe_code, reason = "the allocators have no other way to be told")]
-pub fn keep_little() {
-    braid_world::world::set_idle_hook(tidy);
+pub fn limit_allocator_caches() {
+    braid_world::world::set_idle_hook(release_thread_memory);
     let Some(bytes) = braid_world::resource_limits::memory(Path::new("/")) else { return };
     if bytes < SMALL_BYTES {
         // SAFETY: there is only one thread, and the call touches no memory of ours.
@@ -86,7 +86,7 @@ pub fn keep_little() {
 
 /// Called by a thread of the pool after its work. mimalloc keeps pages of up to 4 MiB for each thread and size, and looks at them only after
 /// thousands of allocations. Reads from the disk keep dozens of threads alive, and work that allocates much comes to each of them in turn.
-fn tidy() {
+fn release_thread_memory() {
     thread_local! {
         static COLLECTED: Cell<Option<Instant>> = const { Cell::new(None) };
     }
@@ -98,7 +98,7 @@ fn tidy() {
 
 /// Returns free memory to the kernel after a burst. The allocator does so by itself only while the process keeps allocating, and after a
 /// burst a store may be idle for hours.
-pub async fn give_back() {
+pub async fn release_free_memory() {
     let mut turns = tokio::time::interval(GIVE_BACK);
     let (mut used, mut trimmed_at) = (cpu_time(), Duration::ZERO);
     loop {

@@ -22,18 +22,18 @@ const FEW: u64 = 4_096;
 pub static PEERS: DescriptorLimit = DescriptorLimit::all();
 
 /// Raises the limit as far as the system allows, and divides it.
-pub fn share_out() {
+pub fn raise_and_divide() {
     let limit = raise();
-    let Shares { clients, peers } = Shares::of(limit);
+    let DescriptorLimits { clients, peers } = DescriptorLimits::of(limit);
     CLIENTS.end_at(clients);
     PEERS.end_at(peers);
-    if let Some(what) = lacks(limit, clients) {
+    if let Some(what) = low_limit_warning(limit, clients) {
         warn!(limit, "{what}");
     }
 }
 
 /// What suffers from a low limit, and how to raise it.
-fn lacks(limit: u64, clients: u64) -> Option<String> {
+fn low_limit_warning(limit: u64, clients: u64) -> Option<String> {
     (limit < FEW).then(|| {
         format!(
             "the open file limit is low: clients are rejected above about {clients} connections, and reads slow \
@@ -65,12 +65,12 @@ fn raise() -> u64 {
 
 /// The lowest numbers that connections do not get.
 #[derive(Debug, PartialEq, Eq)]
-struct Shares {
+struct DescriptorLimits {
     clients: u64,
     peers: u64,
 }
 
-impl Shares {
+impl DescriptorLimits {
     fn of(limit: u64) -> Self {
         let kept = (limit / 2).min(KEPT_MAX);
         let rest = limit - for_large_stores(limit);
@@ -87,16 +87,16 @@ mod tests {
         for (limit, clients, peers) in
             [(256, 128, 192), (1_024, 512, 768), (8_192, 4_096, 6_144), (65_536, 54_272, 56_320)]
         {
-            assert_eq!(Shares::of(limit), Shares { clients, peers }, "{limit}");
+            assert_eq!(DescriptorLimits::of(limit), DescriptorLimits { clients, peers }, "{limit}");
         }
-        assert!(Shares::of(u64::MAX).clients > u64::from(u32::MAX), "no limit at all");
+        assert!(DescriptorLimits::of(u64::MAX).clients > u64::from(u32::MAX), "no limit at all");
     }
 
     #[test]
     fn a_low_limit_is_named_with_what_suffers_from_it() {
-        let what = lacks(1_024, 512).expect("it is low");
+        let what = low_limit_warning(1_024, 512).expect("it is low");
         assert!(what.contains("512 connections") && what.contains("reads slow down"), "{what}");
-        assert_eq!(lacks(FEW, 2_048), None);
+        assert_eq!(low_limit_warning(FEW, 2_048), None);
     }
 
     #[test]

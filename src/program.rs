@@ -13,7 +13,7 @@ use tonic::service::Routes;
 
 use crate::args::types::Url;
 use crate::args::{self, Command};
-use crate::listen::Ports;
+use crate::listen::BoundPorts;
 use crate::metrics::Metrics;
 use crate::roles::dev;
 use crate::stop::{self, StopSignal};
@@ -32,17 +32,17 @@ impl ProgramHooks for Braid {
         Box::pin(async move {
             let metrics = Metrics::install().context("cannot start metrics")?;
             let page = move || std::future::ready(metrics.render());
-            let ports = Ports::bind("--listen-metrics-urls", urls, None).await?;
+            let ports = BoundPorts::bind("--listen-metrics-urls", urls, None).await?;
             let routes = Routes::from(Router::new().route("/metrics", get(page)));
             tokio::spawn(ports.serve(routes, stop.clone(), PAGES_GRACE));
             Ok(())
         })
     }
 
-    fn serve_cluster<'a>(&self, url: &'a Url, folder: PathBuf) -> CommandFuture<'a> {
+    fn serve_cluster<'a>(&self, url: &'a Url, dir: PathBuf) -> CommandFuture<'a> {
         Box::pin(async move {
             let line = ["braid", "dev", "--listen-client-urls", &url.to_string(), "--data-dir"].map(OsString::from);
-            let cli = args::parse(line.into_iter().chain([folder.into()]))
+            let cli = args::parse(line.into_iter().chain([dir.into()]))
                 .map_err(|_| anyhow!("--branch: cannot serve {url}"))?;
             let Command::Dev(dev) = cli.command else { unreachable!("the line names it") };
             dev::run(dev).await

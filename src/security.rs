@@ -11,7 +11,7 @@
 //! single one without TLS would bypass all certificates. Only while a running cluster is being switched do they accept both on the same
 //! address (`--peer-tls-optional`).
 //!
-//! Lists of allowed names and of revoked certificates are its [`guards`]. A process that joins without them takes those of the members
+//! Lists of allowed names and of revoked certificates are its [`access_lists`]. A process that joins without them takes those of the members
 //! ([`inheritance`]).
 
 use std::path::PathBuf;
@@ -30,9 +30,9 @@ use tracing::{error, warn};
 use crate::args::groups::{ClientArgs, ProcessArgs};
 use crate::args::security::{ClientTlsArgs, PeerTlsArgs, ProtocolArgs};
 use crate::args::types::Url;
-use crate::listen::{ListenError, Ports};
+use crate::listen::{BoundPorts, ListenError};
 
-mod guards;
+mod access_lists;
 pub mod inheritance;
 
 /// Pause between two checks of the files.
@@ -82,8 +82,12 @@ impl Security {
     pub fn with_clients(mut self, client: &ClientArgs, protocol: &ProtocolArgs) -> Result<Self, SecurityError> {
         let (urls, tls) = (client.served(), &client.tls);
         let settings = clients(tls, protocol, &urls)?;
-        self.ineffective.extend(guards::ineffective(&settings, guards::needs_tls(&urls), guards::CLIENTS));
-        self.nameless.extend(nameless([
+        self.ineffective.extend(access_lists::ineffective(
+            &settings,
+            access_lists::needs_tls(&urls),
+            access_lists::CLIENTS,
+        ));
+        self.nameless.extend(flags_with_empty_names([
             ("--client-cert-allowed-cn", &tls.client_cert_allowed_cn),
             ("--client-cert-allowed-hostname", &tls.client_cert_allowed_hostname),
         ]));
@@ -116,9 +120,9 @@ impl Security {
         let has_tls = urls.iter().find(|url| url.has_tls());
         let settings = peers(tls, protocol, &urls)?;
         if listens {
-            self.ineffective.extend(guards::ineffective(&settings, has_tls.is_some(), guards::PEERS));
+            self.ineffective.extend(access_lists::ineffective(&settings, has_tls.is_some(), access_lists::PEERS));
         }
-        self.nameless.extend(nameless([
+        self.nameless.extend(flags_with_empty_names([
             ("--peer-cert-allowed-cn", &tls.peer_cert_allowed_cn),
             ("--peer-cert-allowed-hostname", &tls.peer_cert_allowed_hostname),
         ]));
@@ -163,9 +167,9 @@ impl Security {
     }
 
     /// Binds `--listen-metrics-urls`, with the client port's certificate if there is one.
-    pub async fn metrics_ports(&self, process: &ProcessArgs) -> Result<Ports, ListenError> {
+    pub async fn metrics_ports(&self, process: &ProcessArgs) -> Result<BoundPorts, ListenError> {
         let tls = self.client_port().or_else(|| self.peers.clone().map(acceptor));
-        Ports::bind("--listen-metrics-urls", &process.listen_metrics_urls, tls).await
+        BoundPorts::bind("--listen-metrics-urls", &process.listen_metrics_urls, tls).await
     }
 
     /// Uses the certificates for outgoing connections from now on, and watches the files for changes. Call it once per process.
@@ -188,7 +192,7 @@ impl Security {
             );
         }
         world::dial_with(Dialler::new(self.peers.clone()).with_plain(self.plain_peers));
-        self.tell();
+        self.report_certificates();
         if self.all().next().is_none() {
             return;
         }
@@ -200,7 +204,7 @@ impl Security {
                 let security = security.clone();
                 let checked = tokio::task::spawn_blocking(move || {
                     security.all().for_each(|credentials| credentials.reload_changed());
-                    security.tell();
+                    security.report_certificates();
                 });
                 if let Err(error) = checked.await {
                     error!(%error, "no longer watching the certificates for changes: restart the process after replacing them");
@@ -216,7 +220,7 @@ impl Security {
 
     /// Reports when the certificates expire, in the metrics and in the process's health, which announced host they do not name, and which
     /// guards the process lacks or has inherited.
-    fn tell(&self) {
+    fn report_certificates(&self) {
         let loaded: Vec<LoadedCertFile> = self.all().flat_map(|credentials| credentials.loaded()).collect();
         for LoadedCertFile { file, ends } in &loaded {
             metrics::gauge!("braid_certificate_expiry_timestamp_seconds", "file" => file.to_string()).set(*ends as f64);
@@ -288,7 +292,7 @@ fn identity<'a>(
 }
 
 /// The flags whose lists have only empty names. Such a list is not the same as none: without a list, every name is allowed.
-fn nameless(lists: [(&'static str, &Vec<String>); 2]) -> impl Iterator<Item = &'static str> {
+fn flags_with_empty_names(lists: [(&'static str, &Vec<String>); 2]) -> impl Iterator<Item = &'static str> {
     lists.into_iter().filter(|(_, names)| names.iter().any(String::is_empty)).map(|(flag, _)| flag)
 }
 
@@ -375,6 +379,6 @@ mod tests {
         let [clients, peers] = settings(&["--client-cert-allowed-cn=,", "--peer-cert-allowed-hostname=,"]).unwrap();
         let lists = [("clients", &clients.allowed.common_names), ("peers", &peers.allowed.hosts)];
         assert!(lists.iter().all(|(_, names)| names.iter().all(String::is_empty) && !names.is_empty()));
-        assert_eq!(nameless(lists).collect::<Vec<_>>(), ["clients", "peers"]);
+        assert_eq!(flags_with_empty_names(lists).collect::<Vec<_>>(), ["clients", "peers"]);
     }
 }

@@ -7,7 +7,7 @@ pub use braid_command::stop::StopSignal;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{info, warn};
 
-use crate::{logging, notify};
+use crate::{logging, sd_notify};
 
 /// Exit code after a second signal.
 const EXIT_AT_ONCE: i32 = 130;
@@ -27,7 +27,7 @@ pub fn on_signals() -> io::Result<StopSignal> {
     tokio::spawn(async move {
         let first = either(&mut terminate, &mut interrupt).await;
         info!(signal = first, "shutting down; a second signal forces an immediate exit");
-        notify::tell(notify::State::Stopping);
+        sd_notify::report_state(sd_notify::NotifyState::Stopping);
         sender.send_replace(true);
         let second = either(&mut terminate, &mut interrupt).await;
         info!(signal = second, "exiting immediately");

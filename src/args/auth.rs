@@ -9,14 +9,14 @@ use braid_proto::user_input::{trim_input, without_gaps};
 use braid_proxy::auth::config::TokenKind;
 use braid_proxy::auth::jwt::{Jwt, TTL};
 
-use super::types::Time;
+use super::types::DurationFlag;
 
 /// A JWT expires at a whole second.
 const TTL_MIN: Duration = Duration::from_secs(1);
 
 /// `simple`, or `jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m`.
 #[derive(Clone, Debug)]
-pub struct Tokens {
+pub struct AuthTokenFlag {
     pub kind: TokenKind,
     /// Options that etcd starts with, and that are ignored or adjusted here.
     pub warnings: Vec<String>,
@@ -26,7 +26,7 @@ pub struct Tokens {
 #[error("{0}")]
 pub struct TokensError(String);
 
-impl FromStr for Tokens {
+impl FromStr for AuthTokenFlag {
     type Err = TokensError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -46,7 +46,9 @@ impl FromStr for Tokens {
                 ("jwt", "sign-method") => method = value,
                 ("jwt", "pub-key") => public = Some(file(value)?),
                 ("jwt", "priv-key") => private = Some(file(value)?),
-                ("jwt", "ttl") => ttl = value.parse::<Time>().map_err(|why| TokensError(format!("ttl: {why}")))?.0,
+                ("jwt", "ttl") => {
+                    ttl = value.parse::<DurationFlag>().map_err(|why| TokensError(format!("ttl: {why}")))?.0
+                }
                 _ => warnings.push(format!("ignoring the unknown option {name:?}")),
             }
         }
@@ -75,22 +77,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("secret");
         std::fs::write(&key, "a secret").unwrap();
-        let read = |text: &str| text.parse::<Tokens>().map_err(|why| why.to_string());
-        assert!(matches!(read("simple"), Ok(Tokens { kind: TokenKind::Simple, .. })));
+        let read = |text: &str| text.parse::<AuthTokenFlag>().map_err(|why| why.to_string());
+        assert!(matches!(read("simple"), Ok(AuthTokenFlag { kind: TokenKind::Simple, .. })));
         let jwt = format!("jwt,sign-method=HS256,priv-key={},ttl=10m", key.display());
         for text in [jwt.clone(), format!("{jwt},")] {
-            assert!(matches!(read(&text), Ok(Tokens { kind: TokenKind::Jwt(_), .. })), "{text}");
+            assert!(matches!(read(&text), Ok(AuthTokenFlag { kind: TokenKind::Jwt(_), .. })), "{text}");
         }
-        let refused = |text: &str| read(text).expect_err("refused");
-        assert!(refused("other").contains("must be simple, or jwt"));
+        let rejected = |text: &str| read(text).expect_err("refused");
+        assert!(rejected("other").contains("must be simple, or jwt"));
         assert_eq!(read(&format!("{jwt},color=red")).unwrap().warnings, ["ignoring the unknown option \"color\""]);
         for ttl in ["0", "500ms", "-5s"] {
             let tokens = read(&format!("{jwt},ttl={ttl}")).unwrap();
             assert_eq!(tokens.warnings, ["ttl is outside the supported range; using 1s"]);
             assert!(format!("{tokens:?}").contains("ttl: 1s"), "{tokens:?}");
         }
-        assert!(refused(&format!("{jwt},ttl=soon")).contains("is not a duration"));
-        assert!(refused("jwt,sign-method=HS256,priv-key=/nowhere").starts_with("cannot read /nowhere"));
-        assert!(refused("jwt").starts_with("sign-method is missing"));
+        assert!(rejected(&format!("{jwt},ttl=soon")).contains("is not a duration"));
+        assert!(rejected("jwt,sign-method=HS256,priv-key=/nowhere").starts_with("cannot read /nowhere"));
+        assert!(rejected("jwt").starts_with("sign-method is missing"));
     }
 }

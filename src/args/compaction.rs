@@ -15,7 +15,7 @@ use braid_proto::user_input::whole_number;
 use clap::Args;
 use thiserror::Error;
 
-use super::etcd::Remark;
+use super::etcd::SettingRemark;
 
 /// Automatic compaction.
 #[derive(Args, Clone, Debug)]
@@ -45,13 +45,15 @@ impl CompactionArgs {
 
     /// Warns of a retention that etcd accepts and that disables compaction here: a negative duration, or a duration in the mode `revision`.
     /// For the latter, etcd keeps a revision for each nanosecond, so in effect it never compacts.
-    pub fn remark(&self) -> Option<Remark> {
+    pub fn remark(&self) -> Option<SettingRemark> {
         if self.auto_compaction_retention == Retention::Negative {
-            return Some(Remark::warning("automatic compaction is off: --auto-compaction-retention is negative"));
+            return Some(SettingRemark::warning(
+                "automatic compaction is off: --auto-compaction-retention is negative",
+            ));
         }
         let is_time = matches!(self.auto_compaction_retention, Retention::Time(time) if !time.is_zero());
         let text = "automatic compaction is off: --auto-compaction-mode revision needs a number as its retention, not a duration";
-        (self.auto_compaction_mode == Mode::Revision && is_time).then(|| Remark::warning(text))
+        (self.auto_compaction_mode == Mode::Revision && is_time).then(|| SettingRemark::warning(text))
     }
 }
 

@@ -7,7 +7,7 @@ use braid_command::security::{CertificateFlags, SecurityArgs};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
-use super::types::{EndpointArg, Time};
+use super::types::{DurationFlag, EndpointArg};
 
 /// Where to find the other members.
 #[derive(Args, Clone, Debug)]
@@ -22,19 +22,19 @@ pub struct DiscoveryArgs {
 
     /// Dial timeout for each discovery endpoint; 0: no timeout
     #[arg(long, value_name = "DURATION", default_value = "2s")]
-    pub discovery_dial_timeout: Time,
+    pub discovery_dial_timeout: DurationFlag,
 
     /// Timeout for discovery requests; 0: no timeout
     #[arg(long, value_name = "DURATION", default_value = "5s")]
-    pub discovery_request_timeout: Time,
+    pub discovery_request_timeout: DurationFlag,
 
     /// Keepalive interval of the discovery connection while waiting for other members; 0: disabled
     #[arg(long, value_name = "DURATION", default_value = "2s")]
-    pub discovery_keepalive_time: Time,
+    pub discovery_keepalive_time: DurationFlag,
 
     /// Keepalive timeout of the discovery connection; 0: 20s
     #[arg(long, value_name = "DURATION", default_value = "6s")]
-    pub discovery_keepalive_timeout: Time,
+    pub discovery_keepalive_timeout: DurationFlag,
 
     /// If false, use TLS for --discovery-endpoints without a scheme; specifying a certificate has the same effect
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]

@@ -18,7 +18,7 @@ const NO_SECRET: &str = "auth-token";
 
 /// The settings of a process.
 #[derive(Clone, Debug, Default)]
-pub struct Effective {
+pub struct EffectiveSettings {
     /// The command that started it.
     pub role: String,
     /// By flag, without secrets and keys.
@@ -29,7 +29,7 @@ pub struct Effective {
     pub command_line: Vec<String>,
 }
 
-impl Effective {
+impl EffectiveSettings {
     pub fn of(role: &Command, given: &ArgMatches, argv: &[OsString]) -> Self {
         let mut all =
             Self { role: role.get_name().to_owned(), command_line: command_line(role, argv), ..Self::default() };

@@ -6,7 +6,7 @@ use braid_command::duration::duration;
 use braid_proto::election_timing::{ElectionTiming, HEARTBEAT, TIMEOUT};
 use clap::Args;
 
-use super::etcd::Remark;
+use super::etcd::SettingRemark;
 
 /// etcd's longest election timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(50);
@@ -39,20 +39,20 @@ fn milliseconds(text: &str) -> Result<u64, String> {
 impl ElectionArgs {
     /// The meaning of both flags together, and a message if other times are used than the given ones. etcd does not start with some of
     /// those, but braid 0.1.0 (508803b) did, whatever was given. There is also a warning if the servers seem too far apart.
-    pub fn read(self) -> (ElectionTiming, Vec<Remark>) {
+    pub fn read(self) -> (ElectionTiming, Vec<SettingRemark>) {
         let given = [self.heartbeat_interval, self.election_timeout];
         let [heartbeat, timeout] = given.map(Duration::from_millis);
         let used = ElectionTiming::new(heartbeat.min(HEARTBEAT_MAX), timeout.min(TIMEOUT_MAX));
         let [heartbeat, timeout] = [used.heartbeat(), used.timeout()].map(|time| time.as_millis() as u64);
         let remark = || {
-            Remark::note(format!(
+            SettingRemark::note(format!(
                 "adjusted to --heartbeat-interval={heartbeat} and --election-timeout={timeout}. The timeout \
                  must be at least 1000, at least five heartbeat intervals, and at most 50000; the interval must \
                  be at least 100"
             ))
         };
         let far = || {
-            Remark::warning(format!(
+            SettingRemark::warning(format!(
                 "--heartbeat-interval={heartbeat} suggests high network latency. Writes require a quorum of \
                  placement members within a round trip of {ROUND_TRIP_MAX_MS} ms"
             ))
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
     use crate::args::{Command, parse};
 
-    fn read(flags: &str) -> ([u128; 2], Vec<Remark>) {
+    fn read(flags: &str) -> ([u128; 2], Vec<SettingRemark>) {
         let line = ["braid", "store", "--placement-endpoints=http://h:1"].into_iter().chain(flags.split_whitespace());
         let cli = parse(line.map(Into::into)).expect("flags that braid has");
         let Command::Store(args) = cli.command else { panic!("another command") };

@@ -2,7 +2,7 @@
 //!
 //! 1. [`add`] gives every role the flags of [`FLAGS`] that it does not have. So they are read from every source of settings, and `--help`
 //!    explains what they do.
-//! 2. [`remarks`] checks which of them are given. Some are refused, because ignoring them would be misleading or dangerous. For the others,
+//! 2. [`remarks`] checks which of them are given. Some are rejected, because ignoring them would be misleading or dangerous. For the others,
 //!    the log says what happens.
 //!
 //! Switching off a feature that braid does not have needs no message.
@@ -28,11 +28,11 @@ pub fn is_etcd_flag(arg: &Arg) -> bool {
     names(arg).any(|name| NAMES.lines().any(|known| known == name))
 }
 
-pub struct Flag {
+pub struct EtcdFlag {
     /// Its name in etcd 3.7, and older ones.
     pub names: &'static [&'static str],
-    pub kind: Kind,
-    pub fate: Fate,
+    pub kind: FlagValueKind,
+    pub handling: FlagHandling,
     /// The reason, as text after the flag and a colon.
     pub why: &'static str,
 }
@@ -41,7 +41,7 @@ pub struct Flag {
 const ID: &str = "etcd ";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FlagValueKind {
     /// `true`, `false`, or the flag alone.
     Switch,
     /// A whole number.
@@ -53,7 +53,7 @@ pub enum Kind {
 
 /// What happens if a flag is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum FlagHandling {
     /// It has no effect: braid does this automatically, or has nothing that the flag applies to.
     Needless,
     /// braid does not have the feature. The process starts and serves clients without it.
@@ -64,14 +64,14 @@ pub enum Fate {
 
 /// A message about a setting, logged at the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remark {
+pub struct SettingRemark {
     /// Whether it is a warning: the user may miss a feature.
     pub warns: bool,
     /// One line.
     pub text: String,
 }
 
-impl Remark {
+impl SettingRemark {
     pub fn note(text: impl Into<String>) -> Self {
         Self { warns: false, text: text.into() }
     }
@@ -86,7 +86,7 @@ impl Remark {
         (given != *value).then(|| Self::warning(format!("--{flag} is outside the supported range; using {value}")))
     }
 
-    pub fn say(&self) {
+    pub fn log(&self) {
         match self.warns {
             true => warn!("{}", self.text),
             false => info!("{}", self.text),
@@ -94,18 +94,18 @@ impl Remark {
     }
 }
 
-impl fmt::Display for Flag {
+impl fmt::Display for EtcdFlag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.fate {
-            Fate::Needless => write!(f, "ignored: {}", self.why),
-            Fate::Missing => write!(f, "not available: {}", self.why),
-            Fate::Refused([]) => write!(f, "rejected: {}", self.why),
-            Fate::Refused(good) => write!(f, "rejected unless set to {}: {}", good.join(" or "), self.why),
+        match self.handling {
+            FlagHandling::Needless => write!(f, "ignored: {}", self.why),
+            FlagHandling::Missing => write!(f, "not available: {}", self.why),
+            FlagHandling::Refused([]) => write!(f, "rejected: {}", self.why),
+            FlagHandling::Refused(good) => write!(f, "rejected unless set to {}: {}", good.join(" or "), self.why),
         }
     }
 }
 
-impl Flag {
+impl EtcdFlag {
     /// The flag's id in clap. No setting of braid has such an id.
     fn id(&self) -> String {
         format!("{ID}{}", self.names[0])
@@ -123,10 +123,12 @@ impl Flag {
             .allow_hyphen_values(true)
             .value_parser(move |text: &str| kind.read(text));
         match kind {
-            Kind::Switch => arg.value_name("BOOL").num_args(0..=1).require_equals(true).default_missing_value("true"),
-            Kind::Number => arg.value_name("NUMBER"),
-            Kind::Time => arg.value_name("DURATION"),
-            Kind::Text => arg.value_name("TEXT"),
+            FlagValueKind::Switch => {
+                arg.value_name("BOOL").num_args(0..=1).require_equals(true).default_missing_value("true")
+            }
+            FlagValueKind::Number => arg.value_name("NUMBER"),
+            FlagValueKind::Time => arg.value_name("DURATION"),
+            FlagValueKind::Text => arg.value_name("TEXT"),
         }
     }
 
@@ -136,20 +138,20 @@ impl Flag {
     /// The process must not start with this value.
     fn judge(&self, value: &str) -> Result<bool, String> {
         let is_off = match self.kind {
-            Kind::Switch => value == "false",
-            Kind::Time => value == "0" || duration(value).is_some_and(|time| time.is_zero()),
-            Kind::Number | Kind::Text => value.is_empty(),
+            FlagValueKind::Switch => value == "false",
+            FlagValueKind::Time => value == "0" || duration(value).is_some_and(|time| time.is_zero()),
+            FlagValueKind::Number | FlagValueKind::Text => value.is_empty(),
         };
-        match self.fate {
-            Fate::Needless => Ok(true),
-            Fate::Missing => Ok(!is_off),
-            Fate::Refused(good) if is_off || good.contains(&value) => Ok(false),
-            Fate::Refused(_) => Err(format!("--{}: {}", self.names[0], self.why)),
+        match self.handling {
+            FlagHandling::Needless => Ok(true),
+            FlagHandling::Missing => Ok(!is_off),
+            FlagHandling::Refused(good) if is_off || good.contains(&value) => Ok(false),
+            FlagHandling::Refused(_) => Err(format!("--{}: {}", self.names[0], self.why)),
         }
     }
 }
 
-impl Kind {
+impl FlagValueKind {
     /// Checks a value as etcd does. Switches become `true` or `false`.
     fn read(self, text: &str) -> Result<String, String> {
         let text = text.trim();
@@ -185,7 +187,7 @@ pub fn is_etcds(name: &str) -> bool {
 }
 
 pub fn is_time(name: &str) -> bool {
-    TIMES.contains(&name) || FLAGS.iter().any(|flag| flag.kind == Kind::Time && flag.names.contains(&name))
+    TIMES.contains(&name) || FLAGS.iter().any(|flag| flag.kind == FlagValueKind::Time && flag.names.contains(&name))
 }
 
 /// Whether `arg` is one of etcd's flags without a setting. They have no `BRAID_` variables: a variable with such a name was set for another
@@ -205,23 +207,23 @@ pub fn add(role: Command) -> Command {
 /// The messages for the flags that are given: one line for all flags with the same reason.
 ///
 /// # Errors
-/// A flag is refused. The text is for people.
-pub fn remarks(matches: &ArgMatches) -> Result<Vec<Remark>, String> {
-    let mut by_reason: Vec<(&Flag, Vec<String>)> = Vec::new();
+/// A flag is rejected. The text is for people.
+pub fn remarks(matches: &ArgMatches) -> Result<Vec<SettingRemark>, String> {
+    let mut by_reason: Vec<(&EtcdFlag, Vec<String>)> = Vec::new();
     for flag in FLAGS.iter().chain(MEMBERS) {
         let Some(value) = matches.try_get_one::<String>(&flag.id()).ok().flatten() else { continue };
         if !flag.judge(value)? {
             continue;
         }
         let name = format!("--{}", flag.names[0]);
-        match by_reason.iter_mut().find(|(other, _)| (other.why, other.fate) == (flag.why, flag.fate)) {
+        match by_reason.iter_mut().find(|(other, _)| (other.why, other.handling) == (flag.why, flag.handling)) {
             Some((_, names)) => names.push(name),
             None => by_reason.push((flag, vec![name])),
         }
     }
-    let remark = |(flag, names): (&Flag, Vec<String>)| match (flag.fate, names.join(", ")) {
-        (Fate::Needless, names) => Remark::note(format!("ignored: {names}: {}", flag.why)),
-        (_, names) => Remark::warning(format!("{names}: {}", flag.why)),
+    let remark = |(flag, names): (&EtcdFlag, Vec<String>)| match (flag.handling, names.join(", ")) {
+        (FlagHandling::Needless, names) => SettingRemark::note(format!("ignored: {names}: {}", flag.why)),
+        (_, names) => SettingRemark::warning(format!("{names}: {}", flag.why)),
     };
     Ok(by_reason.into_iter().map(remark).chain(super::replica_check::remark(matches)).collect())
 }

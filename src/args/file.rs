@@ -3,7 +3,7 @@
 //! | | TOML | etcd's |
 //! |---|---|---|
 //! | Keys | names of flags | names of flags; those for TLS in sections |
-//! | Unknown key | refused | ignored with a warning in the log; etcd ignores it, too |
+//! | Unknown key | rejected | ignored with a warning in the log; etcd ignores it, too |
 //! | `ETCD_` variables | override the file | ignored, as in etcd |
 //! | Flags and `BRAID_` variables | override the file | override the file |
 //!
@@ -18,7 +18,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
 use thiserror::Error;
 
-use super::etcd::Remark;
+use super::etcd::SettingRemark;
 use super::layers::{Defaults, find_flag, names};
 
 mod text;
@@ -62,14 +62,14 @@ struct Setting {
     texts: Option<Vec<String>>,
 }
 
-pub struct File {
+pub struct ConfigFile {
     path: PathBuf,
     /// It is in etcd's format, and means what it means to etcd.
     pub is_etcds: bool,
     settings: Vec<Setting>,
 }
 
-impl File {
+impl ConfigFile {
     pub fn read(path: &Path) -> Result<Self, FileError> {
         let mut bytes = Vec::new();
         let read = fs::File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
@@ -91,7 +91,7 @@ impl File {
     }
 
     /// The values for flags of `role`, and log messages about unknown keys.
-    pub fn defaults(&self, role: &Command) -> Result<(Defaults, Vec<Remark>), FileError> {
+    pub fn defaults(&self, role: &Command) -> Result<(Defaults, Vec<SettingRemark>), FileError> {
         let (mut defaults, mut remarks) = (Vec::with_capacity(self.settings.len()), Vec::new());
         for Setting { key, flag, texts } in &self.settings {
             let Some(arg) = find_flag(role, flag).filter(|_| flag != "config-file") else {
@@ -102,7 +102,7 @@ impl File {
                     hint: hint(flag, role),
                 };
                 match self.is_etcds {
-                    true => remarks.push(Remark::warning(format!("ignoring a key in {unknown}"))),
+                    true => remarks.push(SettingRemark::warning(format!("ignoring a key in {unknown}"))),
                     false => return Err(unknown),
                 }
                 continue;
@@ -117,7 +117,7 @@ impl File {
     }
 
     /// Lists the settings that flags override. In etcd, flags do not override the file.
-    pub fn beaten(&self, role: &Command, matches: &ArgMatches) -> Option<Remark> {
+    pub fn overridden(&self, role: &Command, matches: &ArgMatches) -> Option<SettingRemark> {
         let is_given = |setting: &&Setting| {
             let source = find_flag(role, &setting.flag).and_then(|arg| matches.value_source(arg.get_id().as_str()));
             matches!(source, Some(ValueSource::CommandLine | ValueSource::EnvVariable))
@@ -125,7 +125,10 @@ impl File {
         let keys: Vec<&str> = self.settings.iter().filter(is_given).map(|setting| setting.key.as_str()).collect();
         let path = self.path.display();
         (self.is_etcds && !keys.is_empty()).then(|| {
-            Remark::warning(format!("flags and BRAID_ variables override {path}, unlike in etcd: {}", keys.join(", ")))
+            SettingRemark::warning(format!(
+                "flags and BRAID_ variables override {path}, unlike in etcd: {}",
+                keys.join(", ")
+            ))
         })
     }
 }

@@ -11,11 +11,11 @@ use braid_admin::redact::HIDDEN;
 use clap::{Arg, Command};
 
 use super::effective::is_hidden;
-use super::etcd::{Remark, is_etcd_flag};
+use super::etcd::{SettingRemark, is_etcd_flag};
 use super::layers::{find_flag, names};
 
 /// Rewrites the words after the name of `role`, with a warning for each overridden value.
-pub fn rewrite(role: &Command, words: &[OsString]) -> (Vec<OsString>, Vec<Remark>) {
+pub fn rewrite(role: &Command, words: &[OsString]) -> (Vec<OsString>, Vec<SettingRemark>) {
     let (mut written, mut remarks) = (Vec::with_capacity(words.len()), Vec::new());
     let mut words = words.iter().peekable();
     while let Some(word) = words.next() {
@@ -48,7 +48,7 @@ pub fn rewrite(role: &Command, words: &[OsString]) -> (Vec<OsString>, Vec<Remark
 }
 
 /// Removes the earlier occurrence of `arg`. Returns a warning unless it has the `new` value too.
-fn remove_overridden(written: &mut Vec<OsString>, arg: &Arg, new: Option<&OsStr>) -> Option<Remark> {
+fn remove_overridden(written: &mut Vec<OsString>, arg: &Arg, new: Option<&OsStr>) -> Option<SettingRemark> {
     // A switch alone means "true". Any other flag without a value is left for clap to reject.
     let implied = arg.is_require_equals_set().then_some("true");
     let (at, old) = written.iter().enumerate().find_map(|(at, word)| {
@@ -58,7 +58,7 @@ fn remove_overridden(written: &mut Vec<OsString>, arg: &Arg, new: Option<&OsStr>
     written.remove(at);
     let (flag, shown) = (arg.get_long()?, if is_hidden(arg) { HIDDEN } else { &old });
     let text = format!("--{flag} is repeated, and only its last value applies; ignoring {shown}");
-    (new.map_or(implied, OsStr::to_str) != Some(&old)).then(|| Remark::warning(text))
+    (new.map_or(implied, OsStr::to_str) != Some(&old)).then(|| SettingRemark::warning(text))
 }
 
 /// Name and value of a flag with one or two dashes. A dash with a single letter is one of clap's own flags.

@@ -9,14 +9,14 @@ use braid_proxy::auth::config::{BCRYPT_COST, TOKEN_TTL};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
-use super::auth::Tokens;
+use super::auth::AuthTokenFlag;
 use super::discovery::DiscoveryArgs;
-use super::effective::Effective;
+use super::effective::EffectiveSettings;
 use super::elections::ElectionArgs;
-use super::etcd::Remark;
+use super::etcd::SettingRemark;
 use super::http::HttpArgs;
 use super::security::{ClientTlsArgs, PeerTlsArgs, ProtocolArgs};
-use super::types::{ClusterState, KeyArg, Label, LogFormat, LogOutput, NoticeInterval, Time, Url, count, size};
+use super::types::{ClusterState, DurationFlag, KeyArg, Label, LogFormat, LogOutput, NoticeInterval, Url, count, size};
 
 /// A week: after that, placement may have dropped the key that signed a token.
 const TOKEN_TTL_SECONDS_MAX: u32 = 604_800;
@@ -85,11 +85,11 @@ pub struct ProcessArgs {
 
     /// Messages about the settings, for the log.
     #[arg(skip)]
-    pub remarks: Vec<Remark>,
+    pub remarks: Vec<SettingRemark>,
 
     /// All settings of the process, for a bundle.
     #[arg(skip)]
-    pub effective: Effective,
+    pub effective: EffectiveSettings,
 }
 
 /// How clients reach the process, and what they may do.
@@ -143,19 +143,19 @@ pub struct ClientArgs {
 
     /// Interval of keepalive pings to idle clients; 0: disabled
     #[arg(long, value_name = "DURATION", default_value = "1m")]
-    pub grpc_keepalive_interval: Time,
+    pub grpc_keepalive_interval: DurationFlag,
 
     /// Timeout for the response to a keepalive ping; 0: 20s
     #[arg(long, value_name = "DURATION", default_value = "20s")]
-    pub grpc_keepalive_timeout: Time,
+    pub grpc_keepalive_timeout: DurationFlag,
 
     /// Log requests that take longer than this; 0: disabled
     #[arg(long, alias = "experimental-warning-unary-request-duration", value_name = "DURATION", default_value = "0")]
-    pub warning_unary_request_duration: Time,
+    pub warning_unary_request_duration: DurationFlag,
 
     /// Latency above which a request is listed as slow
     #[arg(long, value_name = "DURATION", default_value = "100ms")]
-    pub slow_request_threshold: Time,
+    pub slow_request_threshold: DurationFlag,
 
     /// Record the last hour of request statistics, slow requests and per-client load
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
@@ -173,7 +173,7 @@ pub struct ClientArgs {
 
     /// Auth token type: simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m
     #[arg(long, value_name = "KIND", default_value = "simple")]
-    pub auth_token: Tokens,
+    pub auth_token: AuthTokenFlag,
 
     /// Seconds after which an unused simple token expires
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = count)]
@@ -186,17 +186,17 @@ pub struct ClientArgs {
 
 impl ClientArgs {
     /// Replaces values that etcd starts with and braid does not support. As in etcd, an invalid cost and a TTL of 0 mean the defaults.
-    pub fn clamp(&mut self) -> Vec<Remark> {
+    pub fn clamp(&mut self) -> Vec<SettingRemark> {
         let bytes = self.max_request_bytes.min(REQUEST_BYTES_MAX);
         let ttl = if self.auth_token_ttl == 0 { TOKEN_TTL.as_secs() as u32 } else { self.auth_token_ttl };
         let cost = if (4..=31).contains(&self.bcrypt_cost) { self.bcrypt_cost } else { BCRYPT_COST };
         let remarks = [
-            Remark::replacing("max-request-bytes", &mut self.max_request_bytes, bytes),
-            Remark::replacing("auth-token-ttl", &mut self.auth_token_ttl, ttl.min(TOKEN_TTL_SECONDS_MAX)),
-            Remark::replacing("bcrypt-cost", &mut self.bcrypt_cost, cost),
+            SettingRemark::replacing("max-request-bytes", &mut self.max_request_bytes, bytes),
+            SettingRemark::replacing("auth-token-ttl", &mut self.auth_token_ttl, ttl.min(TOKEN_TTL_SECONDS_MAX)),
+            SettingRemark::replacing("bcrypt-cost", &mut self.bcrypt_cost, cost),
             self.http.remark(),
         ];
-        let warning = |text| Remark::warning(format!("--auth-token: {text}"));
+        let warning = |text| SettingRemark::warning(format!("--auth-token: {text}"));
         remarks.into_iter().flatten().chain(self.auth_token.warnings.iter().map(warning)).collect()
     }
 
@@ -274,10 +274,10 @@ pub struct LabelArgs {
 
 impl LabelArgs {
     /// A warning about a label that looks like several with a semicolon or space between them: replicas are not spread by the second.
-    pub fn remark(&self) -> Option<Remark> {
+    pub fn remark(&self) -> Option<SettingRemark> {
         let are_several = |label: &&Label| label.value.contains('=') && label.value.contains([';', ' ']);
         let Label { name, value } = self.labels.iter().find(are_several)?;
-        Some(Remark::warning(format!("--labels: {name}={value} is one label; separate several with commas")))
+        Some(SettingRemark::warning(format!("--labels: {name}={value} is one label; separate several with commas")))
     }
 }
 

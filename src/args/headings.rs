@@ -41,11 +41,11 @@ fn place(arg: &Arg) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use crate::args::{Exit, parse};
+    use crate::args::{ParseExit, parse};
 
     #[test]
     fn the_name_comes_first_and_the_rest_under_headings() {
-        let Err(Exit::Text(help)) = parse(["braid", "server", "-h"].map(Into::into)) else { panic!("no help") };
+        let Err(ParseExit::Text(help)) = parse(["braid", "server", "-h"].map(Into::into)) else { panic!("no help") };
         assert!(help.contains("Options:\n      --name "), "{help}");
         for (flag, heading) in [
             ("initial-advertise-peer-urls", "Addresses:"),

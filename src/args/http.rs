@@ -5,7 +5,7 @@ use braid_proxy::config::origin_policy::OriginPolicy;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
-use super::etcd::Remark;
+use super::etcd::SettingRemark;
 
 const ORIGIN_ADVICE: &str = "specify http://HOST:PORT as the browser shows it, without a path, or *";
 
@@ -27,7 +27,7 @@ pub struct HttpArgs {
 
 impl HttpArgs {
     /// Warns of origins that no browser sends. They stay in the list, because an empty list would allow every origin.
-    pub fn remark(&self) -> Option<Remark> {
+    pub fn remark(&self) -> Option<SettingRemark> {
         let never_matches = |origin: &&String| {
             let parts = origin.split_once("://");
             parts.is_some_and(|(scheme, host)| {
@@ -35,7 +35,8 @@ impl HttpArgs {
             })
         };
         let origins: Vec<&String> = self.cors.iter().filter(never_matches).collect();
-        (!origins.is_empty()).then(|| Remark::warning(format!("--cors: {origins:?} can never match; {ORIGIN_ADVICE}")))
+        (!origins.is_empty())
+            .then(|| SettingRemark::warning(format!("--cors: {origins:?} can never match; {ORIGIN_ADVICE}")))
     }
 
     pub fn origin_policy(&self) -> OriginPolicy {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
 
-use Condition::{Always, Equals, Plaintext, With, Without};
+use IgnoreCondition::{Always, Equals, Plaintext, With, Without};
 
 const TLS: &str = "cacert cert key insecure-skip-tls-verify insecure-transport";
 const CONNECTION: &str = "endpoints user password cacert cert key insecure-skip-tls-verify insecure-transport";
@@ -21,7 +21,7 @@ const PEER_TLS: &str =
 const ALL_URLS: &str = "--listen-client-urls --listen-client-http-urls --listen-peer-urls --placement-endpoints";
 
 /// A command with its subcommands, a condition, and the flags that have no effect then.
-const RULES: &[(&str, Condition, &str)] = &[
+const RULES: &[(&str, IgnoreCondition, &str)] = &[
     ("admin recover", With("--export"), CONNECTION),
     ("admin recover", With("--export"), "command-timeout output timeout"),
     ("admin recover", With("--dry-run"), "timeout"),
@@ -59,7 +59,7 @@ const RULES: &[(&str, Condition, &str)] = &[
 ];
 
 #[derive(Clone, Copy)]
-enum Condition {
+enum IgnoreCondition {
     Always,
     With(&'static str),
     /// None of these flags is given.
@@ -71,7 +71,7 @@ enum Condition {
 
 /// One warning for each flag on the command line that has no effect. `program` must not be built, so that each flag is on one level.
 pub fn warnings(program: &Command, matches: &ArgMatches, is_server: bool) -> Vec<String> {
-    let (mut line, mut warnings) = (CommandLine::of(program, matches, is_server), Vec::new());
+    let (mut line, mut warnings) = (GivenArgs::of(program, matches, is_server), Vec::new());
     for (command, condition, flags) in RULES {
         let Some(reason) = line.reason(*condition).filter(|_| line.command.starts_with(command)) else { continue };
         for flag in flags.split(' ').map(|flag| format!("--{flag}")) {
@@ -85,7 +85,7 @@ pub fn warnings(program: &Command, matches: &ArgMatches, is_server: bool) -> Vec
 
 /// Arguments are named as in the help: `--flag` or `VALUE`.
 #[derive(Default)]
-struct CommandLine {
+struct GivenArgs {
     command: String,
     typed: BTreeSet<String>,
     /// Typed, or set by a variable.
@@ -94,7 +94,7 @@ struct CommandLine {
     values: BTreeMap<String, Vec<String>>,
 }
 
-impl CommandLine {
+impl GivenArgs {
     fn of(mut command: &Command, mut matches: &ArgMatches, is_server: bool) -> Self {
         let (mut line, mut words) = (Self::default(), Vec::new());
         while let Some((word, inner)) = matches.subcommand() {
@@ -129,7 +129,7 @@ impl CommandLine {
     }
 
     /// The end of the warning, if `condition` holds.
-    fn reason(&self, condition: Condition) -> Option<String> {
+    fn reason(&self, condition: IgnoreCondition) -> Option<String> {
         match condition {
             Always => Some(format!("on braid {}", self.command)),
             With(name) => self.given.contains(name).then(|| format!("with {name}")),

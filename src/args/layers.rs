@@ -90,6 +90,6 @@ pub fn names(arg: &Arg) -> impl Iterator<Item = &str> {
 }
 
 /// Whether a value counts as set.
-pub fn says_something(value: &OsStr) -> bool {
+pub fn counts_as_set(value: &OsStr) -> bool {
     !value.is_empty()
 }

@@ -6,8 +6,8 @@ use braid_placement::CheckSchedule;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, ArgMatches, Args};
 
-use super::etcd::Remark;
-use super::types::Time;
+use super::etcd::SettingRemark;
+use super::types::DurationFlag;
 
 const AFTER_START: &str = "InitialCorruptCheck";
 const AFTER_COMPACTION: &str = "CompactHashCheck";
@@ -46,7 +46,7 @@ impl ReplicaCheckArgs {
         };
         let after_compaction = gate(AFTER_COMPACTION).unwrap_or(self.experimental_compact_hash_check_enabled);
         CheckSchedule {
-            interval: Time(self.corrupt_check_time).unless_zero(),
+            interval: DurationFlag(self.corrupt_check_time).unless_zero(),
             after_start: gate(AFTER_START).unwrap_or(self.experimental_initial_corrupt_check),
             after_compaction: after_compaction.then_some(self.compact_hash_check_time),
         }
@@ -54,11 +54,11 @@ impl ReplicaCheckArgs {
 }
 
 /// Names the feature gates that have no effect.
-pub fn remark(matches: &ArgMatches) -> Option<Remark> {
+pub fn remark(matches: &ArgMatches) -> Option<SettingRemark> {
     let gates = matches.try_get_one::<String>("feature_gates").ok()??;
     let others: Vec<&str> = gates.split(',').filter(|gate| !gate.is_empty() && known_gate(gate).is_none()).collect();
     let why = format!("braid supports only {AFTER_START} and {AFTER_COMPACTION}, each true or false");
-    (!others.is_empty()).then(|| Remark::note(format!("ignored: --feature-gates {}: {why}", others.join(","))))
+    (!others.is_empty()).then(|| SettingRemark::note(format!("ignored: --feature-gates {}: {why}", others.join(","))))
 }
 
 /// Reads `Name=true`, if braid has that gate.
@@ -74,7 +74,7 @@ fn known_gate(gate: &str) -> Option<(&str, bool)> {
 
 /// Reads a duration. A negative one counts as 0.
 fn pause(text: &str) -> Result<Duration, String> {
-    text.trim().parse().map(|Time(time)| time)
+    text.trim().parse().map(|DurationFlag(time)| time)
 }
 
 #[cfg(test)]

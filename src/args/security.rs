@@ -7,7 +7,7 @@ use braid_tls::TlsVersion;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
-use super::etcd::Remark;
+use super::etcd::SettingRemark;
 
 /// TLS settings for every port.
 #[derive(Args, Clone, Debug)]
@@ -51,14 +51,14 @@ const OLD_SUITES: [&str; 16] = [
 
 impl ProtocolArgs {
     /// Removes the suites that braid does not have, if others remain: those are still among the allowed ones.
-    pub fn leave_out_old_suites(&mut self) -> Option<Remark> {
+    pub fn leave_out_old_suites(&mut self) -> Option<SettingRemark> {
         let is_old = |suite: &String| OLD_SUITES.contains(&suite.as_str());
         let (old, good): (Vec<_>, Vec<_>) = self.cipher_suites.iter().cloned().partition(is_old);
         if old.is_empty() || good.is_empty() {
             return None;
         }
         self.cipher_suites = good;
-        Some(Remark::warning(format!("--cipher-suites: ignoring unsupported legacy suites: {}", old.join(", "))))
+        Some(SettingRemark::warning(format!("--cipher-suites: ignoring unsupported legacy suites: {}", old.join(", "))))
     }
 }
 

@@ -5,20 +5,20 @@ use std::path::PathBuf;
 use braid_admin::args::types::OutputFormat;
 
 use super::types::{ClusterState, LogFormat};
-use super::usage::Exit;
+use super::usage::ParseExit;
 use super::*;
 
 fn line(text: &str) -> Vec<OsString> {
     std::iter::once("braid").chain(text.split_whitespace()).map(OsString::from).collect()
 }
 
-fn read(text: &str) -> Result<Command, Exit> {
+fn read(text: &str) -> Result<Command, ParseExit> {
     parse(line(text)).map(|cli| cli.command)
 }
 
-fn must_refuse(text: &str) -> String {
+fn must_reject(text: &str) -> String {
     match read(text) {
-        Err(Exit::Usage(line)) => {
+        Err(ParseExit::Usage(line)) => {
             assert_eq!(line.lines().count(), 1, "one line, but got: {line}");
             line
         }
@@ -35,10 +35,10 @@ fn server(text: &str) -> roles::ServerArgs {
 
 /// What `server` does with the given variables of etcd: its arguments, or why it does not start.
 fn with_variables(text: &str, variables: &[(&str, &str)]) -> Result<roles::ServerArgs, String> {
-    let variables = Variables::of(variables.iter().map(|(name, value)| (name.into(), value.into())));
+    let variables = EnvVariables::of(variables.iter().map(|(name, value)| (name.into(), value.into())));
     match parse_with(line(text), &variables).map(|cli| cli.command) {
         Ok(Command::Server(args)) => Ok(args),
-        Err(Exit::Usage(why)) => Err(why),
+        Err(ParseExit::Usage(why)) => Err(why),
         other => panic!("{text}: {other:?}"),
     }
 }
@@ -176,7 +176,7 @@ fn a_comma_after_the_last_entry_of_a_list_does_not_count() {
     assert_eq!(args.process.log_outputs, [types::LogOutput::File("/x".into())]);
     let Ok(Command::Admin(args)) = read("admin --endpoints a:1, status") else { panic!("it is right") };
     assert_eq!(args.way.endpoints.len(), 1);
-    assert!(must_refuse("server --listen-client-urls=,").starts_with("--listen-client-urls: "));
+    assert!(must_reject("server --listen-client-urls=,").starts_with("--listen-client-urls: "));
 }
 
 #[test]
@@ -266,14 +266,14 @@ fn a_file_of_etcds_rules_over_its_variables_and_passes_over_what_is_no_setting()
 fn a_program_called_etcd_is_a_server() {
     let called = |text: &str| {
         let line = text.split_whitespace().map(OsString::from);
-        parse_with(line, &Variables::default()).map(|cli| cli.command)
+        parse_with(line, &EnvVariables::default()).map(|cli| cli.command)
     };
     let Ok(Command::Server(args)) = called("/usr/local/bin/etcd -name x --data-dir /d") else { panic!("a server") };
     assert_eq!((args.member.name.as_str(), args.member.data_dir), ("x", Some(PathBuf::from("/d"))));
     assert!(matches!(called("etcd"), Ok(Command::Server(_))));
     assert!(matches!(called("etcd admin status"), Ok(Command::Admin(_))));
-    assert!(matches!(called("braid"), Err(Exit::Help(_))));
-    let Err(Exit::Text(version)) = called("etcd --version") else { panic!("its version") };
+    assert!(matches!(called("braid"), Err(ParseExit::Help(_))));
+    let Err(ParseExit::Text(version)) = called("etcd --version") else { panic!("its version") };
     assert!(version.starts_with("etcd Version: 3."), "{version}");
 }
 
@@ -300,7 +300,7 @@ fn a_flag_that_is_given_twice_is_what_it_was_last() {
 #[test]
 fn an_unknown_key_names_the_nearest_setting() {
     let (_dir, path) = file("data_dir = \"x\"\n");
-    let error = must_refuse(&format!("server --config-file {}", path.display()));
+    let error = must_reject(&format!("server --config-file {}", path.display()));
     assert!(error.contains("no setting \"data_dir\"; did you mean \"data-dir\"?"), "{error}");
 
     let (_dir, path) = file("wal-dir = \"x\"\n");
@@ -308,29 +308,29 @@ fn an_unknown_key_names_the_nearest_setting() {
     assert!(remarks.contains("put --data-dir on the fast disk"), "{remarks}");
 
     let (_dir, path) = file("config-file = \"x\"\n");
-    let error = must_refuse(&format!("server --config-file {}", path.display()));
+    let error = must_reject(&format!("server --config-file {}", path.display()));
     assert!(error.contains("cannot include another config file"), "{error}");
 }
 
 #[test]
 fn a_wrong_file_is_named_with_its_fault() {
-    let error = must_refuse("server --config-file /nonexistent/braid.toml");
+    let error = must_reject("server --config-file /nonexistent/braid.toml");
     assert!(error.contains("cannot read the config file /nonexistent/braid.toml"), "{error}");
 
     let (_dir, path) = file("name = \"a\"\nmax-txn-ops = = 3\n");
-    let error = must_refuse(&format!("server --config-file {}", path.display()));
+    let error = must_reject(&format!("server --config-file {}", path.display()));
     assert!(error.contains("line 2 is not TOML"), "{error}");
 
     let (_dir, path) = file("max-txn-ops = 3\nname=n1\n");
-    let error = must_refuse(&format!("server --config-file {}", path.display()));
+    let error = must_reject(&format!("server --config-file {}", path.display()));
     assert!(error.contains("line 2 is not TOML: a string needs quotes: name = \"n1\""), "{error}");
 
     let (_dir, path) = file("max-txn-ops = \"many\"\n");
-    let error = must_refuse(&format!("server --config-file {}", path.display()));
+    let error = must_reject(&format!("server --config-file {}", path.display()));
     assert!(error.contains("braid.toml: --max-txn-ops"), "{error}");
 
     let (_dir, path) = file("[labels]\nzone = \"a\"\n");
-    let error = must_refuse(&format!("server --config-file {}", path.display()));
+    let error = must_reject(&format!("server --config-file {}", path.display()));
     assert!(error.contains("labels must be a string"), "{error}");
 }
 
@@ -402,21 +402,21 @@ fn wrong_flags_say_what_to_do() {
         ("admin rebalance --timeout 0", "--timeout: specify a number of seconds above 0"),
     ];
     for (text, expect) in cases {
-        let error = must_refuse(text);
+        let error = must_reject(text);
         assert!(error.contains(expect), "{text}: {error}");
     }
 }
 
 #[test]
 fn help_is_no_fault() {
-    assert!(matches!(read("--help"), Err(Exit::Text(_))));
-    assert!(matches!(read("server --help"), Err(Exit::Text(_))));
-    assert!(matches!(read("--version"), Err(Exit::Text(_))));
-    assert!(matches!(read(""), Err(Exit::Help(_))));
-    assert!(matches!(read("admin region"), Err(Exit::Help(_))));
+    assert!(matches!(read("--help"), Err(ParseExit::Text(_))));
+    assert!(matches!(read("server --help"), Err(ParseExit::Text(_))));
+    assert!(matches!(read("--version"), Err(ParseExit::Text(_))));
+    assert!(matches!(read(""), Err(ParseExit::Help(_))));
+    assert!(matches!(read("admin region"), Err(ParseExit::Help(_))));
 }
 
-mod lines;
+mod etcd_command_lines;
 mod manual;
 mod released;
 
@@ -468,7 +468,7 @@ fn server_roles_warn_of_ignored_flags() {
 
 #[test]
 fn restore_warns_of_data_loss_in_its_first_line() {
-    let Err(Exit::Text(help)) = read("restore -h") else { panic!("its help") };
+    let Err(ParseExit::Text(help)) = read("restore -h") else { panic!("its help") };
     let summary: Vec<&str> = help.split("\n\n").next().unwrap().split_whitespace().collect();
     assert!(summary.join(" ").contains("can lose data"), "{help}");
 }

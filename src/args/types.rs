@@ -58,23 +58,23 @@ impl FromStr for NoticeInterval {
     type Err = NoticeIntervalError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let time = text.parse::<Time>().map_err(|_| NoticeIntervalError(text.to_owned()))?;
+        let time = text.parse::<DurationFlag>().map_err(|_| NoticeIntervalError(text.to_owned()))?;
         Ok(Self(time.unless_zero().map_or(WATCH_PROGRESS_INTERVAL, |time| time.max(NOTICE_INTERVAL_MIN))))
     }
 }
 
 /// A duration in Go's syntax. A negative one counts as 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Time(pub Duration);
+pub struct DurationFlag(pub Duration);
 
-impl Time {
+impl DurationFlag {
     /// `None` if it is 0.
     pub fn unless_zero(self) -> Option<Duration> {
         Some(self.0).filter(|time| !time.is_zero())
     }
 }
 
-impl FromStr for Time {
+impl FromStr for DurationFlag {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {

@@ -13,7 +13,7 @@ pub const EXIT_USAGE: u8 = 2;
 
 /// Why parsing ended without a command to run.
 #[derive(Debug)]
-pub enum Exit {
+pub enum ParseExit {
     /// Help or version was requested: text for stdout.
     Text(String),
     /// The command line is invalid: one line for stderr.
@@ -22,7 +22,7 @@ pub enum Exit {
     Help(String),
 }
 
-impl Exit {
+impl ParseExit {
     /// Converts clap's error. `from` names the source of the values, if only that can be wrong.
     pub fn of(error: &clap::Error, from: Option<&str>) -> Self {
         match error.kind() {
@@ -87,7 +87,7 @@ const OF_MEMBERS: [&str; 7] = [
     "--initial-memory-map-size",
 ];
 
-/// The error for a restore with etcdutl's flags, which create folders.
+/// The error for a restore with etcdutl's flags, which create directories.
 pub fn as_etcdutl(error: &clap::Error, argv: &[OsString]) -> Option<String> {
     let flag = text(error, ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument)?;
     let restores = argv.get(1).is_some_and(|command| command == "restore");

@@ -58,11 +58,11 @@ async fn port(addr: &str, held: &[SocketAddr]) -> io::Result<Vec<SocketListener>
     let mut addresses = braid_world::world::look_up(addr).await?;
     addresses.sort();
     addresses.dedup();
-    all_here(&addresses, held)
+    bind_local_addresses(&addresses, held)
 }
 
 /// Listens on those of `addresses` that this machine has. A name may also lead to other machines, and IPv6 may be disabled.
-fn all_here(addresses: &[SocketAddr], held: &[SocketAddr]) -> io::Result<Vec<SocketListener>> {
+fn bind_local_addresses(addresses: &[SocketAddr], held: &[SocketAddr]) -> io::Result<Vec<SocketListener>> {
     let (mut listeners, mut is_here) = (Vec::new(), false);
     let mut missing = io::Error::new(ErrorKind::AddrNotAvailable, "the host name does not resolve to an address");
     for address in addresses {
@@ -122,7 +122,7 @@ async fn file(path: &Path) -> io::Result<SocketFile> {
                 return Err(ErrorKind::AlreadyExists.into());
             }
             match UnixStream::connect(path).await {
-                Err(refused) if refused.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path)?,
+                Err(rejected) if rejected.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path)?,
                 _ => return Err(error),
             }
             UnixListener::bind(path)?
@@ -148,15 +148,15 @@ mod tests {
         let [one, other, elsewhere] =
             ["127.0.0.1", "127.0.0.2", "192.0.2.1"].map(|ip| SocketAddr::new(ip.parse().unwrap(), free));
         let count = |listeners: io::Result<Vec<SocketListener>>| listeners.map(|listeners| listeners.len());
-        let listeners = all_here(&[one, elsewhere, other], &[]).expect("two are here");
+        let listeners = bind_local_addresses(&[one, elsewhere, other], &[]).expect("two are here");
         for address in [one, other] {
             tokio::net::TcpStream::connect(address).await.expect("it is listened on");
         }
         // Two URLs can have the same address.
-        assert_eq!(count(all_here(&[one], &[one, other])).unwrap(), 0);
-        assert_eq!(count(all_here(&[one], &[])).unwrap_err().kind(), ErrorKind::AddrInUse);
+        assert_eq!(count(bind_local_addresses(&[one], &[one, other])).unwrap(), 0);
+        assert_eq!(count(bind_local_addresses(&[one], &[])).unwrap_err().kind(), ErrorKind::AddrInUse);
         drop(listeners);
-        assert_eq!(count(all_here(&[elsewhere], &[])).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
+        assert_eq!(count(bind_local_addresses(&[elsewhere], &[])).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
     }
 
     #[tokio::test]
@@ -165,14 +165,16 @@ mod tests {
         let at = |ip: &str| SocketAddr::new(ip.parse().unwrap(), port);
         let taken = TcpListener::bind(at("::1")).await;
         let has_ipv6 = taken.is_ok();
-        assert_eq!(all_here(&[at("0.0.0.0")], &[]).expect("IPv4 is free").len(), 1);
+        assert_eq!(bind_local_addresses(&[at("0.0.0.0")], &[]).expect("IPv4 is free").len(), 1);
         drop(taken);
 
-        let _listeners = all_here(&[at("0.0.0.0")], &[]).expect("the port is free");
+        let _listeners = bind_local_addresses(&[at("0.0.0.0")], &[]).expect("the port is free");
         tokio::net::TcpStream::connect(at("127.0.0.1")).await.expect("it is listened on");
         assert_eq!(tokio::net::TcpStream::connect(at("::1")).await.is_ok(), has_ipv6);
         // Versions before 0.3.0 needed a second URL for IPv6.
-        assert!(all_here(&[at("::1")], &[at("0.0.0.0"), at("::")]).expect("it is served already").is_empty());
+        assert!(
+            bind_local_addresses(&[at("::1")], &[at("0.0.0.0"), at("::")]).expect("it is served already").is_empty()
+        );
     }
 
     #[tokio::test]
@@ -183,14 +185,14 @@ mod tests {
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         assert!(path.exists());
         let served = bound(&path).await.expect("it makes way");
-        let refused = bound(&path).await.unwrap_err();
-        assert!(refused.contains("is in use by another process"), "{refused}");
+        let rejected = bound(&path).await.unwrap_err();
+        assert!(rejected.contains("is in use by another process"), "{rejected}");
         drop(served);
         assert!(!path.exists(), "the file goes with the socket");
 
         fs::write(&path, "precious").unwrap();
-        let refused = bound(&path).await.unwrap_err();
-        assert!(refused.contains("exists and is not a socket"), "{refused}");
+        let rejected = bound(&path).await.unwrap_err();
+        assert!(rejected.contains("exists and is not a socket"), "{rejected}");
         assert_eq!(fs::read(&path).unwrap(), b"precious");
     }
 }

@@ -36,7 +36,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 static LOG: OnceLock<AuditLog> = OnceLock::new();
 
 struct AuditLog {
-    queue: Mutex<Queue>,
+    queue: Mutex<AuditQueue>,
     /// Has the thread write at once, and then drop the sender that it has received.
     flushes: SyncSender<SyncSender<()>>,
 }
@@ -47,10 +47,11 @@ pub fn start(path: Option<&Path>, has_writes: bool) -> Result<()> {
         ensure!(!has_writes, "--audit-writes requires --audit-log");
         return Ok(());
     };
-    let mut output = Output::open(path).with_context(|| format!("--audit-log: cannot write to {}", path.display()))?;
+    let mut output =
+        AuditFileWriter::open(path).with_context(|| format!("--audit-log: cannot write to {}", path.display()))?;
     // Rotation scripts commonly send SIGHUP, which would end the process. The handler outlives its stream.
     drop(signal(SignalKind::hangup()).context("cannot install signal handlers")?);
-    let queue = Mutex::new(Queue::new(metrics::counter!("braid_audit_records_dropped_total")));
+    let queue = Mutex::new(AuditQueue::new(metrics::counter!("braid_audit_records_dropped_total")));
     let (flushes, requested) = mpsc::sync_channel::<SyncSender<()>>(1);
     let log = LOG.get_or_init(|| AuditLog { queue, flushes });
     let write = move || {
@@ -79,17 +80,17 @@ fn append(kind: AuditKind, members: &str) {
     }
 }
 
-struct Queue {
+struct AuditQueue {
     lines: String,
-    clock: Clock,
+    clock: TimestampCache,
     /// Dropped records that the file does not report yet.
     dropped: u64,
     dropped_total: Counter,
 }
 
-impl Queue {
+impl AuditQueue {
     fn new(dropped_total: Counter) -> Self {
-        Self { lines: String::new(), clock: Clock::default(), dropped: 0, dropped_total }
+        Self { lines: String::new(), clock: TimestampCache::default(), dropped: 0, dropped_total }
     }
 
     fn push(&mut self, kind: AuditKind, members: &str) {
@@ -108,12 +109,12 @@ impl Queue {
 
 /// Formats the time at most once per millisecond.
 #[derive(Default)]
-struct Clock {
+struct TimestampCache {
     unix_ms: u64,
     text: String,
 }
 
-impl Clock {
+impl TimestampCache {
     fn now(&mut self) -> &str {
         let unix_ms = world::unix_ms();
         if mem::replace(&mut self.unix_ms, unix_ms) != unix_ms {
@@ -125,21 +126,21 @@ impl Clock {
     }
 }
 
-struct Output {
+struct AuditFileWriter {
     path: PathBuf,
     file: File,
     /// Whether the last write failed. Only the first failure is logged.
     has_failed: bool,
 }
 
-impl Output {
+impl AuditFileWriter {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::options().create(true).append(true).mode(0o600).open(path)?;
         Ok(Self { path: path.to_owned(), file, has_failed: false })
     }
 
     /// Writes what is queued. `batch` is an empty buffer, which is exchanged with the queue's.
-    fn flush(&mut self, queue: &Mutex<Queue>, batch: &mut String) {
+    fn flush(&mut self, queue: &Mutex<AuditQueue>, batch: &mut String) {
         let dropped = {
             let mut queue = queue.lock();
             mem::swap(&mut queue.lines, batch);
@@ -183,7 +184,7 @@ impl Output {
             }
         }
         if dropped > 0 {
-            let line = format!("{{\"time\":\"{}\",\"dropped\":{dropped}}}\n", Clock::default().now());
+            let line = format!("{{\"time\":\"{}\",\"dropped\":{dropped}}}\n", TimestampCache::default().now());
             self.file.write_all(line.as_bytes())?;
         }
         Ok(())
@@ -212,7 +213,7 @@ mod tests {
         text.lines().map(|line| line.split_once("Z\",").map_or(line, |(_, rest)| rest).to_owned()).collect()
     }
 
-    fn write(output: &mut Output, queue: &Mutex<Queue>, members: &str) {
+    fn write(output: &mut AuditFileWriter, queue: &Mutex<AuditQueue>, members: &str) {
         queue.lock().push(AuditKind::Admin, members);
         output.flush(queue, &mut String::new());
     }
@@ -221,7 +222,7 @@ mod tests {
     fn audit_file_follows_rename_create_and_copytruncate() {
         let dir = tempfile::tempdir().unwrap();
         let (path, old) = (dir.path().join("audit"), dir.path().join("audit.1"));
-        let (mut output, queue) = (Output::open(&path).unwrap(), Mutex::new(Queue::new(Counter::noop())));
+        let (mut output, queue) = (AuditFileWriter::open(&path).unwrap(), Mutex::new(AuditQueue::new(Counter::noop())));
         write(&mut output, &queue, "a");
         fs::rename(&path, &old).unwrap();
         write(&mut output, &queue, "b");
@@ -243,8 +244,8 @@ mod tests {
     fn dropped_audit_records_are_counted_in_metric_and_file() {
         let (dir, total) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
         let path = dir.path().join("audit");
-        let mut output = Output::open(&path).unwrap();
-        let queue = Mutex::new(Queue::new(Counter::from_arc(Arc::clone(&total))));
+        let mut output = AuditFileWriter::open(&path).unwrap();
+        let queue = Mutex::new(AuditQueue::new(Counter::from_arc(Arc::clone(&total))));
         // The disk blocks, so nothing empties the queue.
         queue.lock().push(AuditKind::Access, &"x".repeat(QUEUE_BYTES_MAX));
         queue.lock().push(AuditKind::Access, "dropped");

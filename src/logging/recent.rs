@@ -18,7 +18,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 use tracing_subscriber::layer::{Context, Layer};
 
-use super::repeats::Repeats;
+use super::repeats::RepeatSuppressor;
 
 /// Older lines are dropped.
 const BYTES_MAX: usize = 512 << 10;
@@ -31,13 +31,13 @@ const HIDDEN_FIELDS: [&str; 6] = ["key", "range", "prefix", "value", "password",
 #[derive(Clone)]
 pub struct RecentLog {
     secrets: Arc<[String]>,
-    lines: Arc<Mutex<Lines>>,
+    lines: Arc<Mutex<RecentLineBuffer>>,
 }
 
 #[derive(Default)]
-struct Lines {
+struct RecentLineBuffer {
     /// Keeps one repeated line from pushing out all others.
-    repeats: Repeats,
+    repeats: RepeatSuppressor,
     kept: VecDeque<Vec<u8>>,
     bytes: usize,
 }
@@ -70,13 +70,13 @@ impl RecentLog {
         _ = writeln!(line, " {level:>5} {}", plain(text));
         let mut lines = self.lines.lock();
         lines.sum_up();
-        if let Some(line) = lines.repeats.hear(place, line.into_bytes(), Instant::now()) {
+        if let Some(line) = lines.repeats.on_line(place, line.into_bytes(), Instant::now()) {
             lines.push(line);
         }
     }
 }
 
-impl Lines {
+impl RecentLineBuffer {
     fn sum_up(&mut self) {
         for line in self.repeats.sum_up(Instant::now()) {
             self.push(line);
@@ -98,19 +98,19 @@ impl<S: Subscriber> Layer<S> for RecentLog {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let about = event.metadata();
         if *about.level() <= Level::INFO && about.target() != audit::LOG_TARGET {
-            let mut fields = Fields { secrets: &self.secrets, text: format!("{}:", about.target()) };
+            let mut fields = RedactedFields { secrets: &self.secrets, text: format!("{}:", about.target()) };
             event.record(&mut fields);
             self.add(about.name(), *about.level(), &fields.text);
         }
     }
 }
 
-struct Fields<'a> {
+struct RedactedFields<'a> {
     secrets: &'a [String],
     text: String,
 }
 
-impl Visit for Fields<'_> {
+impl Visit for RedactedFields<'_> {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.text.push(' ');
         if field.name() != "message" {

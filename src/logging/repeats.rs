@@ -22,7 +22,7 @@ const TEXTS_MAX: usize = 256;
 
 /// Stores one line for each suppressed text, so its memory is bounded.
 #[derive(Default)]
-pub struct Repeats {
+pub struct RepeatSuppressor {
     /// End of the current interval. `None` if nothing was logged since the last one.
     end: Option<Instant>,
     /// Keyed by place and hash of the text.
@@ -39,16 +39,16 @@ struct RepeatCount {
     last: Vec<u8>,
 }
 
-impl Repeats {
+impl RepeatSuppressor {
     /// Takes a line from `place`, and returns it if it is to be printed.
-    pub fn hear(&mut self, place: &'static str, line: Vec<u8>, now: Instant) -> Option<Vec<u8>> {
+    pub fn on_line(&mut self, place: &'static str, line: Vec<u8>, now: Instant) -> Option<Vec<u8>> {
         self.end.get_or_insert(now + INTERVAL);
         let text = (place, hash(text(&line)));
         let line = match self.texts.len() < TEXTS_MAX || self.texts.contains_key(&text) {
-            true => self.texts.entry(text).or_default().hear(line, SAME_MAX),
+            true => self.texts.entry(text).or_default().on_line(line, SAME_MAX),
             false => Some(line),
         };
-        let passed = line.and_then(|line| self.places.entry(place).or_default().hear(line, PLACE_MAX));
+        let passed = line.and_then(|line| self.places.entry(place).or_default().on_line(line, PLACE_MAX));
         self.has_left_out |= passed.is_none();
         passed
     }
@@ -74,7 +74,7 @@ impl Repeats {
 }
 
 impl RepeatCount {
-    fn hear(&mut self, line: Vec<u8>, most: u32) -> Option<Vec<u8>> {
+    fn on_line(&mut self, line: Vec<u8>, most: u32) -> Option<Vec<u8>> {
         if self.passed < most {
             self.passed += 1;
             return Some(line);
@@ -120,8 +120,9 @@ mod tests {
 
     /// What is printed of `lines`, all logged at the same moment, and what is printed at the end of the interval.
     fn printed(lines: impl IntoIterator<Item = (&'static str, String)>) -> (usize, Vec<String>) {
-        let (mut repeats, now) = (Repeats::default(), Instant::now());
-        let count = lines.into_iter().filter_map(|(place, line)| repeats.hear(place, line.into_bytes(), now)).count();
+        let (mut repeats, now) = (RepeatSuppressor::default(), Instant::now());
+        let count =
+            lines.into_iter().filter_map(|(place, line)| repeats.on_line(place, line.into_bytes(), now)).count();
         let end = now + INTERVAL;
         assert!(repeats.sum_up(end - Duration::from_millis(1)).is_empty(), "not before its end");
         assert!(repeats.until().is_none_or(|until| until == end));

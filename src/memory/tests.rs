@@ -30,7 +30,7 @@ fn resident(addresses: &[usize]) -> usize {
 
 #[tokio::test]
 async fn a_thread_of_the_pool_keeps_nothing_of_what_its_work_has_freed() {
-    braid_world::world::set_idle_hook(tidy);
+    braid_world::world::set_idle_hook(release_thread_memory);
     let work = || {
         let blocks: Vec<Vec<u8>> = (1..=4).map(|size| vec![7; (size + 2) * (80 << 10)]).collect();
         let middles: Vec<usize> = blocks.iter().map(|block| block[block.len() / 2..].as_ptr().addr()).collect();

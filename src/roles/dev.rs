@@ -1,4 +1,4 @@
-//! `braid dev`: a whole cluster in one process, with any number of stores, in one folder.
+//! `braid dev`: a whole cluster in one process, with any number of stores, in one directory.
 //!
 //! The parts are the same as in production. They communicate within the process where possible (raft, regions, revision numbers), and
 //! otherwise through loopback ports that are chosen automatically.
@@ -17,31 +17,31 @@ use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
 use braid_world::world;
 
-use super::links::Links;
+use super::cluster_clients::ClusterClients;
 use super::peer_port::{DeferredStore, PeerPort};
-use super::process::Process;
+use super::process::ProcessContext;
 use super::proxy_part::{self, Colocated, ProxyIdentity, ProxyPart};
 use super::store_part::{self, StorePart};
 use crate::args::roles::DevArgs;
 use crate::args::types::Url;
 use crate::bootstrap;
-use crate::listen::{Ports, Waiting};
-use crate::memory::shares::Roles;
+use crate::listen::{BoundPorts, WaitingPorts};
+use crate::memory::budgets::ColocatedRoles;
 use crate::security::Security;
 
 /// Name of the only placement member and proxy.
 const NAME: &str = "dev";
 
-struct Dev {
+struct DevCluster {
     args: DevArgs,
-    process: Process,
-    folder: DataDir,
+    process: ProcessContext,
+    data_dir: DataDir,
     fabric: Arc<RaftTransport>,
     membership: Membership,
     stores: u32,
 }
 
-/// One of the stores, with its port and its part of the folder.
+/// One of the stores, with its port and its part of the directory.
 struct OpenStore {
     store: StorePart,
     port: PeerPort,
@@ -56,8 +56,8 @@ pub async fn run(args: DevArgs) -> Result<()> {
     let cuts = bootstrap::split_keys(args.regions, &args.split_keys, "regions", "split-keys")?;
     let security = Security::default().with_clients(&args.client, &args.process.protocol)?;
 
-    let process = Process::begin(&args.process, &security)?;
-    let client_ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
+    let process = ProcessContext::begin(&args.process, &security)?;
+    let client_ports = BoundPorts::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let client_ports = process.wait_at(client_ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut folder = DataDir::open(&args.data_dir)?;
@@ -74,10 +74,10 @@ pub async fn run(args: DevArgs) -> Result<()> {
     let replicas = bootstrap::replicas(None, Some(stores as usize))?;
     let layout = InitialLayout { replicas, replicas_max: replicas, split_keys: cuts };
     let fabric = Arc::new(RaftTransport::within_process(cluster_id));
-    let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
+    let ports = BoundPorts::bind_any().await.context("cannot listen on the loopback address")?;
     let membership = Membership::alone(cluster_id, NAME, ports.urls().remove(0));
     let member = PlacementMember::open(&membership, true, layout, auto_compaction, checks, &folder, &fabric).await?;
-    let dev = Dev { args, process, folder, fabric, membership, stores };
+    let dev = DevCluster { args, process, data_dir: folder, fabric, membership, stores };
     let mut peers = PeerPort::serve(&dev.fabric, ports, member.add_to(dev.fabric.routes()), &dev.process);
     let result = dev.serve(&member, client_urls, client_ports, &mut peers).await;
     member.shutdown().await;
@@ -85,19 +85,23 @@ pub async fn run(args: DevArgs) -> Result<()> {
     run.end(result)
 }
 
-impl Dev {
+impl DevCluster {
     /// Opens the stores and the proxy, with `member` as placement. Runs until a signal or a failure.
     async fn serve(
         &self,
         member: &PlacementMember,
         urls: Vec<Url>,
-        ports: Waiting,
+        ports: WaitingPorts,
         peers: &mut PeerPort,
     ) -> Result<()> {
         let placement = Arc::new(PlacementClient::new(vec![self.membership.me().url.addr.clone()]));
         placement.generations().follow(self.fabric.generations.followed());
-        let links =
-            Links::new(self.membership.cluster_id, placement, Some(member.revision_service()), &self.args.process);
+        let links = ClusterClients::new(
+            self.membership.cluster_id,
+            placement,
+            Some(member.revision_service()),
+            &self.args.process,
+        );
         let mut stores = Vec::new();
         let mut result = self.open_stores(&links, &mut stores).await;
         if result.is_ok() {
@@ -116,13 +120,13 @@ impl Dev {
     }
 
     /// Opens the stores one after the other. Adds each to `stores`, so that they can be stopped even after a failure.
-    async fn open_stores(&self, links: &Links, stores: &mut Vec<OpenStore>) -> Result<()> {
+    async fn open_stores(&self, links: &ClusterClients, stores: &mut Vec<OpenStore>) -> Result<()> {
         for number in 1..=self.stores {
             let name = format!("store-{number}");
-            let mut folder = DataDir::open_without_reserve(&self.folder.subdir(&name)?)?;
+            let mut folder = DataDir::open_without_reserve(&self.data_dir.subdir(&name)?)?;
             let claim = claim(DataDirRole::Store, &name, self.membership.cluster_id, None);
             folder.claim(claim.clone())?;
-            let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
+            let ports = BoundPorts::bind_any().await.context("cannot listen on the loopback address")?;
             let request = store_part::request(&name, &ports.urls()[0], &[], claim.cluster_id);
             let admitted = async {
                 match registration::known(&folder) {
@@ -141,7 +145,7 @@ impl Dev {
             let port = PeerPort::serve(&self.fabric, ports, routes, &self.process);
             let (storage, fabric) = (&self.args.storage, &self.fabric);
             let dir = folder.subdir(STORE)?;
-            let roles = Roles { stores: self.stores, has_proxy: true };
+            let roles = ColocatedRoles { stores: self.stores, has_proxy: true };
             let store = StorePart::open(dir, registered, storage, roles, links, fabric, &deferred).await?;
             stores.push(OpenStore { store, port, _folder: folder });
         }
@@ -151,13 +155,13 @@ impl Dev {
     async fn serve_clients(
         &self,
         member: &PlacementMember,
-        links: &Links,
+        links: &ClusterClients,
         stores: &[OpenStore],
         client_urls: Vec<Url>,
-        ports: Waiting,
+        ports: WaitingPorts,
         peers: &mut PeerPort,
     ) -> Result<()> {
-        let mut colocated = Colocated::new(member.proxies(), self.folder.path());
+        let mut colocated = Colocated::new(member.proxies(), self.data_dir.path());
         stores.iter().for_each(|open| colocated.add(&open.store));
         let identity = ProxyIdentity {
             cluster_id: self.membership.cluster_id,
@@ -168,7 +172,7 @@ impl Dev {
         };
         let proxy = ProxyPart::start(identity, &self.args.client, links, colocated, ports, &self.process);
         let result = tokio::select! {
-            () = self.say_ready(&client_urls) => Ok(()),
+            () = self.announce_ready(&client_urls) => Ok(()),
             () = self.process.stop.requested() => Ok(()),
             error = peers.failed() => Err(error),
         };
@@ -177,7 +181,7 @@ impl Dev {
     }
 
     /// Prints the cluster's address as soon as it answers; then waits for ever.
-    async fn say_ready(&self, urls: &[Url]) {
+    async fn announce_ready(&self, urls: &[Url]) {
         self.process.healthy().await;
         let (url, stores, dir) = (&urls[0], self.stores, self.args.data_dir.display());
         // The cluster can be used even if this line cannot be printed.

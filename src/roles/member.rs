@@ -17,10 +17,10 @@ use tracing::warn;
 use crate::args::groups::{BootstrapArgs, MemberArgs};
 use crate::args::types::ClusterState;
 use crate::bootstrap::{self, BootstrapError};
-use crate::listen::Ports;
-use crate::roles::description::OwnDescription;
-use crate::roles::process::Process;
-use crate::security::inheritance::Inheritance;
+use crate::listen::BoundPorts;
+use crate::roles::bundle::OwnDescription;
+use crate::roles::process::ProcessContext;
+use crate::security::inheritance::GuardInheritance;
 use crate::stop::StopSignal;
 
 mod registry_client;
@@ -28,11 +28,11 @@ mod registry_client;
 /// Time for running requests to finish when the cluster port changes over.
 const GRACE: Duration = Duration::from_millis(50);
 
-/// A member that has determined its cluster. Its folder has been updated.
-pub struct Settled {
+/// A member that has determined its cluster. Its directory has been updated.
+pub struct ResolvedMember {
     pub membership: Membership,
     /// Its cluster ports, which are not being served yet.
-    pub ports: Ports,
+    pub ports: BoundPorts,
 }
 
 /// Reads the flags of a new cluster. `stores` is the number of stores that the cluster starts with, if the flags determine it.
@@ -45,8 +45,8 @@ pub fn layout(args: &BootstrapArgs, stores: Option<usize>) -> Result<InitialLayo
     Ok(InitialLayout { replicas, replicas_max, split_keys: cuts })
 }
 
-/// The settings of a member: its flags, and what its data folder remembers. `args` get the folder's path and name.
-pub fn recall(args: &mut MemberArgs) -> MemberSettings {
+/// The settings of a member: its flags, and what its data directory remembers. `args` get the directory's path and name.
+pub fn load_settings(args: &mut MemberArgs) -> MemberSettings {
     let (path, mut settings) = (path_of(args), args.settings());
     settings.load_saved(&path);
     (args.data_dir, args.name) = (Some(path), settings.name.clone());
@@ -57,7 +57,7 @@ fn path_of(args: &MemberArgs) -> PathBuf {
     args.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.braid", args.name)))
 }
 
-/// The data folder of a member. A member that joins an existing cluster must have its folder, or know other members.
+/// The data directory of a member. A member that joins an existing cluster must have its directory, or know other members.
 pub fn data_dir(args: &MemberArgs, listed: &InitialCluster) -> Result<PathBuf> {
     let path = path_of(args);
     if args.initial_cluster_state == ClusterState::New || DataDirIdentity::read(&path)?.is_some() {
@@ -88,7 +88,8 @@ pub async fn discover(
     stop: &StopSignal,
 ) -> Result<Option<InitialCluster>> {
     let settings = args.settings();
-    let register = async |token: &str, me: &(String, Url)| registry_client::meet(&args.discovery, token, me).await;
+    let register =
+        async |token: &str, me: &(String, Url)| registry_client::register_and_wait(&args.discovery, token, me).await;
     let size = async |token: &str| registry_client::size(&args.discovery, token).await;
     tokio::select! {
         biased;
@@ -98,23 +99,23 @@ pub async fn discover(
 }
 
 /// Determines which member of which cluster the process is, however long that takes. `None` if the process should stop.
-pub async fn settle(
+pub async fn resolve_membership(
     settings: &MemberSettings,
     role: DataDirRole,
     listed: &InitialCluster,
     folder: &mut DataDir,
-    ports: Ports,
-    process: &Process,
-) -> Result<Option<Settled>> {
-    let mut guards = Inheritance::of_member(&process.security, folder)?;
+    ports: BoundPorts,
+    process: &ProcessContext,
+) -> Result<Option<ResolvedMember>> {
+    let mut guards = GuardInheritance::of_member(&process.security, folder)?;
     let is_empty = folder.identity().is_none();
     if is_empty {
         // CRASH: joined, and started again. Safe: the guards are saved first.
         let others = listed.others().map(|(_, url)| url.addr.clone()).collect();
         // The members of a new cluster cannot wait for each other here, because none of them answers yet.
         if settings.is_new {
-            guards.ask(others).await;
-        } else if process.unless_stopped(guards.learn(others)).await?.is_none() {
+            guards.fetch_once(others).await;
+        } else if process.unless_stopped(guards.fetch_with_retry(others)).await?.is_none() {
             return Ok(None);
         }
     }
@@ -139,7 +140,7 @@ pub async fn settle(
     if is_empty && (!settings.is_new || membership.is_founded || membership.has_changed) {
         guards.belong_to(membership.cluster_id);
         let others = membership.endpoints().into_iter().skip(1).collect();
-        let Some(()) = process.unless_stopped(guards.learn(others)).await? else { return Ok(None) };
+        let Some(()) = process.unless_stopped(guards.fetch_with_retry(others)).await? else { return Ok(None) };
     } else if is_empty {
         // It founds the cluster, so only its own flags count.
         guards.clear()?;
@@ -151,16 +152,16 @@ pub async fn settle(
     }
     let ports = match unused {
         Some(ports) => ports,
-        None => Ports::bind("--listen-peer-urls", &settings.listen_peer_urls, tls).await?,
+        None => BoundPorts::bind("--listen-peer-urls", &settings.listen_peer_urls, tls).await?,
     };
-    Ok(Some(Settled { membership, ports }))
+    Ok(Some(ResolvedMember { membership, ports }))
 }
 
 /// Exit code after the member was removed. A supervisor can stop restarting the process then.
 const REMOVED: u8 = 3;
 
 /// Logs that the member was removed, as the last line. Returns the exit code.
-pub fn say_removed() -> ExitCode {
+pub fn report_removed() -> ExitCode {
     warn!("the member has been permanently removed from the cluster; exiting. Its data directory is no longer needed");
     ExitCode::from(REMOVED)
 }

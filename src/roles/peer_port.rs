@@ -12,11 +12,11 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
-use super::description::OwnDescription;
-use super::process::Process;
+use super::bundle::OwnDescription;
+use super::process::ProcessContext;
 use super::process_health::StorePage;
 use crate::deferred_service::DeferredService;
-use crate::listen::{ListenError, Ports};
+use crate::listen::{BoundPorts, ListenError};
 use crate::stop::StopSignal;
 
 /// The services of a store that registers after its port is already being served.
@@ -70,7 +70,7 @@ pub struct PeerPort {
 }
 
 impl PeerPort {
-    pub fn serve(fabric: &RaftTransport, ports: Ports, routes: Routes, process: &Process) -> Self {
+    pub fn serve(fabric: &RaftTransport, ports: BoundPorts, routes: Routes, process: &ProcessContext) -> Self {
         let (stop, wish) = StopSignal::manual();
         let routes = routes.add_service(OwnDescription::server(process, fabric.addresses.clone()));
         let serving = ports.serve(process.with_pages(fabric.guard(routes)), wish, GRACE);

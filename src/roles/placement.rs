@@ -14,16 +14,16 @@ use braid_member::raft_transport::RaftTransport;
 use braid_placement_client::{PlacementClient, ProcessSampler, report_steps};
 use braid_proto::pb::{InsightStep, Reporter};
 
-use super::member::{self, Settled};
+use super::member::{self, ResolvedMember};
 use super::peer_port::PeerPort;
-use super::process::Process;
+use super::process::ProcessContext;
 use crate::args::roles::PlacementArgs;
-use crate::listen::Ports;
+use crate::listen::BoundPorts;
 use crate::security::Security;
 
 /// Runs until a signal or a failure.
 pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
-    let settings = member::recall(&mut args.member);
+    let settings = member::load_settings(&mut args.member);
     let listed = InitialCluster::of(&settings)?;
     let layout = member::layout(&args.member.bootstrap, None)?;
     let auto_compaction = args.compaction.mode();
@@ -32,22 +32,23 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let security =
         Security::default().with_peers(&args.member.tls, &args.process.protocol, listed.urls(&settings), true)?;
 
-    let process = Process::begin(&args.process, &security)?;
-    let ports = Ports::bind("--listen-peer-urls", &args.member.listen_peer_urls, security.peer_port()).await?;
+    let process = ProcessContext::begin(&args.process, &security)?;
+    let ports = BoundPorts::bind("--listen-peer-urls", &args.member.listen_peer_urls, security.peer_port()).await?;
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = DataDir::open(&path)?;
-    braid_member::force_new_cluster::record_flag(&settings, &folder)?;
-    let found = member::discover(listed, &args.member, DataDirRole::Placement, &folder, &process.stop).await?;
+    let mut dir = DataDir::open(&path)?;
+    braid_member::force_new_cluster::record_flag(&settings, &dir)?;
+    let found = member::discover(listed, &args.member, DataDirRole::Placement, &dir, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
-    let settled = member::settle(&settings, DataDirRole::Placement, &listed, &mut folder, ports, &process).await?;
-    let Some(Settled { membership, ports }) = settled else { return Ok(ExitCode::SUCCESS) };
+    let settled =
+        member::resolve_membership(&settings, DataDirRole::Placement, &listed, &mut dir, ports, &process).await?;
+    let Some(ResolvedMember { membership, ports }) = settled else { return Ok(ExitCode::SUCCESS) };
 
-    let run = braid_member::RunMarker::begin(&folder);
+    let run = braid_member::RunMarker::begin(&dir);
     let _own = PoolPeer::own(&membership.me().url.addr, ports.addresses());
     let fabric = Arc::new(RaftTransport::new(membership.cluster_id, GenerationTracker::default()));
     let mut member =
-        PlacementMember::open(&membership, settings.is_new, layout, auto_compaction, checks, &folder, &fabric).await?;
-    member.persist_addresses_in(folder.path(), membership.roster());
+        PlacementMember::open(&membership, settings.is_new, layout, auto_compaction, checks, &dir, &fabric).await?;
+    member.persist_addresses_in(dir.path(), membership.roster());
     let mut peers = PeerPort::serve(&fabric, ports, member.add_to(fabric.routes()), &process);
     let serving = async {
         if member.maybe_force_new_cluster(process.stop.requested()).await?.is_break() {
@@ -56,7 +57,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
         process.set_ready();
         tokio::select! {
             () = process.stop.requested() => Ok(ExitCode::SUCCESS),
-            () = member.removed() => Ok(member::say_removed()),
+            () = member.removed() => Ok(member::report_removed()),
             error = member.left_behind() => Err(error),
             error = peers.failed() => Err(error),
             () = report_vitals(&membership) => unreachable!("reports do not end"),

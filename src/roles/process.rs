@@ -19,15 +19,15 @@ use serde_json::json;
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
 
-use super::{description, process_health};
-use crate::args::etcd::Remark;
+use super::{bundle, process_health};
+use crate::args::etcd::SettingRemark;
 use crate::args::groups::ProcessArgs;
-use crate::listen::{self, Ports, Waiting};
+use crate::listen::{self, BoundPorts, WaitingPorts};
 use crate::logging::recent::RecentLog;
 use crate::metrics::Metrics;
 use crate::security::Security;
 use crate::stop::{self, StopSignal};
-use crate::{logging, notify, open_files, version};
+use crate::{logging, open_files, sd_notify, version};
 
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -43,14 +43,14 @@ const HEALTH_PAGES: [&str; 5] = ["/health", "/livez", "/livez/{check}", "/readyz
 
 /// What answers them once the process has started completely.
 #[derive(Clone)]
-enum Health {
+enum HealthHandlers {
     /// Its parts, behind the services of its cluster port.
     Parts(Router),
     /// Its proxy, which checks by reading a key.
     Proxy(Router),
 }
 
-pub struct Process {
+pub struct ProcessContext {
     pub metrics: Metrics,
     /// Describes it for a bundle.
     pub describe: Describe,
@@ -59,30 +59,30 @@ pub struct Process {
     /// Its certificates and guards.
     pub security: Security,
     pub stop: StopSignal,
-    health: Arc<OnceLock<Health>>,
+    health: Arc<OnceLock<HealthHandlers>>,
     /// The services of its cluster port. While a member waits for others, there are fewer.
     services: Mutex<Router>,
 }
 
-impl Process {
+impl ProcessContext {
     /// Starts logging, metrics, TLS and signal handling. Call it once per process.
     pub fn begin(args: &ProcessArgs, security: &Security) -> Result<Self> {
         let log = RecentLog::new(&args.effective.secrets);
         logging::start(&args.log_level, args.log_format, &args.log_outputs, log.clone())?;
         tracing::info!(version = version(), "braid is starting");
-        args.remarks.iter().for_each(Remark::say);
+        args.remarks.iter().for_each(SettingRemark::log);
         if args.socket_reuse_port {
             listen::share_ports();
         }
-        open_files::share_out();
+        open_files::raise_and_divide();
         let metrics = Metrics::install().context("cannot start metrics")?;
         metrics.keep_folded();
         logging::audit_file::start(args.audit_log.as_deref(), args.audit_writes)?;
         security.begin();
         let stop = stop::on_signals().context("cannot install signal handlers")?;
-        // The flags, the environment and the data folder have everything that a restart needs.
+        // The flags, the environment and the data directory have everything that a restart needs.
         braid_host::allow_restart();
-        let describe = description::describer(&args.effective, metrics.clone(), log);
+        let describe = bundle::describer(&args.effective, metrics.clone(), log);
         Ok(Self {
             metrics,
             describe,
@@ -105,31 +105,31 @@ impl Process {
 
     /// Declares the process complete, without a proxy. Its cluster port is being served.
     pub fn set_ready(&self) {
-        self.complete(Health::Parts(self.services().clone()));
+        self.complete(HealthHandlers::Parts(self.services().clone()));
     }
 
     /// Declares the process complete. `pages` are its proxy's HTTP routes.
     pub fn set_ready_with(&self, pages: Router) {
-        self.complete(Health::Proxy(pages));
+        self.complete(HealthHandlers::Proxy(pages));
     }
 
     fn services(&self) -> MutexGuard<'_, Router> {
         self.services.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn complete(&self, health: Health) {
+    fn complete(&self, health: HealthHandlers) {
         let first = self.health.set(health).is_ok();
         assert!(first, "a process becomes complete once");
-        if notify::is_wanted() {
+        if sd_notify::is_wanted() {
             let health = Arc::clone(&self.health);
-            tokio::spawn(async move { notify_when_ready(&health, notify::tell).await });
+            tokio::spawn(async move { notify_when_ready(&health, sd_notify::report_state).await });
         }
     }
 
     /// Returns a function that checks whether the process's placement member, if any, takes part in its group.
     pub fn member(&self, cluster: ClusterId) -> Arc<dyn Fn() -> BoxFuture<Result<(), String>> + Send + Sync> {
         let services = self.services().clone();
-        Arc::new(move || Box::pin(process_health::takes_part(services.clone(), cluster.0)))
+        Arc::new(move || Box::pin(process_health::check_participation(services.clone(), cluster.0)))
     }
 
     pub fn render(&self) -> Arc<dyn Fn() -> String + Send + Sync> {
@@ -147,13 +147,13 @@ impl Process {
     pub fn pages(&self) -> Router {
         let (metrics, health) = (self.metrics.clone(), Arc::clone(&self.health));
         let page = move || std::future::ready(([(header::CONTENT_TYPE, METRICS_TYPE)], metrics.render()));
-        let health = move |request: Request| answer_health(health.get().cloned(), request);
+        let health = move |request: Request| health_response(health.get().cloned(), request);
         let pages = Router::new().route("/metrics", get(page));
         HEALTH_PAGES.into_iter().fold(pages, |pages, path| pages.route(path, get(health.clone())))
     }
 
     /// Serves the same pages on client ports until there is a proxy.
-    pub fn wait_at(&self, ports: Ports) -> Waiting {
+    pub fn wait_at(&self, ports: BoundPorts) -> WaitingPorts {
         ports.wait(&self.pages().fallback(starting))
     }
 
@@ -165,7 +165,7 @@ impl Process {
     }
 
     /// Serves the pages on the ports of `--listen-metrics-urls` until the process ends.
-    pub fn serve_pages(&self, ports: Ports) {
+    pub fn serve_pages(&self, ports: BoundPorts) {
         let (routes, stop) = (Routes::from(self.pages()), self.stop.clone());
         tokio::spawn(async move {
             if let Err(error) = ports.serve(routes, stop, PAGES_GRACE).await {
@@ -179,7 +179,7 @@ async fn starting() -> (StatusCode, &'static str) {
     (StatusCode::SERVICE_UNAVAILABLE, "braid: this process is still starting; its log says what it is waiting for\n")
 }
 
-async fn healthy(health: &OnceLock<Health>) {
+async fn healthy(health: &OnceLock<HealthHandlers>) {
     let mut pause = tokio::time::interval(HEALTH_PAUSE);
     loop {
         pause.tick().await;
@@ -191,35 +191,35 @@ async fn healthy(health: &OnceLock<Health>) {
 
 /// Reports readiness once the process is healthy and has its data. `/readyz` would also wait for a learner's promotion, which tools
 /// request only after the start.
-async fn notify_when_ready(health: &OnceLock<Health>, mut tell: impl FnMut(notify::State)) {
+async fn notify_when_ready(health: &OnceLock<HealthHandlers>, mut tell: impl FnMut(sd_notify::NotifyState)) {
     healthy(health).await;
     let mut pause = HEALTH_PAUSE;
     while !passes(health, "/readyz/caught_up").await {
-        tell(notify::State::CatchingUp);
+        tell(sd_notify::NotifyState::CatchingUp);
         tokio::time::sleep(pause).await;
         pause = CATCH_UP_PAUSE_MAX.min(pause * 2);
     }
-    tell(notify::State::Ready);
+    tell(sd_notify::NotifyState::Ready);
 }
 
-async fn passes(health: &OnceLock<Health>, page: &str) -> bool {
+async fn passes(health: &OnceLock<HealthHandlers>, page: &str) -> bool {
     let question = Request::get(page).body(Body::empty()).expect("a fixed request is well-formed");
-    answer_health(health.get().cloned(), question).await.status().is_success()
+    health_response(health.get().cloned(), question).await.status().is_success()
 }
 
-async fn answer_health(health: Option<Health>, mut request: Request) -> Response {
+async fn health_response(health: Option<HealthHandlers>, mut request: Request) -> Response {
     let path = request.uri().path().to_owned();
     // A process that is starting, or whose parts are waiting for others, is alive.
     let lives = path.starts_with("/livez");
     let well = match health {
-        Some(Health::Proxy(mut pages)) => {
+        Some(HealthHandlers::Proxy(mut pages)) => {
             // The proxy's routes parse the path again. Without this, they would find the parameters twice.
             request.extensions_mut().clear();
             let answer: Result<Response, Infallible> = pages.call(request).await;
             return answer.unwrap_or_else(|never| match never {});
         }
         _ if lives => Ok(()),
-        Some(Health::Parts(services)) => process_health::of_parts(services, path.starts_with("/readyz")).await,
+        Some(HealthHandlers::Parts(services)) => process_health::of_parts(services, path.starts_with("/readyz")).await,
         None => Err("starting".to_owned()),
     };
     let (status, reason) = match well {
@@ -253,7 +253,7 @@ mod tests {
         };
         let pages = Router::new().route("/health", get(|| ready("ok"))).route("/readyz/caught_up", get(caught_up));
         let mut sent = Vec::new();
-        notify_when_ready(&OnceLock::from(Health::Proxy(pages)), |state| sent.push(state)).await;
-        assert_eq!(sent, [notify::State::CatchingUp, notify::State::Ready]);
+        notify_when_ready(&OnceLock::from(HealthHandlers::Proxy(pages)), |state| sent.push(state)).await;
+        assert_eq!(sent, [sd_notify::NotifyState::CatchingUp, sd_notify::NotifyState::Ready]);
     }
 }

@@ -45,7 +45,7 @@ pub async fn of_parts(services: Router, ready: bool) -> Result<(), String> {
 }
 
 /// Checks that the placement member behind `services` takes part in its group. Succeeds if there is no member.
-pub async fn takes_part(services: Router, cluster_id: u64) -> Result<(), String> {
+pub async fn check_participation(services: Router, cluster_id: u64) -> Result<(), String> {
     match MembersClient::new(services).get_member(MemberRequest { cluster_id }).await {
         Ok(says) if says.get_ref().takes_part => Ok(()),
         Ok(_) => {
@@ -64,9 +64,9 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
         Err(status) => return Err(format!("placement: {}", status.message())),
     };
     if ready {
-        takes_part(services.clone(), cluster_id).await?;
+        check_participation(services.clone(), cluster_id).await?;
     }
-    let leader = match refusal(SequencerClient::new(services).number(question(cluster_id))).await? {
+    let leader = match rejection(SequencerClient::new(services).number(query_sequencer(cluster_id))).await? {
         None => return Ok(()),
         Some(Refusal::NotLeader(leader)) if !leader.is_empty() => leader,
         Some(Refusal::NotLeader(_)) => return Err("no placement leader is known to this member".to_owned()),
@@ -76,7 +76,7 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
     };
     // An idle group does not notice that its leader has gone.
     let mut sequencer = SequencerClient::new(PoolPeer::at(&leader).link());
-    let asked = refusal(sequencer.number(question(cluster_id)));
+    let asked = rejection(sequencer.number(query_sequencer(cluster_id)));
     match tokio::time::timeout(LEADER_TIMEOUT, asked).await {
         Ok(Ok(None)) => Ok(()),
         _ => Err(format!("the placement leader at {leader} is unreachable")),
@@ -85,14 +85,14 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
 
 /// Asks the sequencer for the newest revision, which it may only return while a majority of the placement group supports it. The request is
 /// always the same, so the sequencer has to remember only one for each process.
-fn question(cluster_id: u64) -> impl Stream<Item = NumberRequest> + Send + 'static {
+fn query_sequencer(cluster_id: u64) -> impl Stream<Item = NumberRequest> + Send + 'static {
     static CLIENT: LazyLock<u64> = LazyLock::new(|| world::random_u64().max(1));
     let question = NumberRequest { client_id: *CLIENT, incarnation: 1, seq: 1, cluster_id, ..Default::default() };
     tokio_stream::once(question)
 }
 
 /// Why the sequencer refuses to answer; `None` if it answers.
-async fn refusal(
+async fn rejection(
     call: impl Future<Output = Result<Response<Streaming<NumberAnswer>>, Status>>,
 ) -> Result<Option<Refusal>, String> {
     let answer = async { call.await?.into_inner().message().await };

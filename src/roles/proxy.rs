@@ -9,14 +9,14 @@ use braid_member::registration::{cluster_of, placement_client};
 use braid_proto::pb::ProxyHeartbeatRequest;
 use tokio::time::Instant;
 
-use super::links::Links;
-use super::process::Process;
+use super::cluster_clients::ClusterClients;
+use super::process::ProcessContext;
 use super::proxy_part::{self, Colocated, ProxyIdentity, ProxyPart};
 use crate::args::roles::ProxyArgs;
 use crate::args::types::Url;
-use crate::listen::Ports;
+use crate::listen::BoundPorts;
 use crate::security::Security;
-use crate::security::inheritance::Inheritance;
+use crate::security::inheritance::GuardInheritance;
 
 /// How long a proxy that has stopped tries to tell placement, so that it is not missed.
 const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,21 +33,21 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
     )?;
     let security = security.announced_at(&args.client.advertise_client_urls);
 
-    let process = Process::begin(&args.process, &security)?;
+    let process = ProcessContext::begin(&args.process, &security)?;
     proxy_part::announce_console(&client_urls);
-    let ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
+    let ports = BoundPorts::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let ports = process.wait_at(ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut guards = Inheritance::following(&security, None)?;
+    let mut guards = GuardInheritance::following(&security, None)?;
     let joining = async {
         let cluster_id = cluster_of(&placement).await?;
         guards.belong_to(cluster_id);
-        guards.learn(placement.endpoints()).await?;
+        guards.fetch_with_retry(placement.endpoints()).await?;
         anyhow::Ok(cluster_id)
     };
     let Some(cluster_id) = process.unless_stopped(joining).await? else { return Ok(()) };
     guards.follow(Arc::clone(&placement));
-    let links = Links::new(cluster_id, placement, None, &args.process);
+    let links = ClusterClients::new(cluster_id, placement, None, &args.process);
     let identity = ProxyIdentity {
         cluster_id,
         member_id: member_id(&args.name, &client_urls),

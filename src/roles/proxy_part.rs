@@ -15,12 +15,12 @@ use braid_store::StoreCondition;
 use tokio::task::{JoinHandle, JoinSet};
 use tracing::{info, warn};
 
-use super::links::Links;
-use super::process::Process;
+use super::cluster_clients::ClusterClients;
+use super::process::ProcessContext;
 use super::store_part::StorePart;
 use crate::args::groups::ClientArgs;
 use crate::args::types::Url;
-use crate::listen::Waiting;
+use crate::listen::WaitingPorts;
 
 /// When the process stops, how long running requests may take to finish.
 const GRACE: Duration = Duration::from_secs(5);
@@ -47,13 +47,13 @@ pub struct Colocated {
     stores: Vec<Box<dyn Fn() -> StoreCondition + Send + Sync>>,
     /// The member list as known to its placement member.
     members: Vec<ProxyMember>,
-    folder: Option<PathBuf>,
+    dir: Option<PathBuf>,
 }
 
 impl Colocated {
-    /// A process with this data folder, and with a placement member that knows `members`. Stores are added later.
-    pub fn new(members: Vec<ProxyMember>, folder: &Path) -> Self {
-        Self { members, folder: Some(folder.to_owned()), ..Self::default() }
+    /// A process with this data directory, and with a placement member that knows `members`. Stores are added later.
+    pub fn new(members: Vec<ProxyMember>, dir: &Path) -> Self {
+        Self { members, dir: Some(dir.to_owned()), ..Self::default() }
     }
 
     pub fn add(&mut self, store: &StorePart) {
@@ -81,16 +81,16 @@ impl ProxyPart {
     pub fn start(
         identity: ProxyIdentity,
         client: &ClientArgs,
-        links: &Links,
+        links: &ClusterClients,
         colocated: Colocated,
-        ports: Waiting,
-        process: &Process,
+        ports: WaitingPorts,
+        process: &ProcessContext,
     ) -> Self {
         if let Some(url) = identity.client_urls.iter().find(|url| url.is_wildcard()) {
             warn!(%url, "the advertised client URLs are reachable only from this machine; see --advertise-client-urls");
         }
         let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
-        let Colocated { stores, members, folder } = colocated;
+        let Colocated { stores, members, dir } = colocated;
         let has_stores = !stores.is_empty();
         let read = move || database(&stores);
         let config = ProxyConfig {
@@ -101,10 +101,10 @@ impl ProxyPart {
             watch_progress_interval: client.watch_progress_notify_interval.0,
             watch_shards: watch_shards(client, crate::threads::cores()),
             members,
-            spool: folder,
+            spool: dir,
             database: has_stores.then(|| Arc::new(read) as Arc<dyn Fn() -> LocalStoreStatus + Send + Sync>),
             member: Some(process.member(identity.cluster_id)),
-            connections: terms(client),
+            connections: connection_config(client),
             strict_reconfig_check: client.strict_reconfig_check,
             max_learners: client.max_learners,
             admission_control: client.admission_control,
@@ -152,7 +152,7 @@ fn watch_shards(client: &ClientArgs, cores: usize) -> usize {
     client.watch_shards.map_or((cores / 4).clamp(1, 8), usize::from)
 }
 
-fn terms(client: &ClientArgs) -> ConnectionConfig {
+fn connection_config(client: &ClientArgs) -> ConnectionConfig {
     ConnectionConfig {
         keepalive_interval: client.grpc_keepalive_interval.unless_zero().map(|every| every.max(PROBE_EVERY_MIN)),
         // As in Go's gRPC, 0 means the default.
@@ -211,7 +211,8 @@ mod tests {
 
     #[test]
     fn clients_are_pinged_once_a_second_at_most() {
-        let every = |flag: &str| terms(&client(&format!("--grpc-keepalive-interval={flag}"))).keepalive_interval;
+        let every =
+            |flag: &str| connection_config(&client(&format!("--grpc-keepalive-interval={flag}"))).keepalive_interval;
         assert_eq!(every("7200ns"), Some(PROBE_EVERY_MIN));
         assert_eq!(every("2h"), Some(Duration::from_secs(7_200)));
         assert_eq!(every("0"), None);
@@ -221,8 +222,8 @@ mod tests {
     fn clients_are_told_what_the_flags_say_and_no_wildcard_by_itself() {
         let given = client("--listen-client-urls http://0.0.0.0:1 --advertise-client-urls http://0.0.0.0:2");
         assert_eq!(advertised(&given).unwrap(), ["http://0.0.0.0:2".parse().unwrap()]);
-        let refused = advertised(&client("--listen-client-urls http://0.0.0.0:1")).unwrap_err().to_string();
-        assert!(refused.contains("specify --advertise-client-urls"), "{refused}");
+        let rejected = advertised(&client("--listen-client-urls http://0.0.0.0:1")).unwrap_err().to_string();
+        assert!(rejected.contains("specify --advertise-client-urls"), "{rejected}");
         assert_eq!(client("--max-request-bytes 100").max_request_bytes, 100, "as in etcd, however small");
     }
 }

@@ -18,35 +18,35 @@ use braid_member::registration::{self, StoreRegistration, wait_for_duplicate, wa
 use braid_placement_client::PlacementClient;
 use tracing::info;
 
-use super::links::Links;
-use super::member::{self, Settled};
+use super::cluster_clients::ClusterClients;
+use super::member::{self, ResolvedMember};
 use super::peer_port::{DeferredStore, PeerPort};
-use super::process::Process;
+use super::process::ProcessContext;
 use super::proxy_part::{self, Colocated, ProxyIdentity, ProxyPart};
 use super::store_part::{self, StorePart};
 use crate::args::roles::ServerArgs;
 use crate::args::types::Url;
-use crate::listen::{Ports, Waiting};
-use crate::memory::shares::Roles;
+use crate::listen::{BoundPorts, WaitingPorts};
+use crate::memory::budgets::ColocatedRoles;
 use crate::security::Security;
 
 /// If a member no longer takes part, it learns within this time whether it was removed.
 const REMOVAL: Duration = Duration::from_secs(3);
 
-/// A process whose flags are valid and whose ports and folder have been claimed.
-struct Server {
+/// A process whose flags are valid and whose ports and directory have been claimed.
+struct ServerProcess {
     args: ServerArgs,
     membership: Membership,
     client_urls: Vec<Url>,
-    process: Process,
-    folder: DataDir,
+    process: ProcessContext,
+    dir: DataDir,
     fabric: Arc<RaftTransport>,
     store: DeferredStore,
 }
 
 /// Runs until a signal or a failure.
 pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
-    let settings = member::recall(&mut args.member);
+    let settings = member::load_settings(&mut args.member);
     let listed = InitialCluster::of(&settings)?;
     // It is read again once all members are known: until then wrong flags change nothing.
     member::layout(&args.member.bootstrap, listed.first_members())?;
@@ -62,13 +62,14 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     )?;
     let security = security.announced_at(&args.client.advertise_client_urls);
 
-    let process = Process::begin(&args.process, &security)?;
+    let process = ProcessContext::begin(&args.process, &security)?;
     proxy_part::announce_console(&client_urls);
     if listed.members.len() == 1 && listed.me().1.host() == "localhost" {
         info!(url = %listed.me().1, "only processes on this machine can join; to change that, set --initial-advertise-peer-urls");
     }
-    let peer_ports = Ports::bind("--listen-peer-urls", &args.member.listen_peer_urls, security.peer_port()).await?;
-    let client_ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
+    let peer_ports =
+        BoundPorts::bind("--listen-peer-urls", &args.member.listen_peer_urls, security.peer_port()).await?;
+    let client_ports = BoundPorts::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let client_ports = process.wait_at(client_ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut folder = DataDir::open(&path)?;
@@ -76,26 +77,28 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let found = member::discover(listed, &args.member, DataDirRole::Server, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let layout = member::layout(&args.member.bootstrap, listed.first_members())?;
-    let settled = member::settle(&settings, DataDirRole::Server, &listed, &mut folder, peer_ports, &process).await?;
-    let Some(Settled { membership, ports: peer_ports }) = settled else { return Ok(ExitCode::SUCCESS) };
+    let settled =
+        member::resolve_membership(&settings, DataDirRole::Server, &listed, &mut folder, peer_ports, &process).await?;
+    let Some(ResolvedMember { membership, ports: peer_ports }) = settled else { return Ok(ExitCode::SUCCESS) };
     args.member.name.clone_from(&membership.me().name);
 
     let run = braid_member::RunMarker::begin(&folder);
     let _own = PoolPeer::own(&membership.me().url.addr, peer_ports.addresses());
     let placement = Arc::new(PlacementClient::new(membership.endpoints()));
     let fabric = Arc::new(RaftTransport::new(membership.cluster_id, placement.generations().clone()));
-    let mut server = Server { args, membership, client_urls, process, folder, fabric, store: DeferredStore::default() };
+    let mut server =
+        ServerProcess { args, membership, client_urls, process, dir: folder, fabric, store: DeferredStore::default() };
     let mut member = PlacementMember::open(
         &server.membership,
         settings.is_new,
         layout,
         auto_compaction,
         checks,
-        &server.folder,
+        &server.dir,
         &server.fabric,
     )
     .await?;
-    member.persist_addresses_in(server.folder.path(), server.membership.roster());
+    member.persist_addresses_in(server.dir.path(), server.membership.roster());
     let routes = server.store.add_to(member.add_to(server.fabric.routes()));
     let mut peers = PeerPort::serve(&server.fabric, peer_ports, routes, &server.process);
     let result = server.serve(&member, placement, client_ports, &mut peers).await;
@@ -108,13 +111,13 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     Ok(code)
 }
 
-impl Server {
+impl ServerProcess {
     /// Opens the store and the proxy, with the placement member running. Returns after a signal or a failure.
     async fn serve(
         &mut self,
         member: &PlacementMember,
         placement: Arc<PlacementClient>,
-        ports: Waiting,
+        ports: WaitingPorts,
         peers: &mut PeerPort,
     ) -> Result<ExitCode> {
         if member.maybe_force_new_cluster(self.process.stop.requested()).await?.is_break() {
@@ -127,15 +130,15 @@ impl Server {
         let claim = claim(DataDirRole::Server, &self.args.member.settings(), Some(&self.membership));
         let admitted = tokio::select! {
             biased;
-            admitted = registration::admit(&placement, request.clone(), &mut self.folder, claim) => admitted?,
+            admitted = registration::admit(&placement, request.clone(), &mut self.dir, claim) => admitted?,
             () = self.process.stop.requested() => return Ok(ExitCode::SUCCESS),
             error = peers.failed() => return Err(error),
             error = member.left_behind() => return Err(error),
         };
-        store_addresses::load(self.folder.path(), &self.fabric.addresses);
-        let remember = store_addresses::persist_changes(Arc::from(self.folder.path()), self.fabric.addresses.clone());
+        store_addresses::load(self.dir.path(), &self.fabric.addresses);
+        let remember = store_addresses::persist_changes(Arc::from(self.dir.path()), self.fabric.addresses.clone());
         let remembering = tokio::spawn(remember);
-        let links = Links::new(
+        let links = ClusterClients::new(
             self.membership.cluster_id,
             Arc::clone(&placement),
             Some(member.revision_service()),
@@ -152,14 +155,15 @@ impl Server {
         &self,
         member: &PlacementMember,
         registered: StoreRegistration,
-        links: &Links,
-        ports: Waiting,
+        links: &ClusterClients,
+        ports: WaitingPorts,
         peers: &mut PeerPort,
         unwanted: impl Future<Output = anyhow::Error>,
     ) -> Result<ExitCode> {
-        let (dir, storage): (PathBuf, _) = (self.folder.subdir(STORE)?, &self.args.storage);
-        let store = StorePart::open(dir, registered, storage, Roles::SERVER, links, &self.fabric, &self.store).await?;
-        let mut colocated = Colocated::new(member.proxies(), self.folder.path());
+        let (dir, storage): (PathBuf, _) = (self.dir.subdir(STORE)?, &self.args.storage);
+        let store =
+            StorePart::open(dir, registered, storage, ColocatedRoles::SERVER, links, &self.fabric, &self.store).await?;
+        let mut colocated = Colocated::new(member.proxies(), self.dir.path());
         colocated.add(&store);
         let identity = ProxyIdentity {
             cluster_id: self.membership.cluster_id,
@@ -170,7 +174,7 @@ impl Server {
         };
         let proxy = ProxyPart::start(identity, &self.args.client, links, colocated, ports, &self.process);
         // Other stores may depend on the data of a removed server until it has been copied.
-        let (removed, refused) = (member.removed(), store.refused());
+        let (removed, refused) = (member.removed(), store.rejected());
         let gone = async {
             removed.await;
             _ = refused.await;
@@ -181,10 +185,10 @@ impl Server {
             error = peers.failed() => Err(error),
             error = member.left_behind() => Err(error),
             error = wait_for_duplicate(&links.placement) => Err(error),
-            () = gone => Ok(member::say_removed()),
+            () = gone => Ok(member::report_removed()),
             // If a removed server is started again, it first learns that its store was removed.
             error = unwanted => match tokio::time::timeout(REMOVAL, member.removed()).await {
-                Ok(()) => Ok(member::say_removed()),
+                Ok(()) => Ok(member::report_removed()),
                 Err(_) => Err(error),
             },
         };

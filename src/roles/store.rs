@@ -12,16 +12,16 @@ use braid_member::data_dir::{DataDir, STORE, generation, store_addresses};
 use braid_member::raft_transport::RaftTransport;
 use braid_member::registration::{self, placement_client, wait_for_rejection};
 
-use super::links::Links;
+use super::cluster_clients::ClusterClients;
 use super::peer_port::{DeferredStore, PeerPort};
-use super::process::Process;
+use super::process::ProcessContext;
 use super::store_part::{self, StorePart};
 use crate::args::roles::StoreArgs;
 use crate::args::types::Url;
-use crate::listen::Ports;
-use crate::memory::shares::Roles;
+use crate::listen::BoundPorts;
+use crate::memory::budgets::ColocatedRoles;
 use crate::security::Security;
-use crate::security::inheritance::Inheritance;
+use crate::security::inheritance::GuardInheritance;
 
 /// Runs until a signal or a failure.
 pub async fn run(mut args: StoreArgs) -> Result<()> {
@@ -43,17 +43,17 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let security = Security::default().with_peers(&args.tls, &args.process.protocol, urls, true)?;
     security.announce_peer(&peer);
 
-    let process = Process::begin(&args.process, &security)?;
+    let process = ProcessContext::begin(&args.process, &security)?;
     let (ports, chosen_port) = if chooses_address {
         let (ports, port) = address::bind_free(&mut peer, saved.port, &security).await?;
         tracing::info!(url = %peer, "selected a peer URL automatically; override it with --listen-peer-urls");
         (ports, Some(port))
     } else {
-        (Ports::bind("--listen-peer-urls", &args.listen_peer_urls, security.peer_port()).await?, None)
+        (BoundPorts::bind("--listen-peer-urls", &args.listen_peer_urls, security.peer_port()).await?, None)
     };
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut folder = DataDir::open(&path)?;
-    // A new folder is only written to after placement has admitted the store.
+    // A new directory is only written to after placement has admitted the store.
     let claim = IdentityClaim::new(DataDirRole::Store, &args.name);
     folder.check_identity(claim.clone())?;
     if let Err(error) = recalled {
@@ -62,16 +62,16 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
 
     // The port is served once the store is open. Before a store has registered, nothing is sent to it.
     let request = store_part::request(&args.name, &peer, &args.labels.labels, None);
-    let mut guards = Inheritance::following(&security, Some(&folder))?;
+    let mut guards = GuardInheritance::following(&security, Some(&folder))?;
     let joining = async {
         if folder.identity().is_none() {
             // CRASH: admitted, and started again while no member answers. Safe: the guards are saved first.
-            guards.learn(placement.endpoints()).await?;
+            guards.fetch_with_retry(placement.endpoints()).await?;
         }
         let registered = registration::admit(&placement, request.clone(), &mut folder, claim).await?;
         // The first answer may have come from a member that was still waiting for the others.
         guards.belong_to(registered.cluster_id);
-        guards.learn(placement.endpoints()).await?;
+        guards.fetch_with_retry(placement.endpoints()).await?;
         anyhow::Ok(registered)
     };
     let Some(registered) = process.unless_stopped(joining).await? else { return Ok(()) };
@@ -84,17 +84,18 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         tokio::spawn(store_addresses::persist_changes(Arc::from(folder.path()), fabric.addresses.clone()));
     let saving =
         tokio::spawn(saved_endpoints::persist_changes(Arc::from(folder.path()), chosen_port, Arc::clone(&placement)));
-    let links = Links::new(registered.cluster_id, Arc::clone(&placement), None, &args.process);
+    let links = ClusterClients::new(registered.cluster_id, Arc::clone(&placement), None, &args.process);
     let deferred = DeferredStore::default();
     let mut peers = PeerPort::serve(&fabric, ports, deferred.add_to(fabric.routes()), &process);
     let dir = folder.subdir(STORE)?;
-    let store = StorePart::open(dir, registered, &args.storage, Roles::STORE, &links, &fabric, &deferred).await?;
+    let store =
+        StorePart::open(dir, registered, &args.storage, ColocatedRoles::STORE, &links, &fabric, &deferred).await?;
     process.set_ready();
     let result = tokio::select! {
         () = process.stop.requested() => Ok(()),
         error = peers.failed() => Err(error),
         error = wait_for_rejection(&placement, request, registered) => Err(error),
-        why = store.refused() => Err(anyhow!("the placement driver rejected this store: {why}")),
+        why = store.rejected() => Err(anyhow!("the placement driver rejected this store: {why}")),
     };
     store.shutdown(None).await;
     links.numbers.stop();

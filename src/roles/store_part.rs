@@ -14,11 +14,11 @@ use braid_store::{SpaceLimits, Store, StoreCondition, StoreConfig};
 use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
 
-use super::links::Links;
+use super::cluster_clients::ClusterClients;
 use super::peer_port::DeferredStore;
 use crate::args::groups::StorageArgs;
 use crate::args::types::{Label, Url};
-use crate::memory::shares::{Roles, StoreShares};
+use crate::memory::budgets::{ColocatedRoles, StoreShares};
 use crate::version;
 use crate::{open_files, threads};
 
@@ -51,8 +51,8 @@ impl StorePart {
         dir: PathBuf,
         registered: StoreRegistration,
         storage: &StorageArgs,
-        roles: Roles,
-        links: &Links,
+        roles: ColocatedRoles,
+        links: &ClusterClients,
         fabric: &Arc<RaftTransport>,
         deferred: &DeferredStore,
     ) -> Result<Self> {
@@ -77,7 +77,7 @@ impl StorePart {
     }
 
     /// See [`Store::rejected`].
-    pub fn refused(&self) -> impl Future<Output = String> + Send + use<> {
+    pub fn rejected(&self) -> impl Future<Output = String> + Send + use<> {
         self.store.rejected()
     }
 
@@ -110,9 +110,14 @@ impl StorePart {
     }
 }
 
-fn config(dir: PathBuf, registered: StoreRegistration, storage: &StorageArgs, roles: Roles) -> Result<StoreConfig> {
+fn config(
+    dir: PathBuf,
+    registered: StoreRegistration,
+    storage: &StorageArgs,
+    roles: ColocatedRoles,
+) -> Result<StoreConfig> {
     let (workers, appliers) = threads::for_store(storage, threads::cores() / roles.stores.max(1) as usize);
-    let sizes = StoreShares::here(roles);
+    let sizes = StoreShares::for_this_process(roles);
     let bytes = |flag: &str, value: u64| usize::try_from(value).with_context(|| format!("--{flag} is too large"));
     Ok(StoreConfig {
         dir,

@@ -41,7 +41,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), INTERVAL);
 /// Time limit for answers that a start can do without: members that are gone must not delay it.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-pub struct Inheritance {
+pub struct GuardInheritance {
     security: Security,
     /// The kinds that the flags lack.
     wanted: Vec<GuardKind>,
@@ -51,18 +51,18 @@ pub struct Inheritance {
     follows_members: bool,
     /// The peer names in `held` are from before this start. The members may have other names by now.
     is_unconfirmed: bool,
-    /// The data folder, if there is one, and whether its file has the guards in force.
-    folder: Option<PathBuf>,
+    /// The data directory, if there is one, and whether its file has the guards in force.
+    dir: Option<PathBuf>,
     is_saved: bool,
     /// Whether the process has saved nothing before this start.
     is_new: bool,
-    /// Once it is known, members of other clusters refuse the questions.
+    /// Once it is known, members of other clusters reject the questions.
     cluster: Option<ClusterId>,
 }
 
 /// What the members have said, in the order of their addresses.
 #[derive(Default)]
-struct Answers {
+struct MemberGuardResponses {
     /// Those that have answered.
     members: Vec<String>,
     guards: Vec<Guards>,
@@ -70,18 +70,18 @@ struct Answers {
     failures: Vec<String>,
 }
 
-impl Inheritance {
-    /// For a member. Applies what `folder` has saved.
-    pub fn of_member(security: &Security, folder: &DataDir) -> Result<Self> {
-        Self::recall(security, Some(folder), false)
+impl GuardInheritance {
+    /// For a member. Applies what `dir` has saved.
+    pub fn of_member(security: &Security, dir: &DataDir) -> Result<Self> {
+        Self::load(security, Some(dir), false)
     }
 
-    /// The same for a store, or for a proxy, which has no folder.
-    pub fn following(security: &Security, folder: Option<&DataDir>) -> Result<Self> {
-        Self::recall(security, folder, true)
+    /// The same for a store, or for a proxy, which has no directory.
+    pub fn following(security: &Security, dir: Option<&DataDir>) -> Result<Self> {
+        Self::load(security, dir, true)
     }
 
-    fn recall(security: &Security, folder: Option<&DataDir>, follows_members: bool) -> Result<Self> {
+    fn load(security: &Security, dir: Option<&DataDir>, follows_members: bool) -> Result<Self> {
         let own = security.guards(false).lists;
         let mut this = Self {
             security: security.clone(),
@@ -89,15 +89,15 @@ impl Inheritance {
             held: Vec::new(),
             follows_members,
             is_unconfirmed: follows_members,
-            folder: folder.map(|folder| folder.path().to_owned()),
+            dir: dir.map(|dir| dir.path().to_owned()),
             is_saved: true,
             is_new: true,
-            cluster: folder.and_then(|folder| folder.identity()?.cluster_id()),
+            cluster: dir.and_then(|dir| dir.identity()?.cluster_id()),
         };
-        let Some(folder) = folder.filter(|_| !this.wanted.is_empty() || !own.is_empty()) else { return Ok(this) };
-        let file = folder.path().join(data_dir::access_lists::FILE);
+        let Some(dir) = dir.filter(|_| !this.wanted.is_empty() || !own.is_empty()) else { return Ok(this) };
+        let file = dir.path().join(data_dir::access_lists::FILE);
         let mut recall = || {
-            let saved = Guards::decode(data_dir::access_lists::load(folder)?.as_slice())?.lists;
+            let saved = Guards::decode(data_dir::access_lists::load(dir)?.as_slice())?.lists;
             let kept = saved.into_iter().filter(|guard| own.iter().all(|flag| flag.kind != guard.kind));
             this.hold(kept.map(|guard| Guard { is_inherited: true, ..guard }).collect())
         };
@@ -119,14 +119,14 @@ impl Inheritance {
     }
 
     /// Asks the members at these addresses once, and takes what those say that answer quickly.
-    pub async fn ask(&mut self, members: Vec<String>) {
+    pub async fn fetch_once(&mut self, members: Vec<String>) {
         self.try_round(members, &[], plus_round_trips(SHORT_TIMEOUT)).await;
     }
 
     /// The same, but a new process asks until one of them has answered.
-    pub async fn learn(&mut self, members: Vec<String>) -> Result<()> {
+    pub async fn fetch_with_retry(&mut self, members: Vec<String>) -> Result<()> {
         if !self.is_new {
-            self.ask(members).await;
+            self.fetch_once(members).await;
             return Ok(());
         }
         let mut backoff = BACKOFF;
@@ -168,32 +168,32 @@ impl Inheritance {
         }
         members.sort();
         members.dedup();
-        let mut answers = self.ask_all(&members, false, limit).await;
-        let is_complete = !all.is_empty() && all.iter().all(|member| answers.members.contains(member));
-        if self.choose(&answers, is_complete).iter().any(lacks_contents) {
-            answers = self.ask_all(&answers.members, true, Duration::MAX).await;
-            if !answers.failures.is_empty() {
-                return Ok(Some(answers.failures.join("; ")));
+        let mut responses = self.request_all(&members, false, limit).await;
+        let is_complete = !all.is_empty() && all.iter().all(|member| responses.members.contains(member));
+        if self.choose(&responses, is_complete).iter().any(lacks_contents) {
+            responses = self.request_all(&responses.members, true, Duration::MAX).await;
+            if !responses.failures.is_empty() {
+                return Ok(Some(responses.failures.join("; ")));
             }
         }
-        let chosen = self.choose(&answers, is_complete);
-        let mut offered = answers.guards.iter().flat_map(|answer| &answer.lists);
+        let chosen = self.choose(&responses, is_complete);
+        let mut offered = responses.guards.iter().flat_map(|response| &response.lists);
         let has_names = offered.any(|guard| guard.kind() == GuardKind::PeerNames);
         let confirms = self.is_unconfirmed && (is_complete || has_names);
         if chosen != self.held || confirms {
             self.is_unconfirmed &= !confirms;
             self.hold(chosen)?;
         }
-        if answers.guards.is_empty() {
-            return Ok(Some(answers.failures.join("; ")));
+        if responses.guards.is_empty() {
+            return Ok(Some(responses.failures.join("; ")));
         }
         self.save().await?;
         Ok(None)
     }
 
-    fn choose(&self, answers: &Answers, is_complete: bool) -> Vec<Guard> {
+    fn choose(&self, responses: &MemberGuardResponses, is_complete: bool) -> Vec<Guard> {
         let of_kind = |kind: &GuardKind| {
-            let offered = answers.guards.iter().flat_map(|answer| &answer.lists);
+            let offered = responses.guards.iter().flat_map(|response| &response.lists);
             let offered: Vec<&Guard> = offered.filter(|guard| guard.kind() == *kind).collect();
             let chosen = choose(self.held.iter().find(|guard| guard.kind() == *kind), &offered, is_complete)?;
             Some(Guard { follows_members: chosen.follows_members && self.follows_members, ..chosen })
@@ -201,31 +201,31 @@ impl Inheritance {
         self.wanted.iter().filter_map(of_kind).collect()
     }
 
-    async fn ask_all(&self, members: &[String], with_revoked: bool, limit: Duration) -> Answers {
+    async fn request_all(&self, members: &[String], with_revoked: bool, limit: Duration) -> MemberGuardResponses {
         let asked = members.iter().map(|member| {
             let mut question = access_lists::guards_request(with_revoked);
             if let Some(cluster) = self.cluster {
                 question.metadata_mut().insert(CLUSTER_KEY, cluster.to_string().parse().expect("an id is ASCII"));
             }
             async move {
-                let answer = timeout(limit, access_lists::fetch(PoolPeer::at(member).link(), question)).await;
-                match answer.map_err(|_| "no response".to_owned())? {
+                let response = timeout(limit, access_lists::fetch(PoolPeer::at(member).link(), question)).await;
+                match response.map_err(|_| "no response".to_owned())? {
                     Ok(guards) => Ok(guards.unwrap_or_default()),
                     Err(status) => Err(error_text::of_call(&status).unwrap_or_else(|| status.message().to_owned())),
                 }
             }
         });
-        let mut answers = Answers::default();
-        for (member, answer) in members.iter().zip(join_all(asked).await) {
-            match answer {
+        let mut responses = MemberGuardResponses::default();
+        for (member, response) in members.iter().zip(join_all(asked).await) {
+            match response {
                 Ok(guards) => {
-                    answers.members.push(member.clone());
-                    answers.guards.push(guards);
+                    responses.members.push(member.clone());
+                    responses.guards.push(guards);
                 }
-                Err(why) => answers.failures.push(format!("{member}: {why}")),
+                Err(why) => responses.failures.push(format!("{member}: {why}")),
             }
         }
-        answers
+        responses
     }
 
     fn hold(&mut self, guards: Vec<Guard>) -> Result<()> {
@@ -241,9 +241,9 @@ impl Inheritance {
         Ok(())
     }
 
-    /// Writes the guards to the folder, if they have changed.
+    /// Writes the guards to the directory, if they have changed.
     pub async fn save(&mut self) -> Result<()> {
-        let Some(folder) = self.folder.clone().filter(|_| !self.is_saved) else { return Ok(()) };
+        let Some(dir) = self.dir.clone().filter(|_| !self.is_saved) else { return Ok(()) };
         let mut lists = self.held.clone();
         if self.follows_members {
             // If a flag is removed, its list covers the time until the members answer.
@@ -251,8 +251,8 @@ impl Inheritance {
             lists.extend(own.map(|guard| Guard { follows_members: true, ..guard }));
         }
         let contents = Guards { lists, ..Guards::default() }.encode_to_vec();
-        let file = folder.join(data_dir::access_lists::FILE);
-        let written = spawn_blocking(move || data_dir::access_lists::write(&folder, &contents)).await?;
+        let file = dir.join(data_dir::access_lists::FILE);
+        let written = spawn_blocking(move || data_dir::access_lists::write(&dir, &contents)).await?;
         written.map_err(|error| anyhow!("cannot write {}: {error}", file.display()))?;
         self.is_saved = true;
         Ok(())

@@ -1,8 +1,8 @@
 //! The table of etcd's flags: those of etcd 3.7, with their names in 3.5 and 3.6.
 
-use super::Fate::{Missing, Needless, Refused};
-use super::Flag;
-use super::Kind::{Number, Switch, Text, Time};
+use super::EtcdFlag;
+use super::FlagHandling::{Missing, Needless, Refused};
+use super::FlagValueKind::{Number, Switch, Text, Time};
 
 const V2_DISCOVERY: &str = "HTTP discovery was part of etcd's v2 API; specify --discovery-endpoints and --discovery-token, or \
      --initial-cluster";
@@ -18,13 +18,18 @@ const NO_TRACES: &str = "applies only to distributed tracing, which braid does n
 const MEMBERS_ONLY: &str = "only `braid server` and `braid placement` use discovery";
 const CLIENT_PORT: &str = "the client port makes no outgoing connections";
 
-const fn flag(names: &'static [&'static str], kind: super::Kind, fate: super::Fate, why: &'static str) -> Flag {
-    Flag { names, kind, fate, why }
+const fn flag(
+    names: &'static [&'static str],
+    kind: super::FlagValueKind,
+    fate: super::FlagHandling,
+    why: &'static str,
+) -> EtcdFlag {
+    EtcdFlag { names, kind, handling: fate, why }
 }
 
-/// Settings of `braid server` and `braid placement`, as the other roles treat them: those that find or change the members are refused, the
+/// Settings of `braid server` and `braid placement`, as the other roles treat them: those that find or change the members are rejected, the
 /// others have no effect. So command lines that worked before these settings existed still work.
-pub const MEMBERS: &[Flag] = &[
+pub const MEMBERS: &[EtcdFlag] = &[
     flag(
         &["force-new-cluster"],
         Switch,
@@ -158,7 +163,7 @@ pub const TIMES: &[&str] = &[
 ];
 
 /// Flags for which braid has no setting, in the order of etcd's own help.
-pub const FLAGS: &[Flag] = &[
+pub const FLAGS: &[EtcdFlag] = &[
     flag(&["wal-dir"], Text, Missing, "the raft log is in the data directory; put --data-dir on the fast disk"),
     flag(
         &["snapshot-count"],

@@ -4,22 +4,22 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::args::usage::Exit;
+use crate::args::usage::ParseExit;
 use crate::args::{Command as Wanted, parse_with};
 
 /// The messages of a server that is started with `flag`, or why it does not start.
-fn start(flag: &str) -> Result<Vec<Remark>, String> {
+fn start(flag: &str) -> Result<Vec<SettingRemark>, String> {
     let line = ["braid", "server", flag].map(Into::into);
     match parse_with(line, &Default::default()).map(|cli| cli.command) {
         Ok(Wanted::Server(args)) => Ok(args.process.remarks),
-        Err(Exit::Usage(why)) => Err(why),
+        Err(ParseExit::Usage(why)) => Err(why),
         other => panic!("{flag}: {other:?}"),
     }
 }
 
 #[test]
 fn the_table_has_all_flags_of_etcd_once_and_no_others() {
-    let older = |flag: &Flag| flag.names.to_vec();
+    let older = |flag: &EtcdFlag| flag.names.to_vec();
     let listed: Vec<&str> = SETTINGS.iter().copied().chain(FLAGS.iter().flat_map(older)).collect();
     let known: BTreeSet<&str> = listed.iter().copied().collect();
     assert_eq!(known.len(), listed.len(), "one of them is listed twice");
@@ -35,20 +35,22 @@ fn a_server_takes_each_of_them_or_says_why_not() {
     }
     for flag in FLAGS {
         let value = match flag.kind {
-            Kind::Switch => "true",
-            Kind::Number => "5",
-            Kind::Time => "5s",
-            Kind::Text => "x",
+            FlagValueKind::Switch => "true",
+            FlagValueKind::Number => "5",
+            FlagValueKind::Time => "5s",
+            FlagValueKind::Text => "x",
         };
         for name in flag.names {
             let remarks = start(&format!("-{name}={value}"));
-            match flag.fate {
-                Fate::Refused(_) => assert_eq!(remarks, Err(format!("--{}: {}", flag.names[0], flag.why)), "{name}"),
+            match flag.handling {
+                FlagHandling::Refused(_) => {
+                    assert_eq!(remarks, Err(format!("--{}: {}", flag.names[0], flag.why)), "{name}")
+                }
                 fate => {
                     let remarks = remarks.unwrap_or_else(|why| panic!("--{name}: {why}"));
-                    let [Remark { warns, text }] = &remarks[..] else { panic!("--{name}: {remarks:?}") };
+                    let [SettingRemark { warns, text }] = &remarks[..] else { panic!("--{name}: {remarks:?}") };
                     assert!(text.contains(flag.names[0]) && text.contains(flag.why), "{text}");
-                    assert_eq!(*warns, fate == Fate::Missing, "{text}");
+                    assert_eq!(*warns, fate == FlagHandling::Missing, "{text}");
                 }
             }
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::error::ErrorKind;
 
-use super::{ROLES, line, must_refuse, read};
+use super::{ROLES, line, must_reject, read};
 
 #[test]
 fn every_released_command_and_flag_is_still_known() {
@@ -40,7 +40,7 @@ fn every_role_starts_without_forcing_a_new_cluster_and_only_members_can_force_on
         let remarks = &command.process().expect("a role").remarks;
         assert!(remarks.iter().all(|remark| !remark.text.contains("force-new-cluster")), "{remarks:?}");
         if !matches!(role, "server" | "placement") {
-            assert!(must_refuse(&line).contains("only `braid server` and `braid placement`"), "{role}");
+            assert!(must_reject(&line).contains("only `braid server` and `braid placement`"), "{role}");
         }
     }
 }

@@ -31,24 +31,24 @@ const PING_MIN: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::from_millis(500, 30_000);
 
 /// Registers `me` in the cluster of `token`, and waits until all members are there.
-pub async fn meet(args: &DiscoveryArgs, token: &str, me: &(String, Url)) -> Result<Vec<(String, Url)>> {
+pub async fn register_and_wait(args: &DiscoveryArgs, token: &str, me: &(String, Url)) -> Result<Vec<(String, Url)>> {
     let registry = DiscoveryRegistry::new(token);
-    let folder = registry.prefix();
-    let client = open(args, &folder)?;
+    let dir = registry.prefix();
+    let client = open(args, &dir)?;
     let limit = args.discovery_request_timeout.unless_zero();
     let mut has_registered = false;
     loop {
-        let (entries, revision) = ask(&client, limit, async |session| read(session, &folder).await).await?;
+        let (entries, revision) = call_with_retry(&client, limit, async |session| read(session, &dir).await).await?;
         match registry.next_step(me, has_registered, &entries)? {
             DiscoveryStep::Begin(members) => return Ok(members),
             DiscoveryStep::Register { key, value } => {
-                ask(&client, limit, async |session| put(session, &key, &value).await).await?;
+                call_with_retry(&client, limit, async |session| put(session, &key, &value).await).await?;
                 info!(key, value, "registered as a member of a new cluster");
                 has_registered = true;
             }
             DiscoveryStep::Wait(why) => {
                 info!("{why}");
-                ask(&client, None, async |session| changed(session, &folder, revision).await).await?;
+                call_with_retry(&client, None, async |session| changed(session, &dir, revision).await).await?;
             }
         }
     }
@@ -57,12 +57,12 @@ pub async fn meet(args: &DiscoveryArgs, token: &str, me: &(String, Url)) -> Resu
 /// The number of members that the cluster of `token` is meant to have.
 pub async fn size(args: &DiscoveryArgs, token: &str) -> Result<usize> {
     let registry = DiscoveryRegistry::new(token);
-    let (folder, limit) = (registry.prefix(), args.discovery_request_timeout.unless_zero());
-    let (entries, _) = ask(&open(args, &folder)?, limit, async |session| read(session, &folder).await).await?;
+    let (dir, limit) = (registry.prefix(), args.discovery_request_timeout.unless_zero());
+    let (entries, _) = call_with_retry(&open(args, &dir)?, limit, async |session| read(session, &dir).await).await?;
     Ok(registry.size(&entries)?)
 }
 
-fn open(args: &DiscoveryArgs, folder: &str) -> Result<CommandClient> {
+fn open(args: &DiscoveryArgs, dir: &str) -> Result<CommandClient> {
     let configure = |mut endpoint: Endpoint| {
         if let Some(limit) = args.discovery_dial_timeout.unless_zero() {
             endpoint = endpoint.connect_timeout(limit);
@@ -75,12 +75,12 @@ fn open(args: &DiscoveryArgs, folder: &str) -> Result<CommandClient> {
             None => endpoint,
         }
     };
-    let rights = format!("a role with this permission: etcdctl role grant-permission ROLE readwrite --prefix {folder}");
+    let rights = format!("a role with this permission: etcdctl role grant-permission ROLE readwrite --prefix {dir}");
     CommandClient::open(&args.discovery_endpoints, &args.security(), args.user(&rights), configure)
 }
 
 /// Makes a call until an endpoint has answered it, or says what every endpoint would say at any time. Each may take as long as `limit`.
-async fn ask<T>(
+async fn call_with_retry<T>(
     client: &CommandClient,
     limit: Option<Duration>,
     mut call: impl AsyncFnMut(EndpointSession) -> Result<T, Status>,
@@ -88,14 +88,14 @@ async fn ask<T>(
     let mut backoff = RETRY;
     loop {
         let asked = async { call(client.session().await?).await };
-        let answer = match limit {
+        let response = match limit {
             Some(limit) => tokio::time::timeout(limit, asked)
                 .await
                 .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {limit:?}")))),
             None => asked.await,
         };
-        let (url, status) = match answer {
-            Ok(answer) => return Ok(answer),
+        let (url, status) = match response {
+            Ok(response) => return Ok(response),
             Err(status) => (client.url(), status),
         };
         if status.code() == Code::Unimplemented {
@@ -110,18 +110,18 @@ async fn ask<T>(
     }
 }
 
-/// Everything below `folder`, and the revision of that.
-async fn read(session: EndpointSession, folder: &str) -> Result<(Vec<DiscoveryEntry>, i64), Status> {
-    let key = folder.as_bytes().to_vec();
+/// Everything below `dir`, and the revision of that.
+async fn read(session: EndpointSession, dir: &str) -> Result<(Vec<DiscoveryEntry>, i64), Status> {
+    let key = dir.as_bytes().to_vec();
     let request = RangeRequest { range_end: prefix_end(&key), key: key.into(), ..RangeRequest::default() };
-    let answer = KvClient::new(session.channel.clone()).range(session.request(request)).await?.into_inner();
+    let response = KvClient::new(session.channel.clone()).range(session.request(request)).await?.into_inner();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let entries = answer.kvs.iter().map(|kv| DiscoveryEntry {
+    let entries = response.kvs.iter().map(|kv| DiscoveryEntry {
         key: text(&kv.key),
         value: text(&kv.value),
         created: kv.create_revision,
     });
-    Ok((entries.collect(), answer.header.map_or(0, |header| header.revision)))
+    Ok((entries.collect(), response.header.map_or(0, |header| header.revision)))
 }
 
 async fn put(session: EndpointSession, key: &str, value: &str) -> Result<(), Status> {
@@ -130,9 +130,9 @@ async fn put(session: EndpointSession, key: &str, value: &str) -> Result<(), Sta
     KvClient::new(session.channel.clone()).put(session.request(request)).await.map(drop)
 }
 
-/// Returns once something below `folder` has changed after `revision`, or may have.
-async fn changed(session: EndpointSession, folder: &str, revision: i64) -> Result<(), Status> {
-    let key = folder.as_bytes().to_vec();
+/// Returns once something below `dir` has changed after `revision`, or may have.
+async fn changed(session: EndpointSession, dir: &str, revision: i64) -> Result<(), Status> {
+    let key = dir.as_bytes().to_vec();
     let create = WatchCreateRequest {
         range_end: prefix_end(&key),
         key: key.into(),
@@ -145,14 +145,14 @@ async fn changed(session: EndpointSession, folder: &str, revision: i64) -> Resul
     let mut request = session.request(requests);
     // A server that has lost the others of its cluster ends the watch, instead of never saying anything.
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-    let mut answers = WatchClient::new(session.channel.clone()).watch(request).await?.into_inner();
-    while let Some(answer) = answers.message().await? {
-        let is_compacted = answer.compact_revision > 0;
-        if !answer.events.is_empty() || is_compacted {
+    let mut responses = WatchClient::new(session.channel.clone()).watch(request).await?.into_inner();
+    while let Some(response) = responses.message().await? {
+        let is_compacted = response.compact_revision > 0;
+        if !response.events.is_empty() || is_compacted {
             return Ok(());
         }
-        if answer.canceled {
-            return Err(Status::unavailable(answer.cancel_reason));
+        if response.canceled {
+            return Err(Status::unavailable(response.cancel_reason));
         }
     }
     Err(Status::unavailable("the watch has ended"))

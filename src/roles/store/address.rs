@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use braid_world::world;
 
 use crate::args::types::Url;
-use crate::listen::{ListenError, Ports};
+use crate::listen::{BoundPorts, ListenError};
 use crate::security::Security;
 
 /// The usual port for other processes of the cluster.
@@ -34,11 +34,11 @@ pub async fn host_towards(members: &[String]) -> Result<String> {
 }
 
 /// Listens at the host of `url`: on the `saved` port, or else on the first free one. Puts the port into `url`, and returns it.
-pub async fn bind_free(url: &mut Url, saved: Option<u16>, security: &Security) -> Result<(Ports, u16)> {
+pub async fn bind_free(url: &mut Url, saved: Option<u16>, security: &Security) -> Result<(BoundPorts, u16)> {
     let mut port = saved.unwrap_or(PORT);
     loop {
         url.addr = format!("{}:{port}", url.host());
-        match Ports::bind("--listen-peer-urls", std::slice::from_ref(url), security.peer_port()).await {
+        match BoundPorts::bind("--listen-peer-urls", std::slice::from_ref(url), security.peer_port()).await {
             Err(ListenError::InUse { .. }) if saved.is_none() && port < PORT_MAX => port += PORT_STEP,
             bound => return Ok((bound?, port)),
         }
@@ -69,8 +69,8 @@ mod tests {
     async fn the_first_member_with_a_route_decides() {
         let members = ["no port".to_owned(), "127.0.0.1:1".to_owned()];
         assert_eq!(host_towards(&members).await.expect("a route"), "localhost");
-        let refused = host_towards(&members[..1]).await.expect_err("no route").to_string();
-        assert!(refused.contains("--listen-peer-urls"), "{refused}");
+        let rejected = host_towards(&members[..1]).await.expect_err("no route").to_string();
+        assert!(rejected.contains("--listen-peer-urls"), "{rejected}");
     }
 
     #[test]

@@ -10,8 +10,8 @@ use braid_proxy::config::Describe;
 use braid_world::world;
 use tonic::{Request, Response, Status};
 
-use super::process::Process;
-use crate::args::effective::Effective;
+use super::process::ProcessContext;
+use crate::args::effective::EffectiveSettings;
 use crate::logging::recent::RecentLog;
 use crate::metrics::Metrics;
 use crate::security::Security;
@@ -20,7 +20,7 @@ use crate::version;
 /// Further metrics are left out. With the log, a description stays below gRPC's usual limit of 4 MiB.
 const METRICS_BYTES_MAX: usize = 2 << 20;
 
-pub fn describer(settings: &Effective, metrics: Metrics, log: RecentLog) -> Describe {
+pub fn describer(settings: &EffectiveSettings, metrics: Metrics, log: RecentLog) -> Describe {
     let constant = DescribeResponse {
         process_id: world::random_u64(),
         name: settings.shown.get("name").unwrap_or(&settings.role).clone(),
@@ -58,7 +58,7 @@ pub struct OwnDescription {
 
 impl OwnDescription {
     /// The service of a process that knows the others by `addresses`.
-    pub fn server(process: &Process, addresses: AddressBook) -> BundleServer<Self> {
+    pub fn server(process: &ProcessContext, addresses: AddressBook) -> BundleServer<Self> {
         BundleServer::new(Self {
             describe: Arc::clone(&process.describe),
             security: process.security.clone(),

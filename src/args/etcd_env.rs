@@ -14,8 +14,8 @@ use std::ffi::OsString;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
 
-use super::etcd::{Remark, is_etcds};
-use super::layers::{Defaults, OWN_PREFIX, find_flag, has_variable, says_something};
+use super::etcd::{SettingRemark, is_etcds};
+use super::layers::{Defaults, OWN_PREFIX, counts_as_set, find_flag, has_variable};
 
 /// The role that uses etcd's variables.
 pub const ROLE: &str = "server";
@@ -24,7 +24,7 @@ const CONFIG_FILE: &str = "config-file";
 
 /// Environment variables that are not empty.
 #[derive(Clone, Debug, Default)]
-pub struct Variables {
+pub struct EnvVariables {
     /// Those with etcd's prefix.
     etcds: Vec<(String, OsString)>,
     /// The names of those with braid's prefix. clap reads their values.
@@ -32,17 +32,17 @@ pub struct Variables {
 }
 
 #[derive(Default)]
-struct Fates<'a> {
+struct VariableUsage<'a> {
     taken: Vec<&'a str>,
     /// Overridden by a flag or by one of braid's own variables.
-    beaten: Vec<&'a str>,
+    overridden: Vec<&'a str>,
     unknown: Vec<&'a str>,
 }
 
-impl Variables {
+impl EnvVariables {
     pub fn of(all: impl IntoIterator<Item = (OsString, OsString)>) -> Self {
         let text = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value));
-        let given = all.into_iter().filter_map(text).filter(|(_, value)| says_something(value));
+        let given = all.into_iter().filter_map(text).filter(|(_, value)| counts_as_set(value));
         let (mut etcds, mut others): (Vec<_>, Vec<_>) = given.partition(|(name, _)| name.starts_with(PREFIX));
         // Old names of flags come before current ones, which override them.
         etcds.sort_by_key(|(name, _)| (!name.contains("_EXPERIMENTAL_"), name.clone()));
@@ -52,11 +52,11 @@ impl Variables {
     }
 
     /// Lists braid's variables that are not settings of any command.
-    pub fn strays(&self, command: &Command) -> Option<Remark> {
+    pub fn unknown_variables(&self, command: &Command) -> Option<SettingRemark> {
         let strays: Vec<&str> =
             self.own.iter().map(String::as_str).filter(|name| !has_variable(command, name)).collect();
         let what = "ignoring unrecognized braid environment variables";
-        (!strays.is_empty()).then(|| Remark::note(format!("{what}: {}", strays.join(", "))))
+        (!strays.is_empty()).then(|| SettingRemark::note(format!("{what}: {}", strays.join(", "))))
     }
 
     /// The value of `ETCD_CONFIG_FILE`, which is read before all others.
@@ -79,15 +79,17 @@ impl Variables {
     }
 
     /// The log messages about them. `file_rules`: only the variable that names the config file counts.
-    pub fn remarks(&self, role: &Command, matches: &ArgMatches, file_rules: bool) -> Vec<Remark> {
-        let mut fates = Fates::default();
+    pub fn remarks(&self, role: &Command, matches: &ArgMatches, file_rules: bool) -> Vec<SettingRemark> {
+        let mut fates = VariableUsage::default();
         for (name, _) in &self.etcds {
             let arg = flag(name).and_then(|flag| find_flag(role, &flag));
             let source = arg.map(|arg| matches.value_source(arg.get_id().as_str()));
             match source {
                 None => fates.unknown.push(name),
-                Some(Some(ValueSource::CommandLine | ValueSource::EnvVariable)) => fates.beaten.push(name),
-                Some(_) if file_rules && flag(name).is_some_and(|flag| flag != CONFIG_FILE) => fates.beaten.push(name),
+                Some(Some(ValueSource::CommandLine | ValueSource::EnvVariable)) => fates.overridden.push(name),
+                Some(_) if file_rules && flag(name).is_some_and(|flag| flag != CONFIG_FILE) => {
+                    fates.overridden.push(name)
+                }
                 Some(_) => fates.taken.push(name),
             }
         }
@@ -97,11 +99,11 @@ impl Variables {
         };
         let lines = [
             (fates.taken, "using environment variables", false),
-            (fates.beaten, beaten, true),
+            (fates.overridden, beaten, true),
             (fates.unknown, "ignoring unrecognized etcd environment variables", false),
         ];
         let line = |(names, what, warns): (Vec<&str>, &str, bool)| {
-            (!names.is_empty()).then(|| Remark { warns, text: format!("{what}: {}", names.join(", ")) })
+            (!names.is_empty()).then(|| SettingRemark { warns, text: format!("{what}: {}", names.join(", ")) })
         };
         lines.into_iter().filter_map(line).collect()
     }

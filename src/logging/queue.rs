@@ -2,10 +2,10 @@
 //!
 //! 1. The queue is bounded. If it is full, new lines are dropped: stderr is stuck, and logging must neither block the process nor fill its
 //!    memory.
-//! 2. The thread takes all lines in the queue, removes repetitions ([`Repeats`]), and writes the rest at once. Lines that stderr does not
+//! 2. The thread takes all lines in the queue, removes repetitions ([`RepeatSuppressor`]), and writes the rest at once. Lines that stderr does not
 //!    accept are dropped.
 //! 3. Dropped lines are counted, and reported as soon as stderr accepts lines again.
-//! 4. A caller that is about to end the process waits until the queue is empty ([`Outlet::drain`]), but only for a moment, and not at all
+//! 4. A caller that is about to end the process waits until the queue is empty ([`LogLineQueue::drain`]), but only for a moment, and not at all
 //!    if an earlier wait was in vain.
 
 use std::collections::VecDeque;
@@ -15,7 +15,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::repeats::Repeats;
+use super::repeats::RepeatSuppressor;
 
 /// Maximum bytes in the queue.
 const WAITING_MAX: usize = 1 << 20;
@@ -25,19 +25,19 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// A line, and where in the code it comes from if its repetitions are to be suppressed.
-type Said = (Option<&'static str>, Vec<u8>);
+type QueuedLine = (Option<&'static str>, Vec<u8>);
 
-pub struct Outlet {
-    state: Mutex<State>,
+pub struct LogLineQueue {
+    state: Mutex<LogLineQueueState>,
     /// There are lines to write.
     filled: Condvar,
     /// Everything has been written or dropped.
     emptied: Condvar,
 }
 
-struct State {
+struct LogLineQueueState {
     runs: bool,
-    waiting: VecDeque<Said>,
+    waiting: VecDeque<QueuedLine>,
     bytes: usize,
     /// Lines that were dropped because the queue was full, since the thread last looked.
     crowded_out: u64,
@@ -47,23 +47,23 @@ struct State {
     stuck: bool,
 }
 
-impl Outlet {
+impl LogLineQueue {
     /// Creates an outlet without a thread. Until [`Self::start`], callers write their lines themselves.
     pub const fn new() -> Self {
         let waiting = VecDeque::new();
-        let state = State { runs: false, waiting, bytes: 0, crowded_out: 0, writes: false, stuck: false };
+        let state = LogLineQueueState { runs: false, waiting, bytes: 0, crowded_out: 0, writes: false, stuck: false };
         Self { state: Mutex::new(state), filled: Condvar::new(), emptied: Condvar::new() }
     }
 
     /// Starts the thread, which writes to all of `outs`.
-    pub fn start(&'static self, mut outs: Vec<Out<Box<dyn Write + Send>>>) -> io::Result<()> {
+    pub fn start(&'static self, mut outs: Vec<LogSink<Box<dyn Write + Send>>>) -> io::Result<()> {
         let write = move || self.write_to(&mut outs);
         thread::Builder::new().name("log".to_owned()).spawn(write)?;
         self.lock().runs = true;
         Ok(())
     }
 
-    /// Queues a whole line, with its newline. For `place` see [`Repeats::hear`]; lines with `None` are never suppressed.
+    /// Queues a whole line, with its newline. For `place` see [`RepeatSuppressor::on_line`]; lines with `None` are never suppressed.
     pub fn put(&self, place: Option<&'static str>, line: Vec<u8>) {
         let mut state = self.lock();
         if !state.runs {
@@ -83,21 +83,21 @@ impl Outlet {
     /// Waits until everything queued before has been written, but only for a moment.
     pub fn drain(&self) {
         let state = self.lock();
-        let busy = |state: &mut State| !state.stuck && (state.writes || !state.waiting.is_empty());
+        let busy = |state: &mut LogLineQueueState| !state.stuck && (state.writes || !state.waiting.is_empty());
         let waited = self.emptied.wait_timeout_while(state, FLUSH_TIMEOUT, busy);
         let (mut state, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
         state.stuck |= timeout.timed_out();
     }
 
-    fn write_to(&self, outs: &mut [Out<impl Write>]) {
-        let mut repeats = Repeats::default();
+    fn write_to(&self, outs: &mut [LogSink<impl Write>]) {
+        let mut repeats = RepeatSuppressor::default();
         loop {
             let (lines, crowded_out) = self.take(repeats.until());
             let now = Instant::now();
             let mut text = repeats.sum_up(now).concat();
             for (place, line) in lines {
                 match place {
-                    Some(place) => text.extend(repeats.hear(place, line, now).unwrap_or_default()),
+                    Some(place) => text.extend(repeats.on_line(place, line, now).unwrap_or_default()),
                     None => text.extend(line),
                 }
             }
@@ -110,7 +110,7 @@ impl Outlet {
     }
 
     /// Waits for lines, or until `until`.
-    fn take(&self, until: Option<Instant>) -> (VecDeque<Said>, u64) {
+    fn take(&self, until: Option<Instant>) -> (VecDeque<QueuedLine>, u64) {
         let mut state = self.lock();
         while state.waiting.is_empty() && until.is_none_or(|until| Instant::now() < until) {
             let left = until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
@@ -131,13 +131,13 @@ impl Outlet {
     }
 
     /// No code panics while it holds the lock. If it did, logging should still work.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, LogLineQueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// One destination of the log, and what it has not accepted.
-pub struct Out<W> {
+pub struct LogSink<W> {
     out: W,
     name: String,
     /// Dropped lines that have not been reported yet.
@@ -147,7 +147,7 @@ pub struct Out<W> {
     torn: bool,
 }
 
-impl<W: Write> Out<W> {
+impl<W: Write> LogSink<W> {
     /// Creates a destination. `name` is for people.
     pub fn new(out: W, name: impl Into<String>) -> Self {
         Self { out, name: name.into(), lost: 0, why: String::new(), torn: false }
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_costs_lines_and_is_told_when_there_is_room_again() {
-        let mut stderr = Out::new(Disk { room: 6, taken: Vec::new() }, "stderr");
+        let mut stderr = LogSink::new(Disk { room: 6, taken: Vec::new() }, "stderr");
         let silent = logged(|| {
             stderr.write(b"one\ntwo\nthree\n");
             stderr.write(b"four\n");
@@ -288,9 +288,9 @@ mod tests {
 
     #[test]
     fn a_stuck_reader_stops_nobody_and_fills_no_memory() {
-        let outlet: &'static Outlet = Box::leak(Box::new(Outlet::new()));
+        let outlet: &'static LogLineQueue = Box::leak(Box::new(LogLineQueue::new()));
         let (go, wait) = mpsc::channel();
-        thread::spawn(move || outlet.write_to(&mut [Out::new(Stuck(wait), "stderr")]));
+        thread::spawn(move || outlet.write_to(&mut [LogSink::new(Stuck(wait), "stderr")]));
         outlet.lock().runs = true;
         let line = vec![b'x'; 1_000];
         outlet.put(None, line.clone());

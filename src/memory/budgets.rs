@@ -20,13 +20,13 @@ const MEMTABLES: u64 = 8;
 
 /// The roles that share a process with a store.
 #[derive(Clone, Copy, Debug)]
-pub struct Roles {
+pub struct ColocatedRoles {
     /// At least one.
     pub stores: u32,
     pub has_proxy: bool,
 }
 
-impl Roles {
+impl ColocatedRoles {
     pub const SERVER: Self = Self { stores: 1, has_proxy: true };
     pub const STORE: Self = Self { stores: 1, has_proxy: false };
 }
@@ -44,11 +44,11 @@ pub struct StoreShares {
 
 impl StoreShares {
     /// For each store of this process.
-    pub fn here(roles: Roles) -> Self {
+    pub fn for_this_process(roles: ColocatedRoles) -> Self {
         Self::of(memory_here(), roles)
     }
 
-    fn of(memory: u64, roles: Roles) -> Self {
+    fn of(memory: u64, roles: ColocatedRoles) -> Self {
         let stores = u64::from(roles.stores.max(1));
         let share = memory / stores;
         // A restart reads logs of twice this size.
@@ -100,15 +100,15 @@ fn memory_here() -> u64 {
 mod tests {
     use super::*;
 
-    fn dev(stores: u32) -> Roles {
-        Roles { stores, has_proxy: true }
+    fn dev(stores: u32) -> ColocatedRoles {
+        ColocatedRoles { stores, has_proxy: true }
     }
 
     #[test]
     fn shares_add_up_to_less_than_the_limit() {
         for memory in (256..8_192).chain((13..=20).map(|power| 1_u64 << power)).map(|mib| mib << 20) {
             assert!(outside_stores(memory, true) < memory, "a proxy with {memory} bytes");
-            for roles in [Roles::STORE, Roles::SERVER, dev(3), dev(64)] {
+            for roles in [ColocatedRoles::STORE, ColocatedRoles::SERVER, dev(3), dev(64)] {
                 let stores = u64::from(roles.stores);
                 let limit = stores * memory;
                 let shares = StoreShares::of(limit, roles);
@@ -126,16 +126,16 @@ mod tests {
             let shares = StoreShares::of(memory << 20, roles);
             [shares.block_cache, shares.record_cache, shares.memtable, shares.memtable_max].map(|bytes| bytes >> 20)
         };
-        assert_eq!(mib(64, Roles::SERVER), [8, 0, 4, 4]);
-        assert_eq!(mib(256, Roles::SERVER), [12, 4, 4, 4]);
-        assert_eq!(mib(256, Roles::STORE), [42, 14, 4, 4]);
-        assert_eq!(mib(512, Roles::SERVER), [60, 20, 8, 8]);
-        assert_eq!(mib(1_024, Roles::SERVER), [156, 52, 16, 16]);
+        assert_eq!(mib(64, ColocatedRoles::SERVER), [8, 0, 4, 4]);
+        assert_eq!(mib(256, ColocatedRoles::SERVER), [12, 4, 4, 4]);
+        assert_eq!(mib(256, ColocatedRoles::STORE), [42, 14, 4, 4]);
+        assert_eq!(mib(512, ColocatedRoles::SERVER), [60, 20, 8, 8]);
+        assert_eq!(mib(1_024, ColocatedRoles::SERVER), [156, 52, 16, 16]);
         assert_eq!(mib(1_024, dev(4)), [39, 13, 4, 4]);
         assert_eq!(mib(1_024, dev(64)), [8, 0, 4, 4]);
-        assert_eq!(mib(2_048, Roles::SERVER), [384, 128, 32, 32]);
-        assert_eq!(mib(4_096, Roles::SERVER), [768, 256, 32, 64]);
-        assert_eq!(mib(65_536, Roles::SERVER), [12_288, 256, 32, 128]);
+        assert_eq!(mib(2_048, ColocatedRoles::SERVER), [384, 128, 32, 32]);
+        assert_eq!(mib(4_096, ColocatedRoles::SERVER), [768, 256, 32, 64]);
+        assert_eq!(mib(65_536, ColocatedRoles::SERVER), [12_288, 256, 32, 128]);
     }
 
     #[test]

@@ -11,21 +11,21 @@ use braid_store_client::RegionClient;
 use braid_world::world;
 
 use crate::args::groups::ProcessArgs;
-use crate::memory::shares;
+use crate::memory::budgets;
 use crate::threads;
 
 /// How often the metrics of the budget are renewed.
 const SHOW_EVERY: Duration = Duration::from_secs(1);
 
 /// Shared by all parts of a process.
-pub struct Links {
+pub struct ClusterClients {
     pub placement: Arc<PlacementClient>,
     pub numbers: Arc<RevisionClient>,
     /// The regions. A store in this process adds itself when it opens.
     pub regions: Arc<RegionClient>,
 }
 
-impl Links {
+impl ClusterClients {
     /// Connects to `cluster_id`. `member` is the sequencer of this process's placement member, if it has one.
     pub fn new(
         cluster_id: ClusterId,
@@ -40,7 +40,7 @@ impl Links {
             member,
         );
         let streams = threads::store_streams(args, threads::cores());
-        let bytes = args.request_memory_bytes.unwrap_or_else(shares::request_memory);
+        let bytes = args.request_memory_bytes.unwrap_or_else(budgets::request_memory);
         let budget = MemoryBudget::new(usize::try_from(bytes).unwrap_or(usize::MAX));
         tokio::spawn(show(budget.clone()));
         let regions = RegionClient::with_streams(cluster_id, Arc::clone(&placement), streams, budget);

@@ -9,10 +9,10 @@ use braid_tls::{AllowedCertNames, CertAccessLists, LoadError, TlsCredentials, Tl
 use super::Security;
 
 /// The kinds for names and for revoked certificates.
-type Kinds = [GuardKind; 2];
+type PortGuardKinds = [GuardKind; 2];
 
-pub const PEERS: Kinds = [GuardKind::PeerNames, GuardKind::PeerRevoked];
-pub const CLIENTS: Kinds = [GuardKind::ClientNames, GuardKind::ClientRevoked];
+pub const PEERS: PortGuardKinds = [GuardKind::PeerNames, GuardKind::PeerRevoked];
+pub const CLIENTS: PortGuardKinds = [GuardKind::ClientNames, GuardKind::ClientRevoked];
 
 /// Whether clients on other machines need TLS. A local plaintext listener beside one with TLS is usual, and intended.
 pub fn needs_tls(urls: &[Url]) -> bool {
@@ -22,7 +22,7 @@ pub fn needs_tls(urls: &[Url]) -> bool {
 }
 
 /// The guards that `settings` set in vain, because their port asks for no certificates.
-pub fn ineffective(settings: &TlsSettings, has_tls: bool, [names, revoked]: Kinds) -> Vec<Guard> {
+pub fn ineffective(settings: &TlsSettings, has_tls: bool, [names, revoked]: PortGuardKinds) -> Vec<Guard> {
     if has_tls && settings.require_client_cert {
         return Vec::new();
     }
@@ -102,12 +102,12 @@ impl Security {
                 is_unconfirmed,
             })?;
         }
-        self.tell();
+        self.report_certificates();
         Ok(())
     }
 
     /// The credentials that guards have an effect on. A port that asks for no certificates lets everybody in.
-    fn checking(&self) -> impl Iterator<Item = (&TlsCredentials, Kinds)> {
+    fn checking(&self) -> impl Iterator<Item = (&TlsCredentials, PortGuardKinds)> {
         let peers = self.peers.as_deref().filter(|peers| peers.settings().require_client_cert || !self.listens);
         let clients = self.clients.as_deref().filter(|clients| clients.settings().require_client_cert);
         peers.map(|peers| (peers, PEERS)).into_iter().chain(clients.map(|clients| (clients, CLIENTS)))

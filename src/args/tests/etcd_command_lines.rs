@@ -4,7 +4,7 @@ use super::*;
 
 /// A server started by `line`, whose first word is the program.
 fn started(line: &str, variables: &[(&str, &str)]) -> roles::ServerArgs {
-    let variables = Variables::of(variables.iter().map(|(name, value)| (name.into(), value.into())));
+    let variables = EnvVariables::of(variables.iter().map(|(name, value)| (name.into(), value.into())));
     match parse_with(line.split_whitespace().map(OsString::from), &variables).map(|cli| cli.command) {
         Ok(Command::Server(args)) => args,
         other => panic!("{line}: {other:?}"),

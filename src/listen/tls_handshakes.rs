@@ -11,17 +11,17 @@ use tokio::task::JoinSet;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::transport::server::Connected;
 
-use super::Incoming;
+use super::IncomingConnections;
 
 /// Dropping this frees the port.
 pub struct Handshakes {
-    incoming: Incoming,
+    incoming: IncomingConnections,
     tls: Acceptor,
     under_way: JoinSet<Option<MaybeTlsAccepted>>,
 }
 
 impl Handshakes {
-    pub fn of(incoming: Incoming, tls: Acceptor) -> Self {
+    pub fn of(incoming: IncomingConnections, tls: Acceptor) -> Self {
         Self { incoming, tls, under_way: JoinSet::new() }
     }
 }
@@ -56,7 +56,7 @@ impl Stream for Handshakes {
 }
 
 /// The connections of a port without TLS.
-pub(super) fn without_tls(incoming: Incoming) -> impl Stream<Item = io::Result<ClusterStream>> {
+pub(super) fn without_tls(incoming: IncomingConnections) -> impl Stream<Item = io::Result<ClusterStream>> {
     incoming.map(|socket| socket.map(ClusterStream::Plain))
 }
 

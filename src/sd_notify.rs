@@ -11,7 +11,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use tracing::warn;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum NotifyState {
     /// The process is waiting for its data, and its start must not time out within the next minute.
     CatchingUp,
     /// The process is serving, and has its data.
@@ -27,23 +27,23 @@ pub fn is_wanted() -> bool {
     socket().is_some()
 }
 
-pub fn tell(state: State) {
+pub fn report_state(state: NotifyState) {
     let Some(name) = socket() else { return };
     if let Err(error) = send(&name, state) {
         warn!(%error, socket = %name.display(), "cannot notify the service manager");
     }
 }
 
-fn send(name: &OsStr, state: State) -> io::Result<()> {
+fn send(name: &OsStr, state: NotifyState) -> io::Result<()> {
     let address = match name.as_bytes() {
         // An abstract socket, which has no file.
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(name)?,
     };
     let message: &[u8] = match state {
-        State::CatchingUp => b"EXTEND_TIMEOUT_USEC=60000000",
-        State::Ready => b"READY=1",
-        State::Stopping => b"STOPPING=1",
+        NotifyState::CatchingUp => b"EXTEND_TIMEOUT_USEC=60000000",
+        NotifyState::Ready => b"READY=1",
+        NotifyState::Stopping => b"STOPPING=1",
     };
     UnixDatagram::unbound()?.send_to_addr(message, &address).map(drop)
 }
@@ -63,13 +63,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let file = UnixDatagram::bind(&path).unwrap();
-        send(path.as_os_str(), State::Ready).unwrap();
+        send(path.as_os_str(), NotifyState::Ready).unwrap();
         assert_eq!(received(&file), "READY=1");
 
         let name = format!("braid-test-{}", std::process::id());
         let other = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
-        send(OsStr::new(&format!("@{name}")), State::Stopping).unwrap();
+        send(OsStr::new(&format!("@{name}")), NotifyState::Stopping).unwrap();
         assert_eq!(received(&other), "STOPPING=1");
-        assert!(send(OsStr::new("/nonexistent/notify"), State::Ready).is_err());
+        assert!(send(OsStr::new("/nonexistent/notify"), NotifyState::Ready).is_err());
     }
 }

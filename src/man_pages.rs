@@ -17,8 +17,8 @@ pub fn complete(shell: Shell) -> Result<()> {
 }
 
 /// Writes `braid.1`, `braid-server.1` and so on.
-pub fn write(folder: &Path) -> Result<()> {
-    let failed = || format!("cannot write manual pages to {}", folder.display());
-    fs::create_dir_all(folder).with_context(failed)?;
-    clap_mangen::generate_to(Cli::command(), folder).with_context(failed)
+pub fn write(dir: &Path) -> Result<()> {
+    let failed = || format!("cannot write manual pages to {}", dir.display());
+    fs::create_dir_all(dir).with_context(failed)?;
+    clap_mangen::generate_to(Cli::command(), dir).with_context(failed)
 }
