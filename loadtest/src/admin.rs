@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status};
 
-use crate::client::{Address, Channel};
+use crate::client::{AuthChannel, EndpointAddress};
 
 /// How long one request may take.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,11 +23,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The admin service at one endpoint.
 #[derive(Debug, Clone)]
-pub struct Admin(AdminClient<Channel>);
+pub struct AdminEndpoint(AdminClient<AuthChannel>);
 
 /// The outcome of an operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ending {
+pub enum OperatorEnding {
     /// All its steps are done.
     Done,
     /// It ended in another way: how and why.
@@ -36,14 +36,14 @@ pub enum Ending {
     Open(String),
 }
 
-impl Admin {
+impl AdminEndpoint {
     /// Connects.
-    pub async fn connect(endpoint: &Address) -> anyhow::Result<Self> {
+    pub async fn connect(endpoint: &EndpointAddress) -> anyhow::Result<Self> {
         Ok(Self(AdminClient::new(endpoint.channel().await?).max_decoding_message_size(usize::MAX)))
     }
 
     /// Connects at the first call.
-    pub fn connect_lazy(endpoint: &Address) -> Self {
+    pub fn connect_lazy(endpoint: &EndpointAddress) -> Self {
         Self(AdminClient::new(endpoint.channel_lazy()).max_decoding_message_size(usize::MAX))
     }
 
@@ -72,38 +72,38 @@ impl Admin {
     /// Splits the region that contains an internal key at this key. Returns both halves.
     pub async fn split(&mut self, key: Bytes) -> anyhow::Result<(Region, Region)> {
         let request = AdminSplitRequest { key, ..AdminSplitRequest::default() };
-        let answer = answer(self.0.region_split(request)).await?;
-        refused(&answer.failed)?;
-        Ok((answer.left.unwrap_or_default(), answer.right.unwrap_or_default()))
+        let response = answer(self.0.region_split(request)).await?;
+        rejected(&response.failed)?;
+        Ok((response.left.unwrap_or_default(), response.right.unwrap_or_default()))
     }
 
     /// Makes the peer on a store the leader.
     pub async fn transfer_leader(&mut self, region_id: u64, to_store: u64) -> anyhow::Result<()> {
         let request = AdminTransferLeaderRequest { region_id, to_store };
-        refused(&answer(self.0.region_transfer_leader(request)).await?.failed)
+        rejected(&answer(self.0.region_transfer_leader(request)).await?.failed)
     }
 
     /// Starts an operator.
     pub async fn plan(&mut self, plan: Plan) -> anyhow::Result<OperatorState> {
-        let answer = answer(self.0.region_plan(RegionPlanRequest { plan: Some(plan) })).await?;
-        refused(&answer.failed)?;
-        answer.operator.context("the request was accepted, but no operator was named")
+        let response = answer(self.0.region_plan(RegionPlanRequest { plan: Some(plan) })).await?;
+        rejected(&response.failed)?;
+        response.operator.context("the request was accepted, but no operator was named")
     }
 
     /// Waits until an operator has ended.
-    pub async fn follow(&mut self, operator: &OperatorState, within: Duration) -> anyhow::Result<Ending> {
+    pub async fn follow(&mut self, operator: &OperatorState, within: Duration) -> anyhow::Result<OperatorEnding> {
         let deadline = Instant::now() + within;
         let request = OperatorListRequest { ended: true, region_id: operator.region_id };
         loop {
             let listed = answer(self.0.operator_list(request)).await?.operators;
             let Some(found) = listed.into_iter().find(|listed| listed.id == operator.id) else {
-                return Ok(Ending::Otherwise("placement no longer knows of it".to_owned()));
+                return Ok(OperatorEnding::Otherwise("placement no longer knows of it".to_owned()));
             };
             if let Some(ending) = ending(&found) {
                 return Ok(ending);
             }
             if Instant::now() >= deadline {
-                return Ok(Ending::Open(progress(&found)));
+                return Ok(OperatorEnding::Open(progress(&found)));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -128,7 +128,7 @@ impl Admin {
     pub async fn set(&mut self, settings: &[(&str, &str)]) -> anyhow::Result<()> {
         let settings = settings.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
         let request = SchedulerSetRequest { settings, ..SchedulerSetRequest::default() };
-        refused(&answer(self.0.scheduler_set(request)).await?.failed)
+        rejected(&answer(self.0.scheduler_set(request)).await?.failed)
     }
 
     /// Resumes the schedulers that run in a new cluster.
@@ -136,7 +136,7 @@ impl Admin {
         let schedulers = answer(self.0.scheduler_list(SchedulerListRequest {})).await?.schedulers;
         let resume = schedulers.into_iter().map(|scheduler| scheduler.name).filter(|name| name != "merge").collect();
         let request = SchedulerSetRequest { resume, ..SchedulerSetRequest::default() };
-        refused(&answer(self.0.scheduler_set(request)).await?.failed)
+        rejected(&answer(self.0.scheduler_set(request)).await?.failed)
     }
 
     /// Pauses or resumes all schedulers.
@@ -146,16 +146,16 @@ impl Admin {
             true => SchedulerSetRequest { pause: all, ..SchedulerSetRequest::default() },
             false => SchedulerSetRequest { resume: all, ..SchedulerSetRequest::default() },
         };
-        refused(&answer(self.0.scheduler_set(request)).await?.failed)
+        rejected(&answer(self.0.scheduler_set(request)).await?.failed)
     }
 }
 
 /// How an operator ended; none while it runs.
-fn ending(operator: &OperatorState) -> Option<Ending> {
+fn ending(operator: &OperatorState) -> Option<OperatorEnding> {
     match operator.state.as_str() {
         "running" => None,
-        "done" => Some(Ending::Done),
-        other => Some(Ending::Otherwise(format!("{other}: {}", operator.said))),
+        "done" => Some(OperatorEnding::Done),
+        other => Some(OperatorEnding::Otherwise(format!("{other}: {}", operator.said))),
     }
 }
 
@@ -167,13 +167,13 @@ fn progress(operator: &OperatorState) -> String {
 
 /// Waits for an answer, up to `REQUEST_TIMEOUT`.
 async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> anyhow::Result<T> {
-    let answer =
+    let response =
         timeout(REQUEST_TIMEOUT, call).await.with_context(|| format!("no answer within {REQUEST_TIMEOUT:?}"))?;
-    answer.map(Response::into_inner).map_err(said)
+    response.map(Response::into_inner).map_err(call_error)
 }
 
 /// An answer that contains the reason for a refusal.
-fn refused(failed: &str) -> anyhow::Result<()> {
+fn rejected(failed: &str) -> anyhow::Result<()> {
     if failed.is_empty() {
         return Ok(());
     }
@@ -181,7 +181,7 @@ fn refused(failed: &str) -> anyhow::Result<()> {
 }
 
 /// Converts an error of the call. A server without the service is not braid, or is an older version.
-fn said(status: Status) -> anyhow::Error {
+fn call_error(status: Status) -> anyhow::Error {
     match status.code() {
         Code::Unimplemented => anyhow::anyhow!("this server does not support it"),
         code => anyhow::anyhow!("{} ({code:?})", status.message()),
@@ -202,16 +202,16 @@ mod tests {
             ..OperatorState::default()
         };
         assert_eq!(ending(&operator("running", 0)), None);
-        assert_eq!(ending(&operator("done", 2)), Some(Ending::Done));
-        assert_eq!(ending(&operator("failed", 1)), Some(Ending::Otherwise("failed: snapshot sent".into())));
+        assert_eq!(ending(&operator("done", 2)), Some(OperatorEnding::Done));
+        assert_eq!(ending(&operator("failed", 1)), Some(OperatorEnding::Otherwise("failed: snapshot sent".into())));
         assert_eq!(progress(&operator("running", 1)), "step 2 of 2 (remove p1 from s1), snapshot sent");
         assert!(progress(&operator("running", 2)).contains("no step left"));
     }
 
     #[test]
     fn an_order_that_is_refused_is_an_error() {
-        assert!(refused("").is_ok());
-        assert_eq!(refused("no such region").unwrap_err().to_string(), "no such region");
-        assert!(said(Status::unimplemented("")).to_string().contains("does not support"));
+        assert!(rejected("").is_ok());
+        assert_eq!(rejected("no such region").unwrap_err().to_string(), "no such region");
+        assert!(call_error(Status::unimplemented("")).to_string().contains("does not support"));
     }
 }

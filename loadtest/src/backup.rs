@@ -23,9 +23,9 @@ const FIRST: i64 = 2;
 const CLUSTER: u64 = 0xda7a;
 
 /// The backup that was written.
-pub struct Written {
-    /// The backup's own folder.
-    pub folder: PathBuf,
+pub struct GeneratedBackup {
+    /// The backup's own directory.
+    pub dir: PathBuf,
     /// Bytes of keys and values.
     pub bytes: u64,
 }
@@ -34,16 +34,16 @@ pub struct Written {
 ///
 /// # Errors
 /// The disk is full or fails.
-pub fn write(dest: &Path, count: u64, entry: impl Fn(u64) -> (Bytes, Bytes)) -> Result<Written> {
+pub fn write(dest: &Path, count: u64, entry: impl Fn(u64) -> (Bytes, Bytes)) -> Result<GeneratedBackup> {
     let revision = FIRST + i64::try_from(count)? - 1;
     let time = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())?;
     let name = BackupName { cluster: CLUSTER, revision, after: 0, time };
-    let folder = dest.join(name.to_string());
-    let failed = || format!("cannot write {}", folder.display());
-    fs::create_dir_all(&folder).with_context(failed)?;
+    let dir = dest.join(name.to_string());
+    let failed = || format!("cannot write {}", dir.display());
+    fs::create_dir_all(&dir).with_context(failed)?;
 
     let cuts = cuts(count, |index| entry(index).0);
-    let file = |at| File::create(folder.join(file_name(at))).map(BufWriter::new).and_then(ArchiveWriter::begin);
+    let file = |at| File::create(dir.join(file_name(at))).map(BufWriter::new).and_then(ArchiveWriter::begin);
     let mut files = (0..=cuts.len()).map(file).collect::<Result<Vec<_>, _>>().with_context(failed)?;
     let mut bytes = 0;
     for index in 0..count {
@@ -70,8 +70,8 @@ pub fn write(dest: &Path, count: u64, entry: impl Fn(u64) -> (Bytes, Bytes)) -> 
             .map(|at| at.and_then(|at| cuts.get(at)).map_or_else(String::new, |cut| hex(cut)));
         manifest.files.push(Part { name: file_name(at), bytes: seal.bytes, check: seal.check, from, to, by_key: None });
     }
-    fs::write(folder.join(MANIFEST), manifest.encode()).with_context(failed)?;
-    Ok(Written { folder, bytes })
+    fs::write(dir.join(MANIFEST), manifest.encode()).with_context(failed)?;
+    Ok(GeneratedBackup { dir, bytes })
 }
 
 fn file_name(at: usize) -> String {
@@ -100,12 +100,11 @@ mod tests {
         let (dest, data) = (tempfile::tempdir().expect("a folder"), Dataset::new(1));
         for count in [0, 1, 5_000] {
             let entry = |index| (data.key_of(index), data.value_of(index, 1));
-            let Written { folder, bytes } = write(dest.path(), count, entry).expect("room");
-            let manifest =
-                Manifest::decode(&fs::read(folder.join(MANIFEST)).expect("a manifest")).expect("a whole one");
+            let GeneratedBackup { dir, bytes } = write(dest.path(), count, entry).expect("room");
+            let manifest = Manifest::decode(&fs::read(dir.join(MANIFEST)).expect("a manifest")).expect("a whole one");
             let mut found = 0;
             for part in &manifest.files {
-                let file = File::open(folder.join(&part.name)).expect("a file");
+                let file = File::open(dir.join(&part.name)).expect("a file");
                 let mut changes = ArchiveMerger::of([(file, part.seal())]).expect("a whole file");
                 while let Some((revision, change)) = changes.next_change().expect("a whole file") {
                     let kv = change.kv.expect("a key");

@@ -22,13 +22,13 @@ use tonic::transport::{self, Endpoint};
 use tonic::{Code, ConnectError, Status};
 
 /// One connection, with the token of its user.
-pub type Channel = InterceptedService<transport::Channel, Bearer>;
+pub type AuthChannel = InterceptedService<transport::Channel, BearerInterceptor>;
 
 /// A client of the KV service over one connection.
-pub type Kv = KvClient<Channel>;
+pub type KvConnection = KvClient<AuthChannel>;
 
 /// A client of the lease service over one connection.
-pub type Leases = LeaseClient<Channel>;
+pub type LeaseConnection = LeaseClient<AuthChannel>;
 
 /// How long it may take to establish a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,9 +39,9 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// Adds a user's token to each request; none without users.
 #[derive(Debug, Clone, Default)]
-pub struct Bearer(Option<AsciiMetadataValue>);
+pub struct BearerInterceptor(Option<AsciiMetadataValue>);
 
-impl Interceptor for Bearer {
+impl Interceptor for BearerInterceptor {
     fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
         if let Some(token) = &self.0 {
             request.metadata_mut().insert("token", token.clone());
@@ -52,35 +52,35 @@ impl Interceptor for Bearer {
 
 /// URL of one endpoint, with certificates and a token if needed. As in etcdctl, a bare `host:port` means plain HTTP.
 #[derive(Clone)]
-pub struct Address {
+pub struct EndpointAddress {
     url: String,
     tls: Option<Arc<TlsCredentials>>,
-    bearer: Bearer,
+    bearer: BearerInterceptor,
 }
 
-impl fmt::Debug for Address {
+impl fmt::Debug for EndpointAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.url)
     }
 }
 
-impl PartialEq for Address {
+impl PartialEq for EndpointAddress {
     fn eq(&self, other: &Self) -> bool {
         self.url == other.url
     }
 }
 
-impl Eq for Address {}
+impl Eq for EndpointAddress {}
 
-impl Address {
+impl EndpointAddress {
     /// `https://host:port`, with these certificates.
     pub fn secure(url: String, tls: Arc<TlsCredentials>) -> Self {
-        Self { url, tls: Some(tls), bearer: Bearer::default() }
+        Self { url, tls: Some(tls), bearer: BearerInterceptor::default() }
     }
 
     /// The same endpoint, with the token of a user.
     pub fn with_token(self, token: &str) -> anyhow::Result<Self> {
-        Ok(Self { bearer: Bearer(Some(token.parse()?)), ..self })
+        Ok(Self { bearer: BearerInterceptor(Some(token.parse()?)), ..self })
     }
 
     /// The URL, with its scheme.
@@ -95,12 +95,12 @@ impl Address {
     }
 
     /// Connects at once.
-    pub async fn connect(&self) -> anyhow::Result<Kv> {
+    pub async fn connect(&self) -> anyhow::Result<KvConnection> {
         Ok(unlimited(self.channel().await?))
     }
 
     /// Connects at once, for any service.
-    pub async fn channel(&self) -> anyhow::Result<Channel> {
+    pub async fn channel(&self) -> anyhow::Result<AuthChannel> {
         let connected = match &self.tls {
             None => self.endpoint().connect().await,
             Some(_) => self.dialler().connect(self.endpoint()).await,
@@ -110,12 +110,12 @@ impl Address {
     }
 
     /// Connects at the first call, and again after every lost connection. Must be called inside a runtime.
-    pub fn connect_lazy(&self) -> Kv {
+    pub fn connect_lazy(&self) -> KvConnection {
         unlimited(self.channel_lazy())
     }
 
     /// The same, for any service.
-    pub fn channel_lazy(&self) -> Channel {
+    pub fn channel_lazy(&self) -> AuthChannel {
         let channel = match &self.tls {
             None => self.endpoint().connect_lazy(),
             Some(_) => self.dialler().connect_lazily(&self.endpoint()),
@@ -137,7 +137,7 @@ impl Address {
     }
 }
 
-impl FromStr for Address {
+impl FromStr for EndpointAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -151,11 +151,11 @@ impl FromStr for Address {
         if uri.scheme_str() != Some("http") || uri.host().is_none_or(str::is_empty) || uri.port_u16().is_none() {
             return Err(format!("{text}: an endpoint looks like http://127.0.0.1:2379"));
         }
-        Ok(Self { url, tls: None, bearer: Bearer::default() })
+        Ok(Self { url, tls: None, bearer: BearerInterceptor::default() })
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for EndpointAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.url)
     }
@@ -163,7 +163,7 @@ impl fmt::Display for Address {
 
 /// What is known about a write whose call failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Failure {
+pub enum WriteFailure {
     /// It was never sent: try another endpoint.
     NotSent,
     /// The server refused to execute it.
@@ -172,7 +172,7 @@ pub enum Failure {
     Unknown,
 }
 
-impl Failure {
+impl WriteFailure {
     /// What an error says about the write.
     pub fn of(status: &Status) -> Self {
         if never_connected(status) {
@@ -191,7 +191,7 @@ pub fn is_transient(status: &Status) -> bool {
 }
 
 /// Sends a request of any type.
-pub async fn send(kv: &mut Kv, request: Request) -> Result<Answer, Status> {
+pub async fn send(kv: &mut KvConnection, request: Request) -> Result<Answer, Status> {
     Ok(match request {
         Request::Range(request) => Answer::Range(kv.range(request).await?.into_inner()),
         Request::Put(request) => Answer::Put(kv.put(request).await?.into_inner()),
@@ -212,7 +212,7 @@ pub fn root_cause(error: &(dyn Error + 'static)) -> String {
 }
 
 /// A client of the KV service on a connection, without a limit for message sizes.
-pub fn unlimited(channel: Channel) -> Kv {
+pub fn unlimited(channel: AuthChannel) -> KvConnection {
     KvClient::new(channel).max_decoding_message_size(usize::MAX).max_encoding_message_size(usize::MAX)
 }
 
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn addresses_are_read_as_etcdctl_reads_them() {
-        let url = |text: &str| text.parse::<Address>().map(|address| address.url);
+        let url = |text: &str| text.parse::<EndpointAddress>().map(|address| address.url);
         assert_eq!(url("127.0.0.1:2379"), Ok("http://127.0.0.1:2379".into()));
         assert_eq!(url(" http://localhost:1/ "), Ok("http://localhost:1".into()));
         for bad in ["", "http://", "127.0.0.1", "ftp://a:1", "https://a:1", "http://a:b"] {
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn an_address_with_a_user_is_not_open() {
-        let address: Address = "localhost:1".parse().unwrap();
+        let address: EndpointAddress = "localhost:1".parse().unwrap();
         assert_eq!(address.open_host(), Some("localhost:1"));
         assert_eq!(address.with_token("abc").unwrap().open_host(), None);
     }
@@ -250,9 +250,9 @@ mod tests {
     #[tokio::test]
     async fn a_refused_connection_is_known_not_to_have_sent_anything() {
         let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let address: Address = closed.to_string().parse().unwrap();
+        let address: EndpointAddress = closed.to_string().parse().unwrap();
         let status = address.connect_lazy().put(PutRequest::default()).await.unwrap_err();
-        assert_eq!(Failure::of(&status), Failure::NotSent, "{status:?}");
+        assert_eq!(WriteFailure::of(&status), WriteFailure::NotSent, "{status:?}");
         assert!(is_transient(&status));
         assert!(address.connect().await.unwrap_err().to_string().contains("refused"));
     }
@@ -261,8 +261,11 @@ mod tests {
     fn only_errors_that_rule_the_write_out_count_as_refused() {
         for code in [Code::Unavailable, Code::DeadlineExceeded, Code::Unknown, Code::ResourceExhausted, Code::Cancelled]
         {
-            assert_eq!(Failure::of(&Status::new(code, "")), Failure::Unknown, "{code:?}");
+            assert_eq!(WriteFailure::of(&Status::new(code, "")), WriteFailure::Unknown, "{code:?}");
         }
-        assert_eq!(Failure::of(&Status::invalid_argument("etcdserver: key is not provided")), Failure::Refused);
+        assert_eq!(
+            WriteFailure::of(&Status::invalid_argument("etcdserver: key is not provided")),
+            WriteFailure::Refused
+        );
     }
 }

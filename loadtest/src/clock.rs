@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 /// The times of a run.
 #[derive(Debug, Clone, Copy)]
-pub struct Clock {
+pub struct RunClock {
     /// Workers start.
     pub start: Instant,
     /// From here on, operations count.
@@ -13,7 +13,7 @@ pub struct Clock {
     pub end: Instant,
 }
 
-impl Clock {
+impl RunClock {
     /// A run that starts now.
     pub fn from_now(warmup: Duration, duration: Duration) -> Self {
         let start = Instant::now();

@@ -1,6 +1,6 @@
 //! A local cluster of members that take etcd's flags: real etcd, or `braid server`. With separate roles, each process of braid is a member.
 //!
-//! A member's folder is `<cluster folder>/<name>`: `data` is its data dir, `log` contains its output. Members listen on free ports of
+//! A member's directory is `<cluster folder>/<name>`: `data` is its data dir, `log` contains its output. Members listen on free ports of
 //! 127.0.0.1.
 
 use std::collections::BTreeMap;
@@ -14,10 +14,10 @@ use anyhow::{Context, bail, ensure};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::Address;
-use crate::disk::{Disk, Medium};
+use crate::client::EndpointAddress;
+use crate::disk::{Medium, MountedDisk};
 use crate::metrics;
-use crate::process::{Process, Spec, free_port};
+use crate::process::{ChildProcess, ProcessSpec, free_port};
 use crate::relay::Relays;
 use crate::resources;
 
@@ -27,12 +27,12 @@ mod role;
 mod secure;
 
 pub use binary::{Binary, System, progress_flag};
-pub use command_line::CommandLine;
-pub use role::Role;
+pub use command_line::MemberCommandLine;
+pub use role::ProcessRole;
 
 /// How to set up a cluster, except for its location.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Setup {
+pub struct ClusterSetup {
     pub members: usize,
     /// In place of each `braid server`, start a proxy, a placement member and a store. Does not work with `secure`.
     pub separate_roles: bool,
@@ -65,15 +65,15 @@ pub struct Setup {
     pub users: usize,
     /// Each member's data is on a small disk of its own, `<its folder>/disk`.
     pub disks: Option<Medium>,
-    /// Each member's port for other processes. With these, the folder may hold a cluster that had the same ones, which then continues.
+    /// Each member's port for other processes. With these, the directory may hold a cluster that had the same ones, which then continues.
     pub peer_ports: Option<Vec<u16>>,
-    /// The folder of the control group that each member starts in, if any.
+    /// The directory of the control group that each member starts in, if any.
     pub groups: Vec<PathBuf>,
-    /// The output of each process goes to `<name>.log` in this folder, instead of its own.
+    /// The output of each process goes to `<name>.log` in this directory, instead of its own.
     pub logs: Option<PathBuf>,
 }
 
-impl Default for Setup {
+impl Default for ClusterSetup {
     /// Three members, etcd's largest recommended quota.
     fn default() -> Self {
         Self {
@@ -100,73 +100,76 @@ impl Default for Setup {
     }
 }
 
-impl Setup {
+impl ClusterSetup {
     /// The role and name of each member.
-    fn roles(&self) -> Vec<(Role, String)> {
-        let roles: &[Role] =
-            if self.separate_roles { &[Role::Proxy, Role::Placement, Role::Store] } else { &[Role::Server] };
+    fn roles(&self) -> Vec<(ProcessRole, String)> {
+        let roles: &[ProcessRole] = if self.separate_roles {
+            &[ProcessRole::Proxy, ProcessRole::Placement, ProcessRole::Store]
+        } else {
+            &[ProcessRole::Server]
+        };
         let counts = roles.iter().zip(self.role_counts.unwrap_or([self.members; 3]));
         counts.flat_map(|(role, count)| (1..=count).map(move |number| (*role, role.name(number)))).collect()
     }
 
-    /// The flags of a member besides its [`CommandLine`]. `cluster` and `token` are those of a new cluster.
-    fn flags_of(&self, role: Role, cluster: &str, token: &str) -> Vec<String> {
+    /// The flags of a member besides its [`MemberCommandLine`]. `cluster` and `token` are those of a new cluster.
+    fn flags_of(&self, role: ProcessRole, cluster: &str, token: &str) -> Vec<String> {
         let mut flags = Vec::new();
-        if role.includes(Role::Placement) {
+        if role.includes(ProcessRole::Placement) {
             let new =
                 ["--initial-cluster", cluster, "--initial-cluster-token", token, "--initial-cluster-state", "new"];
             flags.extend(new.map(str::to_owned));
         }
-        if role == Role::Placement {
+        if role == ProcessRole::Placement {
             flags.extend(["--replicas".to_owned(), self.replicas.unwrap_or(self.members.min(3)).to_string()]);
         }
-        flags.extend(self.proxy_flags.iter().filter(|_| role.includes(Role::Proxy)).cloned());
-        flags.extend(self.placement_flags.iter().filter(|_| role.includes(Role::Placement)).cloned());
+        flags.extend(self.proxy_flags.iter().filter(|_| role.includes(ProcessRole::Proxy)).cloned());
+        flags.extend(self.placement_flags.iter().filter(|_| role.includes(ProcessRole::Placement)).cloned());
         flags.extend(self.flags.iter().cloned());
         flags
     }
 
-    /// The file for the output of a process of the cluster in `folder`.
-    fn log(&self, folder: &Path, name: &str) -> PathBuf {
-        self.logs.as_ref().map_or_else(|| folder.join(name).join("log"), |logs| logs.join(format!("{name}.log")))
+    /// The file for the output of a process of the cluster in `dir`.
+    fn log(&self, dir: &Path, name: &str) -> PathBuf {
+        self.logs.as_ref().map_or_else(|| dir.join(name).join("log"), |logs| logs.join(format!("{name}.log")))
     }
 }
 
 /// One member.
 #[derive(Debug)]
-pub struct Member {
+pub struct MemberProcess {
     pub name: String,
     /// What it does.
-    pub role: Role,
+    pub role: ProcessRole,
     /// Where clients reach it; its cluster port if it serves none.
-    pub client: Address,
+    pub client: EndpointAddress,
     pub data_dir: PathBuf,
-    pub process: Process,
+    pub process: ChildProcess,
 }
 
 /// A running cluster. Its members are killed when it is dropped; its files stay.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct ProcessCluster {
     /// The program that runs.
     pub system: System,
     /// The members, first those that serve clients.
-    pub members: Vec<Member>,
+    pub members: Vec<MemberProcess>,
     /// The URL at which other processes reach each member of placement, or of etcd.
     pub peers: Vec<String>,
     /// Extra stores, which clients do not connect to.
-    pub stores: Vec<Member>,
+    pub stores: Vec<MemberProcess>,
     /// Relays between the members, if requested.
     pub relays: Option<Relays>,
-    setup: Box<Setup>,
+    setup: Box<ClusterSetup>,
     /// Users that still have to be created, besides the one that loadtest uses; none if clients need not log in.
     lacks_users: Option<usize>,
     /// The disk of each member with data, by its number, if requested. They are dropped after the processes that use them.
-    pub disks: BTreeMap<usize, Disk>,
+    pub disks: BTreeMap<usize, MountedDisk>,
 }
 
-impl Cluster {
-    /// Starts a new cluster in a folder, which must not hold one yet, except with `Setup::peer_ports`.
-    pub fn start(binary: &Binary, setup: &Setup, folder: &Path) -> anyhow::Result<Self> {
+impl ProcessCluster {
+    /// Starts a new cluster in a directory, which must not hold one yet, except with `ClusterSetup::peer_ports`.
+    pub fn start(binary: &Binary, setup: &ClusterSetup, dir: &Path) -> anyhow::Result<Self> {
         ensure!(setup.members > 0, "a cluster has at least one member");
         let may_separate = binary.system == System::Braid && !setup.secure;
         ensure!(!setup.separate_roles || may_separate, "separate roles can only be started for braid without TLS");
@@ -175,33 +178,33 @@ impl Cluster {
         let (clients, listening) = (ports()?, setup.peer_ports.clone().map_or_else(ports, Ok)?);
         ensure!(listening.len() == roles.len(), "{} members cannot have {} ports", roles.len(), listening.len());
         ensure!(!setup.secure || setup.stores == 0, "extra stores can only be started without TLS");
-        let (tls, secure) = setup.secure.then(|| secure::certificates(folder)).transpose()?.unzip();
+        let (tls, secure) = setup.secure.then(|| secure::certificates(dir)).transpose()?.unzip();
         let url = |port| if setup.secure { format!("https://127.0.0.1:{port}") } else { url(port) };
         let relays = setup.relays.then(|| Relays::start(&listening)).transpose()?;
         let dialled = relays.as_ref().map_or(&listening[..], Relays::ports);
-        let placement = roles.iter().zip(dialled).filter(|((role, _), _)| role.includes(Role::Placement));
+        let placement = roles.iter().zip(dialled).filter(|((role, _), _)| role.includes(ProcessRole::Placement));
         let (peers, cluster): (Vec<_>, Vec<_>) =
             placement.map(|((_, name), port)| (url(*port), format!("{name}={}", url(*port)))).unzip();
         let cluster = cluster.join(",");
-        let token = folder.file_name().unwrap_or(OsStr::new("cluster")).to_string_lossy().into_owned();
+        let token = dir.file_name().unwrap_or(OsStr::new("cluster")).to_string_lossy().into_owned();
         // In this order, so that no process is left on a disk that is removed if the start fails.
         let mut disks = BTreeMap::new();
         let mut members = Vec::new();
         for (number, (role, name)) in roles.into_iter().enumerate() {
-            let home = folder.join(&name);
+            let home = dir.join(&name);
             if setup.peer_ports.is_none() || !home.is_dir() {
                 fs::create_dir(&home).with_context(|| format!("cannot create the directory {}", home.display()))?;
             }
             let data_dir = match setup.disks {
-                Some(medium) if role != Role::Proxy => {
-                    disks.insert(number, Disk::mount(&home.join("disk"), medium)?);
+                Some(medium) if role != ProcessRole::Proxy => {
+                    disks.insert(number, MountedDisk::mount(&home.join("disk"), medium)?);
                     home.join("disk/data")
                 }
                 _ => home.join("data"),
             };
             let (listen, peer) = (url(listening[number]), url(dialled[number]));
-            let client = if role.includes(Role::Proxy) { url(clients[number]) } else { listen.clone() };
-            let line = CommandLine {
+            let client = if role.includes(ProcessRole::Proxy) { url(clients[number]) } else { listen.clone() };
+            let line = MemberCommandLine {
                 role,
                 name: &name,
                 data_dir: &data_dir,
@@ -212,30 +215,30 @@ impl Cluster {
                 quota_bytes: Some(setup.quota_bytes),
             };
             let flags = setup.flags_of(role, &cluster, &token);
-            let spec = Spec {
+            let spec = ProcessSpec {
                 name: format!("{} {name}", binary.system),
                 program: binary.path.clone(),
                 args: [line.args(binary.system), flags, secure.clone().unwrap_or_default()].concat(),
                 env: setup.env.clone(),
                 env_hidden_prefixes: vec!["ETCD_".into(), "BRAID_".into()],
-                log: setup.log(folder, &name),
+                log: setup.log(dir, &name),
             };
-            let process = Process::start(match setup.groups.get(number) {
+            let process = ChildProcess::start(match setup.groups.get(number) {
                 Some(group) => spec.in_group(group),
                 None => spec,
             })?;
             let client = match &tls {
-                Some(tls) => Address::secure(client, Arc::clone(tls)),
+                Some(tls) => EndpointAddress::secure(client, Arc::clone(tls)),
                 None => client.parse().map_err(anyhow::Error::msg)?,
             };
-            members.push(Member { name, role, client, data_dir, process });
+            members.push(MemberProcess { name, role, client, data_dir, process });
         }
         let stores =
-            (0..setup.stores).map(|index| start_store(binary, setup, store_name(&members, index), &peers, folder));
+            (0..setup.stores).map(|index| start_store(binary, setup, store_name(&members, index), &peers, dir));
         let stores = stores.collect::<anyhow::Result<Vec<_>>>()?;
         if let Some(relays) = &relays {
             let processes = members.iter().chain(&stores).map(|member| &member.process);
-            relays.know(processes.map(Process::present_pid).collect());
+            relays.set_callers(processes.map(ChildProcess::present_pid).collect());
         }
         Ok(Self {
             system: binary.system,
@@ -265,21 +268,21 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts one more extra store. `folder` is the cluster's. Returns the store's name.
-    pub fn add_store(&mut self, binary: &Binary, folder: &Path) -> anyhow::Result<String> {
+    /// Starts one more extra store. `dir` is the cluster's. Returns the store's name.
+    pub fn add_store(&mut self, binary: &Binary, dir: &Path) -> anyhow::Result<String> {
         let name = store_name(&self.members, self.stores.len());
-        self.stores.push(start_store(binary, &self.setup, name.clone(), &self.peers, folder)?);
+        self.stores.push(start_store(binary, &self.setup, name.clone(), &self.peers, dir)?);
         Ok(name)
     }
 
     /// The numbers of the members that do the work of a role.
-    pub fn with_role(&self, role: Role) -> Vec<usize> {
+    pub fn with_role(&self, role: ProcessRole) -> Vec<usize> {
         (0..self.members.len()).filter(|number| self.members[*number].role.includes(role)).collect()
     }
 
     /// Whether proxies, placement and stores are processes of their own.
     pub fn has_separate_roles(&self) -> bool {
-        self.members[0].role != Role::Server
+        self.members[0].role != ProcessRole::Server
     }
 
     /// The name of a process. The members are numbered first, then the extra stores.
@@ -291,8 +294,8 @@ impl Cluster {
     }
 
     /// Where clients reach the members.
-    pub fn endpoints(&self) -> Vec<Address> {
-        self.with_role(Role::Proxy).into_iter().map(|number| self.members[number].client.clone()).collect()
+    pub fn endpoints(&self) -> Vec<EndpointAddress> {
+        self.with_role(ProcessRole::Proxy).into_iter().map(|number| self.members[number].client.clone()).collect()
     }
 
     /// Process ids of the members.
@@ -316,15 +319,15 @@ impl Cluster {
     }
 }
 
-impl Member {
-    /// Starts it with an empty folder, as a new member of the running cluster. It must have exited, and have been removed and added again.
+impl MemberProcess {
+    /// Starts it with an empty directory, as a new member of the running cluster. It must have exited, and have been removed and added again.
     pub fn start_anew(&mut self) -> anyhow::Result<()> {
-        ensure!(self.process.ended()?.is_some(), "{} still runs", self.name);
+        ensure!(self.process.exit_status()?.is_some(), "{} still runs", self.name);
         fs::remove_dir_all(&self.data_dir).with_context(|| format!("cannot remove {}", self.data_dir.display()))?;
         let mut spec = self.process.spec().clone();
         let state = spec.args.iter_mut().skip_while(|arg| *arg != "--initial-cluster-state").nth(1);
         *state.context("it has no --initial-cluster-state")? = "existing".to_owned();
-        self.process = Process::start(spec)?;
+        self.process = ChildProcess::start(spec)?;
         Ok(())
     }
 
@@ -334,12 +337,12 @@ impl Member {
         const PAUSE: Duration = Duration::from_millis(30);
         let mut kv = self.client.connect_lazy();
         loop {
-            if let Some(status) = self.process.ended()? {
+            if let Some(status) = self.process.exit_status()? {
                 bail!("it exited ({status})\n{}", self.process.log_tail(15));
             }
             let request = RangeRequest { key: (&b"ready"[..]).into(), ..RangeRequest::default() };
             let attempt = async {
-                match self.role.includes(Role::Proxy) {
+                match self.role.includes(ProcessRole::Proxy) {
                     true => kv.range(request).await.map(drop).map_err(|status| status.message().to_owned()),
                     false => metrics::check(&self.client, "/health").await.map_err(|error| format!("{error:#}")),
                 }
@@ -360,16 +363,16 @@ impl Member {
 /// Starts an extra store. `peers` are the addresses of the members' cluster ports.
 fn start_store(
     binary: &Binary,
-    setup: &Setup,
+    setup: &ClusterSetup,
     name: String,
     peers: &[String],
-    folder: &Path,
-) -> anyhow::Result<Member> {
+    dir: &Path,
+) -> anyhow::Result<MemberProcess> {
     ensure!(binary.system == System::Braid, "only braid has extra stores");
-    let home = folder.join(&name);
+    let home = dir.join(&name);
     fs::create_dir(&home).with_context(|| format!("cannot create the directory {}", home.display()))?;
-    let (role, data_dir, listen) = (Role::Store, home.join("data"), url(free_port()?));
-    let line = CommandLine {
+    let (role, data_dir, listen) = (ProcessRole::Store, home.join("data"), url(free_port()?));
+    let line = MemberCommandLine {
         role,
         name: &name,
         data_dir: &data_dir,
@@ -379,29 +382,29 @@ fn start_store(
         placement: peers,
         quota_bytes: None,
     };
-    let process = Process::start(Spec {
+    let process = ChildProcess::start(ProcessSpec {
         name: format!("braid {name}"),
         program: binary.path.clone(),
         args: [line.args(binary.system), setup.store_flags.clone()].concat(),
         env: setup.store_env.clone(),
         env_hidden_prefixes: vec!["BRAID_".into()],
-        log: setup.log(folder, &name),
+        log: setup.log(dir, &name),
     })?;
-    Ok(Member { name, role, client: listen.parse().map_err(anyhow::Error::msg)?, data_dir, process })
+    Ok(MemberProcess { name, role, client: listen.parse().map_err(anyhow::Error::msg)?, data_dir, process })
 }
 
 /// The name of the extra store with this index.
-fn store_name(members: &[Member], index: usize) -> String {
-    Role::Store.name(members.iter().filter(|member| member.role == Role::Store).count() + index + 1)
+fn store_name(members: &[MemberProcess], index: usize) -> String {
+    ProcessRole::Store.name(members.iter().filter(|member| member.role == ProcessRole::Store).count() + index + 1)
 }
 
 fn url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-/// A folder for clusters, in `parent` or in the system's temporary folder. Refuses a file system in memory: a sync costs nothing there, so
+/// A directory for clusters, in `parent` or in the system's temporary directory. Rejects a file system in memory: a sync costs nothing there, so
 /// every measurement would be wrong.
-pub fn disk_folder(parent: Option<&Path>) -> anyhow::Result<tempfile::TempDir> {
+pub fn disk_dir(parent: Option<&Path>) -> anyhow::Result<tempfile::TempDir> {
     const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
     let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
     let kind = rustix::fs::statfs(&parent).with_context(|| format!("cannot use the directory {}", parent.display()))?;
@@ -410,8 +413,8 @@ pub fn disk_folder(parent: Option<&Path>) -> anyhow::Result<tempfile::TempDir> {
         "{} is in memory: give a directory on a real disk with --work-dir",
         parent.display()
     );
-    let folder = tempfile::Builder::new().prefix("loadtest-").tempdir_in(&parent);
-    folder.with_context(|| format!("cannot create a directory in {}", parent.display()))
+    let dir = tempfile::Builder::new().prefix("loadtest-").tempdir_in(&parent);
+    dir.with_context(|| format!("cannot create a directory in {}", parent.display()))
 }
 
 #[cfg(test)]

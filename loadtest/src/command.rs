@@ -6,13 +6,13 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
-use crate::client::Address;
+use crate::client::EndpointAddress;
 use crate::watch::ShapeChange;
 
 mod check;
 mod compare;
 mod faults;
-mod former;
+mod legacy;
 mod lifecycle;
 mod load;
 mod run;
@@ -28,20 +28,20 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Measure a workload on a running cluster, or a scenario on a temporary cluster
-    Run(Box<run::Run>),
+    Run(Box<run::RunArgs>),
     /// Measure three braid servers side by side with three etcd members
-    Compare(compare::Compare),
+    Compare(compare::CompareArgs),
     /// Inject faults into a cluster and check the histories that clients record
-    Faults(faults::Faults),
+    Faults(faults::FaultsArgs),
     /// Grow, repair and shrink a cluster of a given size under load, and measure each phase
-    Lifecycle(lifecycle::Lifecycle),
+    Lifecycle(lifecycle::LifecycleArgs),
     /// Fill a cluster with objects shaped like a Kubernetes registry
     #[command(alias = "k8s-load")]
-    Load(load::Load),
+    Load(load::LoadDataArgs),
     /// Check the semantics, consistency or data of a running cluster
-    Check(check::Check),
+    Check(check::CheckCommand),
     #[command(flatten)]
-    Former(former::Former),
+    Former(legacy::LegacyCommand),
 }
 
 impl Cli {
@@ -65,7 +65,7 @@ impl Cli {
 struct Endpoints {
     /// Comma-separated endpoints, used round-robin
     #[arg(long, value_name = "URL,..", value_delimiter = ',', default_value = "http://127.0.0.1:2379")]
-    endpoints: Vec<Address>,
+    endpoints: Vec<EndpointAddress>,
 }
 
 /// Shape of the watches. The default depends on the workload, and is part of the report.
@@ -98,14 +98,14 @@ impl WatchShape {
 
 /// Format of the result on standard output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Output {
+enum OutputFormatArgs {
     /// Text.
     Human,
     /// One JSON object.
     Json,
 }
 
-impl Output {
+impl OutputFormatArgs {
     fn print<T: Serialize>(self, value: &T, human: impl FnOnce(&T)) -> anyhow::Result<()> {
         match self {
             Self::Human => human(value),

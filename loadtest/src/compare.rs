@@ -20,13 +20,13 @@ use std::time::Duration;
 use anyhow::Context;
 use serde::Serialize;
 
-use crate::cluster::{Binary, Cluster, Setup};
+use crate::cluster::{Binary, ClusterSetup, ProcessCluster};
 use crate::keys::{Distribution, KeySpace};
 use crate::loader::Loader;
-use crate::measure::{FILLERS, Measure};
+use crate::measure::{Benchmark, FILLERS};
 use crate::progress;
-use crate::report::Report;
-use crate::runner::Plan;
+use crate::report::RunReport;
+use crate::runner::RunPlan;
 use crate::watch::ShapeChange;
 use crate::workload::Workload;
 
@@ -34,24 +34,24 @@ mod bursts;
 pub mod chart;
 mod layout;
 mod restart;
-pub mod roles;
 mod row;
 pub mod sizes;
 pub mod table;
+pub mod thread_roles;
 
-pub use bursts::Interval;
-pub use row::{ALL, ALL_KEYS, Row, Work, Yardstick};
+pub use bursts::ConfidenceInterval;
+pub use row::{ALL, ALL_KEYS, CompareRow, RatioMetric, RowWorkload};
 
 /// What to compare.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct CompareOptions {
     /// Names of the two sides.
     pub names: [String; 2],
     /// Their programs. The ratio is the first one's value divided by the second one's.
     pub binaries: [Binary; 2],
     /// How the two clusters are set up.
-    pub setups: [Setup; 2],
-    pub rows: Vec<Row>,
+    pub setups: [ClusterSetup; 2],
+    pub rows: Vec<CompareRow>,
     /// Measures in alternating bursts, on new clusters in every round.
     pub bursts: bool,
     /// How often each row is measured on each side, at least.
@@ -72,21 +72,20 @@ pub struct Options {
     pub shape: ShapeChange,
 }
 
-impl Options {
+impl CompareOptions {
     /// Fails before anything is started if a row is impossible.
     pub fn check(&self) -> anyhow::Result<()> {
-        let creates = self
-            .rows
-            .iter()
-            .any(|row| matches!(row.work, Work::Measure(Measure::Operations(Workload::Create | Workload::CreateHot))));
+        let creates = self.rows.iter().any(|row| {
+            matches!(row.work, RowWorkload::Measure(Benchmark::Operations(Workload::Create | Workload::CreateHot)))
+        });
         for row in &self.rows {
             if self.bursts {
                 row.burst_workload()?;
             }
-            let counts_keys = matches!(row.work, Work::Measure(Measure::Operations(Workload::Range(_))));
+            let counts_keys = matches!(row.work, RowWorkload::Measure(Benchmark::Operations(Workload::Range(_))));
             anyhow::ensure!(!(creates && counts_keys), "{row} counts keys, and create adds some: use separate runs");
             anyhow::ensure!(
-                row.work != Work::Restart || self.braid_stores().is_none(),
+                row.work != RowWorkload::Restart || self.braid_stores().is_none(),
                 "{row} restarts servers: measure it without --braid-stores"
             );
         }
@@ -100,26 +99,26 @@ impl Options {
     }
 
     /// How often a row is measured on each side. With fewer connections than members, that is equally often at each member.
-    fn rounds(&self, row: Row) -> usize {
+    fn rounds(&self, row: CompareRow) -> usize {
         let members = self.setups[0].members;
-        match !self.bursts && row.work != Work::Restart && row.load().0.min(self.connections) < members {
+        match !self.bursts && row.work != RowWorkload::Restart && row.load().0.min(self.connections) < members {
             true => self.rounds.next_multiple_of(members),
             false => self.rounds,
         }
     }
 
     /// Duration of a row's measurements.
-    fn duration(&self, row: Row) -> Duration {
+    fn duration(&self, row: CompareRow) -> Duration {
         self.duration.unwrap_or(if row.writes() && !self.bursts { WRITING } else { READING })
     }
 
     /// Threads of the client for a row.
-    fn threads(&self, row: Row) -> usize {
+    fn threads(&self, row: CompareRow) -> usize {
         self.threads.unwrap_or(if self.is_light(row) { cpus().div_ceil(LIGHT_SHARE) } else { cpus() })
     }
 
     /// Whether the cheap client runs a row. It knows neither TLS nor users, and both sides must have the same client.
-    fn is_light(&self, row: Row) -> bool {
+    fn is_light(&self, row: CompareRow) -> bool {
         row.is_light() && self.setups.iter().all(|setup| !setup.secure)
     }
 }
@@ -157,7 +156,7 @@ pub struct CompareReport {
     pub keys: u64,
     pub value_bytes: usize,
     /// The two systems.
-    pub sides: [Side; 2],
+    pub sides: [ComparedSystem; 2],
     /// Both sides are the same program with the same settings, so all differences are noise.
     pub same: bool,
     /// Always null: there are no goals. Kept for programs that read the JSON.
@@ -183,23 +182,23 @@ impl CompareReport {
 
 /// One system.
 #[derive(Debug, Clone, Serialize)]
-pub struct Side {
+pub struct ComparedSystem {
     pub name: String,
     /// Its version output.
     pub version: String,
     /// Keys loaded per second; the clusters are loaded one after the other.
     pub load_puts_per_second: f64,
     /// Memory and disk usage after the keys were loaded.
-    pub loaded: Footprint,
+    pub loaded: ClusterFootprint,
     /// Memory and disk usage at the end.
-    pub end: Footprint,
+    pub end: ClusterFootprint,
     /// Memory and disk usage after its members were restarted, if they were.
-    pub restarted: Option<Footprint>,
+    pub restarted: Option<ClusterFootprint>,
 }
 
 /// Usage of all members of a cluster together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Footprint {
+pub struct ClusterFootprint {
     pub resident_bytes: u64,
     /// Disk space of the data dirs.
     pub disk_bytes: u64,
@@ -207,8 +206,8 @@ pub struct Footprint {
     pub written_bytes: u64,
 }
 
-impl Footprint {
-    fn of(cluster: &Cluster) -> anyhow::Result<Self> {
+impl ClusterFootprint {
+    fn of(cluster: &ProcessCluster) -> anyhow::Result<Self> {
         Ok(Self {
             resident_bytes: cluster.resident_bytes()?,
             disk_bytes: cluster.disk_bytes()?,
@@ -223,7 +222,7 @@ pub struct RowOutcome {
     /// The row's name on the command line.
     pub row: String,
     /// Which speed the ratio compares.
-    pub yardstick: Yardstick,
+    pub yardstick: RatioMetric,
     /// Medians of both sides.
     pub medians: [Medians; 2],
     /// How many times less CPU time the first side's servers take for an operation.
@@ -235,9 +234,9 @@ pub struct RowOutcome {
     /// The ratio of the servers' CPU time for each operation, first side to second side.
     pub server_cpu_ratio: Ratio,
     /// The same with a confidence interval, after at least two rounds of bursts.
-    pub server_cpu_interval: Option<Interval>,
+    pub server_cpu_interval: Option<ConfidenceInterval>,
     /// Every measurement: by round, then by side.
-    pub rounds: Vec<[Report; 2]>,
+    pub rounds: Vec<[RunReport; 2]>,
 }
 
 /// Medians over the rounds of one row on one side.
@@ -266,14 +265,14 @@ pub struct Ratio {
     pub max: f64,
 }
 
-/// Starts both clusters in a folder and measures every row. Blocks, and must not be called inside a runtime. `tell` receives a text for
+/// Starts both clusters in a directory and measures every row. Blocks, and must not be called inside a runtime. `tell` receives a text for
 /// each step.
-pub fn run(options: &Options, folder: &Path, tell: impl FnMut(&str)) -> anyhow::Result<CompareReport> {
+pub fn run(options: &CompareOptions, dir: &Path, tell: impl FnMut(&str)) -> anyhow::Result<CompareReport> {
     options.check()?;
-    if options.bursts { bursts::run(options, folder, tell) } else { run_on_pair(options, folder, tell) }
+    if options.bursts { bursts::run(options, dir, tell) } else { run_on_pair(options, dir, tell) }
 }
 
-fn run_on_pair(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> anyhow::Result<CompareReport> {
+fn run_on_pair(options: &CompareOptions, dir: &Path, mut tell: impl FnMut(&str)) -> anyhow::Result<CompareReport> {
     // A build may replace the files during the run.
     let versions = [describe(options, 0)?, describe(options, 1)?];
     let same = options.setups[0] == options.setups[1] && options.binaries[0].is_same_as(&options.binaries[1])?;
@@ -281,21 +280,21 @@ fn run_on_pair(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> 
     let mut clusters = Vec::new();
     let mut loaded = Vec::new();
     for (side, name) in options.names.iter().enumerate() {
-        let cluster = start(options, side, folder, &runtime)?;
+        let cluster = start(options, side, dir, &runtime)?;
         tell(&format!("{name}: {} members are ready", cluster.members.len()));
         clusters.push(cluster);
     }
     for (cluster, name) in clusters.iter().zip(&options.names) {
         let filled = runtime.block_on(fill(options, cluster, name))?;
         tell(&format!("{name}: {} keys loaded, {filled:.0} puts/s", options.keys.count));
-        loaded.push((filled, Footprint::of(cluster)?));
+        loaded.push((filled, ClusterFootprint::of(cluster)?));
         runtime.block_on(options.keys.read_all(&cluster.endpoints()))?;
     }
     let (restarts, measures): (Vec<_>, Vec<_>) =
-        (0..options.rows.len()).partition(|&number| options.rows[number].work == Work::Restart);
+        (0..options.rows.len()).partition(|&number| options.rows[number].work == RowWorkload::Restart);
     for &number in &measures {
         for cluster in &clusters {
-            if let Work::Measure(measure) = options.rows[number].work {
+            if let RowWorkload::Measure(measure) = options.rows[number].work {
                 runtime.block_on(measure.fill(&plan(options, options.rows[number], 0, cluster)))?;
             }
         }
@@ -306,11 +305,11 @@ fn run_on_pair(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> 
             rounds[number].push(measure(options, options.rows[number], round, &clusters, &mut tell)?);
         }
     }
-    let end = [Footprint::of(&clusters[0])?, Footprint::of(&clusters[1])?];
+    let end = [ClusterFootprint::of(&clusters[0])?, ClusterFootprint::of(&clusters[1])?];
     for round in 1..=options.rounds {
         for &number in &restarts {
             let row = options.rows[number];
-            let mut side = |cluster: &mut Cluster, name: &str| -> anyhow::Result<Report> {
+            let mut side = |cluster: &mut ProcessCluster, name: &str| -> anyhow::Result<RunReport> {
                 let report = runtime.block_on(restart::measure(cluster, row.number, options.keys.count))?;
                 tell(&format!("{row} {round}/{} {name}: {:.2} s", options.rounds, report.seconds));
                 Ok(report)
@@ -320,14 +319,14 @@ fn run_on_pair(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> 
         }
     }
     let rows = options.rows.iter().zip(rounds).map(|(&row, rounds)| summarize(row, rounds));
-    let side = |number: usize| -> anyhow::Result<Side> {
-        Ok(Side {
+    let side = |number: usize| -> anyhow::Result<ComparedSystem> {
+        Ok(ComparedSystem {
             name: options.names[number].clone(),
             version: versions[number].clone(),
             load_puts_per_second: loaded[number].0,
             loaded: loaded[number].1,
             end: end[number],
-            restarted: if restarts.is_empty() { None } else { Some(Footprint::of(&clusters[number])?) },
+            restarted: if restarts.is_empty() { None } else { Some(ClusterFootprint::of(&clusters[number])?) },
         })
     };
     Ok(CompareReport {
@@ -344,11 +343,16 @@ fn run_on_pair(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> 
     })
 }
 
-/// Starts a side's cluster below `folder`, and waits until it is ready.
-fn start(options: &Options, side: usize, folder: &Path, runtime: &tokio::runtime::Runtime) -> anyhow::Result<Cluster> {
-    let home = folder.join(&options.names[side]);
+/// Starts a side's cluster below `dir`, and waits until it is ready.
+fn start(
+    options: &CompareOptions,
+    side: usize,
+    dir: &Path,
+    runtime: &tokio::runtime::Runtime,
+) -> anyhow::Result<ProcessCluster> {
+    let home = dir.join(&options.names[side]);
     std::fs::create_dir(&home).with_context(|| format!("cannot create the directory {}", home.display()))?;
-    let mut cluster = Cluster::start(&options.binaries[side], &options.setups[side], &home)?;
+    let mut cluster = ProcessCluster::start(&options.binaries[side], &options.setups[side], &home)?;
     runtime.block_on(cluster.ready(READY))?;
     // The client of a secure cluster may not move leaders.
     let is_open = options.setups.iter().all(|setup| !setup.secure);
@@ -359,7 +363,7 @@ fn start(options: &Options, side: usize, folder: &Path, runtime: &tokio::runtime
 }
 
 /// A side's version. If both sides are the same system, also its path and environment, because the versions may be equal.
-fn describe(options: &Options, side: usize) -> anyhow::Result<String> {
+fn describe(options: &CompareOptions, side: usize) -> anyhow::Result<String> {
     let (binary, env) = (&options.binaries[side], &options.setups[side].env);
     let mut text = binary.version()?;
     if options.binaries[0].system == options.binaries[1].system {
@@ -369,7 +373,7 @@ fn describe(options: &Options, side: usize) -> anyhow::Result<String> {
     Ok(text)
 }
 
-async fn fill(options: &Options, cluster: &Cluster, name: &str) -> anyhow::Result<f64> {
+async fn fill(options: &CompareOptions, cluster: &ProcessCluster, name: &str) -> anyhow::Result<f64> {
     let loader = |clients| Loader::spread(&cluster.endpoints(), clients);
     let bar = progress::counting(&format!("filling {name}"), options.keys.count);
     let loaded = match options.bursts {
@@ -382,17 +386,17 @@ async fn fill(options: &Options, cluster: &Cluster, name: &str) -> anyhow::Resul
 
 /// Measures one row once on each side, and on the second one first in every other round.
 fn measure(
-    options: &Options,
-    row: Row,
+    options: &CompareOptions,
+    row: CompareRow,
     round: usize,
-    clusters: &[Cluster],
+    clusters: &[ProcessCluster],
     tell: &mut impl FnMut(&str),
-) -> anyhow::Result<[Report; 2]> {
+) -> anyhow::Result<[RunReport; 2]> {
     if options.bursts {
         return bursts::measure(options, row, clusters, tell);
     }
-    let Work::Measure(work) = row.work else { anyhow::bail!("{row} is not measured in a round") };
-    let mut side = |cluster: &Cluster, name: &str| -> anyhow::Result<Report> {
+    let RowWorkload::Measure(work) = row.work else { anyhow::bail!("{row} is not measured in a round") };
+    let mut side = |cluster: &ProcessCluster, name: &str| -> anyhow::Result<RunReport> {
         let bar = progress::timing(&format!("{row} {name}"), options.duration(row));
         let report = work.run(&plan(options, row, round as u64, cluster), options.shape, &bar);
         let report = report.with_context(|| format!("{row} on {name}"))?;
@@ -411,16 +415,16 @@ fn measure(
 }
 
 /// CPU time of all servers for each operation; NaN if it was not measured.
-fn server_cpu(report: &Report) -> f64 {
+fn server_cpu(report: &RunReport) -> f64 {
     report.server_cpu_us_per_operation.unwrap_or(f64::NAN)
 }
 
-fn plan(options: &Options, row: Row, round: u64, cluster: &Cluster) -> Plan {
+fn plan(options: &CompareOptions, row: CompareRow, round: u64, cluster: &ProcessCluster) -> RunPlan {
     let (clients, rate) = row.load();
     let mut endpoints = cluster.endpoints();
     let first = round as usize % endpoints.len();
     endpoints.rotate_left(first);
-    Plan {
+    RunPlan {
         workload: Workload::Put,
         endpoints,
         clients,
@@ -438,9 +442,9 @@ fn plan(options: &Options, row: Row, round: u64, cluster: &Cluster) -> Plan {
     }
 }
 
-fn summarize(row: Row, rounds: Vec<[Report; 2]>) -> RowOutcome {
+fn summarize(row: CompareRow, rounds: Vec<[RunReport; 2]>) -> RowOutcome {
     let medians = |side: usize| {
-        let of = |figure: fn(&Report) -> f64| median(rounds.iter().map(|round| figure(&round[side])).collect());
+        let of = |figure: fn(&RunReport) -> f64| median(rounds.iter().map(|round| figure(&round[side])).collect());
         Medians {
             operations_per_second: of(|report| report.operations_per_second),
             p50_us: of(|report| report.latency.p50_us),
@@ -450,15 +454,15 @@ fn summarize(row: Row, rounds: Vec<[Report; 2]>) -> RowOutcome {
             server_cpu_us_by_role: roles_of(rounds.iter().map(|round| &round[side])),
         }
     };
-    let ratios = |of: fn(&Report, &Report) -> f64| Ratio::of(rounds.iter().map(|[a, b]| of(a, b)).collect());
-    let ratio = match row.yardstick() {
-        Yardstick::Throughput => ratios(|a, b| a.operations_per_second / b.operations_per_second),
-        Yardstick::Latency => ratios(|a, b| b.latency.p50_us / a.latency.p50_us),
-        Yardstick::Tail => ratios(|a, b| b.latency.p99_us / a.latency.p99_us),
+    let ratios = |of: fn(&RunReport, &RunReport) -> f64| Ratio::of(rounds.iter().map(|[a, b]| of(a, b)).collect());
+    let ratio = match row.ratio_metric() {
+        RatioMetric::Throughput => ratios(|a, b| a.operations_per_second / b.operations_per_second),
+        RatioMetric::Latency => ratios(|a, b| b.latency.p50_us / a.latency.p50_us),
+        RatioMetric::Tail => ratios(|a, b| b.latency.p99_us / a.latency.p99_us),
     };
     RowOutcome {
         row: row.to_string(),
-        yardstick: row.yardstick(),
+        yardstick: row.ratio_metric(),
         medians: [medians(0), medians(1)],
         times_less_server_cpu: ratios(|a, b| server_cpu(b) / server_cpu(a)),
         ratio,
@@ -470,10 +474,10 @@ fn summarize(row: Row, rounds: Vec<[Report; 2]>) -> RowOutcome {
 }
 
 /// Medians over rounds for each role. A role that did nothing in a round counts as 0 there.
-fn roles_of<'a>(reports: impl Iterator<Item = &'a Report>) -> BTreeMap<&'static str, f64> {
-    let rounds: Vec<_> = reports.map(|report| roles::by_role(&report.server_cpu_us_by_threads)).collect();
+fn roles_of<'a>(reports: impl Iterator<Item = &'a RunReport>) -> BTreeMap<&'static str, f64> {
+    let rounds: Vec<_> = reports.map(|report| thread_roles::by_role(&report.server_cpu_us_by_threads)).collect();
     let of = |role| median(rounds.iter().map(|round| round.get(role).copied().unwrap_or(0.0)).collect());
-    let all = roles::ROLES.into_iter().map(|role| (role, of(role)));
+    let all = thread_roles::ROLES.into_iter().map(|role| (role, of(role)));
     all.filter(|(_, time)| *time > 0.0).collect()
 }
 

@@ -2,7 +2,7 @@
 //!
 //! 1. Three members start and get the objects, by puts or by `braid restore`.
 //! 2. The API servers start together: each lists every resource in pages at one revision, and watches it from there on (`reflector`).
-//! 3. Nodes renew their leases, pods come and go, one API server compacts (`life`). This is measured.
+//! 3. Nodes renew their leases, pods come and go, one API server compacts (`steady_load`). This is measured.
 //! 4. Life goes on during one `disturbance` after the other. What clients see is recorded for each of them.
 //! 5. At the end, each `cache` must have what the `ledger` says was written.
 //!
@@ -19,38 +19,38 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::backup;
-use crate::client::Address;
-use crate::cluster::{Binary, Cluster, Setup, System, progress_flag};
+use crate::client::EndpointAddress;
+use crate::cluster::{Binary, ClusterSetup, ProcessCluster, System, progress_flag};
 use crate::faults::logs;
 use crate::loader::Loader;
 use crate::measure::FILLERS;
 use crate::progress;
-use crate::resources::{Usage, resident_bytes_of_all};
+use crate::resources::{CpuTimes, resident_bytes_of_all};
 
 mod api_server;
-mod attempts;
 mod cache;
+mod context;
 mod disturbance;
 mod ledger;
-mod life;
 mod objectives;
 pub mod objects;
-mod records;
 mod reflector;
 mod report;
-mod shared;
+mod retry;
+mod stats;
+mod steady_load;
 pub mod values;
 
 use api_server::ApiServer;
+use context::ControlPlaneContext;
 pub use disturbance::Disturbance;
-use disturbance::Stage;
-use life::Life;
+use disturbance::DisturbedCluster;
 pub use objectives::{Objective, Objectives};
-use objects::{Objects, Resource};
-pub use records::Outcome;
-use records::Tally;
-pub use report::{Disturbed, Report, Seen, Started};
-use shared::Shared;
+use objects::{KubernetesObjects, Resource};
+pub use report::{ClientSummary, ControlPlaneReport, DisturbanceReport, StartedClusterReport};
+pub use stats::ApiRequestSummary;
+use stats::ApiStats;
+use steady_load::SteadyLoad;
 
 /// How long a disturbance may take in a small cluster. It gets a millisecond more for each pod.
 const DISTURBANCE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -66,7 +66,7 @@ const PROGRESS: Duration = Duration::from_secs(1);
 
 /// What to run.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct ControlPlanePlan {
     /// Nodes of the cluster.
     pub nodes: u64,
     pub pods_per_node: u64,
@@ -86,7 +86,7 @@ pub struct Plan {
     pub seed: u64,
 }
 
-impl Plan {
+impl ControlPlanePlan {
     fn check(&self) -> anyhow::Result<()> {
         ensure!(self.nodes > 0 && self.pods_per_node > 0, "the cluster must have a node, and each node a pod");
         ensure!(self.api_servers > 0, "there must be an API server");
@@ -101,13 +101,18 @@ impl Plan {
     }
 
     /// The objects at the start.
-    pub fn objects(&self) -> Objects {
-        Objects::new(self.nodes, self.pods_per_node, self.seed)
+    pub fn objects(&self) -> KubernetesObjects {
+        KubernetesObjects::new(self.nodes, self.pods_per_node, self.seed)
     }
 }
 
-/// Starts three members in a folder, loads the objects and measures. `restores`: with `braid restore` instead of puts.
-pub async fn run(binary: &Binary, plan: &Plan, restores: bool, folder: &Path) -> anyhow::Result<Started> {
+/// Starts three members in a directory, loads the objects and measures. `restores`: with `braid restore` instead of puts.
+pub async fn run(
+    binary: &Binary,
+    plan: &ControlPlanePlan,
+    restores: bool,
+    dir: &Path,
+) -> anyhow::Result<StartedClusterReport> {
     plan.check()?;
     ensure!(!restores || binary.system == System::Braid, "only braid restores backups of braid: load etcd by puts");
     for disturbance in &plan.disturbances {
@@ -116,28 +121,29 @@ pub async fn run(binary: &Binary, plan: &Plan, restores: bool, folder: &Path) ->
     let version = binary.version()?;
     // As kubeadm sets it, so that API servers learn soon that nothing has changed.
     let flags = vec![progress_flag(&version, 5)];
-    let home = folder.join("cluster");
+    let home = dir.join("cluster");
     std::fs::create_dir(&home).with_context(|| format!("cannot create the directory {}", home.display()))?;
-    let quota_bytes = Setup::default().quota_bytes.max(plan.nodes * plan.pods_per_node * POD_QUOTA_BYTES);
-    let mut cluster = Cluster::start(binary, &Setup { flags, quota_bytes, ..Setup::default() }, &home)?;
+    let quota_bytes = ClusterSetup::default().quota_bytes.max(plan.nodes * plan.pods_per_node * POD_QUOTA_BYTES);
+    let mut cluster =
+        ProcessCluster::start(binary, &ClusterSetup { flags, quota_bytes, ..ClusterSetup::default() }, &home)?;
     cluster.ready(READY).await?;
     let (endpoints, objects, start) = (cluster.endpoints(), plan.objects(), Instant::now());
     match restores {
-        true => restore(binary, &endpoints, &objects, folder).await.context("braid restore")?,
+        true => restore(binary, &endpoints, &objects, dir).await.context("braid restore")?,
         false => load(&endpoints, &objects).await?,
     }
     let load_seconds = start.elapsed().as_secs_f64();
     let (loaded, pids) = (cluster.written_bytes()?, cluster.pids());
-    let stage = Stage { cluster: &mut cluster, binary, folder: &home };
+    let stage = DisturbedCluster { cluster: &mut cluster, binary, dir: &home };
     let report = judged(&endpoints, &pids, plan, objects, Some(stage)).await;
-    let troubles = troubles(&mut cluster)?;
+    let troubles = server_failures(&mut cluster)?;
     let report =
         report.map_err(|error| troubles.iter().fold(error, |error, trouble| error.context(trouble.clone())))?;
-    Ok(Started { version, load_seconds, disk_bytes: [loaded, cluster.written_bytes()?], troubles, report })
+    Ok(StartedClusterReport { version, load_seconds, disk_bytes: [loaded, cluster.written_bytes()?], troubles, report })
 }
 
 /// Puts all objects.
-pub async fn load(endpoints: &[Address], objects: &Objects) -> anyhow::Result<()> {
+pub async fn load(endpoints: &[EndpointAddress], objects: &KubernetesObjects) -> anyhow::Result<()> {
     let (total, entries) = (objects.total(), objects.clone());
     let bar = progress::counting("loading", total);
     Loader::spread(endpoints, FILLERS).load(total, move |index| entries.entry(index), &bar).await?;
@@ -147,35 +153,45 @@ pub async fn load(endpoints: &[Address], objects: &Objects) -> anyhow::Result<()
 
 /// Measures a running cluster that has the objects. `servers` are its local processes, if they are to be measured. Of the disturbances,
 /// only `relist` is possible.
-pub async fn measure(endpoints: &[Address], servers: &[u32], plan: &Plan, objects: Objects) -> anyhow::Result<Report> {
+pub async fn measure(
+    endpoints: &[EndpointAddress],
+    servers: &[u32],
+    plan: &ControlPlanePlan,
+    objects: KubernetesObjects,
+) -> anyhow::Result<ControlPlaneReport> {
     plan.check()?;
     judged(endpoints, servers, plan, objects, None).await
 }
 
 /// Writes a backup with all objects, and restores it to an empty cluster.
-async fn restore(binary: &Binary, endpoints: &[Address], objects: &Objects, folder: &Path) -> anyhow::Result<()> {
-    let saved = folder.join("backup");
+async fn restore(
+    binary: &Binary,
+    endpoints: &[EndpointAddress],
+    objects: &KubernetesObjects,
+    dir: &Path,
+) -> anyhow::Result<()> {
+    let saved = dir.join("backup");
     tokio::task::block_in_place(|| backup::write(&saved, objects.total(), |index| objects.entry(index)))?;
     run_braid(binary, &["restore"], &saved, endpoints).await?;
     std::fs::remove_dir_all(&saved).with_context(|| format!("cannot remove {}", saved.display()))
 }
 
-/// Runs a command of braid with a folder of backups.
-async fn run_braid(binary: &Binary, words: &[&str], folder: &Path, endpoints: &[Address]) -> anyhow::Result<()> {
-    let urls: Vec<_> = endpoints.iter().map(Address::url).collect();
+/// Runs a command of braid with a directory of backups.
+async fn run_braid(binary: &Binary, words: &[&str], dir: &Path, endpoints: &[EndpointAddress]) -> anyhow::Result<()> {
+    let urls: Vec<_> = endpoints.iter().map(EndpointAddress::url).collect();
     let mut command = Command::new(&binary.path);
-    command.args(words).arg(folder).args(["--endpoints", &urls.join(",")]).stdin(Stdio::null()).kill_on_drop(true);
+    command.args(words).arg(dir).args(["--endpoints", &urls.join(",")]).stdin(Stdio::null()).kill_on_drop(true);
     let output = command.output().await?;
     ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }
 
 /// Servers that have exited, or have logged a broken invariant.
-fn troubles(cluster: &mut Cluster) -> anyhow::Result<Vec<String>> {
+fn server_failures(cluster: &mut ProcessCluster) -> anyhow::Result<Vec<String>> {
     let mut troubles = Vec::new();
     for process in cluster.members.iter_mut().chain(&mut cluster.stores).map(|member| &mut member.process) {
         troubles.extend(logs::of_process(process)?.into_iter().map(|violation| violation.text));
-        if let Some(status) = process.ended()? {
+        if let Some(status) = process.exit_status()? {
             troubles.push(format!("{} has exited ({status}); {}", process.spec().name, process.log_tail(10)));
         }
     }
@@ -184,15 +200,15 @@ fn troubles(cluster: &mut Cluster) -> anyhow::Result<Vec<String>> {
 
 /// Runs the control plane until its end, or until the first wrong answer or event.
 async fn judged(
-    endpoints: &[Address],
+    endpoints: &[EndpointAddress],
     pids: &[u32],
-    plan: &Plan,
-    objects: Objects,
-    stage: Option<Stage<'_>>,
-) -> anyhow::Result<Report> {
-    let shared = Arc::new(Shared::new(endpoints, objects, plan.event_ttl));
+    plan: &ControlPlanePlan,
+    objects: KubernetesObjects,
+    stage: Option<DisturbedCluster<'_>>,
+) -> anyhow::Result<ControlPlaneReport> {
+    let shared = Arc::new(ControlPlaneContext::new(endpoints, objects, plan.event_ttl));
     let servers = (0..plan.api_servers).map(|number| ApiServer::new(Arc::clone(&shared), number % endpoints.len()));
-    let plane = Plane { plan, shared: &shared, servers: servers.collect::<anyhow::Result<_>>()?, stage };
+    let plane = ControlPlaneRun { plan, shared: &shared, servers: servers.collect::<anyhow::Result<_>>()?, stage };
     let report = tokio::select! {
         violation = shared.violation() => Err(violation),
         report = plane.live(pids) => report,
@@ -202,19 +218,19 @@ async fn judged(
 }
 
 /// A control plane during a run.
-struct Plane<'a, 'b> {
-    plan: &'a Plan,
-    shared: &'a Shared,
+struct ControlPlaneRun<'a, 'b> {
+    plan: &'a ControlPlanePlan,
+    shared: &'a ControlPlaneContext,
     servers: Arc<[ApiServer]>,
-    stage: Option<Stage<'b>>,
+    stage: Option<DisturbedCluster<'b>>,
 }
 
-impl Plane<'_, '_> {
-    async fn live(mut self, pids: &[u32]) -> anyhow::Result<Report> {
+impl ControlPlaneRun<'_, '_> {
+    async fn live(mut self, pids: &[u32]) -> anyhow::Result<ControlPlaneReport> {
         let (plan, shared, begin) = (self.plan, self.shared, Instant::now());
         self.start().await?;
         let (start_seconds, first_lists) = (begin.elapsed().as_secs_f64(), shared.records.take());
-        let life = Life::start(Arc::clone(&self.servers), &shared.objects, plan.compaction);
+        let life = SteadyLoad::start(Arc::clone(&self.servers), &shared.objects, plan.compaction);
         sleep(plan.warmup).await;
         shared.records.take();
         let (used, memory) = observe(pids, plan.duration).await?;
@@ -236,17 +252,18 @@ impl Plane<'_, '_> {
         }
         // What was in progress at the end counts too, or the slowest requests would be missing.
         tallies[outcomes.len()].merge(&shared.records.take());
-        let mut objectives = Objectives::of(&tallies.iter().collect::<Vec<&Tally>>());
+        let mut objectives = Objectives::of(&tallies.iter().collect::<Vec<&ApiStats>>());
         objectives.call.iter_mut().for_each(|call| call.met &= left.unfinished == 0);
         let disturbed = outcomes.into_iter().zip(&tallies[1..]);
-        let disturbed = disturbed.map(|((which, outcome, took), tally)| Disturbed::new(which, outcome, took, tally));
+        let disturbed =
+            disturbed.map(|((which, outcome, took), tally)| DisturbanceReport::new(which, outcome, took, tally));
         let seconds = plan.duration.as_secs_f64();
-        Ok(Report {
+        Ok(ControlPlaneReport {
             nodes: plan.nodes,
             objects: Resource::ALL.map(|resource| (resource.name(), shared.objects.count(resource))).into(),
             start_seconds,
             seconds,
-            steady: Seen::of(&tallies[0]),
+            steady: ClientSummary::of(&tallies[0]),
             disturbances: disturbed.collect(),
             run_objectives: objectives,
             missed: left.missed,
@@ -296,13 +313,13 @@ impl Plane<'_, '_> {
 }
 
 /// Reads CPU time from now to the end of the measurement, and memory at its end.
-async fn observe(pids: &[u32], duration: Duration) -> anyhow::Result<(Usage, Option<u64>)> {
-    let (bar, begin, before) = (progress::timing("control plane", duration), Instant::now(), Usage::read(pids)?);
+async fn observe(pids: &[u32], duration: Duration) -> anyhow::Result<(CpuTimes, Option<u64>)> {
+    let (bar, begin, before) = (progress::timing("control plane", duration), Instant::now(), CpuTimes::read(pids)?);
     while begin.elapsed() < duration {
         bar.set_position(begin.elapsed().as_millis() as u64);
         sleep_until((begin + duration).min(Instant::now() + PROGRESS)).await;
     }
-    let used = Usage::read(pids)?.since(&before);
+    let used = CpuTimes::read(pids)?.since(&before);
     bar.finish_and_clear();
     Ok((used, resident_bytes_of_all(pids)?))
 }

@@ -25,8 +25,8 @@ pub const VALUE_BYTES_MAX: usize = 4096;
 pub const ITEMS_MAX: u64 = 27u64.pow(7);
 
 /// One kind of object.
-struct Kind {
-    /// Its folder under `/registry/`.
+struct ObjectKind {
+    /// Its directory under `/registry/`.
     resource: &'static str,
     /// Its name inside the value.
     name: &'static str,
@@ -38,21 +38,27 @@ struct Kind {
     namespace: Option<&'static str>,
 }
 
-const KINDS: [Kind; 10] = [
+const KINDS: [ObjectKind; 10] = [
     kind("events", "Event", 300, 420, 1_400),
     kind("pods", "Pod", 280, 1_100, VALUE_BYTES_MAX),
     kind("replicasets", "ReplicaSet", 90, 900, 3_000),
     kind("configmaps", "ConfigMap", 80, 320, VALUE_BYTES_MAX),
     kind("endpointslices", "EndpointSlice", 60, 500, 2_200),
     kind("secrets", "Secret", 60, 400, VALUE_BYTES_MAX),
-    Kind { namespace: Some("kube-node-lease"), ..kind("leases", "Lease", 40, VALUE_BYTES_MIN, 460) },
+    ObjectKind { namespace: Some("kube-node-lease"), ..kind("leases", "Lease", 40, VALUE_BYTES_MIN, 460) },
     kind("deployments", "Deployment", 30, 1_000, 3_500),
     kind("services", "Service", 30, 450, 1_500),
     kind("serviceaccounts", "ServiceAccount", 30, VALUE_BYTES_MIN, 600),
 ];
 
-const fn kind(resource: &'static str, name: &'static str, per_mille: u64, bytes_min: usize, bytes_max: usize) -> Kind {
-    Kind { resource, name, per_mille, bytes_min, bytes_max, namespace: None }
+const fn kind(
+    resource: &'static str,
+    name: &'static str,
+    per_mille: u64,
+    bytes_min: usize,
+    bytes_max: usize,
+) -> ObjectKind {
+    ObjectKind { resource, name, per_mille, bytes_min, bytes_max, namespace: None }
 }
 
 const NAMESPACES: u64 = 400;
@@ -75,7 +81,7 @@ impl Dataset {
     /// If the index is not below `ITEMS_MAX`.
     pub fn key_of(&self, index: u64) -> Bytes {
         let mut key = BytesMut::with_capacity(128);
-        Object::new(self.seed, index).write_key(&mut key);
+        DatasetObject::new(self.seed, index).write_key(&mut key);
         key.freeze()
     }
 
@@ -84,13 +90,13 @@ impl Dataset {
     /// # Panics
     /// If the index is not below `ITEMS_MAX`.
     pub fn value_of(&self, index: u64, version: u64) -> Bytes {
-        Object::new(self.seed, index).value(self.seed, version)
+        DatasetObject::new(self.seed, index).value(self.seed, version)
     }
 }
 
 /// The parts that determine the key and the value of an item.
-struct Object {
-    kind: &'static Kind,
+struct DatasetObject {
+    kind: &'static ObjectKind,
     index: u64,
     namespace: Namespace,
     app: [&'static str; 2],
@@ -103,7 +109,7 @@ enum Namespace {
     Team(u64),
 }
 
-impl Object {
+impl DatasetObject {
     fn new(seed: u64, index: u64) -> Self {
         assert!(index < ITEMS_MAX, "item {index} of a data set that ends at {ITEMS_MAX}");
         let mut random = Random::new(seed, index);
@@ -174,7 +180,7 @@ impl Object {
     }
 }
 
-fn draw_kind(mut thousandth: u64) -> &'static Kind {
+fn draw_kind(mut thousandth: u64) -> &'static ObjectKind {
     for kind in &KINDS {
         if thousandth < kind.per_mille {
             return kind;

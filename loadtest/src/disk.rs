@@ -13,7 +13,7 @@ use rustix::fs::{FallocateFlags, fallocate, major};
 mod freeze;
 pub mod testing;
 
-pub use freeze::Freeze;
+pub use freeze::FsFreezeGuard;
 
 /// The size of a disk in memory that is not full: more than any load here writes.
 const SIZE: u64 = 8 << 30;
@@ -22,7 +22,7 @@ const LOOP_SIZE: u64 = 2 << 30;
 /// Linux's major number of loop devices.
 const LOOP_MAJOR: u32 = 7;
 /// To fill a disk completely, it is first left with this much space, and then written full. This is because a size that is too small for
-/// the existing data is refused, and servers write all the time.
+/// the existing data is rejected, and servers write all the time.
 const MARGIN: u64 = 1 << 20;
 /// How often to try a size before another reason for the refusal is assumed.
 const TRIES: u32 = 20;
@@ -40,17 +40,17 @@ pub enum Medium {
 
 /// A mounted disk. When this is dropped, the disk and its data are removed.
 #[derive(Debug)]
-pub struct Disk {
-    folder: PathBuf,
-    /// The top folder of the loop device; none in memory.
+pub struct MountedDisk {
+    dir: PathBuf,
+    /// The top directory of the loop device; none in memory.
     loop_root: Option<File>,
 }
 
-impl Disk {
-    /// Why such disks are impossible in a folder, if they are. This tries it.
-    pub fn lacks(folder: &Path, medium: Medium) -> Option<String> {
+impl MountedDisk {
+    /// Why such disks are impossible in a directory, if they are. This tries it.
+    pub fn unsupported_reason(dir: &Path, medium: Medium) -> Option<String> {
         let attempt = || {
-            let home = tempfile::tempdir_in(folder)?;
+            let home = tempfile::tempdir_in(dir)?;
             let disk = Self::mount(&home.path().join("disk"), medium)?;
             if medium == Medium::Loop { disk.freeze().map(drop) } else { Ok(()) }
         };
@@ -64,22 +64,20 @@ impl Disk {
         ))
     }
 
-    /// Mounts a new disk at a folder that does not exist yet.
-    pub fn mount(folder: &Path, medium: Medium) -> anyhow::Result<Self> {
-        fs::create_dir(folder).with_context(|| format!("cannot create the directory {}", folder.display()))?;
-        let mut disk = Self { folder: folder.to_owned(), loop_root: None };
+    /// Mounts a new disk at a directory that does not exist yet.
+    pub fn mount(dir: &Path, medium: Medium) -> anyhow::Result<Self> {
+        fs::create_dir(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
+        let mut disk = Self { dir: dir.to_owned(), loop_root: None };
         match medium {
-            Medium::Memory => {
-                run("mount", &["-t", "tmpfs", "-o", &format!("size={SIZE},mode=0700"), "loadtest"], folder)?
-            }
-            Medium::Loop => disk.loop_root = Some(mount_loop(folder)?),
+            Medium::Memory => run("mount", &["-t", "tmpfs", "-o", &format!("size={SIZE},mode=0700"), "loadtest"], dir)?,
+            Medium::Loop => disk.loop_root = Some(mount_loop(dir)?),
         }
         Ok(disk)
     }
 
     /// Makes every write wait, until the result is dropped.
-    pub fn freeze(&self) -> anyhow::Result<Freeze> {
-        Freeze::start(self.loop_root.as_ref().context("a disk in memory cannot hang")?)
+    pub fn freeze(&self) -> anyhow::Result<FsFreezeGuard> {
+        FsFreezeGuard::start(self.loop_root.as_ref().context("a disk in memory cannot hang")?)
     }
 
     /// Fills the disk up to this many free bytes; 0: completely.
@@ -87,7 +85,7 @@ impl Disk {
         let mut tries = 0;
         while let Err(error) = self.leave_free(left.max(MARGIN)) {
             tries += 1;
-            ensure!(tries < TRIES, "the disk of {} cannot be filled: {error:#}", self.folder.display());
+            ensure!(tries < TRIES, "the disk of {} cannot be filled: {error:#}", self.dir.display());
         }
         if left > 0 {
             return Ok(());
@@ -98,7 +96,7 @@ impl Disk {
             match filler.write(&page) {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(()),
-                Err(error) => bail!("the disk of {} cannot be filled: {error}", self.folder.display()),
+                Err(error) => bail!("the disk of {} cannot be filled: {error}", self.dir.display()),
             }
         }
     }
@@ -108,19 +106,18 @@ impl Disk {
         if self.loop_root.is_none() {
             self.resize(SIZE)?;
         }
-        match fs::remove_file(self.folder.join(FILLER)) {
+        match fs::remove_file(self.dir.join(FILLER)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error).context("cannot make room on a small disk"),
             _ => Ok(()),
         }
     }
 
     fn filler(&self) -> anyhow::Result<File> {
-        File::options().create(true).append(true).open(self.folder.join(FILLER)).context("cannot write on a small disk")
+        File::options().create(true).append(true).open(self.dir.join(FILLER)).context("cannot write on a small disk")
     }
 
     fn leave_free(&self, bytes: u64) -> anyhow::Result<()> {
-        let fs =
-            rustix::fs::statvfs(&self.folder).with_context(|| format!("cannot look at {}", self.folder.display()))?;
+        let fs = rustix::fs::statvfs(&self.dir).with_context(|| format!("cannot look at {}", self.dir.display()))?;
         if self.loop_root.is_none() {
             return self.resize((fs.f_blocks - fs.f_bfree) * fs.f_frsize + bytes);
         }
@@ -132,34 +129,34 @@ impl Disk {
     }
 
     fn resize(&self, bytes: u64) -> anyhow::Result<()> {
-        // If both source and folder are given, mount uses only these options. Otherwise it adds those from the mount table, including the
+        // If both source and directory are given, mount uses only these options. Otherwise it adds those from the mount table, including the
         // owner's id, which has no meaning in a namespace.
-        run("mount", &["-o", &format!("remount,size={bytes}"), "loadtest"], &self.folder)
+        run("mount", &["-o", &format!("remount,size={bytes}"), "loadtest"], &self.dir)
     }
 }
 
-impl Drop for Disk {
+impl Drop for MountedDisk {
     fn drop(&mut self) {
         // Lazily, because a process that was just killed may still have open files. Errors cannot be reported here.
-        let _ = run("umount", &["-l"], &self.folder);
+        let _ = run("umount", &["-l"], &self.dir);
     }
 }
 
-/// Mounts a new loop device and opens its top folder. The kernel frees the device and its file when it is unmounted.
-fn mount_loop(folder: &Path) -> anyhow::Result<File> {
-    let outside = fs::metadata(folder)?.dev();
-    let image = tempfile::NamedTempFile::new_in(folder.parent().context("a disk needs a parent directory")?)?;
+/// Mounts a new loop device and opens its top directory. The kernel frees the device and its file when it is unmounted.
+fn mount_loop(dir: &Path) -> anyhow::Result<File> {
+    let outside = fs::metadata(dir)?.dev();
+    let image = tempfile::NamedTempFile::new_in(dir.parent().context("a disk needs a parent directory")?)?;
     image.as_file().set_len(LOOP_SIZE)?;
     run("mkfs.ext4", &["-q", "-m", "0", "-E", "lazy_itable_init=1,lazy_journal_init=1"], image.path())?;
-    run("mount", &[OsStr::new("-oloop,noinit_itable"), image.path().as_os_str()], folder)?;
-    let root = File::open(folder)?;
+    run("mount", &[OsStr::new("-oloop,noinit_itable"), image.path().as_os_str()], dir)?;
+    let root = File::open(dir)?;
     let device = root.metadata()?.dev();
-    ensure!(device != outside && major(device) == LOOP_MAJOR, "{} is not on a new loop device", folder.display());
+    ensure!(device != outside && major(device) == LOOP_MAJOR, "{} is not on a new loop device", dir.display());
     Ok(root)
 }
 
-fn run(program: &str, args: &[impl AsRef<OsStr>], folder: &Path) -> anyhow::Result<()> {
-    let output = Command::new(program).args(args).arg(folder).env("LC_ALL", "C").stdin(Stdio::null()).output();
+fn run(program: &str, args: &[impl AsRef<OsStr>], dir: &Path) -> anyhow::Result<()> {
+    let output = Command::new(program).args(args).arg(dir).env("LC_ALL", "C").stdin(Stdio::null()).output();
     let output = output.with_context(|| format!("cannot start {program}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{}", said.lines().next().unwrap_or("it failed without an error message"));
@@ -184,17 +181,17 @@ mod tests {
 
     #[test]
     fn a_disk_that_cannot_be_created_says_what_it_needs() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         for medium in [Medium::Memory, Medium::Loop] {
-            let why = Disk::lacks(&folder.path().join("missing"), medium).unwrap();
+            let why = MountedDisk::unsupported_reason(&dir.path().join("missing"), medium).unwrap();
             assert!(why.contains("as root") && why.contains("unshare") == (medium == Medium::Memory), "{why}");
         }
     }
 
     fn fill_and_clear(medium: Medium) {
-        let folder = tempfile::tempdir().unwrap();
-        let place = folder.path().join("small");
-        let disk = Disk::mount(&place, medium).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let place = dir.path().join("small");
+        let disk = MountedDisk::mount(&place, medium).unwrap();
         fs::write(place.join("before"), vec![1; 3 << 20]).unwrap();
         disk.fill(0).unwrap();
         assert_eq!(fs::write(place.join("more"), "a").unwrap_err().kind(), ErrorKind::StorageFull);

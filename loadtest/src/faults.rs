@@ -1,9 +1,9 @@
 //! Breaks a cluster while recording histories of it, and judges them: does it keep its guarantees when things go wrong?
 //!
 //! 1. A phase runs one type of load with its checkers: many clients that send all kinds of requests for a few keys, with a watch on all
-//!    keys (`linear`, `watching`); watches of all types that are opened and closed all the time (`churn`); or steady writers (`writer`,
+//!    keys (`linear`, `all_keys_watch`); watches of all types that are opened and closed all the time (`watch_churn`); or steady writers (`writer`,
 //!    `check`). Another phase measures how long regions take no put (`availability`).
-//! 2. Meanwhile `dealer` injects one fault (`blows`) after the other, each type equally often, in an order that `schedule` draws. There are
+//! 2. Meanwhile `injector` injects one fault (`member_faults`) after the other, each type equally often, in an order that `schedule` draws. There are
 //!    never two at a time, and the next one only comes when the cluster has recovered from the last (`recovery`).
 //! 3. After the last fault everything is repaired, and the load must continue. A cluster that does not respond fails.
 //! 4. The histories are checked. Every broken guarantee is a violation, and the report lists what could not be tried. If the log of a
@@ -17,37 +17,37 @@ use braid_judges::durability;
 use braid_judges::serializability::{self as judge, Keys, Outcome};
 use braid_judges::watches::everything;
 
-use crate::client::Address;
+use crate::client::EndpointAddress;
 use crate::cluster::System;
 use crate::{serializability, writer};
 
 pub mod admin;
+pub mod all_keys_watch;
 pub mod availability;
-pub mod blows;
-pub mod churn;
-pub mod dealer;
 mod fault;
+pub mod injector;
 pub mod leaders;
 pub mod logs;
+pub mod member_faults;
 pub mod recovery;
 pub mod schedule;
 pub mod targets;
+pub mod tracker;
 mod verdict;
-pub mod watching;
-pub mod weather;
+pub mod watch_churn;
 
-use availability::Probes;
-use churn::Churn;
-use dealer::Dealer;
-pub use fault::Fault;
+use availability::AvailabilityProbes;
+pub use fault::FaultType;
+use injector::FaultInjector;
 use recovery::NoRecovery;
-use targets::Targets;
-pub use verdict::Verdict;
-use weather::Weather;
+use targets::FaultTargets;
+use tracker::FaultTracker;
+pub use verdict::FaultsVerdict;
+use watch_churn::WatchChurn;
 
 /// What to check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Check {
+pub enum FaultCheck {
     /// Everything is strictly serializable, and a watch on all keys shows exactly what happened. The cluster must be empty.
     Serializability,
     /// Every watch receives exactly what it asked for, although watches are opened and closed all the time.
@@ -58,7 +58,7 @@ pub enum Check {
     Availability,
 }
 
-impl FromStr for Check {
+impl FromStr for FaultCheck {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -74,13 +74,13 @@ impl FromStr for Check {
 
 /// What to do.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct FaultPlan {
     /// Endpoints for the clients.
-    pub endpoints: Vec<Address>,
+    pub endpoints: Vec<EndpointAddress>,
     /// The checks, one after the other.
-    pub checks: Vec<Check>,
+    pub checks: Vec<FaultCheck>,
     /// The faults to inject meanwhile.
-    pub faults: Vec<Fault>,
+    pub faults: Vec<FaultType>,
     /// Duration of each check.
     pub duration: Duration,
     /// Time between two faults.
@@ -101,26 +101,30 @@ const HEAL: Duration = Duration::from_secs(90);
 const PROGRESS: u64 = 100;
 
 /// Runs the whole plan. Fails if nothing can be judged; violations are part of the verdict. `tell` receives a text for each step.
-pub async fn run(plan: &Plan, targets: &mut Targets, mut tell: impl FnMut(&str)) -> anyhow::Result<Verdict> {
+pub async fn run(
+    plan: &FaultPlan,
+    targets: &mut FaultTargets,
+    mut tell: impl FnMut(&str),
+) -> anyhow::Result<FaultsVerdict> {
     ensure!(!plan.checks.is_empty(), "there is nothing to check");
     ensure!(!plan.faults.is_empty(), "there is no fault to inject");
     ensure!(plan.duration > plan.every, "--seconds must be more than --every, or nothing happens");
-    let mut verdict = Verdict::default();
-    let weather = Weather::new(plan.endpoints.len().max(targets.count()));
-    let mut dealer = Dealer::new(plan, targets.count(), weather)?;
+    let mut verdict = FaultsVerdict::default();
+    let fault_tracker = FaultTracker::new(plan.endpoints.len().max(targets.count()));
+    let mut injector = FaultInjector::new(plan, targets.count(), fault_tracker)?;
     let mut judged = Ok(());
     for check in &plan.checks {
         judged = match check {
-            Check::Serializability => serializability(plan, &mut dealer, targets, &mut verdict, &mut tell).await,
-            Check::Watches => watches(plan, &mut dealer, targets, &mut verdict, &mut tell).await,
-            Check::Availability => availability(plan, &mut dealer, targets, &mut verdict, &mut tell).await,
-            Check::Durability => durability(plan, &mut dealer, targets, &mut verdict, &mut tell).await,
+            FaultCheck::Serializability => serializability(plan, &mut injector, targets, &mut verdict, &mut tell).await,
+            FaultCheck::Watches => watches(plan, &mut injector, targets, &mut verdict, &mut tell).await,
+            FaultCheck::Availability => availability(plan, &mut injector, targets, &mut verdict, &mut tell).await,
+            FaultCheck::Durability => durability(plan, &mut injector, targets, &mut verdict, &mut tell).await,
         };
         if judged.is_err() {
             break;
         }
     }
-    verdict.count(dealer.into_dealt());
+    verdict.count(injector.into_injected());
     let broken = logs::broken_invariants(targets)?;
     match judged {
         Err(error) if error.is::<NoRecovery>() => verdict.violations.push(format!("recovery: {error:#}")),
@@ -133,22 +137,22 @@ pub async fn run(plan: &Plan, targets: &mut Targets, mut tell: impl FnMut(&str))
 }
 
 async fn availability(
-    plan: &Plan,
-    dealer: &mut Dealer,
-    targets: &mut Targets,
-    verdict: &mut Verdict,
+    plan: &FaultPlan,
+    injector: &mut FaultInjector,
+    targets: &mut FaultTargets,
+    verdict: &mut FaultsVerdict,
     tell: &mut impl FnMut(&str),
 ) -> anyhow::Result<()> {
     let prefixes = match targets {
-        Targets::Own(cluster) if cluster.system == System::Braid => leaders::prefixes(cluster).await?,
+        FaultTargets::Own(cluster) if cluster.system == System::Braid => leaders::prefixes(cluster).await?,
         _ => plan.prefixes.iter().cloned().map(Into::into).collect(),
     };
-    let probes = Probes::start(&plan.endpoints, &prefixes);
+    let probes = AvailabilityProbes::start(&plan.endpoints, &prefixes);
     probes.all_served(&[]).await.context("availability")?;
     tell("availability: steady puts to every region through every endpoint");
-    dealer.probes = Some(probes);
-    let dealt = dealer.run(plan, targets, tell).await;
-    dealer.probes = None;
+    injector.probes = Some(probes);
+    let dealt = injector.run(plan, targets, tell).await;
+    injector.probes = None;
     verdict.seen.push(format!(
         "availability: a put every {:?} to each of {} prefixes through each of {} endpoints",
         availability::INTERVAL,
@@ -159,22 +163,22 @@ async fn availability(
 }
 
 async fn watches(
-    plan: &Plan,
-    dealer: &mut Dealer,
-    targets: &mut Targets,
-    verdict: &mut Verdict,
+    plan: &FaultPlan,
+    injector: &mut FaultInjector,
+    targets: &mut FaultTargets,
+    verdict: &mut FaultsVerdict,
     tell: &mut impl FnMut(&str),
 ) -> anyhow::Result<()> {
-    let asked = churn::Plan {
+    let asked = watch_churn::ChurnPlan {
         endpoints: plan.endpoints.clone(),
         prefixes: plan.prefixes.clone(),
         writers: plan.clients,
         visitors: plan.watchers,
         seed: plan.seed,
     };
-    let mut churn = Churn::start(asked, dealer.weather().clone()).await.context("watches")?;
+    let mut churn = WatchChurn::start(asked, injector.fault_tracker().clone()).await.context("watches")?;
     tell("watches: of all kinds, some stay open, others come and go all the time");
-    dealer.run(plan, targets, tell).await?;
+    injector.run(plan, targets, tell).await?;
     if let Err(error) = churn.wrote_more(PROGRESS, HEAL).await {
         verdict.violations.push(format!("progress: after everything was healed {error:#}"));
         return Ok(());
@@ -186,25 +190,25 @@ async fn watches(
 }
 
 async fn serializability(
-    plan: &Plan,
-    dealer: &mut Dealer,
-    targets: &mut Targets,
-    verdict: &mut Verdict,
+    plan: &FaultPlan,
+    injector: &mut FaultInjector,
+    targets: &mut FaultTargets,
+    verdict: &mut FaultsVerdict,
     tell: &mut impl FnMut(&str),
 ) -> anyhow::Result<()> {
     const KEYS: u64 = 5;
-    let mut asked = serializability::Plan::new(plan.endpoints.clone(), Keys::new(&plan.prefixes, KEYS)?);
-    (asked.clients, asked.seed, asked.waits) = (plan.clients, plan.seed, dealer.weather().waits().clone());
+    let mut asked = serializability::SerializabilityPlan::new(plan.endpoints.clone(), Keys::new(&plan.prefixes, KEYS)?);
+    (asked.clients, asked.seed, asked.waits) = (plan.clients, plan.seed, injector.fault_tracker().waits().clone());
     // Start with one watch for each endpoint, so that each broken member interrupts one.
     let mut followers = Vec::new();
     for first in 0..plan.endpoints.len() {
         let mut endpoints = plan.endpoints.clone();
         endpoints.rotate_left(first);
-        followers.push(watching::Follower::start(&endpoints).await?);
+        followers.push(all_keys_watch::AllKeysWatch::start(&endpoints).await?);
     }
-    let mut run = serializability::Run::start(asked).await.context("serializability")?;
+    let mut run = serializability::SerializabilityRun::start(asked).await.context("serializability")?;
     tell("serializability: clients send all kinds of requests for a few keys, with watches on them");
-    dealer.run(plan, targets, tell).await?;
+    injector.run(plan, targets, tell).await?;
     if let Err(error) = run.answered_more(PROGRESS, HEAL).await {
         verdict.violations.push(format!("progress: after everything was healed {error:#}"));
         return Ok(());
@@ -232,19 +236,19 @@ async fn serializability(
 }
 
 async fn durability(
-    plan: &Plan,
-    dealer: &mut Dealer,
-    targets: &mut Targets,
-    verdict: &mut Verdict,
+    plan: &FaultPlan,
+    injector: &mut FaultInjector,
+    targets: &mut FaultTargets,
+    verdict: &mut FaultsVerdict,
     tell: &mut impl FnMut(&str),
 ) -> anyhow::Result<()> {
-    let mut writing = writer::Plan::new(plan.endpoints.clone());
-    (writing.clients, writing.waits) = (plan.clients, dealer.weather().waits().clone());
+    let mut writing = writer::WriterPlan::new(plan.endpoints.clone());
+    (writing.clients, writing.waits) = (plan.clients, injector.fault_tracker().waits().clone());
     writing.layout.prefixes = plan.prefixes.iter().map(|prefix| format!("{prefix}durable/")).collect();
     writing.layout.keys = writing.layout.keys.max(plan.clients);
-    let mut writer = writer::Writer::start(writing).await.context("durability")?;
+    let mut writer = writer::SteadyWriter::start(writing).await.context("durability")?;
     tell("durability: steady writers");
-    dealer.run(plan, targets, tell).await?;
+    injector.run(plan, targets, tell).await?;
     if let Err(error) = writer.acked_more(PROGRESS, HEAL).await {
         verdict.violations.push(format!("progress: after everything was healed {error:#}"));
         return Ok(());
@@ -268,7 +272,7 @@ mod tests {
 
     #[test]
     fn checks_are_read_by_their_names() {
-        assert_eq!("watches".parse(), Ok(Check::Watches));
-        assert!("speed".parse::<Check>().unwrap_err().contains("durability"));
+        assert_eq!("watches".parse(), Ok(FaultCheck::Watches));
+        assert!("speed".parse::<FaultCheck>().unwrap_err().contains("durability"));
     }
 }

@@ -5,13 +5,13 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 
 use crate::client::{header_revision, prefix_end, range};
-use crate::session::Session;
+use crate::session::RetrySession;
 
 /// Keys in one page.
 const PAGE: i64 = 500;
 
 /// Reads the state.
-pub async fn read(session: &mut Session, layout: &Layout) -> anyhow::Result<FinalState> {
+pub async fn read(session: &mut RetrySession, layout: &Layout) -> anyhow::Result<FinalState> {
     let mut state = FinalState::default();
     for prefix in &layout.prefixes {
         let mut start = Bytes::copy_from_slice(prefix.as_bytes());

@@ -42,9 +42,9 @@ impl Latencies {
     }
 
     /// The values for a report.
-    pub fn summary(&self) -> Summary {
+    pub fn summary(&self) -> LatencySummary {
         let micros = |quantile| self.quantile(quantile).as_nanos() as f64 / 1e3;
-        Summary {
+        LatencySummary {
             count: self.count(),
             mean_us: self.0.mean() / 1e3,
             p50_us: micros(0.50),
@@ -64,7 +64,7 @@ impl Default for Latencies {
 
 /// Latencies in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub struct Summary {
+pub struct LatencySummary {
     pub count: u64,
     pub mean_us: f64,
     /// Half of them were not longer.
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn nothing_recorded_is_all_zero() {
-        assert_eq!(Latencies::new().summary(), Summary::default());
+        assert_eq!(Latencies::new().summary(), LatencySummary::default());
     }
 
     #[test]

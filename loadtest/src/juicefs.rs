@@ -2,7 +2,7 @@
 //!
 //! 1. The keys of all files are loaded (`tree`). braid starts with its regions, so that it need not split them meanwhile.
 //! 2. Clients look files up, list directories, create files and rename them, by JuiceFS's requests (`volume`).
-//! 3. One client walks over all keys as `fsck` does. It must see exactly those that were written (`census`).
+//! 3. One client walks over all keys as `fsck` does. It must see exactly those that were written (`key_digest`).
 //!
 //! Loading is charged until the servers are quiet, so that the other steps do not pay for its compactions.
 
@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use serde::Serialize;
 
-use crate::cluster::{Binary, Cluster, Setup, System};
-use crate::histogram::{Latencies, Summary};
+use crate::cluster::{Binary, ClusterSetup, ProcessCluster, System};
+use crate::histogram::{Latencies, LatencySummary};
 use crate::resources::{cpu_time_of_all, peak_resident_bytes, until_quiet};
 
-mod census;
+mod key_digest;
 mod tree;
 mod volume;
 
-use tree::{FILES, Tree};
+use tree::{FILES, FileTree};
 use volume::{LOAD_PUTS, Volume};
 
 /// The memory that a braid server may take beside its caches.
@@ -32,7 +32,7 @@ const READY: Duration = Duration::from_secs(60);
 
 /// What to run.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct JuicefsPlan {
     /// Files, which are rounded up to whole directories.
     pub files: u64,
     pub servers: usize,
@@ -50,7 +50,7 @@ pub struct Plan {
 
 /// The results on one cluster.
 #[derive(Debug, Clone, Serialize)]
-pub struct Report {
+pub struct JuicefsReport {
     /// The program's version output.
     pub version: String,
     /// Files that were loaded.
@@ -60,27 +60,27 @@ pub struct Report {
     /// Bytes on a server's disk at the end, on average.
     pub disk_bytes: u64,
     /// The steps in their order.
-    pub steps: Vec<Step>,
+    pub steps: Vec<JuicefsStep>,
 }
 
 /// The results of one step. An operation of `load` is a transaction, one of `walk` a page.
 #[derive(Debug, Clone, Serialize)]
-pub struct Step {
+pub struct JuicefsStep {
     pub name: &'static str,
     /// Wall time.
     pub seconds: f64,
     /// CPU time of all servers.
     pub server_cpu_seconds: f64,
     /// The number of operations, and their latency.
-    pub latency: Summary,
+    pub latency: LatencySummary,
     /// The most resident memory that any server has had up to its end.
     pub peak_resident_bytes: u64,
 }
 
-impl Plan {
+impl JuicefsPlan {
     /// About as many regions as a cluster has that grew to this many files.
     pub fn usual_regions(files: u64) -> u64 {
-        Tree::of(files).keys().div_ceil(REGION_KEYS).min(256)
+        FileTree::of(files).keys().div_ceil(REGION_KEYS).min(256)
     }
 
     /// Fails if it is impossible.
@@ -94,17 +94,20 @@ impl Plan {
     }
 
     /// Fails if a braid server took too much memory.
-    pub fn check_memory(&self, report: &Report) -> anyhow::Result<()> {
+    pub fn check_memory(&self, report: &JuicefsReport) -> anyhow::Result<()> {
         let limit = self.cache_bytes + BESIDE_CACHES_BYTES_MAX;
-        for Step { name, peak_resident_bytes: peak, .. } in &report.steps {
+        for JuicefsStep { name, peak_resident_bytes: peak, .. } in &report.steps {
             ensure!(*peak < limit, "{name}: a server took {} MiB, and must stay below {} MiB", peak >> 20, limit >> 20);
         }
         Ok(())
     }
 
-    fn setup(&self, system: System) -> Setup {
-        let mut setup =
-            Setup { members: self.servers, flags: vec![format!("--max-txn-ops={LOAD_PUTS}")], ..Setup::default() };
+    fn setup(&self, system: System) -> ClusterSetup {
+        let mut setup = ClusterSetup {
+            members: self.servers,
+            flags: vec![format!("--max-txn-ops={LOAD_PUTS}")],
+            ..ClusterSetup::default()
+        };
         if system == System::Braid {
             setup.quota_bytes = 0;
             setup.flags.push(format!("--block-cache-bytes={}", self.cache_bytes / 4 * 3));
@@ -116,13 +119,18 @@ impl Plan {
     }
 }
 
-/// Starts a cluster in an empty folder and measures it. `tell` receives each step when it has ended.
-pub async fn run(binary: &Binary, plan: &Plan, folder: &Path, tell: impl Fn(&Step)) -> anyhow::Result<Report> {
+/// Starts a cluster in an empty directory and measures it. `tell` receives each step when it has ended.
+pub async fn run(
+    binary: &Binary,
+    plan: &JuicefsPlan,
+    dir: &Path,
+    tell: impl Fn(&JuicefsStep),
+) -> anyhow::Result<JuicefsReport> {
     plan.check()?;
     let version = binary.version()?;
-    let mut cluster = Cluster::start(binary, &plan.setup(binary.system), folder)?;
+    let mut cluster = ProcessCluster::start(binary, &plan.setup(binary.system), dir)?;
     cluster.ready(READY).await?;
-    let (tree, servers, count) = (Tree::of(plan.files), &cluster.pids(), plan.operations);
+    let (tree, servers, count) = (FileTree::of(plan.files), &cluster.pids(), plan.operations);
     let volume = &Volume::new(tree, plan.clients, &cluster.endpoints());
     let load = async {
         let latencies = volume.load().await?;
@@ -138,17 +146,17 @@ pub async fn run(binary: &Binary, plan: &Plan, folder: &Path, tell: impl Fn(&Ste
         step("walk", servers, volume.walk()).await.inspect(&tell)?,
     ];
     let disk_bytes = cluster.written_bytes()? / servers.len() as u64;
-    Ok(Report { version, files: tree.directories * FILES, keys: volume.keys(), disk_bytes, steps })
+    Ok(JuicefsReport { version, files: tree.directories * FILES, keys: volume.keys(), disk_bytes, steps })
 }
 
 async fn step(
     name: &'static str,
     servers: &[u32],
     work: impl Future<Output = anyhow::Result<Latencies>>,
-) -> anyhow::Result<Step> {
+) -> anyhow::Result<JuicefsStep> {
     let (start, before) = (Instant::now(), cpu_time_of_all(servers)?);
     let latency = work.await.context(name)?.summary();
-    Ok(Step {
+    Ok(JuicefsStep {
         name,
         seconds: start.elapsed().as_secs_f64(),
         server_cpu_seconds: cpu_time_of_all(servers)?.saturating_sub(before).as_secs_f64(),

@@ -8,9 +8,9 @@ use braid_judges::Random;
 use bytes::{BufMut, Bytes, BytesMut};
 use indicatif::ProgressBar;
 
-use crate::client::{Address, prefix_end, range};
-use crate::loader::{Loaded, Loader};
-use crate::session::{Policy, Pool};
+use crate::client::{EndpointAddress, prefix_end, range};
+use crate::loader::{Loader, LoaderReport};
+use crate::session::{SessionPool, SessionRetryPolicy};
 
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 
@@ -91,7 +91,7 @@ impl KeySpace {
     }
 
     /// How many keys of the key space (and others under its prefix) the cluster has.
-    pub async fn present(&self, pool: &Pool) -> anyhow::Result<u64> {
+    pub async fn present(&self, pool: &SessionPool) -> anyhow::Result<u64> {
         let prefix = Bytes::copy_from_slice(self.prefix.as_bytes());
         let end = prefix_end(&prefix);
         let reply = pool.session(0).call(RangeRequest { count_only: true, ..range(prefix, end) }).await?;
@@ -99,22 +99,22 @@ impl KeySpace {
     }
 
     /// Puts every key once.
-    pub async fn fill(&self, loader: &Loader, seed: u64, bar: &ProgressBar) -> anyhow::Result<Loaded> {
+    pub async fn fill(&self, loader: &Loader, seed: u64, bar: &ProgressBar) -> anyhow::Result<LoaderReport> {
         loader.load(self.count, self.entries(seed), bar).await
     }
 
     /// The same with transactions, which is far faster.
-    pub async fn fill_in_bulk(&self, loader: &Loader, seed: u64, bar: &ProgressBar) -> anyhow::Result<Loaded> {
+    pub async fn fill_in_bulk(&self, loader: &Loader, seed: u64, bar: &ProgressBar) -> anyhow::Result<LoaderReport> {
         // etcd's default limits are 128 operations and 1.5 MiB.
         let at_once = ((1 << 20) / self.entry_bytes()).clamp(1, 128);
         loader.load_by(at_once, self.count, self.entries(seed), bar).await
     }
 
     /// Reads every key once through each endpoint, to warm the servers' caches.
-    pub async fn read_all(&self, endpoints: &[Address]) -> anyhow::Result<()> {
+    pub async fn read_all(&self, endpoints: &[EndpointAddress]) -> anyhow::Result<()> {
         let page = ((1 << 20) / self.entry_bytes()).max(1);
         // Each server reads its own replica. Behind a single proxy, the leaders serve all reads.
-        let (pool, serializable) = (Pool::new(endpoints, 1, Policy::default()), endpoints.len() > 1);
+        let (pool, serializable) = (SessionPool::new(endpoints, 1, SessionRetryPolicy::default()), endpoints.len() > 1);
         for first in (0..self.count).step_by(page as usize) {
             let request = RangeRequest { serializable, ..range(self.key(first), self.key(first + page)) };
             for endpoint in 0..endpoints.len() {
@@ -174,9 +174,9 @@ impl fmt::Display for Distribution {
 
 /// One worker's keys and values. Creates them without an allocation for each.
 #[derive(Debug)]
-pub struct Picker {
+pub struct KeyPicker {
     space: KeySpace,
-    order: Order,
+    order: DistributionState,
     random: Random,
     /// The worker's own key.
     own: u64,
@@ -186,22 +186,22 @@ pub struct Picker {
 
 /// A distribution with its state.
 #[derive(Debug)]
-enum Order {
+enum DistributionState {
     Uniform,
     Sequential { next: u64 },
     Zipf(Zipf),
 }
 
-impl Picker {
+impl KeyPicker {
     /// The picker of one of `workers` workers.
     pub fn new(space: &KeySpace, distribution: Distribution, seed: u64, worker: usize, workers: usize) -> Self {
         let mut random = Random::new(seed, worker as u64);
         let own = (u128::from(space.count) * worker as u128 / workers as u128) as u64;
         let values = Bytes::from(random.bytes(POOL_BYTES + space.value_bytes));
         let order = match distribution {
-            Distribution::Uniform => Order::Uniform,
-            Distribution::Sequential => Order::Sequential { next: own },
-            Distribution::Zipf(exponent) => Order::Zipf(Zipf::new(space.count, exponent)),
+            Distribution::Uniform => DistributionState::Uniform,
+            Distribution::Sequential => DistributionState::Sequential { next: own },
+            Distribution::Zipf(exponent) => DistributionState::Zipf(Zipf::new(space.count, exponent)),
         };
         Self { space: space.clone(), order, random, own, piece: BytesMut::new(), values }
     }
@@ -220,13 +220,13 @@ impl Picker {
     /// The number of the next key.
     pub fn number(&mut self) -> u64 {
         match &mut self.order {
-            Order::Uniform => self.random.below(self.space.count),
-            Order::Sequential { next } => {
+            DistributionState::Uniform => self.random.below(self.space.count),
+            DistributionState::Sequential { next } => {
                 let number = *next;
                 *next = (number + 1) % self.space.count;
                 number
             }
-            Order::Zipf(zipf) => zipf.draw(&mut self.random),
+            DistributionState::Zipf(zipf) => zipf.draw(&mut self.random),
         }
     }
 
@@ -296,7 +296,7 @@ mod tests {
     #[test]
     fn pickers_are_deterministic_and_differ_between_workers() {
         let keys = |worker| {
-            let mut picker = Picker::new(&space(1_000), Distribution::Uniform, 1, worker, 4);
+            let mut picker = KeyPicker::new(&space(1_000), Distribution::Uniform, 1, worker, 4);
             (0..50).map(|_| (picker.key(), picker.value())).collect::<Vec<_>>()
         };
         assert_eq!(keys(0), keys(0));
@@ -306,14 +306,14 @@ mod tests {
 
     #[test]
     fn a_sequential_picker_walks_all_keys_and_starts_again() {
-        let mut picker = Picker::new(&space(5), Distribution::Sequential, 1, 1, 2);
+        let mut picker = KeyPicker::new(&space(5), Distribution::Sequential, 1, 1, 2);
         let numbers: Vec<_> = (0..6).map(|_| picker.key()[15] - b'0').collect();
         assert_eq!(numbers, [2, 3, 4, 0, 1, 2]);
     }
 
     #[test]
     fn own_keys_differ_and_are_spread() {
-        let own = |worker| Picker::new(&space(1_000), Distribution::Uniform, 1, worker, 64).own_key();
+        let own = |worker| KeyPicker::new(&space(1_000), Distribution::Uniform, 1, worker, 64).own_key();
         let keys: HashSet<_> = (0..64).map(own).collect();
         assert_eq!(keys.len(), 64);
         assert!(keys.contains(&space(1_000).key(500)));
@@ -321,14 +321,14 @@ mod tests {
 
     #[test]
     fn keys_survive_the_change_of_the_piece() {
-        let mut picker = Picker::new(&space(1_000_000), Distribution::Sequential, 1, 0, 1);
+        let mut picker = KeyPicker::new(&space(1_000_000), Distribution::Sequential, 1, 0, 1);
         let keys: Vec<_> = (0..2 * PIECE_BYTES / 16).map(|_| picker.key()).collect();
         assert!(keys.windows(2).all(|pair| pair[0] < pair[1] && pair[1].len() == 16));
     }
 
     #[test]
     fn keys_beside_the_numbered_ones_are_a_workers_own_and_spread() {
-        let pickers = [0, 1].map(|worker| Picker::new(&space(1_000), Distribution::Uniform, 1, worker, 2));
+        let pickers = [0, 1].map(|worker| KeyPicker::new(&space(1_000), Distribution::Uniform, 1, worker, 2));
         let keys: HashSet<_> =
             (0..8).map(|i| (i % 2, i / 2)).map(|(w, turn)| pickers[w].beside(w, turn as u64, 4)).collect();
         assert_eq!(keys.len(), 8);
@@ -349,7 +349,7 @@ mod tests {
 
     #[test]
     fn a_zipf_picker_wants_few_keys_often() {
-        let mut picker = Picker::new(&space(1_000), Distribution::Zipf(0.99), 1, 0, 4);
+        let mut picker = KeyPicker::new(&space(1_000), Distribution::Zipf(0.99), 1, 0, 4);
         let mut seen = vec![0; 1_000];
         (0..10_000).for_each(|_| seen[picker.number() as usize] += 1);
         seen.sort_unstable();

@@ -8,8 +8,8 @@
 //! | measure | `measure` has the names of all measurements; `workload` and `runner` for operations, `watch`, `lease`; `report` |
 //! | measure two systems side by side | `compare` |
 //! | run clusters | `process` (start, kill, pause), `cluster` (three members of one type) |
-//! | record what clients see, for a judge | `serializability`, `writer`, `differential`, `faults::churn` (watches) |
-//! | break a cluster meanwhile | `faults`, with `relay` (blocks traffic), `disk` (fills disks), `waits` (how long clients waited) |
+//! | record what clients see, for a judge | `serializability`, `writer`, `differential`, `faults::watch_churn` (watches) |
+//! | break a cluster meanwhile | `faults`, with `relay` (blocks traffic), `disk` (fills disks), `wait_times` (how long clients waited) |
 //! | run measurements that need their own cluster | `scale` (more stores, moves; `admin` requests them), `lifecycle`, `overload`, `overwrite`, `control_plane` (Kubernetes), `juicefs` |
 //!
 //! `command` has one file for each subcommand of the `loadtest` program. Tests can use everything else too.
@@ -51,7 +51,7 @@ pub mod scale;
 pub mod serializability;
 pub mod session;
 pub mod verify;
-pub mod waits;
+pub mod wait_times;
 pub mod watch;
 pub mod workload;
 pub mod writer;

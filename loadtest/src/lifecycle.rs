@@ -2,7 +2,7 @@
 //!
 //! 1. `servers` starts the cluster in a directory, which may hold one from an earlier run.
 //! 2. `objects` loads whatever keys are missing.
-//! 3. `traffic` runs while `phase` performs each [`Phase`]. A failed phase does not stop the run. The same traffic goes to a
+//! 3. `traffic` runs while `phase` performs each [`LifecyclePhase`]. A failed phase does not stop the run. The same traffic goes to a
 //!    control cluster, which shares only the machine.
 //! 4. `ledger` compares the watch's events with the writes, and `objects` reads every key back.
 //! 5. `backup` restores a new cluster in place of the old one, and every key is read back again.
@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::time::Instant;
 
-use crate::cluster::{Binary, Setup};
+use crate::cluster::{Binary, ClusterSetup};
 
 mod backup;
 mod ledger;
@@ -25,25 +25,25 @@ mod servers;
 mod small_cluster;
 mod traffic;
 
-use ledger::Ledger;
-use objects::Objects;
-pub use objects::Shape;
-pub use phase::Phase;
-pub use report::{Report, Row};
-use servers::{INITIAL_STORES, Reading, Servers};
+use ledger::WriteLedger;
+pub use objects::DataShape;
+use objects::ObjectGenerator;
+pub use phase::LifecyclePhase;
+pub use report::{LifecycleReport, PhaseResult};
+use servers::{CounterSample, INITIAL_STORES, LifecycleCluster};
 use small_cluster::SmallCluster;
-use traffic::Traffic;
+use traffic::LifecycleTraffic;
 
 /// Enough for most transactions to span two regions, as in the measured cluster.
 const CONTROL_REGIONS: u64 = 15;
 
 /// The parameters of a run.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct LifecyclePlan {
     /// Of a new cluster. An existing one keeps its own.
-    pub shape: Shape,
+    pub shape: DataShape,
     /// None: all that the number of replicas allows.
-    pub phases: Option<Vec<Phase>>,
+    pub phases: Option<Vec<LifecyclePhase>>,
     /// Memory limit of each process, including its page cache.
     pub memory_bytes: Option<u64>,
     /// Requests per second.
@@ -66,22 +66,22 @@ pub struct Plan {
 /// Runs the plan in `directory`, and passes each row to `on_row` as it ends. `report` keeps the finished rows if this fails or is dropped.
 pub async fn run(
     binary: &Binary,
-    plan: &Plan,
+    plan: &LifecyclePlan,
     directory: &Path,
-    report: &mut Report,
-    on_row: &dyn Fn(&Row),
+    report: &mut LifecycleReport,
+    on_row: &dyn Fn(&PhaseResult),
 ) -> anyhow::Result<()> {
-    let servers = Servers::start(binary, plan, directory).await?;
+    let servers = LifecycleCluster::start(binary, plan, directory).await?;
     (report.version, report.shape) = (binary.version()?, servers.manifest.shape);
-    let phases = Phase::select(plan.phases.as_deref(), report.shape.replicas)?;
-    let (restores, only_restores) = (phases.contains(&Phase::Restore), phases == [Phase::Restore]);
+    let phases = LifecyclePhase::select(plan.phases.as_deref(), report.shape.replicas)?;
+    let (restores, only_restores) = (phases.contains(&LifecyclePhase::Restore), phases == [LifecyclePhase::Restore]);
     ensure!(
         only_restores || !servers.manifest.needs_restore,
         "the last restore did not succeed: repeat it with --phases restore"
     );
-    let has_backup = phases.contains(&Phase::Backup) || servers.manifest.backed_up.is_some();
+    let has_backup = phases.contains(&LifecyclePhase::Backup) || servers.manifest.backed_up.is_some();
     ensure!(has_backup || !restores, "--phases: restore needs backup");
-    let mut run = Run { plan, servers, objects: Objects::new(report.shape), report, on_row };
+    let mut run = LifecycleRun { plan, servers, objects: ObjectGenerator::new(report.shape), report, on_row };
     let must_load = (run.servers.manifest.loaded_regions.len() as u64) < run.report.shape.regions;
     if must_load {
         run.load().await?;
@@ -91,7 +91,7 @@ pub async fn run(
             // Without a restart, the schedulers would move regions because of the load's rates.
             run.servers.shut_down().await?;
             drop(run.servers);
-            run.servers = Servers::start(binary, plan, directory).await?;
+            run.servers = LifecycleCluster::start(binary, plan, directory).await?;
         }
         run.phases(binary, &phases).await?;
     }
@@ -103,23 +103,23 @@ pub async fn run(
     run.report.check()
 }
 
-struct Run<'a> {
-    plan: &'a Plan,
-    servers: Servers<'a>,
-    objects: Objects,
-    report: &'a mut Report,
-    on_row: &'a dyn Fn(&Row),
+struct LifecycleRun<'a> {
+    plan: &'a LifecyclePlan,
+    servers: LifecycleCluster<'a>,
+    objects: ObjectGenerator,
+    report: &'a mut LifecycleReport,
+    on_row: &'a dyn Fn(&PhaseResult),
 }
 
-impl Run<'_> {
+impl LifecycleRun<'_> {
     async fn load(&mut self) -> anyhow::Result<()> {
         // Regions are spread while they are empty, and stay in place during the load.
         self.servers.resume_schedulers().await?;
         self.servers.balanced(|_| true).await?;
         self.servers.admin.pause_schedulers(true).await?;
-        let before = self.begin(Phase::Load).await;
+        let before = self.begin(LifecyclePhase::Load).await;
         let outcome = self.objects.load(&mut self.servers).await;
-        let row = self.end(Phase::Load, &before, outcome.map(|()| Instant::now())).await;
+        let row = self.end(LifecyclePhase::Load, &before, outcome.map(|()| Instant::now())).await;
         let is_loaded = row.error.is_none();
         self.add(row);
         ensure!(is_loaded, "the load failed: repeat the command with the same --data-dir to continue it");
@@ -127,14 +127,14 @@ impl Run<'_> {
     }
 
     /// Starts a cluster with the same processes, on the same disk, and its client.
-    async fn start_control(&self, binary: &Binary) -> anyhow::Result<(Traffic, SmallCluster)> {
+    async fn start_control(&self, binary: &Binary) -> anyhow::Result<(LifecycleTraffic, SmallCluster)> {
         let (role_counts, replicas) = (Some([1, 1, INITIAL_STORES]), Some(self.report.shape.replicas.into()));
-        let setup = Setup { separate_roles: true, role_counts, replicas, ..Setup::default() };
+        let setup = ClusterSetup { separate_roles: true, role_counts, replicas, ..ClusterSetup::default() };
         let cluster = SmallCluster::start(binary, setup, CONTROL_REGIONS, self.servers.directory).await?;
         Ok((cluster.traffic(0, self.plan.rate).await?, cluster))
     }
 
-    async fn phases(&mut self, binary: &Binary, phases: &[Phase]) -> anyhow::Result<()> {
+    async fn phases(&mut self, binary: &Binary, phases: &[LifecyclePhase]) -> anyhow::Result<()> {
         self.servers.activity = "warm-up".to_owned();
         let mut control = match self.plan.control {
             true => {
@@ -147,17 +147,18 @@ impl Run<'_> {
             eprintln!("starting although the cluster is not balanced: {error:#}");
         }
         let mut traffic =
-            Traffic::start(self.servers.endpoint(), &self.objects, self.plan.rate, self.plan.stall_timeout).await?;
+            LifecycleTraffic::start(self.servers.endpoint(), &self.objects, self.plan.rate, self.plan.stall_timeout)
+                .await?;
         self.servers.idle(self.plan.steady / 6).await?;
-        self.servers.settle(self.plan.stall_timeout).await?;
+        self.servers.wait_for_compactions(self.plan.stall_timeout).await?;
         let mut backup_revision = None;
         for &phase in phases.iter().filter(|phase| phase.has_traffic()) {
             let row = self.measure(phase, &mut traffic, control.as_mut().map(|(traffic, _)| traffic)).await;
             let has_succeeded = row.error.is_none();
             self.add(row);
-            if phase == Phase::Backup && phases.contains(&Phase::Restore) {
+            if phase == LifecyclePhase::Backup && phases.contains(&LifecyclePhase::Restore) {
                 backup_revision = has_succeeded.then(|| backup::revision(&self.servers)).transpose()?;
-            } else if phase == Phase::Backup {
+            } else if phase == LifecyclePhase::Backup {
                 backup::delete(&mut self.servers)?;
             }
         }
@@ -169,7 +170,7 @@ impl Run<'_> {
             self.servers.save()?;
         }
         self.report.events_checked = ledger.check_events();
-        if phases.contains(&Phase::Verify) {
+        if phases.contains(&LifecyclePhase::Verify) {
             self.report.keys_checked = self.verify(&mut ledger).await;
         }
         self.report.violations = ledger.violations;
@@ -177,24 +178,24 @@ impl Run<'_> {
     }
 
     /// Returns the number of keys that were found, or 0 if the phase has failed.
-    async fn verify(&mut self, ledger: &mut Ledger) -> u64 {
-        let before = self.begin(Phase::Verify).await;
+    async fn verify(&mut self, ledger: &mut WriteLedger) -> u64 {
+        let before = self.begin(LifecyclePhase::Verify).await;
         let pool = self.servers.pool();
         let outcome = self.servers.supervise(self.objects.verify(&pool, ledger)).await;
         let found = *outcome.as_ref().unwrap_or(&0);
-        let row = self.end(Phase::Verify, &before, outcome.map(|_| Instant::now())).await;
+        let row = self.end(LifecyclePhase::Verify, &before, outcome.map(|_| Instant::now())).await;
         self.add(row);
         found
     }
 
     /// The backup is kept, so that a later run can repeat this.
     async fn restore(&mut self) -> anyhow::Result<()> {
-        let mut ledger = Ledger::restored(self.servers.manifest.backed_up.clone().context("there is no backup")?);
+        let mut ledger = WriteLedger::restored(self.servers.manifest.backed_up.clone().context("there is no backup")?);
         self.servers.activity = "before restore".to_owned();
         self.servers.replace_cluster().await?;
-        let before = self.begin(Phase::Restore).await;
+        let before = self.begin(LifecyclePhase::Restore).await;
         let outcome = backup::restore(&mut self.servers).await;
-        let row = self.end(Phase::Restore, &before, outcome.map(|()| Instant::now())).await;
+        let row = self.end(LifecyclePhase::Restore, &before, outcome.map(|()| Instant::now())).await;
         self.servers.manifest.needs_restore = row.error.is_some();
         self.add(row);
         self.servers.save()?;
@@ -205,7 +206,12 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn measure(&mut self, phase: Phase, traffic: &mut Traffic, control: Option<&mut Traffic>) -> Row {
+    async fn measure(
+        &mut self,
+        phase: LifecyclePhase,
+        traffic: &mut LifecycleTraffic,
+        control: Option<&mut LifecycleTraffic>,
+    ) -> PhaseResult {
         let prepared = phase.prepare(&mut self.servers).await;
         let before = self.begin(phase).await;
         let outcome = match prepared {
@@ -225,27 +231,35 @@ impl Run<'_> {
             (row.control_p99_ms, row.control_failed_requests) = (window.millis(0.99), window.errors.values().sum());
             row.control_p99_ratio = row.p99_ms.zip(row.control_p99_ms).map(|(own, control)| own / control);
         }
-        let steady = self.report.rows.iter().chain([&row]).find(|row| row.phase == Phase::Steady.name());
+        let steady = self.report.rows.iter().chain([&row]).find(|row| row.phase == LifecyclePhase::Steady.name());
         row.p99_ratio = steady.and_then(|steady| Some(row.p99_ms? / steady.p99_ms?));
-        row.cpu_seconds_per_gib = row.cost.cpu_seconds_per_gib().filter(|_| phase == Phase::Move);
+        row.cpu_seconds_per_gib = row.cost.cpu_seconds_per_gib().filter(|_| phase == LifecyclePhase::Move);
         self.report.p99_ms = traffic.timeline(self.servers.started).await;
         self.report.store_mib.clone_from(&self.servers.store_mib);
         row
     }
 
-    async fn begin(&mut self, phase: Phase) -> Reading {
+    async fn begin(&mut self, phase: LifecyclePhase) -> CounterSample {
         self.servers.activity = phase.name();
         self.servers.read().await
     }
 
     /// `outcome` has the time at which the phase ended. Its cost includes the compactions that it leaves behind.
-    async fn end(&mut self, phase: Phase, before: &Reading, outcome: anyhow::Result<Instant>) -> Row {
+    async fn end(
+        &mut self,
+        phase: LifecyclePhase,
+        before: &CounterSample,
+        outcome: anyhow::Result<Instant>,
+    ) -> PhaseResult {
         let length = outcome.as_ref().map_or_else(|_| before.at.elapsed(), |end| *end - before.at);
         let mut error = outcome.err();
-        if !matches!(phase, Phase::Steady | Phase::Backup | Phase::Check | Phase::Verify) {
-            error = error.or(self.servers.settle(length.max(self.plan.steady)).await.err());
+        if !matches!(
+            phase,
+            LifecyclePhase::Steady | LifecyclePhase::Backup | LifecyclePhase::Check | LifecyclePhase::Verify
+        ) {
+            error = error.or(self.servers.wait_for_compactions(length.max(self.plan.steady)).await.err());
         }
-        Row {
+        PhaseResult {
             phase: phase.name(),
             start_seconds: (before.at - self.servers.started).as_secs_f64(),
             seconds: length.as_secs_f64(),
@@ -253,11 +267,11 @@ impl Run<'_> {
             footprint: self.servers.footprint().await.ok(),
             commands: std::mem::take(&mut self.servers.command_runs),
             error: error.map(|error| format!("{error:#}")),
-            ..Row::default()
+            ..PhaseResult::default()
         }
     }
 
-    fn add(&mut self, row: Row) {
+    fn add(&mut self, row: PhaseResult) {
         (self.on_row)(&row);
         self.report.rows.push(row);
     }

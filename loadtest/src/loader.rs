@@ -11,26 +11,26 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::client::Address;
-use crate::histogram::{Latencies, Summary};
-use crate::session::{Policy, Pool, Puts, Session};
+use crate::client::EndpointAddress;
+use crate::histogram::{Latencies, LatencySummary};
+use crate::session::{Puts, RetrySession, SessionPool, SessionRetryPolicy};
 
 /// How to load.
 #[derive(Debug, Clone)]
 pub struct Loader {
     /// Endpoints, used in turn.
-    pub endpoints: Vec<Address>,
+    pub endpoints: Vec<EndpointAddress>,
     /// Puts in flight.
     pub clients: usize,
     /// TCP connections that the clients share.
     pub connections: usize,
     /// Timeouts of a put.
-    pub policy: Policy,
+    pub policy: SessionRetryPolicy,
 }
 
 /// The results.
 #[derive(Debug, Clone, Serialize)]
-pub struct Loaded {
+pub struct LoaderReport {
     /// Acknowledged puts.
     pub puts: u64,
     /// How many attempts were retries.
@@ -44,12 +44,12 @@ pub struct Loaded {
     /// Acknowledged puts per second.
     pub puts_per_second: f64,
     /// Time from the first attempt of a put to its acknowledgement.
-    pub latency: Summary,
+    pub latency: LatencySummary,
 }
 
 /// One client's share of the outcome.
 #[derive(Default)]
-struct Tally {
+struct LoaderStats {
     puts: u64,
     retries: u64,
     bytes: u64,
@@ -59,14 +59,14 @@ struct Tally {
 
 impl Loader {
     /// With a connection for every 32 clients, and at least two for each endpoint.
-    pub fn spread(endpoints: &[Address], clients: usize) -> Self {
+    pub fn spread(endpoints: &[EndpointAddress], clients: usize) -> Self {
         let connections = clients.div_ceil(32).max(2 * endpoints.len());
-        Self { endpoints: endpoints.to_vec(), clients, connections, policy: Policy::default() }
+        Self { endpoints: endpoints.to_vec(), clients, connections, policy: SessionRetryPolicy::default() }
     }
 
     /// Puts the entries 0 to `count` - 1 from `entry`. Fails at the first put that does not succeed; entries that were loaded before
     /// remain.
-    pub async fn load<F>(&self, count: u64, entry: F, bar: &ProgressBar) -> anyhow::Result<Loaded>
+    pub async fn load<F>(&self, count: u64, entry: F, bar: &ProgressBar) -> anyhow::Result<LoaderReport>
     where
         F: Fn(u64) -> (Bytes, Bytes) + Send + Sync + 'static,
     {
@@ -74,18 +74,24 @@ impl Loader {
     }
 
     /// The same, with `at_once` puts in each request.
-    pub async fn load_by<F>(&self, at_once: u64, count: u64, entry: F, bar: &ProgressBar) -> anyhow::Result<Loaded>
+    pub async fn load_by<F>(
+        &self,
+        at_once: u64,
+        count: u64,
+        entry: F,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<LoaderReport>
     where
         F: Fn(u64) -> (Bytes, Bytes) + Send + Sync + 'static,
     {
-        let pool = Pool::new(&self.endpoints, self.connections, self.policy);
-        let source = Arc::new(Source { next: AtomicU64::new(0), at_once, count, entry, bar: bar.clone() });
+        let pool = SessionPool::new(&self.endpoints, self.connections, self.policy);
+        let source = Arc::new(LoaderSource { next: AtomicU64::new(0), at_once, count, entry, bar: bar.clone() });
         let start = Instant::now();
         let mut clients = JoinSet::new();
         for number in 0..self.clients {
             clients.spawn(client(pool.session(number), Arc::clone(&source)));
         }
-        let mut sum = Tally::default();
+        let mut sum = LoaderStats::default();
         while let Some(tally) = clients.join_next().await {
             sum.add(&tally.context("a client panicked")??);
         }
@@ -94,7 +100,7 @@ impl Loader {
 }
 
 /// The source of the clients' entries.
-struct Source<F> {
+struct LoaderSource<F> {
     next: AtomicU64,
     at_once: u64,
     count: u64,
@@ -102,11 +108,11 @@ struct Source<F> {
     bar: ProgressBar,
 }
 
-async fn client<F>(mut session: Session, source: Arc<Source<F>>) -> anyhow::Result<Tally>
+async fn client<F>(mut session: RetrySession, source: Arc<LoaderSource<F>>) -> anyhow::Result<LoaderStats>
 where
     F: Fn(u64) -> (Bytes, Bytes) + Send + Sync,
 {
-    let mut tally = Tally::default();
+    let mut tally = LoaderStats::default();
     loop {
         let index = source.next.fetch_add(source.at_once, Ordering::Relaxed);
         if index >= source.count {
@@ -128,7 +134,7 @@ where
     }
 }
 
-impl Tally {
+impl LoaderStats {
     fn add(&mut self, other: &Self) {
         self.puts += other.puts;
         self.retries += other.retries;
@@ -137,9 +143,9 @@ impl Tally {
         self.latencies.merge(&other.latencies);
     }
 
-    fn finish(self, elapsed: Duration) -> Loaded {
+    fn finish(self, elapsed: Duration) -> LoaderReport {
         let seconds = elapsed.as_secs_f64();
-        Loaded {
+        LoaderReport {
             puts: self.puts,
             retries: self.retries,
             bytes: self.bytes,

@@ -12,19 +12,19 @@ use indicatif::ProgressBar;
 use crate::lease::expiry;
 use crate::loader::Loader;
 use crate::progress;
-use crate::report::Report;
-use crate::resources::{Memory, Usage, resident_bytes_of_all};
-use crate::runner::{self, Plan};
-use crate::session::{Policy, Pool};
+use crate::report::RunReport;
+use crate::resources::{CpuTimes, ResidentMemory, resident_bytes_of_all};
+use crate::runner::{self, RunPlan};
+use crate::session::{SessionPool, SessionRetryPolicy};
 use crate::watch::idle::IdleWatches;
-use crate::watch::stream::Target;
-use crate::watch::{self, Scenario, Shape, ShapeChange};
+use crate::watch::stream::WatchedKeys;
+use crate::watch::{self, ShapeChange, WatchLoadShape, WatchScenario};
 use crate::workload::Workload;
 use crate::workload::kubernetes::objects;
 
 /// Something that can be measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Measure {
+pub enum Benchmark {
     /// Repeated operations of workers.
     Operations(Workload),
     /// Puts, with `IDLE_WATCHES` watches on keys that are never written.
@@ -35,21 +35,21 @@ pub enum Measure {
     LeaseExpiry,
     /// Progress requests, beside puts to the watched keys.
     WatchProgress,
-    Watch(Scenario),
+    Watch(WatchScenario),
 }
 
-/// Number of watches for `PutIdleWatchers`, in the shape of `Scenario::Keys`.
+/// Number of watches for `PutIdleWatchers`, in the shape of `WatchScenario::Keys`.
 pub const IDLE_WATCHES: usize = 10_000;
 
-impl Measure {
+impl Benchmark {
     const NAMES: [(Self, &'static str); 8] = [
         (Self::Load, "load"),
         (Self::LeaseExpiry, "lease-expiry"),
         (Self::PutIdleWatchers, "put-idle-watchers"),
-        (Self::Watch(Scenario::Fanout), "watch-fanout"),
-        (Self::Watch(Scenario::Keys), "watch-keys"),
-        (Self::Watch(Scenario::Latency), "watch-latency"),
-        (Self::Watch(Scenario::LatencyEverything), "watch-latency-everything"),
+        (Self::Watch(WatchScenario::Fanout), "watch-fanout"),
+        (Self::Watch(WatchScenario::Keys), "watch-keys"),
+        (Self::Watch(WatchScenario::Latency), "watch-latency"),
+        (Self::Watch(WatchScenario::LatencyEverything), "watch-latency-everything"),
         (Self::WatchProgress, "watch-progress"),
     ];
 
@@ -66,7 +66,7 @@ impl Measure {
     }
 
     /// Its progress bar.
-    pub fn bar(self, plan: &Plan) -> ProgressBar {
+    pub fn bar(self, plan: &RunPlan) -> ProgressBar {
         match self {
             Self::Load => progress::counting("loading", plan.keys.count),
             _ => progress::timing(&self.to_string(), plan.duration),
@@ -74,12 +74,12 @@ impl Measure {
     }
 
     /// Puts the keys that it reads, unless they exist.
-    pub async fn fill(self, plan: &Plan) -> anyhow::Result<()> {
+    pub async fn fill(self, plan: &RunPlan) -> anyhow::Result<()> {
         plan.keys.check()?;
         if !self.reads() {
             return Ok(());
         }
-        let pool = Pool::new(&plan.endpoints, 1, Policy::default());
+        let pool = SessionPool::new(&plan.endpoints, 1, SessionRetryPolicy::default());
         let loader = Loader::spread(&plan.endpoints, FILLERS);
         let bar = progress::counting("filling", plan.keys.count);
         if let Self::Operations(Workload::Kubernetes(_)) = self {
@@ -95,33 +95,37 @@ impl Measure {
     pub fn needs_rate(self) -> bool {
         matches!(
             self,
-            Self::LeaseExpiry | Self::WatchProgress | Self::Watch(Scenario::Latency | Scenario::LatencyEverything)
+            Self::LeaseExpiry
+                | Self::WatchProgress
+                | Self::Watch(WatchScenario::Latency | WatchScenario::LatencyEverything)
         )
     }
 
     /// Runs it as described in `plan`, whose workload is ignored. There are as many watches as clients, in the default shape with `change`.
     /// Blocks the calling thread, which must not belong to a runtime.
-    pub fn run(self, plan: &Plan, change: ShapeChange, bar: &ProgressBar) -> anyhow::Result<Report> {
+    pub fn run(self, plan: &RunPlan, change: ShapeChange, bar: &ProgressBar) -> anyhow::Result<RunReport> {
         match self {
-            Self::Operations(workload) => runner::run(&Plan { workload, ..plan.clone() }, bar),
+            Self::Operations(workload) => runner::run(&RunPlan { workload, ..plan.clone() }, bar),
             Self::PutIdleWatchers => {
-                let shape = change.of(Shape::of(Scenario::Keys, IDLE_WATCHES));
-                let target = |number: usize| Target::key(format!("idle/{number:010}").into());
+                let shape = change.of(WatchLoadShape::of(WatchScenario::Keys, IDLE_WATCHES));
+                let target = |number: usize| WatchedKeys::key(format!("idle/{number:010}").into());
                 let held = IdleWatches::start(&plan.endpoints, shape, target).context("opening the idle watches")?;
-                let report = runner::run(&Plan { workload: Workload::Put, ..plan.clone() }, bar)?;
+                let report = runner::run(&RunPlan { workload: Workload::Put, ..plan.clone() }, bar)?;
                 held.finish().context("the idle watches")?;
-                Ok(Report { workload: self.to_string(), ..report })
+                Ok(RunReport { workload: self.to_string(), ..report })
             }
             Self::Load => load(plan, bar),
-            Self::LeaseExpiry => expiry::run(&Plan { workload: Workload::Put, ..plan.clone() }, &self.to_string(), bar),
+            Self::LeaseExpiry => {
+                expiry::run(&RunPlan { workload: Workload::Put, ..plan.clone() }, &self.to_string(), bar)
+            }
             Self::WatchProgress => {
-                watch::progress::run(&Plan { workload: Workload::Put, ..plan.clone() }, &self.to_string(), bar)
+                watch::progress::run(&RunPlan { workload: Workload::Put, ..plan.clone() }, &self.to_string(), bar)
             }
             Self::Watch(scenario) => {
-                let watch = watch::Plan {
+                let watch = watch::WatchPlan {
                     scenario,
                     endpoints: plan.endpoints.clone(),
-                    shape: change.of(Shape::of(scenario, plan.clients)),
+                    shape: change.of(WatchLoadShape::of(scenario, plan.clients)),
                     put_connections: plan.connections,
                     threads: plan.threads,
                     warmup: plan.warmup,
@@ -138,7 +142,7 @@ impl Measure {
     }
 }
 
-impl FromStr for Measure {
+impl FromStr for Benchmark {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -158,7 +162,7 @@ impl FromStr for Measure {
     }
 }
 
-impl fmt::Display for Measure {
+impl fmt::Display for Benchmark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Operations(workload) => workload.fmt(f),
@@ -174,21 +178,25 @@ impl fmt::Display for Measure {
 pub const FILLERS: usize = 128;
 
 /// Puts every key once, as fast as the plan's clients can.
-fn load(plan: &Plan, bar: &ProgressBar) -> anyhow::Result<Report> {
+fn load(plan: &RunPlan, bar: &ProgressBar) -> anyhow::Result<RunReport> {
     plan.keys.check()?;
     anyhow::ensure!(plan.rate.is_none(), "load takes no rate: it puts as fast as --clients allow");
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(plan.threads.max(1)).enable_all().build()?;
     let connections = plan.layout().0;
-    let loader =
-        Loader { clients: plan.clients, connections, endpoints: plan.endpoints.clone(), policy: Policy::default() };
-    let (before, resident) = (Usage::read(&plan.servers)?, resident_bytes_of_all(&plan.servers)?);
+    let loader = Loader {
+        clients: plan.clients,
+        connections,
+        endpoints: plan.endpoints.clone(),
+        policy: SessionRetryPolicy::default(),
+    };
+    let (before, resident) = (CpuTimes::read(&plan.servers)?, resident_bytes_of_all(&plan.servers)?);
     let start = Instant::now();
     let loaded = runtime.block_on(plan.keys.fill(&loader, plan.seed, bar))?;
     let seconds = start.elapsed().max(Duration::from_nanos(1));
-    let used = Usage::read(&plan.servers)?.since(&before);
-    let server_memory = Memory::of(resident, resident_bytes_of_all(&plan.servers)?);
-    Ok(Report { server_memory, ..Report::loaded(plan, &loaded, seconds, &used) })
+    let used = CpuTimes::read(&plan.servers)?.since(&before);
+    let server_memory = ResidentMemory::of(resident, resident_bytes_of_all(&plan.servers)?);
+    Ok(RunReport { server_memory, ..RunReport::loaded(plan, &loaded, seconds, &used) })
 }
 
 #[cfg(test)]
@@ -197,12 +205,12 @@ mod tests {
 
     #[test]
     fn everything_is_read_by_the_name_it_prints() {
-        for (measure, name) in Measure::NAMES {
+        for (measure, name) in Benchmark::NAMES {
             assert_eq!(name.parse(), Ok(measure));
             assert_eq!(measure.to_string(), name);
         }
-        assert_eq!("txn".parse(), Ok(Measure::Operations(Workload::Txn)));
-        let error = "watch".parse::<Measure>().unwrap_err();
+        assert_eq!("txn".parse(), Ok(Benchmark::Operations(Workload::Txn)));
+        let error = "watch".parse::<Benchmark>().unwrap_err();
         assert!(error.contains("get-serializable") && error.contains("watch-latency-everything"), "{error}");
     }
 }

@@ -6,18 +6,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::client::Address;
+use crate::client::EndpointAddress;
 
 /// How long a server may take to send its page.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One metrics page.
 #[derive(Debug, Clone)]
-pub struct Page(String);
+pub struct ScrapedMetrics(String);
 
-impl Page {
+impl ScrapedMetrics {
     /// Reads a server's page.
-    pub async fn read(endpoint: &Address) -> anyhow::Result<Self> {
+    pub async fn read(endpoint: &EndpointAddress) -> anyhow::Result<Self> {
         get(endpoint, "/metrics").await.map(Self)
     }
 
@@ -34,14 +34,18 @@ impl Page {
 }
 
 /// Fails unless a process passes the probe at `path`, such as `/health`.
-pub async fn check(endpoint: &Address, path: &str) -> anyhow::Result<()> {
-    let answer = get(endpoint, path).await?;
-    anyhow::ensure!(answer.split(' ').nth(1) == Some("200"), "{path}: {}", answer.lines().last().unwrap_or_default());
+pub async fn check(endpoint: &EndpointAddress, path: &str) -> anyhow::Result<()> {
+    let response = get(endpoint, path).await?;
+    anyhow::ensure!(
+        response.split(' ').nth(1) == Some("200"),
+        "{path}: {}",
+        response.lines().last().unwrap_or_default()
+    );
     Ok(())
 }
 
 /// A whole answer, with its head. HTTP/1.0, so that it ends with the connection.
-async fn get(endpoint: &Address, path: &str) -> anyhow::Result<String> {
+async fn get(endpoint: &EndpointAddress, path: &str) -> anyhow::Result<String> {
     let host = endpoint.url().trim_start_matches("http://");
     let mut stream = TcpStream::connect(host).await?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n").as_bytes()).await?;
@@ -56,7 +60,7 @@ mod tests {
 
     #[test]
     fn metrics_are_added_up_over_their_labels_and_not_taken_for_others() {
-        let page = Page("# TYPE a counter\na{family=\"x\"} 3\na{family=\"y\"} 4\na_total 100\nb 5\n".into());
+        let page = ScrapedMetrics("# TYPE a counter\na{family=\"x\"} 3\na{family=\"y\"} 4\na_total 100\nb 5\n".into());
         assert_eq!((page.sum("a"), page.sum("b"), page.sum("c")), (7, 5, 0));
         assert_eq!(page.sum_with("a", r#"family="y""#), 4);
     }

@@ -14,14 +14,14 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 use tempfile::TempDir;
 
-use crate::cluster::{Binary, Cluster, Setup, System, disk_folder};
+use crate::cluster::{Binary, ClusterSetup, ProcessCluster, System, disk_dir};
 use crate::compare::READY;
-use crate::histogram::Summary;
+use crate::histogram::LatencySummary;
 use crate::keys::KeySpace;
 use crate::loader::Loader;
-use crate::metrics::Page;
+use crate::metrics::ScrapedMetrics;
 use crate::runner::DRAIN;
-use crate::runner::flood::{Counts, Flood, Pace, Request, Running, Tally};
+use crate::runner::flood::{FloodCounts, FloodHandle, FloodPace, FloodPlan, FloodRequest, FloodStats};
 
 pub mod chart;
 mod cores;
@@ -37,13 +37,13 @@ const FILLERS: usize = 8;
 
 /// What to measure.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct OverloadPlan {
     /// The systems.
     pub binaries: Vec<Binary>,
     /// Further flags of braid's servers.
     pub braid_flags: Vec<String>,
     /// The type of all requests of the flood.
-    pub request: Request,
+    pub request: FloodRequest,
     /// Keys and value size.
     pub keys: KeySpace,
     /// Clients of the closed loop.
@@ -51,7 +51,7 @@ pub struct Plan {
     /// TCP connections of the flood.
     pub connections: usize,
     /// The loads and deadlines.
-    pub cells: Vec<Cell>,
+    pub cells: Vec<OverloadCell>,
     /// Duration of one measurement.
     pub time: Duration,
     /// How often everything is measured.
@@ -60,7 +60,7 @@ pub struct Plan {
 
 /// A load with a deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Cell {
+pub struct OverloadCell {
     /// As a multiple of what the servers bear.
     pub load: f64,
     /// How long a client waits.
@@ -69,28 +69,28 @@ pub struct Cell {
 
 /// The results.
 #[derive(Debug, Clone, Serialize)]
-pub struct Report {
+pub struct OverloadReport {
     /// The type of the requests, in the plural.
     pub requests: &'static str,
     /// The systems.
-    pub sides: Vec<Side>,
+    pub sides: Vec<SystemResults>,
 }
 
 /// The results of one system.
 #[derive(Debug, Clone, Serialize)]
-pub struct Side {
+pub struct SystemResults {
     pub name: String,
     /// Its version output.
     pub version: String,
     /// The closed loop of each round.
-    pub closed: Vec<Trial>,
+    pub closed: Vec<OverloadTrial>,
     /// Each cell with its rounds.
-    pub cells: Vec<(Cell, Vec<Trial>)>,
+    pub cells: Vec<(OverloadCell, Vec<OverloadTrial>)>,
 }
 
 /// One measurement. Rates are per second, in its second half.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Trial {
+pub struct OverloadTrial {
     /// What the closed loop of this round was served.
     pub borne: f64,
     /// Requests that the generator made on time, or that it sent if those are more.
@@ -106,33 +106,33 @@ pub struct Trial {
     /// Other errors.
     pub failed: f64,
     /// Of the requests that were served.
-    pub latency: Summary,
+    pub latency: LatencySummary,
     /// The share of its time in which the generator worked.
     pub generator_busy: f64,
     /// New leaders in all raft groups, over the whole measurement; none if a server did not tell.
     pub leader_changes: Option<u64>,
     /// The light client's puts, over the whole measurement.
-    pub light: Counts,
+    pub light: FloodCounts,
     /// Of those that were served.
-    pub light_latency: Summary,
+    pub light_latency: LatencySummary,
     /// Whether its lease was alive afterwards.
     pub lease_lived: bool,
     /// The flood's counts in each second.
-    pub seconds: Vec<Counts>,
+    pub seconds: Vec<FloodCounts>,
     /// Errors, and reasons to doubt the figures.
     pub notes: Vec<String>,
 }
 
-impl Trial {
+impl OverloadTrial {
     /// What was served, in percent of what the servers bear.
     pub fn goodput_percent(&self) -> f64 {
         100.0 * self.served / self.borne
     }
 
     /// The figures of a flood with a window of this length, and of the light client beside it.
-    fn new(flood: Tally, light: &Tally, window: Duration) -> Self {
+    fn new(flood: FloodStats, light: &FloodStats, window: Duration) -> Self {
         let (counts, rate) = (flood.window.counts, |count: u64| count as f64 / window.as_secs_f64());
-        let mut notes = Vec::from_iter(flood.doubt());
+        let mut notes = Vec::from_iter(flood.lag_warning());
         for (whose, tally) in [("requests", &flood), ("puts of the light client", light)] {
             notes.extend(tally.errors.iter().map(|(text, count)| format!("{count} {whose} failed: {text}")));
         }
@@ -154,49 +154,55 @@ impl Trial {
     }
 }
 
-/// Measures everything, with the clusters below `folder`. Must run on the thread that took the cores. `tell` receives a line for each
+/// Measures everything, with the clusters below `dir`. Must run on the thread that took the cores. `tell` receives a line for each
 /// measurement.
-pub async fn run(plan: &Plan, cores: Cores, folder: &Path, tell: impl Fn(&str)) -> anyhow::Result<Report> {
+pub async fn run(plan: &OverloadPlan, cores: Cores, dir: &Path, tell: impl Fn(&str)) -> anyhow::Result<OverloadReport> {
     let mut sides = Vec::new();
     for binary in &plan.binaries {
         let cells = plan.cells.iter().map(|&cell| (cell, Vec::new())).collect();
-        sides.push(Side { name: binary.system.to_string(), version: binary.version()?, closed: Vec::new(), cells });
+        sides.push(SystemResults {
+            name: binary.system.to_string(),
+            version: binary.version()?,
+            closed: Vec::new(),
+            cells,
+        });
     }
     for round in 1..=plan.rounds {
         for (binary, side) in plan.binaries.iter().zip(&mut sides) {
-            let (bench, name) = (Bench { plan, binary, cores, folder, seed: round.into() }, &side.name);
-            let closed = bench.measure(Pace::Clients(plan.clients), DRAIN).await;
+            let (bench, name) = (OverloadBench { plan, binary, cores, dir, seed: round.into() }, &side.name);
+            let closed = bench.measure(FloodPace::Clients(plan.clients), DRAIN).await;
             let closed = closed.with_context(|| format!("the closed loop on {name}"))?;
             let borne = closed.served;
             ensure!(borne > 0.0, "{name} served no request of the closed loop: {:?}", closed.notes);
             tell(&format!("{round}/{} {name} has a capacity of {borne:.0} {}/s", plan.rounds, plan.request.plural()));
-            side.closed.push(Trial { borne, ..closed });
-            for (Cell { load, deadline_seconds }, trials) in &mut side.cells {
+            side.closed.push(OverloadTrial { borne, ..closed });
+            for (OverloadCell { load, deadline_seconds }, trials) in &mut side.cells {
                 let what = format!("{name} at {load}x, {deadline_seconds} s");
-                let trial = bench.measure(Pace::Rate(*load * borne), Duration::from_secs_f64(*deadline_seconds)).await;
-                let trial = Trial { borne, ..trial.with_context(|| what.clone())? };
+                let trial =
+                    bench.measure(FloodPace::Rate(*load * borne), Duration::from_secs_f64(*deadline_seconds)).await;
+                let trial = OverloadTrial { borne, ..trial.with_context(|| what.clone())? };
                 tell(&format!("{round}/{} {what}: {:.0} % served", plan.rounds, trial.goodput_percent()));
                 trials.push(trial);
             }
         }
     }
-    Ok(Report { requests: plan.request.plural(), sides })
+    Ok(OverloadReport { requests: plan.request.plural(), sides })
 }
 
 /// One system in one round.
-struct Bench<'a> {
-    plan: &'a Plan,
+struct OverloadBench<'a> {
+    plan: &'a OverloadPlan,
     binary: &'a Binary,
     cores: Cores,
-    folder: &'a Path,
+    dir: &'a Path,
     seed: u64,
 }
 
-impl Bench<'_> {
-    async fn measure(&self, pace: Pace, deadline: Duration) -> anyhow::Result<Trial> {
+impl OverloadBench<'_> {
+    async fn measure(&self, pace: FloodPace, deadline: Duration) -> anyhow::Result<OverloadTrial> {
         let (_home, mut cluster) = self.start().await?;
         let (plan, half) = (self.plan, self.plan.time / 2);
-        let flood = Flood {
+        let flood = FloodPlan {
             endpoints: cluster.endpoints(),
             connections: plan.connections,
             request: plan.request,
@@ -207,19 +213,19 @@ impl Bench<'_> {
             warmup: half,
             duration: half,
         };
-        let light = Flood {
+        let light = FloodPlan {
             connections: 1,
-            request: Request::Put,
+            request: FloodRequest::Put,
             seed: !self.seed,
-            pace: Pace::Rate(LIGHT_RATE),
+            pace: FloodPace::Rate(LIGHT_RATE),
             ..flood.clone()
         };
-        let lease = lease::Renewed::grant(&flood.endpoints[0]).await?;
+        let lease = lease::RenewedLease::grant(&flood.endpoints[0]).await?;
         let before = leaders_seen(&cluster).await?;
-        let floods = async { tokio::try_join!(Running::start(flood).finish(), Running::start(light).finish()) };
+        let floods = async { tokio::try_join!(FloodHandle::start(flood).finish(), FloodHandle::start(light).finish()) };
         let (floods, lived) = lease.during(floods).await;
         let (flood, light) = floods?;
-        let mut trial = Trial::new(flood, &light, half);
+        let mut trial = OverloadTrial::new(flood, &light, half);
         match lived {
             Ok(lived) => trial.lease_lived = lived,
             Err(error) => trial.notes.push(format!("the lease counts as expired: {error:#}")),
@@ -229,17 +235,17 @@ impl Bench<'_> {
             Err(error) => trial.notes.push(format!("{error:#}")),
         }
         for member in &mut cluster.members {
-            trial.notes.extend(member.process.ended()?.map(|status| format!("{} EXITED: {status}", member.name)));
+            trial.notes.extend(member.process.exit_status()?.map(|status| format!("{} EXITED: {status}", member.name)));
         }
         Ok(trial)
     }
 
-    /// A new cluster, with the keys if the requests read them, and its folder.
-    async fn start(&self) -> anyhow::Result<(TempDir, Cluster)> {
-        let home = disk_folder(Some(self.folder))?;
+    /// A new cluster, with the keys if the requests read them, and its directory.
+    async fn start(&self) -> anyhow::Result<(TempDir, ProcessCluster)> {
+        let home = disk_dir(Some(self.dir))?;
         let flags = if self.binary.system == System::Braid { self.plan.braid_flags.clone() } else { Vec::new() };
-        let setup = Setup { flags, ..Setup::default() };
-        let mut cluster = self.cores.of_servers(|| Cluster::start(self.binary, &setup, home.path()))?;
+        let setup = ClusterSetup { flags, ..ClusterSetup::default() };
+        let mut cluster = self.cores.of_servers(|| ProcessCluster::start(self.binary, &setup, home.path()))?;
         cluster.ready(READY).await?;
         if self.plan.request.reads() {
             let loader = Loader::spread(&cluster.endpoints(), FILLERS);
@@ -250,10 +256,10 @@ impl Bench<'_> {
 }
 
 /// How many leaders the cluster has had. In braid the new leader counts a change, and in etcd every member that sees it.
-async fn leaders_seen(cluster: &Cluster) -> anyhow::Result<u64> {
+async fn leaders_seen(cluster: &ProcessCluster) -> anyhow::Result<u64> {
     let mut seen = 0;
     for member in &cluster.members {
-        let page = Page::read(&member.client).await;
+        let page = ScrapedMetrics::read(&member.client).await;
         let page = page.with_context(|| format!("cannot read the metrics of {}", member.name))?;
         seen = match cluster.system {
             System::Braid => seen + page.sum("braid_raft_leader_changes_total"),

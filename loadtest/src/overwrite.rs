@@ -22,7 +22,7 @@ use crate::cluster::Binary;
 use crate::histogram::Latencies;
 
 pub mod chart;
-mod contents;
+mod manifest;
 mod phase;
 mod records;
 mod report;
@@ -30,12 +30,12 @@ mod servers;
 pub mod table;
 mod traffic;
 
-use contents::Contents;
-pub use phase::{Length, Phase};
-pub use records::Records;
-pub use report::{Report, Total, Window};
-use servers::Servers;
-use traffic::{Job, Operation, Progress, Tally, Traffic};
+use manifest::OverwriteManifest;
+pub use phase::{OverwritePhase, PhaseLength};
+pub use records::RecordShape;
+pub use report::{OverwriteReport, OverwriteWindow, PhaseTotal};
+use servers::OverwriteCluster;
+use traffic::{Operation, OverwriteTraffic, TrafficJob, TrafficProgress, TrafficStats};
 
 /// Transactions in flight during the load.
 const LOADERS: usize = 32;
@@ -44,7 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What to run.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct OverwritePlan {
     /// Servers; each holds all keys if they are at most three.
     pub servers: usize,
     /// The memory limit of each.
@@ -56,11 +56,11 @@ pub struct Plan {
     /// Keys to load.
     pub keys: u64,
     /// Their values.
-    pub records: Records,
+    pub records: RecordShape,
     /// The load ends after this time, and the phases use the keys that it has reached.
     pub load_time: Option<Duration>,
     /// What follows the load.
-    pub phases: Vec<Phase>,
+    pub phases: Vec<OverwritePhase>,
     /// Clients that update, and as many that read.
     pub clients: usize,
     /// Keys that one request updates.
@@ -73,36 +73,45 @@ pub struct Plan {
     pub window: Duration,
 }
 
-/// Starts servers in `folder`, loads the keys that an earlier run has not left there, and runs the phases. `tell` receives lines of text
-/// as windows and phases end. Once the servers have started, there is a report: see `Report::check`.
-pub async fn run(binary: &Binary, plan: &Plan, folder: &Path, tell: impl FnMut(&str)) -> anyhow::Result<Report> {
+/// Starts servers in `dir`, loads the keys that an earlier run has not left there, and runs the phases. `tell` receives lines of text
+/// as windows and phases end. Once the servers have started, there is a report: see `OverwriteReport::check`.
+pub async fn run(
+    binary: &Binary,
+    plan: &OverwritePlan,
+    dir: &Path,
+    tell: impl FnMut(&str),
+) -> anyhow::Result<OverwriteReport> {
     ensure!(
         plan.clients > 0 && plan.rate > 0 && plan.keys > 0 && plan.batch > 0,
         "clients, rate, keys and batch must be above 0"
     );
     ensure!(!plan.window.is_zero(), "a window must be longer than 0");
-    let report = Report { program: binary.path.display().to_string(), version: binary.version()?, ..Report::default() };
-    let contents = Contents::open(folder, plan)?;
-    let servers = Servers::start(binary, plan, folder, contents.peer_ports.clone()).await?;
+    let report = OverwriteReport {
+        program: binary.path.display().to_string(),
+        version: binary.version()?,
+        ..OverwriteReport::default()
+    };
+    let contents = OverwriteManifest::open(dir, plan)?;
+    let servers = OverwriteCluster::start(binary, plan, dir, contents.peer_ports.clone()).await?;
     let (origin, dropping, otherwise) = (Instant::now(), Latencies::new(), Latencies::new());
-    let mut run = Run { plan, folder, tell, contents, servers, report, origin, dropping, otherwise };
+    let mut run = OverwriteRun { plan, dir, tell, contents, servers, report, origin, dropping, otherwise };
     if let Err(error) = run.all().await {
         run.report.error = Some(format!("{:#}", run.servers.explain(error)));
     }
     let (while_dropping, otherwise) = (run.dropping.summary(), run.otherwise.summary());
-    let mut report = Report { keys: run.contents.keys, while_dropping, otherwise, ..run.report };
+    let mut report = OverwriteReport { keys: run.contents.keys, while_dropping, otherwise, ..run.report };
     report.sum_up();
     Ok(report)
 }
 
 /// A run in progress.
-struct Run<'a, T> {
-    plan: &'a Plan,
-    folder: &'a Path,
+struct OverwriteRun<'a, T> {
+    plan: &'a OverwritePlan,
+    dir: &'a Path,
     tell: T,
-    contents: Contents,
-    servers: Servers,
-    report: Report,
+    contents: OverwriteManifest,
+    servers: OverwriteCluster,
+    report: OverwriteReport,
     /// The times of windows count from here.
     origin: Instant,
     /// Latencies of updates in windows in which history was deleted.
@@ -110,10 +119,10 @@ struct Run<'a, T> {
     otherwise: Latencies,
 }
 
-impl<T: FnMut(&str)> Run<'_, T> {
+impl<T: FnMut(&str)> OverwriteRun<'_, T> {
     async fn all(&mut self) -> anyhow::Result<()> {
-        let (Report { program, version, .. }, keys) = (&self.report, self.contents.keys);
-        (self.tell)(&format!("{program} ({version}) has started in {}, with {keys} keys", self.folder.display()));
+        let (OverwriteReport { program, version, .. }, keys) = (&self.report, self.contents.keys);
+        (self.tell)(&format!("{program} ({version}) has started in {}, with {keys} keys", self.dir.display()));
         if keys < self.plan.keys {
             self.measure(None).await?;
         }
@@ -125,14 +134,14 @@ impl<T: FnMut(&str)> Run<'_, T> {
     }
 
     /// Runs a phase; without one, the load.
-    async fn measure(&mut self, phase: Option<Phase>) -> anyhow::Result<()> {
+    async fn measure(&mut self, phase: Option<OverwritePhase>) -> anyhow::Result<()> {
         let name = phase.map_or_else(|| "load".to_owned(), |phase| phase.to_string());
         (self.tell)(&format!("\n{name}\n{}", table::HEAD));
-        let time = phase.map_or(self.plan.load_time, Phase::time);
+        let time = phase.map_or(self.plan.load_time, OverwritePhase::time);
         let first = self.servers.sample().await?;
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(TrafficProgress::default());
         let mut clients = self.start_clients(phase, time, Arc::clone(&progress))?;
-        let (mut before, mut whole, mut heap_max) = (first.clone(), Tally::default(), 0);
+        let (mut before, mut whole, mut heap_max) = (first.clone(), TrafficStats::default(), 0);
         let outcome = loop {
             let mut until = before.at + self.plan.window;
             // The clients end a little after their time, which must not leave a sliver of a window.
@@ -148,7 +157,7 @@ impl<T: FnMut(&str)> Run<'_, T> {
                 Ok(after) => after,
                 Err(error) => break Err(error),
             };
-            let window = Window::new(self.origin, &before, &after, &tally, heap);
+            let window = OverwriteWindow::new(self.origin, &before, &after, &tally, heap);
             (self.tell)(&table::line(&window));
             whole.merge(&tally);
             (before, heap_max) = (after, heap_max.max(heap));
@@ -158,7 +167,7 @@ impl<T: FnMut(&str)> Run<'_, T> {
             } else {
                 self.report.load_windows.push(window);
                 self.contents.keys = self.contents.keys.max(progress.loaded.load(Ordering::Relaxed));
-                self.contents.save(self.folder)?;
+                self.contents.save(self.dir)?;
             }
             if ended {
                 break Ok(());
@@ -166,8 +175,8 @@ impl<T: FnMut(&str)> Run<'_, T> {
         };
         // After an error, the windows up to it still count.
         if before.at > first.at {
-            let whole = Window::new(self.origin, &first, &before, &whole, heap_max);
-            let total = Total::new(name, self.plan, whole, &first, &before);
+            let whole = OverwriteWindow::new(self.origin, &first, &before, &whole, heap_max);
+            let total = PhaseTotal::new(name, self.plan, whole, &first, &before);
             (self.tell)(&table::total(&total));
             self.report.phases.push(total);
         }
@@ -175,7 +184,7 @@ impl<T: FnMut(&str)> Run<'_, T> {
     }
 
     /// Waits for the clients, at most until `until`. Returns whether they have ended, and the largest heap meanwhile.
-    async fn watch(&self, clients: &mut Clients, until: Instant) -> anyhow::Result<(bool, u64)> {
+    async fn watch(&self, clients: &mut ClientThread, until: Instant) -> anyhow::Result<(bool, u64)> {
         let mut heap = 0;
         loop {
             let ended = match timeout_at(until.min(Instant::now() + POLL_INTERVAL), &mut *clients).await {
@@ -192,23 +201,28 @@ impl<T: FnMut(&str)> Run<'_, T> {
     /// If the run is given up, the clients end with the servers' connections.
     fn start_clients(
         &self,
-        phase: Option<Phase>,
+        phase: Option<OverwritePhase>,
         time: Option<Duration>,
-        progress: Arc<Progress>,
-    ) -> anyhow::Result<Clients> {
-        let Plan { clients, batch, rate, get_rate, records, .. } = *self.plan;
+        progress: Arc<TrafficProgress>,
+    ) -> anyhow::Result<ClientThread> {
+        let OverwritePlan { clients, batch, rate, get_rate, records, .. } = *self.plan;
         let keys = self.contents.keys;
         let closed = |operation, length| {
-            let count = if let Length::Keys(count) = length { count } else { u64::MAX };
-            vec![Job { operation, clients, rate: None, left: 0..count }]
+            let count = if let PhaseLength::Keys(count) = length { count } else { u64::MAX };
+            vec![TrafficJob { operation, clients, rate: None, left: 0..count }]
         };
         let jobs = match phase {
-            None => vec![Job { operation: Operation::Load, clients: LOADERS, rate: None, left: keys..self.plan.keys }],
-            Some(Phase::Updates(length)) => closed(Operation::Update(batch), length),
-            Some(Phase::Gets(length)) => closed(Operation::Get, length),
-            Some(Phase::Steady(seconds)) => {
+            None => vec![TrafficJob {
+                operation: Operation::Load,
+                clients: LOADERS,
+                rate: None,
+                left: keys..self.plan.keys,
+            }],
+            Some(OverwritePhase::Updates(length)) => closed(Operation::Update(batch), length),
+            Some(OverwritePhase::Gets(length)) => closed(Operation::Get, length),
+            Some(OverwritePhase::Steady(seconds)) => {
                 let rates = [(Operation::Update(batch), rate), (Operation::Get, get_rate)];
-                let job = |(operation, rate)| Job {
+                let job = |(operation, rate)| TrafficJob {
                     operation,
                     clients,
                     rate: Some(rate),
@@ -216,7 +230,7 @@ impl<T: FnMut(&str)> Run<'_, T> {
                 };
                 rates.into_iter().filter(|(_, rate)| *rate > 0).map(job).collect()
             }
-            Some(Phase::Idle(seconds)) => {
+            Some(OverwritePhase::Idle(seconds)) => {
                 return Ok(tokio::spawn(async move {
                     sleep(Duration::from_secs(seconds.into())).await;
                     Ok(())
@@ -225,9 +239,9 @@ impl<T: FnMut(&str)> Run<'_, T> {
         };
         // With a fixed seed, each phase would find the keys of the one before it in the caches.
         let seed = SystemTime::UNIX_EPOCH.elapsed()?.as_nanos() as u64;
-        let traffic = Traffic { endpoints: self.servers.cluster.endpoints(), records, keys, jobs, time, seed };
+        let traffic = OverwriteTraffic { endpoints: self.servers.cluster.endpoints(), records, keys, jobs, time, seed };
         Ok(spawn_blocking(move || traffic.run(&progress)))
     }
 }
 
-type Clients = JoinHandle<anyhow::Result<()>>;
+type ClientThread = JoinHandle<anyhow::Result<()>>;

@@ -23,7 +23,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, kill_proce
 
 /// How to start a process. It is kept, so that the process can be restarted in the same way.
 #[derive(Debug, Clone)]
-pub struct Spec {
+pub struct ProcessSpec {
     /// Its name in errors.
     pub name: String,
     pub program: PathBuf,
@@ -36,8 +36,8 @@ pub struct Spec {
     pub log: PathBuf,
 }
 
-impl Spec {
-    /// Starts in the control group with this folder. Moving it there afterwards is too late: a server reads its limits at once.
+impl ProcessSpec {
+    /// Starts in the control group with this directory. Moving it there afterwards is too late: a server reads its limits at once.
     pub fn in_group(self, group: &Path) -> Self {
         let script = r#"echo $$ > "$0/cgroup.procs" && exec "$@""#;
         let shell = ["-c".into(), script.into(), group.display().to_string(), self.program.display().to_string()];
@@ -47,21 +47,21 @@ impl Spec {
 
 /// A process that is killed when this is dropped.
 #[derive(Debug)]
-pub struct Process {
-    spec: Spec,
+pub struct ChildProcess {
+    spec: ProcessSpec,
     child: Child,
     /// Its exit status, if that is known. From then on, another process may have its process id.
-    ended: Option<ExitStatus>,
+    exit_status: Option<ExitStatus>,
     /// See `present_pid`.
     present_pid: Arc<AtomicU32>,
 }
 
-impl Process {
+impl ChildProcess {
     /// Starts it.
-    pub fn start(spec: Spec) -> anyhow::Result<Self> {
+    pub fn start(spec: ProcessSpec) -> anyhow::Result<Self> {
         let child = spawn(&spec)?;
         let present_pid = Arc::new(AtomicU32::new(child.id()));
-        Ok(Self { spec, child, ended: None, present_pid })
+        Ok(Self { spec, child, exit_status: None, present_pid })
     }
 
     pub fn pid(&self) -> u32 {
@@ -74,23 +74,23 @@ impl Process {
     }
 
     /// How it was started.
-    pub fn spec(&self) -> &Spec {
+    pub fn spec(&self) -> &ProcessSpec {
         &self.spec
     }
 
     /// Its exit status; none while it runs or is paused.
-    pub fn ended(&mut self) -> anyhow::Result<Option<ExitStatus>> {
-        if self.ended.is_none() {
-            self.ended = self.child.try_wait().with_context(|| format!("cannot ask for {}", self.spec.name))?;
+    pub fn exit_status(&mut self) -> anyhow::Result<Option<ExitStatus>> {
+        if self.exit_status.is_none() {
+            self.exit_status = self.child.try_wait().with_context(|| format!("cannot ask for {}", self.spec.name))?;
         }
-        Ok(self.ended)
+        Ok(self.exit_status)
     }
 
     /// Kills it with kill -9, even if it is paused. Returns when it has exited.
     pub fn kill(&mut self) -> anyhow::Result<()> {
-        if self.ended()?.is_none() {
+        if self.exit_status()?.is_none() {
             self.signal(Signal::KILL)?;
-            self.ended = Some(self.child.wait().with_context(|| format!("cannot wait for {}", self.spec.name))?);
+            self.exit_status = Some(self.child.wait().with_context(|| format!("cannot wait for {}", self.spec.name))?);
         }
         Ok(())
     }
@@ -121,13 +121,13 @@ impl Process {
 
     /// Waits until it exits by itself.
     pub fn wait(&mut self, within: Duration) -> anyhow::Result<ExitStatus> {
-        if let Some(status) = self.ended()? {
+        if let Some(status) = self.exit_status()? {
             return Ok(status);
         }
         let name = &self.spec.name;
         match wait_within(&mut self.child, within).with_context(|| format!("cannot wait for {name}"))? {
             Some(status) => {
-                self.ended = Some(status);
+                self.exit_status = Some(status);
                 Ok(status)
             }
             None => bail!("{name} (process {}) did not exit within {within:?}\n{}", self.pid(), self.log_tail(10)),
@@ -136,10 +136,10 @@ impl Process {
 
     /// Starts it again in the same way. It must have exited.
     pub fn restart(&mut self) -> anyhow::Result<()> {
-        ensure!(self.ended()?.is_some(), "{} still runs: kill it before it is started again", self.spec.name);
+        ensure!(self.exit_status()?.is_some(), "{} still runs: kill it before it is started again", self.spec.name);
         self.child = spawn(&self.spec)?;
         self.present_pid.store(self.child.id(), Ordering::Relaxed);
-        self.ended = None;
+        self.exit_status = None;
         Ok(())
     }
 
@@ -159,7 +159,7 @@ impl Process {
 
     fn signal(&mut self, signal: Signal) -> anyhow::Result<()> {
         let name = self.spec.name.clone();
-        if let Some(status) = self.ended()? {
+        if let Some(status) = self.exit_status()? {
             bail!("{name} has already exited: {status}\n{}", self.log_tail(10));
         }
         kill_process(self.raw_pid(), signal).with_context(|| format!("cannot signal {name}"))
@@ -170,7 +170,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         // An error means that it has already exited. It cannot be reported here anyway.
         let _ = self.kill();
@@ -194,7 +194,7 @@ fn pid_of(child: &Child) -> Pid {
     Pid::from_raw(child.id().cast_signed()).expect("a child's process id is not 0")
 }
 
-fn spawn(spec: &Spec) -> anyhow::Result<Child> {
+fn spawn(spec: &ProcessSpec) -> anyhow::Result<Child> {
     let log = OpenOptions::new().create(true).append(true).open(&spec.log);
     let log = log.with_context(|| format!("cannot write the log {}", spec.log.display()))?;
     let mut command = Command::new(&spec.program);

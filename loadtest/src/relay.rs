@@ -26,7 +26,7 @@ use tokio::time::sleep;
 
 mod caller;
 
-pub use caller::lacks;
+pub use caller::unsupported_reason;
 
 /// Size of a read.
 const BUFFER: usize = 64 << 10;
@@ -37,13 +37,13 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// The direction from one server to another, by their numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Way {
+pub struct RelayDirection {
     pub from: usize,
     /// The receiver, which gets nothing.
     pub to: usize,
 }
 
-impl Way {
+impl RelayDirection {
     /// The other direction.
     pub fn back(self) -> Self {
         Self { from: self.to, to: self.from }
@@ -54,22 +54,22 @@ impl Way {
 #[derive(Debug)]
 pub struct Relays {
     ports: Vec<u16>,
-    map: Arc<Map>,
+    map: Arc<RelayTable>,
     _serving: JoinSet<()>,
 }
 
 /// The state that all connections share.
 #[derive(Debug)]
-struct Map {
+struct RelayTable {
     /// The processes that may connect: the servers by their numbers, then others.
     processes: OnceLock<Vec<Arc<AtomicU32>>>,
-    closed: watch::Sender<Vec<Way>>,
+    closed: watch::Sender<Vec<RelayDirection>>,
 }
 
 impl Relays {
     /// Relays to servers that listen, or will listen, on these ports of 127.0.0.1. Must be called inside a runtime.
     pub fn start(servers: &[u16]) -> anyhow::Result<Self> {
-        let map = Arc::new(Map { processes: OnceLock::new(), closed: watch::Sender::new(Vec::new()) });
+        let map = Arc::new(RelayTable { processes: OnceLock::new(), closed: watch::Sender::new(Vec::new()) });
         let (mut ports, mut serving) = (Vec::new(), JoinSet::new());
         for (to, server) in servers.iter().enumerate() {
             let listener = Bound::bind((Ipv4Addr::LOCALHOST, 0)).context("a relay cannot listen on 127.0.0.1")?;
@@ -88,17 +88,17 @@ impl Relays {
 
     /// Sets the processes that may connect, by their ids: the servers in their order, then others, which have no relay. Before this
     /// call no connection gets through, and later only those of these processes. Only the first call counts.
-    pub fn know(&self, processes: Vec<Arc<AtomicU32>>) {
+    pub fn set_callers(&self, processes: Vec<Arc<AtomicU32>>) {
         self.map.processes.get_or_init(|| processes);
     }
 
     /// Blocks one direction, and opens all others.
-    pub fn close(&self, way: Way) {
+    pub fn close(&self, way: RelayDirection) {
         self.close_all(vec![way]);
     }
 
     /// Blocks these directions, and opens all others.
-    pub fn close_all(&self, ways: Vec<Way>) {
+    pub fn close_all(&self, ways: Vec<RelayDirection>) {
         self.map.closed.send_replace(ways);
     }
 
@@ -108,7 +108,7 @@ impl Relays {
     }
 }
 
-impl Map {
+impl RelayTable {
     /// The number of the process that has connected.
     async fn caller(&self, stream: &TcpStream) -> Option<usize> {
         let (caller, dialled) = (stream.peer_addr().ok()?, stream.local_addr().ok()?);
@@ -125,7 +125,7 @@ impl Map {
     }
 }
 
-async fn serve(map: Arc<Map>, listener: TcpListener, to: usize, server: SocketAddr) {
+async fn serve(map: Arc<RelayTable>, listener: TcpListener, to: usize, server: SocketAddr) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -140,9 +140,9 @@ async fn serve(map: Arc<Map>, listener: TcpListener, to: usize, server: SocketAd
 }
 
 /// One connection, until both sides have closed it.
-async fn relay(map: Arc<Map>, caller: TcpStream, to: usize, server: SocketAddr) {
+async fn relay(map: Arc<RelayTable>, caller: TcpStream, to: usize, server: SocketAddr) {
     let Some(from) = map.caller(&caller).await else { return };
-    let way = Way { from, to };
+    let way = RelayDirection { from, to };
     // A new connection does not get through either.
     passes(&mut map.closed.subscribe(), way).await;
     let Ok(server) = TcpStream::connect(server).await else { return };
@@ -156,7 +156,12 @@ async fn relay(map: Arc<Map>, caller: TcpStream, to: usize, server: SocketAddr) 
 }
 
 /// Forwards data until the sender closes the connection, which then also closes the other side, or until the receiver has closed it.
-async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Way, mut closed: watch::Receiver<Vec<Way>>) {
+async fn forward(
+    mut from: OwnedReadHalf,
+    mut to: OwnedWriteHalf,
+    way: RelayDirection,
+    mut closed: watch::Receiver<Vec<RelayDirection>>,
+) {
     let mut buffer = vec![0; BUFFER];
     loop {
         let read = from.read(&mut buffer).await;
@@ -170,7 +175,7 @@ async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Way, mut 
 }
 
 /// Waits until a direction is open.
-async fn passes(closed: &mut watch::Receiver<Vec<Way>>, way: Way) {
+async fn passes(closed: &mut watch::Receiver<Vec<RelayDirection>>, way: RelayDirection) {
     // An error means that the relays have ended, so this connection ends too.
     let _ = closed.wait_for(|closed| !closed.contains(&way)).await.map(drop);
 }
@@ -188,7 +193,7 @@ mod tests {
     async fn connected() -> (Relays, TcpStream, TcpStream) {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let relays = Relays::start(&[server.local_addr().unwrap().port(), 1]).unwrap();
-        relays.know([0, std::process::id()].map(|pid| Arc::new(AtomicU32::new(pid))).to_vec());
+        relays.set_callers([0, std::process::id()].map(|pid| Arc::new(AtomicU32::new(pid))).to_vec());
         let dialled = TcpStream::connect(("127.0.0.1", relays.ports()[0])).await.unwrap();
         let accepted = server.accept().await.unwrap().0;
         (relays, dialled, accepted)
@@ -210,12 +215,12 @@ mod tests {
         let (relays, mut one, mut zero) = connected().await;
         one.write_all(b"before").await.unwrap();
         arrives(&mut zero, "before").await;
-        relays.close(Way { from: 1, to: 0 });
+        relays.close(RelayDirection { from: 1, to: 0 });
         assert!(is_held_up(&mut one, &mut zero, "there").await);
         zero.write_all(b"back").await.unwrap();
         arrives(&mut one, "back").await;
         // The other direction of the same connection is blocked: what was held back arrives.
-        relays.close(Way { from: 0, to: 1 });
+        relays.close(RelayDirection { from: 0, to: 1 });
         arrives(&mut zero, "there").await;
         assert!(is_held_up(&mut zero, &mut one, "late").await);
         relays.open();
@@ -225,7 +230,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_end_of_a_connection_is_told_when_the_way_is_open() {
         let (relays, one, mut zero) = connected().await;
-        relays.close(Way { from: 1, to: 0 });
+        relays.close(RelayDirection { from: 1, to: 0 });
         drop(one);
         assert!(timeout(MOMENT, zero.read(&mut [0; 1])).await.is_err());
         relays.open();

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::histogram::{Latencies, Summary};
-use crate::loader::Loaded;
-use crate::resources::{Memory, Usage};
-use crate::runner::{Measured, Plan};
-use crate::watch::{self, Shape};
-use crate::workload::Kind;
+use crate::histogram::{Latencies, LatencySummary};
+use crate::loader::LoaderReport;
+use crate::resources::{CpuTimes, ResidentMemory};
+use crate::runner::{RunPlan, ThreadResults};
+use crate::watch::{self, WatchLoadShape};
+use crate::workload::OpKind;
 
 /// The results of one run.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Report {
+pub struct RunReport {
     /// Name of the workload.
     pub workload: String,
     /// Workers.
@@ -34,9 +34,9 @@ pub struct Report {
     /// The same per second.
     pub operations_per_second: f64,
     /// Latency of all types of operations together.
-    pub latency: Summary,
+    pub latency: LatencySummary,
     /// Latency of each type that occurred.
-    pub kinds: BTreeMap<&'static str, Summary>,
+    pub kinds: BTreeMap<&'static str, LatencySummary>,
     /// Failed operations by code and text.
     pub errors: BTreeMap<String, u64>,
     /// Workers that were still busy when the run was aborted.
@@ -44,7 +44,7 @@ pub struct Report {
     /// With a rate: scheduled operations for which no client was free by the end. If there are many, the latencies are those of a queue.
     pub backlog: Option<u64>,
     /// With a rate: how late free workers started. This delay is caused by the client itself.
-    pub lateness: Option<Summary>,
+    pub lateness: Option<LatencySummary>,
     /// CPU time of this process for each operation.
     pub client_cpu_us_per_operation: f64,
     /// CPU time of the server processes for each operation, if any were named.
@@ -56,18 +56,18 @@ pub struct Report {
     pub busiest_cpu_us_per_operation: Option<f64>,
     /// Memory of all server processes, if any were named.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub server_memory: Option<Memory>,
+    pub server_memory: Option<ResidentMemory>,
     /// Watches: operations are the events delivered, `clients` are the watches.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub watching: Option<Watching>,
+    pub watching: Option<WatchResults>,
     /// Leases that expired meanwhile.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub expired: Option<Expired>,
+    pub expired: Option<ExpiryReport>,
 }
 
 /// Results for leases that expire beside puts.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Expired {
+pub struct ExpiryReport {
     /// Leases, one per second. Each was checked to end in time, with all its keys at one revision.
     pub leases: u64,
     /// Keys of all of them.
@@ -78,9 +78,9 @@ pub struct Expired {
 
 /// Additional results for watches.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Watching {
+pub struct WatchResults {
     /// The shape of the load.
-    pub shape: Shape,
+    pub shape: WatchLoadShape,
     /// Puts acknowledged per second, warm-up included.
     pub puts_per_second: f64,
     /// Puts whose events were checked: every watch saw them once and in order.
@@ -89,7 +89,7 @@ pub struct Watching {
 
 /// CPU time for each operation, in microseconds.
 #[derive(Debug, Clone)]
-pub(crate) struct Cpu {
+pub(crate) struct CpuPerOp {
     /// This process.
     pub(crate) client: f64,
     pub(crate) servers: Option<f64>,
@@ -98,8 +98,8 @@ pub(crate) struct Cpu {
     pub(crate) groups: BTreeMap<String, f64>,
 }
 
-impl Cpu {
-    pub(crate) fn new(used: &Usage, operations: u64) -> Self {
+impl CpuPerOp {
+    pub(crate) fn new(used: &CpuTimes, operations: u64) -> Self {
         let each = |time: Duration| time.as_secs_f64() * 1e6 / operations.max(1) as f64;
         let groups = used.groups.iter().map(|(name, &time)| (name.clone(), each(time)));
         Self {
@@ -111,14 +111,14 @@ impl Cpu {
     }
 }
 
-impl Report {
-    pub(crate) fn new(plan: &Plan, measured: Measured, used: &Usage) -> Self {
+impl RunReport {
+    pub(crate) fn new(plan: &RunPlan, measured: ThreadResults, used: &CpuTimes) -> Self {
         let mut all = Latencies::new();
-        let operations = Kind::ALL.iter().filter(|kind| kind.is_operation());
+        let operations = OpKind::ALL.iter().filter(|kind| kind.is_operation());
         operations.for_each(|&kind| all.merge(&measured.latencies[kind as usize]));
-        let kinds = Kind::ALL.iter().map(|&kind| (kind.name(), measured.latencies[kind as usize].summary()));
+        let kinds = OpKind::ALL.iter().map(|&kind| (kind.name(), measured.latencies[kind as usize].summary()));
         let seconds = plan.duration.as_secs_f64();
-        let cpu = Cpu::new(used, measured.completed);
+        let cpu = CpuPerOp::new(used, measured.completed);
         Self {
             workload: plan.workload.to_string(),
             clients: plan.clients,
@@ -146,8 +146,8 @@ impl Report {
     }
 
     /// The report for loading a key space.
-    pub(crate) fn loaded(plan: &Plan, loaded: &Loaded, took: Duration, used: &Usage) -> Self {
-        let cpu = Cpu::new(used, loaded.puts);
+    pub(crate) fn loaded(plan: &RunPlan, loaded: &LoaderReport, took: Duration, used: &CpuTimes) -> Self {
+        let cpu = CpuPerOp::new(used, loaded.puts);
         Self {
             workload: "load".to_owned(),
             clients: plan.clients,
@@ -158,7 +158,7 @@ impl Report {
             operations: loaded.puts,
             operations_per_second: loaded.puts as f64 / took.as_secs_f64(),
             latency: loaded.latency,
-            kinds: BTreeMap::from([(Kind::Put.name(), loaded.latency)]),
+            kinds: BTreeMap::from([(OpKind::Put.name(), loaded.latency)]),
             client_cpu_us_per_operation: cpu.client,
             server_cpu_us_per_operation: cpu.servers,
             server_cpu_us_by_threads: cpu.groups,
@@ -177,13 +177,13 @@ impl Report {
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for RunReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { workload, clients, connections, keys, value_bytes, seconds, .. } = self;
         let pace = self.rate.map_or_else(|| "closed loop".to_owned(), |rate| format!("{rate} operations/s scheduled"));
         match &self.watching {
             None => writeln!(f, "{workload}: {clients} clients on {connections} connections, {pace}, {seconds:.1} s")?,
-            Some(Watching { shape, .. }) => {
+            Some(WatchResults { shape, .. }) => {
                 writeln!(f, "{workload}: {shape}, {}, {seconds:.1} s", watch::pace(shape, self.rate))?;
             }
         }
@@ -191,13 +191,13 @@ impl fmt::Display for Report {
         writeln!(f)?;
         match &self.watching {
             None => writeln!(f, "operations      {} ({:.0}/s)", self.operations, self.operations_per_second)?,
-            Some(Watching { puts_per_second, puts_checked, .. }) => {
+            Some(WatchResults { puts_per_second, puts_checked, .. }) => {
                 writeln!(f, "events          {} ({:.0}/s)", self.operations, self.operations_per_second)?;
                 writeln!(f, "puts            {puts_per_second:.0}/s")?;
                 writeln!(f, "checked         {puts_checked} puts: every watch saw its own once, in order")?;
             }
         }
-        if let Some(Expired { leases, keys, latest_ms }) = self.expired {
+        if let Some(ExpiryReport { leases, keys, latest_ms }) = self.expired {
             writeln!(
                 f,
                 "expired         {leases} leases with {keys} keys, none early, at most {latest_ms:.0} ms late"
@@ -212,7 +212,7 @@ impl fmt::Display for Report {
                 writeln!(f, "  {name:<16}{cpu:>8.1}")?;
             }
         }
-        if let Some(Memory { before_bytes, after_bytes }) = self.server_memory {
+        if let Some(ResidentMemory { before_bytes, after_bytes }) = self.server_memory {
             let [before, after] = [before_bytes, after_bytes].map(|bytes| bytes as f64 / f64::from(1 << 20));
             writeln!(f, "server memory   {before:.1} MiB before the clients came, {after:.1} MiB at the end")?;
         }
@@ -249,9 +249,9 @@ impl fmt::Display for Report {
 /// How many groups of threads the text shows: the busiest.
 const GROUPS_SHOWN: usize = 8;
 
-fn row(summary: &Summary) -> String {
+fn row(summary: &LatencySummary) -> String {
     let mut text = format!("{:>10}", summary.count);
-    let Summary { mean_us, p50_us, p90_us, p99_us, p999_us, max_us, .. } = *summary;
+    let LatencySummary { mean_us, p50_us, p90_us, p99_us, p999_us, max_us, .. } = *summary;
     for micros in [mean_us, p50_us, p90_us, p99_us, p999_us, max_us] {
         write!(text, "{:>10.3}", micros / 1e3).expect("writing to a string never fails");
     }
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn a_backlog_of_more_than_one_in_a_hundred_is_told() {
-        let of = |rate, backlog| Report { rate, backlog, seconds: 2.0, ..Report::default() };
+        let of = |rate, backlog| RunReport { rate, backlog, seconds: 2.0, ..RunReport::default() };
         for (report, kept_up) in [
             (of(Some(500.0), Some(0)), true),
             (of(Some(500.0), Some(10)), true),

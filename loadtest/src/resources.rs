@@ -1,4 +1,4 @@
-//! Resource usage of local processes and folders: CPU time, memory, disk space and traffic. Linux only, because it reads `/proc`.
+//! Resource usage of local processes and directories: CPU time, memory, disk space and traffic. Linux only, because it reads `/proc`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -32,7 +32,7 @@ pub fn cpu_time_of_all(pids: &[u32]) -> anyhow::Result<Duration> {
 
 /// CPU time of this process and of servers, in total or between two moments.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Usage {
+pub struct CpuTimes {
     /// This process.
     pub client: Duration,
     /// All servers, if any were named.
@@ -45,7 +45,7 @@ pub struct Usage {
     processes: Vec<Duration>,
 }
 
-impl Usage {
+impl CpuTimes {
     /// The total up to now.
     pub fn read(servers: &[u32]) -> anyhow::Result<Self> {
         let mut threads = BTreeMap::new();
@@ -86,8 +86,8 @@ impl Usage {
 }
 
 /// What the servers use until they are quiet. Buffers and compactions put off a part of the work of writes.
-pub async fn until_quiet(servers: &[u32]) -> anyhow::Result<Usage> {
-    let read = || Usage::read(servers);
+pub async fn until_quiet(servers: &[u32]) -> anyhow::Result<CpuTimes> {
+    let read = || CpuTimes::read(servers);
     let (first, mut last, mut quiet) = (read()?, read()?, 0);
     for _ in 0..POLLS_MAX {
         // The time over which their use of CPU is measured. No event tells that another process has become idle.
@@ -103,8 +103,8 @@ pub async fn until_quiet(servers: &[u32]) -> anyhow::Result<Usage> {
 
 /// Id, name and CPU time of every thread of a process. Threads that end meanwhile are skipped.
 pub(crate) fn thread_times(pid: u32) -> anyhow::Result<Vec<(u32, String, Duration)>> {
-    let folder = format!("/proc/{pid}/task");
-    let threads = fs::read_dir(&folder).with_context(|| format!("cannot read {folder}: is process {pid} alive?"))?;
+    let dir = format!("/proc/{pid}/task");
+    let threads = fs::read_dir(&dir).with_context(|| format!("cannot read {dir}: is process {pid} alive?"))?;
     let tick = 1.0 / rustix::param::clock_ticks_per_second() as f64;
     let times = threads.filter_map(|thread| {
         let thread = thread.ok()?.path();
@@ -172,14 +172,14 @@ fn proc_number(pid: u32, file: &str, field: &str) -> anyhow::Result<u64> {
 
 /// Resident memory of local servers together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Memory {
+pub struct ResidentMemory {
     /// Before the clients connected.
     pub before_bytes: u64,
     /// At the end of the measurement, with the clients still connected.
     pub after_bytes: u64,
 }
 
-impl Memory {
+impl ResidentMemory {
     /// Both values, if servers were named.
     pub fn of(before: Option<u64>, after: Option<u64>) -> Option<Self> {
         before.zip(after).map(|(before_bytes, after_bytes)| Self { before_bytes, after_bytes })
@@ -192,19 +192,19 @@ pub fn resident_bytes_of_all(pids: &[u32]) -> anyhow::Result<Option<u64>> {
     Ok((!pids.is_empty()).then_some(all))
 }
 
-/// Disk space of a folder: allocated blocks, so a preallocated log counts and a hole does not. Files that disappear meanwhile count as 0.
-pub fn disk_bytes(folder: &Path) -> anyhow::Result<u64> {
-    sum(folder, &|_, metadata| Ok(metadata.blocks() * 512))
+/// Disk space of a directory: allocated blocks, so a preallocated log counts and a hole does not. Files that disappear meanwhile count as 0.
+pub fn disk_bytes(dir: &Path) -> anyhow::Result<u64> {
+    sum(dir, &|_, metadata| Ok(metadata.blocks() * 512))
 }
 
-/// Bytes in the files of a folder that have been written. Unlike `disk_bytes`, this leaves out space that a program has only reserved, as
+/// Bytes in the files of a directory that have been written. Unlike `disk_bytes`, this leaves out space that a program has only reserved, as
 /// etcd does for its log.
-pub fn written_bytes(folder: &Path) -> anyhow::Result<u64> {
-    sum(folder, &|path, metadata| if metadata.is_file() { data_bytes(path) } else { Ok(0) })
+pub fn written_bytes(dir: &Path) -> anyhow::Result<u64> {
+    sum(dir, &|path, metadata| if metadata.is_file() { data_bytes(path) } else { Ok(0) })
 }
 
-/// Removes the files of a folder from the kernel's cache.
-pub fn evict(folder: &Path) -> anyhow::Result<()> {
+/// Removes the files of a directory from the kernel's cache.
+pub fn evict(dir: &Path) -> anyhow::Result<()> {
     let evict = |path: &Path| {
         let file = File::open(path)?;
         // The kernel keeps pages that it has yet to write.
@@ -212,15 +212,15 @@ pub fn evict(folder: &Path) -> anyhow::Result<()> {
         fadvise(&file, 0, None, Advice::DontNeed)?;
         Ok(0)
     };
-    sum(folder, &|path, metadata| if metadata.is_file() { evict(path) } else { Ok(0) }).map(drop)
+    sum(dir, &|path, metadata| if metadata.is_file() { evict(path) } else { Ok(0) }).map(drop)
 }
 
-/// Adds up `size` over everything in a folder. What disappears meanwhile counts as 0.
-fn sum(folder: &Path, size: &dyn Fn(&Path, &Metadata) -> io::Result<u64>) -> anyhow::Result<u64> {
+/// Adds up `size` over everything in a directory. What disappears meanwhile counts as 0.
+fn sum(dir: &Path, size: &dyn Fn(&Path, &Metadata) -> io::Result<u64>) -> anyhow::Result<u64> {
     let mut bytes = 0;
-    let entries = match fs::read_dir(folder) {
+    let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-        entries => entries.with_context(|| format!("cannot read {}", folder.display()))?,
+        entries => entries.with_context(|| format!("cannot read {}", dir.display()))?,
     };
     for entry in entries {
         let entry = entry?;
@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn what_a_thread_used_is_in_its_group() {
         let own = [std::process::id()];
-        let before = Usage::read(&own).unwrap();
+        let before = CpuTimes::read(&own).unwrap();
         let (stop, stopped) = std::sync::mpsc::channel::<()>();
         let busy = std::thread::Builder::new().name("busy-3".into()).spawn(move || {
             while stopped.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
@@ -314,7 +314,7 @@ mod tests {
         });
         let start = Instant::now();
         let used = loop {
-            let used = Usage::read(&own).unwrap().since(&before);
+            let used = CpuTimes::read(&own).unwrap().since(&before);
             if used.groups.get("busy").is_some_and(|time| *time >= Duration::from_millis(20)) {
                 break used;
             }
@@ -326,14 +326,14 @@ mod tests {
         // The kernel counts whole ticks for a process, but nanoseconds for its threads.
         let ticks = Duration::from_millis(20);
         assert!(used.servers.is_some_and(|all| all + ticks >= used.groups["busy"]), "{used:?}");
-        assert_eq!(Usage::read(&[]).unwrap().servers, None);
+        assert_eq!(CpuTimes::read(&[]).unwrap().servers, None);
     }
 
     #[test]
     fn a_thread_that_ends_takes_nothing_from_its_group() {
-        let usage = |threads: [(u32, u64); 2]| Usage {
+        let usage = |threads: [(u32, u64); 2]| CpuTimes {
             threads: threads.map(|(id, seconds)| (id, ("pool".to_owned(), Duration::from_secs(seconds)))).into(),
-            ..Usage::default()
+            ..CpuTimes::default()
         };
         assert_eq!(usage([(1, 7), (3, 1)]).since(&usage([(1, 5), (2, 9)])).groups["pool"], Duration::from_secs(3));
     }
@@ -341,7 +341,7 @@ mod tests {
     #[test]
     fn the_busiest_server_is_that_of_the_interval() {
         let usage =
-            |seconds: [u64; 2]| Usage { processes: seconds.map(Duration::from_secs).into(), ..Usage::default() };
+            |seconds: [u64; 2]| CpuTimes { processes: seconds.map(Duration::from_secs).into(), ..CpuTimes::default() };
         assert_eq!(usage([9, 4]).since(&usage([8, 1])).busiest(), Some(Duration::from_secs(3)));
     }
 
@@ -350,25 +350,25 @@ mod tests {
         assert!(resident_bytes(std::process::id()).unwrap() > 100_000);
         assert!(resident_bytes_of_all(&[std::process::id()]).unwrap() > Some(100_000));
         assert_eq!(resident_bytes_of_all(&[]).unwrap(), None);
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("deep")).unwrap();
-        let mut file = fs::File::create(folder.path().join("deep/file")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("deep")).unwrap();
+        let mut file = fs::File::create(dir.path().join("deep/file")).unwrap();
         file.write_all(&vec![1; 1 << 20]).unwrap();
         file.sync_all().unwrap();
-        let bytes = disk_bytes(folder.path()).unwrap();
+        let bytes = disk_bytes(dir.path()).unwrap();
         assert!((1 << 20..3 << 20).contains(&bytes), "{bytes}");
-        assert_eq!(disk_bytes(&folder.path().join("absent")).unwrap(), 0);
+        assert_eq!(disk_bytes(&dir.path().join("absent")).unwrap(), 0);
     }
 
     #[test]
     fn reserved_space_is_not_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut file = fs::File::create(folder.path().join("log")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = fs::File::create(dir.path().join("log")).unwrap();
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, 8 << 20).unwrap();
         file.write_all(&vec![1; 1 << 20]).unwrap();
         file.sync_all().unwrap();
-        assert!(disk_bytes(folder.path()).unwrap() >= 8 << 20);
-        assert_eq!(written_bytes(folder.path()).unwrap(), 1 << 20);
+        assert!(disk_bytes(dir.path()).unwrap() >= 8 << 20);
+        assert_eq!(written_bytes(dir.path()).unwrap(), 1 << 20);
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! 5. Then the workers check the data, and clean up. If the server has broken a guarantee, here or in an operation, the run fails: there is
 //!    no result for wrong answers.
 //!
-//! The workers run the closed loop (`closed`), with a schedule if there is a `rate`. Scheduled operations that wait for a free worker are
+//! The workers run the closed loop (`closed_loop`), with a schedule if there is a `rate`. Scheduled operations that wait for a free worker are
 //! the backlog; the report contains its size at the end. `flood` is the open loop, which does not limit the requests in flight.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,30 +21,30 @@ use anyhow::Context;
 use indicatif::ProgressBar;
 use tokio::sync::watch;
 
-use crate::client::Address;
-use crate::clock::Clock;
+use crate::client::EndpointAddress;
+use crate::clock::RunClock;
 use crate::histogram::Latencies;
 use crate::keys::{Distribution, KeySpace};
-use crate::report::Report;
-use crate::resources::{self, Memory, Usage};
-use crate::workload::{Common, Workload};
+use crate::report::RunReport;
+use crate::resources::{self, CpuTimes, ResidentMemory};
+use crate::workload::{Workload, WorkloadContext};
 
 pub mod bursts;
-pub(crate) mod closed;
+pub(crate) mod closed_loop;
 pub mod flood;
-pub(crate) mod light;
+pub(crate) mod light_client;
 mod worker;
 
-pub use worker::Measured;
 pub(crate) use worker::PAUSE_AFTER_ERROR;
-use worker::Share;
+use worker::ThreadPlan;
+pub use worker::ThreadResults;
 
 /// What to run.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct RunPlan {
     pub workload: Workload,
     /// The endpoints, used in turn.
-    pub endpoints: Vec<Address>,
+    pub endpoints: Vec<EndpointAddress>,
     /// Workers.
     pub clients: usize,
     /// TCP connections that they share, in turn.
@@ -75,7 +75,7 @@ pub(crate) const DRAIN: Duration = Duration::from_secs(10);
 /// Interval between two updates of the progress bar.
 const PROGRESS: Duration = Duration::from_millis(200);
 
-impl Plan {
+impl RunPlan {
     fn check(&self) -> anyhow::Result<()> {
         self.keys.check()?;
         anyhow::ensure!(!self.endpoints.is_empty(), "no endpoints");
@@ -117,31 +117,31 @@ impl Plan {
 }
 
 /// Runs it. Blocks the calling thread, which must not belong to a runtime.
-pub fn run(plan: &Plan, bar: &ProgressBar) -> anyhow::Result<Report> {
+pub fn run(plan: &RunPlan, bar: &ProgressBar) -> anyhow::Result<RunReport> {
     plan.check()?;
     let (connections, threads) = plan.layout();
     let resident = resources::resident_bytes_of_all(&plan.servers)?;
     let done = Arc::new(AtomicU64::new(0));
-    let common = Arc::new(Common::new(plan.lease_ttl()));
-    let (go, start) = watch::channel(None::<Clock>);
+    let common = Arc::new(WorkloadContext::new(plan.lease_ttl()));
+    let (go, start) = watch::channel(None::<RunClock>);
     let (ready, all_ready) = mpsc::sync_channel(threads);
     thread::scope(|scope| {
         let workers: Vec<_> = (0..threads)
             .map(|number| {
-                let share = Share { plan, number, threads, connections, common: &common };
+                let share = ThreadPlan { plan, number, threads, connections, common: &common };
                 let (start, ready, done) = (start.clone(), ready.clone(), Arc::clone(&done));
                 scope.spawn(move || share.run(start, ready, done))
             })
             .collect();
         drop((start, ready));
         let measured = wait_until_ready(&all_ready, threads).and_then(|()| {
-            let clock = Clock::from_now(plan.warmup, plan.duration);
+            let clock = RunClock::from_now(plan.warmup, plan.duration);
             go.send_replace(Some(clock));
             follow(&plan.servers, clock, bar, || done.load(Ordering::Relaxed))
         });
         // Without a clock the workers end, because the sender is dropped.
         drop(go);
-        let mut sum = Measured::default();
+        let mut sum = ThreadResults::default();
         for worker in workers {
             match worker.join() {
                 Ok(part) => sum.add(part?),
@@ -150,8 +150,8 @@ pub fn run(plan: &Plan, bar: &ProgressBar) -> anyhow::Result<Report> {
         }
         let observed = measured?;
         sum.check()?;
-        let server_memory = Memory::of(resident, observed.resident_bytes);
-        Ok(Report { server_memory, ..Report::new(plan, sum, &observed.used) })
+        let server_memory = ResidentMemory::of(resident, observed.resident_bytes);
+        Ok(RunReport { server_memory, ..RunReport::new(plan, sum, &observed.used) })
     })
 }
 
@@ -162,11 +162,11 @@ pub(crate) fn wait_until_ready(all_ready: &mpsc::Receiver<()>, threads: usize) -
 
 /// Measurements of the window from outside the workers.
 #[derive(Debug, Clone)]
-pub(crate) struct Observed {
+pub(crate) struct WindowObservation {
     /// How much the caller's counter increased.
     pub(crate) done: u64,
     /// CPU time.
-    pub(crate) used: Usage,
+    pub(crate) used: CpuTimes,
     /// Resident memory of the servers at the end.
     pub(crate) resident_bytes: Option<u64>,
 }
@@ -174,11 +174,11 @@ pub(crate) struct Observed {
 /// Waits until the window is over. Reads `done` and the CPU time of this process and the servers at its start and its end.
 pub(crate) fn follow(
     servers: &[u32],
-    clock: Clock,
+    clock: RunClock,
     bar: &ProgressBar,
     done: impl Fn() -> u64,
-) -> anyhow::Result<Observed> {
-    let read = || -> anyhow::Result<(u64, Usage)> { Ok((done(), Usage::read(servers)?)) };
+) -> anyhow::Result<WindowObservation> {
+    let read = || -> anyhow::Result<(u64, CpuTimes)> { Ok((done(), CpuTimes::read(servers)?)) };
     sleep_until(clock.window_start);
     let before = read()?;
     while Instant::now() + PROGRESS < clock.end {
@@ -190,7 +190,7 @@ pub(crate) fn follow(
     sleep_until(clock.end);
     let after = read()?;
     let resident_bytes = resources::resident_bytes_of_all(servers)?;
-    Ok(Observed { done: after.0.saturating_sub(before.0), used: after.1.since(&before.1), resident_bytes })
+    Ok(WindowObservation { done: after.0.saturating_sub(before.0), used: after.1.since(&before.1), resident_bytes })
 }
 
 fn sleep_until(instant: Instant) {
@@ -198,4 +198,4 @@ fn sleep_until(instant: Instant) {
 }
 
 /// Latencies by type of operation.
-pub type ByKind = [Latencies; crate::workload::Kind::ALL.len()];
+pub type ByKind = [Latencies; crate::workload::OpKind::ALL.len()];

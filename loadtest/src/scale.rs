@@ -9,7 +9,7 @@
 //! | measure how long puts in one region are interrupted | `probe` |
 //! | wait until a cluster is balanced, and count what moved | `balance` |
 //! | count what the processes do | `usage` (with TCP segments by `sockets`) |
-//! | load placement with stores that only report | `simulated` |
+//! | load placement with stores that only report | `simulated_stores` |
 //! | measure what more stores gain and cost | `growth` |
 //! | measure splits, leadership transfers, moves and a rebalance | `moves` |
 
@@ -21,7 +21,7 @@ pub mod foreground;
 pub mod growth;
 pub mod moves;
 pub mod probe;
-mod simulated;
+mod simulated_stores;
 mod slow_log;
 mod sockets;
 pub mod usage;

@@ -19,11 +19,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use crate::client::{Address, Failure, Kv, header_revision, range, send};
-use crate::session::{Policy, Pool, Session};
-use crate::waits::{self, Waits};
+use crate::client::{EndpointAddress, KvConnection, WriteFailure, header_revision, range, send};
+use crate::session::{RetrySession, SessionPool, SessionRetryPolicy};
+use crate::wait_times::{self, WaitRecorder};
 
-/// Pause after a failure, because endpoints that are down refuse at once.
+/// Pause after a failure, because endpoints that are down reject at once.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Number of requests after which a client moves to another endpoint.
 const MOVE_EVERY: u32 = 8;
@@ -34,8 +34,8 @@ const READERS: usize = 8;
 
 /// The clients, their keys and their endpoints.
 #[derive(Debug, Clone)]
-pub struct Plan {
-    pub endpoints: Vec<Address>,
+pub struct SerializabilityPlan {
+    pub endpoints: Vec<EndpointAddress>,
     pub clients: u32,
     pub keys: Keys,
     /// How long to wait for an answer. After that, the request has an unknown outcome.
@@ -43,21 +43,21 @@ pub struct Plan {
     /// Seed of the requests.
     pub seed: u64,
     /// Records how long requests take.
-    pub waits: Waits,
+    pub waits: WaitRecorder,
 }
 
-impl Plan {
+impl SerializabilityPlan {
     /// 16 clients.
-    pub fn new(endpoints: Vec<Address>, keys: Keys) -> Self {
-        Self { endpoints, clients: 16, keys, attempt: Duration::from_secs(4), seed: 1, waits: Waits::default() }
+    pub fn new(endpoints: Vec<EndpointAddress>, keys: Keys) -> Self {
+        Self { endpoints, clients: 16, keys, attempt: Duration::from_secs(4), seed: 1, waits: WaitRecorder::default() }
     }
 }
 
 /// Running clients. If this is dropped, they stop without a history.
 #[derive(Debug)]
-pub struct Run {
-    plan: Plan,
-    pool: Pool,
+pub struct SerializabilityRun {
+    plan: SerializabilityPlan,
+    pool: SessionPool,
     begin: Instant,
     /// The request that was sent before the clients started.
     opened: Op,
@@ -67,12 +67,12 @@ pub struct Run {
     clients: JoinSet<Vec<Op>>,
 }
 
-impl Run {
+impl SerializabilityRun {
     /// Starts the clients. The cluster must not have any keys.
-    pub async fn start(plan: Plan) -> anyhow::Result<Self> {
+    pub async fn start(plan: SerializabilityPlan) -> anyhow::Result<Self> {
         ensure!(plan.clients > 0, "there must be at least one client");
         ensure!(!plan.endpoints.is_empty(), "no endpoints");
-        let pool = Pool::new(&plan.endpoints, plan.endpoints.len() * 4, Policy::default());
+        let pool = SessionPool::new(&plan.endpoints, plan.endpoints.len() * 4, SessionRetryPolicy::default());
         let mut session = pool.session(0);
         let all = session.call(RangeRequest { count_only: true, ..everything(0) }).await?;
         ensure!(
@@ -88,7 +88,7 @@ impl Run {
         let counter = Arc::new(counter);
         let mut clients = JoinSet::new();
         for number in 0..plan.clients {
-            let client = Client {
+            let client = RecordingClient {
                 number,
                 generator: Generator::new(plan.keys.clone(), plan.seed, number, base),
                 session: pool.session(number as usize),
@@ -143,11 +143,11 @@ impl Run {
             let request = everything(if number == 0 { 0 } else { newest - back });
             // A call is retried until it succeeds. The answer is that of the last attempt, which started after this.
             let sent = Moment::from(self.begin.elapsed());
-            let mut answer = Answer::Range(session.call(request.clone()).await?);
+            let mut response = Answer::Range(session.call(request.clone()).await?);
             let ended = Moment::from(self.begin.elapsed());
-            let revision = answer.take_revision();
+            let revision = response.take_revision();
             newest = newest.max(revision);
-            let outcome = Outcome::Answered { revision, answer };
+            let outcome = Outcome::Answered { revision, answer: response };
             history.ops.push(Op {
                 client: self.plan.clients,
                 number,
@@ -173,8 +173,8 @@ impl Run {
                 readers.spawn(read_revisions(self.pool.session(number), part.to_vec()));
             }
             while let Some(part) = readers.join_next().await {
-                for (revision, answer) in part.context("a reader panicked")?? {
-                    history.snapshots.insert(revision, answer.kvs);
+                for (revision, response) in part.context("a reader panicked")?? {
+                    history.snapshots.insert(revision, response.kvs);
                 }
             }
         }
@@ -186,7 +186,7 @@ fn everything(revision: i64) -> RangeRequest {
     RangeRequest { revision, ..range(&b"\0"[..], &b"\0"[..]) }
 }
 
-async fn read_revisions(mut session: Session, revisions: Vec<i64>) -> anyhow::Result<Vec<(i64, RangeResponse)>> {
+async fn read_revisions(mut session: RetrySession, revisions: Vec<i64>) -> anyhow::Result<Vec<(i64, RangeResponse)>> {
     let mut read = Vec::new();
     for revision in revisions {
         read.push((revision, session.call(everything(revision)).await?));
@@ -195,40 +195,40 @@ async fn read_revisions(mut session: Session, revisions: Vec<i64>) -> anyhow::Re
 }
 
 /// This is done exactly once: without accounts, the run would check less than it reports.
-async fn open_accounts(session: &mut Session, plan: &Plan, begin: Instant) -> anyhow::Result<Op> {
+async fn open_accounts(session: &mut RetrySession, plan: &SerializabilityPlan, begin: Instant) -> anyhow::Result<Op> {
     let request = plan.keys.open_accounts();
     let sent = Moment::from(begin.elapsed());
-    let result = ask(session.kv(), request.clone(), plan.attempt).await;
+    let result = send_request(session.kv(), request.clone(), plan.attempt).await;
     let ended = Moment::from(begin.elapsed());
-    let (revision, answer) = result.map_err(|status| {
+    let (revision, response) = result.map_err(|status| {
         anyhow::anyhow!("the accounts cannot be opened: {} ({:?})", status.message(), status.code())
     })?;
-    let outcome = Outcome::Answered { revision, answer };
+    let outcome = Outcome::Answered { revision, answer: response };
     Ok(Op { client: plan.clients + 1, number: 0, sent, ended, request, outcome })
 }
 
 /// Sends a request. Returns the revision in the answer's header, and the rest of the answer.
-async fn ask(kv: &mut Kv, request: Request, within: Duration) -> Result<(i64, Answer), Status> {
-    let answer = timeout(within, send(kv, request)).await;
-    let mut answer = answer.map_err(|_| Status::deadline_exceeded(format!("no answer within {within:?}")))??;
-    let revision = answer.take_revision();
-    Ok((revision, answer))
+async fn send_request(kv: &mut KvConnection, request: Request, within: Duration) -> Result<(i64, Answer), Status> {
+    let response = timeout(within, send(kv, request)).await;
+    let mut response = response.map_err(|_| Status::deadline_exceeded(format!("no answer within {within:?}")))??;
+    let revision = response.take_revision();
+    Ok((revision, response))
 }
 
 /// One client.
-struct Client {
+struct RecordingClient {
     number: u32,
     generator: Generator,
-    session: Session,
+    session: RetrySession,
     attempt: Duration,
     begin: Instant,
     stopped: watch::Receiver<bool>,
     answered: Arc<watch::Sender<u64>>,
-    waits: waits::Client,
+    waits: wait_times::WaitClient,
     ops: Vec<Op>,
 }
 
-impl Client {
+impl RecordingClient {
     async fn run(mut self) -> Vec<Op> {
         while !*self.stopped.borrow() {
             let (number, request) = self.generator.draw();
@@ -237,13 +237,14 @@ impl Client {
             }
             let sent = Moment::from(self.begin.elapsed());
             let server = self.session.address();
-            let result = self.waits.answer(server, ask(self.session.kv(), request.clone(), self.attempt)).await;
+            let result =
+                self.waits.answer(server, send_request(self.session.kv(), request.clone(), self.attempt)).await;
             let ended = Moment::from(self.begin.elapsed());
             let outcome = match result {
-                Ok((revision, answer)) => {
-                    self.generator.learn(&request, &answer, revision);
+                Ok((revision, response)) => {
+                    self.generator.learn(&request, &response, revision);
                     self.answered.send_modify(|answered| *answered += 1);
-                    Some(Outcome::Answered { revision, answer })
+                    Some(Outcome::Answered { revision, answer: response })
                 }
                 Err(status) => {
                     self.session.advance();
@@ -261,9 +262,9 @@ impl Client {
 
 /// What to record after a failure; none if the request cannot have had a visible effect.
 fn outcome_of(request: &Request, status: &Status) -> Option<Outcome> {
-    match Failure::of(status) {
-        Failure::NotSent => None,
-        Failure::Refused => Some(Outcome::Refused(status.message().to_owned())),
-        Failure::Unknown => request.may_mutate().then_some(Outcome::Unknown),
+    match WriteFailure::of(status) {
+        WriteFailure::NotSent => None,
+        WriteFailure::Refused => Some(Outcome::Refused(status.message().to_owned())),
+        WriteFailure::Unknown => request.may_mutate().then_some(Outcome::Unknown),
     }
 }

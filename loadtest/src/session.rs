@@ -16,18 +16,18 @@ use braid_world::backoff::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
 
-use crate::client::{Address, Kv, is_transient};
+use crate::client::{EndpointAddress, KvConnection, is_transient};
 
 /// How long to retry.
 #[derive(Debug, Clone, Copy)]
-pub struct Policy {
+pub struct SessionRetryPolicy {
     /// The timeout of a single attempt; the server may still be working on it.
     pub attempt: Duration,
     /// After this time, a call without success is an error.
     pub total: Duration,
 }
 
-impl Default for Policy {
+impl Default for SessionRetryPolicy {
     /// An attempt may take longer than etcd's own request timeout (7 s); a call may take longer than an election and a restart.
     fn default() -> Self {
         Self { attempt: Duration::from_secs(10), total: Duration::from_secs(60) }
@@ -38,19 +38,19 @@ const BACKOFF: Backoff = Backoff::from_millis(10, 500);
 
 /// Connections that sessions share.
 #[derive(Debug, Clone)]
-pub struct Pool {
-    connections: Arc<[Kv]>,
+pub struct SessionPool {
+    connections: Arc<[KvConnection]>,
     /// The number of addresses that the connections use in turn.
     addresses: usize,
-    policy: Policy,
+    policy: SessionRetryPolicy,
 }
 
-impl Pool {
+impl SessionPool {
     /// Creates `connections` connections, round-robin over the addresses (at least one for each). They connect when they are first used.
     ///
     /// # Panics
     /// If there is no address.
-    pub fn new(addresses: &[Address], connections: usize, policy: Policy) -> Self {
+    pub fn new(addresses: &[EndpointAddress], connections: usize, policy: SessionRetryPolicy) -> Self {
         assert!(!addresses.is_empty(), "no endpoints");
         let count = connections.max(addresses.len());
         let connections = (0..count).map(|i| addresses[i % addresses.len()].connect_lazy()).collect();
@@ -58,22 +58,22 @@ impl Pool {
     }
 
     /// A session that starts at connection `number`, modulo the number of connections.
-    pub fn session(&self, number: usize) -> Session {
+    pub fn session(&self, number: usize) -> RetrySession {
         let at = number % self.connections.len();
-        Session { pool: self.clone(), at, kv: self.connections[at].clone(), retries: 0 }
+        RetrySession { pool: self.clone(), at, kv: self.connections[at].clone(), retries: 0 }
     }
 }
 
 /// One caller.
 #[derive(Debug)]
-pub struct Session {
-    pool: Pool,
+pub struct RetrySession {
+    pool: SessionPool,
     at: usize,
-    kv: Kv,
+    kv: KvConnection,
     retries: u64,
 }
 
-impl Session {
+impl RetrySession {
     /// Retries the call until it succeeds.
     pub async fn call<C: Idempotent>(&mut self, request: C) -> anyhow::Result<C::Reply> {
         let deadline = Instant::now() + self.pool.policy.total;
@@ -102,7 +102,7 @@ impl Session {
     }
 
     /// The current connection, for calls that must not be retried.
-    pub fn kv(&mut self) -> &mut Kv {
+    pub fn kv(&mut self) -> &mut KvConnection {
         &mut self.kv
     }
 
@@ -122,7 +122,7 @@ pub trait Idempotent: Clone + Send + Sync {
     type Reply: Send;
 
     /// Sends it once.
-    fn send(self, kv: &mut Kv) -> impl Future<Output = Result<Response<Self::Reply>, Status>> + Send;
+    fn send(self, kv: &mut KvConnection) -> impl Future<Output = Result<Response<Self::Reply>, Status>> + Send;
 
     /// A description for errors.
     fn describe(&self) -> String;
@@ -131,7 +131,7 @@ pub trait Idempotent: Clone + Send + Sync {
 impl Idempotent for PutRequest {
     type Reply = PutResponse;
 
-    fn send(self, kv: &mut Kv) -> impl Future<Output = Result<Response<PutResponse>, Status>> + Send {
+    fn send(self, kv: &mut KvConnection) -> impl Future<Output = Result<Response<PutResponse>, Status>> + Send {
         kv.put(self)
     }
 
@@ -147,7 +147,7 @@ pub struct Puts(pub Vec<PutRequest>);
 impl Idempotent for Puts {
     type Reply = TxnResponse;
 
-    fn send(self, kv: &mut Kv) -> impl Future<Output = Result<Response<TxnResponse>, Status>> + Send {
+    fn send(self, kv: &mut KvConnection) -> impl Future<Output = Result<Response<TxnResponse>, Status>> + Send {
         let op = |put| RequestOp { request: Some(request_op::Request::RequestPut(put)) };
         kv.txn(TxnRequest { success: self.0.into_iter().map(op).collect(), ..TxnRequest::default() })
     }
@@ -160,7 +160,7 @@ impl Idempotent for Puts {
 impl Idempotent for RangeRequest {
     type Reply = RangeResponse;
 
-    fn send(self, kv: &mut Kv) -> impl Future<Output = Result<Response<RangeResponse>, Status>> + Send {
+    fn send(self, kv: &mut KvConnection) -> impl Future<Output = Result<Response<RangeResponse>, Status>> + Send {
         kv.range(self)
     }
 

@@ -16,14 +16,14 @@ use serde::Serialize;
 
 use crate::client::{header_revision, prefix_end, range};
 use crate::dataset::{Dataset, PREFIX};
-use crate::session::Session;
+use crate::session::RetrySession;
 
 /// Problems that are printed; further ones are only counted.
 const PROBLEMS_SHOWN: usize = 20;
 
 /// The results.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Verified {
+pub struct VerifyReport {
     /// Keys that were read.
     pub keys: u64,
     /// Bytes of their keys and values.
@@ -36,7 +36,7 @@ pub struct Verified {
     pub first_problems: Vec<String>,
 }
 
-impl Verified {
+impl VerifyReport {
     fn problem(&mut self, text: impl FnOnce() -> String) {
         self.problems += 1;
         if self.first_problems.len() < PROBLEMS_SHOWN {
@@ -46,7 +46,7 @@ impl Verified {
 }
 
 /// The keys of a data set in key order.
-pub struct Expected {
+pub struct ExpectedKeys {
     dataset: Dataset,
     version: u64,
     /// All keys one after the other, in the order of their index.
@@ -57,7 +57,7 @@ pub struct Expected {
     order: Vec<u32>,
 }
 
-impl Expected {
+impl ExpectedKeys {
     /// The first `count` items, as they are after `version` puts of each.
     ///
     /// # Panics
@@ -104,13 +104,13 @@ impl Expected {
 
 /// Reads everything under the data set's prefix. A failed read is an error; wrong data is part of the results.
 pub async fn verify(
-    session: &mut Session,
-    expected: &Expected,
+    session: &mut RetrySession,
+    expected: &ExpectedKeys,
     page: i64,
     bar: &ProgressBar,
-) -> anyhow::Result<Verified> {
+) -> anyhow::Result<VerifyReport> {
     let end = prefix_end(PREFIX.as_bytes());
-    let mut comparison = Comparison::new(expected, page);
+    let mut comparison = PageVerifier::new(expected, page);
     let mut start = Bytes::from_static(PREFIX.as_bytes());
     loop {
         let revision = comparison.verified.revision;
@@ -144,8 +144,8 @@ fn successor(key: &[u8]) -> Bytes {
 }
 
 /// Compares one page after the other with the expected data.
-pub struct Comparison<'a> {
-    expected: &'a Expected,
+pub struct PageVerifier<'a> {
+    expected: &'a ExpectedKeys,
     page: i64,
     /// Position of the first expected key that has not been read.
     place: usize,
@@ -153,13 +153,13 @@ pub struct Comparison<'a> {
     /// `count` of the last page minus its keys: the next page must have this count.
     left: Option<i64>,
     revisions: HashSet<i64>,
-    verified: Verified,
+    verified: VerifyReport,
 }
 
-impl<'a> Comparison<'a> {
+impl<'a> PageVerifier<'a> {
     /// No page has been read yet.
-    pub fn new(expected: &'a Expected, page: i64) -> Self {
-        let verified = Verified::default();
+    pub fn new(expected: &'a ExpectedKeys, page: i64) -> Self {
+        let verified = VerifyReport::default();
         let revisions = HashSet::with_capacity(expected.len());
         Self { expected, page, place: 0, last_key: Bytes::new(), left: None, revisions, verified }
     }
@@ -177,7 +177,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Counts the missing keys at the end, and checks the server's own count.
-    pub fn finish(mut self, counted: i64) -> Verified {
+    pub fn finish(mut self, counted: i64) -> VerifyReport {
         while self.place < self.expected.len() {
             self.missing();
         }

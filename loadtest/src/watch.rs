@@ -22,23 +22,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::client::{Address, prefix_end};
+use crate::client::{EndpointAddress, prefix_end};
 use crate::keys::KeySpace;
 
 pub mod idle;
 pub mod ledger;
 pub mod progress;
 pub mod run;
-mod share;
 pub mod stream;
 pub mod wire;
+mod worker;
 
 pub use run::run;
-use stream::Target;
+use stream::WatchedKeys;
 
 /// Which keys are watched, and which are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scenario {
+pub enum WatchScenario {
     /// All watches are on all keys of one prefix.
     Fanout,
     /// Each watch is on a key of its own; these keys are written.
@@ -55,7 +55,7 @@ pub const PARTS: u64 = 16;
 
 /// The shape of the load; the same on all systems that are compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Shape {
+pub struct WatchLoadShape {
     pub watches: usize,
     /// Watch streams that they share.
     pub streams: usize,
@@ -67,12 +67,12 @@ pub struct Shape {
     pub ahead: usize,
 }
 
-impl Shape {
+impl WatchLoadShape {
     /// The default shape for this many watches.
-    pub fn of(scenario: Scenario, watches: usize) -> Self {
+    pub fn of(scenario: WatchScenario, watches: usize) -> Self {
         let streams = match scenario {
-            Scenario::Keys => 100,
-            Scenario::Fanout | Scenario::Latency | Scenario::LatencyEverything => 10,
+            WatchScenario::Keys => 100,
+            WatchScenario::Fanout | WatchScenario::Latency | WatchScenario::LatencyEverything => 10,
         };
         Self { watches, streams, connections: 10, writers: 64, ahead: 256 }.fit()
     }
@@ -85,7 +85,7 @@ impl Shape {
     }
 }
 
-impl fmt::Display for Shape {
+impl fmt::Display for WatchLoadShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { watches, streams, connections, writers, ahead: _ } = self;
         write!(f, "{watches} watches on {streams} streams on {connections} connections, {writers} writers")
@@ -93,7 +93,7 @@ impl fmt::Display for Shape {
 }
 
 /// How fast the writers are: `rate`, or as fast as the watches allow.
-pub fn pace(shape: &Shape, rate: Option<f64>) -> String {
+pub fn pace(shape: &WatchLoadShape, rate: Option<f64>) -> String {
     match rate {
         Some(rate) => format!("{rate} puts/s scheduled"),
         None => format!("closed loop, at most {} puts ahead of the slowest watch", shape.ahead),
@@ -115,8 +115,8 @@ pub struct ShapeChange {
 
 impl ShapeChange {
     /// Applies the changes to a shape.
-    pub fn of(self, shape: Shape) -> Shape {
-        Shape {
+    pub fn of(self, shape: WatchLoadShape) -> WatchLoadShape {
+        WatchLoadShape {
             watches: shape.watches,
             streams: self.streams.unwrap_or(shape.streams),
             connections: self.connections.unwrap_or(shape.connections),
@@ -129,13 +129,13 @@ impl ShapeChange {
 
 /// What to run.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct WatchPlan {
     /// Which keys are watched and written.
-    pub scenario: Scenario,
+    pub scenario: WatchScenario,
     /// The endpoints, used in turn.
-    pub endpoints: Vec<Address>,
+    pub endpoints: Vec<EndpointAddress>,
     /// The shape of the load.
-    pub shape: Shape,
+    pub shape: WatchLoadShape,
     /// TCP connections of the writers.
     pub put_connections: usize,
     /// Threads that share all connections.
@@ -162,7 +162,7 @@ pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes at the start of each value that contain the start time of its put.
 const STAMP_BYTES: usize = 8;
 
-impl Plan {
+impl WatchPlan {
     fn check(&self) -> anyhow::Result<()> {
         self.keys.check()?;
         anyhow::ensure!(!self.endpoints.is_empty(), "no endpoints");
@@ -176,7 +176,7 @@ impl Plan {
             "the rate must be a number above 0"
         );
         anyhow::ensure!(
-            self.scenario != Scenario::Keys || self.keys.count >= self.shape.watches as u64,
+            self.scenario != WatchScenario::Keys || self.keys.count >= self.shape.watches as u64,
             "{} watches of a key each need as many keys",
             self.shape.watches
         );
@@ -186,29 +186,29 @@ impl Plan {
     /// The keys that are written.
     fn written(&self) -> KeySpace {
         let count = match self.scenario {
-            Scenario::Fanout | Scenario::LatencyEverything => self.keys.count,
-            Scenario::Keys => self.shape.watches as u64,
-            Scenario::Latency => (self.keys.count / PARTS).max(1),
+            WatchScenario::Fanout | WatchScenario::LatencyEverything => self.keys.count,
+            WatchScenario::Keys => self.shape.watches as u64,
+            WatchScenario::Latency => (self.keys.count / PARTS).max(1),
         };
         KeySpace { count, ..self.keys.clone() }
     }
 
     /// The target of the watch with this number.
-    fn target(&self, number: usize) -> Target {
+    fn target(&self, number: usize) -> WatchedKeys {
         let prefix = Bytes::copy_from_slice(self.keys.prefix.as_bytes());
         match self.scenario {
-            Scenario::Fanout => Target { end: prefix_end(&prefix), key: prefix, start_revision: 0 },
-            Scenario::Keys => Target::key(self.keys.key(number as u64)),
-            Scenario::Latency => {
-                Target { key: self.keys.key(0), end: self.keys.key(self.written().count), start_revision: 0 }
+            WatchScenario::Fanout => WatchedKeys { end: prefix_end(&prefix), key: prefix, start_revision: 0 },
+            WatchScenario::Keys => WatchedKeys::key(self.keys.key(number as u64)),
+            WatchScenario::Latency => {
+                WatchedKeys { key: self.keys.key(0), end: self.keys.key(self.written().count), start_revision: 0 }
             }
-            Scenario::LatencyEverything => Target::everything(),
+            WatchScenario::LatencyEverything => WatchedKeys::everything(),
         }
     }
 
     /// The key of a watch on a single key; none for other watches.
     fn own_key(&self, number: usize) -> Option<u64> {
-        (self.scenario == Scenario::Keys).then_some(number as u64)
+        (self.scenario == WatchScenario::Keys).then_some(number as u64)
     }
 
     /// The number of threads, so that none is idle.
@@ -223,20 +223,22 @@ mod tests {
 
     #[test]
     fn a_shape_leaves_nothing_idle() {
-        let shape = Shape::of(Scenario::Keys, 10_000);
+        let shape = WatchLoadShape::of(WatchScenario::Keys, 10_000);
         assert_eq!((shape.streams, shape.connections), (100, 10));
-        let shape = Shape::of(Scenario::Fanout, 3);
+        let shape = WatchLoadShape::of(WatchScenario::Fanout, 3);
         assert_eq!((shape.streams, shape.connections), (3, 3));
         assert!(shape.to_string().starts_with("3 watches on 3 streams on 3 connections"));
     }
 
     #[test]
     fn what_is_written_is_watched() {
-        for scenario in [Scenario::Fanout, Scenario::Keys, Scenario::Latency, Scenario::LatencyEverything] {
-            let plan = Plan {
+        for scenario in
+            [WatchScenario::Fanout, WatchScenario::Keys, WatchScenario::Latency, WatchScenario::LatencyEverything]
+        {
+            let plan = WatchPlan {
                 scenario,
                 endpoints: vec!["127.0.0.1:1".parse().unwrap()],
-                shape: Shape::of(scenario, 20),
+                shape: WatchLoadShape::of(scenario, 20),
                 put_connections: 1,
                 threads: 1,
                 warmup: Duration::ZERO,
@@ -263,7 +265,7 @@ mod tests {
                     assert!(!written || sees(watch, key) == want, "{scenario:?}: watch {watch}, key {key}");
                 }
             }
-            let too_small = Plan { keys: KeySpace { value_bytes: 7, ..plan.keys.clone() }, ..plan };
+            let too_small = WatchPlan { keys: KeySpace { value_bytes: 7, ..plan.keys.clone() }, ..plan };
             assert!(too_small.check().is_err());
         }
     }

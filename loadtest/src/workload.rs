@@ -1,12 +1,12 @@
 //! The operations that a worker repeats. There is one file for each workload; the runner, the histograms and the report are shared.
 //!
-//! A workload is a `Driver`: it is created once for each worker, and then does one operation after the other. To add a workload, write its
+//! A workload is a `WorkloadDriver`: it is created once for each worker, and then does one operation after the other. To add a workload, write its
 //! file, and add its name here and its line in `driver`.
 
 use std::fmt;
 use std::str::FromStr;
 
-use crate::clock::Clock;
+use crate::clock::RunClock;
 use crate::histogram::Latencies;
 
 pub mod client;
@@ -26,7 +26,7 @@ pub mod txn;
 pub mod update;
 pub mod watch_past;
 
-pub use client::{Client, Common, Trouble};
+pub use client::{WorkerClient, WorkloadContext, WorkloadError};
 pub use driver::AnyDriver;
 
 /// The workloads. Each is parsed from the name that it prints.
@@ -38,7 +38,7 @@ pub enum Workload {
     /// Serializable gets of one key.
     GetSerializable,
     /// Ranges of many keys.
-    Range(range::Shape),
+    Range(range::RangeShape),
     /// Deletes of one key, which is put again before each delete.
     Delete,
     /// Compare the mod_revision of the worker's own key and put it.
@@ -50,7 +50,7 @@ pub enum Workload {
     /// File creates of all workers in one directory.
     CreateHot,
     /// Transactions of all workers on the same keys.
-    Contended(contended::Shape),
+    Contended(contended::ContentionShape),
     /// Linearizable gets, this many in a hundred operations. Two thirds of the others are puts, one third transactions.
     Mixed(u8),
     /// Keep-alives; each worker has its own lease and stream.
@@ -64,7 +64,7 @@ pub enum Workload {
     /// Watches that start this many events ago.
     WatchPast(u64),
     /// The requests of a Kubernetes cluster's API servers.
-    Kubernetes(kubernetes::Settings),
+    Kubernetes(kubernetes::KubernetesSettings),
 }
 
 /// Gets in a hundred operations of `mixed` without a number.
@@ -91,7 +91,7 @@ impl Workload {
     /// Every name, for help and errors; capital letters stand for numbers.
     pub fn names() -> Vec<&'static str> {
         let plain = Self::NAMES.iter().map(|(_, name)| *name);
-        let numbered = contended::Shape::FORMS.into_iter().chain(range::Shape::FORMS);
+        let numbered = contended::ContentionShape::FORMS.into_iter().chain(range::RangeShape::FORMS);
         plain.chain(["mixed-READS", watch_past::FORM, kubernetes::NAME]).chain(numbered).collect()
     }
 
@@ -151,17 +151,17 @@ impl FromStr for Workload {
             return Ok(*workload);
         }
         if text == kubernetes::NAME {
-            return Ok(Self::Kubernetes(kubernetes::Settings::default()));
+            return Ok(Self::Kubernetes(kubernetes::KubernetesSettings::default()));
         }
         if let Some(reads) = text.strip_prefix("mixed-") {
             let reads = reads.parse().ok().filter(|reads| *reads <= 100);
             let wrong = || format!("{text:?}: mixed-90 has 90 gets in 100 operations; give 0 to 100");
             return reads.map(Self::Mixed).ok_or_else(wrong);
         }
-        if let Some(shape) = contended::Shape::parse(text) {
+        if let Some(shape) = contended::ContentionShape::parse(text) {
             return shape.map(Self::Contended);
         }
-        if let Some(shape) = range::Shape::parse(text) {
+        if let Some(shape) = range::RangeShape::parse(text) {
             return shape.map(Self::Range);
         }
         if let Some(events) = watch_past::parse(text) {
@@ -190,7 +190,7 @@ impl fmt::Display for Workload {
 /// The types of operations that a report lists separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(usize)]
-pub enum Kind {
+pub enum OpKind {
     Put,
     Get,
     /// A transaction whose comparison held.
@@ -228,7 +228,7 @@ pub enum Kind {
     Create,
 }
 
-impl Kind {
+impl OpKind {
     /// All of them, in order of their number.
     pub const ALL: [Self; 20] = [
         Self::Put,
@@ -286,23 +286,23 @@ impl Kind {
 }
 
 /// One worker's stream of operations. Lives on one thread.
-pub trait Driver {
+pub trait WorkloadDriver {
     /// Called once before the clock starts.
-    fn prepare(&mut self, client: &mut Client) -> impl Future<Output = Result<(), Trouble>>;
+    fn prepare(&mut self, client: &mut WorkerClient) -> impl Future<Output = Result<(), WorkloadError>>;
 
     /// The clock starts.
-    fn begin(&mut self, _: Clock) {}
+    fn begin(&mut self, _: RunClock) {}
 
     /// Does the next operation.
-    fn operation(&mut self, client: &mut Client) -> impl Future<Output = Result<Kind, Trouble>>;
+    fn operation(&mut self, client: &mut WorkerClient) -> impl Future<Output = Result<OpKind, WorkloadError>>;
 
     /// After the run, checks that the data is as the operations left it, and cleans up.
-    fn finish(&mut self, _: &mut Client) -> impl Future<Output = Result<(), Trouble>> {
+    fn finish(&mut self, _: &mut WorkerClient) -> impl Future<Output = Result<(), WorkloadError>> {
         async { Ok(()) }
     }
 
     /// Latencies of events that arrived by themselves in the window; called once after `finish`.
-    fn aside(&mut self) -> Option<(Kind, Latencies)> {
+    fn aside(&mut self) -> Option<(OpKind, Latencies)> {
         None
     }
 }
@@ -331,6 +331,6 @@ mod tests {
 
     #[test]
     fn kinds_are_numbered_in_their_order() {
-        assert!(Kind::ALL.iter().enumerate().all(|(number, &kind)| kind as usize == number));
+        assert!(OpKind::ALL.iter().enumerate().all(|(number, &kind)| kind as usize == number));
     }
 }

@@ -18,19 +18,19 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use crate::client::{Address, Failure, header_revision, prefix_end, range};
+use crate::client::{EndpointAddress, WriteFailure, header_revision, prefix_end, range};
 use crate::final_state;
-use crate::session::{Policy, Pool, Session};
-use crate::waits::{self, Waits};
+use crate::session::{RetrySession, SessionPool, SessionRetryPolicy};
+use crate::wait_times::{self, WaitRecorder};
 
-/// Pause after a failure, because endpoints that are down refuse at once.
+/// Pause after a failure, because endpoints that are down reject at once.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// What to write, and where.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct WriterPlan {
     /// Endpoints. A client moves to the next one when its current one fails.
-    pub endpoints: Vec<Address>,
+    pub endpoints: Vec<EndpointAddress>,
     /// Clients; each has at least one key.
     pub clients: u32,
     /// Keys: client c writes those whose number modulo the clients is c.
@@ -40,14 +40,14 @@ pub struct Plan {
     /// A client reads once for this many puts; 0: never.
     pub read_every: u32,
     /// Records how long puts take.
-    pub waits: Waits,
+    pub waits: WaitRecorder,
 }
 
-impl Plan {
+impl WriterPlan {
     /// 16 clients, 400 keys of 128 bytes under `faults/`, a read for every fourth put.
-    pub fn new(endpoints: Vec<Address>) -> Self {
+    pub fn new(endpoints: Vec<EndpointAddress>) -> Self {
         let layout = Layout { prefixes: vec!["faults/".to_owned()], keys: 400, value_bytes: 128 };
-        let waits = Waits::default();
+        let waits = WaitRecorder::default();
         Self { endpoints, clients: 16, layout, attempt: Duration::from_secs(5), read_every: 4, waits }
     }
 
@@ -59,26 +59,26 @@ impl Plan {
         Ok(())
     }
 
-    fn pool(&self) -> Pool {
+    fn pool(&self) -> SessionPool {
         // One connection for each endpoint and four clients, so that a paused server delays few other clients.
         let connections = self.endpoints.len() * (self.clients as usize).div_ceil(4);
-        Pool::new(&self.endpoints, connections, Policy::default())
+        SessionPool::new(&self.endpoints, connections, SessionRetryPolicy::default())
     }
 }
 
 /// A running load. If it is dropped, it stops without a history.
 #[derive(Debug)]
-pub struct Writer {
-    plan: Plan,
-    pool: Pool,
+pub struct SteadyWriter {
+    plan: WriterPlan,
+    pool: SessionPool,
     stop: watch::Sender<bool>,
     acked: watch::Receiver<u64>,
     clients: JoinSet<History>,
 }
 
-impl Writer {
+impl SteadyWriter {
     /// Starts it. The layout's keys must not exist yet: the checkers count their versions.
-    pub async fn start(plan: Plan) -> anyhow::Result<Self> {
+    pub async fn start(plan: WriterPlan) -> anyhow::Result<Self> {
         plan.check()?;
         let pool = plan.pool();
         let mut session = pool.session(0);
@@ -92,7 +92,7 @@ impl Writer {
         let begin = Instant::now();
         let mut clients = JoinSet::new();
         for number in 0..plan.clients {
-            let client = Client {
+            let client = WriterClient {
                 layout: plan.layout.clone(),
                 key: number,
                 step: plan.clients,
@@ -142,7 +142,7 @@ impl Writer {
 }
 
 /// One client.
-struct Client {
+struct WriterClient {
     layout: Layout,
     /// The key of the next put.
     key: u32,
@@ -153,16 +153,16 @@ struct Client {
     number: u32,
     attempt: Duration,
     read_every: u32,
-    writes: Session,
-    reads: Session,
+    writes: RetrySession,
+    reads: RetrySession,
     begin: Instant,
     stopped: watch::Receiver<bool>,
     acks: watch::Sender<u64>,
-    waits: waits::Client,
+    waits: wait_times::WaitClient,
     history: History,
 }
 
-impl Client {
+impl WriterClient {
     async fn run(mut self) -> History {
         while !*self.stopped.borrow() {
             let key = self.next_key();
@@ -202,15 +202,15 @@ impl Client {
             let server = self.writes.address();
             let put = timeout(self.attempt, self.writes.kv().put(request.clone()));
             let put = async { put.await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) };
-            let answer = self.waits.answer(server, put).await;
+            let response = self.waits.answer(server, put).await;
             let ended = Moment::from(self.begin.elapsed());
-            let outcome = match answer {
+            let outcome = match response {
                 Ok(reply) => {
                     // A reply without a revision still counts as acknowledged, but the checkers will not accept its 0.
                     PutOutcome::Acked(reply.get_ref().header.as_ref().map_or(0, |header| header.revision))
                 }
-                Err(status) => match Failure::of(&status) {
-                    Failure::NotSent => {
+                Err(status) => match WriteFailure::of(&status) {
+                    WriteFailure::NotSent => {
                         if *self.stopped.borrow() {
                             return None;
                         }
@@ -218,8 +218,8 @@ impl Client {
                         sleep(PAUSE).await;
                         continue;
                     }
-                    Failure::Refused => PutOutcome::Refused,
-                    Failure::Unknown => PutOutcome::Unknown,
+                    WriteFailure::Refused => PutOutcome::Refused,
+                    WriteFailure::Unknown => PutOutcome::Unknown,
                 },
             };
             return Some(Write { key, number: self.number, sent, ended, outcome });
@@ -231,9 +231,9 @@ impl Client {
         self.reads.advance();
         let sent = Moment::from(self.begin.elapsed());
         let request = RangeRequest { key: self.layout.key(key), ..RangeRequest::default() };
-        let answer = timeout(self.attempt, self.reads.kv().range(request)).await;
+        let response = timeout(self.attempt, self.reads.kv().range(request)).await;
         let ended = Moment::from(self.begin.elapsed());
-        let reply = answer.map_err(|_| Status::deadline_exceeded("no answer")).flatten().ok()?.into_inner();
+        let reply = response.map_err(|_| Status::deadline_exceeded("no answer")).flatten().ok()?.into_inner();
         let found = reply.kvs.first().map(|kv| found(&self.layout, key, kv));
         Some(Read { key, sent, ended, revision: header_revision(&reply), found })
     }

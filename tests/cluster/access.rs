@@ -10,7 +10,7 @@ use std::future::poll_fn;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use braid_loadtest::process::{Process, free_port};
+use braid_loadtest::process::{ChildProcess, free_port};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use braid_proxy::paths::{self, PortKind};
@@ -88,7 +88,7 @@ fn calls() -> Vec<String> {
 /// A server whose ports take visitors with TLS and without.
 struct Server {
     files: Files,
-    process: Process,
+    process: ChildProcess,
     /// Its client port without TLS and with it, its cluster port, which takes both, its port for metrics, and another client port that
     /// takes both.
     addresses: [String; 5],
@@ -124,7 +124,7 @@ impl Server {
         fs::write(files.path("compressed"), COMPRESSED).expect("written");
         let dir = PathBuf::from(files.path("data"));
         let mut process =
-            Process::start(spec(dir.parent().expect("a folder"), "n1", args)).expect("the program starts");
+            ChildProcess::start(spec(dir.parent().expect("a folder"), "n1", args)).expect("the program starts");
         wait_for("the server to be healthy", || {
             must_run(&mut process);
             let (_, health) = http_get(&format!("http://{plain}"), "/health").ok()?;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use braid_loadtest::process::Process;
+use braid_loadtest::process::ChildProcess;
 
 use crate::clients::output;
 use crate::etcdctl::Etcdctl;
@@ -26,7 +26,7 @@ fn restart_with(cluster: &mut Cluster, name: &str, changes: &[(&str, &str)]) {
         let at = spec.args.iter().position(|arg| arg == flag).expect("the flag is given");
         (*value).clone_into(&mut spec.args[at + 1]);
     }
-    *process = Process::start(spec).expect("the program starts");
+    *process = ChildProcess::start(spec).expect("the program starts");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn member_update_and_a_new_listen_address_move_a_server() {
     let line = refusal(&output(braid().args(&spec.args), b""), 1);
     assert!(line.contains(&format!("but it listens on {}", moves[0].1)), "{line}");
     update(&moves[0]);
-    *cluster.process("n1") = Process::start(spec).expect("the program starts");
+    *cluster.process("n1") = ChildProcess::start(spec).expect("the program starts");
     cluster.wait_healthy();
 
     // n2 keeps its old flags, and starts while no other member answers.

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use braid_loadtest::process::{Process, Spec};
+use braid_loadtest::process::{ChildProcess, ProcessSpec};
 use braid_proto::error::NO_SPACE;
 use braid_proto::etcd::etcdserverpb::PutRequest;
 use braid_scripts::dice::Dice;
@@ -155,12 +155,12 @@ fn wait_served(servers: &[String]) {
 }
 
 /// One server, with a quota if that is given, and more in its environment.
-fn dev(dir: &Path, quota: Option<&str>, env: Vec<(String, String)>) -> (Process, String) {
+fn dev(dir: &Path, quota: Option<&str>, env: Vec<(String, String)>) -> (ChildProcess, String) {
     let url = free_url();
     let mut args = texts(&["dev", "--listen-client-urls", &url, "--data-dir"]);
     args.push(dir.join("data").display().to_string());
     args.extend(quota.into_iter().flat_map(|quota| texts(&["--quota-backend-bytes", quota])));
-    let mut process = Process::start(Spec { env, ..spec(dir, "dev", args) }).expect("the program starts");
+    let mut process = ChildProcess::start(ProcessSpec { env, ..spec(dir, "dev", args) }).expect("the program starts");
     wait_for("the server to be healthy", || {
         must_run(&mut process);
         http_get(&url, "/health").is_ok_and(|(status, _)| status == 200).then_some(())

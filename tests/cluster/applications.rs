@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use braid_loadtest::cluster::{Binary, Cluster, Setup, System};
+use braid_loadtest::cluster::{Binary, ClusterSetup, ProcessCluster, System};
 use braid_loadtest::keys::{Distribution, KeySpace};
-use braid_loadtest::measure::Measure;
+use braid_loadtest::measure::Benchmark;
 use braid_loadtest::watch::ShapeChange;
 use braid_loadtest::workload::Workload;
 use braid_loadtest::{juicefs, runner};
@@ -19,7 +19,7 @@ fn braid() -> Binary {
 #[tokio::test]
 async fn the_walk_of_juicefs_sees_every_file_that_was_loaded_created_or_renamed() {
     let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
-    let plan = juicefs::Plan {
+    let plan = juicefs::JuicefsPlan {
         files: 500,
         servers: 3,
         regions: 4,
@@ -42,10 +42,10 @@ async fn the_walk_of_juicefs_sees_every_file_that_was_loaded_created_or_renamed(
 fn progress_requests_reach_the_revision_of_a_get_while_regions_are_written() {
     let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
     let keys = KeySpace { prefix: "bench/".into(), count: 100, value_bytes: 8 };
-    let setup = Setup { flags: keys.split_flags(4), ..Setup::default() };
-    let mut cluster = Cluster::start(&braid(), &setup, folder.path()).unwrap();
+    let setup = ClusterSetup { flags: keys.split_flags(4), ..ClusterSetup::default() };
+    let mut cluster = ProcessCluster::start(&braid(), &setup, folder.path()).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(cluster.ready(WAIT_TIMEOUT)).unwrap();
-    let plan = runner::Plan {
+    let plan = runner::RunPlan {
         workload: Workload::Put,
         endpoints: cluster.endpoints(),
         clients: 3,
@@ -60,7 +60,7 @@ fn progress_requests_reach_the_revision_of_a_get_while_regions_are_written() {
         servers: Vec::new(),
         light: false,
     };
-    let report = Measure::WatchProgress.run(&plan, ShapeChange::default(), &ProgressBar::hidden()).unwrap();
+    let report = Benchmark::WatchProgress.run(&plan, ShapeChange::default(), &ProgressBar::hidden()).unwrap();
     assert!(report.latency.count >= 3, "each endpoint answers at least once: {report}");
     assert_eq!(report.latency, report.kinds["progress"]);
 }

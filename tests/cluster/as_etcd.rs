@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
-use braid_loadtest::process::{Process, Spec};
+use braid_loadtest::process::{ChildProcess, ProcessSpec};
 use tempfile::tempdir;
 
 use crate::clients::output;
@@ -27,13 +27,13 @@ impl Init {
     }
 }
 
-fn etcd(dir: &Path, args: Vec<String>, env: &[(&str, &str)]) -> Spec {
+fn etcd(dir: &Path, args: Vec<String>, env: &[(&str, &str)]) -> ProcessSpec {
     let program = dir.join("etcd");
     if !program.exists() {
         symlink(env!("CARGO_BIN_EXE_braid"), &program).expect("a link");
     }
     let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    Spec { program, env, ..spec(dir, "etcd", args) }
+    ProcessSpec { program, env, ..spec(dir, "etcd", args) }
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn lines_of_etcd_start_a_server_that_clients_reach_through_a_file() {
         ("ETCD_PORT", "tcp://10.0.0.1:2379"),
         ("NOTIFY_SOCKET", &notify),
     ];
-    let mut server = Process::start(etcd(dir.path(), args, &env)).expect("the program starts");
+    let mut server = ChildProcess::start(etcd(dir.path(), args, &env)).expect("the program starts");
     init.hears("READY=1");
     must_run(&mut server);
     let log = server.log_tail(100);
@@ -90,7 +90,7 @@ fn lines_of_etcd_start_a_server_that_clients_reach_through_a_file() {
     fs::write(&config, lines).unwrap();
     let args = texts(&["--config-file", &config]);
     let env = [("NOTIFY_SOCKET", notify.as_str()), ("ETCD_NAME", "ignored")];
-    let mut server = Process::start(etcd(dir.path(), args, &env)).expect("the program starts");
+    let mut server = ChildProcess::start(etcd(dir.path(), args, &env)).expect("the program starts");
     init.hears("READY=1");
     assert_eq!(Etcdctl::at(&file).lines(&["get", "a"]), ["a", "1"]);
     let log = fs::read_to_string(path("second.log")).unwrap();

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use braid_loadtest::cluster::{Cluster as Peer, Setup};
+use braid_loadtest::cluster::{ClusterSetup, ProcessCluster as Peer};
 use braid_loadtest::differential::users;
 use etcd_client::{Client, ConnectOptions, Error, GetOptions};
 
@@ -162,7 +162,7 @@ async fn etcd_and_braid_answer_random_requests_of_users_alike() {
     let ours = Cluster::dev(&CHEAP);
     let folder = tempfile::tempdir().expect("a temporary folder");
     let flags = [&["--unsafe-no-fsync"][..], &CHEAP].concat().into_iter().map(str::to_owned).collect();
-    let setup = Setup { members: 1, flags, ..Setup::default() };
+    let setup = ClusterSetup { members: 1, flags, ..ClusterSetup::default() };
     let mut theirs = Peer::start(&binary, &setup, folder.path()).expect("etcd starts");
     theirs.ready(Duration::from_secs(60)).await.expect("it answers");
     let ours = ours.endpoints[0].parse().expect("a URL of ours");

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use braid_loadtest::process::{Process, Spec};
+use braid_loadtest::process::{ChildProcess, ProcessSpec};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::AuthUserAddRequest;
 use braid_proto::etcd::mvccpb::KeyValue;
@@ -121,8 +121,9 @@ fn a_real_etcd_goes_on(cluster: &Cluster, file: &str, before: &Value, history: &
     let urls = ["--listen-client-urls", &client, "--advertise-client-urls", &client, "--listen-peer-urls", &peer];
     let args = texts(&[&["--data-dir", &folder, "--log-level", "error"], &who[..], &urls].concat());
     let log = cluster.path("etcd.log").into();
-    let spec = Spec { name: "etcd".to_owned(), program, args, env: Vec::new(), env_hidden_prefixes: Vec::new(), log };
-    let _etcd = Process::start(spec).expect("etcd starts");
+    let spec =
+        ProcessSpec { name: "etcd".to_owned(), program, args, env: Vec::new(), env_hidden_prefixes: Vec::new(), log };
+    let _etcd = ChildProcess::start(spec).expect("etcd starts");
     wait_for("etcd to be healthy", || (http_get(&client, "/health").ok()?.0 == 200).then_some(()));
     let server = Etcdctl::at(&client);
     must_have_users(&server);

@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::thread::{self, JoinHandle};
 
-use braid_loadtest::process::Process;
+use braid_loadtest::process::ChildProcess;
 use braid_proto::admin::HELD_HISTORY;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use serde_json::Value;
@@ -16,8 +16,8 @@ use crate::past::{command, files, noise, said, says};
 
 const MB: u64 = 1_000_000;
 
-fn start(cluster: &Cluster, args: &[&str]) -> Process {
-    Process::start(spec(Path::new(&cluster.path("")), "command", texts(args))).expect("it starts")
+fn start(cluster: &Cluster, args: &[&str]) -> ChildProcess {
+    ChildProcess::start(spec(Path::new(&cluster.path("")), "command", texts(args))).expect("it starts")
 }
 
 fn hash_at(server: &Etcdctl, revision: i64) -> Value {

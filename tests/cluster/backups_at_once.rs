@@ -6,7 +6,7 @@ use std::path::Path;
 
 use braid_loadtest::judges::random::Random;
 use braid_loadtest::judges::seeds;
-use braid_loadtest::process::{Process, Spec};
+use braid_loadtest::process::{ChildProcess, ProcessSpec};
 use etcd_client::Client;
 
 use crate::bucket::Bucket;
@@ -28,12 +28,12 @@ struct Place {
 
 /// A command, and the puts before which it begins and is killed.
 struct Run {
-    spec: Spec,
+    spec: ProcessSpec,
     begins: u64,
     dies: u64,
     /// It ends by itself.
     ends: bool,
-    process: Option<Process>,
+    process: Option<ChildProcess>,
 }
 
 impl Run {
@@ -42,14 +42,14 @@ impl Run {
         let begins = random.below(PUTS / 2);
         let args = [&["backup", "--endpoints", &place.endpoint][..], deed, &[place.dest.as_str()]].concat();
         let (env, env_hidden_prefixes) = (place.env.clone(), texts(&HIDDEN));
-        let spec = Spec { env, env_hidden_prefixes, ..spec(folder, "backup", texts(&args)) };
+        let spec = ProcessSpec { env, env_hidden_prefixes, ..spec(folder, "backup", texts(&args)) };
         Self { spec, begins, dies: begins + 1 + random.below(PUTS), ends: deed[0] == "create", process: None }
     }
 
     /// Does what is due before the put `at`.
     fn step(&mut self, at: u64) {
         if at == self.begins {
-            self.process = Some(Process::start(self.spec.clone()).expect("it starts"));
+            self.process = Some(ChildProcess::start(self.spec.clone()).expect("it starts"));
         }
         if at == self.dies
             && let Some(process) = &mut self.process

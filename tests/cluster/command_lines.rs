@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::TcpListener;
 
-use braid_loadtest::process::Process;
+use braid_loadtest::process::ChildProcess;
 
 use crate::addresses::value_of;
 use crate::etcdctl::Etcdctl;
@@ -23,7 +23,7 @@ fn restart_bare(cluster: &mut Cluster, name: &str, flags: &[&str]) {
     let stays = |flag: &&[String]| !flag[0].starts_with("--initial-") && flag[0] != "--listen-peer-urls";
     let kept = spec.args[1..].chunks(2).filter(stays).flatten().cloned().collect();
     spec.args = [texts(&["server"]), kept, texts(&["--listen-peer-urls", &listens]), texts(flags)].concat();
-    *process = Process::start(spec).expect("the program starts");
+    *process = ChildProcess::start(spec).expect("the program starts");
     cluster.wait_healthy();
 }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use braid_loadtest::cluster::{Binary, Setup, System};
-use braid_loadtest::compare::{self, Options, table};
+use braid_loadtest::cluster::{Binary, ClusterSetup, System};
+use braid_loadtest::compare::{self, CompareOptions, table};
 use braid_loadtest::keys::KeySpace;
 
 use crate::harness::turn;
@@ -13,15 +13,15 @@ fn bursts_compare_stores_behind_a_proxy_with_servers_and_keep_the_sides_apart() 
     let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
     let braid = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
     let keys = KeySpace { prefix: "bench/".into(), count: 2, value_bytes: 256 };
-    let stores = Setup {
+    let stores = ClusterSetup {
         separate_roles: true,
         role_counts: Some([1, 1, 4]),
         placement_flags: keys.split_flags(2),
-        ..Setup::default()
+        ..ClusterSetup::default()
     };
     // Too few for the three puts of a create, so the results show which side is which.
-    let servers = Setup { flags: vec!["--max-txn-ops=2".into()], ..Setup::default() };
-    let options = Options {
+    let servers = ClusterSetup { flags: vec!["--max-txn-ops=2".into()], ..ClusterSetup::default() };
+    let options = CompareOptions {
         names: ["stores", "servers"].map(str::to_owned),
         binaries: [braid.clone(), braid],
         setups: [stores, servers],

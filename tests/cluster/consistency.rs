@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use braid_loadtest::client::Address;
+use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::judges::durability::Layout;
-use braid_loadtest::writer::{Plan, Writer};
+use braid_loadtest::writer::{SteadyWriter, WriterPlan};
 use braid_placement_client::PlacementClient;
 use braid_proto::key::user_key;
 use braid_proto::pb::AwaitDroppedRequest;
@@ -149,10 +149,13 @@ fn one_history_has_one_hash_however_it_is_cut_into_regions() {
 async fn replicas_are_compared_at_one_moment_while_clients_write() {
     let cluster = Cluster::servers(&["--initial-regions", "8", NO_FAILOVER]);
     wait_whole(&cluster, 8);
-    let endpoints: Vec<Address> = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
+    let endpoints: Vec<EndpointAddress> =
+        cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let prefixes = KEYS.iter().map(|key| format!("{key}/")).collect();
     let layout = Layout { prefixes, keys: 160, value_bytes: 100 };
-    let mut writer = Writer::start(Plan { clients: 8, layout, ..Plan::new(endpoints) }).await.expect("the load starts");
+    let mut writer = SteadyWriter::start(WriterPlan { clients: 8, layout, ..WriterPlan::new(endpoints) })
+        .await
+        .expect("the load starts");
     writer.acked_more(100, WAIT_TIMEOUT).await.expect("the load runs");
 
     // Also dropped by a failure, which would otherwise wait for the other thread for ever.

@@ -191,7 +191,7 @@ fn serves(cluster: &mut Cluster) -> bool {
     cluster.process("n1").restart().expect("the program starts");
     let ended = wait_for("the server to serve or to end", || {
         let is_healthy = http_get(&cluster.endpoints[0], "/health").is_ok_and(|(status, _)| status == 200);
-        if is_healthy { Some(None) } else { cluster.process("n1").ended().expect("it can be asked").map(Some) }
+        if is_healthy { Some(None) } else { cluster.process("n1").exit_status().expect("it can be asked").map(Some) }
     });
     assert!(ended.is_none_or(|status| status.code() == Some(1)), "{ended:?}");
     assert!(!cluster.process("n1").log_tail(200).contains("panicked"));

@@ -7,8 +7,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use braid_loadtest::client::Address;
-use braid_loadtest::differential::server::Server;
+use braid_loadtest::client::EndpointAddress;
+use braid_loadtest::differential::server::ServerTarget;
 use braid_loadtest::differential::split::Splitter;
 use braid_loadtest::judges::differential::{Limits, Plan, Session, run};
 use braid_loadtest::judges::model::Dialect;
@@ -97,8 +97,9 @@ async fn judge(case: &Case) {
     age(&cluster);
     let known = case.regions as u64 + if case.reshapes { 100 } else { 0 };
     let new = seeds::first();
-    let endpoints: Vec<Address> = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
-    let mut server = Server::connect(&endpoints).await.expect("the cluster is reachable");
+    let endpoints: Vec<EndpointAddress> =
+        cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
+    let mut server = ServerTarget::connect(&endpoints).await.expect("the cluster is reachable");
     let splitter = Splitter::start(&endpoints[0], new, case.splits, 2 * REQUESTS, uncut_keys()).await;
     server.split_with(splitter.expect("the cluster is reachable"));
     let limits = Limits { prefix: Bytes::new(), compactions: true };

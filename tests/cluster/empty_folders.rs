@@ -68,7 +68,7 @@ fn two_of_three_servers_start_without_their_disks_and_no_key_is_lost() {
         });
     }
     for name in ["n2", "n3"] {
-        assert_eq!(cluster.process(name).ended().expect("it can be asked"), None, "{name} is refused");
+        assert_eq!(cluster.process(name).exit_status().expect("it can be asked"), None, "{name} is refused");
     }
 }
 

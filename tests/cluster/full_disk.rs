@@ -4,8 +4,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 
 use braid_loadtest::disk::testing::in_namespace;
-use braid_loadtest::disk::{Disk, Medium};
-use braid_loadtest::process::Process;
+use braid_loadtest::disk::{Medium, MountedDisk};
+use braid_loadtest::process::ChildProcess;
 use braid_scripts::dice::Dice;
 
 use crate::etcdctl::Etcdctl;
@@ -13,17 +13,17 @@ use crate::harness::{Cluster, free_url, must_run, spec, texts, turn, wait_for};
 use crate::kill::wait_whole;
 
 /// Runs `test` with a server that has so many keys under `k/`, each with a megabyte that does not compress.
-fn with_server(keys: usize, test: impl FnOnce(&Disk, &Path, &mut Process, &Etcdctl)) {
+fn with_server(keys: usize, test: impl FnOnce(&MountedDisk, &Path, &mut ChildProcess, &Etcdctl)) {
     let _turn = turn();
     in_namespace(|| run_with_server(keys, test));
 }
 
-fn run_with_server(keys: usize, test: impl FnOnce(&Disk, &Path, &mut Process, &Etcdctl)) {
+fn run_with_server(keys: usize, test: impl FnOnce(&MountedDisk, &Path, &mut ChildProcess, &Etcdctl)) {
     let dir = tempfile::tempdir().expect("a temporary folder");
-    let disk = Disk::mount(&dir.path().join("disk"), Medium::Memory).expect("mounted");
+    let disk = MountedDisk::mount(&dir.path().join("disk"), Medium::Memory).expect("mounted");
     let (url, data) = (free_url(), dir.path().join("disk/data"));
     let args = texts(&["dev", "--listen-client-urls", &url, "--data-dir", &data.display().to_string()]);
-    let mut server = Process::start(spec(dir.path(), "dev", args)).expect("the program starts");
+    let mut server = ChildProcess::start(spec(dir.path(), "dev", args)).expect("the program starts");
     let etcdctl = Etcdctl::at(&url);
     let value = Dice::new(1).bytes(1 << 20);
     let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -36,7 +36,7 @@ fn run_with_server(keys: usize, test: impl FnOnce(&Disk, &Path, &mut Process, &E
     }
 }
 
-fn succeed(server: &mut Process, etcdctl: &Etcdctl, args: &[&str], input: &[u8]) {
+fn succeed(server: &mut ChildProcess, etcdctl: &Etcdctl, args: &[&str], input: &[u8]) {
     wait_for(&args.join(" "), || {
         must_run(server);
         etcdctl.output(args, input).status.success().then_some(())
@@ -44,7 +44,7 @@ fn succeed(server: &mut Process, etcdctl: &Etcdctl, args: &[&str], input: &[u8])
 }
 
 /// A delete that timed out may have committed. If it has paused for space, every retry waits behind it, so a read decides.
-fn delete_all(server: &mut Process, etcdctl: &Etcdctl) {
+fn delete_all(server: &mut ChildProcess, etcdctl: &Etcdctl) {
     wait_for("the delete of k/", || {
         must_run(server);
         let is_acknowledged = etcdctl.output(&["del", "k/", "--prefix"], b"").status.success();
@@ -181,7 +181,7 @@ fn a_drain_names_the_store_that_was_full_until_that_has_128_mib_of_room() {
         wait_whole(&cluster, 1);
         // The new store must get no replica before it is full.
         cluster.admin(&["scheduler", "pause", "all"]);
-        let disk = Disk::mount(Path::new(&cluster.path("disk")), Medium::Memory).expect("mounted");
+        let disk = MountedDisk::mount(Path::new(&cluster.path("disk")), Medium::Memory).expect("mounted");
         let (placement, data) = (cluster.metrics_of("n1"), cluster.path("disk/data"));
         let mut args = texts(&["store", "--name", "small", "--data-dir", &data]);
         args.extend(texts(&["--placement-endpoints", &placement, "--listen-peer-urls", &free_url()]));

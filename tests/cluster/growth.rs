@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use braid_loadtest::cluster::{Binary, System};
 use braid_loadtest::keys::KeySpace;
-use braid_loadtest::scale::cluster::{Cluster, Setup};
-use braid_loadtest::scale::growth::{Bench, Part, Plan, Row};
+use braid_loadtest::scale::cluster::{ScaleCluster, ScaleSetup};
+use braid_loadtest::scale::growth::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow};
 
 use crate::harness::turn;
 
-fn measure(parts: &[Part], stores: usize) -> Vec<Row> {
-    let plan = Plan {
+fn measure(parts: &[GrowthPart], stores: usize) -> Vec<GrowthRow> {
+    let plan = GrowthPlan {
         stores: Some(vec![stores]),
         workloads: None,
         shares: Some(vec![70.0]),
@@ -33,7 +33,7 @@ fn measure(parts: &[Part], stores: usize) -> Vec<Row> {
     };
     let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
     let (_turn, folder, mut rows) = (turn(), tempfile::tempdir().unwrap(), Vec::new());
-    let bench = Bench { binary: &binary, plan: &plan, folder: folder.path() };
+    let bench = GrowthBench { binary: &binary, plan: &plan, dir: folder.path() };
     tokio::runtime::Runtime::new().unwrap().block_on(bench.run(parts, &mut |row| rows.push(row))).unwrap();
     assert_eq!(rows.len(), parts.len());
     rows
@@ -41,7 +41,7 @@ fn measure(parts: &[Part], stores: usize) -> Vec<Row> {
 
 #[test]
 fn puts_show_in_every_count() {
-    for row in measure(&[Part::Scaling, Part::Cost, Part::Watch], 3) {
+    for row in measure(&[GrowthPart::Scaling, GrowthPart::Cost, GrowthPart::Watch], 3) {
         let usage = &row.measured[0].usage;
         assert!(usage.counts.values().all(|count| *count > 0) && usage.busiest_threads.len() == 3, "{row:?}");
         assert_eq!(usage.applied_entries.len(), 3, "{row:?}");
@@ -50,19 +50,19 @@ fn puts_show_in_every_count() {
 
 #[test]
 fn puts_are_counted_while_a_store_joins() {
-    let row = measure(&[Part::Joining], 4).remove(0);
+    let row = measure(&[GrowthPart::Joining], 4).remove(0);
     let puts = row.figures.iter().find(|figure| figure.name.starts_with("puts since")).unwrap();
     assert!(puts.value > 0.0 && row.rebalanced.replicas.len() == 4, "{row:?}");
 }
 
 #[test]
 fn simulated_stores_report_to_each_new_leader() {
-    assert_eq!(measure(&[Part::Placement], 3)[0].measured.len(), 3);
+    assert_eq!(measure(&[GrowthPart::Placement], 3)[0].measured.len(), 3);
 }
 
 #[test]
 fn a_cluster_whose_log_limit_has_no_effect_is_rejected() {
-    let setup = Setup {
+    let setup = ScaleSetup {
         placements: 1,
         proxies: 1,
         stores: 1,
@@ -75,7 +75,8 @@ fn a_cluster_whose_log_limit_has_no_effect_is_rejected() {
     let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
     // The dynamic loader splits LD_PRELOAD at spaces, and skips what it cannot find.
     let (_turn, directory) = (turn(), tempfile::TempDir::with_prefix("two words").unwrap());
-    let started = tokio::runtime::Runtime::new().unwrap().block_on(Cluster::start(&binary, &setup, directory.path()));
+    let started =
+        tokio::runtime::Runtime::new().unwrap().block_on(ScaleCluster::start(&binary, &setup, directory.path()));
     let error = started.unwrap_err().to_string();
     assert!(error.contains("did not load slow_log.so"), "{error}");
 }

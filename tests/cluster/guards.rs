@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use braid_loadtest::process::{Process, free_port};
+use braid_loadtest::process::{ChildProcess, free_port};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::pb::{Guard, Guards};
@@ -237,7 +237,7 @@ async fn a_process_without_lists_refuses_what_the_members_refuse() {
     args.extend(files.flags("peer-", "peer").into_iter().filter(|flag| !flag.contains("trusted")));
     let mut open = spec(Path::new(&cluster.path("")), "open", args);
     open.env.push(("SSL_CERT_FILE".to_owned(), files.path("ca")));
-    cluster.processes.push(Process::start(open).expect("the program starts"));
+    cluster.processes.push(ChildProcess::start(open).expect("the program starts"));
     wait_for("health to name that store alone, with both flags", || {
         cluster.processes.iter_mut().for_each(must_run);
         let health = cluster.admin_output(&["health", "--output", "json"]);
@@ -271,7 +271,7 @@ fn restart(cluster: &mut Cluster, name: &str, flags: &[impl AsRef<str>]) {
     let mut spec = cluster.process(name).spec().clone();
     spec.args.retain(|arg| !arg.contains("-allowed-cn="));
     spec.args.extend(flags.iter().map(|flag| flag.as_ref().to_owned()));
-    *cluster.process(name) = Process::start(spec).expect("the program starts");
+    *cluster.process(name) = ChildProcess::start(spec).expect("the program starts");
 }
 
 fn wait_served(files: &Files, url: &str, name: &str) {

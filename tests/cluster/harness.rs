@@ -8,8 +8,8 @@ use std::process::{Command, ExitStatus, Output};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use braid_loadtest::cluster::{CommandLine, Role, System};
-use braid_loadtest::process::{Process, Spec, free_port};
+use braid_loadtest::cluster::{MemberCommandLine, ProcessRole, System};
+use braid_loadtest::process::{ChildProcess, ProcessSpec, free_port};
 use braid_world::invariant;
 use parking_lot::{Condvar, Mutex};
 use tempfile::TempDir;
@@ -125,8 +125,8 @@ fn unchunk(mut rest: &str) -> String {
 }
 
 /// `braid ARGS`; what it says goes to `NAME.log` in `dir`.
-pub fn spec(dir: &Path, name: &str, args: Vec<String>) -> Spec {
-    Spec {
+pub fn spec(dir: &Path, name: &str, args: Vec<String>) -> ProcessSpec {
+    ProcessSpec {
         name: name.to_owned(),
         program: PathBuf::from(env!("CARGO_BIN_EXE_braid")),
         args,
@@ -140,8 +140,8 @@ pub fn spec(dir: &Path, name: &str, args: Vec<String>) -> Spec {
 }
 
 /// Fails if the process has ended by itself.
-pub fn must_run(process: &mut Process) {
-    if let Some(status) = process.ended().expect("it can be asked") {
+pub fn must_run(process: &mut ChildProcess) {
+    if let Some(status) = process.exit_status().expect("it can be asked") {
         panic!("{} ended with {status}\n{}", process.spec().name, process.log_tail(40));
     }
 }
@@ -151,7 +151,7 @@ pub fn must_run(process: &mut Process) {
 const QUOTA: u64 = 1 << 30;
 
 /// Asks a process to stop and waits until it has.
-pub fn stop(process: &mut Process) -> ExitStatus {
+pub fn stop(process: &mut ChildProcess) -> ExitStatus {
     process.terminate().expect("it can be signalled");
     process.wait(WAIT_TIMEOUT).expect("it stops")
 }
@@ -159,7 +159,7 @@ pub fn stop(process: &mut Process) -> ExitStatus {
 /// A running cluster. Processes are killed and the folder removed when it goes out of scope.
 pub struct Cluster {
     /// Its processes, by the role and number they were started with: `n1`, `store-2`, `proxy-1`.
-    pub processes: Vec<Process>,
+    pub processes: Vec<ChildProcess>,
     /// Client URLs of its proxies.
     pub endpoints: Vec<String>,
     dir: TempDir,
@@ -214,21 +214,21 @@ impl Cluster {
 
     /// The same, where other flags say who the members are.
     pub fn member(&mut self, name: &str, peer: &str, flags: &[&str]) {
-        self.start_role(Role::Server, name, peer, &[], flags);
+        self.start_role(ProcessRole::Server, name, peer, &[], flags);
     }
 
     /// Starts a process that listens for others at `listen`, and finds placement at `placement` unless it is a member.
-    fn start_role(&mut self, role: Role, name: &str, listen: &str, placement: &[String], flags: &[&str]) {
-        let client = role.includes(Role::Proxy).then(free_url);
+    fn start_role(&mut self, role: ProcessRole, name: &str, listen: &str, placement: &[String], flags: &[&str]) {
+        let client = role.includes(ProcessRole::Proxy).then(free_url);
         let data_dir = self.dir.path().join(name);
-        let line = CommandLine {
+        let line = MemberCommandLine {
             role,
             name,
             data_dir: &data_dir,
             client: client.as_deref().unwrap_or(listen),
             listen,
             // The other roles show that the defaults work.
-            advertised: (role == Role::Server).then_some(listen),
+            advertised: (role == ProcessRole::Server).then_some(listen),
             placement,
             quota_bytes: Some(QUOTA),
         };
@@ -246,13 +246,19 @@ impl Cluster {
         let common: &[&str] = if placement.contains(&NO_FAILOVER) { &[NO_FAILOVER] } else { &[] };
         let placement = [&["--initial-cluster", all.as_str()], placement].concat();
         for (i, peer) in peers.iter().enumerate() {
-            cluster.start_role(Role::Placement, &format!("placement-{}", i + 1), peer, &peers, &placement);
+            cluster.start_role(ProcessRole::Placement, &format!("placement-{}", i + 1), peer, &peers, &placement);
         }
         for i in 1..=stores {
-            cluster.start_role(Role::Store, &format!("store-{i}"), &free_url(), &peers, &[common, store].concat());
+            cluster.start_role(
+                ProcessRole::Store,
+                &format!("store-{i}"),
+                &free_url(),
+                &peers,
+                &[common, store].concat(),
+            );
         }
         for i in 1..=proxies {
-            cluster.start_role(Role::Proxy, &format!("proxy-{i}"), "", &peers, common);
+            cluster.start_role(ProcessRole::Proxy, &format!("proxy-{i}"), "", &peers, common);
         }
         cluster.wait_healthy();
         cluster.wait_stores(stores);
@@ -274,7 +280,7 @@ impl Cluster {
 
     /// Starts `braid ARGS` as one of its processes.
     pub fn spawn(&mut self, name: &str, args: Vec<String>) {
-        let process = Process::start(spec(self.dir.path(), name, args)).expect("the program starts");
+        let process = ChildProcess::start(spec(self.dir.path(), name, args)).expect("the program starts");
         self.processes.push(process);
     }
 
@@ -284,7 +290,7 @@ impl Cluster {
     }
 
     /// The process started as `name`.
-    pub fn process(&mut self, name: &str) -> &mut Process {
+    pub fn process(&mut self, name: &str) -> &mut ChildProcess {
         self.processes.iter_mut().find(|process| process.spec().name == name).expect("a process of that name")
     }
 

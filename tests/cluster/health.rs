@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use braid_loadtest::process::Process;
+use braid_loadtest::process::ChildProcess;
 
 use crate::harness::{Cluster, free_url, stop, wait_for};
 use crate::kill::wait_whole;
@@ -18,7 +18,7 @@ fn restart_with(cluster: &mut Cluster, name: &str, flags: &[(&str, &str)]) {
             None => spec.args.extend([(*flag).to_owned(), (*value).to_owned()]),
         }
     }
-    *process = Process::start(spec).expect("it starts again");
+    *process = ChildProcess::start(spec).expect("it starts again");
 }
 
 /// What `health` says, a line each.

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use braid_loadtest::client::Address;
+use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::judges::durability::{Layout, check};
-use braid_loadtest::writer::{Plan, Writer};
+use braid_loadtest::writer::{SteadyWriter, WriterPlan};
 use serde_json::Value;
 
 use crate::etcdctl::{Etcdctl, is_late};
@@ -25,14 +25,15 @@ pub fn prefixes() -> Vec<String> {
     ["!a/", "/b/", ":c/", "Fd/", "Qe/", "^f/", "ig/", "~h/"].map(str::to_owned).to_vec()
 }
 
-fn plan(cluster: &Cluster, value_bytes: usize) -> Plan {
-    let endpoints: Vec<Address> = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
+fn plan(cluster: &Cluster, value_bytes: usize) -> WriterPlan {
+    let endpoints: Vec<EndpointAddress> =
+        cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let layout = Layout { prefixes: prefixes(), keys: 160, value_bytes };
-    Plan { clients: 8, layout, ..Plan::new(endpoints) }
+    WriterPlan { clients: 8, layout, ..WriterPlan::new(endpoints) }
 }
 
 /// Ends the load and checks what it saw.
-pub async fn judge(writer: Writer) -> usize {
+pub async fn judge(writer: SteadyWriter) -> usize {
     let (history, state) = writer.stop().await.expect("the cluster can be read");
     let acked = history.acked().count();
     let violations: Vec<String> = check(&history, &state).iter().map(ToString::to_string).collect();
@@ -66,7 +67,7 @@ pub fn is_whole(region: &Value) -> bool {
 async fn stores_placement_leader_and_proxies_are_killed_in_turn_under_load() {
     let mut cluster = Cluster::split(3, 3, 2, &["--initial-regions", "8"], &[]);
     wait_whole(&cluster, 8);
-    let mut writer = Writer::start(plan(&cluster, 200)).await.expect("the load starts");
+    let mut writer = SteadyWriter::start(plan(&cluster, 200)).await.expect("the load starts");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
     let leader = cluster.placement_leader();
@@ -86,7 +87,7 @@ async fn a_store_that_was_away_catches_up_by_log() {
     let mut cluster = Cluster::split(1, 3, 1, &["--initial-regions", "8"], &[]);
     let metrics = cluster.metrics_of("store-2");
     wait_whole(&cluster, 8);
-    let mut writer = Writer::start(plan(&cluster, 200)).await.expect("the load starts");
+    let mut writer = SteadyWriter::start(plan(&cluster, 200)).await.expect("the load starts");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
     cluster.process("store-2").kill().expect("it can be killed");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("two of three stores go on");
@@ -121,7 +122,7 @@ async fn a_store_that_was_away_for_long_catches_up_by_snapshot() {
         (cluster.metrics_of("store-2"), [cluster.metrics_of("store-1"), cluster.metrics_of("store-3")]);
     wait_whole(&cluster, 8);
     let old = age(&cluster);
-    let mut writer = Writer::start(plan(&cluster, 1000)).await.expect("the load starts");
+    let mut writer = SteadyWriter::start(plan(&cluster, 1000)).await.expect("the load starts");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
     cluster.process("store-2").kill().expect("it can be killed");
     // Each region has one client, so each put is an entry of its own: two hundred a region, far more than are kept.
@@ -146,7 +147,7 @@ async fn a_store_that_was_away_for_long_catches_up_by_snapshot() {
 async fn paused_processes_wake_up_harmless() {
     let mut cluster = Cluster::split(3, 3, 2, &["--initial-regions", "8"], &[]);
     wait_whole(&cluster, 8);
-    let mut writer = Writer::start(plan(&cluster, 200)).await.expect("the load starts");
+    let mut writer = SteadyWriter::start(plan(&cluster, 200)).await.expect("the load starts");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
     for victim in ["store-1".to_owned(), cluster.placement_leader()] {
         cluster.process(&victim).pause().expect("it can be paused");
@@ -199,7 +200,7 @@ fn is_complete(region: &Value, lost: &[Value]) -> bool {
 async fn every_server_loses_its_folder_once_and_nothing_acknowledged_is_lost() {
     let mut cluster = Cluster::servers(&["--initial-regions", "8"]);
     wait_whole(&cluster, 8);
-    let mut writer = Writer::start(plan(&cluster, 200)).await.expect("the load starts");
+    let mut writer = SteadyWriter::start(plan(&cluster, 200)).await.expect("the load starts");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
     let mut lost = Vec::new();

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Stdio;
 
-use braid_loadtest::process::{Process, Spec};
+use braid_loadtest::process::{ChildProcess, ProcessSpec};
 use etcd_client::Client;
 use tempfile::tempdir;
 
@@ -13,11 +13,11 @@ use crate::clients::output;
 use crate::harness::{braid, free_url, http_get, must_run, spec, stop, texts, turn, wait_for};
 
 /// `braid ARGS` as a shell starts it that has run `before`, with its log going to `stderr`.
-fn from_shell(dir: &Path, before: &str, stderr: &str, args: &[&str]) -> Spec {
+fn from_shell(dir: &Path, before: &str, stderr: &str, args: &[&str]) -> ProcessSpec {
     let braid = spec(dir, "braid", texts(args));
     let script = format!("{before}; exec \"$0\" \"$@\" 2>{stderr}");
     let shell = ["-c".to_owned(), script, braid.program.display().to_string()];
-    Spec { program: "/bin/sh".into(), args: shell.into_iter().chain(braid.args).collect(), ..braid }
+    ProcessSpec { program: "/bin/sh".into(), args: shell.into_iter().chain(braid.args).collect(), ..braid }
 }
 
 /// The value of a counter on the pages of `url`; 0 before it has counted anything.
@@ -34,7 +34,7 @@ fn more_clients_than_files_and_a_log_on_a_full_disk_end_nothing() {
     let urls = ["--listen-client-urls", &client, "--listen-metrics-urls", &pages];
     let args = ["dev", "--log-level", "info", "--data-dir", &data, "--memtable-bytes", "1MiB"];
     let started = from_shell(dir.path(), "ulimit -n 256", "/dev/full", &[&args[..], &urls[..]].concat());
-    let mut dev = Process::start(started).unwrap();
+    let mut dev = ChildProcess::start(started).unwrap();
     let healthy = || http_get(&client, "/health").ok().filter(|(status, _)| *status == 200);
     wait_for("it to serve", || {
         must_run(&mut dev);

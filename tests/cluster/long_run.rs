@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use braid_loadtest::cluster::{Binary, System};
-use braid_loadtest::overwrite::{self, Plan, Records, Report, chart, table};
+use braid_loadtest::overwrite::{self, OverwritePlan, OverwriteReport, RecordShape, chart, table};
 
 use crate::harness::turn;
 
 /// The name, the keys put and the gets of each phase.
-fn counts(report: &Report) -> Vec<(&str, u64, u64)> {
+fn counts(report: &OverwriteReport) -> Vec<(&str, u64, u64)> {
     report.phases.iter().map(|phase| (phase.name.as_str(), phase.whole.keys_put, phase.whole.gets.count)).collect()
 }
 
@@ -17,13 +17,13 @@ async fn a_long_run_continues_in_the_folder_of_an_earlier_one_and_notices_missin
     let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
     let braid = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
     let run = async |keys, batch, phases: &[&str]| {
-        let plan = Plan {
+        let plan = OverwritePlan {
             servers: 1,
             memory_bytes: None,
             retention: "1s".into(),
             flags: Vec::new(),
             keys,
-            records: Records { value_bytes: 72, compressible_percent: 50 },
+            records: RecordShape { value_bytes: 72, compressible_percent: 50 },
             load_time: None,
             phases: phases.iter().map(|phase| phase.parse().unwrap()).collect(),
             clients: 16,

@@ -3,10 +3,10 @@
 use std::fs;
 use std::process::Command;
 
-use braid_loadtest::client::Address;
+use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::judges::durability::Layout;
-use braid_loadtest::process::Process;
-use braid_loadtest::writer::{Plan, Writer};
+use braid_loadtest::process::ChildProcess;
+use braid_loadtest::writer::{SteadyWriter, WriterPlan};
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
@@ -55,10 +55,11 @@ pub fn add(cluster: &mut Cluster, name: &str) {
 async fn a_cluster_grows_from_one_to_three_servers_and_shrinks_again_under_load() {
     let mut cluster = Cluster::servers_of(1, &["--initial-regions", "4"]);
     let etcdctl = Etcdctl::at(&cluster.endpoints[0]);
-    let first: Address = cluster.endpoints[0].parse().expect("a URL of ours");
+    let first: EndpointAddress = cluster.endpoints[0].parse().expect("a URL of ours");
     let layout = Layout { prefixes: prefixes(), keys: 80, value_bytes: 100 };
-    let mut writer =
-        Writer::start(Plan { clients: 4, layout, ..Plan::new(vec![first]) }).await.expect("the load starts");
+    let mut writer = SteadyWriter::start(WriterPlan { clients: 4, layout, ..WriterPlan::new(vec![first]) })
+        .await
+        .expect("the load starts");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
     for (name, copies) in [("n2", 2), ("n3", 3)] {
@@ -109,16 +110,16 @@ fn force(cluster: &mut Cluster, name: &str) -> Result<(), String> {
     let mut spec = cluster.process(name).spec().clone();
     spec.args.push("--force-new-cluster".to_owned());
     let member = cluster.process(name);
-    *member = Process::start(spec).expect("it starts");
+    *member = ChildProcess::start(spec).expect("it starts");
     wait_for("the member to continue alone", || {
         // Another survivor believes in its leader for an election timeout, and until then the flag is refused.
-        if member.ended().expect("it can be asked").is_some() {
+        if member.exit_status().expect("it can be asked").is_some() {
             let log = member.log_tail(10);
             let refusal = log.lines().rfind(|line| line.starts_with("braid: ")).unwrap_or(&log);
             if !refusal.contains("knows its leader") {
                 return Some(Err(refusal.to_owned()));
             }
-            *member = Process::start(member.spec().clone()).expect("it starts");
+            *member = ChildProcess::start(member.spec().clone()).expect("it starts");
         }
         member.log_tail(1_000).contains("is now the only one").then_some(Ok(()))
     })?;
@@ -145,7 +146,7 @@ fn a_second_survivor_is_a_member_again_after_the_first_has_continued_alone() {
     if let Err(refusal) = force(&mut cluster, "n1") {
         assert!(refusal.contains("start n2 with the flag"), "{refusal}");
         cluster.process("n2").kill().expect("it can be killed");
-        *cluster.process("n1") = Process::start(usual).expect("it starts");
+        *cluster.process("n1") = ChildProcess::start(usual).expect("it starts");
         force(&mut cluster, "n2").expect("it has the newest log");
     }
     wait_admin(&cluster, &["member", "list"], |list| {
@@ -166,12 +167,12 @@ fn a_store_that_placement_has_forgotten_registers_again_without_a_restart() {
         }
     }
     late.log.set_file_name("late.log");
-    let mut late = Process::start(late).expect("it starts");
+    let mut late = ChildProcess::start(late).expect("it starts");
     wait_for("the store to open", || late.log_tail(100).contains("the store is open").then_some(()));
     lose(&mut cluster, &["placement-2", "placement-3"]);
     force(&mut cluster, "placement-1").expect("it is the only survivor");
     wait_admin(&cluster, &["store", "list"], |list| list["stores"].as_array().is_some_and(|all| all.len() == 3));
-    assert_eq!(late.ended().expect("it can be asked"), None);
+    assert_eq!(late.exit_status().expect("it can be asked"), None);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use braid_loadtest::judges::seeds;
-use braid_loadtest::process::Process;
+use braid_loadtest::process::ChildProcess;
 use serde_json::Value;
 
 use crate::clients::output;
@@ -270,7 +270,7 @@ impl Office {
         // Like the servers: how full this machine's disk is decides nothing.
         args.extend(texts(&["--quota-backend-bytes", "1073741824"]));
         let mut process =
-            Process::start(spec(Path::new(&self.cluster.path("")), &name, args)).expect("the program starts");
+            ChildProcess::start(spec(Path::new(&self.cluster.path("")), &name, args)).expect("the program starts");
         let id = wait_for(&format!("{name} to report"), || {
             must_run(&mut process);
             let has_reported =

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_loadtest::process::{Process, Spec};
+use braid_loadtest::process::{ChildProcess, ProcessSpec};
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{FollowedRequest, FollowingBackup};
 use braid_scripts::dice::Dice;
@@ -85,8 +85,8 @@ pub fn branch(moment: &[&str], env: &[(String, String)], check: impl FnOnce(&Etc
     let (folder, url) = (tempfile::tempdir().expect("a temporary folder"), free_url());
     let at = format!("--branch={url}");
     let args = [&["restore", &at][..], moment].concat();
-    let spec = Spec { env: env.to_vec(), ..spec(folder.path(), "branch", texts(&args)) };
-    let mut process = Process::start(spec).expect("it starts");
+    let spec = ProcessSpec { env: env.to_vec(), ..spec(folder.path(), "branch", texts(&args)) };
+    let mut process = ChildProcess::start(spec).expect("it starts");
     wait_for("the branch to be served", || {
         crate::harness::must_run(&mut process);
         process.log_tail(100).contains("until Ctrl-C").then_some(())
@@ -385,7 +385,7 @@ fn a_backup_goes_on_where_it_was_broken_off_and_a_prefix_comes_back_into_a_clust
     // Ends between two parts.
     let create = ["backup", "create", &dest, "--endpoints", &url];
     let slowly = spec(Path::new(&cluster.path("")), "create", texts(&[&create[..], &["--rate", "100KB"]].concat()));
-    let mut slowly = Process::start(slowly).expect("it starts");
+    let mut slowly = ChildProcess::start(slowly).expect("it starts");
     wait_for("a part to be written", || files(&dest).iter().any(|file| file.ends_with(".done")).then_some(()));
     slowly.kill().expect("it can be killed");
     assert!(!files(&dest).iter().any(|file| file.ends_with("manifest")), "it has ended before that");
@@ -421,7 +421,8 @@ fn a_backup_goes_on_where_it_was_broken_off_and_a_prefix_comes_back_into_a_clust
     // Somebody who follows makes one backup longer, and not one each second.
     let pages = free_url();
     let follow = ["backup", "follow", &dest, "--endpoints", &url, "--every", "1s", "--listen-metrics-urls", &pages];
-    let mut follow = Process::start(spec(Path::new(&cluster.path("")), "follow", texts(&follow))).expect("it starts");
+    let mut follow =
+        ChildProcess::start(spec(Path::new(&cluster.path("")), "follow", texts(&follow))).expect("it starts");
     let before = ends(&dest).len();
     for round in 0..3 {
         server.put("followed", &round.to_string());
@@ -457,7 +458,8 @@ fn a_cluster_that_compacts_while_everything_is_backed_up_is_followed() {
         server.lines_with(&["put", key], &noise(seed, 100_000));
     }
     let follow = ["backup", "follow", &dest, "--endpoints", &url, "--every", "1s", "--rate", "100KB"];
-    let mut follow = Process::start(spec(Path::new(&cluster.path("")), "follow", texts(&follow))).expect("it starts");
+    let mut follow =
+        ChildProcess::start(spec(Path::new(&cluster.path("")), "follow", texts(&follow))).expect("it starts");
     // Everything takes eight seconds.
     wait_for("the full backup to begin", || files(&dest).iter().any(|file| file.contains("begun")).then_some(()));
     // Compacted again and again, also in the moment in which the watch takes over.

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use braid_loadtest::client::{Address, Kv, header_revision, range};
+use braid_loadtest::client::{EndpointAddress, KvConnection, header_revision, range};
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::{
     CompactionRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, watch_request,
@@ -19,23 +19,23 @@ use crate::kill::wait_whole;
 const VALUES: usize = 8;
 const VALUE_BYTES: usize = 10 << 20;
 
-async fn connect(cluster: &Cluster) -> Vec<Kv> {
+async fn connect(cluster: &Cluster) -> Vec<KvConnection> {
     let mut clients = Vec::new();
     for url in &cluster.endpoints {
-        let address: Address = url.parse().expect("a URL of ours");
+        let address: EndpointAddress = url.parse().expect("a URL of ours");
         clients.push(address.connect().await.expect("it listens"));
     }
     clients
 }
 
-async fn put(client: &mut Kv, key: &str, value: impl Into<Bytes>) -> i64 {
+async fn put(client: &mut KvConnection, key: &str, value: impl Into<Bytes>) -> i64 {
     let request = PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() };
     let answer = client.put(request).await.expect("acknowledged").into_inner();
     answer.header.expect("a header").revision
 }
 
 /// A key as the nearest replica has it: value and the header's revision.
-async fn get_serializable(client: &mut Kv, key: &str) -> (Option<Bytes>, i64) {
+async fn get_serializable(client: &mut KvConnection, key: &str) -> (Option<Bytes>, i64) {
     let request = RangeRequest { serializable: true, ..range(key.to_owned(), "") };
     let answer = client.range(request).await.expect("served").into_inner();
     let revision = header_revision(&answer);
@@ -141,7 +141,7 @@ async fn a_serializable_page_up_to_a_revision_from_another_server_has_that_revis
 /// Watches `key` from `start` on, does `then` once that stands, and returns the revision of the first event beside what came of
 /// it.
 async fn first_event<T>(url: &str, key: &str, start: i64, then: impl Future<Output = T>) -> (i64, T) {
-    let address: Address = url.parse().expect("a URL of ours");
+    let address: EndpointAddress = url.parse().expect("a URL of ours");
     let mut client = WatchClient::new(address.channel().await.expect("it listens"));
     let create = WatchCreateRequest { key: key.to_owned().into(), start_revision: start, ..Default::default() };
     let request = WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };

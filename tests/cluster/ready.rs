@@ -18,7 +18,7 @@ fn readyz(endpoint: &str) -> Option<(u16, String)> {
 /// Waits until a server is ready.
 fn until_ready(cluster: &mut Cluster, name: &str, endpoint: &str) {
     wait_for(&format!("{name} to be ready"), || readyz(endpoint).filter(|(status, _)| *status == 200));
-    assert_eq!(cluster.process(name).ended().expect("it can be asked"), None);
+    assert_eq!(cluster.process(name).exit_status().expect("it can be asked"), None);
 }
 
 /// Ends a server, and its disk with it.

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use braid_loadtest::process::Process;
+use braid_loadtest::process::ChildProcess;
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
@@ -54,7 +54,7 @@ pub fn restart_with(cluster: &mut Cluster, name: &str, flag: &str) {
     process.kill().expect("it can be killed");
     let mut spec = process.spec().clone();
     spec.args.push(flag.to_owned());
-    *process = Process::start(spec).expect("it starts");
+    *process = ChildProcess::start(spec).expect("it starts");
 }
 
 /// `braid admin recover` of these stores, as soon as they count as lost.
@@ -82,7 +82,7 @@ fn one_of_three_servers_brings_everything_back() {
     fill(&cluster, &left);
     let revision = |endpoint: &str| Etcdctl::at(endpoint).json(&["get", "x"])["header"]["revision"].as_i64();
     let before = revision(&left).expect("a revision");
-    let mut lost: Vec<Process> = cluster.processes.drain(1..).collect();
+    let mut lost: Vec<ChildProcess> = cluster.processes.drain(1..).collect();
     lost.iter_mut().for_each(|process| process.kill().expect("it can be killed"));
     cluster.endpoints.truncate(1);
 
@@ -135,7 +135,7 @@ fn a_server_does_not_continue_alone_while_it_has_a_majority() {
     assert!(include_str!("../../docs/deploy/systemd/braid.service").contains("\nRestartPreventExitStatus=3 4\n"));
 
     // The refused request has no effect later.
-    *cluster.process("n1") = Process::start(usual).expect("it starts");
+    *cluster.process("n1") = ChildProcess::start(usual).expect("it starts");
     cluster.process("n3").restart().expect("it starts again");
     cluster.wait_healthy();
     assert_eq!(Etcdctl::of(&cluster).lines(&["member", "list"]).len(), 3);
@@ -150,7 +150,7 @@ fn a_server_that_is_stopped_in_time_does_not_continue_alone() {
     let mut spec = cluster.process("n1").spec().clone();
     spec.args.extend(["--force-new-cluster", "--election-timeout=30000"].map(str::to_owned));
     spec.log.set_extension("forced");
-    let mut process = Process::start(spec).expect("it starts");
+    let mut process = ChildProcess::start(spec).expect("it starts");
     wait_for("n1 to ask the others", || process.log_tail(100).contains("placement member opened").then_some(()));
     assert!(stop(&mut process).success());
     assert!(!process.log_tail(100).contains("the only one"), "{}", process.log_tail(100));
@@ -165,11 +165,11 @@ fn of_two_servers_with_the_flag_at_most_one_continues_alone() {
     for name in names {
         let mut spec = cluster.process(name).spec().clone();
         spec.args.push("--force-new-cluster".to_owned());
-        *cluster.process(name) = Process::start(spec).expect("it starts");
+        *cluster.process(name) = ChildProcess::start(spec).expect("it starts");
     }
     let is_forced = names.map(|name| {
         wait_for(&format!("{name} to continue alone or to refuse"), || {
-            let has_ended = cluster.process(name).ended().expect("it can be asked").is_some();
+            let has_ended = cluster.process(name).exit_status().expect("it can be asked").is_some();
             let is_forced = cluster.process(name).log_tail(1_000).contains("this member is now the only one");
             (is_forced || has_ended).then_some(is_forced)
         })

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use braid_loadtest::client::Address;
+use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::judges::durability::Layout;
 use braid_loadtest::judges::serializability::{Keys, check};
-use braid_loadtest::serializability::{self, Run};
-use braid_loadtest::writer::{self, Writer};
+use braid_loadtest::serializability::{self, SerializabilityRun};
+use braid_loadtest::writer::{self, SteadyWriter};
 use serde_json::Value;
 
 use crate::harness::levels::{LEVELS, Past, TINY_LEVELS, age, compare_replicas};
@@ -20,7 +20,7 @@ use crate::watch::told::{Watching, everything};
 const ROUND: u64 = 100;
 const CLIENTS: u32 = 10;
 
-fn addresses(cluster: &Cluster) -> Vec<Address> {
+fn addresses(cluster: &Cluster) -> Vec<EndpointAddress> {
     cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect()
 }
 
@@ -56,12 +56,12 @@ async fn answers_are_strictly_serializable_while_regions_are_cut_moved_and_merge
     let old = age(&cluster);
     cluster.admin(&["scheduler", "pause", "all"]);
     let keys = Keys::new(&prefixes(), 4).expect("good prefixes");
-    let plan = serializability::Plan {
+    let plan = serializability::SerializabilityPlan {
         clients: CLIENTS,
         attempt: Duration::from_secs(3),
-        ..serializability::Plan::new(addresses(&cluster), keys)
+        ..serializability::SerializabilityPlan::new(addresses(&cluster), keys)
     };
-    let mut run = Run::start(plan).await.expect("the clients start");
+    let mut run = SerializabilityRun::start(plan).await.expect("the clients start");
     run.answered_more(ROUND, WAIT_TIMEOUT).await.expect("the cluster answers");
 
     for (round, key) in [":c/02", "Qe/02", "ig/02"].into_iter().enumerate() {
@@ -119,8 +119,8 @@ async fn regions_split_and_merge_by_themselves_and_a_watch_tells_everything() {
     let watching = Watching::start(&cluster.endpoints[1], everything(2)).await;
     cluster.admin(&["scheduler", "set", "load-settle-seconds=1", "merge-bytes=64KiB", "split-bytes=1MiB"]);
     let layout = Layout { prefixes: prefixes(), keys: 160, value_bytes: 4_000 };
-    let plan = writer::Plan { clients: 8, layout, ..writer::Plan::new(addresses(&cluster)) };
-    let mut writer = Writer::start(plan).await.expect("the load starts");
+    let plan = writer::WriterPlan { clients: 8, layout, ..writer::WriterPlan::new(addresses(&cluster)) };
+    let mut writer = SteadyWriter::start(plan).await.expect("the load starts");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
     wait_for("regions to be split by their size", || (count(&cluster) >= 5).then_some(()));
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use braid_loadtest::client::Address;
+use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::judges::Request;
 use braid_loadtest::judges::serializability::{Keys, Outcome, Place, check};
-use braid_loadtest::serializability::{Plan, Run};
+use braid_loadtest::serializability::{SerializabilityPlan, SerializabilityRun};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT};
 use crate::kill::{prefixes, wait_whole};
@@ -20,10 +20,15 @@ const CLIENTS: u32 = 12;
 async fn answers_are_strictly_serializable_while_processes_are_killed() {
     let mut cluster = Cluster::split(3, 3, 2, &["--initial-regions", "8"], &[]);
     wait_whole(&cluster, 8);
-    let endpoints: Vec<Address> = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
+    let endpoints: Vec<EndpointAddress> =
+        cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let keys = Keys::new(&prefixes(), 4).expect("good prefixes");
-    let plan = Plan { clients: CLIENTS, attempt: Duration::from_secs(3), ..Plan::new(endpoints, keys) };
-    let mut run = Run::start(plan).await.expect("the clients start");
+    let plan = SerializabilityPlan {
+        clients: CLIENTS,
+        attempt: Duration::from_secs(3),
+        ..SerializabilityPlan::new(endpoints, keys)
+    };
+    let mut run = SerializabilityRun::start(plan).await.expect("the clients start");
     run.answered_more(ROUND, WAIT_TIMEOUT).await.expect("the cluster answers");
 
     let leader = cluster.placement_leader();

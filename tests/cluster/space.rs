@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use braid_loadtest::process::{Process, Spec};
+use braid_loadtest::process::{ChildProcess, ProcessSpec};
 use braid_scripts::dice::Dice;
 
 use crate::etcdctl::Etcdctl;
@@ -30,7 +30,7 @@ fn a_quota_is_filled_emptied_and_filled_again() {
     let url = free_url();
     let mut args = texts(&["dev", "--listen-client-urls", &url, "--quota-backend-bytes", QUOTA, "--data-dir"]);
     args.push(dir.path().join("data").display().to_string());
-    let mut server = Process::start(spec(dir.path(), "dev", args)).expect("the program starts");
+    let mut server = ChildProcess::start(spec(dir.path(), "dev", args)).expect("the program starts");
     let mut healthy = || {
         must_run(&mut server);
         http_get(&url, "/health").is_ok_and(|(status, _)| status == 200).then_some(())
@@ -88,7 +88,7 @@ fn one_full_store_of_three_costs_nobody_a_put() {
     let small = cluster.process("n3");
     stop(small);
     let args = [&small.spec().args[..], &texts(&["--quota-backend-bytes", QUOTA])].concat();
-    *small = Process::start(Spec { args, ..small.spec().clone() }).expect("it starts again");
+    *small = ChildProcess::start(ProcessSpec { args, ..small.spec().clone() }).expect("it starts again");
     cluster.wait_healthy();
 
     let (etcdctl, value) = (Etcdctl::of(&cluster), noise());

@@ -2,38 +2,42 @@
 
 use std::time::Duration;
 
-use braid_loadtest::cluster::{Binary, Cluster, Setup, System};
+use braid_loadtest::cluster::{Binary, ClusterSetup, ProcessCluster, System};
 use braid_loadtest::disk::Medium;
 use braid_loadtest::disk::testing::can_mount;
-use braid_loadtest::faults::availability::Probes;
-use braid_loadtest::faults::blows::stall::Stall;
-use braid_loadtest::faults::targets::Targets;
-use braid_loadtest::faults::{self, Check, Fault, Plan, leaders};
+use braid_loadtest::faults::availability::AvailabilityProbes;
+use braid_loadtest::faults::member_faults::stall::StallFault;
+use braid_loadtest::faults::targets::FaultTargets;
+use braid_loadtest::faults::{self, FaultCheck, FaultPlan, FaultType, leaders};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
 use crate::harness::{WAIT_TIMEOUT, texts, turn};
 
 /// A cluster with two regions, and the faults that this machine allows: only root with loop devices can make a disk hang.
-async fn start(setup: Setup, folder: &TempDir) -> (Cluster, Vec<Fault>) {
+async fn start(setup: ClusterSetup, folder: &TempDir) -> (ProcessCluster, Vec<FaultType>) {
     let disks = can_mount(Medium::Loop).then_some(Medium::Loop);
-    let setup = Setup { relays: true, disks, placement_flags: texts(&["--initial-regions=2"]), ..setup };
+    let setup = ClusterSetup { relays: true, disks, placement_flags: texts(&["--initial-regions=2"]), ..setup };
     let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
-    let mut cluster = Cluster::start(&binary, &setup, folder.path()).unwrap();
+    let mut cluster = ProcessCluster::start(&binary, &setup, folder.path()).unwrap();
     cluster.ready(WAIT_TIMEOUT).await.unwrap();
-    (cluster, [Fault::BrokenLink, Fault::NoPlacement].into_iter().chain(disks.map(|_| Fault::HungDisk)).collect())
+    (
+        cluster,
+        [FaultType::BrokenLink, FaultType::NoPlacement].into_iter().chain(disks.map(|_| FaultType::HungDisk)).collect(),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_one_process_of_each_role_every_fault_stops_puts_until_it_is_repaired() {
     let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
-    let (cluster, faults) = start(Setup { members: 1, separate_roles: true, ..Setup::default() }, &folder).await;
+    let (cluster, faults) =
+        start(ClusterSetup { members: 1, separate_roles: true, ..ClusterSetup::default() }, &folder).await;
     let prefixes = leaders::prefixes(&cluster).await.unwrap();
     assert_eq!(prefixes.len(), 2);
-    let probes = Probes::start(&cluster.endpoints(), &prefixes);
+    let probes = AvailabilityProbes::start(&cluster.endpoints(), &prefixes);
     probes.all_served(&[]).await.unwrap();
     for fault in faults {
-        let guard = Stall::aim(&cluster, fault, 0).await.unwrap().begin(&cluster).unwrap();
+        let guard = StallFault::choose_targets(&cluster, fault, 0).await.unwrap().begin(&cluster).unwrap();
         assert!(timeout(Duration::from_secs(1), probes.all_served(&[])).await.is_err(), "{fault} has no effect");
         drop(guard);
         probes.all_served(&[]).await.unwrap();
@@ -43,12 +47,12 @@ async fn with_one_process_of_each_role_every_fault_stops_puts_until_it_is_repair
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_recover_from_every_fault_and_the_time_without_a_put_is_reported() {
     let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
-    let (cluster, faults) = start(Setup { stores: 2, ..Setup::default() }, &folder).await;
-    let (endpoints, mut targets) = (cluster.endpoints(), Targets::Own(cluster));
+    let (cluster, faults) = start(ClusterSetup { stores: 2, ..ClusterSetup::default() }, &folder).await;
+    let (endpoints, mut targets) = (cluster.endpoints(), FaultTargets::Own(cluster));
     for fault in faults {
-        let plan = Plan {
+        let plan = FaultPlan {
             endpoints: endpoints.clone(),
-            checks: vec![Check::Availability],
+            checks: vec![FaultCheck::Availability],
             faults: vec![fault],
             duration: Duration::from_secs(2),
             every: Duration::from_secs(1),
@@ -65,14 +69,14 @@ async fn servers_recover_from_every_fault_and_the_time_without_a_put_is_reported
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_region_takes_puts_while_a_fault_lasts() {
     let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
-    let (cluster, faults) = start(Setup { stores: 2, ..Setup::default() }, &folder).await;
-    let probes = Probes::start(&cluster.endpoints(), &leaders::prefixes(&cluster).await.unwrap());
+    let (cluster, faults) = start(ClusterSetup { stores: 2, ..ClusterSetup::default() }, &folder).await;
+    let probes = AvailabilityProbes::start(&cluster.endpoints(), &leaders::prefixes(&cluster).await.unwrap());
     for fault in faults {
         probes.all_served(&[]).await.unwrap();
-        let stall = Stall::aim(&cluster, fault, 0).await.unwrap();
+        let stall = StallFault::choose_targets(&cluster, fault, 0).await.unwrap();
         let _lasts = stall.begin(&cluster).unwrap();
         // The servers at both ends of a broken link still serve their own clients.
-        let excused = if fault == Fault::BrokenLink { &[][..] } else { &stall.members };
+        let excused = if fault == FaultType::BrokenLink { &[][..] } else { &stall.members };
         probes.all_served(excused).await.unwrap_or_else(|why| panic!("{fault}: {why}"));
     }
 }

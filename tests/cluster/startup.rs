@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::process::Output;
 
-use braid_loadtest::process::Process;
+use braid_loadtest::process::ChildProcess;
 use tempfile::tempdir;
 
 use crate::clients::output;
@@ -134,7 +134,7 @@ fn the_folder_of_a_single_server_is_refused_as_one_of_several() {
     let data = dir.path().join("data").display().to_string();
     let mut args =
         texts(&["server", "--listen-peer-urls", &peer, "--listen-client-urls", &client, "--data-dir", &data]);
-    let mut server = Process::start(spec(dir.path(), "server", args.clone())).unwrap();
+    let mut server = ChildProcess::start(spec(dir.path(), "server", args.clone())).unwrap();
     wait_for("the folder to be made", || {
         must_run(&mut server);
         fs::metadata(format!("{data}/identity.toml")).ok()

@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::Command;
 
-use braid_loadtest::process::{Process, free_port};
+use braid_loadtest::process::{ChildProcess, free_port};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use braid_tls::{CertAndKey, CertificateAuthority, Dialler, TlsCredentials, TlsFile, TlsSettings};
@@ -89,7 +89,7 @@ impl Files {
 
 /// Three servers that speak TLS everywhere.
 struct Secured {
-    servers: Vec<Process>,
+    servers: Vec<ChildProcess>,
     clients: Vec<String>,
     peers: Vec<String>,
     _turn: Turn,
@@ -112,7 +112,7 @@ impl Secured {
             args.extend(files.flags("peer-", &format!("peer-{name}")));
             args.push(format!("--client-crl-file={}", files.path("revoked")));
             args.push("--peer-cert-allowed-cn=peer-n1,peer-n2,peer-n3".to_owned());
-            Process::start(spec(files.dir.path(), &name, args)).expect("the program starts")
+            ChildProcess::start(spec(files.dir.path(), &name, args)).expect("the program starts")
         };
         let servers = (0..3).map(start).collect();
         Self { servers, clients, peers, _turn: turn }
@@ -262,7 +262,7 @@ fn a_certificate_of_its_own_is_enough_to_try() {
     let url = format!("https://{HOST}:{}", free_port().expect("a free port"));
     let mut args = texts(&["dev", "--auto-tls", "--quota-backend-bytes", "1GiB", "--listen-client-urls", &url]);
     args.extend(["--data-dir".to_owned(), dir.path().join("data").display().to_string()]);
-    let mut process = Process::start(spec(dir.path(), "dev", args)).expect("the program starts");
+    let mut process = ChildProcess::start(spec(dir.path(), "dev", args)).expect("the program starts");
     wait_for("the server to be healthy", || {
         must_run(&mut process);
         curl(&["--insecure", &format!("{url}/health")]).contains("true").then_some(())

@@ -1,6 +1,6 @@
 //! A cluster begins to speak TLS between its processes while clients go on.
 
-use braid_loadtest::process::Process;
+use braid_loadtest::process::ChildProcess;
 
 use crate::addresses::value_of;
 use crate::etcdctl::Etcdctl;
@@ -18,7 +18,7 @@ fn roll(cluster: &mut Cluster, round: &str, change: impl Fn(&str, &mut Vec<Strin
         assert!(stop(process).success());
         let mut spec = process.spec().clone();
         change(name, &mut spec.args);
-        *process = Process::start(spec).expect("the program starts");
+        *process = ChildProcess::start(spec).expect("the program starts");
         cluster.wait_healthy();
         let value = format!("{round} {name}");
         Etcdctl::at(&cluster.endpoints[0]).put("k", &value);

@@ -9,7 +9,7 @@ pub mod told;
 use std::time::Duration;
 
 use braid_loadtest::judges::durability::{History, Layout};
-use braid_loadtest::writer::{Plan, Writer};
+use braid_loadtest::writer::{SteadyWriter, WriterPlan};
 
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, NO_FAILOVER, WAIT_TIMEOUT, wait_for};
@@ -30,7 +30,9 @@ async fn a_watch_tells_everything_once_and_in_order_while_regions_fail_and_move(
     let watching = Watching::start(&cluster.endpoints[1], everything(2)).await;
     let endpoints = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let layout = Layout { prefixes: prefixes(), keys: 160, value_bytes: 100 };
-    let mut writer = Writer::start(Plan { clients: 8, layout, ..Plan::new(endpoints) }).await.expect("the load starts");
+    let mut writer = SteadyWriter::start(WriterPlan { clients: 8, layout, ..WriterPlan::new(endpoints) })
+        .await
+        .expect("the load starts");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
     for victim in ["store-1", "store-2", "store-3"] {

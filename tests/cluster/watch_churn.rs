@@ -1,8 +1,8 @@
 //! Watches of all kinds begin and end all the time, while a server is killed and leaders move: every one of them is told exactly
 //! what it asked for. `loadtest faults --checks watches` does the same for as long as one likes.
 
-use braid_loadtest::faults::churn::{Churn, Plan};
-use braid_loadtest::faults::weather::Weather;
+use braid_loadtest::faults::tracker::FaultTracker;
+use braid_loadtest::faults::watch_churn::{ChurnPlan, WatchChurn};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT};
 use crate::kill::{prefixes, wait_whole};
@@ -15,18 +15,18 @@ async fn every_watch_is_told_what_it_asked_for_while_others_come_and_go() {
     let mut cluster = Cluster::servers(&["--initial-regions", "8", "--watch-progress-notify-interval", "1s"]);
     wait_whole(&cluster, 8);
     let endpoints = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
-    let plan = Plan { endpoints, prefixes: prefixes(), writers: 6, visitors: 8, seed: 1 };
-    let weather = Weather::new(3);
-    let mut churn = Churn::start(plan, weather.clone()).await.expect("the load starts");
+    let plan = ChurnPlan { endpoints, prefixes: prefixes(), writers: 6, visitors: 8, seed: 1 };
+    let weather = FaultTracker::new(3);
+    let mut churn = WatchChurn::start(plan, weather.clone()).await.expect("the load starts");
     churn.wrote_more(3 * ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
-    weather.strikes(1);
+    weather.on_member_fault(1);
     cluster.process("n2").kill().expect("it can be killed");
     churn.wrote_more(ROUND, WAIT_TIMEOUT).await.expect("two of three servers go on");
     cluster.process("n2").restart().expect("it starts again");
     cluster.wait_healthy();
     wait_whole(&cluster, 8);
-    weather.clears(1);
+    weather.on_member_recovered(1);
     churn.wrote_more(ROUND, WAIT_TIMEOUT).await.expect("three servers go on");
 
     let judged = tokio::time::timeout(3 * WAIT_TIMEOUT, churn.stop()).await.expect("a verdict in time");

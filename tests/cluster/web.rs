@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use braid_loadtest::process::Process;
+use braid_loadtest::process::ChildProcess;
 use tempfile::tempdir;
 
 use crate::clients::Running;
@@ -54,7 +54,11 @@ fn a_placement_member_is_well_as_long_as_its_group_is() {
         let name = format!("p{}", number + 1);
         let data = dir.path().join(&name).display().to_string();
         let args = ["placement", "--name", &name, "--data-dir", &data, "--initial-cluster", &all];
-        Process::start(spec(dir.path(), &name, texts(&[&args[..], &["--listen-peer-urls", &urls[number]]].concat())))
+        ChildProcess::start(spec(
+            dir.path(),
+            &name,
+            texts(&[&args[..], &["--listen-peer-urls", &urls[number]]].concat()),
+        ))
     };
     let page = |path: &str| http_get(&urls[0], path).ok();
     let becomes = |status: u16, health: &str| {
@@ -83,7 +87,7 @@ fn a_server_that_waits_for_others_says_that_it_lives_and_keeps_its_clients() {
         let (peer, client) = (&peers[number], &clients[number]);
         let args = ["server", "--name", &name, "--data-dir", &data, "--initial-cluster", &all];
         let ports = ["--listen-peer-urls", peer, "--listen-client-urls", client, "--quota-backend-bytes", "1GiB"];
-        Process::start(spec(dir.path(), &name, texts(&[&args[..], &ports].concat()))).unwrap()
+        ChildProcess::start(spec(dir.path(), &name, texts(&[&args[..], &ports].concat()))).unwrap()
     };
     let _first = start(0);
     let page = |path: &str| http_get(&clients[0], path).ok();

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use braid_loadtest::process::{Process, Spec};
+use braid_loadtest::process::{ChildProcess, ProcessSpec};
 
 use crate::clients;
 use crate::etcdctl::{self, Etcdctl};
@@ -103,7 +103,7 @@ impl Manual {
     /// Keeps the service running.
     fn run_service(&self, is_over: &AtomicBool) {
         let lines = self.commands("Create backups", "sh\n");
-        let mut service = Process::start(Spec {
+        let mut service = ChildProcess::start(ProcessSpec {
             name: "follow".to_owned(),
             program: "sh".into(),
             args: texts(&["-c", &format!("exec {}", lines[0])]),
@@ -114,7 +114,7 @@ impl Manual {
         .expect("it starts");
         while !is_over.load(Ordering::Relaxed) {
             thread::sleep(PAUSE);
-            if service.ended().expect("it can be asked").is_some() {
+            if service.exit_status().expect("it can be asked").is_some() {
                 service.restart().expect("it starts again");
             }
         }
@@ -152,7 +152,7 @@ fn start_anew(cluster: &mut Cluster) {
         let mut spec = cluster.processes[at].spec().clone();
         std::fs::remove_dir_all(cluster.path(&spec.name)).expect("its folder is lost");
         spec.args.extend(texts(&["--initial-cluster-token", "after-the-fire"]));
-        cluster.processes[at] = Process::start(spec).expect("it starts with an empty folder");
+        cluster.processes[at] = ChildProcess::start(spec).expect("it starts with an empty folder");
     }
 }
 

@@ -1,14 +1,14 @@
-//! The flags that give a process its name, folder and addresses. Every local cluster of `loadtest` and of the tests gets them from here.
+//! The flags that give a process its name, directory and addresses. Every local cluster of `loadtest` and of the tests gets them from here.
 
 use std::path::Path;
 
-use super::{Role, System};
+use super::{ProcessRole, System};
 
 /// One process. What its role does not need is left out.
 #[derive(Debug, Clone, Copy)]
-pub struct CommandLine<'a> {
+pub struct MemberCommandLine<'a> {
     /// What it does.
-    pub role: Role,
+    pub role: ProcessRole,
     /// Unique in its cluster.
     pub name: &'a str,
     /// Not for a proxy.
@@ -25,7 +25,7 @@ pub struct CommandLine<'a> {
     pub quota_bytes: Option<u64>,
 }
 
-impl CommandLine<'_> {
+impl MemberCommandLine<'_> {
     /// The arguments of the program. A member of placement still needs to be told who the others are.
     pub fn args(&self, system: System) -> Vec<String> {
         let mut args = match system {
@@ -35,7 +35,7 @@ impl CommandLine<'_> {
         let (data_dir, placement) = (self.data_dir.display().to_string(), self.placement.join(","));
         let quota = self.quota_bytes.map(|bytes| bytes.to_string());
         let [is_proxy, is_placement, is_store] =
-            [Role::Proxy, Role::Placement, Role::Store].map(|role| self.role.includes(role));
+            [ProcessRole::Proxy, ProcessRole::Placement, ProcessRole::Store].map(|role| self.role.includes(role));
         let has_data = is_placement || is_store;
         for (applies, flag, value) in [
             (true, "--name", Some(self.name)),

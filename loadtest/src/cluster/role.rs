@@ -2,7 +2,7 @@
 
 /// The role of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum ProcessRole {
     /// `braid server`, or etcd: all of the others.
     Server,
     /// `braid proxy`.
@@ -13,7 +13,7 @@ pub enum Role {
     Store,
 }
 
-impl Role {
+impl ProcessRole {
     /// Whether it does the work of `other`.
     pub fn includes(self, other: Self) -> bool {
         self == other || self == Self::Server

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::Status;
 
-use crate::client::{Address, Channel, prefix_end};
+use crate::client::{AuthChannel, EndpointAddress, prefix_end};
 
 /// How many days the certificates are valid.
 const DAYS: i64 = 30;
@@ -25,13 +25,13 @@ const PASSWORD: &str = "bench";
 /// Users that are created concurrently.
 const AT_ONCE: usize = 32;
 
-/// Creates certificates in `folder`. Returns the credentials for clients, and the flags for members, which use the certificates for clients
+/// Creates certificates in `dir`. Returns the credentials for clients, and the flags for members, which use the certificates for clients
 /// and for each other.
-pub fn certificates(folder: &Path) -> anyhow::Result<(Arc<TlsCredentials>, Vec<String>)> {
+pub fn certificates(dir: &Path) -> anyhow::Result<(Arc<TlsCredentials>, Vec<String>)> {
     let authority = CertificateAuthority::new("loadtest")?;
     let member = authority.certificate("member", &["127.0.0.1".to_owned(), "localhost".to_owned()], DAYS)?;
     let write = |name: &str, text: &str| {
-        let path = folder.join(name);
+        let path = dir.join(name);
         fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
         anyhow::Ok(path)
     };
@@ -51,7 +51,7 @@ pub fn certificates(folder: &Path) -> anyhow::Result<(Arc<TlsCredentials>, Vec<S
 }
 
 /// Enables authentication, and logs in a user with access to every key, one among `others`. Returns the token.
-pub async fn log_in(endpoint: &Address, others: usize) -> anyhow::Result<String> {
+pub async fn log_in(endpoint: &EndpointAddress, others: usize) -> anyhow::Result<String> {
     let mut auth = AuthClient::new(endpoint.channel().await?);
     let making = stream::iter((0..others).map(|number| add_other(auth.clone(), number)));
     making.buffer_unordered(AT_ONCE).try_collect::<()>().await?;
@@ -71,7 +71,7 @@ pub async fn log_in(endpoint: &Address, others: usize) -> anyhow::Result<String>
 
 /// Creates a user with a role of the same name, which may read and write the keys below that name. The user has no password, because
 /// hashing one would take longer than everything else.
-async fn add_other(mut auth: AuthClient<Channel>, number: usize) -> Result<(), Status> {
+async fn add_other(mut auth: AuthClient<AuthChannel>, number: usize) -> Result<(), Status> {
     let name = format!("other-{number}");
     let key = Bytes::from(format!("{name}/"));
     let perm = Permission { perm_type: Type::Readwrite.into(), range_end: prefix_end(&key), key };

@@ -2,17 +2,17 @@ use super::binary::is_program;
 use super::*;
 
 fn flags(system: System) -> Vec<String> {
-    let line = CommandLine {
-        role: Role::Server,
+    let line = MemberCommandLine {
+        role: ProcessRole::Server,
         name: "n1",
         data_dir: Path::new("/d"),
         client: "http://c",
         listen: "http://l",
         advertised: Some("http://p"),
         placement: &[],
-        quota_bytes: Some(Setup::default().quota_bytes),
+        quota_bytes: Some(ClusterSetup::default().quota_bytes),
     };
-    let setup = Setup { flags: vec!["--more".into()], ..Setup::default() };
+    let setup = ClusterSetup { flags: vec!["--more".into()], ..ClusterSetup::default() };
     [line.args(system), setup.flags_of(line.role, "n1=http://p", "t")].concat()
 }
 
@@ -37,19 +37,19 @@ fn both_systems_take_the_same_flags() {
 
 #[test]
 fn a_script_is_no_program() {
-    let folder = tempfile::tempdir().unwrap();
-    let script = folder.path().join("etcd");
+    let dir = tempfile::tempdir().unwrap();
+    let script = dir.path().join("etcd");
     fs::write(&script, "#!/bin/sh\nexec etcd\n").unwrap();
     assert!(Binary::new(System::Etcd, &script).is_err());
-    assert!(Binary::new(System::Etcd, folder.path().join("absent")).is_err());
+    assert!(Binary::new(System::Etcd, dir.path().join("absent")).is_err());
     assert!(Binary::new(System::Braid, std::env::current_exe().unwrap()).is_ok());
 }
 
 #[test]
 fn equal_programs_are_the_same_wherever_they_are() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let binary = |name: &str, rest: &str| {
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         fs::write(&path, format!("\x7fELF{rest}")).unwrap();
         Binary::new(System::Braid, path).unwrap()
     };
@@ -59,19 +59,19 @@ fn equal_programs_are_the_same_wherever_they_are() {
 
 #[test]
 fn a_folder_in_memory_is_refused() {
-    let error = disk_folder(Some(Path::new("/dev/shm"))).unwrap_err().to_string();
+    let error = disk_dir(Some(Path::new("/dev/shm"))).unwrap_err().to_string();
     assert!(error.contains("in memory"), "{error}");
-    assert!(disk_folder(Some(Path::new("/no/such/folder"))).is_err());
+    assert!(disk_dir(Some(Path::new("/no/such/folder"))).is_err());
 }
 
 #[tokio::test]
 async fn a_member_that_ends_at_once_is_not_awaited_and_its_last_words_are_shown() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let echo = ["/bin/echo", "/usr/bin/echo"].into_iter().find(|path| is_program(Path::new(path))).unwrap();
     let binary = Binary::new(System::Braid, echo).unwrap();
-    let setup = Setup { members: 1, ..Setup::default() };
-    let mut cluster = Cluster::start(&binary, &setup, folder.path()).unwrap();
+    let setup = ClusterSetup { members: 1, ..ClusterSetup::default() };
+    let mut cluster = ProcessCluster::start(&binary, &setup, dir.path()).unwrap();
     let error = format!("{:#}", cluster.ready(Duration::from_secs(60)).await.unwrap_err());
     assert!(error.contains("it exited") && error.contains("server --name n1"), "{error}");
-    assert!(Cluster::start(&binary, &setup, folder.path()).is_err(), "a second cluster in the same folder");
+    assert!(ProcessCluster::start(&binary, &setup, dir.path()).is_err(), "a second cluster in the same folder");
 }

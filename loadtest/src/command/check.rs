@@ -8,41 +8,41 @@ mod semantics;
 mod serializability;
 mod users;
 
-pub use data::Data;
-pub use durability::Durability;
-pub use semantics::Semantics;
-pub use serializability::Serializability;
-pub use users::Users;
+pub use data::CheckDataArgs;
+pub use durability::CheckDurabilityArgs;
+pub use semantics::CheckSemanticsArgs;
+pub use serializability::CheckSerializabilityArgs;
+pub use users::CheckUsersArgs;
 
 /// Flags of `check`.
 #[derive(Debug, Args)]
-pub struct Check {
+pub struct CheckCommand {
     #[command(subcommand)]
-    what: What,
+    what: CheckSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum CheckSubcommand {
     /// Send mixed requests for a few keys and check strict serializability; you can inject faults meanwhile
-    Serializability(Serializability),
+    Serializability(CheckSerializabilityArgs),
     /// Write steadily, then check that no acknowledged write was lost; you can inject faults meanwhile
-    Durability(Durability),
+    Durability(CheckDurabilityArgs),
     /// Run random programs and compare every response with a model of etcd's semantics
-    Semantics(Semantics),
+    Semantics(CheckSemanticsArgs),
     /// Send the same requests to two servers, as users with and without permissions, and compare every response
-    Users(Users),
+    Users(CheckUsersArgs),
     /// Read back what `load` wrote and compare every byte
-    Data(Data),
+    Data(CheckDataArgs),
 }
 
-impl Check {
+impl CheckCommand {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         match self.what {
-            What::Serializability(check) => check.run().await,
-            What::Durability(check) => check.run().await,
-            What::Semantics(check) => check.run().await,
-            What::Users(check) => check.run().await,
-            What::Data(check) => check.run().await,
+            CheckSubcommand::Serializability(check) => check.run().await,
+            CheckSubcommand::Durability(check) => check.run().await,
+            CheckSubcommand::Semantics(check) => check.run().await,
+            CheckSubcommand::Users(check) => check.run().await,
+            CheckSubcommand::Data(check) => check.run().await,
         }
     }
 }

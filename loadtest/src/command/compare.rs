@@ -8,8 +8,8 @@ use clap::Args;
 use clap::builder::ArgPredicate;
 
 use super::WatchShape;
-use crate::cluster::{Binary, Setup, System, disk_folder};
-use crate::compare::{self, ALL, ALL_KEYS, Options, Row, chart, sizes, table};
+use crate::cluster::{Binary, ClusterSetup, System, disk_dir};
+use crate::compare::{self, ALL, ALL_KEYS, CompareOptions, CompareRow, chart, sizes, table};
 use crate::keys::KeySpace;
 
 /// Shown by `compare --help`.
@@ -28,7 +28,7 @@ Examples:
 /// Flags of `compare`.
 #[derive(Debug, Args)]
 #[command(after_help = format!("Rows of --all, in this order:\n  {}\n\n{EXAMPLES}", ALL.join(" ")))]
-pub struct Compare {
+pub struct CompareArgs {
     /// The braid binary [default: braid next to this program]. A second one is measured in place of etcd; specify the same one twice to
     /// measure noise
     #[arg(long, value_name = "FILE")]
@@ -50,7 +50,7 @@ pub struct Compare {
         default_value_if("sizes", ArgPredicate::IsPresent, sizes::ROWS),
         default_value_if("bursts", "true", "get:192,put:192,create:192")
     )]
-    rows: Vec<Row>,
+    rows: Vec<CompareRow>,
     /// Send bursts to both sides in turn, on new clusters in every round, and print the CPU ratio with a confidence interval. Too short
     /// for most compactions. Changes the defaults to --rows get:192,put:192,create:192 --rounds 6 --seconds 4 --connections 3
     #[arg(long, conflicts_with_all = ["all", "sizes", "threads"])]
@@ -62,7 +62,7 @@ pub struct Compare {
     /// KEYS/REGIONS; with :alone, only braid is measured. The usual ones go up to 30 million keys, and need an estimated 35 GB of disk
     #[arg(long, value_name = "SIZE,..", value_delimiter = ',', num_args = 0..=1, default_missing_value = sizes::SIZES)]
     #[arg(conflicts_with_all = ["all", "keys", "braid_regions", "warmup_seconds", "secure", "cost_of_security"])]
-    sizes: Vec<sizes::Size>,
+    sizes: Vec<sizes::DatasetSize>,
     /// Measurements per row and side. Rows with fewer connections than members are measured equally often at each member, which may add
     /// rounds
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
@@ -111,7 +111,7 @@ pub struct Compare {
     #[arg(long, value_name = "N", default_value_t = 0, requires = "secure")]
     users: usize,
     /// Disk quota of each member
-    #[arg(long, value_name = "N", default_value_t = Setup::default().quota_bytes)]
+    #[arg(long, value_name = "N", default_value_t = ClusterSetup::default().quota_bytes)]
     quota_backend_bytes: u64,
     /// Directory on a real disk for the data, removed at the end [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
@@ -130,7 +130,7 @@ pub struct Compare {
 /// Default number of keys without --all.
 const KEYS: u64 = 100_000;
 
-impl Compare {
+impl CompareArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let binaries = self.binaries()?;
         let names = match binaries.each_ref().map(|binary| binary.system) {
@@ -139,10 +139,10 @@ impl Compare {
             systems => systems.map(|system| system.to_string()),
         };
         let (rows, usual_keys) = match self.all {
-            true => (ALL.map(|row| row.parse::<Row>()).into_iter().collect::<Result<_, _>>(), ALL_KEYS),
+            true => (ALL.map(|row| row.parse::<CompareRow>()).into_iter().collect::<Result<_, _>>(), ALL_KEYS),
             false => (Ok(self.rows), KEYS),
         };
-        let rows: Vec<Row> = rows.map_err(anyhow::Error::msg)?;
+        let rows: Vec<CompareRow> = rows.map_err(anyhow::Error::msg)?;
         let count = self.keys.unwrap_or(usual_keys);
         let keys = KeySpace { prefix: "bench/".into(), count, value_bytes: self.value_bytes };
         keys.check()?;
@@ -151,7 +151,7 @@ impl Compare {
             flags.extend(["--initial-lease-regions".to_owned(), self.braid_lease_regions.to_string()]);
         }
         let stores = |side: usize| self.braid_stores.filter(|_| binaries[side].system == System::Braid);
-        let setup = |side: usize| Setup {
+        let setup = |side: usize| ClusterSetup {
             quota_bytes: self.quota_backend_bytes,
             separate_roles: stores(side).is_some(),
             role_counts: stores(side).map(|stores| [1, 1, stores.into()]),
@@ -159,11 +159,11 @@ impl Compare {
             env: if side == 0 { self.env.clone() } else { Vec::new() },
             secure: self.secure || self.cost_of_security && side == 0,
             users: self.users,
-            ..Setup::default()
+            ..ClusterSetup::default()
         };
         let setups = [setup(0), setup(1)];
         let duration = self.seconds.map(Duration::try_from_secs_f64).transpose().context("--seconds")?;
-        let options = Options {
+        let options = CompareOptions {
             names,
             binaries,
             setups,
@@ -183,13 +183,13 @@ impl Compare {
             // Better to fail now than after an hour.
             std::fs::write(path, "").with_context(|| format!("cannot write {}", path.display()))?;
         }
-        let folder = disk_folder(self.work_dir.as_deref())?;
+        let dir = disk_dir(self.work_dir.as_deref())?;
         let tell = |step: &str| eprintln!("{step}");
         let (table, json, chart, failed) = if self.sizes.is_empty() {
-            let outcome = compare::run(&options, folder.path(), tell)?;
+            let outcome = compare::run(&options, dir.path(), tell)?;
             (table::markdown(&outcome), serde_json::to_string_pretty(&outcome), chart::of(&outcome), outcome.failed())
         } else {
-            let outcome = sizes::run(&options, &self.sizes, folder.path(), tell)?;
+            let outcome = sizes::run(&options, &self.sizes, dir.path(), tell)?;
             (outcome.markdown(), serde_json::to_string_pretty(&outcome), outcome.chart(), outcome.failed())
         };
         print!("{table}");
@@ -241,10 +241,10 @@ mod tests {
     #[derive(Debug, Parser)]
     struct Flags {
         #[command(flatten)]
-        compare: Compare,
+        compare: CompareArgs,
     }
 
-    fn flags(flags: &[&str]) -> Result<Compare, clap::Error> {
+    fn flags(flags: &[&str]) -> Result<CompareArgs, clap::Error> {
         Flags::try_parse_from([&["compare"][..], flags].concat()).map(|flags| flags.compare)
     }
 

@@ -10,11 +10,11 @@ use clap::Args;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Endpoints, Output};
-use crate::cluster::{Binary, Cluster, Setup, System, disk_folder, progress_flag};
-use crate::disk::{Disk, Medium};
-use crate::faults::targets::{RunningMember, Targets};
-use crate::faults::{self, Check, Fault, Plan, Verdict};
+use super::{Endpoints, OutputFormatArgs};
+use crate::cluster::{Binary, ClusterSetup, ProcessCluster, System, disk_dir, progress_flag};
+use crate::disk::{Medium, MountedDisk};
+use crate::faults::targets::{FaultTargets, RunningMember};
+use crate::faults::{self, FaultCheck, FaultPlan, FaultType, FaultsVerdict};
 use crate::relay;
 use crate::scale::unless_interrupted;
 
@@ -64,7 +64,7 @@ Examples:
 /// Flags of `faults`.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER)]
-pub struct Faults {
+pub struct FaultsArgs {
     #[command(flatten)]
     endpoints: Endpoints,
     /// Start servers of this braid binary instead of using --endpoints
@@ -95,12 +95,12 @@ pub struct Faults {
     /// Faults to inject: names from the list below, or all, for every fault that this cluster and machine support [default: the first six,
     /// where supported]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
-    faults: Vec<Named>,
+    faults: Vec<FaultSelector>,
     /// Checks to run, in order: serializability (the cluster must be empty; also checks a watch on all keys), watches (of all kinds,
     /// continuously opened and closed; no other client may compact), durability, availability (measures the longest time in which a region
     /// accepts no put through a healthy member)
     #[arg(long, value_name = "NAME,..", value_delimiter = ',', default_value = "serializability,watches,durability")]
-    checks: Vec<Check>,
+    checks: Vec<FaultCheck>,
     /// Duration of each check
     #[arg(long, value_name = "S", default_value_t = 60.0)]
     seconds: f64,
@@ -123,20 +123,20 @@ pub struct Faults {
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
     /// Format of the result
-    #[arg(long, value_enum, default_value_t = Output::Human)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormatArgs::Human)]
+    output: OutputFormatArgs,
 }
 
 /// A value of --faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Named {
+enum FaultSelector {
     /// This fault: it must be possible.
-    One(Fault),
+    One(FaultType),
     /// All faults that are possible.
     All,
 }
 
-impl FromStr for Named {
+impl FromStr for FaultSelector {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -148,14 +148,14 @@ impl FromStr for Named {
 }
 
 #[derive(Serialize)]
-struct Summary {
+struct FaultsSummary {
     verdict: &'static str,
     #[serde(flatten)]
-    details: Verdict,
-    never_dealt: Vec<Fault>,
+    details: FaultsVerdict,
+    never_dealt: Vec<FaultType>,
 }
 
-impl Faults {
+impl FaultsArgs {
     /// Runs the command. Results other than a printed error are in the exit code.
     pub(super) async fn run(self) -> ExitCode {
         match self.unless_stopped().await {
@@ -177,19 +177,19 @@ impl Faults {
     }
 
     async fn judge(self) -> anyhow::Result<ExitCode> {
-        let folder = disk_folder(self.work_dir.as_deref())?;
+        let dir = disk_dir(self.work_dir.as_deref())?;
         let binary = self.binary()?;
-        let lacks = |fault| binary.as_ref().and_then(|binary| lacks(binary.system, fault, folder.path()));
+        let lacks = |fault| binary.as_ref().and_then(|binary| unsupported_reason(binary.system, fault, dir.path()));
         let faults = self.possible(self.wanted(), lacks)?;
-        let mut targets = self.targets(binary.as_ref(), &faults, folder.path()).await?;
+        let mut targets = self.targets(binary.as_ref(), &faults, dir.path()).await?;
         let endpoints = match &targets {
-            Targets::Own(cluster) => cluster.endpoints(),
-            Targets::Running(_) => self.endpoints.endpoints.clone(),
+            FaultTargets::Own(cluster) => cluster.endpoints(),
+            FaultTargets::Running(_) => self.endpoints.endpoints.clone(),
         };
-        let plan = Plan {
+        let plan = FaultPlan {
             endpoints,
             checks: self.checks.clone(),
-            faults: self.possible(faults, |fault| targets.lacks(fault))?,
+            faults: self.possible(faults, |fault| targets.unsupported_reason(fault))?,
             duration: Duration::try_from_secs_f64(self.seconds).context("--seconds")?,
             every: Duration::try_from_secs_f64(self.every).context("--every")?,
             clients: self.clients,
@@ -198,7 +198,7 @@ impl Faults {
             seed: self.seed,
         };
         let verdict = faults::run(&plan, &mut targets, |step| eprintln!("{step}")).await?;
-        let never_dealt = verdict.never_dealt(&plan.faults);
+        let never_dealt = verdict.never_injected(&plan.faults);
         // Faults that were not named may be impossible here, but each named one must have happened.
         let inconclusive = never_dealt.iter().any(|fault| self.names(*fault)) || verdict.dealt.is_empty();
         let (word, code) = match (verdict.violations.is_empty(), inconclusive) {
@@ -206,12 +206,12 @@ impl Faults {
             (true, true) => ("inconclusive", ExitCode::from(2)),
             (true, false) => ("kept", ExitCode::SUCCESS),
         };
-        self.output.print(&Summary { verdict: word, details: verdict, never_dealt }, print)?;
+        self.output.print(&FaultsSummary { verdict: word, details: verdict, never_dealt }, print)?;
         Ok(code)
     }
 
     /// The members to break: started here, with what these faults need, or those of a running cluster.
-    async fn targets(&self, binary: Option<&Binary>, faults: &[Fault], folder: &Path) -> anyhow::Result<Targets> {
+    async fn targets(&self, binary: Option<&Binary>, faults: &[FaultType], dir: &Path) -> anyhow::Result<FaultTargets> {
         if let Some(binary) = binary {
             // By default, progress notifications come every ten minutes.
             let proxy_flags = vec![progress_flag(&binary.version()?, 1)];
@@ -220,18 +220,18 @@ impl Faults {
                 binary.system == System::Braid || self.extra_stores == 0,
                 "--extra-stores: etcd has no extra stores"
             );
-            let setup = Setup {
+            let setup = ClusterSetup {
                 members: self.members.into(),
                 stores: self.extra_stores.into(),
                 separate_roles: self.separate_roles,
                 proxy_flags,
                 placement_flags: regions.into_iter().collect(),
                 relays: faults.iter().any(|fault| fault.needs_relays()),
-                disks: match faults.contains(&Fault::HungDisk) {
+                disks: match faults.contains(&FaultType::HungDisk) {
                     true => Some(Medium::Loop),
-                    false => faults.contains(&Fault::FullDisk).then_some(Medium::Memory),
+                    false => faults.contains(&FaultType::FullDisk).then_some(Medium::Memory),
                 },
-                ..Setup::default()
+                ..ClusterSetup::default()
             };
             if setup.relays {
                 eprintln!("the members dial each other through relays in loadtest");
@@ -241,9 +241,9 @@ impl Faults {
                 Some(Medium::Loop) => eprintln!("each member's data is on a small loop device of its own"),
                 None => {}
             }
-            let mut cluster = Cluster::start(binary, &setup, folder)?;
+            let mut cluster = ProcessCluster::start(binary, &setup, dir)?;
             unless_interrupted(cluster.ready(READY)).await?;
-            return Ok(Targets::Own(cluster));
+            return Ok(FaultTargets::Own(cluster));
         }
         let (pids, commands) = (&self.pids, &self.restart_command);
         let endpoints = &self.endpoints.endpoints;
@@ -263,33 +263,37 @@ impl Faults {
             pids.iter().zip(endpoints).enumerate().map(|(number, (&pid, endpoint))| {
                 RunningMember::new(endpoint.clone(), pid, commands.get(number).cloned())
             });
-        Ok(Targets::Running(members.collect::<anyhow::Result<_>>()?))
+        Ok(FaultTargets::Running(members.collect::<anyhow::Result<_>>()?))
     }
 
-    fn names(&self, fault: Fault) -> bool {
-        self.faults.contains(&Named::One(fault))
+    fn names(&self, fault: FaultType) -> bool {
+        self.faults.contains(&FaultSelector::One(fault))
     }
 
-    fn wanted(&self) -> Vec<Fault> {
+    fn wanted(&self) -> Vec<FaultType> {
         let named = self.faults.iter().filter_map(|named| match named {
-            Named::One(fault) => Some(*fault),
-            Named::All => None,
+            FaultSelector::One(fault) => Some(*fault),
+            FaultSelector::All => None,
         });
-        match self.faults.contains(&Named::All) {
-            true => Fault::ALL.to_vec(),
-            false if self.faults.is_empty() => Fault::USUAL.to_vec(),
+        match self.faults.contains(&FaultSelector::All) {
+            true => FaultType::ALL.to_vec(),
+            false if self.faults.is_empty() => FaultType::USUAL.to_vec(),
             false => named.collect(),
         }
     }
 
     /// The faults that are possible. If one was named, it must be possible; for `all`, this prints which ones are left out.
-    fn possible(&self, faults: Vec<Fault>, lacks: impl Fn(Fault) -> Option<String>) -> anyhow::Result<Vec<Fault>> {
+    fn possible(
+        &self,
+        faults: Vec<FaultType>,
+        lacks: impl Fn(FaultType) -> Option<String>,
+    ) -> anyhow::Result<Vec<FaultType>> {
         let mut possible = Vec::new();
         for fault in faults {
             match lacks(fault) {
                 None => possible.push(fault),
                 Some(why) if self.names(fault) => bail!("{fault}: {why}"),
-                Some(why) if self.faults.contains(&Named::All) => eprintln!("{fault}: left out, {why}"),
+                Some(why) if self.faults.contains(&FaultSelector::All) => eprintln!("{fault}: left out, {why}"),
                 Some(_) => {}
             }
         }
@@ -307,19 +311,19 @@ impl Faults {
 }
 
 /// Why a fault is impossible with this system on this machine, if it is.
-fn lacks(system: System, fault: Fault, folder: &Path) -> Option<String> {
+fn unsupported_reason(system: System, fault: FaultType, dir: &Path) -> Option<String> {
     match fault {
-        _ if system == System::Etcd && fault.is_asked() => Some("etcd has no regions".to_owned()),
-        Fault::FullDisk => Disk::lacks(folder, Medium::Memory),
-        Fault::HungDisk => Disk::lacks(folder, Medium::Loop),
-        Fault::NoPlacement if system == System::Etcd => Some("etcd has no placement".to_owned()),
-        _ if fault.needs_relays() => relay::lacks(),
+        _ if system == System::Etcd && fault.uses_admin_service() => Some("etcd has no regions".to_owned()),
+        FaultType::FullDisk => MountedDisk::unsupported_reason(dir, Medium::Memory),
+        FaultType::HungDisk => MountedDisk::unsupported_reason(dir, Medium::Loop),
+        FaultType::NoPlacement if system == System::Etcd => Some("etcd has no placement".to_owned()),
+        _ if fault.needs_relays() => relay::unsupported_reason(),
         _ => None,
     }
 }
 
-fn print(summary: &Summary) {
-    let Verdict { dealt, waited, without_put, refused, seen, violations } = &summary.details;
+fn print(summary: &FaultsSummary) {
+    let FaultsVerdict { dealt, waited, without_put, refused, seen, violations } = &summary.details;
     let blows: Vec<_> = dealt.iter().map(|(fault, count)| format!("{count} x {fault}")).collect();
     println!("faults          {}", if blows.is_empty() { "none".to_owned() } else { blows.join(", ") });
     for (title, longest) in [("clients waited", waited), ("without a put", without_put)] {
@@ -353,28 +357,28 @@ mod tests {
     use super::*;
     use crate::command::{Cli, Command};
 
-    fn parsed(flags: &[&str]) -> Faults {
+    fn parsed(flags: &[&str]) -> FaultsArgs {
         let cli = Cli::try_parse_from(["loadtest", "faults"].iter().chain(flags)).unwrap();
         let Command::Faults(faults) = cli.command else { panic!("another command") };
         faults
     }
 
-    async fn targets(faults: &Faults) -> anyhow::Result<Targets> {
+    async fn targets(faults: &FaultsArgs) -> anyhow::Result<FaultTargets> {
         faults.targets(None, &[], Path::new("unused")).await
     }
 
-    async fn possible(faults: &Faults) -> anyhow::Result<Vec<Fault>> {
+    async fn possible(faults: &FaultsArgs) -> anyhow::Result<Vec<FaultType>> {
         let targets = targets(faults).await?;
-        faults.possible(faults.wanted(), |fault| targets.lacks(fault))
+        faults.possible(faults.wanted(), |fault| targets.unsupported_reason(fault))
     }
 
     #[tokio::test]
     async fn faults_follow_from_what_is_known_of_the_cluster() {
-        let asked = [Fault::Split, Fault::TransferLeader, Fault::MovePeer];
+        let asked = [FaultType::Split, FaultType::TransferLeader, FaultType::MovePeer];
         assert_eq!(possible(&parsed(&[])).await.unwrap(), asked);
         let own = std::process::id().to_string();
         let known = possible(&parsed(&["--pids", &own])).await.unwrap();
-        assert!(known.contains(&Fault::Pause) && !known.contains(&Fault::Kill));
+        assert!(known.contains(&FaultType::Pause) && !known.contains(&FaultType::Kill));
         assert_eq!(possible(&parsed(&["--faults", "all"])).await.unwrap(), asked, "the others are left out");
     }
 
@@ -393,9 +397,9 @@ mod tests {
 
     #[test]
     fn kinds_that_take_preparation_are_dealt_only_if_they_are_wanted() {
-        assert_eq!(parsed(&[]).wanted(), Fault::USUAL);
-        assert_eq!(parsed(&["--faults", "all"]).wanted(), Fault::ALL);
-        assert_eq!(parsed(&["--faults", "cut,kill"]).wanted(), [Fault::Cut, Fault::Kill]);
-        assert!("some".parse::<Named>().unwrap_err().ends_with("no-placement, all"));
+        assert_eq!(parsed(&[]).wanted(), FaultType::USUAL);
+        assert_eq!(parsed(&["--faults", "all"]).wanted(), FaultType::ALL);
+        assert_eq!(parsed(&["--faults", "cut,kill"]).wanted(), [FaultType::Cut, FaultType::Kill]);
+        assert!("some".parse::<FaultSelector>().unwrap_err().ends_with("no-placement, all"));
     }
 }

@@ -7,9 +7,9 @@ use anyhow::Context;
 use braid_proto::byte_size;
 use clap::{Args, value_parser};
 
-use super::Output;
-use crate::cluster::{Binary, System, disk_folder};
-use crate::lifecycle::{self, Phase, Plan, Report, Row, Shape};
+use super::OutputFormatArgs;
+use crate::cluster::{Binary, System, disk_dir};
+use crate::lifecycle::{self, DataShape, LifecyclePhase, LifecyclePlan, LifecycleReport, PhaseResult};
 use crate::scale::unless_interrupted;
 
 const AFTER: &str = "Examples:
@@ -22,7 +22,7 @@ const NEW_CLUSTER: &str = "Data (ignored if --data-dir holds a cluster)";
 /// Flags of `lifecycle`.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER)]
-pub struct Lifecycle {
+pub struct LifecycleArgs {
     /// The braid binary [default: braid next to this program]
     #[arg(long, value_name = "FILE")]
     braid_bin: Option<PathBuf>,
@@ -31,7 +31,7 @@ pub struct Lifecycle {
     data_dir: Option<PathBuf>,
     /// Phases, in order [default: all; with one replica, all but lost, restart and check]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
-    phases: Option<Vec<Phase>>,
+    phases: Option<Vec<LifecyclePhase>>,
     /// Memory limit of each process, including its page cache; needs root. 0: no limit
     #[arg(long, value_name = "MIB", default_value_t = 2048)]
     memory_mib: u32,
@@ -63,8 +63,8 @@ pub struct Lifecycle {
     #[arg(long, value_name = "FILE")]
     chart: Option<PathBuf>,
     /// Format of the result
-    #[arg(long, value_enum, default_value_t = Output::Human)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormatArgs::Human)]
+    output: OutputFormatArgs,
     /// Total size of the values, before compression and replication
     #[arg(long, value_name = "BYTES", default_value = "1GB", value_parser = size, help_heading = NEW_CLUSTER)]
     size: u64,
@@ -85,7 +85,7 @@ pub struct Lifecycle {
     replicas: u8,
 }
 
-impl Lifecycle {
+impl LifecycleArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let binary = match &self.braid_bin {
             Some(path) => Binary::new(System::Braid, path)?,
@@ -95,19 +95,19 @@ impl Lifecycle {
         let directory = match &self.data_dir {
             Some(directory) => directory.as_path(),
             None => {
-                temporary = disk_folder(None).context("cannot use a temporary directory, so give --data-dir")?;
+                temporary = disk_dir(None).context("cannot use a temporary directory, so give --data-dir")?;
                 temporary.path()
             }
         };
-        let (plan, mut report) = (self.plan(), Report::default());
-        eprintln!("{}", Row::HEADER);
-        let on_row = |row: &Row| eprintln!("{row}");
+        let (plan, mut report) = (self.plan(), LifecycleReport::default());
+        eprintln!("{}", PhaseResult::HEADER);
+        let on_row = |row: &PhaseResult| eprintln!("{row}");
         let outcome = unless_interrupted(lifecycle::run(&binary, &plan, directory, &mut report, &on_row)).await;
         if report.rows.is_empty() {
             return outcome;
         }
         self.output.print(&report, |report| {
-            println!("\n{}", Row::HEADER);
+            println!("\n{}", PhaseResult::HEADER);
             report.rows.iter().for_each(|row| println!("{row}"));
             println!(
                 "checked {} keys, {} events and {} restored keys",
@@ -120,16 +120,16 @@ impl Lifecycle {
         outcome
     }
 
-    fn plan(&self) -> Plan {
-        let shape = Shape {
+    fn plan(&self) -> LifecyclePlan {
+        let shape = DataShape {
             keys: self.keys.unwrap_or(self.size / self.value_bytes.max(1)),
             value_bytes: self.value_bytes as usize,
             incompressible: self.incompressible,
             regions: 0,
             replicas: self.replicas,
         };
-        Plan {
-            shape: Shape { regions: self.regions.unwrap_or_else(|| shape.default_regions()), ..shape },
+        LifecyclePlan {
+            shape: DataShape { regions: self.regions.unwrap_or_else(|| shape.default_regions()), ..shape },
             phases: self.phases.clone(),
             memory_bytes: (self.memory_mib > 0).then_some(u64::from(self.memory_mib) << 20),
             rate: self.rate,

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::Args;
 
-use super::{Endpoints, Output, mebibytes};
+use super::{Endpoints, OutputFormatArgs, mebibytes};
 use crate::backup;
 use crate::dataset::{Dataset, ITEMS_MAX};
-use crate::loader::{Loaded, Loader};
+use crate::loader::{Loader, LoaderReport};
 use crate::progress;
 
 /// Flags of `load`.
 #[derive(Debug, Args)]
-pub struct Load {
+pub struct LoadDataArgs {
     #[command(flatten)]
     pub(super) endpoints: Endpoints,
     /// Number of objects
@@ -35,18 +35,18 @@ pub struct Load {
     #[arg(long, requires = "backup")]
     without_values: bool,
     /// Format of the result
-    #[arg(long, value_enum, default_value_t = Output::Human)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormatArgs::Human)]
+    output: OutputFormatArgs,
 }
 
-impl Load {
+impl LoadDataArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         anyhow::ensure!(self.keys <= ITEMS_MAX, "the data set has only {ITEMS_MAX} objects");
         let (dataset, version) = (Dataset::new(self.seed), self.version);
         if let Some(folder) = &self.backup {
             let value_of = |index| if self.without_values { Bytes::new() } else { dataset.value_of(index, 1) };
             let written = backup::write(folder, self.keys, |index| (dataset.key_of(index), value_of(index)))?;
-            println!("{} keys, {:.1} MiB, in {}", self.keys, mebibytes(written.bytes), written.folder.display());
+            println!("{} keys, {:.1} MiB, in {}", self.keys, mebibytes(written.bytes), written.dir.display());
             return Ok(());
         }
         let bar = progress::counting("loading", self.keys);
@@ -58,8 +58,8 @@ impl Load {
     }
 }
 
-fn print(loaded: &Loaded) {
-    let Loaded { puts, retries, bytes, revision, seconds, puts_per_second, latency } = loaded;
+fn print(loaded: &LoaderReport) {
+    let LoaderReport { puts, retries, bytes, revision, seconds, puts_per_second, latency } = loaded;
     println!("{puts} keys, {:.1} MiB, in {seconds:.1} s: {puts_per_second:.0} puts/s", mebibytes(*bytes));
     println!("latency {:.2} ms p50, {:.2} ms p99", latency.p50_us / 1e3, latency.p99_us / 1e3);
     println!("{retries} attempts had to be repeated; the last revision is {revision}");

@@ -5,12 +5,13 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 
-use super::{Endpoints, Output, WatchShape, block_on};
+use super::{Endpoints, OutputFormatArgs, WatchShape, block_on};
 use crate::keys::{Distribution, KeySpace};
-use crate::measure::Measure;
-use crate::runner::Plan;
+use crate::measure::Benchmark;
+use crate::runner::RunPlan;
 use crate::workload::Workload;
 
+mod cluster_args;
 mod control_plane;
 mod growth;
 mod juicefs;
@@ -18,12 +19,11 @@ mod moves;
 mod overload;
 mod overwrite;
 mod restarts;
-mod started;
 
 pub use control_plane::ControlPlane;
-pub use growth::Growth;
-pub use moves::Moves;
-pub use overwrite::Overwrite;
+pub use growth::GrowthArgs;
+pub use moves::MovesArgs;
+pub use overwrite::OverwriteArgs;
 
 /// What each workload does, for `run --help`.
 const WORKLOADS: &str = "\
@@ -69,14 +69,14 @@ Examples:
 /// Flags of `run`.
 #[derive(Debug, Args)]
 #[command(after_help = WORKLOADS, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-pub struct Run {
+pub struct RunArgs {
     #[command(subcommand)]
-    case: Option<Case>,
+    case: Option<RunSubcommand>,
     #[command(flatten)]
     endpoints: Endpoints,
     /// What to measure: see below
     #[arg(long, value_name = "NAME", required = true)]
-    workload: Option<Measure>,
+    workload: Option<Benchmark>,
     /// Workers, each with one operation in flight; for watch workloads, the number of watches
     #[arg(long, value_name = "N", default_value_t = 64)]
     clients: usize,
@@ -130,40 +130,40 @@ pub struct Run {
     #[command(flatten)]
     shape: WatchShape,
     /// Format of the result
-    #[arg(long, value_enum, default_value_t = Output::Human)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormatArgs::Human)]
+    output: OutputFormatArgs,
 }
 
 /// Measurements that need a cluster of their own, with a certain number of stores or certain flags.
 #[derive(Debug, Subcommand)]
-enum Case {
+enum RunSubcommand {
     /// Measure how capacity and overhead scale with the number of stores
-    Growth(Growth),
+    Growth(GrowthArgs),
     /// Measure splits, leadership transfers, replica moves and a rebalance, under a steady load
-    Moves(Moves),
+    Moves(MovesArgs),
     /// Restart and kill servers of braid and etcd; measure the longest request and watch event, and count failures
-    Restarts(restarts::Restarts),
+    Restarts(restarts::RestartsArgs),
     /// Load braid and etcd beyond capacity, with deadlines; count served, rejected and timed-out requests
-    Overload(overload::Overload),
+    Overload(overload::OverloadArgs),
     /// Load keys, then run sustained updates and reads with compaction and a memory limit; measure latency, CPU, memory and disk
-    Overwrite(Overwrite),
+    Overwrite(OverwriteArgs),
     /// Simulate a Kubernetes control plane: node lease renewals, pod churn and API server watches
     ControlPlane(ControlPlane),
     /// Load the metadata of ten million JuiceFS files; measure lookup, list, create, rename and the walk of fsck, with fewer files also on etcd
-    Juicefs(juicefs::Juicefs),
+    Juicefs(juicefs::JuicefsArgs),
 }
 
-impl Run {
+impl RunArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
         match self.case {
             None => self.measure_one(),
-            Some(Case::Growth(case)) => block_on(case.run()),
-            Some(Case::Moves(case)) => block_on(case.run()),
-            Some(Case::Restarts(case)) => block_on(case.run()),
-            Some(Case::Overload(case)) => case.run(),
-            Some(Case::Overwrite(case)) => block_on(case.run()),
-            Some(Case::ControlPlane(case)) => case.run(),
-            Some(Case::Juicefs(case)) => block_on(case.run()),
+            Some(RunSubcommand::Growth(case)) => block_on(case.run()),
+            Some(RunSubcommand::Moves(case)) => block_on(case.run()),
+            Some(RunSubcommand::Restarts(case)) => block_on(case.run()),
+            Some(RunSubcommand::Overload(case)) => case.run(),
+            Some(RunSubcommand::Overwrite(case)) => block_on(case.run()),
+            Some(RunSubcommand::ControlPlane(case)) => case.run(),
+            Some(RunSubcommand::Juicefs(case)) => block_on(case.run()),
         }
     }
 
@@ -182,13 +182,13 @@ impl Run {
     }
 
     /// The workload, with the flags that are specific to it.
-    fn measure(&self) -> anyhow::Result<Measure> {
+    fn measure(&self) -> anyhow::Result<Benchmark> {
         let workload = self.workload.context("--workload is missing")?;
         anyhow::ensure!(
-            self.gigabytes.is_none() || workload == Measure::Load,
+            self.gigabytes.is_none() || workload == Benchmark::Load,
             "--gigabytes is for --workload load; {workload} takes --keys"
         );
-        let Measure::Operations(Workload::Kubernetes(mut settings)) = workload else {
+        let Benchmark::Operations(Workload::Kubernetes(mut settings)) = workload else {
             anyhow::ensure!(
                 self.compaction_seconds.is_none() && self.event_ttl_seconds.is_none(),
                 "--compaction-seconds and --event-ttl-seconds are for --workload kubernetes"
@@ -197,10 +197,10 @@ impl Run {
         };
         settings.compaction_seconds = self.compaction_seconds.unwrap_or(settings.compaction_seconds);
         settings.event_ttl_seconds = self.event_ttl_seconds.unwrap_or(settings.event_ttl_seconds);
-        Ok(Measure::Operations(Workload::Kubernetes(settings)))
+        Ok(Benchmark::Operations(Workload::Kubernetes(settings)))
     }
 
-    fn plan(self) -> anyhow::Result<Plan> {
+    fn plan(self) -> anyhow::Result<RunPlan> {
         let seconds = |name: &str, value: f64| {
             Duration::try_from_secs_f64(value).map_err(|error| anyhow::anyhow!("{name} {value}: {error}"))
         };
@@ -213,7 +213,7 @@ impl Run {
             anyhow::ensure!(gigabytes > 0.0, "--gigabytes {gigabytes}: it must be above 0");
             keys.count = (gigabytes * 1e9 / keys.entry_bytes() as f64).ceil() as u64;
         }
-        Ok(Plan {
+        Ok(RunPlan {
             workload: Workload::Put,
             endpoints: self.endpoints.endpoints,
             clients: self.clients,
@@ -243,7 +243,7 @@ mod tests {
     use super::*;
     use crate::command::{Cli, Command};
 
-    fn parsed(flags: &[&str]) -> anyhow::Result<(Measure, Plan)> {
+    fn parsed(flags: &[&str]) -> anyhow::Result<(Benchmark, RunPlan)> {
         let cli = Cli::try_parse_from(["loadtest", "run"].iter().chain(flags))?;
         let Command::Run(run) = cli.command else { panic!("another command") };
         Ok((run.measure()?, run.plan()?))
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn every_workload_is_in_the_help() {
-        for name in Measure::names() {
+        for name in Benchmark::names() {
             assert!(WORKLOADS.contains(name), "{name}");
         }
     }
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn settings_reach_the_workload_they_belong_to() {
         let (measure, _) = parsed(&["--workload", "kubernetes", "--compaction-seconds", "5"]).unwrap();
-        let Measure::Operations(Workload::Kubernetes(settings)) = measure else { panic!("{measure}") };
+        let Benchmark::Operations(Workload::Kubernetes(settings)) = measure else { panic!("{measure}") };
         assert_eq!((settings.compaction_seconds, settings.event_ttl_seconds), (5, 3_600));
     }
 

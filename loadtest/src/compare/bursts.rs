@@ -8,20 +8,20 @@ use std::path::Path;
 use anyhow::Context;
 use serde::Serialize;
 
-use super::{CompareReport, Options, Row, RowOutcome, plan, run_on_pair, server_cpu, summarize};
-use crate::cluster::Cluster;
-use crate::report::Report;
-use crate::runner::{self, Plan};
+use super::{CompareOptions, CompareReport, CompareRow, RowOutcome, plan, run_on_pair, server_cpu, summarize};
+use crate::cluster::ProcessCluster;
+use crate::report::RunReport;
+use crate::runner::{self, RunPlan};
 
 /// The geometric mean of ratios, with its 95 % confidence interval.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Interval {
+pub struct ConfidenceInterval {
     pub mean: f64,
     pub low: f64,
     pub high: f64,
 }
 
-impl Interval {
+impl ConfidenceInterval {
     /// `None` for fewer than two ratios.
     fn of(ratios: impl IntoIterator<Item = f64>) -> Option<Self> {
         let logs: Vec<f64> = ratios.into_iter().map(f64::ln).collect();
@@ -37,22 +37,22 @@ impl Interval {
 }
 
 /// Measures all rounds. The footprints in the report are those of the first pair.
-pub(super) fn run(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> anyhow::Result<CompareReport> {
+pub(super) fn run(options: &CompareOptions, dir: &Path, mut tell: impl FnMut(&str)) -> anyhow::Result<CompareReport> {
     let mut pairs = Vec::new();
     for round in 1..=options.rounds {
-        let mut one = Options { rounds: 1, seed: options.seed.wrapping_add(round as u64), ..options.clone() };
+        let mut one = CompareOptions { rounds: 1, seed: options.seed.wrapping_add(round as u64), ..options.clone() };
         let shift = (round - 1) % 2;
         one.names.rotate_left(shift);
         one.binaries.rotate_left(shift);
         one.setups.rotate_left(shift);
-        let home = tempfile::tempdir_in(folder)?;
+        let home = tempfile::tempdir_in(dir)?;
         let mut pair = run_on_pair(&one, home.path(), |step| tell(&format!("{round}/{} {step}", options.rounds)))?;
         pair.rows.iter_mut().for_each(|row| row.rounds[0].rotate_left(shift));
         pairs.push(pair);
     }
     let rows = options.rows.iter().enumerate().map(|(number, &row)| {
         let rounds: Vec<_> = pairs.iter().map(|pair| pair.rows[number].rounds[0].clone()).collect();
-        let server_cpu_interval = Interval::of(rounds.iter().map(|[a, b]| server_cpu(a) / server_cpu(b)));
+        let server_cpu_interval = ConfidenceInterval::of(rounds.iter().map(|[a, b]| server_cpu(a) / server_cpu(b)));
         RowOutcome { server_cpu_interval, ..summarize(row, rounds) }
     });
     Ok(CompareReport { rows: rows.collect(), ..pairs.first().context("there must be at least one round")?.clone() })
@@ -60,13 +60,13 @@ pub(super) fn run(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) 
 
 /// Measures one row on a pair of clusters.
 pub(super) fn measure(
-    options: &Options,
-    row: Row,
-    clusters: &[Cluster],
+    options: &CompareOptions,
+    row: CompareRow,
+    clusters: &[ProcessCluster],
     tell: &mut impl FnMut(&str),
-) -> anyhow::Result<[Report; 2]> {
+) -> anyhow::Result<[RunReport; 2]> {
     let workload = row.burst_workload()?;
-    let plans = [0, 1].map(|side| Plan { workload, ..plan(options, row, 0, &clusters[side]) });
+    let plans = [0, 1].map(|side| RunPlan { workload, ..plan(options, row, 0, &clusters[side]) });
     let reports = runner::bursts::run(&plans).with_context(|| row.to_string())?;
     let ([a, b], [x, y]) = (&options.names, reports.each_ref().map(server_cpu));
     tell(&format!("{row}: {a} {x:.1}, {b} {y:.1} µs of server CPU/op"));
@@ -80,12 +80,12 @@ mod tests {
     #[test]
     fn the_interval_is_students_for_the_logarithms() {
         for (count, t) in [(2, 12.706), (4, 3.182), (8, 2.365), (30, 2.045)] {
-            let Interval { mean, low, high } = Interval::of([1.0, 4.0].repeat(count / 2)).unwrap();
+            let ConfidenceInterval { mean, low, high } = ConfidenceInterval::of([1.0, 4.0].repeat(count / 2)).unwrap();
             let margin = t / (count as f64 - 1.0).sqrt();
             for (got, want) in [(mean, 1.0), (low, 1.0 - margin), (high, 1.0 + margin)] {
                 assert!((got.log2() - want).abs() < 0.002, "{count} ratios: {got}");
             }
         }
-        assert_eq!(Interval::of([1.0]), None);
+        assert_eq!(ConfidenceInterval::of([1.0]), None);
     }
 }

@@ -15,7 +15,7 @@ use super::{CompareReport, Ratio};
 
 /// One row.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Bar {
+pub struct RatioBar {
     /// Its name, on the left.
     pub name: String,
     /// How many times less CPU: the length of the bar.
@@ -61,7 +61,7 @@ pub fn of(outcome: &CompareReport) -> String {
     let bars: Vec<_> = outcome
         .rows
         .iter()
-        .map(|row| Bar {
+        .map(|row| RatioBar {
             name: row.row.clone(),
             cpu: row.times_less_server_cpu,
             speed: row.ratio.median,
@@ -82,7 +82,7 @@ pub fn of(outcome: &CompareReport) -> String {
 }
 
 /// Draws bars.
-pub fn svg(title: &str, below: &str, bars: &[Bar]) -> String {
+pub fn svg(title: &str, below: &str, bars: &[RatioBar]) -> String {
     let axis = Axis::over(bars);
     let plot_end = TOP + ROW * bars.len() as f64;
     let height = plot_end + BOTTOM;
@@ -108,7 +108,7 @@ pub fn svg(title: &str, below: &str, bars: &[Bar]) -> String {
     out
 }
 
-fn draw(out: &mut String, axis: &Axis, bar: &Bar, top: f64) {
+fn draw(out: &mut String, axis: &Axis, bar: &RatioBar, top: f64) {
     let middle = top + ROW / 2.0;
     text(out, "text", "end", NAMES - 10.0, middle + 4.5, &bar.name);
     draw_cpu(out, axis, bar.cpu, middle);
@@ -143,7 +143,7 @@ fn draw_cpu(out: &mut String, axis: &Axis, ratio: Ratio, middle: f64) {
     text(out, "text", "start", WIDTH - FIGURES, middle + 4.5, &figure);
 }
 
-fn draw_speed(out: &mut String, axis: &Axis, bar: &Bar, middle: f64) {
+fn draw_speed(out: &mut String, axis: &Axis, bar: &RatioBar, middle: f64) {
     let figure = format!("{:.2}×{}", bar.speed, bar.note);
     text(out, "text", "start", WIDTH - SPEED, middle + 4.5, &figure);
     _ = writeln!(out, r#"<circle class="speed" cx="{:.1}" cy="{middle:.1}" r="3.5"/>"#, axis.x(bar.speed));
@@ -157,7 +157,7 @@ struct Axis {
 
 impl Axis {
     /// From a power of two below all bars to one above.
-    fn over(bars: &[Bar]) -> Self {
+    fn over(bars: &[RatioBar]) -> Self {
         let all = bars.iter().flat_map(|bar| [bar.cpu.min, bar.cpu.max, bar.speed]);
         let finite = all.filter(|ratio| ratio.is_finite() && *ratio > 0.0);
         let (low, high) = finite.fold((0.5_f64, 2.0_f64), |(low, high), ratio| (low.min(ratio), high.max(ratio)));
@@ -207,9 +207,9 @@ fn escaped(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn bar(name: &str, median: f64) -> Bar {
+    fn bar(name: &str, median: f64) -> RatioBar {
         let cpu = Ratio { median, min: median * 0.9, max: median * 1.1 };
-        Bar { name: name.into(), cpu, speed: median, note: "" }
+        RatioBar { name: name.into(), cpu, speed: median, note: "" }
     }
 
     /// Fails unless every element is closed by its own name, and no text contains characters that would end it.

@@ -13,8 +13,8 @@ use braid_proto::pb::{MovePeer, Region, RegionState};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::admin::{Admin, REQUEST_TIMEOUT};
-use crate::cluster::{Cluster, Role, System};
+use crate::admin::{AdminEndpoint, REQUEST_TIMEOUT};
+use crate::cluster::{ProcessCluster, ProcessRole, System};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long it may take until one more region is in place.
@@ -23,7 +23,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 const MOVES_MAX: usize = 48;
 
 /// Arranges a cluster that is still empty, and has no users.
-pub(super) async fn arrange(cluster: &mut Cluster) -> anyhow::Result<()> {
+pub(super) async fn arrange(cluster: &mut ProcessCluster) -> anyhow::Result<()> {
     let (mut placed, mut progressed) = (0, Instant::now());
     loop {
         let before = placed;
@@ -37,7 +37,7 @@ pub(super) async fn arrange(cluster: &mut Cluster) -> anyhow::Result<()> {
 }
 
 /// Succeeds if everything is in place. Otherwise requests the next changes, and raises `placed` to the number of regions in place.
-async fn step(cluster: &mut Cluster, placed: &mut usize) -> anyhow::Result<()> {
+async fn step(cluster: &mut ProcessCluster, placed: &mut usize) -> anyhow::Result<()> {
     if !cluster.has_separate_roles() {
         let leader = timeout(REQUEST_TIMEOUT, leader(cluster)).await??;
         cluster.members.rotate_left(leader);
@@ -45,10 +45,10 @@ async fn step(cluster: &mut Cluster, placed: &mut usize) -> anyhow::Result<()> {
     if cluster.system == System::Etcd {
         return Ok(());
     }
-    let mut admin = Admin::connect(&cluster.members[0].client).await?;
+    let mut admin = AdminEndpoint::connect(&cluster.members[0].client).await?;
     admin.pause_schedulers(true).await?;
     let (stores, regions) = (admin.stores().await?, admin.regions().await?);
-    let ids = cluster.members.iter().filter(|member| member.role.includes(Role::Store)).map(|member| {
+    let ids = cluster.members.iter().filter(|member| member.role.includes(ProcessRole::Store)).map(|member| {
         let store = stores.iter().find(|state| state.name == member.name).and_then(|state| state.store.as_ref());
         store.map(|store| store.id).with_context(|| format!("{} has not registered", member.name))
     });
@@ -90,7 +90,7 @@ fn region_of(state: &RegionState) -> Option<&Region> {
     state.report.as_ref()?.region.as_ref()
 }
 
-async fn leader(cluster: &Cluster) -> anyhow::Result<usize> {
+async fn leader(cluster: &ProcessCluster) -> anyhow::Result<usize> {
     for (number, member) in cluster.members.iter().enumerate() {
         let status =
             MaintenanceClient::new(member.client.channel().await?).status(StatusRequest {}).await?.into_inner();

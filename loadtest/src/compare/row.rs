@@ -5,24 +5,24 @@ use std::str::FromStr;
 
 use serde::Serialize;
 
-use crate::measure::Measure;
-use crate::watch::Scenario;
+use crate::measure::Benchmark;
+use crate::watch::WatchScenario;
 use crate::workload::Workload;
 
 /// One row of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Row {
+pub struct CompareRow {
     /// What is measured.
-    pub work: Work,
+    pub work: RowWorkload,
     /// The number of clients or watches; for watch latencies and lease expiry, the puts per second; for restarts, the members.
     pub number: usize,
 }
 
 /// What a row measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub enum RowWorkload {
     /// A measurement that works on any cluster.
-    Measure(Measure),
+    Measure(Benchmark),
     /// Members are killed (kill -9) and started again at once; measures the time until each of them answers a linearizable get. This comes
     /// after all other rows, because caches are empty afterwards.
     Restart,
@@ -31,7 +31,7 @@ pub enum Work {
 /// What a row's ratio compares. It is above 1 if the first side is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Yardstick {
+pub enum RatioMetric {
     /// Operations per second, the first side's over the second one's.
     Throughput,
     /// Median latency, the second side's over the first one's: for rows with a fixed rate, and for restarts.
@@ -40,7 +40,7 @@ pub enum Yardstick {
     Tail,
 }
 
-impl Yardstick {
+impl RatioMetric {
     /// What a table appends to the ratio.
     pub fn note(self) -> &'static str {
         match self {
@@ -91,50 +91,52 @@ pub const ALL_KEYS: u64 = 1_000_000;
 /// The most pods in a `kubernetes` row, as in a large cluster.
 const PODS_MAX: u64 = 50_000;
 
-impl Row {
+impl CompareRow {
     /// Clients or watches, and the rate.
     pub fn load(self) -> (usize, Option<f64>) {
         match self.work {
-            Work::Measure(Measure::Watch(Scenario::Latency | Scenario::LatencyEverything)) => {
+            RowWorkload::Measure(Benchmark::Watch(WatchScenario::Latency | WatchScenario::LatencyEverything)) => {
                 (LATENCY_WATCHES, Some(self.number as f64))
             }
-            Work::Measure(Measure::LeaseExpiry | Measure::WatchProgress) => (WRITERS, Some(self.number as f64)),
+            RowWorkload::Measure(Benchmark::LeaseExpiry | Benchmark::WatchProgress) => {
+                (WRITERS, Some(self.number as f64))
+            }
             _ => (self.number, None),
         }
     }
 
     /// What its ratio compares.
-    pub fn yardstick(self) -> Yardstick {
+    pub fn ratio_metric(self) -> RatioMetric {
         match self.work {
-            Work::Restart => Yardstick::Latency,
-            Work::Measure(Measure::WatchProgress) => Yardstick::Tail,
-            Work::Measure(_) if self.load().1.is_some() => Yardstick::Latency,
-            Work::Measure(_) => Yardstick::Throughput,
+            RowWorkload::Restart => RatioMetric::Latency,
+            RowWorkload::Measure(Benchmark::WatchProgress) => RatioMetric::Tail,
+            RowWorkload::Measure(_) if self.load().1.is_some() => RatioMetric::Latency,
+            RowWorkload::Measure(_) => RatioMetric::Throughput,
         }
     }
 
     /// Whether keys change while it is measured.
     pub fn writes(self) -> bool {
         match self.work {
-            Work::Measure(Measure::Operations(workload)) => workload.writes(),
-            Work::Measure(_) => true,
-            Work::Restart => false,
+            RowWorkload::Measure(Benchmark::Operations(workload)) => workload.writes(),
+            RowWorkload::Measure(_) => true,
+            RowWorkload::Restart => false,
         }
     }
 
-    /// Whether the cheap client can run it (`Plan::light`).
+    /// Whether the cheap client can run it (`RunPlan::light`).
     pub fn is_light(self) -> bool {
         match self.work {
-            Work::Measure(Measure::Operations(workload)) => workload.is_light(),
-            Work::Measure(measure) => measure == Measure::PutIdleWatchers,
-            Work::Restart => false,
+            RowWorkload::Measure(Benchmark::Operations(workload)) => workload.is_light(),
+            RowWorkload::Measure(measure) => measure == Benchmark::PutIdleWatchers,
+            RowWorkload::Restart => false,
         }
     }
 
     /// Its workload, if that consists of operations alone.
     pub fn burst_workload(self) -> anyhow::Result<Workload> {
         match self.work {
-            Work::Measure(Measure::Operations(workload)) if !matches!(workload, Workload::Kubernetes(_)) => {
+            RowWorkload::Measure(Benchmark::Operations(workload)) if !matches!(workload, Workload::Kubernetes(_)) => {
                 Ok(workload)
             }
             _ => anyhow::bail!("{self} cannot run in bursts: measure it without --bursts"),
@@ -144,26 +146,26 @@ impl Row {
     /// Number of keys that it uses, if `loaded` keys are loaded.
     pub fn keys(self, loaded: u64) -> u64 {
         match self.work {
-            Work::Measure(Measure::Operations(Workload::Kubernetes(_))) => loaded.min(PODS_MAX),
+            RowWorkload::Measure(Benchmark::Operations(Workload::Kubernetes(_))) => loaded.min(PODS_MAX),
             _ => loaded,
         }
     }
 
     /// Fails if it is impossible with this many keys and members.
     pub fn check(self, keys: u64, members: usize) -> anyhow::Result<()> {
-        if let Work::Measure(Measure::Operations(workload)) = self.work {
+        if let RowWorkload::Measure(Benchmark::Operations(workload)) = self.work {
             let span = workload.span();
             anyhow::ensure!(keys >= span, "{self} spans {span} keys, and there are {keys}: raise --keys");
             let short = workload.owns_keys() && keys < self.number as u64;
             anyhow::ensure!(!short, "{self} needs a key for each client, and there are {keys}: raise --keys");
         }
-        let too_many = self.work == Work::Restart && self.number > members;
+        let too_many = self.work == RowWorkload::Restart && self.number > members;
         anyhow::ensure!(!too_many, "{self}: there are only {members} members to restart");
         Ok(())
     }
 }
 
-impl FromStr for Row {
+impl FromStr for CompareRow {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -171,18 +173,18 @@ impl FromStr for Row {
         let (work, number) = text.split_once(':').ok_or_else(wrong)?;
         let number = number.parse().ok().filter(|&number| number > 0).ok_or_else(wrong)?;
         let work = match work {
-            RESTART => Work::Restart,
-            _ => Work::Measure(work.parse().map_err(|error| format!("{error}, {RESTART}"))?),
+            RESTART => RowWorkload::Restart,
+            _ => RowWorkload::Measure(work.parse().map_err(|error| format!("{error}, {RESTART}"))?),
         };
         Ok(Self { work, number })
     }
 }
 
-impl fmt::Display for Row {
+impl fmt::Display for CompareRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.work {
-            Work::Measure(measure) => write!(f, "{measure}:{}", self.number),
-            Work::Restart => write!(f, "{RESTART}:{}", self.number),
+            RowWorkload::Measure(measure) => write!(f, "{measure}:{}", self.number),
+            RowWorkload::Restart => write!(f, "{RESTART}:{}", self.number),
         }
     }
 }
@@ -191,7 +193,7 @@ impl fmt::Display for Row {
 mod tests {
     use super::*;
 
-    fn row(text: &str) -> Row {
+    fn row(text: &str) -> CompareRow {
         text.parse().unwrap()
     }
 
@@ -201,7 +203,7 @@ mod tests {
             assert_eq!(row(text).to_string(), text);
         }
         for bad in ["put", "put:0", "put:x", "push:1", ""] {
-            assert!(bad.parse::<Row>().is_err(), "{bad}");
+            assert!(bad.parse::<CompareRow>().is_err(), "{bad}");
         }
     }
 
@@ -213,7 +215,7 @@ mod tests {
             assert_eq!(row(text).to_string(), text);
             assert!(seen.insert(text), "{text} is there twice");
         }
-        assert_eq!(row(ALL[ALL.len() - 1]).work, Work::Restart);
+        assert_eq!(row(ALL[ALL.len() - 1]).work, RowWorkload::Restart);
     }
 
     #[test]
@@ -234,10 +236,10 @@ mod tests {
         assert_eq!(row("watch-fanout:500").load(), (500, None));
         assert_eq!(row("put:64").load(), (64, None));
         let yardsticks =
-            ["watch-latency:500", "lease-expiry:300", "restart:3", "put:1"].map(|text| row(text).yardstick());
-        use Yardstick::{Latency, Throughput};
+            ["watch-latency:500", "lease-expiry:300", "restart:3", "put:1"].map(|text| row(text).ratio_metric());
+        use RatioMetric::{Latency, Throughput};
         assert_eq!(yardsticks, [Latency, Latency, Latency, Throughput]);
-        assert_eq!(row("watch-progress:500").yardstick(), Yardstick::Tail);
+        assert_eq!(row("watch-progress:500").ratio_metric(), RatioMetric::Tail);
     }
 
     #[test]

@@ -9,16 +9,18 @@ use anyhow::Context as _;
 use serde::Serialize;
 use tokio::runtime::Runtime;
 
-use super::chart::{self, Bar};
-use super::{BULK_FILLERS, Options, Ratio, Row, Work, cpus, describe, median, plan, server_cpu, start};
-use crate::cluster::{Cluster, System};
+use super::chart::{self, RatioBar};
+use super::{
+    BULK_FILLERS, CompareOptions, CompareRow, Ratio, RowWorkload, cpus, describe, median, plan, server_cpu, start,
+};
+use crate::cluster::{ProcessCluster, System};
 use crate::loader::Loader;
 use crate::markdown::table_header;
-use crate::metrics::Page;
+use crate::metrics::ScrapedMetrics;
 use crate::progress;
-use crate::report::{Cpu, Report};
+use crate::report::{CpuPerOp, RunReport};
 use crate::resources::until_quiet;
-use crate::runner::Plan;
+use crate::runner::RunPlan;
 
 /// The usual sizes, and the usual rows for them.
 pub const SIZES: &str = "30000000:alone,5000000,100000/1000,100000/24,100000";
@@ -31,7 +33,7 @@ const COUNTERS: [&str; 3] =
 
 /// One size of the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Size {
+pub struct DatasetSize {
     /// Keys that are loaded.
     pub keys: u64,
     /// Regions that braid begins with. It splits them as they grow.
@@ -40,7 +42,7 @@ pub struct Size {
     pub alone: bool,
 }
 
-impl FromStr for Size {
+impl FromStr for DatasetSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -57,7 +59,7 @@ impl FromStr for Size {
     }
 }
 
-impl fmt::Display for Size {
+impl fmt::Display for DatasetSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.keys {
             keys if keys.is_multiple_of(1_000_000) => write!(f, "{}M keys", keys / 1_000_000)?,
@@ -70,9 +72,9 @@ impl fmt::Display for Size {
 
 /// One measurement of one side.
 #[derive(Debug, Clone, Serialize)]
-pub struct Run {
+pub struct SizeRun {
     /// What the client saw, and CPU times.
-    pub report: Report,
+    pub report: RunReport,
     /// For each operation, in all members: entries, syncs, raft messages, and bytes read from files.
     pub counts: [f64; 4],
     /// Memory of a member afterwards.
@@ -81,23 +83,23 @@ pub struct Run {
 
 /// One row at one size.
 #[derive(Debug, Clone, Serialize)]
-pub struct Cell {
-    pub size: Size,
+pub struct SizeCell {
+    pub size: DatasetSize,
     /// The row's name.
     pub row: String,
     /// By side, then by round.
-    pub runs: Vec<Vec<Run>>,
+    pub runs: Vec<Vec<SizeRun>>,
 }
 
-impl Cell {
+impl SizeCell {
     /// The second side's figure divided by the first one's.
-    fn ratio(&self, figure: fn(&Report) -> f64) -> Option<Ratio> {
+    fn ratio(&self, figure: fn(&RunReport) -> f64) -> Option<Ratio> {
         let rounds = self.runs[0].iter().zip(self.runs.get(1)?);
         Some(Ratio::of(rounds.map(|(a, b)| figure(&b.report) / figure(&a.report)).collect()))
     }
 
-    fn medians(&self, sides: usize, digits: usize, figure: impl Fn(&Run) -> f64) -> String {
-        let text = |runs: &Vec<Run>| format!("{:.digits$}", median(runs.iter().map(&figure).collect()));
+    fn medians(&self, sides: usize, digits: usize, figure: impl Fn(&SizeRun) -> f64) -> String {
+        let text = |runs: &Vec<SizeRun>| format!("{:.digits$}", median(runs.iter().map(&figure).collect()));
         self.runs.iter().take(sides).map(text).collect::<Vec<_>>().join(" / ")
     }
 }
@@ -108,7 +110,7 @@ pub struct SizesReport {
     /// The programs and the machine.
     pub about: String,
     /// By size, then by row.
-    pub cells: Vec<Cell>,
+    pub cells: Vec<SizeCell>,
 }
 
 impl SizesReport {
@@ -147,41 +149,41 @@ impl SizesReport {
 
     /// The chart of the cells that have two sides.
     pub fn chart(&self) -> String {
-        let bar = |cell: &Cell| {
+        let bar = |cell: &SizeCell| {
             let speed = cell.ratio(|report| report.operations_per_second.recip())?.median;
             let name = format!("{}, {}", cell.size, cell.row);
-            Some(Bar { name, cpu: cell.ratio(server_cpu)?, speed, note: "" })
+            Some(RatioBar { name, cpu: cell.ratio(server_cpu)?, speed, note: "" })
         };
-        let bars: Vec<Bar> = self.cells.iter().filter_map(bar).collect();
+        let bars: Vec<RatioBar> = self.cells.iter().filter_map(bar).collect();
         chart::svg("CPU time of the servers for an operation, and speed, by the size of the data", &self.about, &bars)
     }
 }
 
 /// Measures the rows of `options` at each size. Blocks, and must not be called inside a runtime.
 pub fn run(
-    options: &Options,
-    sizes: &[Size],
-    folder: &Path,
+    options: &CompareOptions,
+    sizes: &[DatasetSize],
+    dir: &Path,
     mut tell: impl FnMut(&str),
 ) -> anyhow::Result<SizesReport> {
     anyhow::ensure!(
-        options.rows.iter().all(|row| row.work != Work::Restart),
+        options.rows.iter().all(|row| row.work != RowWorkload::Restart),
         "--sizes has no restarts: use --keys for them"
     );
-    let all: Vec<Options> = sizes.iter().map(|size| options_at(options, *size)).collect::<Result<_, _>>()?;
+    let all: Vec<CompareOptions> = sizes.iter().map(|size| options_at(options, *size)).collect::<Result<_, _>>()?;
     let (a, b, members) = (describe(options, 0)?, describe(options, 1)?, options.setups[0].members);
     let bytes = options.keys.value_bytes;
     let about =
         format!("{a} / {b}: {members} members each, values of {bytes} bytes, {} CPUs shared with the client", cpus());
     let mut cells = Vec::new();
     for (size, options) in sizes.iter().zip(all) {
-        let home = tempfile::tempdir_in(folder)?;
+        let home = tempfile::tempdir_in(dir)?;
         cells.extend(at_size(&options, *size, home.path(), &mut tell).with_context(|| format!("with {size}"))?);
     }
     Ok(SizesReport { about, cells })
 }
 
-fn options_at(options: &Options, size: Size) -> anyhow::Result<Options> {
+fn options_at(options: &CompareOptions, size: DatasetSize) -> anyhow::Result<CompareOptions> {
     let mut options = options.clone();
     options.keys.count = size.keys;
     for (setup, _) in
@@ -197,11 +199,16 @@ fn options_at(options: &Options, size: Size) -> anyhow::Result<Options> {
     Ok(options)
 }
 
-fn at_size(options: &Options, size: Size, folder: &Path, tell: &mut impl FnMut(&str)) -> anyhow::Result<Vec<Cell>> {
+fn at_size(
+    options: &CompareOptions,
+    size: DatasetSize,
+    dir: &Path,
+    tell: &mut impl FnMut(&str),
+) -> anyhow::Result<Vec<SizeCell>> {
     let (runtime, sides) = (Runtime::new()?, if size.alone { 1 } else { 2 });
     let mut clusters = Vec::new();
     for (side, name) in options.names.iter().enumerate().take(sides) {
-        let cluster = start(options, side, folder, &runtime)?;
+        let cluster = start(options, side, dir, &runtime)?;
         let (loader, bar) = (
             Loader::spread(&cluster.endpoints(), BULK_FILLERS),
             progress::counting(&format!("filling {name}"), size.keys),
@@ -216,8 +223,8 @@ fn at_size(options: &Options, size: Size, folder: &Path, tell: &mut impl FnMut(&
         }
         clusters.push(cluster);
     }
-    let cell = |row: &Row| Cell { size, row: row.to_string(), runs: vec![Vec::new(); sides] };
-    let mut cells: Vec<Cell> = options.rows.iter().map(cell).collect();
+    let cell = |row: &CompareRow| SizeCell { size, row: row.to_string(), runs: vec![Vec::new(); sides] };
+    let mut cells: Vec<SizeCell> = options.rows.iter().map(cell).collect();
     for round in 1..=options.rounds {
         for (row, cell) in options.rows.iter().zip(&mut cells) {
             for side in (0..sides).map(|side| (side + round) % sides) {
@@ -231,12 +238,18 @@ fn at_size(options: &Options, size: Size, folder: &Path, tell: &mut impl FnMut(&
     Ok(cells)
 }
 
-fn measure(options: &Options, row: Row, round: usize, cluster: &Cluster, runtime: &Runtime) -> anyhow::Result<Run> {
-    let Work::Measure(work) = row.work else { anyhow::bail!("{row} is not measured in a round") };
+fn measure(
+    options: &CompareOptions,
+    row: CompareRow,
+    round: usize,
+    cluster: &ProcessCluster,
+    runtime: &Runtime,
+) -> anyhow::Result<SizeRun> {
+    let RowWorkload::Measure(work) = row.work else { anyhow::bail!("{row} is not measured in a round") };
     // The counts would include a warm-up. Each row has other keys, so that it does not find those of the row before in a cache.
     let seed = options.seed
         + (round * options.rows.len() + options.rows.iter().take_while(|other| **other != row).count()) as u64;
-    let plan = Plan { warmup: Duration::ZERO, seed, ..plan(options, row, round as u64, cluster) };
+    let plan = RunPlan { warmup: Duration::ZERO, seed, ..plan(options, row, round as u64, cluster) };
     if !row.is_light() {
         runtime.block_on(work.fill(&plan))?;
     }
@@ -244,7 +257,7 @@ fn measure(options: &Options, row: Row, round: usize, cluster: &Cluster, runtime
     let mut report = work.run(&plan, options.shape, &bar).with_context(|| row.to_string())?;
     bar.finish_and_clear();
     if row.writes() {
-        let more = Cpu::new(&runtime.block_on(until_quiet(&cluster.pids()))?, report.operations);
+        let more = CpuPerOp::new(&runtime.block_on(until_quiet(&cluster.pids()))?, report.operations);
         report.server_cpu_us_per_operation = Some(server_cpu(&report) + more.servers.unwrap_or(f64::NAN));
         for (threads, time) in more.groups {
             *report.server_cpu_us_by_threads.entry(threads).or_default() += time;
@@ -253,13 +266,13 @@ fn measure(options: &Options, row: Row, round: usize, cluster: &Cluster, runtime
     let after = runtime.block_on(counts(cluster))?;
     let counts =
         std::array::from_fn(|at| after[at].saturating_sub(before[at]) as f64 / report.operations.max(1) as f64);
-    Ok(Run { report, counts, resident_bytes: cluster.resident_bytes()? / cluster.members.len() as u64 })
+    Ok(SizeRun { report, counts, resident_bytes: cluster.resident_bytes()? / cluster.members.len() as u64 })
 }
 
-async fn counts(cluster: &Cluster) -> anyhow::Result<[u64; 4]> {
+async fn counts(cluster: &ProcessCluster) -> anyhow::Result<[u64; 4]> {
     let mut sums = [0; 4];
     for (endpoint, pid) in cluster.endpoints().iter().zip(cluster.pids()) {
-        let page = Page::read(endpoint).await?;
+        let page = ScrapedMetrics::read(endpoint).await?;
         sums.iter_mut().zip(COUNTERS).for_each(|(sum, name)| *sum += page.sum(name));
         // braid takes from its sockets with another call than `read`, so this counts files.
         let path = format!("/proc/{pid}/io");
@@ -276,21 +289,24 @@ mod tests {
 
     #[test]
     fn sizes_are_read_or_refused() {
-        assert_eq!("500/24:alone".parse(), Ok(Size { keys: 500, regions: 24, alone: true }));
-        assert!(SIZES.split(',').all(|size| size.parse::<Size>().is_ok()));
+        assert_eq!("500/24:alone".parse(), Ok(DatasetSize { keys: 500, regions: 24, alone: true }));
+        assert!(SIZES.split(',').all(|size| size.parse::<DatasetSize>().is_ok()));
         for bad in ["", "0", "5/0", "5/6", "5/", "5m", "5:alone/2", "-1", "99999999999999999999"] {
-            assert!(bad.parse::<Size>().unwrap_err().contains("KEYS/REGIONS"), "{bad}");
+            assert!(bad.parse::<DatasetSize>().unwrap_err().contains("KEYS/REGIONS"), "{bad}");
         }
     }
 
     #[test]
     fn a_side_alone_has_figures_but_no_ratio_and_no_bar() {
         let run = |cpu| {
-            let report =
-                Report { server_cpu_us_per_operation: Some(cpu), operations_per_second: 9.0, ..Report::default() };
-            vec![Run { report, counts: [0.5, 0.25, 2.0, 4096.0], resident_bytes: 7 << 20 }]
+            let report = RunReport {
+                server_cpu_us_per_operation: Some(cpu),
+                operations_per_second: 9.0,
+                ..RunReport::default()
+            };
+            vec![SizeRun { report, counts: [0.5, 0.25, 2.0, 4096.0], resident_bytes: 7 << 20 }]
         };
-        let cell = |size: &str, runs| Cell { size: size.parse().unwrap(), row: "put:64".into(), runs };
+        let cell = |size: &str, runs| SizeCell { size: size.parse().unwrap(), row: "put:64".into(), runs };
         let cells = vec![cell("30000000:alone", vec![run(90.0)]), cell("1000/24", vec![run(100.0), run(250.0)])];
         let report = SizesReport { about: String::new(), cells };
         let (table, chart) = (report.markdown(), report.chart());

@@ -2,12 +2,15 @@
 
 use std::fmt::Write;
 
-use super::roles::ROLES;
-use super::{CompareReport, Footprint, Interval, Medians, Ratio, RowOutcome, Side, errors, median, server_cpu};
-use crate::histogram::Summary;
+use super::thread_roles::ROLES;
+use super::{
+    ClusterFootprint, CompareReport, ComparedSystem, ConfidenceInterval, Medians, Ratio, RowOutcome, errors, median,
+    server_cpu,
+};
+use crate::histogram::LatencySummary;
 use crate::markdown::table_header;
 use crate::measure::IDLE_WATCHES;
-use crate::report::Report;
+use crate::report::RunReport;
 use crate::watch;
 
 /// The whole comparison.
@@ -81,7 +84,7 @@ fn about_ranges(text: &mut String, outcome: &CompareReport) {
     _ = writeln!(text, "\n{}", table_header(2, titles));
     for row in &outcome.rows {
         for (number, side) in outcome.sides.iter().enumerate() {
-            let cell = |figure: fn(&Report) -> f64, digits: usize| {
+            let cell = |figure: fn(&RunReport) -> f64, digits: usize| {
                 with_range(Ratio::of(row.rounds.iter().map(|round| figure(&round[number])).collect()), digits)
             };
             let cells = [
@@ -105,7 +108,7 @@ fn about_bursts(text: &mut String, outcome: &CompareReport) {
     _ = writeln!(text, "\n{}", table_header(1, &format!("row | server CPU, {a} over {b} | 95 % confidence interval")));
     for RowOutcome { row, server_cpu_ratio, server_cpu_interval, .. } in &outcome.rows {
         let cells = match server_cpu_interval {
-            Some(Interval { mean, low, high }) => format!("{mean:.3} | {low:.3}..{high:.3}"),
+            Some(ConfidenceInterval { mean, low, high }) => format!("{mean:.3} | {low:.3}..{high:.3}"),
             None => format!("{:.3} | needs two rounds", server_cpu_ratio.median),
         };
         _ = writeln!(text, "| {row} | {cells} |");
@@ -166,9 +169,9 @@ const MILLIONS_MIN: f64 = 0.1;
 
 /// Memory and disk usage of all members, by name and side. Disk space that is only reserved does not count.
 fn footprints(outcome: &CompareReport) -> Vec<(&'static str, [u64; 2])> {
-    let memory = |of: Footprint| of.resident_bytes;
-    let disk = |of: Footprint| of.written_bytes;
-    let both = |of: fn(&Side) -> Option<Footprint>| {
+    let memory = |of: ClusterFootprint| of.resident_bytes;
+    let disk = |of: ClusterFootprint| of.written_bytes;
+    let both = |of: fn(&ComparedSystem) -> Option<ClusterFootprint>| {
         let [a, b] = outcome.sides.each_ref().map(of);
         Some([a?, b?])
     };
@@ -209,7 +212,7 @@ fn about_footprints(text: &mut String, outcome: &CompareReport) {
 /// Explains the rows about watches, and shows what idle watches cost.
 fn about_watches(text: &mut String, outcome: &CompareReport) {
     for row in &outcome.rows {
-        if let Some(Report { watching: Some(watching), rate, .. }) = row.rounds.first().map(|[a, _]| a) {
+        if let Some(RunReport { watching: Some(watching), rate, .. }) = row.rounds.first().map(|[a, _]| a) {
             let (shape, pace) = (watching.shape, watch::pace(&watching.shape, *rate));
             _ = writeln!(text, "\n{}: events delivered; {shape}; {pace}", row.row);
             for (number, side) in outcome.sides.iter().enumerate() {
@@ -237,7 +240,7 @@ fn about_watches(text: &mut String, outcome: &CompareReport) {
 /// Progress requests together with the gets before them.
 fn about_progress(text: &mut String, outcome: &CompareReport) {
     for row in &outcome.rows {
-        for (number, Side { name, .. }) in outcome.sides.iter().enumerate() {
+        for (number, ComparedSystem { name, .. }) in outcome.sides.iter().enumerate() {
             let rounds = row.rounds.iter().filter_map(|round| round[number].kinds.get(watch::progress::WITH_GET));
             let (p50, p99): (Vec<_>, Vec<_>) = rounds.map(|both| (both.p50_us / 1e3, both.p99_us / 1e3)).unzip();
             if !p50.is_empty() {
@@ -259,8 +262,8 @@ fn about_expiry(text: &mut String, outcome: &CompareReport) {
             if leases == 0 {
                 continue;
             }
-            let figures = |figure: fn(&Summary) -> f64| {
-                let of = |kind| move |round: &[Report; 2]| round[number].kinds.get(kind).map_or(f64::NAN, figure);
+            let figures = |figure: fn(&LatencySummary) -> f64| {
+                let of = |kind| move |round: &[RunReport; 2]| round[number].kinds.get(kind).map_or(f64::NAN, figure);
                 let [with, without] = ["put", "put-without"].map(|kind| row.rounds.iter().map(of(kind)));
                 let Ratio { median: middle, min, max } =
                     Ratio::of(with.clone().zip(without.clone()).map(|(with, without)| with / without).collect());
@@ -280,7 +283,7 @@ fn about_expiry(text: &mut String, outcome: &CompareReport) {
 
 /// The puts behind a row's events, on one side.
 fn puts(row: &RowOutcome, side: usize) -> String {
-    let of = |figure: fn(&Report) -> Option<f64>| {
+    let of = |figure: fn(&RunReport) -> Option<f64>| {
         median(row.rounds.iter().filter_map(|round| figure(&round[side])).collect())
     };
     let rate = of(|report| Some(report.watching?.puts_per_second));

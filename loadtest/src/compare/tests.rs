@@ -1,12 +1,12 @@
 use super::table::markdown;
 use super::*;
 use crate::cluster::System;
-use crate::histogram::Summary;
-use crate::report::Watching;
-use crate::watch::{Scenario, Shape};
+use crate::histogram::LatencySummary;
+use crate::report::WatchResults;
+use crate::watch::{WatchLoadShape, WatchScenario};
 
-fn report(operations_per_second: f64, p50_us: f64) -> Report {
-    Report {
+fn report(operations_per_second: f64, p50_us: f64) -> RunReport {
+    RunReport {
         workload: "put".into(),
         clients: 64,
         connections: 8,
@@ -15,16 +15,16 @@ fn report(operations_per_second: f64, p50_us: f64) -> Report {
         seconds: 1.0,
         operations: operations_per_second as u64,
         operations_per_second,
-        latency: Summary { p50_us, p99_us: 2.0 * p50_us, ..Summary::default() },
+        latency: LatencySummary { p50_us, p99_us: 2.0 * p50_us, ..LatencySummary::default() },
         client_cpu_us_per_operation: 10.0,
         server_cpu_us_per_operation: Some(100.0),
-        ..Report::default()
+        ..RunReport::default()
     }
 }
 
-fn outcome(rounds: Vec<[Report; 2]>) -> CompareReport {
-    let footprint = Footprint { resident_bytes: 3 << 20, disk_bytes: 9 << 20, written_bytes: 6 << 20 };
-    let side = |name: &str| Side {
+fn outcome(rounds: Vec<[RunReport; 2]>) -> CompareReport {
+    let footprint = ClusterFootprint { resident_bytes: 3 << 20, disk_bytes: 9 << 20, written_bytes: 6 << 20 };
+    let side = |name: &str| ComparedSystem {
         name: name.into(),
         version: "1".into(),
         load_puts_per_second: 1.0,
@@ -47,12 +47,12 @@ fn outcome(rounds: Vec<[Report; 2]>) -> CompareReport {
     }
 }
 
-fn options(rows: &[&str]) -> Options {
+fn options(rows: &[&str]) -> CompareOptions {
     let binary = |system| Binary { system, path: "/bin/true".into() };
-    Options {
+    CompareOptions {
         names: ["braid".into(), "etcd".into()],
         binaries: [binary(System::Braid), binary(System::Etcd)],
-        setups: [Setup::default(), Setup::default()],
+        setups: [ClusterSetup::default(), ClusterSetup::default()],
         rows: rows.iter().map(|row| row.parse().unwrap()).collect(),
         bursts: false,
         rounds: 2,
@@ -71,7 +71,7 @@ fn a_row_with_few_connections_is_measured_equally_often_at_each_member() {
     let options = options(&["get:1", "put:2", "put:3", "restart:3"]);
     let rounds: Vec<_> = options.rows.iter().map(|&row| options.rounds(row)).collect();
     assert_eq!(rounds, [3, 3, 2, 2]);
-    let one = Options { connections: 1, rounds: 4, ..options };
+    let one = CompareOptions { connections: 1, rounds: 4, ..options };
     assert_eq!(one.rounds(one.rows[2]), 6);
 }
 
@@ -79,14 +79,14 @@ fn a_row_with_few_connections_is_measured_equally_often_at_each_member() {
 fn writes_are_measured_for_longer_unless_there_is_a_duration() {
     let options = options(&["get:64", "put:64"]);
     assert_eq!([0, 1].map(|row| options.duration(options.rows[row])), [READING, WRITING]);
-    let short = Options { duration: Some(Duration::from_secs(1)), ..options };
+    let short = CompareOptions { duration: Some(Duration::from_secs(1)), ..options };
     assert_eq!([0, 1].map(|row| short.duration(short.rows[row])), [Duration::from_secs(1); 2]);
 }
 
 #[test]
 fn both_sides_have_the_same_client() {
     let mut options = options(&["put:64", "range-10:64", "put-idle-watchers:64"]);
-    let light = |options: &Options| options.rows.iter().map(|&row| options.is_light(row)).collect::<Vec<_>>();
+    let light = |options: &CompareOptions| options.rows.iter().map(|&row| options.is_light(row)).collect::<Vec<_>>();
     assert_eq!(light(&options), [true, false, true]);
     options.setups[0].secure = true;
     assert_eq!(light(&options), [false; 3]);
@@ -138,7 +138,7 @@ fn the_table_has_ranges_of_throughput_latency_and_cpu() {
 #[test]
 fn rows_at_a_rate_are_compared_by_latency() {
     let row = summarize("watch-latency:300".parse().unwrap(), vec![[report(300.0, 1_000.0), report(300.0, 3_000.0)]]);
-    assert_eq!((row.yardstick, row.ratio.median), (Yardstick::Latency, 3.0));
+    assert_eq!((row.yardstick, row.ratio.median), (RatioMetric::Latency, 3.0));
     let text = markdown(&CompareReport { rows: vec![row], ..outcome(Vec::new()) });
     assert!(text.contains("| 3.00 (3.00..3.00) p50 |"), "{text}");
 }
@@ -157,7 +157,7 @@ fn a_footprint_is_the_first_sides_over_the_seconds() {
 #[test]
 fn two_equal_sides_show_the_noise() {
     let round = |speed, cpu| {
-        let busy = Report { server_cpu_us_per_operation: Some(cpu), ..report(1_000.0, 1.0) };
+        let busy = RunReport { server_cpu_us_per_operation: Some(cpu), ..report(1_000.0, 1.0) };
         [report(speed, 1.0), busy]
     };
     let mut outcome = outcome(vec![round(1_000.0, 102.0), round(900.0, 100.0), round(800.0, 110.0)]);
@@ -206,10 +206,10 @@ fn the_chart_has_a_bar_for_each_row() {
 
 #[test]
 fn the_table_says_what_watches_are_and_what_idle_ones_cost() {
-    let shape = Shape::of(Scenario::Fanout, 100);
-    let watching = Some(Watching { shape, puts_per_second: 50.0, puts_checked: 200 });
-    let put = Summary { p50_us: 1_500.0, p99_us: 2_500.0, ..Summary::default() };
-    let fanout = |rate| Report { watching, kinds: BTreeMap::from([("put", put)]), ..report(rate, 1.0) };
+    let shape = WatchLoadShape::of(WatchScenario::Fanout, 100);
+    let watching = Some(WatchResults { shape, puts_per_second: 50.0, puts_checked: 200 });
+    let put = LatencySummary { p50_us: 1_500.0, p99_us: 2_500.0, ..LatencySummary::default() };
+    let fanout = |rate| RunReport { watching, kinds: BTreeMap::from([("put", put)]), ..report(rate, 1.0) };
     let mut outcome = outcome(vec![[report(10_000.0, 1.0), report(5_000.0, 1.0)]]);
     let mut row = |row: &str, rounds| outcome.rows.push(summarize(row.parse().unwrap(), rounds));
     row("watch-fanout:100", vec![[fanout(5_000.0), fanout(5_000.0)]]);
@@ -237,7 +237,7 @@ fn rows_that_do_not_fit_the_run_are_refused() {
     stores.setups[0].role_counts = Some([1, 1, 6]);
     for (options, want) in [
         (stores, "without --braid-stores"),
-        (Options { bursts: true, ..options(&["watch-fanout:1"]) }, "without --bursts"),
+        (CompareOptions { bursts: true, ..options(&["watch-fanout:1"]) }, "without --bursts"),
         (options(&["range-10:1", "create:1"]), "separate runs"),
     ] {
         assert!(options.check().unwrap_err().to_string().contains(want), "{want}");

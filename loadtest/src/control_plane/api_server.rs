@@ -18,18 +18,18 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::attempts::{ATTEMPT_TIMEOUT, Attempts, unanswered, within};
 use super::cache::Cache;
-use super::ledger::Stamp;
+use super::context::ControlPlaneContext;
+use super::ledger::ObjectState;
 use super::locked;
 use super::objects::Resource;
-use super::records::Request;
 use super::reflector::Reflector;
-use super::shared::Shared;
-use super::values::Age;
-use crate::client::{Address, Channel, Failure, Leases, unlimited};
-use crate::runner::light::{self, Unanswered};
-use crate::workload::kubernetes::compactor::Compactor;
+use super::retry::{ATTEMPT_TIMEOUT, ApiCallAttempts, unanswered, within};
+use super::stats::ApiRequestKind;
+use super::values::ObjectStage;
+use crate::client::{AuthChannel, EndpointAddress, LeaseConnection, WriteFailure, unlimited};
+use crate::runner::light_client::{self, LightCallError};
+use crate::workload::kubernetes::compactor::ApiServerCompactor;
 use crate::workload::kubernetes::event_lease::EventLease;
 use crate::workload::update::{at_revision, found, revision_after};
 
@@ -40,13 +40,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The server.
 pub struct ApiServer {
-    shared: Arc<Shared>,
+    shared: Arc<ControlPlaneContext>,
     /// The number of its own endpoint.
     home: usize,
     /// Connections to each endpoint: for transactions, for gets, and for rare calls.
-    txns: Vec<light::Channel>,
-    gets: Vec<light::Channel>,
-    channels: Vec<Channel>,
+    txns: Vec<light_client::LightChannel>,
+    gets: Vec<light_client::LightChannel>,
+    channels: Vec<AuthChannel>,
     events: tokio::sync::Mutex<EventLease>,
     caches: Mutex<Caches>,
     /// Its caches are filled, so a load balancer would send it requests.
@@ -55,12 +55,16 @@ pub struct ApiServer {
 
 impl ApiServer {
     /// A server that has not been started. `home` is the number of its own endpoint.
-    pub fn new(shared: Arc<Shared>, home: usize) -> anyhow::Result<Self> {
+    pub fn new(shared: Arc<ControlPlaneContext>, home: usize) -> anyhow::Result<Self> {
         let lines = |path| {
-            shared.endpoints.iter().map(|address| light::Channel::new(address, path)).collect::<anyhow::Result<_>>()
+            shared
+                .endpoints
+                .iter()
+                .map(|address| light_client::LightChannel::new(address, path))
+                .collect::<anyhow::Result<_>>()
         };
-        let (txns, gets) = (lines(light::TXN)?, lines(light::RANGE)?);
-        let channels = shared.endpoints.iter().map(Address::channel_lazy).collect();
+        let (txns, gets) = (lines(light_client::TXN)?, lines(light_client::RANGE)?);
+        let channels = shared.endpoints.iter().map(EndpointAddress::channel_lazy).collect();
         let (events, caches, ready) = Default::default();
         Ok(Self { shared, home, txns, gets, channels, events, caches, ready })
     }
@@ -116,31 +120,33 @@ impl ApiServer {
     }
 
     /// Creates or updates an object, unless it has been deleted. Latency counts from `due`.
-    pub async fn put(&self, request: Request, resource: Resource, number: u64, age: Age, due: Instant) {
-        self.write(request, resource, number, Write::Put { age, lease: 0 }, due).await;
+    pub async fn put(&self, request: ApiRequestKind, resource: Resource, number: u64, age: ObjectStage, due: Instant) {
+        self.write(request, resource, number, ObjectWrite::Put { age, lease: 0 }, due).await;
     }
 
     /// Creates an event with an etcd lease.
     pub async fn create_event(&self, number: u64) {
         let due = Instant::now();
-        let put = Write::Put { age: Age::Grown, lease: self.event_lease().await };
-        self.write(Request::EventCreate, Resource::Event, number, put, due).await;
+        let put = ObjectWrite::Put { age: ObjectStage::Grown, lease: self.event_lease().await };
+        self.write(ApiRequestKind::EventCreate, Resource::Event, number, put, due).await;
     }
 
     /// Deletes a pod.
     pub async fn delete_pod(&self, number: u64) {
-        self.write(Request::PodDelete, Resource::Pod, number, Write::Delete, Instant::now()).await;
+        self.write(ApiRequestKind::PodDelete, Resource::Pod, number, ObjectWrite::Delete, Instant::now()).await;
     }
 
     /// Reads a pod, which must be as it was last written.
     pub async fn get_pod(&self, number: u64) {
         let (due, known) = (Instant::now(), self.shared.ledger.claim(Resource::Pod, number).await);
         let get = RangeRequest { key: self.shared.objects.key(Resource::Pod, number), ..RangeRequest::default() };
-        if let Some(Answered { answer, .. }) = self.send::<RangeResponse>(Request::PodGet, &self.gets, &get).await {
-            self.shared.records.add(Request::PodGet, due.elapsed());
+        if let Some(AttemptResponse { answer, .. }) =
+            self.send::<RangeResponse>(ApiRequestKind::PodGet, &self.gets, &get).await
+        {
+            self.shared.records.add(ApiRequestKind::PodGet, due.elapsed());
             let (read, key) = (stamp_of(answer.kvs.first()), get.key.escape_ascii());
             if read != known && (read.exists() || known.exists()) {
-                self.shared.blame(&anyhow::anyhow!("WRONG: {key} has {known}, but a get has found {read}"));
+                self.shared.report_violation(&anyhow::anyhow!("WRONG: {key} has {known}, but a get has found {read}"));
             }
         }
         self.shared.ledger.release(Resource::Pod, number, known);
@@ -150,9 +156,9 @@ impl ApiServer {
     pub async fn compact(&self, interval: Duration) {
         let mut attempts = self.attempts();
         let mut compactor = loop {
-            match within(Compactor::start(&mut unlimited(self.channels[attempts.endpoint()].clone()))).await {
+            match within(ApiServerCompactor::start(&mut unlimited(self.channels[attempts.endpoint()].clone()))).await {
                 Ok(compactor) => break compactor,
-                Err(status) => self.shared.records.add_failure(Request::Compaction, &status),
+                Err(status) => self.shared.records.add_failure(ApiRequestKind::Compaction, &status),
             }
             attempts.on_failure().await;
         };
@@ -160,30 +166,30 @@ impl ApiServer {
         loop {
             let (begin, mut kv) = (Instant::now(), unlimited(self.channels[attempts.endpoint()].clone()));
             match within(compactor.compact(&mut kv)).await {
-                Ok(true) => self.shared.records.add(Request::Compaction, begin.elapsed()),
-                Ok(false) => self.shared.records.add_conflict(Request::Compaction),
-                Err(status) if Failure::of(&status) == Failure::NotSent => {
+                Ok(true) => self.shared.records.add(ApiRequestKind::Compaction, begin.elapsed()),
+                Ok(false) => self.shared.records.add_conflict(ApiRequestKind::Compaction),
+                Err(status) if WriteFailure::of(&status) == WriteFailure::NotSent => {
                     attempts.on_failure().await;
                     continue;
                 }
-                Err(status) => self.shared.records.add_failure(Request::Compaction, &status),
+                Err(status) => self.shared.records.add_failure(ApiRequestKind::Compaction, &status),
             }
             attempts.on_success();
             sleep(interval).await;
         }
     }
 
-    async fn write(&self, request: Request, resource: Resource, number: u64, write: Write, due: Instant) {
-        let Shared { objects, ledger, records, .. } = &*self.shared;
+    async fn write(&self, request: ApiRequestKind, resource: Resource, number: u64, write: ObjectWrite, due: Instant) {
+        let ControlPlaneContext { objects, ledger, records, .. } = &*self.shared;
         let before = ledger.claim(resource, number).await;
         let (begin, key) = (Instant::now(), objects.key(resource, number));
         let (value, change) = match write {
-            Write::Put { age, lease } if !before.deleted => {
+            ObjectWrite::Put { age, lease } if !before.deleted => {
                 let value = objects.values.value(resource, number, age, begin - self.shared.begin);
                 let put = PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() };
                 (Some(value), Change::RequestPut(put))
             }
-            Write::Delete if before.exists() => {
+            ObjectWrite::Delete if before.exists() => {
                 (None, Change::RequestDeleteRange(DeleteRangeRequest { key: key.clone(), ..Default::default() }))
             }
             _ => return ledger.release(resource, number, before),
@@ -198,27 +204,27 @@ impl ApiServer {
         }
         match outcome(before, value.as_ref(), &answered) {
             Ok(after) => ledger.release(resource, number, after),
-            Err(error) => self.shared.blame(&error.context(key.escape_ascii().to_string())),
+            Err(error) => self.shared.report_violation(&error.context(key.escape_ascii().to_string())),
         }
     }
 
-    /// Sends a request until it is answered; none if it is refused.
+    /// Sends a request until it is answered; none if it is rejected.
     async fn send<A: Message + Default>(
         &self,
-        kind: Request,
-        lines: &[light::Channel],
+        kind: ApiRequestKind,
+        lines: &[light_client::LightChannel],
         request: &impl Message,
-    ) -> Option<Answered<A>> {
+    ) -> Option<AttemptResponse<A>> {
         let _in_progress = self.shared.begin_call();
         let (mut attempts, mut repeated) = (self.attempts(), false);
         loop {
             let attempt = timeout(ATTEMPT_TIMEOUT, lines[attempts.endpoint()].call(request)).await;
-            match attempt.unwrap_or_else(|_| Err(Unanswered::Failed(unanswered()))) {
-                Ok(answer) => return Some(Answered { answer, repeated }),
-                Err(Unanswered::NotSent) => {}
-                Err(Unanswered::Failed(status)) => {
+            match attempt.unwrap_or_else(|_| Err(LightCallError::Failed(unanswered()))) {
+                Ok(answer) => return Some(AttemptResponse { answer, repeated }),
+                Err(LightCallError::NotSent) => {}
+                Err(LightCallError::Failed(status)) => {
                     self.shared.records.add_failure(kind, &status);
-                    if Failure::of(&status) == Failure::Refused {
+                    if WriteFailure::of(&status) == WriteFailure::Refused {
                         return None;
                     }
                     repeated = true;
@@ -233,17 +239,17 @@ impl ApiServer {
         let ttl = (self.shared.event_ttl + LEASE_REUSE).as_secs().cast_signed();
         let (mut current, mut attempts) = (self.events.lock().await, self.attempts());
         loop {
-            let mut leases = Leases::new(self.channels[attempts.endpoint()].clone());
+            let mut leases = LeaseConnection::new(self.channels[attempts.endpoint()].clone());
             match within(current.next(&mut leases, ttl)).await {
                 Ok(lease) => return lease,
-                Err(status) => self.shared.records.add_failure(Request::EventCreate, &status),
+                Err(status) => self.shared.records.add_failure(ApiRequestKind::EventCreate, &status),
             }
             attempts.on_failure().await;
         }
     }
 
-    fn attempts(&self) -> Attempts {
-        Attempts::new(self.home, self.channels.len())
+    fn attempts(&self) -> ApiCallAttempts {
+        ApiCallAttempts::new(self.home, self.channels.len())
     }
 }
 
@@ -255,20 +261,24 @@ struct Caches {
 }
 
 #[derive(Clone, Copy)]
-enum Write {
-    Put { age: Age, lease: i64 },
+enum ObjectWrite {
+    Put { age: ObjectStage, lease: i64 },
     Delete,
 }
 
-struct Answered<A> {
+struct AttemptResponse<A> {
     answer: A,
     /// An earlier attempt may have happened.
     repeated: bool,
 }
 
 /// The state of an object after a put of this value, or after a delete. Fails if the answer cannot be true.
-fn outcome(before: Stamp, value: Option<&Bytes>, answered: &Answered<TxnResponse>) -> anyhow::Result<Stamp> {
-    let Answered { answer, repeated } = answered;
+fn outcome(
+    before: ObjectState,
+    value: Option<&Bytes>,
+    answered: &AttemptResponse<TxnResponse>,
+) -> anyhow::Result<ObjectState> {
+    let AttemptResponse { answer, repeated } = answered;
     if !answer.succeeded {
         let kv = found(answer).context("WRONG")?;
         let read = stamp_of(kv);
@@ -280,11 +290,13 @@ fn outcome(before: Stamp, value: Option<&Bytes>, answered: &Answered<TxnResponse
     }
     let revision = revision_after(answer).context("WRONG")?;
     ensure!(revision > before.revision, "WRONG: it has {before}, but the next put has revision {revision}");
-    Ok(Stamp::new(revision, before.version + 1))
+    Ok(ObjectState::new(revision, before.version + 1))
 }
 
-fn stamp_of(kv: Option<&KeyValue>) -> Stamp {
-    kv.map_or_else(Stamp::default, |kv| Stamp::new(kv.mod_revision, u32::try_from(kv.version).unwrap_or(u32::MAX)))
+fn stamp_of(kv: Option<&KeyValue>) -> ObjectState {
+    kv.map_or_else(ObjectState::default, |kv| {
+        ObjectState::new(kv.mod_revision, u32::try_from(kv.version).unwrap_or(u32::MAX))
+    })
 }
 
 #[cfg(test)]
@@ -296,7 +308,7 @@ mod tests {
 
     #[test]
     fn a_comparison_fails_only_after_an_attempt_of_the_same_write() {
-        let (before, ours) = (Stamp::new(5, 1), Bytes::from_static(b"ours"));
+        let (before, ours) = (ObjectState::new(5, 1), Bytes::from_static(b"ours"));
         let after = |value: Option<&Bytes>, read: Option<&'static str>, repeated| {
             let kv = |value: &'static str| KeyValue {
                 value: value.into(),
@@ -306,9 +318,14 @@ mod tests {
             };
             let range = RangeResponse { kvs: read.map(kv).into_iter().collect(), ..RangeResponse::default() };
             let responses = vec![ResponseOp { response: Some(Response::ResponseRange(range)) }];
-            outcome(before, value, &Answered { answer: TxnResponse { responses, ..Default::default() }, repeated }).ok()
+            outcome(
+                before,
+                value,
+                &AttemptResponse { answer: TxnResponse { responses, ..Default::default() }, repeated },
+            )
+            .ok()
         };
-        assert_eq!(after(Some(&ours), Some("ours"), true), Some(Stamp::new(9, 2)));
+        assert_eq!(after(Some(&ours), Some("ours"), true), Some(ObjectState::new(9, 2)));
         assert_eq!(after(None, None, true), Some(before.into_deleted()));
         assert_eq!(after(Some(&ours), Some("ours"), false), None);
         assert_eq!(after(Some(&ours), Some("theirs"), true), None);

@@ -5,14 +5,14 @@
 
 use anyhow::{Context, ensure};
 
-use super::ledger::{Stamp, Stamps};
-use crate::watch::wire::Event;
+use super::ledger::{ObjectState, ObjectStates};
+use crate::watch::wire::RawWatchEvent;
 
 /// The cache.
 #[derive(Debug, Default)]
 pub struct Cache {
     /// The objects.
-    pub stamps: Stamps,
+    pub stamps: ObjectStates,
     /// Everything up to this revision has arrived, inclusive; 0 until a list is complete.
     pub revision: i64,
     /// The last thing that arrived was a delete. More may follow at its revision, because an etcd lease deletes all its keys at once.
@@ -21,7 +21,7 @@ pub struct Cache {
 
 impl Cache {
     /// The cache after a list.
-    pub fn new(stamps: Stamps, revision: i64) -> Self {
+    pub fn new(stamps: ObjectStates, revision: i64) -> Self {
         Self { stamps, revision, deleting: false }
     }
 
@@ -32,7 +32,7 @@ impl Cache {
     }
 
     /// Takes an event of an object. Fails if it is not the next one.
-    pub fn on_event(&mut self, number: u64, event: &Event<'_>) -> anyhow::Result<()> {
+    pub fn on_event(&mut self, number: u64, event: &RawWatchEvent<'_>) -> anyhow::Result<()> {
         let (known, revision, deletes) = (self.stamps.get(number), event.revision, event.version == 0);
         let repeated = if deletes { known.deleted } else { revision <= known.revision };
         ensure!(!repeated, "REPEATED: revision {revision} came after {known}");
@@ -44,7 +44,7 @@ impl Cache {
             ensure!(previous == known.revision, "LOST: revision {revision} follows {previous}, but came after {known}");
         }
         let version = u32::try_from(event.version).context("WRONG: a version that nobody has written")?;
-        self.stamps.set(number, if deletes { known.into_deleted() } else { Stamp::new(revision, version) });
+        self.stamps.set(number, if deletes { known.into_deleted() } else { ObjectState::new(revision, version) });
         (self.revision, self.deleting) = (revision, deletes);
         Ok(())
     }
@@ -56,10 +56,10 @@ mod tests {
 
     /// The first word of the error after events (object, revision, version) at a cache that was listed at revision 10.
     fn verdict(events: &[(u64, i64, i64)]) -> String {
-        let mut cache = Cache::new(Stamps::default(), 10);
+        let mut cache = Cache::new(ObjectStates::default(), 10);
         let mut events = events.iter();
         let all = events.try_for_each(|&(number, revision, version)| {
-            cache.on_event(number, &Event { revision, version, ..Event::default() })
+            cache.on_event(number, &RawWatchEvent { revision, version, ..RawWatchEvent::default() })
         });
         all.map_or_else(|error| error.to_string().split(':').take(1).collect(), |()| "fine".to_owned())
     }
@@ -77,8 +77,8 @@ mod tests {
 
     #[test]
     fn no_event_comes_after_a_report_that_covers_it() {
-        let mut cache = Cache::new(Stamps::default(), 10);
+        let mut cache = Cache::new(ObjectStates::default(), 10);
         cache.on_progress(20);
-        assert!(cache.on_event(0, &Event { revision: 15, version: 1, ..Event::default() }).is_err());
+        assert!(cache.on_event(0, &RawWatchEvent { revision: 15, version: 1, ..RawWatchEvent::default() }).is_err());
     }
 }

@@ -18,11 +18,11 @@ use clap::ValueEnum;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::objects::{Objects, Resource};
+use super::objects::{KubernetesObjects, Resource};
 use super::run_braid;
-use crate::admin::{Admin, Ending};
-use crate::client::Address;
-use crate::cluster::{Binary, Cluster, System};
+use crate::admin::{AdminEndpoint, OperatorEnding};
+use crate::client::EndpointAddress;
+use crate::cluster::{Binary, ProcessCluster, System};
 use crate::faults::recovery;
 use crate::resources::written_bytes;
 
@@ -68,15 +68,15 @@ impl fmt::Display for Disturbance {
 }
 
 /// The cluster that is disturbed. Each method returns what it has done.
-pub struct Stage<'a> {
+pub struct DisturbedCluster<'a> {
     /// Its processes.
-    pub cluster: &'a mut Cluster,
+    pub cluster: &'a mut ProcessCluster,
     /// Their program.
     pub binary: &'a Binary,
-    pub folder: &'a Path,
+    pub dir: &'a Path,
 }
 
-impl Stage<'_> {
+impl DisturbedCluster<'_> {
     /// Kills the leader, and starts it again after a while.
     pub async fn kill(&mut self, down: Duration, deadline: Instant) -> anyhow::Result<String> {
         let number = self.kill_leader(deadline).await?;
@@ -98,7 +98,7 @@ impl Stage<'_> {
 
     /// Starts a store, and waits until the cluster is balanced with it.
     pub async fn join(&mut self, deadline: Instant) -> anyhow::Result<String> {
-        let name = self.cluster.add_store(self.binary, self.folder)?;
+        let name = self.cluster.add_store(self.binary, self.dir)?;
         let (mut admin, mut balanced_since) = (self.admin().await?, None::<Instant>);
         until(deadline, async || {
             let since = balanced_since.take();
@@ -114,7 +114,7 @@ impl Stage<'_> {
     }
 
     /// Splits regions among the keys that are written most, and merges them again.
-    pub async fn split_and_merge(&mut self, objects: &Objects, deadline: Instant) -> anyhow::Result<String> {
+    pub async fn split_and_merge(&mut self, objects: &KubernetesObjects, deadline: Instant) -> anyhow::Result<String> {
         let busy = [Resource::Lease, Resource::Pod, Resource::Event];
         let keys = busy.map(|resource| user_key(&objects.key(resource, objects.count(resource) / 2 + 1)));
         let (mut admin, begin) = (self.admin().await?, Instant::now());
@@ -130,7 +130,7 @@ impl Stage<'_> {
 
     /// Takes a full backup, and deletes it.
     pub async fn back_up(&mut self, deadline: Instant) -> anyhow::Result<String> {
-        let (folder, endpoints) = (tempfile::tempdir_in(self.folder)?, self.cluster.endpoints());
+        let (folder, endpoints) = (tempfile::tempdir_in(self.dir)?, self.cluster.endpoints());
         let backup = async {
             match self.cluster.system {
                 System::Braid => run_braid(self.binary, &["backup", "create"], folder.path(), &endpoints).await,
@@ -156,12 +156,12 @@ impl Stage<'_> {
         let (member, begin) = (&mut self.cluster.members[number], Instant::now());
         member.ready(deadline).await.with_context(|| format!("{} does not come back", member.name))?;
         let done = format!("{} answers {:.1} s after its start", member.name, begin.elapsed().as_secs_f64());
-        until(deadline, async || recovery::whole(self.cluster).await).await.context(done.clone())?;
+        until(deadline, async || recovery::wait_fully_replicated(self.cluster).await).await.context(done.clone())?;
         Ok(done)
     }
 
-    async fn admin(&self) -> anyhow::Result<Admin> {
-        Admin::connect(&self.cluster.members[0].client).await
+    async fn admin(&self) -> anyhow::Result<AdminEndpoint> {
+        AdminEndpoint::connect(&self.cluster.members[0].client).await
     }
 }
 
@@ -179,7 +179,7 @@ async fn until<T>(deadline: Instant, mut step: impl AsyncFnMut() -> anyhow::Resu
     Err(last.context("it has not ended in time"))
 }
 
-async fn leader(endpoints: &[Address]) -> anyhow::Result<usize> {
+async fn leader(endpoints: &[EndpointAddress]) -> anyhow::Result<usize> {
     for (number, endpoint) in endpoints.iter().enumerate() {
         let status = MaintenanceClient::new(endpoint.channel().await?).status(StatusRequest {}).await?.into_inner();
         if status.header.is_some_and(|header| header.member_id == status.leader) {
@@ -190,20 +190,20 @@ async fn leader(endpoints: &[Address]) -> anyhow::Result<usize> {
 }
 
 /// The member with this peer URL.
-async fn member(endpoint: &Address, peer: &str) -> anyhow::Result<Option<Member>> {
+async fn member(endpoint: &EndpointAddress, peer: &str) -> anyhow::Result<Option<Member>> {
     let list =
         ClusterClient::new(endpoint.channel().await?).member_list(MemberListRequest { linearizable: true }).await?;
     Ok(list.into_inner().members.into_iter().find(|member| member.peer_ur_ls.iter().any(|url| url == peer)))
 }
 
-async fn remove_member(endpoint: &Address, peer: &str) -> anyhow::Result<()> {
+async fn remove_member(endpoint: &EndpointAddress, peer: &str) -> anyhow::Result<()> {
     if let Some(Member { id, .. }) = member(endpoint, peer).await? {
         ClusterClient::new(endpoint.channel().await?).member_remove(MemberRemoveRequest { id }).await?;
     }
     Ok(())
 }
 
-async fn add_member(endpoint: &Address, peer: &str) -> anyhow::Result<()> {
+async fn add_member(endpoint: &EndpointAddress, peer: &str) -> anyhow::Result<()> {
     if member(endpoint, peer).await?.is_none() {
         let request = MemberAddRequest { peer_ur_ls: vec![peer.to_owned()], is_learner: false };
         ClusterClient::new(endpoint.channel().await?).member_add(request).await?;
@@ -212,7 +212,7 @@ async fn add_member(endpoint: &Address, peer: &str) -> anyhow::Result<()> {
 }
 
 /// The ids of the regions that end and that begin at an internal key, as far as placement knows.
-async fn regions_at(admin: &mut Admin, key: &Bytes) -> anyhow::Result<[Option<u64>; 2]> {
+async fn regions_at(admin: &mut AdminEndpoint, key: &Bytes) -> anyhow::Result<[Option<u64>; 2]> {
     let regions: Vec<_> = admin.regions().await?.into_iter().filter_map(|state| state.report?.region).collect();
     let left = regions.iter().find(|region| region.end == key);
     let right = regions.iter().find(|region| region.start == key);
@@ -220,7 +220,7 @@ async fn regions_at(admin: &mut Admin, key: &Bytes) -> anyhow::Result<[Option<u6
 }
 
 /// Succeeds when placement knows of both halves.
-async fn split(admin: &mut Admin, key: &Bytes) -> anyhow::Result<()> {
+async fn split(admin: &mut AdminEndpoint, key: &Bytes) -> anyhow::Result<()> {
     if regions_at(admin, key).await? == [None, None] {
         admin.split(key.clone()).await?;
     }
@@ -228,7 +228,7 @@ async fn split(admin: &mut Admin, key: &Bytes) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn merge(admin: &mut Admin, key: &Bytes, deadline: Instant) -> anyhow::Result<()> {
+async fn merge(admin: &mut AdminEndpoint, key: &Bytes, deadline: Instant) -> anyhow::Result<()> {
     let (target_id, region_id) = match regions_at(admin, key).await? {
         [Some(left), Some(right)] => (left, right),
         [None, None] => return Ok(()),
@@ -236,13 +236,13 @@ async fn merge(admin: &mut Admin, key: &Bytes, deadline: Instant) -> anyhow::Res
     };
     let operator = admin.plan(Plan::Merge(MergeInto { region_id, target_id })).await?;
     match admin.follow(&operator, deadline - Instant::now()).await? {
-        Ending::Done => Ok(()),
-        Ending::Otherwise(how) | Ending::Open(how) => bail!("r{region_id} into r{target_id}: {how}"),
+        OperatorEnding::Done => Ok(()),
+        OperatorEnding::Otherwise(how) | OperatorEnding::Open(how) => bail!("r{region_id} into r{target_id}: {how}"),
     }
 }
 
 /// Does what `etcdctl snapshot save` does.
-async fn save_snapshot(endpoint: &Address, path: &Path) -> anyhow::Result<()> {
+async fn save_snapshot(endpoint: &EndpointAddress, path: &Path) -> anyhow::Result<()> {
     let mut pieces = MaintenanceClient::new(endpoint.channel().await?).snapshot(SnapshotRequest {}).await?.into_inner();
     let mut file = tokio::fs::File::create(path).await?;
     while let Some(piece) = pieces.message().await? {

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The state of an object. By default it has not been created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Stamp {
+pub struct ObjectState {
     /// Revision of its last put.
     pub revision: i64,
     /// How many puts it has had.
@@ -29,7 +29,7 @@ pub struct Stamp {
     claimed: bool,
 }
 
-impl Stamp {
+impl ObjectState {
     /// An object that exists.
     pub fn new(revision: i64, version: u32) -> Self {
         Self { revision, version, deleted: false, claimed: false }
@@ -46,7 +46,7 @@ impl Stamp {
     }
 }
 
-impl fmt::Display for Stamp {
+impl fmt::Display for ObjectState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.version, self.deleted) {
             (0, _) => write!(f, "no object"),
@@ -58,18 +58,18 @@ impl fmt::Display for Stamp {
 
 /// The objects of one resource, by number.
 #[derive(Debug, Clone, Default)]
-pub struct Stamps(Vec<Stamp>);
+pub struct ObjectStates(Vec<ObjectState>);
 
-impl Stamps {
+impl ObjectStates {
     /// The state of an object.
-    pub fn get(&self, number: u64) -> Stamp {
+    pub fn get(&self, number: u64) -> ObjectState {
         self.0.get(number as usize).copied().unwrap_or_default()
     }
 
     /// Changes the state of an object.
-    pub fn set(&mut self, number: u64, stamp: Stamp) {
+    pub fn set(&mut self, number: u64, stamp: ObjectState) {
         if self.0.len() <= number as usize {
-            self.0.resize(number as usize + 1, Stamp::default());
+            self.0.resize(number as usize + 1, ObjectState::default());
         }
         self.0[number as usize] = stamp;
     }
@@ -77,20 +77,20 @@ impl Stamps {
 
 /// All objects.
 #[derive(Default)]
-pub struct Ledger {
-    stamps: [Mutex<Stamps>; Resource::ALL.len()],
+pub struct ObjectLedger {
+    stamps: [Mutex<ObjectStates>; Resource::ALL.len()],
     /// The highest revision of a put that was acknowledged.
     revision: AtomicI64,
 }
 
-impl Ledger {
+impl ObjectLedger {
     /// Begins with the objects that a list has found.
-    pub fn begin(&self, resource: Resource, stamps: Stamps) {
+    pub fn begin(&self, resource: Resource, stamps: ObjectStates) {
         *locked(&self.stamps[resource as usize]) = stamps;
     }
 
     /// Waits until no other request for an object is in progress, and returns its state.
-    pub async fn claim(&self, resource: Resource, number: u64) -> Stamp {
+    pub async fn claim(&self, resource: Resource, number: u64) -> ObjectState {
         loop {
             if let Some(stamp) = self.maybe_claim(resource, number) {
                 return stamp;
@@ -100,7 +100,7 @@ impl Ledger {
     }
 
     /// Ends a claim, with the state that the object has now.
-    pub fn release(&self, resource: Resource, number: u64, stamp: Stamp) {
+    pub fn release(&self, resource: Resource, number: u64, stamp: ObjectState) {
         self.revision.fetch_max(stamp.revision, Ordering::Relaxed);
         locked(&self.stamps[resource as usize]).set(number, stamp);
     }
@@ -112,21 +112,21 @@ impl Ledger {
 
     /// The first object that a cache has in another state than the ledger: its number, and the ledger's state. Objects whose request has
     /// not ended are skipped. `expire`: objects may be gone by themselves.
-    pub fn difference(&self, resource: Resource, cache: &Stamps, expire: bool) -> Option<(u64, Stamp)> {
+    pub fn difference(&self, resource: Resource, cache: &ObjectStates, expire: bool) -> Option<(u64, ObjectState)> {
         let stamps = locked(&self.stamps[resource as usize]);
         let numbers = 0..stamps.0.len().max(cache.0.len()) as u64;
         numbers.map(|number| (number, stamps.get(number))).find(|&(number, written)| {
             let cached = cache.get(number);
             // A cache knows nothing of an object that was deleted before its list.
-            let gone = cached == Stamp::default() || cached == written.into_deleted();
+            let gone = cached == ObjectState::default() || cached == written.into_deleted();
             !(written.claimed || cached == written || (gone && (written.deleted || expire)))
         })
     }
 
-    fn maybe_claim(&self, resource: Resource, number: u64) -> Option<Stamp> {
+    fn maybe_claim(&self, resource: Resource, number: u64) -> Option<ObjectState> {
         let mut stamps = locked(&self.stamps[resource as usize]);
         let stamp = stamps.get(number);
-        stamps.set(number, Stamp { claimed: true, ..stamp });
+        stamps.set(number, ObjectState { claimed: true, ..stamp });
         (!stamp.claimed).then_some(stamp)
     }
 }
@@ -137,11 +137,11 @@ mod tests {
 
     #[test]
     fn a_cache_that_lacks_the_last_write_of_an_object_differs() {
-        let (old, new, none) = (Stamp::new(5, 1), Stamp::new(9, 2), Stamp::default());
+        let (old, new, none) = (ObjectState::new(5, 1), ObjectState::new(9, 2), ObjectState::default());
         let differs = |written, cached, expire| {
-            let ledger = Ledger::default();
-            ledger.begin(Resource::Pod, Stamps(vec![written]));
-            ledger.difference(Resource::Pod, &Stamps(vec![cached]), expire).is_some()
+            let ledger = ObjectLedger::default();
+            ledger.begin(Resource::Pod, ObjectStates(vec![written]));
+            ledger.difference(Resource::Pod, &ObjectStates(vec![cached]), expire).is_some()
         };
         for (written, cached) in
             [(new, old), (new, none), (none, new), (new.into_deleted(), new), (new, new.into_deleted())]
@@ -151,15 +151,15 @@ mod tests {
         assert!(differs(new.into_deleted(), old.into_deleted(), false));
         assert!(!differs(new, new, false) && !differs(new.into_deleted(), none, false));
         assert!(!differs(new, new.into_deleted(), true) && differs(new, old, true));
-        assert!(!differs(Stamp { claimed: true, ..old }, new, false));
+        assert!(!differs(ObjectState { claimed: true, ..old }, new, false));
     }
 
     #[test]
     fn an_object_has_one_request_at_a_time() {
-        let ledger = Ledger::default();
-        assert_eq!(ledger.maybe_claim(Resource::Pod, 3), Some(Stamp::default()));
+        let ledger = ObjectLedger::default();
+        assert_eq!(ledger.maybe_claim(Resource::Pod, 3), Some(ObjectState::default()));
         assert_eq!(ledger.maybe_claim(Resource::Pod, 3), None);
-        ledger.release(Resource::Pod, 3, Stamp::new(7, 1));
-        assert_eq!((ledger.maybe_claim(Resource::Pod, 3), ledger.revision()), (Some(Stamp::new(7, 1)), 7));
+        ledger.release(Resource::Pod, 3, ObjectState::new(7, 1));
+        assert_eq!((ledger.maybe_claim(Resource::Pod, 3), ledger.revision()), (Some(ObjectState::new(7, 1)), 7));
     }
 }

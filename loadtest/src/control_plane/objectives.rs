@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::records::Tally;
+use super::stats::ApiStats;
 
 /// For a call with a single object, at p99.
 const CALL: Duration = Duration::from_secs(1);
@@ -43,8 +43,8 @@ pub struct Objectives {
 
 impl Objectives {
     /// For the parts of a run together. Events are compared with the writes of their own part.
-    pub fn of(parts: &[&Tally]) -> Self {
-        let mut all = Tally::default();
+    pub fn of(parts: &[&ApiStats]) -> Self {
+        let mut all = ApiStats::default();
         parts.iter().for_each(|part| all.merge(part));
         let call = all.calls().filter(|kind| kind.count() > 0).map(|kind| kind.quantile(0.99)).max();
         let list = (all.lists().count() > 0).then(|| all.lists().quantile(0.99));
@@ -60,20 +60,20 @@ impl Objectives {
 
 #[cfg(test)]
 mod tests {
-    use super::super::records::{Records, Request};
+    use super::super::stats::{ApiRequestKind, ApiStatsRecorder};
     use super::*;
 
-    fn tally(write_millis: u64, event_millis: u64) -> Tally {
-        let (records, write) = (Records::default(), Duration::from_millis(write_millis));
-        records.add_write(Request::LeaseRenewal, write, write);
-        records.add(Request::Compaction, Duration::from_secs(9));
+    fn tally(write_millis: u64, event_millis: u64) -> ApiStats {
+        let (records, write) = (ApiStatsRecorder::default(), Duration::from_millis(write_millis));
+        records.add_write(ApiRequestKind::LeaseRenewal, write, write);
+        records.add(ApiRequestKind::Compaction, Duration::from_secs(9));
         records.add_event(Duration::from_millis(event_millis));
         records.take()
     }
 
     #[test]
     fn a_failover_excuses_only_the_events_of_its_own_time() {
-        let met = |parts: &[&Tally]| {
+        let met = |parts: &[&ApiStats]| {
             let Objectives { call, list, event } = Objectives::of(parts);
             [call, list, event].map(|objective| objective.map(|objective| objective.met))
         };

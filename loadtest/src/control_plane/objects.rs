@@ -8,7 +8,7 @@ use std::time::Duration;
 use braid_judges::random::mix;
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::values::{Age, Values};
+use super::values::{ObjectStage, ObjectValues};
 use crate::dataset::text::{APPS, ROLES, put_decimal, put_hex, put_letters};
 
 /// Something that API servers store.
@@ -89,16 +89,16 @@ const _: () = assert!(SCRAMBLE.wrapping_mul(UNSCRAMBLE) == 1);
 
 /// All objects of a cluster.
 #[derive(Debug, Clone)]
-pub struct Objects {
+pub struct KubernetesObjects {
     nodes: u64,
     pods: u64,
-    pub values: Values,
+    pub values: ObjectValues,
 }
 
-impl Objects {
+impl KubernetesObjects {
     /// The objects of a cluster of this size.
     pub fn new(nodes: u64, pods_per_node: u64, seed: u64) -> Self {
-        Self { nodes, pods: nodes * pods_per_node, values: Values::new(seed) }
+        Self { nodes, pods: nodes * pods_per_node, values: ObjectValues::new(seed) }
     }
 
     /// How many objects exist at first.
@@ -122,7 +122,10 @@ impl Objects {
     pub fn entry(&self, mut index: u64) -> (Bytes, Bytes) {
         for resource in Resource::ALL {
             if index < self.count(resource) {
-                return (self.key(resource, index), self.values.value(resource, index, Age::Grown, Duration::ZERO));
+                return (
+                    self.key(resource, index),
+                    self.values.value(resource, index, ObjectStage::Grown, Duration::ZERO),
+                );
             }
             index -= self.count(resource);
         }
@@ -199,7 +202,7 @@ mod tests {
 
     #[test]
     fn every_object_has_a_key_of_its_own_that_tells_its_number() {
-        let objects = Objects::new(50, 4, 1);
+        let objects = KubernetesObjects::new(50, 4, 1);
         let keys: HashSet<_> = (0..objects.total()).map(|index| objects.entry(index).0).collect();
         assert_eq!(keys.len() as u64, 50 + 50 + 200 + 10 + 40 + 20 + 20);
         for resource in Resource::ALL {

@@ -18,43 +18,43 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::attempts::{ATTEMPT_TIMEOUT, Attempts, within};
 use super::cache::Cache;
-use super::ledger::{Stamp, Stamps};
+use super::context::ControlPlaneContext;
+use super::ledger::{ObjectState, ObjectStates};
 use super::locked;
 use super::objects::{Resource, number_of};
-use super::records::Request;
-use super::shared::Shared;
-use crate::client::{Address, Channel, Failure, header_revision, prefix_end, range, unlimited};
-use crate::watch::stream::{Cancelled, Target, WatchStream};
-use crate::watch::wire::{Event, WatchMessage};
+use super::retry::{ATTEMPT_TIMEOUT, ApiCallAttempts, within};
+use super::stats::ApiRequestKind;
+use crate::client::{AuthChannel, EndpointAddress, WriteFailure, header_revision, prefix_end, range, unlimited};
+use crate::watch::stream::{Cancelled, RawWatchStream, WatchedKeys};
+use crate::watch::wire::{RawWatchEvent, WatchMessage};
 
 /// Keys of a page, as in API servers' caches.
 const PAGE: i64 = 10_000;
 
 /// The reflector.
 pub struct Reflector {
-    shared: Arc<Shared>,
+    shared: Arc<ControlPlaneContext>,
     resource: Resource,
     cache: Arc<Mutex<Cache>>,
-    channels: Vec<Channel>,
-    attempts: Attempts,
+    channels: Vec<AuthChannel>,
+    attempts: ApiCallAttempts,
     /// When the last list ended. Events that were written before are late only from then on.
     listed: Duration,
 }
 
 impl Reflector {
     /// For an empty cache. It begins at the endpoint `home`.
-    pub fn new(shared: Arc<Shared>, resource: Resource, cache: Arc<Mutex<Cache>>, home: usize) -> Self {
-        let channels: Vec<_> = shared.endpoints.iter().map(Address::channel_lazy).collect();
-        let attempts = Attempts::new(home, channels.len());
+    pub fn new(shared: Arc<ControlPlaneContext>, resource: Resource, cache: Arc<Mutex<Cache>>, home: usize) -> Self {
+        let channels: Vec<_> = shared.endpoints.iter().map(EndpointAddress::channel_lazy).collect();
+        let attempts = ApiCallAttempts::new(home, channels.len());
         Self { shared, resource, cache, channels, attempts, listed: Duration::ZERO }
     }
 
     /// Runs until it finds a violation. `filled` is told when the first list is complete.
     pub async fn run(mut self, filled: oneshot::Sender<()>) {
         if let Err(error) = self.list_and_watch(filled).await {
-            self.shared.blame(&error.context(format!("an API server's cache of {}", self.resource.name())));
+            self.shared.report_violation(&error.context(format!("an API server's cache of {}", self.resource.name())));
         }
     }
 
@@ -80,16 +80,16 @@ impl Reflector {
             }
         };
         *locked(&self.cache) = cache;
-        self.shared.records.add(Request::List, begin.elapsed());
+        self.shared.records.add(ApiRequestKind::List, begin.elapsed());
         self.listed = self.shared.begin.elapsed();
         Ok(())
     }
 
-    /// Reads all objects at one revision; none if a page is refused.
+    /// Reads all objects at one revision; none if a page is rejected.
     async fn list(&mut self) -> anyhow::Result<Option<Cache>> {
         let prefix = Bytes::from_static(self.resource.prefix().as_bytes());
         let mut request = RangeRequest { limit: PAGE, ..range(prefix.clone(), prefix_end(&prefix)) };
-        let (acknowledged, mut stamps, mut left) = (self.shared.ledger.revision(), Stamps::default(), 0);
+        let (acknowledged, mut stamps, mut left) = (self.shared.ledger.revision(), ObjectStates::default(), 0);
         loop {
             let Some(page) = self.page(&request).await else { return Ok(None) };
             if request.revision == 0 {
@@ -110,28 +110,28 @@ impl Reflector {
         }
     }
 
-    fn add(&self, stamps: &mut Stamps, kv: &KeyValue, revision: i64) -> anyhow::Result<()> {
+    fn add(&self, stamps: &mut ObjectStates, kv: &KeyValue, revision: i64) -> anyhow::Result<()> {
         let (number, _) = self.identify(&kv.key, &kv.value)?;
         ensure!(kv.mod_revision <= revision, "WRONG: a list at revision {revision} has a put at {}", kv.mod_revision);
-        stamps.set(number, Stamp::new(kv.mod_revision, u32::try_from(kv.version)?));
+        stamps.set(number, ObjectState::new(kv.mod_revision, u32::try_from(kv.version)?));
         Ok(())
     }
 
-    /// Asks for a page until it arrives; none if it is refused, as after a compaction.
+    /// Asks for a page until it arrives; none if it is rejected, as after a compaction.
     async fn page(&mut self, request: &RangeRequest) -> Option<RangeResponse> {
         let begin = Instant::now();
         loop {
             let mut kv = unlimited(self.channels[self.attempts.endpoint()].clone());
             let status = match within(kv.range(request.clone())).await {
                 Ok(page) => {
-                    self.shared.records.add(Request::ListPage, begin.elapsed());
+                    self.shared.records.add(ApiRequestKind::ListPage, begin.elapsed());
                     self.attempts.on_success();
                     return Some(page.into_inner());
                 }
                 Err(status) => status,
             };
-            self.shared.records.add_failure(Request::ListPage, &status);
-            if Failure::of(&status) == Failure::Refused {
+            self.shared.records.add_failure(ApiRequestKind::ListPage, &status);
+            if WriteFailure::of(&status) == WriteFailure::Refused {
                 return None;
             }
             self.attempts.on_failure().await;
@@ -160,17 +160,17 @@ impl Reflector {
         }
     }
 
-    async fn open(&self) -> anyhow::Result<WatchStream> {
+    async fn open(&self) -> anyhow::Result<RawWatchStream> {
         let key = Bytes::from_static(self.resource.prefix().as_bytes());
-        let target = Target { end: prefix_end(&key), key, start_revision: locked(&self.cache).revision + 1 };
+        let target = WatchedKeys { end: prefix_end(&key), key, start_revision: locked(&self.cache).revision + 1 };
         let as_api_servers_do =
             |create: WatchCreateRequest| WatchCreateRequest { prev_kv: true, progress_notify: true, ..create };
         let channel = self.channels[self.attempts.endpoint()].clone();
-        timeout(ATTEMPT_TIMEOUT, WatchStream::open_as(channel, vec![target], as_api_servers_do)).await?
+        timeout(ATTEMPT_TIMEOUT, RawWatchStream::open_as(channel, vec![target], as_api_servers_do)).await?
     }
 
     /// Receives events until the watch ends, and returns its error; none if an event lacks its `prev_kv`.
-    async fn follow(&mut self, mut stream: WatchStream) -> anyhow::Result<Option<anyhow::Error>> {
+    async fn follow(&mut self, mut stream: RawWatchStream) -> anyhow::Result<Option<anyhow::Error>> {
         loop {
             match stream.next().await {
                 Ok((_, message)) if self.take(&message)?.is_break() => return Ok(None),
@@ -203,7 +203,7 @@ impl Reflector {
         Ok(ControlFlow::Continue(()))
     }
 
-    fn take_event(&self, cache: &mut Cache, event: &Event<'_>, now: Duration) -> anyhow::Result<()> {
+    fn take_event(&self, cache: &mut Cache, event: &RawWatchEvent<'_>, now: Duration) -> anyhow::Result<()> {
         // A delete has no value, so nothing tells how late it is.
         if event.version == 0 {
             let number = number_of(self.resource, event.key).context("WRONG: nobody has written this key")?;

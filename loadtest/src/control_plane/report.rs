@@ -7,12 +7,12 @@ use serde::Serialize;
 
 use super::disturbance::Disturbance;
 use super::objectives::Objectives;
-use super::records::{Outcome, Tally};
-use crate::histogram::{Latencies, Summary};
+use super::stats::{ApiRequestSummary, ApiStats};
+use crate::histogram::{Latencies, LatencySummary};
 
 /// The results.
 #[derive(Debug, Clone, Serialize)]
-pub struct Report {
+pub struct ControlPlaneReport {
     /// Nodes of the cluster.
     pub nodes: u64,
     /// Objects at the start, by resource.
@@ -23,9 +23,9 @@ pub struct Report {
     pub seconds: f64,
     /// What clients saw during the measurement. It includes the lists from the start of the API servers.
     #[serde(flatten)]
-    pub steady: Seen,
+    pub steady: ClientSummary,
     /// What happened afterwards.
-    pub disturbances: Vec<Disturbed>,
+    pub disturbances: Vec<DisturbanceReport>,
     /// The objectives for the measurement and all disturbances together.
     pub run_objectives: Objectives,
     /// Work that was due but not started at the end, because the servers or this program were too slow.
@@ -42,7 +42,7 @@ pub struct Report {
 
 /// A report of a cluster that was started for it.
 #[derive(Debug, Clone, Serialize)]
-pub struct Started {
+pub struct StartedClusterReport {
     pub version: String,
     /// How long it took to load the objects.
     pub load_seconds: f64,
@@ -52,20 +52,20 @@ pub struct Started {
     pub troubles: Vec<String>,
     /// The results.
     #[serde(flatten)]
-    pub report: Report,
+    pub report: ControlPlaneReport,
 }
 
 /// What clients saw during one part of a run.
 #[derive(Debug, Clone, Serialize)]
-pub struct Seen {
+pub struct ClientSummary {
     /// Requests by kind.
-    pub requests: BTreeMap<&'static str, Outcome>,
+    pub requests: BTreeMap<&'static str, ApiRequestSummary>,
     /// Answered calls for single objects.
     pub calls: u64,
     /// The longest time from the first attempt of a write to its answer.
     pub longest_write_seconds: f64,
     /// How late events arrived at the API servers' watches, from the start of the write.
-    pub events: Summary,
+    pub events: LatencySummary,
     /// Watches whose stream broke, and that continued at another endpoint.
     pub resumed_watches: u64,
     /// Caches that had to be filled again, by reason.
@@ -74,8 +74,8 @@ pub struct Seen {
     pub objectives: Objectives,
 }
 
-impl Seen {
-    pub(super) fn of(tally: &Tally) -> Self {
+impl ClientSummary {
+    pub(super) fn of(tally: &ApiStats) -> Self {
         Self {
             requests: tally.requests(),
             calls: tally.calls().map(Latencies::count).sum(),
@@ -94,7 +94,7 @@ impl Seen {
 
 /// One disturbance.
 #[derive(Debug, Clone, Serialize)]
-pub struct Disturbed {
+pub struct DisturbanceReport {
     /// Its name, as in `--disturb`.
     pub name: String,
     /// Whether it went as planned.
@@ -105,12 +105,12 @@ pub struct Disturbed {
     pub seconds: f64,
     /// What clients saw, with the rest after it.
     #[serde(flatten)]
-    pub seen: Seen,
+    pub seen: ClientSummary,
 }
 
-impl Disturbed {
-    pub(super) fn new(which: Disturbance, outcome: anyhow::Result<String>, took: Duration, tally: &Tally) -> Self {
+impl DisturbanceReport {
+    pub(super) fn new(which: Disturbance, outcome: anyhow::Result<String>, took: Duration, tally: &ApiStats) -> Self {
         let (done, text) = (outcome.is_ok(), outcome.unwrap_or_else(|error| format!("{error:#}")));
-        Self { name: which.to_string(), done, text, seconds: took.as_secs_f64(), seen: Seen::of(tally) }
+        Self { name: which.to_string(), done, text, seconds: took.as_secs_f64(), seen: ClientSummary::of(tally) }
     }
 }

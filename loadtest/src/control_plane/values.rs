@@ -29,7 +29,7 @@ const YOUNG_PERCENT: usize = 70;
 
 /// How much of an object exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Age {
+pub enum ObjectStage {
     /// A pod whose node has not reported on it yet.
     Young,
     /// The whole object.
@@ -38,22 +38,22 @@ pub enum Age {
 
 /// The values of all objects.
 #[derive(Debug, Clone)]
-pub struct Values {
+pub struct ObjectValues {
     seed: u64,
     pool: Bytes,
     texts: [Bytes; Resource::ALL.len()],
 }
 
-impl Values {
+impl ObjectValues {
     /// The values for a seed.
     pub fn new(seed: u64) -> Self {
         let mut random = Random::new(seed, 0);
-        let texts = Resource::ALL.map(|resource| Shape::of(resource).text(&mut random));
+        let texts = Resource::ALL.map(|resource| ValueProfile::of(resource).text(&mut random));
         Self { seed, pool: random.bytes(POOL_BYTES).into(), texts }
     }
 
     /// A value that is written at this time.
-    pub fn value(&self, resource: Resource, number: u64, age: Age, time: Duration) -> Bytes {
+    pub fn value(&self, resource: Resource, number: u64, age: ObjectStage, time: Duration) -> Bytes {
         let (own, text) = self.parts(resource, number, age);
         let mut value = BytesMut::with_capacity(TIME_BYTES + own.len() + text.len());
         value.put_u64_le(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
@@ -69,17 +69,17 @@ impl Values {
             let (own, text) = self.parts(resource, number, age);
             rest.strip_prefix(own) == Some(text)
         };
-        (fits(Age::Grown) || fits(Age::Young)).then(|| Duration::from_nanos(u64::from_le_bytes(*nanos)))
+        (fits(ObjectStage::Grown) || fits(ObjectStage::Young)).then(|| Duration::from_nanos(u64::from_le_bytes(*nanos)))
     }
 
     /// An object's own bytes, and its part of the shared text.
-    fn parts(&self, resource: Resource, number: u64, age: Age) -> (&[u8], &[u8]) {
-        let Shape { bytes, own_percent, .. } = Shape::of(resource);
+    fn parts(&self, resource: Resource, number: u64, age: ObjectStage) -> (&[u8], &[u8]) {
+        let ValueProfile { bytes, own_percent, .. } = ValueProfile::of(resource);
         let mut random = Random::new(self.seed.wrapping_add(resource as u64), number);
         let grown = bytes.start + random.below(bytes.len() as u64) as usize;
         let size = match age {
-            Age::Young => grown * YOUNG_PERCENT / 100,
-            Age::Grown => grown,
+            ObjectStage::Young => grown * YOUNG_PERCENT / 100,
+            ObjectStage::Grown => grown,
         };
         let own = size * own_percent / 100;
         let from = random.below((POOL_BYTES - grown) as u64) as usize;
@@ -88,7 +88,7 @@ impl Values {
 }
 
 /// What was measured for a resource.
-struct Shape {
+struct ValueProfile {
     /// From the smallest to the largest value.
     bytes: Range<usize>,
     /// What is left of one value after LZ4.
@@ -97,7 +97,7 @@ struct Shape {
     own_percent: usize,
 }
 
-impl Shape {
+impl ValueProfile {
     fn of(resource: Resource) -> Self {
         let (bytes, alone_percent, own_percent) = match resource {
             Resource::Node => (5_800..10_100, 55, 28),
@@ -130,10 +130,11 @@ mod tests {
 
     #[test]
     fn a_value_tells_its_time_and_belongs_to_one_object() {
-        let (values, time) = (Values::new(1), Duration::from_secs(6));
+        let (values, time) = (ObjectValues::new(1), Duration::from_secs(6));
         for resource in Resource::ALL {
-            let [young, grown] = [Age::Young, Age::Grown].map(|age| values.value(resource, 7, age, time));
-            assert!(young.len() < grown.len() && Shape::of(resource).bytes.contains(&grown.len()));
+            let [young, grown] =
+                [ObjectStage::Young, ObjectStage::Grown].map(|age| values.value(resource, 7, age, time));
+            assert!(young.len() < grown.len() && ValueProfile::of(resource).bytes.contains(&grown.len()));
             for value in [young, grown] {
                 assert_eq!(values.written(resource, 7, &value), Some(time));
                 assert_eq!(values.written(resource, 8, &value), None);

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 
 use super::split::Splitter;
-use crate::client::{Address, Channel, Kv, send};
+use crate::client::{AuthChannel, EndpointAddress, KvConnection, send};
 
 /// A request without an answer fails after this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -20,16 +20,16 @@ const LEASE_SECONDS: i64 = 30 * 24 * 3600;
 
 /// A server.
 #[derive(Debug)]
-pub struct Server {
-    connections: Vec<Kv>,
-    leases: LeaseClient<Channel>,
+pub struct ServerTarget {
+    connections: Vec<KvConnection>,
+    leases: LeaseClient<AuthChannel>,
     next: usize,
     splitter: Option<Splitter>,
 }
 
-impl Server {
+impl ServerTarget {
     /// Connects to every endpoint.
-    pub async fn connect(endpoints: &[Address]) -> anyhow::Result<Self> {
+    pub async fn connect(endpoints: &[EndpointAddress]) -> anyhow::Result<Self> {
         let mut connections = Vec::new();
         for endpoint in endpoints {
             connections.push(endpoint.connect().await?);
@@ -67,7 +67,7 @@ fn is_answered_locally(request: &Request) -> bool {
     matches!(request, Request::Txn(txn) if txn.success.is_empty() && txn.failure.is_empty())
 }
 
-impl Target for Server {
+impl Target for ServerTarget {
     async fn answer(&mut self, request: &Request) -> Answer {
         if let Some(splitter) = &mut self.splitter {
             splitter.step();

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::client::Address;
+use crate::client::EndpointAddress;
 
 /// How many splits may wait for the previous one. A run is much slower than a split, so this limit is never reached in practice. If it is,
 /// the split is skipped and counted.
@@ -33,16 +33,16 @@ pub struct Splitter {
 pub struct Splits {
     /// Regions that were split.
     pub done: u64,
-    /// Splits that were refused, for example because the region already starts with that key.
+    /// Splits that were rejected, for example because the region already starts with that key.
     pub refused: u64,
-    /// Why the last one was refused.
+    /// Why the last one was rejected.
     pub last_refusal: String,
 }
 
 impl Splitter {
     /// `count` splits in `requests` requests, each at one of `keys`.
     pub async fn start(
-        endpoint: &Address,
+        endpoint: &EndpointAddress,
         seed: u64,
         count: u64,
         requests: u64,

@@ -11,7 +11,7 @@ use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::*;
 use tonic::{Code, Request, Response, Status};
 
-use crate::client::{Address, Channel};
+use crate::client::{AuthChannel, EndpointAddress};
 
 /// Sends the same requests to both servers, one after the other. Both must start without users. Returns how often permission was denied.
 ///
@@ -19,59 +19,61 @@ use crate::client::{Address, Channel};
 /// They answer differently, or one of them cannot be reached.
 /// They answer in different ways, or one of them is out of reach.
 pub async fn compare(
-    servers: [&Address; 2],
+    servers: [&EndpointAddress; 2],
     seed: u64,
     requests: u64,
     mut done: impl FnMut(u64),
 ) -> anyhow::Result<u64> {
-    let [mut one, mut other] = [Side::connect(servers[0]).await?, Side::connect(servers[1]).await?];
-    let mut refused = 0;
+    let [mut one, mut other] = [AuthTarget::connect(servers[0]).await?, AuthTarget::connect(servers[1]).await?];
+    let mut rejected = 0;
     for number in 0..requests {
-        let [first, second] =
-            [one.ask(&mut Random::new(seed, number)).await, other.ask(&mut Random::new(seed, number)).await];
+        let [first, second] = [
+            one.send_request(&mut Random::new(seed, number)).await,
+            other.send_request(&mut Random::new(seed, number)).await,
+        ];
         ensure!(
             first == second,
             "request {number} of seed {seed}\n  {} answers {first}\n  {} answers {second}",
             servers[0],
             servers[1]
         );
-        refused += u64::from(first.starts_with(&format!("{:?}", Code::PermissionDenied)));
+        rejected += u64::from(first.starts_with(&format!("{:?}", Code::PermissionDenied)));
         done(number + 1);
     }
-    Ok(refused)
+    Ok(rejected)
 }
 
 /// One of the two servers.
-struct Side {
-    auth: AuthClient<Channel>,
-    kv: KvClient<Channel>,
+struct AuthTarget {
+    auth: AuthClient<AuthChannel>,
+    kv: KvClient<AuthChannel>,
 }
 
-impl Side {
-    async fn connect(address: &Address) -> anyhow::Result<Self> {
+impl AuthTarget {
+    async fn connect(address: &EndpointAddress) -> anyhow::Result<Self> {
         let channel = address.channel().await?;
         Ok(Self { auth: AuthClient::new(channel.clone()), kv: KvClient::new(channel) })
     }
 
-    /// Sends the request that `dice` selects, and returns its outcome as text.
-    async fn ask(&mut self, dice: &mut Random) -> String {
+    /// Sends the request that `rng` selects, and returns its outcome as text.
+    async fn send_request(&mut self, rng: &mut Random) -> String {
         let names = ["root", "ann", "bob", "nobody"];
-        let (who, password) = (dice.choose(&["", "root", "root", "ann", "bob"]), dice.choose(&["p", "p", "p", "q"]));
+        let (who, password) = (rng.choose(&["", "root", "root", "ann", "bob"]), rng.choose(&["p", "p", "p", "q"]));
         let token = match who {
             "" => String::new(),
             who => {
                 let login = AuthenticateRequest { name: who.into(), password: password.into() };
                 match self.auth.authenticate(login).await {
-                    Ok(answer) => answer.into_inner().token,
+                    Ok(response) => response.into_inner().token,
                     Err(status) if status.message().ends_with("authentication is not enabled") => String::new(),
-                    Err(status) => return told::<()>(Err(status), |_| ()),
+                    Err(status) => return outcome_text::<()>(Err(status), |_| ()),
                 }
             }
         };
-        let (name, role) = (dice.choose(&names).to_owned(), dice.choose(&["root", "r1", "r2"]).to_owned());
-        let (key, range_end) = [("a", ""), ("b", "d"), ("c", "\0")][dice.below(3) as usize];
+        let (name, role) = (rng.choose(&names).to_owned(), rng.choose(&["root", "r1", "r2"]).to_owned());
+        let (key, range_end) = [("a", ""), ("b", "d"), ("c", "\0")][rng.below(3) as usize];
         let (key, range_end) = (bytes::Bytes::from(key), bytes::Bytes::from(range_end));
-        let perm_type = dice.below(3) as i32;
+        let perm_type = rng.below(3) as i32;
         let auth = &mut self.auth;
         macro_rules! asks {
             ($client:expr, $method:ident, $request:expr) => {{
@@ -79,23 +81,23 @@ impl Side {
                 if !token.is_empty() {
                     request.metadata_mut().insert("token", token.parse().expect("a token is plain text"));
                 }
-                told($client.$method(request).await, |answer| answer.header = None)
+                outcome_text($client.$method(request).await, |response| response.header = None)
             }};
         }
-        match dice.below(32) {
+        match rng.below(32) {
             0..=1 => asks!(auth, auth_enable, AuthEnableRequest {}),
             2 => asks!(auth, auth_disable, AuthDisableRequest {}),
             // etcd 3.5 requires root here.
             3 if who == "root" => asks!(auth, auth_status, AuthStatusRequest {}),
             4..=6 => {
-                let options = Some(UserAddOptions { no_password: dice.below(6) == 0 });
+                let options = Some(UserAddOptions { no_password: rng.below(6) == 0 });
                 let password = if options.is_some_and(|options| options.no_password) { "" } else { "p" };
                 let add = AuthUserAddRequest { name, password: password.into(), options, ..Default::default() };
                 asks!(auth, user_add, add)
             }
             7 => asks!(auth, user_delete, AuthUserDeleteRequest { name }),
             8 => {
-                let password = dice.choose(&["p", "p", "q"]).to_owned();
+                let password = rng.choose(&["p", "p", "q"]).to_owned();
                 asks!(
                     auth,
                     user_change_password,
@@ -117,17 +119,17 @@ impl Side {
             23 => asks!(auth, role_get, AuthRoleGetRequest { role: role.replace("root", "r1") }),
             24 => asks!(auth, role_list, AuthRoleListRequest {}),
             25..=27 => {
-                let (serializable, count_only) = (dice.below(2) == 0, true);
+                let (serializable, count_only) = (rng.below(2) == 0, true);
                 asks!(self.kv, range, RangeRequest { key, range_end, serializable, count_only, ..Default::default() })
             }
             28..=29 => {
-                let prev_kv = dice.below(2) == 0;
+                let prev_kv = rng.below(2) == 0;
                 let put = PutRequest { key, prev_kv, ..Default::default() };
                 let mut request = Request::new(put);
                 if !token.is_empty() {
                     request.metadata_mut().insert("token", token.parse().expect("a token is plain text"));
                 }
-                told(self.kv.put(request).await, |answer| (answer.header, answer.prev_kv) = (None, None))
+                outcome_text(self.kv.put(request).await, |response| (response.header, response.prev_kv) = (None, None))
             }
             _ => {
                 let delete = DeleteRangeRequest { key: key.clone(), range_end, prev_kv: false };
@@ -141,11 +143,11 @@ impl Side {
     }
 }
 
-fn told<T: Debug>(answer: Result<Response<T>, Status>, strip: impl FnOnce(&mut T)) -> String {
-    match answer.map(Response::into_inner) {
-        Ok(mut answer) => {
-            strip(&mut answer);
-            format!("{answer:?}")
+fn outcome_text<T: Debug>(response: Result<Response<T>, Status>, strip: impl FnOnce(&mut T)) -> String {
+    match response.map(Response::into_inner) {
+        Ok(mut response) => {
+            strip(&mut response);
+            format!("{response:?}")
         }
         Err(status) => format!("{:?}: {}", status.code(), status.message()),
     }

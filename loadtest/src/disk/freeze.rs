@@ -16,10 +16,10 @@ const SCRIPT: &str =
 
 /// The file system is frozen until this is dropped.
 #[derive(Debug)]
-pub struct Freeze(Child);
+pub struct FsFreezeGuard(Child);
 
-impl Freeze {
-    /// Freezes the file system of an open folder. A path could lead to the machine's own disk, if the small one has been unmounted.
+impl FsFreezeGuard {
+    /// Freezes the file system of an open directory. A path could lead to the machine's own disk, if the small one has been unmounted.
     pub(super) fn start(root: &File) -> anyhow::Result<Self> {
         let mut shell = Command::new("sh");
         shell.args(["-c", SCRIPT]).current_dir(format!("/proc/self/fd/{}", root.as_raw_fd())).process_group(0);
@@ -32,7 +32,7 @@ impl Freeze {
     }
 }
 
-impl Drop for Freeze {
+impl Drop for FsFreezeGuard {
     fn drop(&mut self) {
         // Waiting closes the shell's input.
         if !self.0.wait().is_ok_and(|status| status.success()) {

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::Command;
 use std::{env, io, thread};
 
-use super::{Disk, Medium};
+use super::{Medium, MountedDisk};
 
 /// Set for a test that runs in its namespace.
 const INSIDE: &str = "BRAID_TEST_IN_NAMESPACE";
@@ -37,7 +37,7 @@ pub fn in_namespace(test: impl FnOnce()) {
 /// # Panics
 /// It cannot, and `CI` is set.
 pub fn can_mount(medium: Medium) -> bool {
-    let Some(why) = Disk::lacks(&env::temp_dir(), medium) else { return true };
+    let Some(why) = MountedDisk::unsupported_reason(&env::temp_dir(), medium) else { return true };
     assert!(env::var_os("CI").is_none_or(|value| value.is_empty()), "CI is set, so no test may be skipped: {why}");
     let line = format!("SKIPPED in {}: {why}\n", test_name());
     let on_terminal = File::options().write(true).open("/dev/tty").and_then(|mut tty| tty.write_all(line.as_bytes()));

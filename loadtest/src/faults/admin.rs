@@ -9,38 +9,38 @@ use braid_proto::pb::region_plan_request::Plan as Operator;
 use braid_proto::pb::{MovePeer, RegionState};
 use bytes::Bytes;
 
-use super::Fault;
-use crate::admin::{Admin as Service, Ending};
-use crate::client::Address;
+use super::FaultType;
+use crate::admin::{AdminEndpoint as Service, OperatorEnding};
+use crate::client::EndpointAddress;
 
 /// How long to wait for a move. All members are up meanwhile, because such a request is a fault of its own.
 const MOVE: Duration = Duration::from_secs(30);
 
 /// Sends random requests to any endpoint that responds.
 #[derive(Debug)]
-pub struct Admin {
-    endpoints: Vec<Address>,
+pub struct AdminFaults {
+    endpoints: Vec<EndpointAddress>,
     at: usize,
     random: Random,
     /// Keys at which regions may be split.
     keys: Vec<Bytes>,
 }
 
-impl Admin {
+impl AdminFaults {
     /// Uses these endpoints. Regions are split at one of `keys`, which must not be empty.
-    pub fn new(endpoints: &[Address], keys: Vec<Bytes>, seed: u64) -> Self {
+    pub fn new(endpoints: &[EndpointAddress], keys: Vec<Bytes>, seed: u64) -> Self {
         Self { endpoints: endpoints.to_vec(), at: 0, random: Random::new(seed, 7), keys }
     }
 
     /// Sends one request. Returns what was done, or an error with the reason why it was not.
-    pub async fn deal(&mut self, fault: Fault) -> anyhow::Result<String> {
+    pub async fn inject(&mut self, fault: FaultType) -> anyhow::Result<String> {
         let endpoint = self.endpoints[self.at % self.endpoints.len()].clone();
         self.at += 1;
         let mut service = Service::connect(&endpoint).await?;
         match fault {
-            Fault::Split => self.split(&mut service).await,
-            Fault::TransferLeader => self.transfer_leader(&mut service).await,
-            Fault::MovePeer => self.move_peer(&mut service).await,
+            FaultType::Split => self.split(&mut service).await,
+            FaultType::TransferLeader => self.transfer_leader(&mut service).await,
+            FaultType::MovePeer => self.move_peer(&mut service).await,
             _ => bail!("{fault} is not a request to the admin service"),
         }
     }
@@ -84,9 +84,9 @@ impl Admin {
         let operator = service.plan(plan).await.with_context(|| what.clone())?;
         let begin = std::time::Instant::now();
         match service.follow(&operator, MOVE).await.with_context(|| format!("{what}, started"))? {
-            Ending::Done => Ok(format!("{what}, done after {:.1} s", begin.elapsed().as_secs_f64())),
-            Ending::Open(how) => Ok(format!("{what}, still running after {MOVE:?}: {how}")),
-            Ending::Otherwise(how) => bail!("{what}: {how}"),
+            OperatorEnding::Done => Ok(format!("{what}, done after {:.1} s", begin.elapsed().as_secs_f64())),
+            OperatorEnding::Open(how) => Ok(format!("{what}, still running after {MOVE:?}: {how}")),
+            OperatorEnding::Otherwise(how) => bail!("{what}: {how}"),
         }
     }
 

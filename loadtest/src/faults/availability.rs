@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::HEAL;
-use crate::client::{Address, Kv};
+use crate::client::{EndpointAddress, KvConnection};
 
 /// Time between two puts of a probe, and so the least that can be measured.
 pub const INTERVAL: Duration = Duration::from_millis(100);
@@ -23,14 +23,14 @@ const IN_FLIGHT_MAX: u32 = 100;
 
 /// All probes. They write until this is dropped.
 #[derive(Debug)]
-pub struct Probes {
-    records: Arc<watch::Sender<Vec<Record>>>,
+pub struct AvailabilityProbes {
+    records: Arc<watch::Sender<Vec<ProbeRecord>>>,
     _writing: JoinSet<()>,
 }
 
 /// What one probe has seen.
 #[derive(Debug)]
-struct Record {
+struct ProbeRecord {
     endpoint: usize,
     /// When the newest put that succeeded was started.
     sent_at: Option<Instant>,
@@ -40,14 +40,14 @@ struct Record {
     longest: Duration,
 }
 
-impl Probes {
+impl AvailabilityProbes {
     /// Writes below each prefix through each endpoint.
-    pub fn start(endpoints: &[Address], prefixes: &[Bytes]) -> Self {
+    pub fn start(endpoints: &[EndpointAddress], prefixes: &[Bytes]) -> Self {
         let (records, mut writing) = (Arc::new(watch::Sender::new(Vec::new())), JoinSet::new());
         for (endpoint, address) in endpoints.iter().enumerate() {
             for prefix in prefixes {
                 let number = records.borrow().len();
-                records.send_modify(|records| records.push(Record::new(endpoint, Instant::now())));
+                records.send_modify(|records| records.push(ProbeRecord::new(endpoint, Instant::now())));
                 writing.spawn(probe(address.connect_lazy(), prefix.clone(), number, Arc::clone(&records)));
             }
         }
@@ -57,13 +57,14 @@ impl Probes {
     /// Starts a new measurement.
     pub fn reset(&self) {
         let now = Instant::now();
-        self.records.send_modify(|all| all.iter_mut().for_each(|record| *record = Record::new(record.endpoint, now)));
+        self.records
+            .send_modify(|all| all.iter_mut().for_each(|record| *record = ProbeRecord::new(record.endpoint, now)));
     }
 
     /// Waits until every region takes a new put through every endpoint but the `broken` ones.
     pub async fn all_served(&self, broken: &[usize]) -> anyhow::Result<()> {
         let (now, mut records) = (Instant::now(), self.records.subscribe());
-        let is_served = |record: &Record| broken.contains(&record.endpoint) || record.sent_at > Some(now);
+        let is_served = |record: &ProbeRecord| broken.contains(&record.endpoint) || record.sent_at > Some(now);
         let served = timeout(HEAL, records.wait_for(|records| records.iter().all(is_served))).await;
         served.map(drop).with_context(|| format!("some keys have taken no put for {HEAL:?}"))
     }
@@ -74,7 +75,7 @@ impl Probes {
     }
 }
 
-impl Record {
+impl ProbeRecord {
     fn new(endpoint: usize, now: Instant) -> Self {
         Self { endpoint, sent_at: None, acked_at: now, longest: Duration::ZERO }
     }
@@ -85,12 +86,12 @@ impl Record {
     }
 }
 
-fn longest(records: &[Record], broken: &[usize], now: Instant) -> Option<Duration> {
+fn longest(records: &[ProbeRecord], broken: &[usize], now: Instant) -> Option<Duration> {
     let healthy = records.iter().filter(|record| !broken.contains(&record.endpoint));
     healthy.map(|record| record.longest.max(now - record.acked_at)).max()
 }
 
-async fn probe(kv: Kv, prefix: Bytes, number: usize, records: Arc<watch::Sender<Vec<Record>>>) {
+async fn probe(kv: KvConnection, prefix: Bytes, number: usize, records: Arc<watch::Sender<Vec<ProbeRecord>>>) {
     let (mut ticks, mut puts) = (interval(INTERVAL), JoinSet::new());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for slot in (0..IN_FLIGHT_MAX).cycle() {
@@ -115,7 +116,7 @@ mod tests {
     fn the_worst_region_at_a_healthy_endpoint_counts_also_while_it_still_waits() {
         let begin = Instant::now();
         let at = |seconds| begin + Duration::from_secs(seconds);
-        let mut records = [0, 0, 1].map(|endpoint| Record::new(endpoint, begin));
+        let mut records = [0, 0, 1].map(|endpoint| ProbeRecord::new(endpoint, begin));
         (1..=6).for_each(|second| records[0].on_ack(at(second), at(second)));
         [1, 4, 5].into_iter().for_each(|second| records[1].on_ack(at(0), at(second)));
         let seconds = |broken: &[usize], now| longest(&records, broken, at(now)).map(|time| time.as_secs());

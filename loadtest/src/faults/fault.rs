@@ -8,7 +8,7 @@ use serde::Serialize;
 /// One type of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Fault {
+pub enum FaultType {
     /// Kill a member with kill -9, and start it again after a while.
     Kill,
     /// Stop a member for a while with SIGSTOP, with its connections open.
@@ -21,7 +21,7 @@ pub enum Fault {
     TransferLeader,
     /// Move a replica of a region to another store.
     MovePeer,
-    /// Run a member with an empty folder for a while, sometimes also a second one, and then with its own folder again.
+    /// Run a member with an empty directory for a while, sometimes also a second one, and then with its own directory again.
     EmptyFolder,
     /// Fill a member's disk for a while, completely or nearly.
     FullDisk,
@@ -35,7 +35,7 @@ pub enum Fault {
     NoPlacement,
 }
 
-impl Fault {
+impl FaultType {
     /// All types.
     pub const ALL: [Self; 12] = [
         Self::Kill,
@@ -84,18 +84,18 @@ impl Fault {
     }
 
     /// Whether it uses braid's admin service. Others affect processes.
-    pub fn is_asked(self) -> bool {
+    pub fn uses_admin_service(self) -> bool {
         matches!(self, Self::Split | Self::TransferLeader | Self::MovePeer)
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for FaultType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
 }
 
-impl FromStr for Fault {
+impl FromStr for FaultType {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -113,9 +113,9 @@ mod tests {
 
     #[test]
     fn faults_are_read_by_their_names() {
-        for fault in Fault::ALL {
+        for fault in FaultType::ALL {
             assert_eq!(fault.name().parse(), Ok(fault));
         }
-        assert!("murder".parse::<Fault>().unwrap_err().contains("transfer-leader"));
+        assert!("murder".parse::<FaultType>().unwrap_err().contains("transfer-leader"));
     }
 }

@@ -9,23 +9,23 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::targets::READY;
-use crate::admin::{Admin, REQUEST_TIMEOUT};
-use crate::cluster::{Cluster, Role, System};
-use crate::metrics::Page;
+use crate::admin::{AdminEndpoint, REQUEST_TIMEOUT};
+use crate::cluster::{ProcessCluster, ProcessRole, System};
+use crate::metrics::ScrapedMetrics;
 
 /// Between two attempts.
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
 /// The member that leads placement, or etcd.
-pub async fn of_cluster(cluster: &Cluster) -> anyhow::Result<usize> {
+pub async fn of_cluster(cluster: &ProcessCluster) -> anyhow::Result<usize> {
     let metric = match cluster.system {
         System::Braid => "braid_placement_is_leader",
         System::Etcd => "etcd_server_is_leader",
     };
     retry(async || {
         let mut leaders = Vec::new();
-        for number in cluster.with_role(Role::Placement) {
-            if Page::read(&cluster.members[number].client).await?.sum(metric) == 1 {
+        for number in cluster.with_role(ProcessRole::Placement) {
+            if ScrapedMetrics::read(&cluster.members[number].client).await?.sum(metric) == 1 {
                 leaders.push(number);
             }
         }
@@ -36,16 +36,16 @@ pub async fn of_cluster(cluster: &Cluster) -> anyhow::Result<usize> {
 }
 
 /// A prefix for keys in each region of a braid cluster.
-pub async fn prefixes(cluster: &Cluster) -> anyhow::Result<Vec<Bytes>> {
-    let mut admin = Admin::connect(&cluster.members[0].client).await?;
+pub async fn prefixes(cluster: &ProcessCluster) -> anyhow::Result<Vec<Bytes>> {
+    let mut admin = AdminEndpoint::connect(&cluster.members[0].client).await?;
     let regions = retry(async || regions(&mut admin).await).await?;
     let prefix = |region: &Region| [&strip_user(&region.start).unwrap_or_default()[..], b"\0"].concat().into();
     Ok(regions.iter().map(|(region, _)| prefix(region)).collect())
 }
 
 /// Makes sure that the first of these stores leads a region which has replicas on all of them. Returns how many regions it leads.
-pub async fn give_region(cluster: &Cluster, stores: &[String]) -> anyhow::Result<usize> {
-    let mut admin = Admin::connect(&cluster.members[0].client).await?;
+pub async fn give_region(cluster: &ProcessCluster, stores: &[String]) -> anyhow::Result<usize> {
+    let mut admin = AdminEndpoint::connect(&cluster.members[0].client).await?;
     // Schedulers change regions too, so each step is chosen anew.
     retry(async || {
         let ids = ids(&mut admin, stores).await?;
@@ -69,18 +69,18 @@ pub async fn give_region(cluster: &Cluster, stores: &[String]) -> anyhow::Result
     .await
 }
 
-async fn ids(admin: &mut Admin, names: &[String]) -> anyhow::Result<Vec<u64>> {
+async fn ids(admin: &mut AdminEndpoint, names: &[String]) -> anyhow::Result<Vec<u64>> {
     let stores = admin.stores().await?;
     let id = |name: &String| {
         let up = stores.iter().filter(|state| state.name == *name && state.state == "up");
-        // Later stores of the same name had empty folders.
+        // Later stores of the same name had empty directories.
         up.filter_map(|state| Some(state.store.as_ref()?.id)).min().with_context(|| format!("{name} is not up"))
     };
     names.iter().map(id).collect()
 }
 
 /// The regions with keys of clients, each with its leader's store. Fails unless placement knows all of them.
-async fn regions(admin: &mut Admin) -> anyhow::Result<Vec<(Region, u64)>> {
+async fn regions(admin: &mut AdminEndpoint) -> anyhow::Result<Vec<(Region, u64)>> {
     let listed = admin.regions().await?.into_iter();
     let mut regions: Vec<_> = listed.filter_map(|state| Some((state.report?.region?, state.leader_store))).collect();
     regions.sort_by(|(one, _), (other, _)| one.start.cmp(&other.start));

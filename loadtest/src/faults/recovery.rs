@@ -8,9 +8,9 @@ use anyhow::{Context, ensure};
 use braid_proto::pb::{Peer, RegionState, StoreState};
 use tokio::time::{Instant, sleep};
 
-use crate::admin::Admin;
-use crate::cluster::{Cluster, System};
-use crate::metrics::Page;
+use crate::admin::AdminEndpoint;
+use crate::cluster::{ProcessCluster, System};
+use crate::metrics::ScrapedMetrics;
 
 /// Copies of each region in a cluster of at least three members.
 const REPLICAS: usize = 3;
@@ -33,7 +33,7 @@ impl fmt::Display for NoRecovery {
 
 /// Waits until every member takes part and every region has all its replicas, so that the next fault cannot cost a majority. An etcd that
 /// responds has that already.
-pub async fn whole(cluster: &Cluster) -> anyhow::Result<()> {
+pub async fn wait_fully_replicated(cluster: &ProcessCluster) -> anyhow::Result<()> {
     if cluster.system == System::Etcd {
         return Ok(());
     }
@@ -52,21 +52,22 @@ pub async fn whole(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn check(cluster: &Cluster) -> anyhow::Result<()> {
+async fn check(cluster: &ProcessCluster) -> anyhow::Result<()> {
     for member in &cluster.members {
-        let page = Page::read(&member.client).await.with_context(|| format!("{} does not answer", member.name))?;
+        let page =
+            ScrapedMetrics::read(&member.client).await.with_context(|| format!("{} does not answer", member.name))?;
         ensure!(page.sum("braid_placement_takes_part") == 1, "{} is not in placement's group", member.name);
     }
-    let mut admin = Admin::connect(&cluster.members[0].client).await?;
-    let there = there(&admin.stores().await?);
+    let mut admin = AdminEndpoint::connect(&cluster.members[0].client).await?;
+    let there = live_stores(&admin.stores().await?);
     let regions = admin.regions().await?;
     ensure!(!regions.is_empty(), "placement knows of no region");
-    regions.iter().try_for_each(|region| is_whole(region, &there))
+    regions.iter().try_for_each(|region| is_fully_replicated(region, &there))
 }
 
-/// The stores that are up and whose folders are kept. Among stores with the same name, the first one has the right folder. The others had
+/// The stores that are up and whose directories are kept. Among stores with the same name, the first one has the right directory. The others had
 /// the empty ones, and may still count as up for a moment.
-fn there(stores: &[StoreState]) -> BTreeSet<u64> {
+fn live_stores(stores: &[StoreState]) -> BTreeSet<u64> {
     let known = stores.iter().filter(|state| state.state != "removed");
     let mut known: Vec<(u64, &StoreState)> =
         known.filter_map(|state| Some((state.store.as_ref()?.id, state))).collect();
@@ -77,7 +78,7 @@ fn there(stores: &[StoreState]) -> BTreeSet<u64> {
 }
 
 /// Whether a region has the right number of voters, all of them healthy and on these stores.
-fn is_whole(region: &RegionState, there: &BTreeSet<u64>) -> anyhow::Result<()> {
+fn is_fully_replicated(region: &RegionState, there: &BTreeSet<u64>) -> anyhow::Result<()> {
     let report = region.report.as_ref().context("a region without a report")?;
     let known = report.region.as_ref().context("a report without a region")?;
     let ill = |peer: &Peer| report.down_peers.contains(&peer.id) || report.catching_up.contains(&peer.id);
@@ -117,7 +118,7 @@ mod tests {
             store(4, "n4", "removed"),
             store(5, "n4", "up"),
         ];
-        assert_eq!(there(&stores), BTreeSet::from([1, 3, 5]));
+        assert_eq!(live_stores(&stores), BTreeSet::from([1, 3, 5]));
     }
 
     #[test]
@@ -135,8 +136,9 @@ mod tests {
             ..RegionState::default()
         };
         let all = BTreeSet::from([1, 2, 3]);
-        let lacks =
-            |region: &RegionState, there: &BTreeSet<u64>| is_whole(region, there).err().map(|error| error.to_string());
+        let lacks = |region: &RegionState, there: &BTreeSet<u64>| {
+            is_fully_replicated(region, there).err().map(|error| error.to_string())
+        };
         assert_eq!(lacks(&region, &all), None);
         assert_eq!(lacks(&region, &BTreeSet::from([1, 3])).unwrap(), "r9 has 2 of 3 healthy replicas");
         region.report.as_mut().unwrap().catching_up.push(12);

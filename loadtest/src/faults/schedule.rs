@@ -2,46 +2,46 @@
 
 use braid_judges::Random;
 
-use super::Fault;
-use super::blows::stall::Stall;
-use crate::relay::Way;
+use super::FaultType;
+use super::member_faults::stall::StallFault;
+use crate::relay::RelayDirection;
 
-/// The longest time that members run with empty folders, as a multiple of the other faults. Some are back before the cluster has noticed,
+/// The longest time that members run with empty directories, as a multiple of the other faults. Some are back before the cluster has noticed,
 /// others when it has begun to replace them.
 const EMPTY_MAX: u64 = 4;
 
 /// A fault with all its random choices. Members are identified by their numbers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Blow {
+pub enum ScheduledFault {
     /// A request to braid's admin service.
     Order,
-    /// See `blows::kill`.
+    /// See `member_faults::kill`.
     Kill(usize),
-    /// See `blows::pause`.
+    /// See `member_faults::pause`.
     Pause(usize),
-    /// See `blows::restart`.
+    /// See `member_faults::restart`.
     Restart(usize),
-    /// See `blows::empty_folder`.
+    /// See `member_faults::empty_data_dir`.
     EmptyFolder {
         /// The members, one after the other.
         members: Vec<usize>,
         /// For how long each, as a multiple of the other faults.
         times: u32,
     },
-    /// See `blows::full_disk`.
+    /// See `member_faults::full_disk`.
     FullDisk {
         /// The member whose disk is full.
         member: usize,
         /// No free byte is left.
         wholly: bool,
     },
-    /// See `blows::cut`.
-    Cut(Way),
-    /// See `blows::stall`.
-    Stall(Stall),
+    /// See `member_faults::partition`.
+    Cut(RelayDirection),
+    /// See `member_faults::stall`.
+    Stall(StallFault),
 }
 
-impl Blow {
+impl ScheduledFault {
     /// The members that it affects.
     pub fn members(&self) -> Vec<usize> {
         match self {
@@ -58,23 +58,23 @@ impl Blow {
 
 /// Selects faults.
 #[derive(Debug)]
-pub struct Schedule {
+pub struct FaultSchedule {
     random: Random,
-    faults: Deck<Fault>,
+    faults: ShuffleBag<FaultType>,
     /// Members by number.
-    members: Deck<usize>,
+    members: ShuffleBag<usize>,
     /// From each member to every other one.
-    ways: Deck<Way>,
+    ways: ShuffleBag<RelayDirection>,
 }
 
 /// Draws items in random order. Each comes once before any comes again.
 #[derive(Debug)]
-struct Deck<T> {
+struct ShuffleBag<T> {
     all: Vec<T>,
     left: Vec<T>,
 }
 
-impl<T: Copy> Deck<T> {
+impl<T: Copy> ShuffleBag<T> {
     fn new(all: Vec<T>) -> Self {
         Self { all, left: Vec::new() }
     }
@@ -89,32 +89,34 @@ impl<T: Copy> Deck<T> {
     }
 }
 
-impl Schedule {
+impl FaultSchedule {
     /// Selects from these faults, for this many members.
-    pub fn new(faults: Vec<Fault>, members: usize, seed: u64) -> Self {
+    pub fn new(faults: Vec<FaultType>, members: usize, seed: u64) -> Self {
         let all = 0..members;
-        let ways = all.clone().flat_map(|from| all.clone().map(move |to| Way { from, to }));
+        let ways = all.clone().flat_map(|from| all.clone().map(move |to| RelayDirection { from, to }));
         let ways = ways.filter(|way| way.from != way.to).collect();
-        let (faults, members) = (Deck::new(faults), Deck::new(all.collect()));
-        Self { random: Random::new(seed, 3), faults, members, ways: Deck::new(ways) }
+        let (faults, members) = (ShuffleBag::new(faults), ShuffleBag::new(all.collect()));
+        Self { random: Random::new(seed, 3), faults, members, ways: ShuffleBag::new(ways) }
     }
 
     /// The next fault; none if there is none.
-    pub fn draw(&mut self) -> Option<Fault> {
+    pub fn draw(&mut self) -> Option<FaultType> {
         self.faults.draw(&mut self.random)
     }
 
     /// The details of a fault: the members it affects, and how; none if there is no member for it, or if they are not drawn.
-    pub fn aim(&mut self, fault: Fault) -> Option<Blow> {
+    pub fn choose_targets(&mut self, fault: FaultType) -> Option<ScheduledFault> {
         match fault {
-            Fault::Split | Fault::TransferLeader | Fault::MovePeer => Some(Blow::Order),
-            Fault::Kill => self.member().map(Blow::Kill),
-            Fault::Pause => self.member().map(Blow::Pause),
-            Fault::Restart => self.member().map(Blow::Restart),
-            Fault::EmptyFolder => self.member().map(|first| self.empty_folders(first)),
-            Fault::FullDisk => self.member().map(|member| Blow::FullDisk { member, wholly: self.random.below(2) == 0 }),
-            Fault::Cut => self.ways.draw(&mut self.random).map(Blow::Cut),
-            Fault::BrokenLink | Fault::HungDisk | Fault::NoPlacement => None,
+            FaultType::Split | FaultType::TransferLeader | FaultType::MovePeer => Some(ScheduledFault::Order),
+            FaultType::Kill => self.member().map(ScheduledFault::Kill),
+            FaultType::Pause => self.member().map(ScheduledFault::Pause),
+            FaultType::Restart => self.member().map(ScheduledFault::Restart),
+            FaultType::EmptyFolder => self.member().map(|first| self.empty_data_dirs(first)),
+            FaultType::FullDisk => {
+                self.member().map(|member| ScheduledFault::FullDisk { member, wholly: self.random.below(2) == 0 })
+            }
+            FaultType::Cut => self.ways.draw(&mut self.random).map(ScheduledFault::Cut),
+            FaultType::BrokenLink | FaultType::HungDisk | FaultType::NoPlacement => None,
         }
     }
 
@@ -123,14 +125,14 @@ impl Schedule {
     }
 
     /// Half of the time a second member follows the first.
-    fn empty_folders(&mut self, first: usize) -> Blow {
+    fn empty_data_dirs(&mut self, first: usize) -> ScheduledFault {
         let times = 1 + self.random.below(EMPTY_MAX) as u32;
         let count = self.members.all.len();
         let mut members = vec![first];
         if count > 1 && self.random.below(2) == 0 {
             members.push((first + 1 + self.random.below(count as u64 - 1) as usize) % count);
         }
-        Blow::EmptyFolder { members, times }
+        ScheduledFault::EmptyFolder { members, times }
     }
 }
 
@@ -140,21 +142,23 @@ mod tests {
 
     use super::*;
 
-    fn schedule(seed: u64) -> Schedule {
-        Schedule::new(Fault::ALL.to_vec(), 3, seed)
+    fn schedule(seed: u64) -> FaultSchedule {
+        FaultSchedule::new(FaultType::ALL.to_vec(), 3, seed)
     }
 
     #[test]
     fn every_fault_and_member_comes_equally_often_and_the_seed_decides_the_order() {
         let drawn = |seed| {
             let mut schedule = schedule(seed);
-            let faults: Vec<_> = (0..4 * Fault::ALL.len()).map(|_| schedule.draw().unwrap()).collect();
-            let blows: Vec<_> = (0..9).map(|_| schedule.aim(Fault::Kill).unwrap()).collect();
+            let faults: Vec<_> = (0..4 * FaultType::ALL.len()).map(|_| schedule.draw().unwrap()).collect();
+            let blows: Vec<_> = (0..9).map(|_| schedule.choose_targets(FaultType::Kill).unwrap()).collect();
             (faults, blows)
         };
         let (faults, blows) = drawn(1);
-        assert!(Fault::ALL.iter().all(|fault| faults.iter().filter(|drawn| *drawn == fault).count() == 4));
-        assert!((0..3).all(|member| blows.iter().filter(|blow| **blow == Blow::Kill(member)).count() == 3));
+        assert!(FaultType::ALL.iter().all(|fault| faults.iter().filter(|drawn| *drawn == fault).count() == 4));
+        assert!((0..3).all(|member| {
+            blows.iter().filter(|scheduled_fault| **scheduled_fault == ScheduledFault::Kill(member)).count() == 3
+        }));
         assert_eq!(drawn(1), (faults, blows));
         assert_ne!(drawn(1), drawn(2));
     }
@@ -162,9 +166,9 @@ mod tests {
     #[test]
     fn every_way_is_closed_equally_often() {
         let mut schedule = schedule(1);
-        let ways: Vec<_> = (0..12).map(|_| schedule.aim(Fault::Cut).unwrap().members()).collect();
+        let ways: Vec<_> = (0..12).map(|_| schedule.choose_targets(FaultType::Cut).unwrap().members()).collect();
         assert!(ways.iter().all(|way| way[0] != way[1] && ways.iter().filter(|other| *other == way).count() == 2));
-        assert_eq!(Schedule::new(vec![Fault::Cut], 1, 1).aim(Fault::Cut), None);
+        assert_eq!(FaultSchedule::new(vec![FaultType::Cut], 1, 1).choose_targets(FaultType::Cut), None);
     }
 
     #[test]
@@ -172,9 +176,9 @@ mod tests {
         let mut schedule = schedule(1);
         let mut hit = HashSet::new();
         for _ in 0..200 {
-            let blow = schedule.aim(Fault::EmptyFolder).unwrap();
-            assert!(matches!(blow, Blow::EmptyFolder { times: 1..=4, .. }), "{blow:?}");
-            hit.insert(blow.members());
+            let scheduled_fault = schedule.choose_targets(FaultType::EmptyFolder).unwrap();
+            assert!(matches!(scheduled_fault, ScheduledFault::EmptyFolder { times: 1..=4, .. }), "{scheduled_fault:?}");
+            hit.insert(scheduled_fault.members());
         }
         // Each of the three members alone, and followed by each of the others.
         assert_eq!(hit.len(), 9, "{hit:?}");
@@ -184,9 +188,11 @@ mod tests {
     #[test]
     fn disks_are_full_wholly_or_nearly() {
         let mut schedule = schedule(1);
-        let blows: Vec<_> = (0..40).map(|_| schedule.aim(Fault::FullDisk).unwrap()).collect();
+        let blows: Vec<_> = (0..40).map(|_| schedule.choose_targets(FaultType::FullDisk).unwrap()).collect();
         for member in 0..3 {
-            assert!([true, false].into_iter().all(|wholly| blows.contains(&Blow::FullDisk { member, wholly })));
+            assert!(
+                [true, false].into_iter().all(|wholly| blows.contains(&ScheduledFault::FullDisk { member, wholly }))
+            );
         }
     }
 }

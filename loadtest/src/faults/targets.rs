@@ -13,11 +13,11 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Fault;
-use super::blows::stall::EXTRA_STORES_MIN;
+use super::FaultType;
+use super::member_faults::stall::EXTRA_STORES_MIN;
 use super::recovery::NoRecovery;
-use crate::client::Address;
-use crate::cluster::Cluster;
+use crate::client::EndpointAddress;
+use crate::cluster::ProcessCluster;
 
 /// How long a process may take to exit.
 pub const END: Duration = Duration::from_secs(60);
@@ -29,9 +29,9 @@ const NOT_OWN: &str = "this needs members that loadtest starts itself: give --br
 
 /// All members that can be broken.
 #[derive(Debug)]
-pub enum Targets {
+pub enum FaultTargets {
     /// Started here.
-    Own(Cluster),
+    Own(ProcessCluster),
     /// Members of a running cluster; empty if their processes are unknown.
     Running(Vec<RunningMember>),
 }
@@ -40,7 +40,7 @@ pub enum Targets {
 #[derive(Debug)]
 pub struct RunningMember {
     /// Where it listens for clients.
-    pub endpoint: Address,
+    pub endpoint: EndpointAddress,
     pid: Pid,
     /// The shell command that starts it again, in the foreground.
     command: Option<String>,
@@ -50,7 +50,7 @@ pub struct RunningMember {
 
 impl RunningMember {
     /// A member by its process id, which must exist.
-    pub fn new(endpoint: Address, pid: u32, command: Option<String>) -> anyhow::Result<Self> {
+    pub fn new(endpoint: EndpointAddress, pid: u32, command: Option<String>) -> anyhow::Result<Self> {
         let raw = i32::try_from(pid).ok().and_then(Pid::from_raw);
         let pid = raw.with_context(|| format!("{pid} is not a process id"))?;
         pidfd_open(pid, PidfdFlags::empty()).with_context(|| format!("there is no process {pid}"))?;
@@ -109,7 +109,7 @@ impl RunningMember {
     }
 }
 
-impl Targets {
+impl FaultTargets {
     /// Members that can be broken.
     pub fn count(&self) -> usize {
         match self {
@@ -119,7 +119,7 @@ impl Targets {
     }
 
     /// The cluster, if it was started here.
-    pub fn own(&mut self) -> anyhow::Result<&mut Cluster> {
+    pub fn own(&mut self) -> anyhow::Result<&mut ProcessCluster> {
         match self {
             Self::Own(cluster) => Ok(cluster),
             Self::Running(_) => bail!(NOT_OWN),
@@ -127,34 +127,36 @@ impl Targets {
     }
 
     /// Why a fault is impossible for these processes, if it is.
-    pub fn lacks(&self, fault: Fault) -> Option<String> {
+    pub fn unsupported_reason(&self, fault: FaultType) -> Option<String> {
         match (self, fault) {
-            (_, Fault::Split | Fault::TransferLeader | Fault::MovePeer) => None,
-            (Self::Own(cluster), Fault::EmptyFolder | Fault::FullDisk) if cluster.has_separate_roles() => {
+            (_, FaultType::Split | FaultType::TransferLeader | FaultType::MovePeer) => None,
+            (Self::Own(cluster), FaultType::EmptyFolder | FaultType::FullDisk) if cluster.has_separate_roles() => {
                 Some("this needs servers, not --separate-roles".into())
             }
-            (Self::Own(cluster), Fault::NoPlacement) if !cluster.has_separate_roles() => {
+            (Self::Own(cluster), FaultType::NoPlacement) if !cluster.has_separate_roles() => {
                 (cluster.members.len() < 3 || cluster.stores.len() < EXTRA_STORES_MIN).then(|| {
                     format!("this needs --separate-roles, or three servers and --extra-stores {EXTRA_STORES_MIN}")
                 })
             }
-            (Self::Own(cluster), Fault::EmptyFolder) => (cluster.members.len() < 3).then(|| {
+            (Self::Own(cluster), FaultType::EmptyFolder) => (cluster.members.len() < 3).then(|| {
                 "this needs at least three members: with fewer, no other member has the directory's data".into()
             }),
-            (Self::Own(cluster), Fault::FullDisk | Fault::HungDisk) => {
+            (Self::Own(cluster), FaultType::FullDisk | FaultType::HungDisk) => {
                 cluster.disks.is_empty().then(|| "the members were started without disks of their own".into())
             }
-            (Self::Own(cluster), Fault::Cut | Fault::BrokenLink) => (cluster.members.len() < 2
+            (Self::Own(cluster), FaultType::Cut | FaultType::BrokenLink) => (cluster.members.len() < 2
                 || cluster.relays.is_none())
             .then(|| "this needs at least two members, with relays between them".into()),
             (Self::Own(_), _) => None,
-            (Self::Running(_), Fault::EmptyFolder | Fault::FullDisk | Fault::Cut) => Some(NOT_OWN.into()),
-            (Self::Running(_), Fault::BrokenLink | Fault::HungDisk | Fault::NoPlacement) => Some(NOT_OWN.into()),
+            (Self::Running(_), FaultType::EmptyFolder | FaultType::FullDisk | FaultType::Cut) => Some(NOT_OWN.into()),
+            (Self::Running(_), FaultType::BrokenLink | FaultType::HungDisk | FaultType::NoPlacement) => {
+                Some(NOT_OWN.into())
+            }
             (Self::Running(members), _) if members.is_empty() => {
                 Some("give the members' process ids with --pids, in the order of --endpoints".into())
             }
-            (Self::Running(_), Fault::Pause) => None,
-            (Self::Running(members), Fault::Kill | Fault::Restart) => {
+            (Self::Running(_), FaultType::Pause) => None,
+            (Self::Running(members), FaultType::Kill | FaultType::Restart) => {
                 let startable = members.iter().all(|member| member.command.is_some());
                 (!startable).then(|| "give the commands that start the members with --restart-command, one each".into())
             }
@@ -251,17 +253,17 @@ mod tests {
 
     #[test]
     fn what_is_missing_for_a_fault_is_said() {
-        let none = Targets::Running(Vec::new());
-        assert!(none.lacks(Fault::Pause).unwrap().contains("--pids"));
-        assert_eq!(none.lacks(Fault::Split), None);
-        for fault in [Fault::EmptyFolder, Fault::FullDisk, Fault::Cut] {
-            assert!(none.lacks(fault).unwrap().contains("--braid-bin"));
+        let none = FaultTargets::Running(Vec::new());
+        assert!(none.unsupported_reason(FaultType::Pause).unwrap().contains("--pids"));
+        assert_eq!(none.unsupported_reason(FaultType::Split), None);
+        for fault in [FaultType::EmptyFolder, FaultType::FullDisk, FaultType::Cut] {
+            assert!(none.unsupported_reason(fault).unwrap().contains("--braid-bin"));
         }
         let own = std::process::id();
-        let without = Targets::Running(vec![member(own, None)]);
-        assert!(without.lacks(Fault::Kill).unwrap().contains("--restart-command"));
-        assert_eq!(without.lacks(Fault::Pause), None);
-        assert_eq!(Targets::Running(vec![member(own, Some("true"))]).lacks(Fault::Restart), None);
+        let without = FaultTargets::Running(vec![member(own, None)]);
+        assert!(without.unsupported_reason(FaultType::Kill).unwrap().contains("--restart-command"));
+        assert_eq!(without.unsupported_reason(FaultType::Pause), None);
+        assert_eq!(FaultTargets::Running(vec![member(own, Some("true"))]).unsupported_reason(FaultType::Restart), None);
         let gone = RunningMember::new("127.0.0.1:1".parse().unwrap(), 4_000_000, None);
         assert!(gone.unwrap_err().to_string().contains("no process"));
     }

@@ -23,12 +23,12 @@ const DIRECTORY: u8 = 2;
 
 /// A file system as it is loaded.
 #[derive(Debug, Clone, Copy)]
-pub struct Tree {
+pub struct FileTree {
     /// Without the root.
     pub directories: u64,
 }
 
-impl Tree {
+impl FileTree {
     /// The smallest tree with at least this many files.
     pub fn of(files: u64) -> Self {
         Self { directories: files.div_ceil(FILES) }
@@ -65,7 +65,7 @@ impl Tree {
     }
 }
 
-/// The value of `--initial-split-keys` for 1 to 256 regions. None of them divides a [`Tree::part`].
+/// The value of `--initial-split-keys` for 1 to 256 regions. None of them divides a [`FileTree::part`].
 pub fn split_keys(regions: u64) -> String {
     let keys = (1..regions).map(|region| format!("{}\\x{:02x}", PREFIX.escape_ascii(), region * 256 / regions));
     keys.collect::<Vec<_>>().join(",")
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn keys_come_in_order_and_have_the_shapes_of_juicefs() {
-        let tree = Tree::of(650);
+        let tree = FileTree::of(650);
         let all: Vec<_> = (0..=u8::MAX).flat_map(|byte| tree.part(byte)).collect();
         assert_eq!(all.len() as u64, tree.keys());
         assert!(all.is_sorted_by(|a, b| a.0 < b.0));

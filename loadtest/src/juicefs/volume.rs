@@ -15,15 +15,15 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt, stream};
 
-use super::census::Census;
+use super::key_digest::KeySetDigest;
 use super::tree::{
-    FILES, PREFIX, Tree, directory, directory_attributes, entries_key, entry_key, file_attributes, file_entry,
+    FILES, FileTree, PREFIX, directory, directory_attributes, entries_key, entry_key, file_attributes, file_entry,
     inode_key,
 };
-use crate::client::{Address, header_revision, prefix_end, range};
+use crate::client::{EndpointAddress, header_revision, prefix_end, range};
 use crate::histogram::Latencies;
 use crate::progress;
-use crate::session::{Policy, Pool, Puts, Session};
+use crate::session::{Puts, RetrySession, SessionPool, SessionRetryPolicy};
 
 /// Puts in a transaction that loads. The servers must allow as many.
 pub const LOAD_PUTS: usize = 1_024;
@@ -34,18 +34,18 @@ const PAGE_KEYS: i64 = 1_024;
 
 /// A file system in a cluster, and its clients. Client c does the operations c, c + `clients`, and so on.
 pub struct Volume {
-    tree: Tree,
+    tree: FileTree,
     clients: u64,
-    pool: Pool,
+    pool: SessionPool,
     requests: Cell<usize>,
-    written: Census,
+    written: KeySetDigest,
 }
 
 impl Volume {
     /// Nothing is loaded yet. The tree must have two directories for each client.
-    pub fn new(tree: Tree, clients: u64, endpoints: &[Address]) -> Self {
-        let pool = Pool::new(endpoints, endpoints.len(), Policy::default());
-        Self { tree, clients, pool, requests: Cell::new(0), written: Census::default() }
+    pub fn new(tree: FileTree, clients: u64, endpoints: &[EndpointAddress]) -> Self {
+        let pool = SessionPool::new(endpoints, endpoints.len(), SessionRetryPolicy::default());
+        Self { tree, clients, pool, requests: Cell::new(0), written: KeySetDigest::default() }
     }
 
     /// The keys that it should have by now.
@@ -146,7 +146,7 @@ impl Volume {
     pub async fn walk(&self) -> anyhow::Result<Latencies> {
         let max_mod_revision = header_revision(&self.session().call(range(PREFIX, "")).await?);
         let (mut latencies, bar) = (Latencies::new(), progress::counting("walking", self.keys()));
-        let (seen, mut last) = (Census::default(), Bytes::from_static(PREFIX));
+        let (seen, mut last) = (KeySetDigest::default(), Bytes::from_static(PREFIX));
         loop {
             let (start, before, rest) = (Instant::now(), seen.keys(), range(last.clone(), prefix_end(PREFIX)));
             let page =
@@ -175,7 +175,7 @@ impl Volume {
     }
 
     /// Each request goes to the next server, as with etcd's client for Go.
-    fn session(&self) -> Session {
+    fn session(&self) -> RetrySession {
         self.pool.session(self.requests.replace(self.requests.get() + 1))
     }
 

@@ -19,11 +19,11 @@ use futures::future::try_join_all;
 use indicatif::ProgressBar;
 use tokio::time::timeout;
 
-use super::ends::Deletes;
-use crate::client::{Channel, unlimited};
+use super::delete_watch::DeleteWatch;
+use crate::client::{AuthChannel, unlimited};
 use crate::keys::KeySpace;
-use crate::report::{Expired, Report};
-use crate::runner::{self, Plan};
+use crate::report::{ExpiryReport, RunReport};
+use crate::runner::{self, RunPlan};
 
 /// Keys of each lease.
 pub const KEYS: u64 = 1_000;
@@ -39,7 +39,7 @@ const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// Runs both and reports the puts with the leases; `put-without` are the others. Blocks the calling thread, which must not belong to a
 /// runtime.
-pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report> {
+pub fn run(plan: &RunPlan, name: &str, bar: &ProgressBar) -> anyhow::Result<RunReport> {
     ensure!(plan.rate.is_some(), "{name} needs a rate: puts per second");
     ensure!(!plan.endpoints.is_empty(), "no endpoints");
     // One thread in addition to that of `block_on`, because the watch is read while the puts run.
@@ -48,9 +48,9 @@ pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report>
     let begin = Instant::now();
     let watch = || {
         let prefix = Bytes::copy_from_slice(plan.keys.prefix.as_bytes());
-        runtime.block_on(Deletes::watch(channel.clone(), prefix, begin))
+        runtime.block_on(DeleteWatch::watch(channel.clone(), prefix, begin))
     };
-    let without = || -> anyhow::Result<Report> {
+    let without = || -> anyhow::Result<RunReport> {
         let mut deletes = watch()?;
         let watching = runtime.spawn(async move { deletes.next(&mut Ledger::default()).await });
         let report = runner::run(plan, bar)?;
@@ -58,10 +58,10 @@ pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report>
         watching.abort();
         Ok(report)
     };
-    let with = || -> anyhow::Result<(Report, Expired)> {
+    let with = || -> anyhow::Result<(RunReport, ExpiryReport)> {
         let mut deletes = watch()?;
         let leases = (plan.warmup + plan.duration).as_secs() + 1;
-        let mut ledger = runtime.block_on(doom(&channel, &plan.keys, leases, begin))?;
+        let mut ledger = runtime.block_on(grant_expiring(&channel, &plan.keys, leases, begin))?;
         let watching = runtime.spawn(async move {
             let gone = deletes.until_gone(&mut ledger).await;
             gone.map(|()| ledger)
@@ -73,7 +73,7 @@ pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report>
         })?;
         runtime.block_on(none_left(&channel, &ledger))?;
         let latest_ms = ledger.latest()?.as_secs_f64() * 1e3;
-        Ok((report, Expired { leases, keys: ledger.keys() as u64, latest_ms }))
+        Ok((report, ExpiryReport { leases, keys: ledger.keys() as u64, latest_ms }))
     };
     let (alone, (report, expired)) = match plan.seed % 2 {
         0 => {
@@ -90,11 +90,11 @@ pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report>
     let mut errors = report.errors;
     alone.errors.into_iter().for_each(|(text, count)| *errors.entry(text).or_default() += count);
     let unfinished = report.unfinished + alone.unfinished;
-    Ok(Report { workload: name.to_owned(), kinds, errors, unfinished, expired: Some(expired), ..report })
+    Ok(RunReport { workload: name.to_owned(), kinds, errors, unfinished, expired: Some(expired), ..report })
 }
 
 /// Grants leases that expire a second apart, with their keys. Returns shortly before the first one expires.
-async fn doom(channel: &Channel, keys: &KeySpace, leases: u64, begin: Instant) -> anyhow::Result<Ledger> {
+async fn grant_expiring(channel: &AuthChannel, keys: &KeySpace, leases: u64, begin: Instant) -> anyhow::Result<Ledger> {
     let start = Instant::now();
     let doomed = try_join_all((0..leases).map(|number| async move {
         let mut client = LeaseClient::new(channel.clone());
@@ -128,7 +128,7 @@ fn place(keys: &KeySpace, lease: u64, key: u64) -> Bytes {
 }
 
 /// Fails if a lease still exists a while after its keys were deleted. The keys may be deleted a moment before the lease.
-async fn none_left(channel: &Channel, ledger: &Ledger) -> anyhow::Result<()> {
+async fn none_left(channel: &AuthChannel, ledger: &Ledger) -> anyhow::Result<()> {
     let mut client = LeaseClient::new(channel.clone());
     for id in ledger.ids() {
         let deadline = Instant::now() + EXPIRY_DELAY_MAX;

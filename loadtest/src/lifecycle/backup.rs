@@ -7,30 +7,30 @@ use anyhow::Context;
 use braid_archive::manifest::MANIFEST;
 use braid_archive::name::BackupName;
 
-use super::servers::Servers;
+use super::servers::LifecycleCluster;
 use crate::resources::written_bytes;
 
 /// Replaces the backup in the cluster's directory with a new full one.
-pub(super) async fn create(servers: &mut Servers<'_>) -> anyhow::Result<()> {
+pub(super) async fn create(servers: &mut LifecycleCluster<'_>) -> anyhow::Result<()> {
     delete(servers)?;
     let (path, half) = (path(servers), servers.manifest.shape.compressed_bytes_min() / 2);
     run(servers, &["backup", "create"], &|_| Ok(written_bytes(&path)? >= half)).await
 }
 
-pub(super) async fn restore(servers: &mut Servers<'_>) -> anyhow::Result<()> {
+pub(super) async fn restore(servers: &mut LifecycleCluster<'_>) -> anyhow::Result<()> {
     let replicas = u64::from(servers.manifest.shape.replicas);
     let half = servers.database_bytes()? + written_bytes(&path(servers))? * replicas / 2;
     run(servers, &["restore"], &|servers| Ok(servers.database_bytes()? >= half)).await
 }
 
-pub(super) fn delete(servers: &mut Servers<'_>) -> anyhow::Result<()> {
+pub(super) fn delete(servers: &mut LifecycleCluster<'_>) -> anyhow::Result<()> {
     servers.manifest.backed_up = None;
     servers.save()?;
     remove_directory(&path(servers))
 }
 
 /// The revision that a restore yields.
-pub(super) fn revision(servers: &Servers<'_>) -> anyhow::Result<i64> {
+pub(super) fn revision(servers: &LifecycleCluster<'_>) -> anyhow::Result<i64> {
     let (path, mut newest) = (path(servers), None);
     for cluster in fs::read_dir(&path)?.flatten().filter(|entry| entry.path().is_dir()) {
         for backup in fs::read_dir(cluster.path())?.flatten().filter(|entry| entry.path().join(MANIFEST).exists()) {
@@ -49,14 +49,14 @@ pub(super) fn remove_directory(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn path(servers: &Servers<'_>) -> PathBuf {
+fn path(servers: &LifecycleCluster<'_>) -> PathBuf {
     servers.directory.join("backup")
 }
 
 async fn run(
-    servers: &mut Servers<'_>,
+    servers: &mut LifecycleCluster<'_>,
     command: &[&str],
-    is_midway: &dyn Fn(&Servers<'_>) -> anyhow::Result<bool>,
+    is_midway: &dyn Fn(&LifecycleCluster<'_>) -> anyhow::Result<bool>,
 ) -> anyhow::Result<()> {
     let (path, mut must_interrupt) = (path(servers), servers.plan.interrupt);
     let shown = path.to_string_lossy();

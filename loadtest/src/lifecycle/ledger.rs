@@ -9,21 +9,21 @@ const VIOLATIONS_MAX: usize = 20;
 
 /// An intact value, as a server returned it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Version {
+pub(super) struct ValueVersion {
     pub key: u64,
     pub write: u64,
     pub revision: i64,
 }
 
-/// What a cluster had at one revision. The fields are those of [`Ledger`].
+/// What a cluster had at one revision. The fields are those of [`WriteLedger`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Contents {
+pub(super) struct LedgerSnapshot {
     base_revision: i64,
-    newest: BTreeMap<u64, Version>,
+    newest: BTreeMap<u64, ValueVersion>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct WriteLedger {
     /// The first few.
     pub violations: Vec<String>,
     /// Of the newest event, or the revision before the run.
@@ -31,15 +31,15 @@ pub(super) struct Ledger {
     /// The revision before the run. Keys that the run has not written must not be newer.
     base_revision: i64,
     /// By id.
-    writes: BTreeMap<u64, Write>,
+    writes: BTreeMap<u64, LedgerWrite>,
     /// The highest acknowledged revision of each key.
     acknowledged: BTreeMap<u64, i64>,
     /// The last event of each key.
-    newest: BTreeMap<u64, Version>,
+    newest: BTreeMap<u64, ValueVersion>,
 }
 
 #[derive(Debug, Default)]
-struct Write {
+struct LedgerWrite {
     keys: Vec<u64>,
     /// None: its outcome is unknown.
     revision: Option<i64>,
@@ -47,24 +47,24 @@ struct Write {
     events: Vec<(u64, i64)>,
 }
 
-impl Ledger {
+impl WriteLedger {
     pub fn new(base_revision: i64) -> Self {
         Self { base_revision, last_revision: base_revision, ..Self::default() }
     }
 
     /// For checking the pages of a restored cluster, at its newest revision.
-    pub fn restored(Contents { base_revision, newest }: Contents) -> Self {
+    pub fn restored(LedgerSnapshot { base_revision, newest }: LedgerSnapshot) -> Self {
         Self { base_revision, newest, ..Self::default() }
     }
 
     /// Must be called before [`Self::check_events`], which discards the writes.
-    pub fn contents_at(&self, last_revision: i64) -> Contents {
-        let events = self.writes.iter().flat_map(|(&write, Write { events, .. })| {
-            events.iter().map(move |&(key, revision)| Version { key, write, revision })
+    pub fn contents_at(&self, last_revision: i64) -> LedgerSnapshot {
+        let events = self.writes.iter().flat_map(|(&write, LedgerWrite { events, .. })| {
+            events.iter().map(move |&(key, revision)| ValueVersion { key, write, revision })
         });
         let mut events: Vec<_> = events.filter(|event| event.revision <= last_revision).collect();
         events.sort_by_key(|event| event.revision);
-        Contents {
+        LedgerSnapshot {
             base_revision: self.base_revision,
             newest: events.into_iter().map(|event| (event.key, event)).collect(),
         }
@@ -73,7 +73,7 @@ impl Ledger {
     /// Records a write before it is sent. Returns its id, which is never 0.
     pub fn begin_write(&mut self, keys: &[u64]) -> u64 {
         let id = self.writes.len() as u64 + 1;
-        self.writes.insert(id, Write { keys: keys.to_vec(), ..Write::default() });
+        self.writes.insert(id, LedgerWrite { keys: keys.to_vec(), ..LedgerWrite::default() });
         id
     }
 
@@ -91,13 +91,13 @@ impl Ledger {
         self.acknowledged.get(&key).copied().unwrap_or(0)
     }
 
-    pub fn check_get(&mut self, key: u64, revision_min: i64, found: Option<Version>) {
+    pub fn check_get(&mut self, key: u64, revision_min: i64, found: Option<ValueVersion>) {
         if !found.is_some_and(|found| found.key == key && found.revision >= revision_min) {
             self.report(format!("a get of key {key}, acknowledged at revision {revision_min}, returned {found:?}"));
         }
     }
 
-    pub fn on_event(&mut self, event: Option<Version>) {
+    pub fn on_event(&mut self, event: Option<ValueVersion>) {
         let last = self.last_revision;
         let Some(event) = event else { return self.report(format!("the event after revision {last} is corrupt")) };
         if event.revision < last {
@@ -125,7 +125,7 @@ impl Ledger {
     }
 
     /// Checks a page that was read at `last_revision`.
-    pub fn check_page(&mut self, keys: Range<u64>, page: impl ExactSizeIterator<Item = Option<Version>>) {
+    pub fn check_page(&mut self, keys: Range<u64>, page: impl ExactSizeIterator<Item = Option<ValueVersion>>) {
         if page.len() as u64 != keys.end - keys.start {
             return self.report(format!("the range of keys {keys:?} has {} keys", page.len()));
         }
@@ -150,16 +150,16 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    const FIRST: Option<Version> = version(0, 1, 11);
-    const SECOND: [Option<Version>; 2] = [version(0, 2, 12), version(1, 2, 12)];
+    const FIRST: Option<ValueVersion> = version(0, 1, 11);
+    const SECOND: [Option<ValueVersion>; 2] = [version(0, 2, 12), version(1, 2, 12)];
 
-    const fn version(key: u64, write: u64, revision: i64) -> Option<Version> {
-        Some(Version { key, write, revision })
+    const fn version(key: u64, write: u64, revision: i64) -> Option<ValueVersion> {
+        Some(ValueVersion { key, write, revision })
     }
 
     /// After an acknowledged put, and a transaction of unknown outcome.
-    fn ledger(events: &[Option<Version>]) -> Ledger {
-        let mut ledger = Ledger::new(10);
+    fn ledger(events: &[Option<ValueVersion>]) -> WriteLedger {
+        let mut ledger = WriteLedger::new(10);
         let put = ledger.begin_write(&[0]);
         ledger.acknowledge(put, 11);
         ledger.begin_write(&[0, 1]);
@@ -170,14 +170,14 @@ mod tests {
 
     #[test]
     fn a_restored_key_must_have_its_version_at_the_revision_of_the_backup() {
-        let mut ledger = Ledger::new(10);
+        let mut ledger = WriteLedger::new(10);
         for event in [FIRST, SECOND[0]] {
             ledger.begin_write(&[0]);
             ledger.on_event(event);
         }
         let violations = |revision| {
             [version(0, 0, 5), FIRST, SECOND[0]].map(|found| {
-                let mut restored = Ledger::restored(ledger.contents_at(revision));
+                let mut restored = WriteLedger::restored(ledger.contents_at(revision));
                 restored.check_page(0..1, [found].into_iter());
                 restored.violations.len()
             })

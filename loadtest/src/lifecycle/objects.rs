@@ -15,13 +15,13 @@ use bytes::{Buf, Bytes};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
-use super::ledger::{Ledger, Version};
-use super::servers::Servers;
+use super::ledger::{ValueVersion, WriteLedger};
+use super::servers::LifecycleCluster;
 use crate::client::range;
 use crate::keys::KeySpace;
 use crate::loader::Loader;
 use crate::progress;
-use crate::session::Pool;
+use crate::session::SessionPool;
 
 pub(super) const PREFIX: &str = "/registry/objects/";
 /// Most keys in a transaction of the load, and in a page of the verification.
@@ -41,7 +41,7 @@ const LINE_BYTES: usize = 64;
 
 /// What a cluster is loaded with.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shape {
+pub struct DataShape {
     pub keys: u64,
     pub value_bytes: usize,
     pub incompressible: bool,
@@ -50,7 +50,7 @@ pub struct Shape {
     pub replicas: u8,
 }
 
-impl Shape {
+impl DataShape {
     /// Enough regions for each to stay at about half the size and keys at which it would be split, and at least 15.
     pub fn default_regions(self) -> u64 {
         let region_bytes = if self.incompressible { 270_000_000 } else { 1_000_000_000 };
@@ -84,14 +84,14 @@ impl Shape {
 
 /// Generates and checks values.
 #[derive(Debug, Clone)]
-pub(super) struct Objects {
+pub(super) struct ObjectGenerator {
     pub space: KeySpace,
     pool: Bytes,
     text: Bytes,
 }
 
-impl Objects {
-    pub fn new(shape: Shape) -> Self {
+impl ObjectGenerator {
+    pub fn new(shape: DataShape) -> Self {
         let (mut random, mut text) = (Random::new(1, 0), Vec::new());
         let shared_percent = if shape.incompressible { 0 } else { 100 - UNIQUE_PERCENT };
         let text_bytes = (shape.value_bytes - HEADER_BYTES) * shared_percent / 100;
@@ -110,16 +110,20 @@ impl Objects {
     }
 
     /// Returns none if the value is corrupt, or belongs to another key.
-    pub fn parse(&self, found: &KeyValue) -> Option<Version> {
+    pub fn parse(&self, found: &KeyValue) -> Option<ValueVersion> {
         let mut rest = &found.value[..];
         let (key, write) = (rest.try_get_u64_le().ok()?, rest.try_get_u64_le().ok()?);
         let is_intact = rest.strip_prefix(self.unique(key, write)) == Some(&self.text[..]);
-        (is_intact && found.key == self.space.key(key)).then_some(Version { key, write, revision: found.mod_revision })
+        (is_intact && found.key == self.space.key(key)).then_some(ValueVersion {
+            key,
+            write,
+            revision: found.mod_revision,
+        })
     }
 
     /// Loads the regions that the manifest lacks. Regions on the same stores are loaded one after the other, because RocksDB rewrites least
     /// if keys arrive in order.
-    pub async fn load(&self, servers: &mut Servers<'_>) -> anyhow::Result<()> {
+    pub async fn load(&self, servers: &mut LifecycleCluster<'_>) -> anyhow::Result<()> {
         let shape = servers.manifest.shape;
         let states = servers.admin.regions().await?;
         let (mut lanes, mut missing) = (BTreeMap::<BTreeSet<u64>, Vec<u64>>::new(), 0);
@@ -150,7 +154,7 @@ impl Objects {
     }
 
     /// Compares every key with the ledger. Returns how many were found.
-    pub async fn verify(&self, pool: &Pool, ledger: &mut Ledger) -> anyhow::Result<u64> {
+    pub async fn verify(&self, pool: &SessionPool, ledger: &mut WriteLedger) -> anyhow::Result<u64> {
         let (count, batch, revision) = (self.space.count, self.batch(), ledger.last_revision);
         let bar = progress::counting("verifying keys", count);
         // Pages are bounded by keys: with a limit, the servers would count all later keys too.
@@ -185,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_change_to_any_byte_of_a_value_is_detected() {
-        let objects = Objects::new(Shape { value_bytes: 200, ..Shape::default() });
+        let objects = ObjectGenerator::new(DataShape { value_bytes: 200, ..DataShape::default() });
         let parse = |key, value: &[u8]| {
             objects.parse(&KeyValue {
                 key: objects.space.key(key),
@@ -193,7 +197,7 @@ mod tests {
                 ..KeyValue::default()
             })
         };
-        let (value, intact) = (objects.entry(7, 3).1, Some(Version { key: 7, write: 3, revision: 0 }));
+        let (value, intact) = (objects.entry(7, 3).1, Some(ValueVersion { key: 7, write: 3, revision: 0 }));
         assert_eq!((value.len(), parse(7, &value)), (200, intact));
         assert_eq!([parse(8, &value), parse(7, &value[..199]), parse(7, b"")], [None; 3]);
         for position in 0..value.len() {

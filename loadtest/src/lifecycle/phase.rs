@@ -8,11 +8,11 @@ use clap::ValueEnum;
 use tokio::time::Instant;
 
 use super::backup;
-use super::servers::{INITIAL_STORES, Servers};
+use super::servers::{INITIAL_STORES, LifecycleCluster};
 
 /// One step of the life cycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Phase {
+pub enum LifecyclePhase {
     /// Load the keys. Always runs first if any are missing
     Load,
     /// Nothing changes; the baseline for p99
@@ -37,7 +37,7 @@ pub enum Phase {
     Restore,
 }
 
-impl Phase {
+impl LifecyclePhase {
     pub(super) fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
@@ -59,7 +59,7 @@ impl Phase {
     }
 
     /// Does what is not measured.
-    pub(super) async fn prepare(self, servers: &mut Servers<'_>) -> anyhow::Result<()> {
+    pub(super) async fn prepare(self, servers: &mut LifecycleCluster<'_>) -> anyhow::Result<()> {
         servers.activity = format!("before {}", self.name());
         servers.restart_exited().await?;
         match self {
@@ -80,7 +80,7 @@ impl Phase {
     }
 
     /// Returns the time at which the phase ended.
-    pub(super) async fn perform(self, servers: &mut Servers<'_>) -> anyhow::Result<Instant> {
+    pub(super) async fn perform(self, servers: &mut LifecycleCluster<'_>) -> anyhow::Result<Instant> {
         match self {
             Self::Load | Self::Verify | Self::Restore => unreachable!("{self:?} runs without traffic"),
             Self::Join => return join(servers).await,
@@ -102,30 +102,30 @@ impl Phase {
     }
 }
 
-async fn join(servers: &mut Servers<'_>) -> anyhow::Result<Instant> {
+async fn join(servers: &mut LifecycleCluster<'_>) -> anyhow::Result<Instant> {
     let new = servers.add_stores(INITIAL_STORES).await?;
     // Version 0.3.0 reports balance before it has considered new stores.
     let must_move = active_stores(servers).await?.iter().any(|store| store.replicas > 2);
     servers.balanced(|stores| !must_move || stores.iter().any(|it| it.replicas > 0 && new.contains(&it.name))).await
 }
 
-async fn lose_store(servers: &mut Servers<'_>) -> anyhow::Result<Instant> {
+async fn lose_store(servers: &mut LifecycleCluster<'_>) -> anyhow::Result<Instant> {
     let name = fullest_store(servers).await?;
     servers.kill(&name).await?;
     fs::remove_dir_all(servers.directory.join(&name))?;
-    // The removal is refused until placement misses the store, and its regions have new leaders.
+    // The removal is rejected until placement misses the store, and its regions have new leaders.
     servers.retry(async |servers| servers.command(&["admin", "store", "remove", &name, "--yes"]).await).await?;
     servers.balanced(|stores| stores.iter().all(|store| store.name != name || store.replicas == 0)).await
 }
 
 /// The store keeps running, so that the chart shows whether its space comes back.
-async fn drain(servers: &mut Servers<'_>) -> anyhow::Result<Instant> {
+async fn drain(servers: &mut LifecycleCluster<'_>) -> anyhow::Result<Instant> {
     let name = fullest_store(servers).await?;
     servers.command(&["admin", "store", "drain", &name, "--yes", "--wait"]).await?;
     servers.balanced(|_| true).await
 }
 
-async fn move_replica(servers: &mut Servers<'_>) -> anyhow::Result<Instant> {
+async fn move_replica(servers: &mut LifecycleCluster<'_>) -> anyhow::Result<Instant> {
     let began = Instant::now();
     let reports = servers.admin.regions().await?.into_iter().filter_map(|state| state.report);
     let report = reports.max_by_key(|report| report.approximate_bytes).context("placement lists no regions")?;
@@ -144,13 +144,13 @@ async fn move_replica(servers: &mut Servers<'_>) -> anyhow::Result<Instant> {
 }
 
 /// The stores that run and are not drained, from the emptiest to the fullest.
-async fn active_stores(servers: &mut Servers<'_>) -> anyhow::Result<Vec<StoreState>> {
+async fn active_stores(servers: &mut LifecycleCluster<'_>) -> anyhow::Result<Vec<StoreState>> {
     let mut stores = servers.retry(async |servers| servers.admin.stores().await).await?;
     stores.retain(|store| store.drain.is_none() && servers.manifest.store_ports.contains_key(&store.name));
     stores.sort_by_key(|store| store.bytes);
     Ok(stores)
 }
 
-async fn fullest_store(servers: &mut Servers<'_>) -> anyhow::Result<String> {
+async fn fullest_store(servers: &mut LifecycleCluster<'_>) -> anyhow::Result<String> {
     Ok(active_stores(servers).await?.pop().context("placement lists no active store")?.name)
 }

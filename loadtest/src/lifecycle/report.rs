@@ -6,18 +6,18 @@ use std::fmt;
 use anyhow::ensure;
 use serde::Serialize;
 
-use super::{Phase, Shape};
+use super::{DataShape, LifecyclePhase};
 use crate::plot::{Panel, Plot};
 
 pub(super) const MIB: f64 = (1 << 20) as f64;
 
 /// The results of a run. Times count from the start of the servers, which are restarted after the load.
 #[derive(Debug, Default, Serialize)]
-pub struct Report {
+pub struct LifecycleReport {
     pub version: String,
     #[serde(flatten)]
-    pub shape: Shape,
-    pub rows: Vec<Row>,
+    pub shape: DataShape,
+    pub rows: Vec<PhaseResult>,
     pub keys_checked: u64,
     pub restored_keys_checked: u64,
     pub events_checked: u64,
@@ -31,7 +31,7 @@ pub struct Report {
 
 /// The results of a phase.
 #[derive(Debug, Default, Serialize)]
-pub struct Row {
+pub struct PhaseResult {
     pub phase: String,
     pub start_seconds: f64,
     pub seconds: f64,
@@ -55,11 +55,11 @@ pub struct Row {
     pub failed_requests: u64,
     pub request_errors: BTreeMap<String, u64>,
     #[serde(flatten)]
-    pub cost: Cost,
+    pub cost: PhaseCost,
     /// Of a single move: the CPU of all stores, including the steady load.
     pub cpu_seconds_per_gib: Option<f64>,
     /// None if a server has exited.
-    pub footprint: Option<Footprint>,
+    pub footprint: Option<StoreFootprint>,
     /// The runs of `backup create` or `restore`: two if it was interrupted.
     pub commands: Vec<CommandRun>,
     /// Why the phase failed.
@@ -68,7 +68,7 @@ pub struct Row {
 
 /// What all stores occupy after a phase. Figures per key are for one replica.
 #[derive(Debug, Default, Serialize)]
-pub struct Footprint {
+pub struct StoreFootprint {
     /// Including raft logs and preallocated space.
     pub disk_bytes: u64,
     pub disk_bytes_per_key: f64,
@@ -96,7 +96,7 @@ pub struct CommandRun {
 
 /// What the servers did in a phase and in the compactions after it.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Cost {
+pub struct PhaseCost {
     /// The time that these figures cover.
     pub cost_seconds: f64,
     pub failed_operators: u64,
@@ -112,7 +112,7 @@ pub struct Cost {
     pub thread_cpu_seconds: BTreeMap<String, f64>,
 }
 
-impl Cost {
+impl PhaseCost {
     /// An upper bound. The steady load is not subtracted, because its CPU time can vary by more than a move costs.
     pub(super) fn cpu_seconds_per_gib(&self) -> Option<f64> {
         let gib = self.bytes_moved as f64 / MIB / 1024.0;
@@ -120,7 +120,7 @@ impl Cost {
     }
 }
 
-impl Report {
+impl LifecycleReport {
     /// Fails after a violation or a failed phase. Failed requests and operators are only counted.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         ensure!(self.violations.is_empty(), "keys or events are wrong:\n  {}", self.violations.join("\n  "));
@@ -131,10 +131,11 @@ impl Report {
 
     /// Draws the phases that ran under traffic, but none after a join: their latency peaks would dwarf it.
     pub fn svg(&self) -> String {
-        let without_traffic = [Phase::Load, Phase::Verify, Phase::Restore].map(Phase::name);
+        let without_traffic =
+            [LifecyclePhase::Load, LifecyclePhase::Verify, LifecyclePhase::Restore].map(LifecyclePhase::name);
         let rows = self.rows.iter().filter(|row| !without_traffic.contains(&row.phase));
         let origin = rows.clone().next().map_or(0.0, |row| row.start_seconds);
-        let mut from_join = rows.clone().skip_while(|row| row.phase != Phase::Join.name());
+        let mut from_join = rows.clone().skip_while(|row| row.phase != LifecyclePhase::Join.name());
         let subject = if from_join.next().is_some() { "Stores join" } else { "Life cycle of" };
         let end = from_join.next().map_or(f64::INFINITY, |row| row.start_seconds);
         let rows = rows.filter(|row| row.start_seconds < end);
@@ -145,7 +146,7 @@ impl Report {
             let points = points.iter().filter(|point| shown.contains(&point.0));
             (name.to_owned(), points.map(|&(time, value)| (time - origin, value)).collect())
         };
-        let Shape { keys, value_bytes, replicas, .. } = self.shape;
+        let DataShape { keys, value_bytes, replicas, .. } = self.shape;
         let gigabytes = (keys * value_bytes as u64 / 1_000_000) as f64 / 1e3;
         let stores = self.store_mib.iter().map(|(name, points)| line(name, points)).collect();
         Plot {
@@ -162,7 +163,7 @@ impl Report {
     }
 }
 
-impl Row {
+impl PhaseResult {
     /// The column titles for rows as they are displayed.
     pub const HEADER: &str = concat!(
         "                          p50      p99    p99 /   failed    failed             moved     read  written      CPU\n",
@@ -170,7 +171,7 @@ impl Row {
     );
 }
 
-impl fmt::Display for Row {
+impl fmt::Display for PhaseResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cost = &self.cost;
         write!(f, "{:<11}", self.phase)?;
@@ -202,7 +203,8 @@ impl fmt::Display for Row {
             write!(f, "\n  the command {ending} after {:.1} s: {:.1} CPU seconds, ", run.seconds, run.cpu_seconds)?;
             write!(f, "peak memory {memory:.0} MiB, read {read:.0} MiB; the backup has {backup:.0} MiB")?;
         }
-        let shows_footprint = [Phase::Load, Phase::Verify].map(Phase::name).contains(&self.phase);
+        let shows_footprint =
+            [LifecyclePhase::Load, LifecyclePhase::Verify].map(LifecyclePhase::name).contains(&self.phase);
         if let Some(footprint) = self.footprint.as_ref().filter(|_| shows_footprint) {
             let (disk, memory) = (footprint.disk_bytes_per_key, footprint.memory_bytes_per_key);
             write!(f, "\n  per key and replica, the stores use {disk:.0} bytes of disk and {memory:.1} of memory")?;
@@ -220,21 +222,26 @@ mod tests {
 
     #[test]
     fn chart_omits_the_phases_after_a_join() {
-        let row = |phase: Phase, start_seconds: f64| Row { phase: phase.name(), start_seconds, ..Row::default() };
-        let mut report = Report {
-            rows: vec![row(Phase::Steady, 0.0), row(Phase::Join, 3.0)],
+        let row = |phase: LifecyclePhase, start_seconds: f64| PhaseResult {
+            phase: phase.name(),
+            start_seconds,
+            ..PhaseResult::default()
+        };
+        let mut report = LifecycleReport {
+            rows: vec![row(LifecyclePhase::Steady, 0.0), row(LifecyclePhase::Join, 3.0)],
             p99_ms: vec![(1.5, 5.0), (4.5, 50.0)],
-            ..Report::default()
+            ..LifecycleReport::default()
         };
         let join_alone = report.svg();
-        report.rows.push(row(Phase::Lost, 8.0));
+        report.rows.push(row(LifecyclePhase::Lost, 8.0));
         report.p99_ms.push((7.5, 900.0));
         assert_eq!(report.svg(), join_alone);
     }
 
     #[test]
     fn cpu_per_gib_counts_all_store_cpu_and_needs_moved_bytes() {
-        let cost = |bytes_moved| Cost { bytes_moved, store_cpu_seconds: 3.0, cost_seconds: 60.0, ..Cost::default() };
+        let cost =
+            |bytes_moved| PhaseCost { bytes_moved, store_cpu_seconds: 3.0, cost_seconds: 60.0, ..PhaseCost::default() };
         assert_eq!([cost(512 << 20).cpu_seconds_per_gib(), cost(0).cpu_seconds_per_gib()], [Some(6.0), None]);
     }
 }

@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep};
 
 pub use super::small_cluster::KEYS;
 use super::small_cluster::{SmallCluster, TIMEOUT};
-use super::traffic::Window;
-use crate::cluster::{Binary, Member, Setup, System};
+use super::traffic::TrafficWindow;
+use crate::cluster::{Binary, ClusterSetup, MemberProcess, System};
 use crate::faults::leaders;
 use crate::{markdown, metrics};
 
@@ -21,7 +21,7 @@ const WARM_UP: Duration = Duration::from_secs(1);
 
 /// The parameters of a run.
 #[derive(Debug, Clone, Copy)]
-pub struct Plan {
+pub struct RestartsPlan {
     /// Of braid.
     pub regions: u64,
     /// Requests per second.
@@ -37,8 +37,8 @@ pub fn header() -> String {
 }
 
 /// Measures one system, and passes each row of the table to `on_row`. Fails if a get or an event is wrong.
-pub async fn run(binary: &Binary, plan: Plan, directory: &Path, on_row: &dyn Fn(&str)) -> anyhow::Result<()> {
-    let setup = Setup { members: SERVERS, ..Setup::default() };
+pub async fn run(binary: &Binary, plan: RestartsPlan, directory: &Path, on_row: &dyn Fn(&str)) -> anyhow::Result<()> {
+    let setup = ClusterSetup { members: SERVERS, ..ClusterSetup::default() };
     let mut servers = SmallCluster::start(binary, setup, plan.regions, directory).await?;
     // Servers are counted from the leader.
     for (name, action, victims) in [
@@ -47,7 +47,7 @@ pub async fn run(binary: &Binary, plan: Plan, directory: &Path, on_row: &dyn Fn(
         ("SIGKILL of the leader", Action::Kill, 0..1),
         ("Rolling restart", Action::Restart, 0..SERVERS),
     ] {
-        let (leader, mut window) = (leaders::of_cluster(&servers.cluster).await?, Window::default());
+        let (leader, mut window) = (leaders::of_cluster(&servers.cluster).await?, TrafficWindow::default());
         for victim in victims {
             measure(&mut servers, plan, action, (leader + victim) % SERVERS, &mut window).await.context(name)?;
         }
@@ -70,10 +70,10 @@ enum Action {
 
 async fn measure(
     servers: &mut SmallCluster,
-    plan: Plan,
+    plan: RestartsPlan,
     action: Action,
     victim: usize,
-    window: &mut Window,
+    window: &mut TrafficWindow,
 ) -> anyhow::Result<()> {
     let mut traffic = servers.traffic((victim + 1) % SERVERS, plan.rate).await?;
     sleep(WARM_UP).await;
@@ -98,7 +98,7 @@ async fn measure(
     Ok(())
 }
 
-async fn restart(system: System, member: &mut Member) -> anyhow::Result<()> {
+async fn restart(system: System, member: &mut MemberProcess) -> anyhow::Result<()> {
     let (deadline, mut backoff) = (Instant::now() + TIMEOUT, Backoff::from_millis(20, 200));
     member.process.restart()?;
     member.ready(deadline).await?;

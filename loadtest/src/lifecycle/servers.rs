@@ -1,6 +1,6 @@
 //! A placement member, a proxy and stores in one directory: starting them, waiting for them, and counting what they use.
 //!
-//! Every wait goes through [`Servers::supervise`], which notices exited processes, samples the stores' sizes and prints progress.
+//! Every wait goes through [`LifecycleCluster::supervise`], which notices exited processes, samples the stores' sizes and prints progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,19 +16,19 @@ use braid_world::backoff::Backoff;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Plan;
+use super::LifecyclePlan;
 use super::backup::remove_directory;
-use super::ledger::Contents;
-use super::objects::{BATCH_KEYS, Shape};
-use super::report::{CommandRun, Cost, Footprint, MIB};
-use crate::admin::Admin;
-use crate::client::Address;
-use crate::cluster::{Binary, CommandLine, Role, System};
-use crate::metrics::{self, Page};
-use crate::process::{Process, Spec, free_port};
-use crate::resources::{self, Usage};
-use crate::scale::cgroup::{Limit, ROOT};
-use crate::session::{Policy, Pool};
+use super::ledger::LedgerSnapshot;
+use super::objects::{BATCH_KEYS, DataShape};
+use super::report::{CommandRun, MIB, PhaseCost, StoreFootprint};
+use crate::admin::AdminEndpoint;
+use crate::client::EndpointAddress;
+use crate::cluster::{Binary, MemberCommandLine, ProcessRole, System};
+use crate::metrics::{self, ScrapedMetrics};
+use crate::process::{ChildProcess, ProcessSpec, free_port};
+use crate::resources::{self, CpuTimes};
+use crate::scale::cgroup::{MemoryCgroup, ROOT};
+use crate::session::{SessionPool, SessionRetryPolicy};
 
 pub(super) const INITIAL_STORES: usize = 3;
 const MANIFEST: &str = "lifecycle.json";
@@ -42,15 +42,15 @@ const IDLE_CPU_MAX: Duration = Duration::from_millis(50);
 
 /// What a later run needs to know about the directory.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Manifest {
-    pub shape: Shape,
+pub(super) struct ClusterManifest {
+    pub shape: DataShape,
     /// Positions in key order, not ids.
     pub loaded_regions: BTreeSet<u64>,
     /// By name, without lost stores.
     pub store_ports: BTreeMap<String, u16>,
     /// What the backup in the directory has.
     #[serde(default)]
-    pub backed_up: Option<Contents>,
+    pub backed_up: Option<LedgerSnapshot>,
     /// The cluster was deleted, and only that backup has all keys.
     #[serde(default)]
     pub needs_restore: bool,
@@ -59,11 +59,11 @@ pub(super) struct Manifest {
 }
 
 /// The running cluster. Its processes are killed when this is dropped.
-pub(super) struct Servers<'a> {
-    pub plan: &'a Plan,
+pub(super) struct LifecycleCluster<'a> {
+    pub plan: &'a LifecyclePlan,
     pub directory: &'a Path,
-    pub manifest: Manifest,
-    pub admin: Admin,
+    pub manifest: ClusterManifest,
+    pub admin: AdminEndpoint,
     pub started: Instant,
     /// Shown in progress lines.
     pub activity: String,
@@ -72,32 +72,32 @@ pub(super) struct Servers<'a> {
     /// Of the current phase's backup or restore.
     pub command_runs: Vec<CommandRun>,
     binary: &'a Binary,
-    endpoint: Address,
-    running: BTreeMap<String, Server>,
+    endpoint: EndpointAddress,
+    running: BTreeMap<String, LifecycleServer>,
     /// The last counters of every process, by process id. Those of exited processes stay.
-    counters: BTreeMap<u32, Cost>,
+    counters: BTreeMap<u32, PhaseCost>,
     sampled: Instant,
     printed: Instant,
 }
 
 /// The servers' counters at one moment.
-pub(super) struct Reading {
+pub(super) struct CounterSample {
     pub at: Instant,
-    counters: Vec<Cost>,
-    threads: Usage,
+    counters: Vec<PhaseCost>,
+    threads: CpuTimes,
 }
 
-struct Server {
-    role: Role,
-    address: Address,
-    process: Process,
+struct LifecycleServer {
+    role: ProcessRole,
+    address: EndpointAddress,
+    process: ChildProcess,
     /// Dropped after `process`, because only an empty control group can be removed.
-    _limit: Option<Limit>,
+    _limit: Option<MemoryCgroup>,
 }
 
-impl<'a> Servers<'a> {
-    pub async fn start(binary: &'a Binary, plan: &'a Plan, directory: &'a Path) -> anyhow::Result<Self> {
-        let (manifest, proxy_port) = (Manifest::open(directory, plan.shape)?, free_port()?);
+impl<'a> LifecycleCluster<'a> {
+    pub async fn start(binary: &'a Binary, plan: &'a LifecyclePlan, directory: &'a Path) -> anyhow::Result<Self> {
+        let (manifest, proxy_port) = (ClusterManifest::open(directory, plan.shape)?, free_port()?);
         // Pages that are cached already would not count against the memory limits.
         resources::evict(directory)?;
         let (endpoint, now) = (address(proxy_port), Instant::now());
@@ -105,7 +105,7 @@ impl<'a> Servers<'a> {
             plan,
             directory,
             manifest,
-            admin: Admin::connect_lazy(&endpoint),
+            admin: AdminEndpoint::connect_lazy(&endpoint),
             started: now,
             activity: "start".to_owned(),
             store_mib: BTreeMap::new(),
@@ -137,20 +137,20 @@ impl<'a> Servers<'a> {
         resources::evict(self.directory)?;
         let proxy_port = free_port()?;
         self.endpoint = address(proxy_port);
-        self.admin = Admin::connect_lazy(&self.endpoint);
+        self.admin = AdminEndpoint::connect_lazy(&self.endpoint);
         self.start_all(proxy_port).await?;
         for name in (2..=INITIAL_STORES).map(|number| format!("proxy-{number}")) {
-            self.start_server(Role::Proxy, &name, free_port()?)?;
+            self.start_server(ProcessRole::Proxy, &name, free_port()?)?;
             self.ready(&name).await?;
         }
         Ok(())
     }
 
     async fn start_all(&mut self, proxy_port: u16) -> anyhow::Result<()> {
-        self.start_server(Role::Placement, "placement", self.manifest.placement_port)?;
-        self.start_server(Role::Proxy, "proxy", proxy_port)?;
+        self.start_server(ProcessRole::Placement, "placement", self.manifest.placement_port)?;
+        self.start_server(ProcessRole::Proxy, "proxy", proxy_port)?;
         for (name, port) in self.manifest.store_ports.clone() {
-            self.start_server(Role::Store, &name, port)?;
+            self.start_server(ProcessRole::Store, &name, port)?;
         }
         self.add_stores(INITIAL_STORES.saturating_sub(self.manifest.stores_created)).await?;
         self.ready("proxy").await?;
@@ -160,16 +160,16 @@ impl<'a> Servers<'a> {
         Ok(())
     }
 
-    pub fn endpoint(&self) -> &Address {
+    pub fn endpoint(&self) -> &EndpointAddress {
         &self.endpoint
     }
 
-    pub fn policy(&self) -> Policy {
-        Policy { attempt: self.plan.stall_timeout, total: self.plan.stall_timeout }
+    pub fn policy(&self) -> SessionRetryPolicy {
+        SessionRetryPolicy { attempt: self.plan.stall_timeout, total: self.plan.stall_timeout }
     }
 
-    pub fn pool(&self) -> Pool {
-        Pool::new(std::slice::from_ref(&self.endpoint), 1, self.policy())
+    pub fn pool(&self) -> SessionPool {
+        SessionPool::new(std::slice::from_ref(&self.endpoint), 1, self.policy())
     }
 
     pub fn save(&self) -> anyhow::Result<()> {
@@ -186,7 +186,7 @@ impl<'a> Servers<'a> {
             let (name, port) = (format!("store-{}", self.manifest.stores_created), free_port()?);
             self.manifest.store_ports.insert(name.clone(), port);
             self.save()?;
-            self.start_server(Role::Store, &name, port)?;
+            self.start_server(ProcessRole::Store, &name, port)?;
             names.push(name);
         }
         self.retry(async |servers| {
@@ -216,10 +216,10 @@ impl<'a> Servers<'a> {
 
     /// Shuts the stores down cleanly, so that the next run has no log to replay.
     pub async fn shut_down(&mut self) -> anyhow::Result<()> {
-        for server in self.running.values_mut().filter(|server| server.role == Role::Store) {
+        for server in self.running.values_mut().filter(|server| server.role == ProcessRole::Store) {
             server.process.terminate()?;
         }
-        for server in self.running.values_mut().filter(|server| server.role == Role::Store) {
+        for server in self.running.values_mut().filter(|server| server.role == ProcessRole::Store) {
             server.exited(self.plan.stall_timeout).await?;
         }
         Ok(())
@@ -229,7 +229,7 @@ impl<'a> Servers<'a> {
     pub async fn restart_exited(&mut self) -> anyhow::Result<()> {
         let mut restarted = Vec::new();
         for (name, server) in &mut self.running {
-            if server.process.ended()?.is_some() {
+            if server.process.exit_status()?.is_some() {
                 server.process.restart()?;
                 restarted.push(name.clone());
             }
@@ -255,7 +255,7 @@ impl<'a> Servers<'a> {
         args: &[&str],
         must_kill: &dyn Fn(&Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<CommandRun> {
-        let proxies = self.running.values().filter(|server| server.role == Role::Proxy);
+        let proxies = self.running.values().filter(|server| server.role == ProcessRole::Proxy);
         let endpoints = proxies.map(|server| server.address.url()).collect::<Vec<_>>().join(",");
         let line = args.iter().copied().chain(["--endpoints", &endpoints]).map(str::to_owned);
         let (_limit, mut process) = self.spawn(&format!("command-{}", self.activity), line.collect())?;
@@ -266,7 +266,7 @@ impl<'a> Servers<'a> {
             run.peak_memory_bytes = resources::peak_resident_bytes(process.pid()).unwrap_or(run.peak_memory_bytes);
             run.read_bytes = resources::bytes_read(process.pid()).unwrap_or(run.read_bytes);
             run.seconds = began.elapsed().as_secs_f64();
-            if let Some(status) = process.ended()? {
+            if let Some(status) = process.exit_status()? {
                 ensure!(status.success(), "`braid {}` failed ({status}); {}", args.join(" "), process.log_tail(3));
                 return Ok(run);
             }
@@ -274,7 +274,10 @@ impl<'a> Servers<'a> {
             if checked.elapsed() >= began.elapsed() / 50 {
                 if must_kill(self)? {
                     process.kill()?;
-                    return Ok(CommandRun { killed: !process.ended()?.is_some_and(|status| status.success()), ..run });
+                    return Ok(CommandRun {
+                        killed: !process.exit_status()?.is_some_and(|status| status.success()),
+                        ..run
+                    });
                 }
                 checked = Instant::now();
             }
@@ -288,19 +291,19 @@ impl<'a> Servers<'a> {
         self.manifest.store_ports.keys().map(bytes).sum()
     }
 
-    pub async fn footprint(&self) -> anyhow::Result<Footprint> {
-        let mut total = Footprint { database_bytes: self.database_bytes()?, ..Footprint::default() };
-        for (name, Server { role, address, process, .. }) in &self.running {
+    pub async fn footprint(&self) -> anyhow::Result<StoreFootprint> {
+        let mut total = StoreFootprint { database_bytes: self.database_bytes()?, ..StoreFootprint::default() };
+        for (name, LifecycleServer { role, address, process, .. }) in &self.running {
             total.peak_memory_bytes.insert(name.clone(), resources::peak_resident_bytes(process.pid())?);
             match role {
-                Role::Store | Role::Server => {
+                ProcessRole::Store | ProcessRole::Server => {
                     total.disk_bytes += resources::disk_bytes(&self.directory.join(name))?;
                     total.memory_bytes += resources::heap_bytes(process.pid())?;
                 }
-                Role::Placement => {
-                    total.compacted_revision = Page::read(address).await?.sum("braid_compacted_revision")
+                ProcessRole::Placement => {
+                    total.compacted_revision = ScrapedMetrics::read(address).await?.sum("braid_compacted_revision")
                 }
-                Role::Proxy => {}
+                ProcessRole::Proxy => {}
             }
         }
         let copies = (self.manifest.shape.keys * u64::from(self.manifest.shape.replicas)) as f64;
@@ -330,7 +333,7 @@ impl<'a> Servers<'a> {
     }
 
     /// Waits until flushes and compactions pause, but at most for `limit`: under a heavy load they never do.
-    pub async fn settle(&mut self, limit: Duration) -> anyhow::Result<()> {
+    pub async fn wait_for_compactions(&mut self, limit: Duration) -> anyhow::Result<()> {
         let began = Instant::now();
         while began.elapsed() < limit {
             let before = self.threads();
@@ -367,8 +370,8 @@ impl<'a> Servers<'a> {
     pub async fn supervise<T>(&mut self, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
         let mut work = pin!(work);
         loop {
-            for (name, Server { process, .. }) in &mut self.running {
-                if let Some(status) = process.ended()? {
+            for (name, LifecycleServer { process, .. }) in &mut self.running {
+                if let Some(status) = process.exit_status()? {
                     bail!("{name} exited ({status}); {}", process.log_tail(10));
                 }
             }
@@ -381,18 +384,23 @@ impl<'a> Servers<'a> {
         }
     }
 
-    pub async fn read(&mut self) -> Reading {
+    pub async fn read(&mut self) -> CounterSample {
         for (name, server) in &self.running {
             if let Err(error) = server.read(self.counters.entry(server.process.pid()).or_default()).await {
                 eprintln!("the counters of {name} are out of date: {error:#}");
             }
         }
-        Reading { counters: self.counters.values().cloned().collect(), threads: self.threads(), at: Instant::now() }
+        CounterSample {
+            counters: self.counters.values().cloned().collect(),
+            threads: self.threads(),
+            at: Instant::now(),
+        }
     }
 
     /// Empty if a server has exited.
-    fn threads(&self) -> Usage {
-        Usage::read(&self.running.values().map(|server| server.process.pid()).collect::<Vec<_>>()).unwrap_or_default()
+    fn threads(&self) -> CpuTimes {
+        CpuTimes::read(&self.running.values().map(|server| server.process.pid()).collect::<Vec<_>>())
+            .unwrap_or_default()
     }
 
     fn sample(&mut self) -> anyhow::Result<()> {
@@ -415,9 +423,9 @@ impl<'a> Servers<'a> {
         ready.with_context(|| format!("{name} is not ready"))
     }
 
-    fn start_server(&mut self, role: Role, name: &str, port: u16) -> anyhow::Result<()> {
+    fn start_server(&mut self, role: ProcessRole, name: &str, port: u16) -> anyhow::Result<()> {
         let (placement, address, shape) = (address(self.manifest.placement_port), address(port), self.manifest.shape);
-        let line = CommandLine {
+        let line = MemberCommandLine {
             role,
             name,
             data_dir: &self.directory.join(name),
@@ -429,7 +437,7 @@ impl<'a> Servers<'a> {
         };
         let mut args = line.args(System::Braid);
         match role {
-            Role::Placement => {
+            ProcessRole::Placement => {
                 args.extend([format!("--initial-cluster={name}={address}"), format!("--replicas={}", shape.replicas)]);
                 // A restore has to choose the regions itself.
                 if !self.manifest.needs_restore {
@@ -438,18 +446,18 @@ impl<'a> Servers<'a> {
                 let interval = self.plan.compaction_interval;
                 args.extend(interval.map(|interval| format!("--auto-compaction-retention={}s", interval.as_secs())));
             }
-            Role::Proxy => args.push(format!("--max-txn-ops={BATCH_KEYS}")),
-            Role::Store | Role::Server => args.extend_from_slice(&self.plan.store_flags),
+            ProcessRole::Proxy => args.push(format!("--max-txn-ops={BATCH_KEYS}")),
+            ProcessRole::Store | ProcessRole::Server => args.extend_from_slice(&self.plan.store_flags),
         }
         let (_limit, process) = self.spawn(name, args)?;
-        self.running.insert(name.to_owned(), Server { role, address, process, _limit });
+        self.running.insert(name.to_owned(), LifecycleServer { role, address, process, _limit });
         Ok(())
     }
 
-    fn spawn(&self, name: &str, args: Vec<String>) -> anyhow::Result<(Option<Limit>, Process)> {
-        let limit = self.plan.memory_bytes.map(|bytes| Limit::new(Path::new(ROOT), name, bytes)).transpose();
+    fn spawn(&self, name: &str, args: Vec<String>) -> anyhow::Result<(Option<MemoryCgroup>, ChildProcess)> {
+        let limit = self.plan.memory_bytes.map(|bytes| MemoryCgroup::new(Path::new(ROOT), name, bytes)).transpose();
         let limit = limit.context("cannot limit memory (--memory-mib 0 runs without a limit)")?;
-        let spec = Spec {
+        let spec = ProcessSpec {
             name: name.to_owned(),
             program: self.binary.path.clone(),
             args,
@@ -457,24 +465,24 @@ impl<'a> Servers<'a> {
             env_hidden_prefixes: vec!["ETCD_".into(), "BRAID_".into()],
             log: self.directory.join(format!("{name}.log")),
         };
-        let process = Process::start(match &limit {
-            Some(limit) => spec.in_group(limit.folder()),
+        let process = ChildProcess::start(match &limit {
+            Some(limit) => spec.in_group(limit.dir()),
             None => spec,
         })?;
         Ok((limit, process))
     }
 }
 
-impl Reading {
-    pub fn since(&self, before: &Self) -> Cost {
-        let count = |of: fn(&Cost) -> u64| {
+impl CounterSample {
+    pub fn since(&self, before: &Self) -> PhaseCost {
+        let count = |of: fn(&PhaseCost) -> u64| {
             self.counters.iter().map(of).sum::<u64>().saturating_sub(before.counters.iter().map(of).sum())
         };
-        let seconds = |of: fn(&Cost) -> f64| {
+        let seconds = |of: fn(&PhaseCost) -> f64| {
             self.counters.iter().map(of).sum::<f64>() - before.counters.iter().map(of).sum::<f64>()
         };
         let threads = self.threads.since(&before.threads).groups.into_iter();
-        Cost {
+        PhaseCost {
             cost_seconds: (self.at - before.at).as_secs_f64(),
             failed_operators: count(|cost| cost.failed_operators),
             copies: count(|cost| cost.copies),
@@ -488,9 +496,9 @@ impl Reading {
     }
 }
 
-impl Manifest {
+impl ClusterManifest {
     /// The directory's manifest, or that of a new cluster with `shape`.
-    fn open(directory: &Path, shape: Shape) -> anyhow::Result<Self> {
+    fn open(directory: &Path, shape: DataShape) -> anyhow::Result<Self> {
         let path = directory.join(MANIFEST);
         let json = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -508,21 +516,21 @@ impl Manifest {
             TcpListener::bind(("127.0.0.1", port))
                 .with_context(|| format!("the cluster needs port {port}: stop any run on a copy of its directory"))?;
         }
-        let Shape { keys, value_bytes, .. } = manifest.shape;
+        let DataShape { keys, value_bytes, .. } = manifest.shape;
         eprintln!("reusing the cluster in {}, with {keys} values of {value_bytes} bytes", directory.display());
         Ok(manifest)
     }
 }
 
-impl Server {
+impl LifecycleServer {
     /// Updates `total` to what the process has used since its start.
-    async fn read(&self, total: &mut Cost) -> anyhow::Result<()> {
+    async fn read(&self, total: &mut PhaseCost) -> anyhow::Result<()> {
         let pid = self.process.pid();
         total.cpu_seconds = resources::cpu_time(pid)?.as_secs_f64();
-        total.store_cpu_seconds = if self.role == Role::Store { total.cpu_seconds } else { 0.0 };
+        total.store_cpu_seconds = if self.role == ProcessRole::Store { total.cpu_seconds } else { 0.0 };
         total.disk_read_bytes = resources::bytes_from_disk(pid)?;
         total.disk_written_bytes = resources::bytes_to_disk(pid)?;
-        let page = Page::read(&self.address).await?;
+        let page = ScrapedMetrics::read(&self.address).await?;
         total.failed_operators = page.sum_with("braid_placement_operators_ended_total", r#"end="failed""#);
         total.copies = page.sum("braid_raft_snapshots_received_total");
         total.bytes_moved = page.sum("braid_snapshot_received_bytes_total");
@@ -531,7 +539,7 @@ impl Server {
 
     async fn exited(&mut self, limit: Duration) -> anyhow::Result<()> {
         let began = Instant::now();
-        while self.process.ended()?.is_none() {
+        while self.process.exit_status()?.is_none() {
             ensure!(began.elapsed() < limit, "{} has not shut down in {limit:?}", self.process.spec().name);
             sleep(POLL_INTERVAL / 5).await;
         }
@@ -539,6 +547,6 @@ impl Server {
     }
 }
 
-fn address(port: u16) -> Address {
+fn address(port: u16) -> EndpointAddress {
     format!("127.0.0.1:{port}").parse().expect("a valid endpoint")
 }

@@ -7,9 +7,9 @@ use anyhow::Context;
 use indicatif::ProgressBar;
 use tempfile::TempDir;
 
-use super::objects::{Objects, Shape};
-use super::traffic::Traffic;
-use crate::cluster::{Binary, Cluster, Setup, System};
+use super::objects::{DataShape, ObjectGenerator};
+use super::traffic::LifecycleTraffic;
+use crate::cluster::{Binary, ClusterSetup, ProcessCluster, System};
 use crate::loader::Loader;
 
 pub const KEYS: u64 = 960;
@@ -18,21 +18,21 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Its processes are killed and its files deleted when it is dropped.
 pub(super) struct SmallCluster {
-    pub cluster: Cluster,
-    objects: Objects,
+    pub cluster: ProcessCluster,
+    objects: ObjectGenerator,
     _directory: TempDir,
 }
 
 impl SmallCluster {
     /// Starts it in a new directory under `parent`, and loads its keys. etcd ignores `regions`.
-    pub async fn start(binary: &Binary, mut setup: Setup, regions: u64, parent: &Path) -> anyhow::Result<Self> {
-        let objects = Objects::new(Shape { keys: KEYS, value_bytes: 1_000, ..Shape::default() });
+    pub async fn start(binary: &Binary, mut setup: ClusterSetup, regions: u64, parent: &Path) -> anyhow::Result<Self> {
+        let objects = ObjectGenerator::new(DataShape { keys: KEYS, value_bytes: 1_000, ..DataShape::default() });
         if binary.system == System::Braid {
             setup.placement_flags.extend(objects.space.split_flags(regions));
         }
         let directory = tempfile::Builder::new().prefix("small-cluster-").tempdir_in(parent);
         let directory = directory.with_context(|| format!("cannot create a directory in {}", parent.display()))?;
-        let mut cluster = Cluster::start(binary, &setup, directory.path())?;
+        let mut cluster = ProcessCluster::start(binary, &setup, directory.path())?;
         cluster.ready(TIMEOUT).await?;
         let (loader, loaded) = (Loader::spread(&cluster.endpoints(), 16), objects.clone());
         loader.load(KEYS, move |key| loaded.entry(key, 0), &ProgressBar::hidden()).await?;
@@ -40,7 +40,7 @@ impl SmallCluster {
     }
 
     /// Starts the steady client at a member.
-    pub async fn traffic(&self, member: usize, rate: u32) -> anyhow::Result<Traffic> {
-        Traffic::start(&self.cluster.members[member].client, &self.objects, rate, TIMEOUT).await
+    pub async fn traffic(&self, member: usize, rate: u32) -> anyhow::Result<LifecycleTraffic> {
+        LifecycleTraffic::start(&self.cluster.members[member].client, &self.objects, rate, TIMEOUT).await
     }
 }

@@ -21,11 +21,11 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, interval, sleep, timeout};
 use tonic::Status;
 
-use super::ledger::Ledger;
-use super::objects::{Objects, PREFIX};
-use crate::client::{Address, Kv, header_revision, prefix_end};
+use super::ledger::WriteLedger;
+use super::objects::{ObjectGenerator, PREFIX};
+use crate::client::{EndpointAddress, KvConnection, header_revision, prefix_end};
 use crate::histogram::Latencies;
-use crate::session::{Idempotent, Policy, Pool, Puts};
+use crate::session::{Idempotent, Puts, SessionPool, SessionRetryPolicy};
 
 /// Longer than the servers' own timeout, so that their error is reported.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -37,11 +37,11 @@ const POINTS_MAX: u32 = 300;
 const POINT_LENGTH_MIN: Duration = Duration::from_secs(3);
 
 /// The running load. It stops when this is dropped.
-pub(super) struct Traffic {
-    client: Arc<Client>,
+pub(super) struct LifecycleTraffic {
+    client: Arc<TrafficClient>,
     /// Requests on their way to `samples`. Both are in the order of their starts.
-    started: mpsc::UnboundedReceiver<JoinHandle<Sample>>,
-    samples: Vec<Sample>,
+    started: mpsc::UnboundedReceiver<JoinHandle<RequestSample>>,
+    samples: Vec<RequestSample>,
     generator: JoinSet<()>,
     watcher: JoinSet<()>,
     stall_timeout: Duration,
@@ -49,7 +49,7 @@ pub(super) struct Traffic {
 
 /// The requests of a time span.
 #[derive(Default)]
-pub(super) struct Window {
+pub(super) struct TrafficWindow {
     pub latencies: Latencies,
     pub errors: BTreeMap<String, u64>,
     pub longest_event: Option<Duration>,
@@ -57,7 +57,7 @@ pub(super) struct Window {
     pub slow_events: u64,
 }
 
-impl Window {
+impl TrafficWindow {
     pub fn millis(&self, quantile: f64) -> Option<f64> {
         (self.latencies.count() > 0).then(|| 1e3 * self.latencies.quantile(quantile).as_secs_f64())
     }
@@ -66,7 +66,7 @@ impl Window {
         self.longest_event.map(|latency| 1e3 * latency.as_secs_f64())
     }
 
-    fn record(&mut self, sample: &Sample) {
+    fn record(&mut self, sample: &RequestSample) {
         self.latencies.record(sample.latency);
         self.longest_event = self.longest_event.max(sample.event_latency);
         self.slow_requests += u64::from(sample.latency > SLOW);
@@ -77,21 +77,21 @@ impl Window {
     }
 }
 
-impl Traffic {
+impl LifecycleTraffic {
     pub async fn start(
-        endpoint: &Address,
-        objects: &Objects,
+        endpoint: &EndpointAddress,
+        objects: &ObjectGenerator,
         rate: u32,
         stall_timeout: Duration,
     ) -> anyhow::Result<Self> {
-        let policy = Policy { total: stall_timeout, ..Policy::default() };
-        let mut session = Pool::new(std::slice::from_ref(endpoint), 1, policy).session(0);
+        let policy = SessionRetryPolicy { total: stall_timeout, ..SessionRetryPolicy::default() };
+        let mut session = SessionPool::new(std::slice::from_ref(endpoint), 1, policy).session(0);
         let first = session.call(RangeRequest { key: objects.space.key(0), ..RangeRequest::default() }).await?;
         let revision = header_revision(&first);
-        let client = Arc::new(Client {
+        let client = Arc::new(TrafficClient {
             kv: session.kv().clone(),
             objects: objects.clone(),
-            ledger: Mutex::new(Ledger::new(revision)),
+            ledger: Mutex::new(WriteLedger::new(revision)),
             watched_revision: watch::Sender::new(revision),
         });
         let ((sender, started), mut generator, mut watcher) =
@@ -102,14 +102,14 @@ impl Traffic {
     }
 
     /// The requests that started in a past span. Waits until they have ended.
-    pub async fn window(&mut self, span: Range<Instant>) -> Window {
-        let mut window = Window::default();
+    pub async fn window(&mut self, span: Range<Instant>) -> TrafficWindow {
+        let mut window = TrafficWindow::default();
         self.add_to(&mut window, span).await;
         window
     }
 
     /// Adds those requests to an existing window.
-    pub async fn add_to(&mut self, window: &mut Window, span: Range<Instant>) {
+    pub async fn add_to(&mut self, window: &mut TrafficWindow, span: Range<Instant>) {
         while self.samples.last().is_none_or(|last| last.start < span.end)
             && let Some(request) = self.started.recv().await
         {
@@ -134,7 +134,7 @@ impl Traffic {
     }
 
     /// Stops the load, and waits until the watch has delivered a final put, and so all earlier events.
-    pub async fn finish(mut self) -> anyhow::Result<Ledger> {
+    pub async fn finish(mut self) -> anyhow::Result<WriteLedger> {
         self.generator.shutdown().await;
         self.window(Instant::now()..Instant::now()).await;
         let (began, mut backoff) = (Instant::now(), BACKOFF);
@@ -155,7 +155,7 @@ impl Traffic {
     }
 }
 
-struct Sample {
+struct RequestSample {
     start: Instant,
     latency: Duration,
     /// None for a get, and for a failed write.
@@ -163,20 +163,20 @@ struct Sample {
     error: Option<String>,
 }
 
-struct Client {
-    kv: Kv,
-    objects: Objects,
-    ledger: Mutex<Ledger>,
+struct TrafficClient {
+    kv: KvConnection,
+    objects: ObjectGenerator,
+    ledger: Mutex<WriteLedger>,
     /// The ledger has the events up to here, inclusive.
     watched_revision: watch::Sender<i64>,
 }
 
-impl Client {
+impl TrafficClient {
     async fn generate(
         self: Arc<Self>,
         rate: u32,
         mut random: Random,
-        started: mpsc::UnboundedSender<JoinHandle<Sample>>,
+        started: mpsc::UnboundedSender<JoinHandle<RequestSample>>,
     ) {
         let (mut ticks, count) = (interval(Duration::from_secs(1) / rate), self.objects.space.count);
         for keys_written in (0..=2).cycle() {
@@ -195,7 +195,7 @@ impl Client {
                     _ = timeout(REQUEST_TIMEOUT, watched.wait_for(|watched| *watched >= revision)).await;
                     event_latency = Some(start.elapsed());
                 }
-                Sample { start, latency, event_latency, error: written.err() }
+                RequestSample { start, latency, event_latency, error: written.err() }
             }));
         }
     }
@@ -225,7 +225,7 @@ impl Client {
         Ok(revision)
     }
 
-    async fn keep_watching(self: Arc<Self>, endpoint: Address) {
+    async fn keep_watching(self: Arc<Self>, endpoint: EndpointAddress) {
         let mut backoff = BACKOFF;
         while let Err(error) = self.watch(&endpoint).await {
             eprintln!("resuming the watch: {error:#}");
@@ -233,7 +233,7 @@ impl Client {
         }
     }
 
-    async fn watch(&self, endpoint: &Address) -> anyhow::Result<()> {
+    async fn watch(&self, endpoint: &EndpointAddress) -> anyhow::Result<()> {
         let (key, start_revision) = (Bytes::from(PREFIX), self.ledger().last_revision + 1);
         let create = WatchCreateRequest { range_end: prefix_end(&key), key, start_revision, ..Default::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -252,7 +252,7 @@ impl Client {
         }
     }
 
-    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+    fn ledger(&self) -> MutexGuard<'_, WriteLedger> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -269,9 +269,9 @@ mod tests {
 
     #[test]
     fn slow_requests_and_slow_events_are_counted_separately() {
-        let mut window = Window::default();
+        let mut window = TrafficWindow::default();
         for (latency, event_latency) in [(SLOW, Some(5 * SLOW)), (SLOW, Some(2 * SLOW)), (9 * SLOW, None)] {
-            window.record(&Sample { start: Instant::now(), latency, event_latency, error: None });
+            window.record(&RequestSample { start: Instant::now(), latency, event_latency, error: None });
         }
         assert_eq!((window.slow_requests, window.slow_events, window.longest_event), (1, 2, Some(5 * SLOW)));
     }

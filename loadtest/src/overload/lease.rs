@@ -8,9 +8,9 @@ use braid_proto::etcd::etcdserverpb::LeaseGrantRequest;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
-use crate::client::{Address, Leases};
+use crate::client::{EndpointAddress, LeaseConnection};
 use crate::compare::READY;
-use crate::lease::keep_alive::KeepAlives;
+use crate::lease::keep_alive::KeepAliveClient;
 
 const TTL_SECONDS: i64 = 3;
 /// From one renewal to the next: a third of the TTL.
@@ -18,17 +18,17 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lease.
 #[derive(Debug)]
-pub struct Renewed {
-    leases: Leases,
+pub struct RenewedLease {
+    leases: LeaseConnection,
     id: i64,
     /// None at first, and after an error.
-    stream: Option<KeepAlives>,
+    stream: Option<KeepAliveClient>,
 }
 
-impl Renewed {
+impl RenewedLease {
     /// Grants it.
-    pub async fn grant(endpoint: &Address) -> anyhow::Result<Self> {
-        let mut leases = Leases::new(endpoint.channel_lazy());
+    pub async fn grant(endpoint: &EndpointAddress) -> anyhow::Result<Self> {
+        let mut leases = LeaseConnection::new(endpoint.channel_lazy());
         let granted = timeout(READY, leases.lease_grant(LeaseGrantRequest { ttl: TTL_SECONDS, id: 0 })).await;
         let granted = granted.context("the grant of a lease got no answer")?.context("cannot grant a lease")?;
         Ok(Self { leases, id: granted.get_ref().id, stream: None })
@@ -60,14 +60,14 @@ impl Renewed {
 
     /// Returns the new TTL.
     async fn renew(&mut self) -> Result<i64, Status> {
-        let (stream, answer) = match self.stream.take() {
+        let (stream, response) = match self.stream.take() {
             Some(mut stream) => {
-                let answer = stream.ask(self.id).await?;
-                (stream, answer)
+                let response = stream.renew(self.id).await?;
+                (stream, response)
             }
-            None => KeepAlives::open(&mut self.leases, self.id).await?,
+            None => KeepAliveClient::open(&mut self.leases, self.id).await?,
         };
         self.stream = Some(stream);
-        Ok(answer.ttl)
+        Ok(response.ttl)
     }
 }

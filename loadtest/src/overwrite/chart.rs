@@ -1,12 +1,12 @@
 //! The windows after the load as an SVG chart: a panel for each figure, with a line for each program.
 
 use super::table::MIB;
-use super::{Report, Window};
+use super::{OverwriteReport, OverwriteWindow};
 use crate::plot::{Panel, Plot};
 
-type Figure = (&'static str, fn(&Window) -> f64);
+type ChartFigure = (&'static str, fn(&OverwriteWindow) -> f64);
 
-const FIGURES: [Figure; 5] = [
+const FIGURES: [ChartFigure; 5] = [
     ("Updates and gets a second", |it| it.rate(it.keys_put + it.gets.count)),
     ("p99 of updates, ms", |it| it.puts.p99_us / 1e3),
     ("Longest update, ms", |it| it.puts.max_us / 1e3),
@@ -14,10 +14,10 @@ const FIGURES: [Figure; 5] = [
     ("Disk of all servers, MiB", |it| it.disk_bytes as f64 / MIB),
 ];
 
-pub fn svg(reports: &[Report]) -> String {
+pub fn svg(reports: &[OverwriteReport]) -> String {
     let runs = || reports.iter().zip(1_usize..);
     let panels = FIGURES.map(|(title, figure)| {
-        let points = |report: &Report| -> Vec<(f64, f64)> {
+        let points = |report: &OverwriteReport| -> Vec<(f64, f64)> {
             report.windows.iter().map(|it| (it.end_seconds, figure(it))).collect()
         };
         Panel { title, lines: runs().map(|(report, run)| (format!("run {run}"), points(report))).collect() }

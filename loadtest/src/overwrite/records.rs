@@ -29,13 +29,13 @@ const FIELD_2: u8 = 0x12;
 
 /// The shape of the values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Records {
+pub struct RecordShape {
     pub value_bytes: usize,
     /// The percentage of a value that is zeros.
     pub compressible_percent: u8,
 }
 
-impl Records {
+impl RecordShape {
     /// Bytes of a key with its value.
     pub fn entry_bytes(self) -> u64 {
         (KEY_BYTES + self.value_bytes) as u64
@@ -133,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    fn puts(records: Records, numbers: Range<u64>) -> Vec<PutRequest> {
+    fn puts(records: RecordShape, numbers: Range<u64>) -> Vec<PutRequest> {
         let mut out = Vec::new();
         records.write_transaction(numbers, &mut Random::new(1, 0), &mut out);
         let put = |request| match request {
@@ -155,15 +155,16 @@ mod tests {
         let groups: Vec<_> = keys.chunk_by(|a, b| a[..8] == b[..8]).collect();
         assert!(groups.iter().all(|group| group.len() as u64 == GROUP && !group.is_sorted()));
         assert!((35..65).contains(&groups.windows(2).filter(|pair| pair[0][0] < pair[1][0]).count()));
-        let ends =
-            |value_bytes| [0, 130].map(|first| Records { value_bytes, compressible_percent: 0 }.transaction_end(first));
+        let ends = |value_bytes| {
+            [0, 130].map(|first| RecordShape { value_bytes, compressible_percent: 0 }.transaction_end(first))
+        };
         assert_eq!([72, 4096, 1 << 20].map(ends), [[128, 256], [16, 144], [1, 131]]);
     }
 
     #[test]
     fn values_of_any_size_are_recognized() {
         for (value_bytes, compressible_percent) in [(0, 0), (3, 0), (9, 100), (72, 50), (4096, 0)] {
-            let records = Records { value_bytes, compressible_percent };
+            let records = RecordShape { value_bytes, compressible_percent };
             let put = &puts(records, 5..8)[2];
             assert_eq!(put.value.len(), value_bytes);
             assert!(records.is_right(7, &response(&put.key, &put.value)), "{records:?}");
@@ -172,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_value_that_is_damaged_missing_or_of_another_key_is_wrong() {
-        let records = Records { value_bytes: 72, compressible_percent: 50 };
+        let records = RecordShape { value_bytes: 72, compressible_percent: 50 };
         let puts = puts(records, 0..2);
         let PutRequest { key, value, .. } = &puts[0];
         assert_eq!(value.iter().rposition(|byte| *byte != 0), Some(35));

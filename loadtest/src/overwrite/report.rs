@@ -5,22 +5,22 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::Plan;
-use super::servers::Sample;
-use super::traffic::Tally;
-use crate::histogram::Summary;
+use super::OverwritePlan;
+use super::servers::ResourceSample;
+use super::traffic::TrafficStats;
+use crate::histogram::LatencySummary;
 
 /// The results of a span of time. A request counts when it ends. Memory is that of the server with the most; the other figures of servers
 /// are sums.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Window {
+pub struct OverwriteWindow {
     /// When it ended, in seconds since the load began, or since it ended.
     pub end_seconds: f64,
     /// Its length.
     pub seconds: f64,
     /// Latencies of updates, or of the transactions of the load.
-    pub puts: Summary,
-    pub gets: Summary,
+    pub puts: LatencySummary,
+    pub gets: LatencySummary,
     /// Keys that were loaded or updated.
     pub keys_put: u64,
     /// Answers that were "too many requests".
@@ -46,9 +46,9 @@ pub struct Window {
     pub resident_bytes: u64,
     /// All that counts against the memory limit at its end, including the kernel's cache; none without a limit.
     pub memory_bytes: Option<u64>,
-    /// Bytes of the servers' RocksDB folders, or of etcd's databases, at its end.
+    /// Bytes of the servers' RocksDB directories, or of etcd's databases, at its end.
     pub kv_bytes: u64,
-    /// Bytes of their data folders, including raft logs.
+    /// Bytes of their data directories, including raft logs.
     pub disk_bytes: u64,
     /// Rows of history that braid deleted in it.
     pub rows_dropped: u64,
@@ -60,12 +60,12 @@ pub struct Window {
 
 /// The results of the load, or of a phase.
 #[derive(Debug, Clone, Serialize)]
-pub struct Total {
+pub struct PhaseTotal {
     /// `load`, or the phase as it was given.
     pub name: String,
     /// All of it as one window.
     #[serde(flatten)]
-    pub whole: Window,
+    pub whole: OverwriteWindow,
     /// CPU time of all servers for each key that was put or read; none without any.
     pub cpu_us_each: Option<f64>,
     /// Bytes that all servers read from disks for each such key.
@@ -78,7 +78,7 @@ pub struct Total {
 
 /// The results of one program.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Report {
+pub struct OverwriteReport {
     /// Its path.
     pub program: String,
     pub version: String,
@@ -86,24 +86,30 @@ pub struct Report {
     pub keys: u64,
     /// Why the run ended early, if it did. The figures are those up to then.
     pub error: Option<String>,
-    /// The load, unless the folder held all keys, and the phases.
-    pub phases: Vec<Total>,
-    pub load_windows: Vec<Window>,
+    /// The load, unless the directory held all keys, and the phases.
+    pub phases: Vec<PhaseTotal>,
+    pub load_windows: Vec<OverwriteWindow>,
     /// The windows after the load. The remaining figures are of these.
-    pub windows: Vec<Window>,
+    pub windows: Vec<OverwriteWindow>,
     /// Latencies of updates in windows in which history was deleted.
-    pub while_dropping: Summary,
+    pub while_dropping: LatencySummary,
     /// Latencies in the other windows.
-    pub otherwise: Summary,
+    pub otherwise: LatencySummary,
     /// The median of the windows' 99th percentiles in microseconds, in windows in which history was deleted and in the others. Because it
     /// is a median, a few seconds of other work on the machine do not change it.
     pub p99_medians_us: (f64, f64),
-    /// The most bytes in the RocksDB folders in the second quarter of the run, and in the last one.
+    /// The most bytes in the RocksDB directories in the second quarter of the run, and in the last one.
     pub kv_bytes_max: (u64, u64),
 }
 
-impl Window {
-    pub(super) fn new(origin: Instant, before: &Sample, after: &Sample, tally: &Tally, heap_bytes: u64) -> Self {
+impl OverwriteWindow {
+    pub(super) fn new(
+        origin: Instant,
+        before: &ResourceSample,
+        after: &ResourceSample,
+        tally: &TrafficStats,
+        heap_bytes: u64,
+    ) -> Self {
         let cpu = after.cpu.since(&before.cpu);
         Self {
             end_seconds: (after.at - origin).as_secs_f64(),
@@ -142,8 +148,14 @@ impl Window {
     }
 }
 
-impl Total {
-    pub(super) fn new(name: String, plan: &Plan, whole: Window, before: &Sample, after: &Sample) -> Self {
+impl PhaseTotal {
+    pub(super) fn new(
+        name: String,
+        plan: &OverwritePlan,
+        whole: OverwriteWindow,
+        before: &ResourceSample,
+        after: &ResourceSample,
+    ) -> Self {
         let threads = after.cpu.since(&before.cpu).groups;
         let bytes_put = whole.keys_put * plan.records.entry_bytes();
         Self {
@@ -157,13 +169,13 @@ impl Total {
     }
 }
 
-impl Report {
+impl OverwriteReport {
     /// Fails if the run ended early, a request failed, or a value was wrong.
     pub fn check(&self) -> anyhow::Result<()> {
         if let Some(error) = &self.error {
             anyhow::bail!("{}: {error}", self.program);
         }
-        let sum = |count: fn(&Window) -> u64| self.phases.iter().map(|phase| count(&phase.whole)).sum::<u64>();
+        let sum = |count: fn(&OverwriteWindow) -> u64| self.phases.iter().map(|phase| count(&phase.whole)).sum::<u64>();
         let (failed, wrong) = (sum(|whole| whole.failed), sum(|whole| whole.wrong));
         anyhow::ensure!(failed + wrong == 0, "{}: {failed} requests failed, {wrong} values were wrong", self.program);
         Ok(())
@@ -172,7 +184,7 @@ impl Report {
     /// Sets the figures that follow from the windows.
     pub(super) fn sum_up(&mut self) {
         let (windows, quarter) = (&self.windows, self.windows.len() / 4);
-        let most = |windows: &[Window]| windows.iter().map(|window| window.kv_bytes).max().unwrap_or(0);
+        let most = |windows: &[OverwriteWindow]| windows.iter().map(|window| window.kv_bytes).max().unwrap_or(0);
         self.kv_bytes_max = (most(&windows[quarter..2 * quarter]), most(&windows[windows.len() - quarter..]));
         self.p99_medians_us = (median_p99(windows, true), median_p99(windows, false));
     }
@@ -183,7 +195,7 @@ fn per(amount: f64, count: u64) -> Option<f64> {
 }
 
 /// The median 99th percentile of the windows with updates in which history was deleted, or of the others; 0 without any.
-fn median_p99(windows: &[Window], dropping: bool) -> f64 {
+fn median_p99(windows: &[OverwriteWindow], dropping: bool) -> f64 {
     let side = windows.iter().filter(|window| window.keys_put > 0 && (window.rows_dropped > 0) == dropping);
     let mut p99s: Vec<f64> = side.map(|window| window.puts.p99_us).collect();
     p99s.sort_unstable_by(f64::total_cmp);

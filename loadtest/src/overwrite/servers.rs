@@ -8,70 +8,75 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
-use super::Plan;
+use super::OverwritePlan;
 use super::records::PREFIX;
 use super::traffic::STUCK;
 use crate::client::{prefix_end, range};
-use crate::cluster::{Binary, Cluster, Setup, System};
-use crate::metrics::Page;
-use crate::resources::{self, Usage};
-use crate::scale::cgroup::{Limit, ROOT};
+use crate::cluster::{Binary, ClusterSetup, ProcessCluster, System};
+use crate::metrics::ScrapedMetrics;
+use crate::resources::{self, CpuTimes};
+use crate::scale::cgroup::{MemoryCgroup, ROOT};
 
 /// How long the metrics pages may take.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a server that has closed its connections may take to exit.
 const EXIT: Duration = Duration::from_secs(1);
 
-pub(super) struct Servers {
-    pub cluster: Cluster,
+pub(super) struct OverwriteCluster {
+    pub cluster: ProcessCluster,
     /// After `cluster`, because a group can only be removed once its process has exited.
-    limits: Vec<Limit>,
+    limits: Vec<MemoryCgroup>,
     /// The latest that could be read.
-    history: History,
+    history: HistoryMetrics,
 }
 
 /// The state of the servers at one moment. Counters and disks are sums; memory is that of the server with the most.
 #[derive(Debug, Clone)]
-pub(super) struct Sample {
+pub(super) struct ResourceSample {
     pub at: Instant,
-    pub cpu: Usage,
+    pub cpu: CpuTimes,
     pub written_bytes: u64,
     pub read_bytes: u64,
     pub resident_bytes: u64,
     pub memory_bytes: Option<u64>,
     pub kv_bytes: u64,
     pub disk_bytes: u64,
-    pub history: History,
+    pub history: HistoryMetrics,
 }
 
 /// From braid's metrics pages: the sums, and the highest compacted revision.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct History {
+pub(super) struct HistoryMetrics {
     pub rows_dropped: u64,
     pub passes: u64,
     pub compacted: u64,
 }
 
-impl Servers {
-    pub async fn start(binary: &Binary, plan: &Plan, folder: &Path, peer_ports: Vec<u16>) -> anyhow::Result<Self> {
+impl OverwriteCluster {
+    pub async fn start(
+        binary: &Binary,
+        plan: &OverwritePlan,
+        dir: &Path,
+        peer_ports: Vec<u16>,
+    ) -> anyhow::Result<Self> {
         // Pages that an earlier run has left in the cache would not count against the limit.
-        resources::evict(folder)?;
-        let limit = |number| Some(Limit::new(Path::new(ROOT), &format!("n{number}"), plan.memory_bytes?));
+        resources::evict(dir)?;
+        let limit = |number| Some(MemoryCgroup::new(Path::new(ROOT), &format!("n{number}"), plan.memory_bytes?));
         let limits = (1..=plan.servers).filter_map(limit).collect::<anyhow::Result<Vec<_>>>()?;
-        let mut setup = Setup {
+        let mut setup = ClusterSetup {
             members: plan.servers,
             flags: vec!["--auto-compaction-retention".to_owned(), plan.retention.clone()],
             peer_ports: Some(peer_ports),
-            groups: limits.iter().map(|limit| limit.folder().to_owned()).collect(),
-            ..Setup::default()
+            groups: limits.iter().map(|limit| limit.dir().to_owned()).collect(),
+            ..ClusterSetup::default()
         };
         if binary.system == System::Braid {
             // As much as the disk has.
             setup.quota_bytes = 0;
             setup.flags.extend(plan.flags.iter().cloned());
         }
-        let cluster = Cluster::start(binary, &setup, folder)?;
-        let mut servers = Self { cluster, limits, history: History::default() };
+        let cluster = ProcessCluster::start(binary, &setup, dir)?;
+        let mut servers = Self { cluster, limits, history: HistoryMetrics::default() };
         servers.cluster.ready(STUCK).await?;
         Ok(servers)
     }
@@ -81,7 +86,7 @@ impl Servers {
         Ok(most(self.cluster.pids().into_iter().map(resources::heap_bytes))?.unwrap_or(0))
     }
 
-    pub async fn sample(&mut self) -> anyhow::Result<Sample> {
+    pub async fn sample(&mut self) -> anyhow::Result<ResourceSample> {
         let pids = self.cluster.pids();
         let each = |read: fn(u32) -> anyhow::Result<u64>| pids.iter().copied().map(read);
         let kv = match self.cluster.system {
@@ -89,13 +94,13 @@ impl Servers {
             System::Etcd => "member/snap",
         };
         let kv = self.cluster.members.iter().map(|member| resources::disk_bytes(&member.data_dir.join(kv)));
-        Ok(Sample {
+        Ok(ResourceSample {
             at: Instant::now(),
-            cpu: Usage::read(&pids)?,
+            cpu: CpuTimes::read(&pids)?,
             written_bytes: each(resources::bytes_to_disk).sum::<anyhow::Result<u64>>()?,
             read_bytes: each(resources::bytes_from_disk).sum::<anyhow::Result<u64>>()?,
             resident_bytes: most(each(resources::resident_bytes))?.unwrap_or(0),
-            memory_bytes: most(self.limits.iter().map(Limit::used_bytes))?,
+            memory_bytes: most(self.limits.iter().map(MemoryCgroup::used_bytes))?,
             kv_bytes: kv.sum::<anyhow::Result<u64>>()?,
             disk_bytes: self.cluster.disk_bytes()?,
             history: self.update_history().await?,
@@ -106,8 +111,8 @@ impl Servers {
     pub async fn check_count(&self, keys: u64) -> anyhow::Result<()> {
         let request = RangeRequest { count_only: true, ..range(Bytes::from_static(PREFIX), prefix_end(PREFIX)) };
         let mut kv = self.cluster.members[0].client.connect().await?;
-        let answer = timeout(STUCK, kv.range(request)).await.context("cannot count the keys")?;
-        let count = answer.context("cannot count the keys")?.into_inner().count;
+        let response = timeout(STUCK, kv.range(request)).await.context("cannot count the keys")?;
+        let count = response.context("cannot count the keys")?.into_inner().count;
         ensure!(count >= keys.cast_signed(), "{keys} keys were loaded, but the servers count {count}");
         Ok(())
     }
@@ -124,7 +129,7 @@ impl Servers {
     }
 
     /// A stall must not hold up the windows that show it. So if a page is late, what it counts goes to a later window.
-    async fn update_history(&mut self) -> anyhow::Result<History> {
+    async fn update_history(&mut self) -> anyhow::Result<HistoryMetrics> {
         if self.cluster.system == System::Braid
             && let Ok(history) = timeout(METRICS_TIMEOUT, self.read_history()).await
         {
@@ -133,10 +138,11 @@ impl Servers {
         Ok(self.history)
     }
 
-    async fn read_history(&self) -> anyhow::Result<History> {
-        let mut all = History::default();
+    async fn read_history(&self) -> anyhow::Result<HistoryMetrics> {
+        let mut all = HistoryMetrics::default();
         for endpoint in self.cluster.endpoints() {
-            let page = Page::read(&endpoint).await.with_context(|| format!("{endpoint} has no metrics page"))?;
+            let page =
+                ScrapedMetrics::read(&endpoint).await.with_context(|| format!("{endpoint} has no metrics page"))?;
             all.rows_dropped += page.sum("braid_history_rows_dropped_total");
             all.passes += page.sum("braid_history_passes_total");
             all.compacted = all.compacted.max(page.sum("braid_store_compaction_boundary"));

@@ -1,6 +1,6 @@
 //! The figures of a run as text.
 
-use super::{Report, Total, Window};
+use super::{OverwriteReport, OverwriteWindow, PhaseTotal};
 
 /// The names of the columns of `line`.
 pub(super) const HEAD: &str = "   end keys put/s   p50 ms   p99 ms   max ms   gets/s   p99 ms refused failed wrong   CPU µs \
@@ -9,9 +9,9 @@ pub(super) const HEAD: &str = "   end keys put/s   p50 ms   p99 ms   max ms   ge
 pub(super) const MIB: f64 = 1_048_576.0;
 
 /// The name of a figure, its decimal places, and its value if the phase has it.
-type Figure = (&'static str, usize, fn(&Total) -> Option<f64>);
+type TableFigure = (&'static str, usize, fn(&PhaseTotal) -> Option<f64>);
 
-const FIGURES: [Figure; 20] = [
+const FIGURES: [TableFigure; 20] = [
     ("seconds", 1, |it| Some(it.whole.seconds)),
     ("keys put a second", 0, |it| of_puts(it, it.whole.rate(it.whole.keys_put))),
     ("p99 of puts, ms", 1, |it| of_puts(it, it.whole.puts.p99_us / 1e3)),
@@ -35,8 +35,9 @@ const FIGURES: [Figure; 20] = [
 ];
 
 /// A window, with its errors below it.
-pub(super) fn line(window: &Window) -> String {
-    let Window { end_seconds, puts, gets, refused, failed, wrong, rows_dropped, passes, compacted, .. } = window;
+pub(super) fn line(window: &OverwriteWindow) -> String {
+    let OverwriteWindow { end_seconds, puts, gets, refused, failed, wrong, rows_dropped, passes, compacted, .. } =
+        window;
     let [p50, p99, max, get_p99] = [puts.p50_us, puts.p99_us, puts.max_us, gets.p99_us].map(|micros| micros / 1e3);
     let [put_rate, get_rate] = [window.keys_put, gets.count].map(|count| window.rate(count));
     let [written, read] = [window.written_bytes, window.read_bytes].map(|bytes| window.rate(bytes) / MIB);
@@ -51,7 +52,7 @@ pub(super) fn line(window: &Window) -> String {
 }
 
 /// A phase, with the threads that took a hundredth of its CPU time.
-pub(super) fn total(total: &Total) -> String {
+pub(super) fn total(total: &PhaseTotal) -> String {
     let mut threads: Vec<_> =
         total.thread_seconds.iter().filter(|(_, seconds)| **seconds > total.whole.cpu_seconds / 100.0).collect();
     threads.sort_by(|a, b| b.1.total_cmp(a.1));
@@ -59,8 +60,8 @@ pub(super) fn total(total: &Total) -> String {
     format!("{}  CPU seconds of threads: {}", rows(&[Some(total)]), threads.join(", "))
 }
 
-/// Whether clients of one program noticed that history was deleted, and whether its folders grew.
-pub fn history(report: &Report) -> String {
+/// Whether clients of one program noticed that history was deleted, and whether its directories grew.
+pub fn history(report: &OverwriteReport) -> String {
     let mut out = String::new();
     for (what, puts) in [("while history was dropped", &report.while_dropping), ("otherwise", &report.otherwise)] {
         let [p50, p99, p999, max] = [puts.p50_us, puts.p99_us, puts.p999_us, puts.max_us].map(|micros| micros / 1e3);
@@ -78,9 +79,9 @@ pub fn history(report: &Report) -> String {
 }
 
 /// Each phase with a column for each program.
-pub fn side_by_side(reports: &[Report]) -> String {
+pub fn side_by_side(reports: &[OverwriteReport]) -> String {
     let mut out = "Columns, and in brackets their multiples of the first:\n".to_owned();
-    for Report { program, version, keys, .. } in reports {
+    for OverwriteReport { program, version, keys, .. } in reports {
         out += &format!("  {program} ({version}), {keys} keys\n");
     }
     let columns: Vec<_> = reports.iter().map(places).collect();
@@ -94,12 +95,12 @@ pub fn side_by_side(reports: &[Report]) -> String {
 }
 
 /// A program's load, if it had one, and its phases.
-fn places(report: &Report) -> Vec<Option<&Total>> {
+fn places(report: &OverwriteReport) -> Vec<Option<&PhaseTotal>> {
     let no_load = report.load_windows.is_empty().then_some(None);
     no_load.into_iter().chain(report.phases.iter().map(Some)).collect()
 }
 
-fn rows(totals: &[Option<&Total>]) -> String {
+fn rows(totals: &[Option<&PhaseTotal>]) -> String {
     let mut out = String::new();
     for (name, places, figure) in FIGURES {
         let values: Vec<_> = totals.iter().map(|total| total.and_then(figure)).collect();
@@ -115,10 +116,10 @@ fn rows(totals: &[Option<&Total>]) -> String {
     out
 }
 
-fn of_puts(total: &Total, value: f64) -> Option<f64> {
+fn of_puts(total: &PhaseTotal, value: f64) -> Option<f64> {
     (total.whole.keys_put > 0).then_some(value)
 }
 
-fn of_gets(total: &Total, value: f64) -> Option<f64> {
+fn of_gets(total: &PhaseTotal, value: f64) -> Option<f64> {
     (total.whole.gets.count > 0).then_some(value)
 }

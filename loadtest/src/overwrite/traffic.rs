@@ -1,6 +1,6 @@
-//! The requests of one phase: a closed loop for each job, all on one thread, with the cheap client (`runner::light`).
+//! The requests of one phase: a closed loop for each job, all on one thread, with the cheap client (`runner::light_client`).
 //!
-//! A client has one request in flight. It repeats one that is refused or fails, with a growing pause. Latency counts from the moment at
+//! A client has one request in flight. It repeats one that is rejected or fails, with a growing pause. Latency counts from the moment at
 //! which the request was due until it succeeds. So if a server is stuck for a second, every request that was due then shows it.
 
 use std::cell::{Cell, RefCell};
@@ -18,12 +18,12 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout_at};
 use tonic::{Code, Status};
 
-use super::records::{Records, write_get};
-use crate::client::Address;
+use super::records::{RecordShape, write_get};
+use crate::client::EndpointAddress;
 use crate::histogram::Latencies;
-use crate::runner::closed::{ClosedLoop, Schedule};
-use crate::runner::light::http2::{self, Ended};
-use crate::runner::light::{self, Channel, Unanswered};
+use crate::runner::closed_loop::{ClosedLoop, RateSchedule};
+use crate::runner::light_client::http2::{self, EndedCall};
+use crate::runner::light_client::{self, LightCallError, LightChannel};
 
 /// The run ends if no request succeeds for this long.
 pub(super) const STUCK: Duration = Duration::from_secs(120);
@@ -46,7 +46,7 @@ pub(super) enum Operation {
 
 /// Requests of one kind.
 #[derive(Debug, Clone)]
-pub(super) struct Job {
+pub(super) struct TrafficJob {
     pub operation: Operation,
     pub clients: usize,
     /// Keys per second; none: a request is due whenever a client is free.
@@ -57,12 +57,12 @@ pub(super) struct Job {
 
 /// What to send.
 #[derive(Debug)]
-pub(super) struct Traffic {
-    pub endpoints: Vec<Address>,
-    pub records: Records,
+pub(super) struct OverwriteTraffic {
+    pub endpoints: Vec<EndpointAddress>,
+    pub records: RecordShape,
     /// Updates and gets use the keys below this number.
     pub keys: u64,
-    pub jobs: Vec<Job>,
+    pub jobs: Vec<TrafficJob>,
     /// No request is due after this time.
     pub time: Option<Duration>,
     pub seed: u64,
@@ -70,15 +70,15 @@ pub(super) struct Traffic {
 
 /// What the clients tell while they run.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
-    tally: Mutex<Tally>,
+pub(super) struct TrafficProgress {
+    tally: Mutex<TrafficStats>,
     /// All keys below this number have been acknowledged. Only a load advances it.
     pub loaded: AtomicU64,
 }
 
 /// What became of requests. Each counts at the time when it ends.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct TrafficStats {
     /// Of updates, or of the transactions of a load.
     pub puts: Latencies,
     pub gets: Latencies,
@@ -90,18 +90,18 @@ pub(super) struct Tally {
     pub errors: BTreeMap<String, u64>,
 }
 
-impl Progress {
+impl TrafficProgress {
     /// What has happened since the last call.
-    pub fn take(&self) -> Tally {
+    pub fn take(&self) -> TrafficStats {
         std::mem::take(&mut *self.tally())
     }
 
-    fn tally(&self) -> MutexGuard<'_, Tally> {
+    fn tally(&self) -> MutexGuard<'_, TrafficStats> {
         self.tally.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Tally {
+impl TrafficStats {
     pub fn merge(&mut self, other: &Self) {
         self.puts.merge(&other.puts);
         self.gets.merge(&other.gets);
@@ -130,20 +130,20 @@ impl Tally {
     }
 }
 
-impl Traffic {
+impl OverwriteTraffic {
     /// Runs it on this thread, until every request that was sent has succeeded. An endpoint that refuses connections is an error.
     #[tokio::main(flavor = "current_thread")]
-    pub async fn run(self, progress: &Progress) -> anyhow::Result<()> {
+    pub async fn run(self, progress: &TrafficProgress) -> anyhow::Result<()> {
         let runs: Vec<_> =
-            self.jobs.iter().zip(0..).map(|(job, number)| Run::new(&self, job, number, progress)).collect();
+            self.jobs.iter().zip(0..).map(|(job, number)| JobRun::new(&self, job, number, progress)).collect();
         let clients = FuturesUnordered::new();
         for run in &runs {
             let path = match run.job.operation {
-                Operation::Update(1) => light::PUT,
-                Operation::Load | Operation::Update(_) => light::TXN,
-                Operation::Get => light::RANGE,
+                Operation::Update(1) => light_client::PUT,
+                Operation::Load | Operation::Update(_) => light_client::TXN,
+                Operation::Get => light_client::RANGE,
             };
-            let channels = self.endpoints.iter().map(|endpoint| Channel::new(endpoint, path));
+            let channels = self.endpoints.iter().map(|endpoint| LightChannel::new(endpoint, path));
             for channel in channels.collect::<Result<Vec<_>, _>>()?.into_iter().cycle().take(run.job.clients) {
                 clients.push(run.client(async move |request| channel.call_encoded(request).await));
             }
@@ -162,29 +162,29 @@ impl Traffic {
 }
 
 /// A job in progress.
-struct Run<'a> {
-    traffic: &'a Traffic,
-    job: &'a Job,
-    progress: &'a Progress,
+struct JobRun<'a> {
+    traffic: &'a OverwriteTraffic,
+    job: &'a TrafficJob,
+    progress: &'a TrafficProgress,
     closed: ClosedLoop,
     /// No request is begun from here on, even if it was due earlier.
     cutoff: Option<Instant>,
     random: RefCell<Random>,
-    /// How far the clients have come in `Job::left`.
+    /// How far the clients have come in `TrafficJob::left`.
     next: Cell<u64>,
     /// The first key of each unacknowledged transaction of a load.
     loading: RefCell<BTreeSet<u64>>,
     last_success: Cell<Instant>,
 }
 
-impl<'a> Run<'a> {
-    fn new(traffic: &'a Traffic, job: &'a Job, number: u64, progress: &'a Progress) -> Self {
+impl<'a> JobRun<'a> {
+    fn new(traffic: &'a OverwriteTraffic, job: &'a TrafficJob, number: u64, progress: &'a TrafficProgress) -> Self {
         let start = Instant::now();
         Self {
             traffic,
             job,
             progress,
-            closed: ClosedLoop::new(job.rate.map(|rate| Schedule::new(start, rate.into())), None),
+            closed: ClosedLoop::new(job.rate.map(|rate| RateSchedule::new(start, rate.into())), None),
             cutoff: traffic.time.map(|time| start + time + job.rate.map_or(Duration::ZERO, |_| GRACE)),
             random: Random::new(traffic.seed, number).into(),
             next: job.left.start.into(),
@@ -193,19 +193,19 @@ impl<'a> Run<'a> {
         }
     }
 
-    async fn client(&self, call: impl AsyncFn(Vec<u8>) -> Result<Ended, Unanswered>) -> anyhow::Result<()> {
+    async fn client(&self, call: impl AsyncFn(Vec<u8>) -> Result<EndedCall, LightCallError>) -> anyhow::Result<()> {
         while let Some(keys) = self.take_keys()
             && let Some(turn) = self.closed.next_batch(keys.end - keys.start).await
         {
             let mut backoff = BACKOFF;
             while let Err(status) = match call(self.request(keys.clone())).await {
                 Ok(ended) => ended.message().map(|response| self.record(&keys, turn.due, response)),
-                Err(Unanswered::Failed(status)) => Err(status),
-                Err(Unanswered::NotSent) => bail!("cannot connect to one of {:?}", self.traffic.endpoints),
+                Err(LightCallError::Failed(status)) => Err(status),
+                Err(LightCallError::NotSent) => bail!("cannot connect to one of {:?}", self.traffic.endpoints),
             } {
                 ensure!(status.code() != Code::InvalidArgument, "a request is invalid: {}", status.message());
                 self.progress.tally().count_error(&status);
-                // Requests that were refused together must not all return together.
+                // Requests that were rejected together must not all return together.
                 let pause = backoff.advance().mul_f64(0.5 + self.random.borrow_mut().unit());
                 sleep(pause).await;
             }
@@ -269,19 +269,19 @@ mod tests {
 
     #[tokio::test]
     async fn a_load_repeats_a_refused_transaction_later_each_time_and_does_not_count_past_it() {
-        let records = Records { value_bytes: 8, compressible_percent: 0 };
-        let jobs = vec![Job { operation: Operation::Load, clients: 2, rate: None, left: 100..200 }];
-        let traffic = Traffic { endpoints: Vec::new(), records, keys: 0, jobs, time: None, seed: 1 };
-        let progress = Progress::default();
+        let records = RecordShape { value_bytes: 8, compressible_percent: 0 };
+        let jobs = vec![TrafficJob { operation: Operation::Load, clients: 2, rate: None, left: 100..200 }];
+        let traffic = OverwriteTraffic { endpoints: Vec::new(), records, keys: 0, jobs, time: None, seed: 1 };
+        let progress = TrafficProgress::default();
         let (run, loaded) =
-            (Run::new(&traffic, &traffic.jobs[0], 0, &progress), || progress.loaded.load(Ordering::Relaxed));
+            (JobRun::new(&traffic, &traffic.jobs[0], 0, &progress), || progress.loaded.load(Ordering::Relaxed));
         let errors = RefCell::new(vec!["no space", "too many requests", "too many requests"]);
         let refuse = async |_| {
             // Meanwhile another client loads all later keys.
-            run.client(async |_| Ok(Ended::with(0, Ok(())))).await.unwrap();
+            run.client(async |_| Ok(EndedCall::with(0, Ok(())))).await.unwrap();
             assert_eq!(loaded(), 100);
             let error = errors.borrow_mut().pop().map(|text| Status::resource_exhausted(format!("etcdserver: {text}")));
-            Ok(Ended::with(0, error.map_or(Ok(()), Err)))
+            Ok(EndedCall::with(0, error.map_or(Ok(()), Err)))
         };
         run.client(refuse).await.unwrap();
         let tally = progress.take();

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 
 /// Why this is impossible on this machine, if it is. This tries it.
-pub fn lacks() -> Option<String> {
+pub fn unsupported_reason() -> Option<String> {
     let own = || -> anyhow::Result<Option<usize>> {
         let listener = TcpListener::bind("127.0.0.1:0").context("cannot listen on 127.0.0.1")?;
         let dialled = listener.local_addr()?;
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn the_own_process_is_known_among_others() {
-        assert_eq!(lacks(), None);
+        assert_eq!(unsupported_reason(), None);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let dialled = listener.local_addr().unwrap();
         let caller = TcpStream::connect(dialled).unwrap().local_addr().unwrap();

@@ -11,22 +11,22 @@ use futures::future::join_all;
 use tokio::task::{LocalSet, unconstrained};
 use tokio::time::timeout;
 
-use super::worker::{Share, Worker};
-use super::{Measured, Plan};
-use crate::report::Report;
-use crate::resources::Usage;
-use crate::workload::{Common, Driver};
+use super::worker::{LoadWorker, ThreadPlan};
+use super::{RunPlan, ThreadResults};
+use crate::report::RunReport;
+use crate::resources::CpuTimes;
+use crate::workload::{WorkloadContext, WorkloadDriver};
 
 /// Far longer than the servers' own request timeouts.
 const BURST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs on the calling thread, which must not belong to a runtime. The first plan's warm-up and duration are for both sides together, and
 /// each includes at least one burst. A report's `seconds` are those of its own bursts.
-pub fn run(plans: &[Plan; 2]) -> anyhow::Result<[Report; 2]> {
+pub fn run(plans: &[RunPlan; 2]) -> anyhow::Result<[RunReport; 2]> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     LocalSet::new().block_on(&runtime, async {
-        let mut sides = [Side::prepare(&plans[0]).await?, Side::prepare(&plans[1]).await?];
-        let usage = || anyhow::Ok([Usage::read(&plans[0].servers)?, Usage::read(&plans[1].servers)?]);
+        let mut sides = [BurstSide::prepare(&plans[0]).await?, BurstSide::prepare(&plans[1]).await?];
+        let usage = || anyhow::Ok([CpuTimes::read(&plans[0].servers)?, CpuTimes::read(&plans[1].servers)?]);
         alternate(&mut sides, plans[0].warmup, false).await?;
         let before = usage()?;
         alternate(&mut sides, plans[0].duration, true).await?;
@@ -35,7 +35,7 @@ pub fn run(plans: &[Plan; 2]) -> anyhow::Result<[Report; 2]> {
     })
 }
 
-async fn alternate(sides: &mut [Side<'_>; 2], duration: Duration, counts: bool) -> anyhow::Result<()> {
+async fn alternate(sides: &mut [BurstSide<'_>; 2], duration: Duration, counts: bool) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
         for side in &mut *sides {
@@ -47,20 +47,20 @@ async fn alternate(sides: &mut [Side<'_>; 2], duration: Duration, counts: bool) 
     }
 }
 
-struct Side<'a> {
-    plan: &'a Plan,
-    workers: Vec<Worker>,
-    measured: Measured,
+struct BurstSide<'a> {
+    plan: &'a RunPlan,
+    workers: Vec<LoadWorker>,
+    measured: ThreadResults,
     /// Total time of the bursts that count.
     busy: Duration,
 }
 
-impl<'a> Side<'a> {
-    async fn prepare(plan: &'a Plan) -> anyhow::Result<Self> {
+impl<'a> BurstSide<'a> {
+    async fn prepare(plan: &'a RunPlan) -> anyhow::Result<Self> {
         plan.check()?;
-        let common = Arc::new(Common::new(plan.lease_ttl()));
-        let share = Share { plan, number: 0, threads: 1, connections: plan.layout().0, common: &common };
-        Ok(Self { plan, workers: share.prepare().await?, measured: Measured::default(), busy: Duration::ZERO })
+        let common = Arc::new(WorkloadContext::new(plan.lease_ttl()));
+        let share = ThreadPlan { plan, number: 0, threads: 1, connections: plan.layout().0, common: &common };
+        Ok(Self { plan, workers: share.prepare().await?, measured: ThreadResults::default(), busy: Duration::ZERO })
     }
 
     async fn burst(&mut self, counts: bool) -> anyhow::Result<()> {
@@ -82,11 +82,11 @@ impl<'a> Side<'a> {
         Ok(())
     }
 
-    async fn finish(mut self, mut used: Usage) -> anyhow::Result<Report> {
+    async fn finish(mut self, mut used: CpuTimes) -> anyhow::Result<RunReport> {
         self.measured.finish(&mut self.workers).await?;
         self.measured.check()?;
         // This process was the client of both sides.
         used.client /= 2;
-        Ok(Report::new(&Plan { duration: self.busy, ..self.plan.clone() }, self.measured, &used))
+        Ok(RunReport::new(&RunPlan { duration: self.busy, ..self.plan.clone() }, self.measured, &used))
     }
 }

@@ -16,35 +16,35 @@ use std::time::{Duration, Instant};
 
 use braid_world::backoff::Backoff;
 
-use super::light::Line;
-use super::light::http2::{self, Ended};
-use crate::client::Address;
-use crate::keys::{Distribution, KeySpace, Picker};
+use super::light_client::LightConnection;
+use super::light_client::http2::{self, EndedCall};
+use crate::client::EndpointAddress;
+use crate::keys::{Distribution, KeyPicker, KeySpace};
 
+mod handle;
 mod request;
-mod running;
-mod tally;
+mod stats;
 
-pub use request::Request;
-pub use running::Running;
-use tally::Outcome;
-pub use tally::{Counts, Period, Tally};
+pub use handle::FloodHandle;
+pub use request::FloodRequest;
+use stats::FloodOutcome;
+pub use stats::{FloodCounts, FloodPeriod, FloodStats};
 
 /// What to send.
 #[derive(Debug, Clone)]
-pub struct Flood {
+pub struct FloodPlan {
     /// The endpoints, used in turn. They must have neither TLS nor users.
-    pub endpoints: Vec<Address>,
+    pub endpoints: Vec<EndpointAddress>,
     /// TCP connections.
     pub connections: usize,
     /// The type of all requests.
-    pub request: Request,
+    pub request: FloodRequest,
     /// Keys and value size.
     pub keys: KeySpace,
     /// Makes keys and values repeatable.
     pub seed: u64,
     /// When requests are due.
-    pub pace: Pace,
+    pub pace: FloodPace,
     /// How long a client waits for an answer.
     pub deadline: Duration,
     /// Warm-up time before the window.
@@ -55,7 +55,7 @@ pub struct Flood {
 
 /// When requests are due.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Pace {
+pub enum FloodPace {
     /// This many in a second, at equal intervals.
     Rate(f64),
     /// Whenever fewer than this many are in progress: a closed loop, to find what the servers bear with the same requests.
@@ -68,15 +68,15 @@ const TICK: Duration = Duration::from_millis(1);
 /// Before a connection is opened again.
 const BACKOFF: Backoff = Backoff::from_millis(10, 1_000);
 
-impl Flood {
+impl FloodPlan {
     /// Runs it on this thread. No further request is due once `stop` is set.
-    pub fn run(&self, stop: &AtomicBool) -> anyhow::Result<Tally> {
-        self.run_telling(stop, drop)
+    pub fn run(&self, stop: &AtomicBool) -> anyhow::Result<FloodStats> {
+        self.run_with_progress(stop, drop)
     }
 
     /// The same; `tell` receives each second when it has passed.
-    fn run_telling(&self, stop: &AtomicBool, mut tell: impl FnMut(Period)) -> anyhow::Result<Tally> {
-        let mut run = Run::new(self)?;
+    fn run_with_progress(&self, stop: &AtomicBool, mut tell: impl FnMut(FloodPeriod)) -> anyhow::Result<FloodStats> {
+        let mut run = FloodRun::new(self)?;
         let (mut end, mut told) = (self.warmup + self.duration, 0);
         loop {
             let began = run.start.elapsed();
@@ -100,55 +100,59 @@ impl Flood {
             if done < began + TICK {
                 // An open loop goes by the clock: waking up for answers would let the servers set its pace.
                 thread::sleep(began + TICK - done);
-                run.tally.rest(done..run.start.elapsed());
+                run.tally.add_idle_time(done..run.start.elapsed());
             }
         }
     }
 
     /// Opens the connection with this number.
-    fn connect(&self, number: usize) -> anyhow::Result<Line> {
-        let mut line = Line::open(&self.endpoints[number % self.endpoints.len()], self.request.path())?;
-        line.http.is_streaming = self.request == Request::Watch;
+    fn connect(&self, number: usize) -> anyhow::Result<LightConnection> {
+        let mut line = LightConnection::open(&self.endpoints[number % self.endpoints.len()], self.request.path())?;
+        line.http.is_streaming = self.request == FloodRequest::Watch;
         Ok(line)
     }
 }
 
 /// A flood in progress. All times count from `start`.
-struct Run<'a> {
-    flood: &'a Flood,
+struct FloodRun<'a> {
+    flood: &'a FloodPlan,
     start: Instant,
-    picker: Picker,
-    links: Vec<Link>,
+    picker: KeyPicker,
+    links: Vec<FloodConnection>,
     /// The connection whose turn was last.
     turn: usize,
     /// When each request was due that has not been sent, in order.
     waiting: VecDeque<Duration>,
-    tally: Tally,
+    tally: FloodStats,
 }
 
 /// A connection that is opened again if it breaks.
-struct Link {
+struct FloodConnection {
     /// None while it is broken.
-    line: Option<Line>,
+    line: Option<LightConnection>,
     /// The deadline and the stream of each request that was sent on it, in order. Many have ended already.
     deadlines: VecDeque<(Duration, u32)>,
     reopen_at: Duration,
     backoff: Backoff,
 }
 
-impl<'a> Run<'a> {
-    fn new(flood: &'a Flood) -> anyhow::Result<Self> {
+impl<'a> FloodRun<'a> {
+    fn new(flood: &'a FloodPlan) -> anyhow::Result<Self> {
         anyhow::ensure!(!flood.endpoints.is_empty() && flood.connections > 0, "a flood needs a connection");
         flood.request.check_keys(&flood.keys)?;
-        let link =
-            |line| Link { line: Some(line), deadlines: VecDeque::new(), reopen_at: Duration::ZERO, backoff: BACKOFF };
+        let link = |line| FloodConnection {
+            line: Some(line),
+            deadlines: VecDeque::new(),
+            reopen_at: Duration::ZERO,
+            backoff: BACKOFF,
+        };
         Ok(Self {
             flood,
             links: (0..flood.connections).map(|number| flood.connect(number).map(link)).collect::<Result<_, _>>()?,
-            picker: Picker::new(&flood.keys, Distribution::Uniform, flood.seed, 0, 1),
+            picker: KeyPicker::new(&flood.keys, Distribution::Uniform, flood.seed, 0, 1),
             turn: 0,
             waiting: VecDeque::new(),
-            tally: Tally::new(flood.warmup..flood.warmup + flood.duration),
+            tally: FloodStats::new(flood.warmup..flood.warmup + flood.duration),
             start: Instant::now(),
         })
     }
@@ -175,13 +179,13 @@ impl<'a> Run<'a> {
     fn expire(&mut self, now: Duration) {
         while self.waiting.front().is_some_and(|due| *due + self.flood.deadline <= now) {
             self.waiting.pop_front();
-            self.tally.end(now, Outcome::TimedOut);
+            self.tally.end(now, FloodOutcome::TimedOut);
         }
-        for Link { line, deadlines, .. } in &mut self.links {
+        for FloodConnection { line, deadlines, .. } in &mut self.links {
             while let Some(&(_, stream)) = deadlines.front().filter(|(deadline, _)| *deadline <= now) {
                 deadlines.pop_front();
                 if line.as_mut().is_some_and(|line| line.http.cancel(stream)) {
-                    self.tally.end(now, Outcome::TimedOut);
+                    self.tally.end(now, FloodOutcome::TimedOut);
                 }
             }
         }
@@ -192,8 +196,8 @@ impl<'a> Run<'a> {
         loop {
             let counts = &self.tally.whole.counts;
             let due = match self.flood.pace {
-                Pace::Rate(rate) => Duration::try_from_secs_f64(counts.due as f64 / rate).ok(),
-                Pace::Clients(clients) => (counts.in_progress() < clients as u64).then_some(now),
+                FloodPace::Rate(rate) => Duration::try_from_secs_f64(counts.due as f64 / rate).ok(),
+                FloodPace::Clients(clients) => (counts.in_progress() < clients as u64).then_some(now),
             };
             let Some(due) = due.filter(|due| *due <= now && *due < end) else { return };
             self.tally.offer(due, now);
@@ -205,9 +209,9 @@ impl<'a> Run<'a> {
     fn send(&mut self, now: Duration) {
         self.reopen(now);
         loop {
-            self.deal(now);
+            self.dispatch(now);
             for link in &mut self.links {
-                if let Some(Err(error)) = link.line.as_mut().map(Line::send) {
+                if let Some(Err(error)) = link.line.as_mut().map(LightConnection::send) {
                     link.lose(&error, now, &mut self.tally);
                 }
             }
@@ -219,13 +223,13 @@ impl<'a> Run<'a> {
     }
 
     /// Gives waiting requests to the connections that have room, in turn. A call's `caller` is its due time in microseconds.
-    fn deal(&mut self, now: Duration) {
+    fn dispatch(&mut self, now: Duration) {
         let mut skipped = 0;
         while skipped < self.links.len()
             && let Some(&due) = self.waiting.front()
         {
             self.turn = (self.turn + 1) % self.links.len();
-            let Link { line, deadlines, .. } = &mut self.links[self.turn];
+            let FloodConnection { line, deadlines, .. } = &mut self.links[self.turn];
             let Some(line) = line.as_mut().filter(|line| line.http.has_room()) else {
                 skipped += 1;
                 continue;
@@ -252,9 +256,9 @@ impl<'a> Run<'a> {
     }
 }
 
-impl Link {
+impl FloodConnection {
     /// The connection has broken, or could not be opened.
-    fn lose(&mut self, error: &anyhow::Error, now: Duration, tally: &mut Tally) {
+    fn lose(&mut self, error: &anyhow::Error, now: Duration, tally: &mut FloodStats) {
         let calls = self.line.take().map_or(0, |line| line.http.calls());
         tally.lose(now, calls as u64, format!("{error:#}"));
         self.deadlines.clear();
@@ -263,16 +267,16 @@ impl Link {
 }
 
 /// What a response means that was read at `now`.
-fn outcome(flood: &Flood, call: &Ended, now: Duration) -> Outcome {
+fn outcome(flood: &FloodPlan, call: &EndedCall, now: Duration) -> FloodOutcome {
     let latency = now.saturating_sub(Duration::from_micros(call.caller as u64));
     if latency >= flood.deadline {
-        return Outcome::TimedOut;
+        return FloodOutcome::TimedOut;
     }
     if let Some(status) = call.error() {
-        return Outcome::of(status);
+        return FloodOutcome::of(status);
     }
     match call.message().and_then(|response| flood.request.check(response)) {
-        Ok(()) => Outcome::Served(latency),
-        Err(status) => Outcome::of(&status),
+        Ok(()) => FloodOutcome::Served(latency),
+        Err(status) => FloodOutcome::of(&status),
     }
 }

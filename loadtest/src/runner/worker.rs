@@ -14,14 +14,14 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, timeout, timeout_at};
 use tonic::Status;
 
-use super::closed::{ClosedLoop, Schedule};
-use super::{ByKind, DRAIN, Plan};
-use crate::clock::Clock;
+use super::closed_loop::{ClosedLoop, RateSchedule};
+use super::{ByKind, DRAIN, RunPlan};
+use crate::clock::RunClock;
 use crate::histogram::Latencies;
-use crate::keys::Picker;
-use crate::workload::{AnyDriver, Client, Common, Driver, Kind, Trouble};
+use crate::keys::KeyPicker;
+use crate::workload::{AnyDriver, OpKind, WorkerClient, WorkloadContext, WorkloadDriver, WorkloadError};
 
-/// Pause of a worker after an error, so that it does not flood an endpoint that refuses everything.
+/// Pause of a worker after an error, so that it does not flood an endpoint that rejects everything.
 pub(crate) const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
 
 /// How many operations of a thread go by between two updates of the counter for the progress bar.
@@ -29,10 +29,10 @@ const PUBLISH_EVERY: u64 = 64;
 
 /// The results of one thread.
 #[derive(Debug, Default)]
-pub struct Measured {
+pub struct ThreadResults {
     /// Operations that succeeded within the window.
     pub completed: u64,
-    /// Latencies by `Kind`. They are of the operations that ended in the window or, with a rate, were scheduled in it.
+    /// Latencies by `OpKind`. They are of the operations that ended in the window or, with a rate, were scheduled in it.
     pub latencies: ByKind,
     /// Failed operations by code and text.
     pub errors: BTreeMap<String, u64>,
@@ -48,7 +48,7 @@ pub struct Measured {
     unpublished: u64,
 }
 
-impl Measured {
+impl ThreadResults {
     /// Adds the results of another thread.
     pub fn add(&mut self, other: Self) {
         self.completed += other.completed;
@@ -63,18 +63,18 @@ impl Measured {
     }
 
     /// Records the result of an operation. If it does not count, only a broken guarantee is recorded.
-    pub(super) fn record(&mut self, outcome: Result<Kind, Trouble>, latency: Duration, counts: bool) {
+    pub(super) fn record(&mut self, outcome: Result<OpKind, WorkloadError>, latency: Duration, counts: bool) {
         match outcome {
             Ok(kind) if counts => self.latencies[kind as usize].record(latency),
-            Err(Trouble::Failed(status)) if counts => *self.errors.entry(named(&status)).or_default() += 1,
-            Err(Trouble::Wrong(what)) => self.wrong.push(what),
+            Err(WorkloadError::Failed(status)) if counts => *self.errors.entry(named(&status)).or_default() += 1,
+            Err(WorkloadError::Wrong(what)) => self.wrong.push(what),
             _ => {}
         }
     }
 
     /// Lets the workers check the data and clean up, and records what they find.
-    pub(super) async fn finish(&mut self, workers: &mut [Worker]) -> anyhow::Result<()> {
-        let finished = timeout(DRAIN, join_all(workers.iter_mut().map(Worker::finish))).await;
+    pub(super) async fn finish(&mut self, workers: &mut [LoadWorker]) -> anyhow::Result<()> {
+        let finished = timeout(DRAIN, join_all(workers.iter_mut().map(LoadWorker::finish))).await;
         for trouble in finished.context("the workers did not finish")?.into_iter().filter_map(Result::err) {
             self.record(Err(trouble), Duration::ZERO, true);
         }
@@ -111,45 +111,45 @@ pub(super) fn named(status: &Status) -> String {
 
 /// One thread's part of a plan: every connection whose number modulo the threads is the thread's, with its workers.
 #[derive(Debug, Clone, Copy)]
-pub struct Share<'a> {
+pub struct ThreadPlan<'a> {
     /// The whole plan.
-    pub plan: &'a Plan,
+    pub plan: &'a RunPlan,
     /// Number of the thread.
     pub number: usize,
     pub threads: usize,
     /// Number of connections of the plan.
     pub connections: usize,
     /// The state that all workers share.
-    pub common: &'a Arc<Common>,
+    pub common: &'a Arc<WorkloadContext>,
 }
 
-impl Share<'_> {
+impl ThreadPlan<'_> {
     /// Runs it: prepares, reports that it is ready, waits for the clock, and works.
     pub fn run(
         self,
-        start: watch::Receiver<Option<Clock>>,
+        start: watch::Receiver<Option<RunClock>>,
         ready: mpsc::SyncSender<()>,
         done: Arc<AtomicU64>,
-    ) -> anyhow::Result<Measured> {
+    ) -> anyhow::Result<ThreadResults> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         LocalSet::new().block_on(&runtime, self.work(start, ready, done))
     }
 
     async fn work(
         self,
-        mut start: watch::Receiver<Option<Clock>>,
+        mut start: watch::Receiver<Option<RunClock>>,
         ready: mpsc::SyncSender<()>,
         done: Arc<AtomicU64>,
-    ) -> anyhow::Result<Measured> {
+    ) -> anyhow::Result<ThreadResults> {
         let workers = self.prepare().await?;
         ready.send(()).context("the run was aborted")?;
         // If one thread fails, the others must notice at once.
         drop(ready);
         let Some(clock) = start.wait_for(Option::is_some).await.ok().and_then(|clock| *clock) else {
-            return Ok(Measured::default());
+            return Ok(ThreadResults::default());
         };
-        let measured = Rc::new(RefCell::new(Measured::default()));
-        let schedule = self.plan.rate.map(|rate| Schedule::new(clock.start, rate).share(self.number, self.threads));
+        let measured = Rc::new(RefCell::new(ThreadResults::default()));
+        let schedule = self.plan.rate.map(|rate| RateSchedule::new(clock.start, rate).share(self.number, self.threads));
         let closed = Rc::new(ClosedLoop::new(schedule, Some(clock.end)));
         let mut tasks = JoinSet::new();
         for mut worker in workers {
@@ -179,42 +179,42 @@ impl Share<'_> {
     }
 
     /// Connects the workers and lets them prepare. Those that share a connection follow each other.
-    pub(super) async fn prepare(&self) -> anyhow::Result<Vec<Worker>> {
+    pub(super) async fn prepare(&self) -> anyhow::Result<Vec<LoadWorker>> {
         let mut workers = Vec::new();
         for connection in (self.number..self.connections).step_by(self.threads) {
             let address = &self.plan.endpoints[connection % self.plan.endpoints.len()];
-            let client = Client::connect(address, self.plan.is_light(), Arc::clone(self.common)).await?;
+            let client = WorkerClient::connect(address, self.plan.is_light(), Arc::clone(self.common)).await?;
             for number in (connection..self.plan.clients).step_by(self.connections) {
-                workers.push(Worker::new(self.plan, Client { number, ..client.clone() }));
+                workers.push(LoadWorker::new(self.plan, WorkerClient { number, ..client.clone() }));
             }
         }
-        try_join_all(workers.iter_mut().map(Worker::prepare)).await?;
+        try_join_all(workers.iter_mut().map(LoadWorker::prepare)).await?;
         Ok(workers)
     }
 }
 
 /// A worker with its connection.
-pub(super) struct Worker {
+pub(super) struct LoadWorker {
     /// Its operations.
     pub(super) driver: AnyDriver,
-    pub(super) client: Client,
+    pub(super) client: WorkerClient,
 }
 
-impl Worker {
-    fn new(plan: &Plan, client: Client) -> Self {
-        let picker = Picker::new(&plan.keys, plan.distribution, plan.seed, client.number, plan.clients);
+impl LoadWorker {
+    fn new(plan: &RunPlan, client: WorkerClient) -> Self {
+        let picker = KeyPicker::new(&plan.keys, plan.distribution, plan.seed, client.number, plan.clients);
         Self { driver: AnyDriver::new(plan.workload, picker), client }
     }
 
     async fn prepare(&mut self) -> anyhow::Result<()> {
         let prepared = self.driver.prepare(&mut self.client).await;
         prepared.map_err(|trouble| match trouble {
-            Trouble::Failed(status) => anyhow::anyhow!("worker {}: {}", self.client.number, named(&status)),
-            Trouble::Wrong(what) => anyhow::anyhow!(what),
+            WorkloadError::Failed(status) => anyhow::anyhow!("worker {}: {}", self.client.number, named(&status)),
+            WorkloadError::Wrong(what) => anyhow::anyhow!(what),
         })
     }
 
-    async fn finish(&mut self) -> Result<(), Trouble> {
+    async fn finish(&mut self) -> Result<(), WorkloadError> {
         self.driver.finish(&mut self.client).await
     }
 
@@ -223,8 +223,8 @@ impl Worker {
         &mut self,
         closed: &ClosedLoop,
         is_scheduled: bool,
-        clock: Clock,
-        measured: &RefCell<Measured>,
+        clock: RunClock,
+        measured: &RefCell<ThreadResults>,
         done: &AtomicU64,
     ) {
         while let Some(turn) = closed.next().await {

@@ -9,8 +9,8 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::cluster::Cluster;
-use crate::admin::Admin;
+use super::cluster::ScaleCluster;
+use crate::admin::AdminEndpoint;
 
 /// Interval between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -19,11 +19,11 @@ const STEADY: Duration = Duration::from_secs(3);
 
 /// Which regions have a replica on which store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Replicas(BTreeMap<u64, BTreeSet<u64>>);
+pub struct ReplicaLayout(BTreeMap<u64, BTreeSet<u64>>);
 
 /// How a cluster was balanced.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Rebalanced {
+pub struct RebalanceReport {
     /// Time until placement reported that it is balanced, and continued to do so.
     pub seconds: f64,
     /// Operators that ended meanwhile.
@@ -37,9 +37,9 @@ pub struct Rebalanced {
     pub leaders: BTreeMap<u64, u32>,
 }
 
-impl Replicas {
+impl ReplicaLayout {
     /// Reads the state from placement.
-    pub async fn read(admin: &mut Admin) -> anyhow::Result<Self> {
+    pub async fn read(admin: &mut AdminEndpoint) -> anyhow::Result<Self> {
         Ok(Self::of(&admin.regions().await?))
     }
 
@@ -58,13 +58,13 @@ impl Replicas {
 
 /// Waits until the cluster is balanced. `before` is the state at `since`, before anything was changed.
 pub async fn wait(
-    cluster: &mut Cluster,
-    before: &Replicas,
+    cluster: &mut ScaleCluster,
+    before: &ReplicaLayout,
     counted: &BalanceResponse,
     since: Instant,
     within: Duration,
     bar: &ProgressBar,
-) -> anyhow::Result<Rebalanced> {
+) -> anyhow::Result<RebalanceReport> {
     let mut admin = cluster.admin().await?;
     let mut balanced_since = None;
     let (seconds, balance) = loop {
@@ -99,16 +99,16 @@ pub async fn wait(
 
 /// What has moved in the `seconds` between the state `before`, `counted` and the present `balance`.
 pub async fn moved(
-    admin: &mut Admin,
-    before: &Replicas,
+    admin: &mut AdminEndpoint,
+    before: &ReplicaLayout,
     counted: &BalanceResponse,
     balance: &BalanceResponse,
     seconds: f64,
-) -> anyhow::Result<Rebalanced> {
-    let after = Replicas::read(admin).await?;
+) -> anyhow::Result<RebalanceReport> {
+    let after = ReplicaLayout::read(admin).await?;
     let stores = admin.stores().await?;
     let id = |state: &braid_proto::pb::StoreState| state.store.as_ref().map_or(0, |store| store.id);
-    Ok(Rebalanced {
+    Ok(RebalanceReport {
         seconds,
         operators: balance.operators_done.saturating_sub(counted.operators_done),
         bytes_moved: balance.bytes_moved.saturating_sub(counted.bytes_moved),
@@ -136,7 +136,7 @@ mod tests {
 
     use super::*;
 
-    fn regions(regions: &[(u64, &[u64])]) -> Replicas {
+    fn regions(regions: &[(u64, &[u64])]) -> ReplicaLayout {
         let state = |(id, stores): &(u64, &[u64])| {
             let peers = stores.iter().map(|&store_id| Peer { store_id, ..Peer::default() }).collect();
             let region = Region { id: *id, peers, ..Region::default() };
@@ -145,7 +145,7 @@ mod tests {
                 ..RegionState::default()
             }
         };
-        Replicas::of(&regions.iter().map(state).collect::<Vec<_>>())
+        ReplicaLayout::of(&regions.iter().map(state).collect::<Vec<_>>())
     }
 
     #[test]

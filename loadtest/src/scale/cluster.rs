@@ -7,11 +7,11 @@ use anyhow::{bail, ensure};
 use tokio::time::{Instant, sleep};
 
 use super::slow_log;
-use crate::admin::Admin;
-use crate::client::Address;
-use crate::cluster::{self as local, Binary, Member, Role};
-use crate::metrics::Page;
-use crate::process::Process;
+use crate::admin::AdminEndpoint;
+use crate::client::EndpointAddress;
+use crate::cluster::{self as local, Binary, MemberProcess, ProcessRole};
+use crate::metrics::ScrapedMetrics;
+use crate::process::ChildProcess;
 
 /// How long the processes may take to start.
 const READY: Duration = Duration::from_secs(120);
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The initial setup of a cluster.
 #[derive(Debug, Clone)]
-pub struct Setup {
+pub struct ScaleSetup {
     /// Members of placement's group.
     pub placements: usize,
     pub proxies: usize,
@@ -33,33 +33,33 @@ pub struct Setup {
     pub store_flags: Vec<String>,
     /// The speed of each store's raft log; none: that of the disk.
     pub log_bytes_per_second: Option<u64>,
-    /// The folder for the processes' logs; none: the cluster's.
+    /// The directory for the processes' logs; none: the cluster's.
     pub logs: Option<PathBuf>,
 }
 
 /// A running cluster. Its processes are killed when it is dropped; its files stay.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct ScaleCluster {
     binary: Binary,
-    folder: PathBuf,
+    dir: PathBuf,
     /// All its stores are extra stores.
-    local: local::Cluster,
+    local: local::ProcessCluster,
 }
 
 /// What is needed to observe a process.
 #[derive(Debug)]
-pub struct Observable<'a> {
+pub struct ObservedProcess<'a> {
     /// Its role, a dash and a number.
     pub name: &'a str,
     /// Its process id.
     pub pid: u32,
     /// Serves its metrics.
-    pub metrics: &'a Address,
+    pub metrics: &'a EndpointAddress,
 }
 
-impl Cluster {
-    /// Starts a new cluster in a folder and waits until it serves.
-    pub async fn start(binary: &Binary, setup: &Setup, folder: &Path) -> anyhow::Result<Self> {
+impl ScaleCluster {
+    /// Starts a new cluster in a directory and waits until it serves.
+    pub async fn start(binary: &Binary, setup: &ScaleSetup, dir: &Path) -> anyhow::Result<Self> {
         ensure!(setup.placements > 0 && setup.proxies > 0, "a cluster has at least one placement member and one proxy");
         ensure!(
             setup.stores >= setup.replicas,
@@ -67,8 +67,8 @@ impl Cluster {
             setup.stores,
             setup.replicas
         );
-        let preload = setup.log_bytes_per_second.map(|speed| slow_log::build(folder, speed)).transpose()?;
-        let roles = local::Setup {
+        let preload = setup.log_bytes_per_second.map(|speed| slow_log::build(dir, speed)).transpose()?;
+        let roles = local::ClusterSetup {
             separate_roles: true,
             role_counts: Some([setup.proxies, setup.placements, 0]),
             replicas: Some(setup.replicas),
@@ -76,12 +76,12 @@ impl Cluster {
             store_flags: setup.store_flags.clone(),
             store_env: preload.into_iter().collect(),
             logs: setup.logs.clone(),
-            ..local::Setup::default()
+            ..local::ClusterSetup::default()
         };
         let mut cluster = Self {
             binary: binary.clone(),
-            folder: folder.to_owned(),
-            local: local::Cluster::start(binary, &roles, folder)?,
+            dir: dir.to_owned(),
+            local: local::ProcessCluster::start(binary, &roles, dir)?,
         };
         cluster.spawn_stores(setup.stores)?;
         let ready = cluster.local.ready(READY).await;
@@ -106,27 +106,27 @@ impl Cluster {
     }
 
     /// The proxies' addresses for clients.
-    pub fn endpoints(&self) -> Vec<Address> {
+    pub fn endpoints(&self) -> Vec<EndpointAddress> {
         self.local.endpoints()
     }
 
     /// The admin service at the first proxy.
-    pub async fn admin(&self) -> anyhow::Result<Admin> {
-        Admin::connect(&self.local.members[0].client).await
+    pub async fn admin(&self) -> anyhow::Result<AdminEndpoint> {
+        AdminEndpoint::connect(&self.local.members[0].client).await
     }
 
     /// Returns an error if a process has exited.
     pub fn check(&mut self) -> anyhow::Result<()> {
-        for Member { process, .. } in self.local.members.iter_mut().chain(&mut self.local.stores) {
-            if let Some(status) = process.ended()? {
+        for MemberProcess { process, .. } in self.local.members.iter_mut().chain(&mut self.local.stores) {
+            if let Some(status) = process.exit_status()? {
                 bail!("{} exited ({status})\n{}", process.spec().name, process.log_tail(15));
             }
         }
         Ok(())
     }
 
-    pub fn processes(&self) -> Vec<Observable<'_>> {
-        let all = self.local.members.iter().chain(&self.local.stores).map(|member| Observable {
+    pub fn processes(&self) -> Vec<ObservedProcess<'_>> {
+        let all = self.local.members.iter().chain(&self.local.stores).map(|member| ObservedProcess {
             name: &member.name,
             pid: member.process.pid(),
             metrics: &member.client,
@@ -135,14 +135,14 @@ impl Cluster {
     }
 
     /// The addresses at which stores reach placement's members.
-    pub fn placement_endpoints(&self) -> anyhow::Result<Vec<Address>> {
+    pub fn placement_endpoints(&self) -> anyhow::Result<Vec<EndpointAddress>> {
         self.local.peers.iter().map(|url| url.parse().map_err(anyhow::Error::msg)).collect()
     }
 
     /// The process that leads placement.
-    pub async fn placement_leader(&mut self) -> anyhow::Result<&mut Process> {
-        for member in self.local.members.iter_mut().filter(|member| member.role == Role::Placement) {
-            if Page::read(&member.client).await?.sum("braid_placement_is_leader") > 0 {
+    pub async fn placement_leader(&mut self) -> anyhow::Result<&mut ChildProcess> {
+        for member in self.local.members.iter_mut().filter(|member| member.role == ProcessRole::Placement) {
+            if ScrapedMetrics::read(&member.client).await?.sum("braid_placement_is_leader") > 0 {
                 return Ok(&mut member.process);
             }
         }
@@ -152,9 +152,9 @@ impl Cluster {
     /// Waits until all members of placement serve their metrics.
     pub async fn placements_ready(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + READY;
-        for number in self.local.with_role(Role::Placement) {
-            let Member { name, client, .. } = &self.local.members[number];
-            while let Err(error) = Page::read(client).await {
+        for number in self.local.with_role(ProcessRole::Placement) {
+            let MemberProcess { name, client, .. } = &self.local.members[number];
+            while let Err(error) = ScrapedMetrics::read(client).await {
                 ensure!(Instant::now() < deadline, "{name} is not ready: {error:#}");
                 sleep(POLL_INTERVAL).await;
             }
@@ -177,7 +177,7 @@ impl Cluster {
     }
 
     fn spawn_stores(&mut self, count: usize) -> anyhow::Result<()> {
-        (0..count).try_for_each(|_| self.local.add_store(&self.binary, &self.folder).map(drop))
+        (0..count).try_for_each(|_| self.local.add_store(&self.binary, &self.dir).map(drop))
     }
 }
 
@@ -186,8 +186,8 @@ mod tests {
     use super::*;
     use crate::cluster::System;
 
-    fn setup() -> Setup {
-        Setup {
+    fn setup() -> ScaleSetup {
+        ScaleSetup {
             placements: 1,
             proxies: 1,
             stores: 3,
@@ -201,10 +201,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_cluster_that_cannot_be_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let binary = Binary { system: System::Braid, path: "/bin/true".into() };
-        let start = async |setup: Setup| Cluster::start(&binary, &setup, folder.path()).await.unwrap_err().to_string();
-        assert!(start(Setup { stores: 2, ..setup() }).await.contains("2 stores cannot hold 3 replicas"));
-        assert!(start(Setup { proxies: 0, ..setup() }).await.contains("at least one placement member"));
+        let start =
+            async |setup: ScaleSetup| ScaleCluster::start(&binary, &setup, dir.path()).await.unwrap_err().to_string();
+        assert!(start(ScaleSetup { stores: 2, ..setup() }).await.contains("2 stores cannot hold 3 replicas"));
+        assert!(start(ScaleSetup { proxies: 0, ..setup() }).await.contains("at least one placement member"));
     }
 }

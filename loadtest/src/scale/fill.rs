@@ -7,7 +7,7 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 
 use crate::keys::KeySpace;
-use crate::loader::{Loaded, Loader};
+use crate::loader::{Loader, LoaderReport};
 
 /// Keys and values.
 #[derive(Debug, Clone)]
@@ -47,7 +47,13 @@ impl DataSet {
     }
 
     /// Loads all keys, `batch` in each transaction. Concurrent transactions go to different parts of the key space.
-    pub async fn load(&self, loader: &Loader, batch: u64, seed: u64, bar: &ProgressBar) -> anyhow::Result<Loaded> {
+    pub async fn load(
+        &self,
+        loader: &Loader,
+        batch: u64,
+        seed: u64,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<LoaderReport> {
         let (data, count, parts) = (self.clone(), self.space.count, loader.clients as u64);
         ensure!(parts > 0 && batch > 0, "there must be a client and a put in each transaction");
         let entry =

@@ -17,18 +17,18 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
 use super::fill::DataSet;
-use crate::client::{Address, Kv};
-use crate::histogram::{Latencies, Summary};
-use crate::runner::closed::{ClosedLoop, Schedule};
+use crate::client::{EndpointAddress, KvConnection};
+use crate::histogram::{Latencies, LatencySummary};
+use crate::runner::closed_loop::{ClosedLoop, RateSchedule};
 
 /// How long to wait for the answer to an operation.
 const ATTEMPT: Duration = Duration::from_secs(20);
 
 /// The parameters of the load.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct ForegroundPlan {
     /// The endpoints, used in turn.
-    pub endpoints: Vec<Address>,
+    pub endpoints: Vec<EndpointAddress>,
     /// Maximum number of operations in flight.
     pub clients: usize,
     /// Operations per second of all clients together.
@@ -41,17 +41,17 @@ pub struct Plan {
 
 /// A running load. It ends when this is dropped.
 #[derive(Debug)]
-pub struct Foreground {
-    schedule: Schedule,
+pub struct ForegroundLoad {
+    schedule: RateSchedule,
     /// Operations that have ended, on their way to `log`.
-    ended: mpsc::UnboundedReceiver<Done>,
-    log: Vec<Done>,
+    ended: mpsc::UnboundedReceiver<CompletedOp>,
+    log: Vec<CompletedOp>,
     clients: JoinSet<()>,
 }
 
 /// One operation.
 #[derive(Debug)]
-struct Done {
+struct CompletedOp {
     due: Instant,
     put: bool,
     /// Its latency, or its error.
@@ -60,27 +60,27 @@ struct Done {
 
 /// The results of a time span.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Window {
+pub struct ForegroundWindow {
     /// Its length.
     pub seconds: f64,
     /// Puts that were scheduled in it.
-    pub puts: Summary,
+    pub puts: LatencySummary,
     /// Linearizable gets that were scheduled in it.
-    pub gets: Summary,
+    pub gets: LatencySummary,
     /// Operations that failed, were not answered, or did not find their key.
     pub failed: u64,
 }
 
-impl Foreground {
+impl ForegroundLoad {
     /// Starts it. Must be called inside a runtime.
-    pub async fn start(plan: Plan) -> anyhow::Result<Self> {
+    pub async fn start(plan: ForegroundPlan) -> anyhow::Result<Self> {
         ensure!(plan.rate.is_finite() && plan.rate > 0.0, "the rate must be above 0");
         ensure!(plan.clients > 0 && !plan.endpoints.is_empty(), "there must be a client and an endpoint");
         let mut connections = Vec::new();
         for endpoint in plan.endpoints.iter().cycle().take(plan.endpoints.len().max(4)) {
             connections.push(endpoint.connect().await?);
         }
-        let schedule = Schedule::new(Instant::now().into(), plan.rate);
+        let schedule = RateSchedule::new(Instant::now().into(), plan.rate);
         let closed = Arc::new(ClosedLoop::new(Some(schedule), None));
         let ((sender, ended), mut clients) = (mpsc::unbounded_channel(), JoinSet::new());
         for (mut kv, number) in connections.into_iter().cycle().zip(0..plan.clients as u64) {
@@ -90,7 +90,7 @@ impl Foreground {
                 while let Some(turn) = closed.next().await {
                     let put = random.below(2) == 0;
                     let outcome = operation(&mut kv, &data, put, &mut random).await.map(|()| turn.due.elapsed());
-                    _ = sender.send(Done { due: turn.due.into(), put, outcome });
+                    _ = sender.send(CompletedOp { due: turn.due.into(), put, outcome });
                 }
             });
         }
@@ -99,7 +99,7 @@ impl Foreground {
 
     /// The results of the operations that were scheduled from one moment (inclusive) to another (exclusive). Waits until the last of them
     /// has ended.
-    pub async fn window(&mut self, from: Instant, to: Instant) -> anyhow::Result<Window> {
+    pub async fn window(&mut self, from: Instant, to: Instant) -> anyhow::Result<ForegroundWindow> {
         sleep_until(to).await;
         let mut missing =
             self.schedule.count_before(to.into()) - self.log.iter().filter(|done| done.due < to).count() as u64;
@@ -117,11 +117,11 @@ impl Foreground {
                 Err(_) => failed += 1,
             }
         }
-        Ok(Window { seconds: (to - from).as_secs_f64(), puts: puts.summary(), gets: gets.summary(), failed })
+        Ok(ForegroundWindow { seconds: (to - from).as_secs_f64(), puts: puts.summary(), gets: gets.summary(), failed })
     }
 
     /// The results of a time span that starts now.
-    pub async fn window_of(&mut self, length: Duration) -> anyhow::Result<Window> {
+    pub async fn window_of(&mut self, length: Duration) -> anyhow::Result<ForegroundWindow> {
         let from = Instant::now();
         self.window(from, from + length).await
     }
@@ -138,7 +138,7 @@ impl Foreground {
     }
 }
 
-async fn operation(kv: &mut Kv, data: &DataSet, put: bool, random: &mut Random) -> Result<(), String> {
+async fn operation(kv: &mut KvConnection, data: &DataSet, put: bool, random: &mut Random) -> Result<(), String> {
     let key = data.key(random.below(data.space.count));
     let failed = |status: Status| format!("{} ({:?})", status.message(), status.code());
     let late = |_| format!("no answer within {ATTEMPT:?}");
@@ -169,10 +169,12 @@ mod tests {
             (2, false, Some(3)),
             (5, true, None),
         ] {
-            sender.send(Done { due: start + ms(due), put, outcome: latency.map(ms).ok_or("no".into()) }).unwrap();
+            sender
+                .send(CompletedOp { due: start + ms(due), put, outcome: latency.map(ms).ok_or("no".into()) })
+                .unwrap();
         }
-        let schedule = Schedule::new(start.into(), 1_000.0);
-        let mut load = Foreground { schedule, ended, log: Vec::new(), clients: JoinSet::new() };
+        let schedule = RateSchedule::new(start.into(), 1_000.0);
+        let mut load = ForegroundLoad { schedule, ended, log: Vec::new(), clients: JoinSet::new() };
         let window = load.window(start + ms(1), start + ms(4)).await.unwrap();
         assert_eq!((window.puts.count, window.gets.count, window.failed), (1, 1, 1));
         assert!((window.puts.max_us - 1_000.0).abs() < 2.0, "{window:?}");

@@ -1,4 +1,4 @@
-//! Measures what more stores gain, and what they cost. Each [`Part`] starts clusters of its own, and yields a [`Row`] for each number of
+//! Measures what more stores gain, and what they cost. Each [`GrowthPart`] starts clusters of its own, and yields a [`GrowthRow`] for each number of
 //! stores and each load: the figures that have goals, and the counts that explain them.
 
 use std::path::{Path, PathBuf};
@@ -11,25 +11,25 @@ use serde::Serialize;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::balance::{self, Rebalanced, Replicas};
-use super::cluster::{Cluster, Setup};
-use super::usage::{Meter, Usage};
+use super::balance::{self, RebalanceReport, ReplicaLayout};
+use super::cluster::{ScaleCluster, ScaleSetup};
+use super::usage::{ActivityBaseline, ClusterActivity};
 use crate::cluster::Binary;
 use crate::keys::{Distribution, KeySpace};
 use crate::loader::Loader;
 use crate::progress;
-use crate::report::Report;
+use crate::report::RunReport;
 use crate::runner;
 use crate::workload::Workload;
 
 pub mod chart;
 mod cost;
 mod idle;
+mod join_trial;
 mod joining;
 mod placement;
 mod scaling;
 pub mod table;
-mod trial;
 mod watch;
 
 /// A cluster that grows begins with this many stores.
@@ -53,7 +53,7 @@ const QUICK_MOVES: [(&str, &str); 4] = [
 /// One question about growth.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub enum Part {
+pub enum GrowthPart {
     /// Capacity with slow raft logs, and the busiest store's share of the work: 3,6,12,24 stores with 4 regions each
     Scaling,
     /// Client impact of scaling from 3 to 6 stores with slow raft logs: at 50,70,120 % of their capacity
@@ -78,7 +78,7 @@ pub enum Part {
 
 /// The parameters of the measurement. Sizes that are not given depend on the part.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct GrowthPlan {
     /// Numbers of stores, in ascending order.
     pub stores: Option<Vec<usize>>,
     /// The workloads: puts, gets.
@@ -112,7 +112,7 @@ pub struct Plan {
     pub store_flags: Vec<String>,
     /// Makes keys and values repeatable.
     pub seed: u64,
-    /// Each cluster leaves its logs in a new folder below this one.
+    /// Each cluster leaves its logs in a new directory below this one.
     pub logs: Option<PathBuf>,
     /// Whether a line is printed every few seconds while stores join.
     pub traces: bool,
@@ -120,28 +120,28 @@ pub struct Plan {
 
 /// The results of one part with one number of stores.
 #[derive(Debug, Clone, Serialize)]
-pub struct Row {
-    pub part: Part,
+pub struct GrowthRow {
+    pub part: GrowthPart,
     pub stores: usize,
     /// The load while stores joined, in percent of what the first stores bear.
     pub share_percent: Option<f64>,
     /// All zero in parts that do not measure what three stores bear.
-    pub cap: Cap,
+    pub cap: InitialCapacity,
     /// How the cluster was balanced.
-    pub rebalanced: Rebalanced,
+    pub rebalanced: RebalanceReport,
     /// What a reader of the figures must know.
     pub notes: Vec<String>,
     /// The results of each load, beginning with the plan's workloads.
-    pub measured: Vec<Measured>,
+    pub measured: Vec<LoadResult>,
     /// What the summary shows.
-    pub figures: Vec<Figure>,
+    pub figures: Vec<SummaryFigure>,
     /// Seconds since the new stores were started, and the puts per second just before.
     pub timeline: Vec<(f64, f64)>,
 }
 
 /// The capacity of the first stores.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct Cap {
+pub struct InitialCapacity {
     /// Always 0: CPU is not limited. Kept for readers of the JSON.
     pub percent: f64,
     /// Puts per second.
@@ -150,19 +150,19 @@ pub struct Cap {
 
 /// The results of one load.
 #[derive(Debug, Clone, Serialize)]
-pub struct Measured {
+pub struct LoadResult {
     /// The results of the clients.
-    pub report: Report,
+    pub report: RunReport,
     /// The operations that `usage` has paid for, including those that ended after the report's window.
     pub operations: f64,
     /// What the cluster has done.
     #[serde(flatten)]
-    pub usage: Usage,
+    pub usage: ClusterActivity,
 }
 
 /// A value for the summary.
 #[derive(Debug, Clone, Serialize)]
-pub struct Figure {
+pub struct SummaryFigure {
     /// What it is, with its unit.
     pub name: String,
     /// Its value. The time until something that did not happen is infinite.
@@ -173,16 +173,16 @@ pub struct Figure {
 
 /// What all parts work with.
 #[derive(Debug, Clone, Copy)]
-pub struct Bench<'a> {
+pub struct GrowthBench<'a> {
     /// The program.
     pub binary: &'a Binary,
-    /// The parameters, which must have passed [`Plan::check`].
-    pub plan: &'a Plan,
-    /// Each cluster has a folder in this one while it runs.
-    pub folder: &'a Path,
+    /// The parameters, which must have passed [`GrowthPlan::check`].
+    pub plan: &'a GrowthPlan,
+    /// Each cluster has a directory in this one while it runs.
+    pub dir: &'a Path,
 }
 
-impl Part {
+impl GrowthPart {
     /// Whether [`chart`] can draw it.
     pub fn has_chart(self) -> bool {
         self.has_slow_logs() || self == Self::Uncapped
@@ -197,9 +197,9 @@ impl Part {
     }
 }
 
-impl Plan {
+impl GrowthPlan {
     /// Checks that these parts can be measured.
-    pub fn check(&self, parts: &[Part]) -> anyhow::Result<()> {
+    pub fn check(&self, parts: &[GrowthPart]) -> anyhow::Result<()> {
         ensure!(!self.duration.is_zero(), "--seconds: must be above 0");
         let is_positive = |number: &f64| number.is_finite() && *number > 0.0;
         ensure!(self.shares.iter().flatten().all(is_positive), "--shares: must be above 0, as in 50,70,120");
@@ -213,7 +213,7 @@ impl Plan {
             ensure!(!self.cells(part).is_empty(), "--stores: {} needs a number above 3, as in 3,6", part.name());
             let regions = self.regions(part, most);
             ensure!(
-                regions > 0 && (regions <= self.keys.count || part == Part::Placement),
+                regions > 0 && (regions <= self.keys.count || part == GrowthPart::Placement),
                 "--regions: from 1 to the number of keys, but {} would have {regions}",
                 part.name()
             );
@@ -221,43 +221,47 @@ impl Plan {
         self.keys.check()
     }
 
-    fn stores(&self, part: Part) -> Vec<usize> {
+    fn stores(&self, part: GrowthPart) -> Vec<usize> {
         self.stores.clone().unwrap_or_else(|| match part {
-            Part::Joining | Part::Uncapped => vec![6],
-            Part::Scaling | Part::Cost => vec![3, 6, 12, 24],
-            Part::Spreading => vec![3, 6, 12],
-            Part::Settled | Part::Watch => vec![3, 12],
-            Part::Idle => vec![24, 100],
-            Part::Placement => vec![1_000],
+            GrowthPart::Joining | GrowthPart::Uncapped => vec![6],
+            GrowthPart::Scaling | GrowthPart::Cost => vec![3, 6, 12, 24],
+            GrowthPart::Spreading => vec![3, 6, 12],
+            GrowthPart::Settled | GrowthPart::Watch => vec![3, 12],
+            GrowthPart::Idle => vec![24, 100],
+            GrowthPart::Placement => vec![1_000],
         })
     }
 
     /// The number of stores of each row of a part, with its share if the part has any.
-    fn cells(&self, part: Part) -> Vec<(usize, Option<f64>)> {
+    fn cells(&self, part: GrowthPart) -> Vec<(usize, Option<f64>)> {
         let stores = self.stores(part).into_iter();
         let usual: &[f64] = match part {
-            Part::Joining => &[50.0, 70.0, 120.0],
-            Part::Uncapped => &[70.0],
+            GrowthPart::Joining => &[50.0, 70.0, 120.0],
+            GrowthPart::Uncapped => &[70.0],
             _ => return stores.map(|stores| (stores, None)).collect(),
         };
         let (grown, shares) = (stores.filter(|&stores| stores > FIRST_STORES), self.shares.as_deref().unwrap_or(usual));
         grown.flat_map(|stores| shares.iter().map(move |&share| (stores, Some(share)))).collect()
     }
 
-    fn regions(&self, part: Part, stores: usize) -> u64 {
+    fn regions(&self, part: GrowthPart, stores: usize) -> u64 {
         let stores = stores as u64;
         self.regions.unwrap_or(match part {
-            Part::Uncapped => 1,
-            Part::Cost => 64 * stores,
-            Part::Scaling | Part::Spreading | Part::Settled | Part::Joining | Part::Watch => 4 * stores,
-            Part::Idle => 8 * stores,
-            Part::Placement => 100 * stores,
+            GrowthPart::Uncapped => 1,
+            GrowthPart::Cost => 64 * stores,
+            GrowthPart::Scaling
+            | GrowthPart::Spreading
+            | GrowthPart::Settled
+            | GrowthPart::Joining
+            | GrowthPart::Watch => 4 * stores,
+            GrowthPart::Idle => 8 * stores,
+            GrowthPart::Placement => 100 * stores,
         })
     }
 
-    fn setup(&self, part: Part, stores: usize, regions: u64) -> Setup {
+    fn setup(&self, part: GrowthPart, stores: usize, regions: u64) -> ScaleSetup {
         let log_speed = (self.capped_rate * self.keys.value_bytes as f64).ceil() as u64;
-        Setup {
+        ScaleSetup {
             placements: self.placements,
             proxies: self.proxies,
             stores,
@@ -270,8 +274,8 @@ impl Plan {
     }
 
     /// A closed loop on uniform keys.
-    fn load(&self, cluster: &Cluster, workload: Workload, clients: usize) -> runner::Plan {
-        runner::Plan {
+    fn load(&self, cluster: &ScaleCluster, workload: Workload, clients: usize) -> runner::RunPlan {
+        runner::RunPlan {
             workload,
             endpoints: cluster.endpoints(),
             clients,
@@ -288,32 +292,32 @@ impl Plan {
         }
     }
 
-    async fn fill(&self, cluster: &Cluster) -> anyhow::Result<()> {
+    async fn fill(&self, cluster: &ScaleCluster) -> anyhow::Result<()> {
         let bar = progress::counting("filling", self.keys.count);
         self.keys.fill_in_bulk(&Loader::spread(&cluster.endpoints(), FILLERS), self.seed, &bar).await?;
         bar.finish_and_clear();
         Ok(())
     }
 
-    async fn measure(&self, cluster: &mut Cluster, load: runner::Plan) -> anyhow::Result<Measured> {
+    async fn measure(&self, cluster: &mut ScaleCluster, load: runner::RunPlan) -> anyhow::Result<LoadResult> {
         // A separate run, so that the cluster's work is counted from the end of the warm-up.
         if !self.warmup.is_zero() {
-            generate(runner::Plan { duration: self.warmup, seed: !self.seed, ..load.clone() }).await?;
+            generate(runner::RunPlan { duration: self.warmup, seed: !self.seed, ..load.clone() }).await?;
         }
-        let meter = Meter::start(cluster).await?;
+        let meter = ActivityBaseline::start(cluster).await?;
         let report = generate(load).await;
         let usage = meter.stop(cluster).await?;
-        Ok(Measured::new(report?, usage))
+        Ok(LoadResult::new(report?, usage))
     }
 }
 
-impl Row {
-    fn new(part: Part, stores: usize, rebalanced: Rebalanced) -> Self {
+impl GrowthRow {
+    fn new(part: GrowthPart, stores: usize, rebalanced: RebalanceReport) -> Self {
         Self {
             part,
             stores,
             share_percent: None,
-            cap: Cap::default(),
+            cap: InitialCapacity::default(),
             rebalanced,
             notes: Vec::new(),
             measured: Vec::new(),
@@ -329,16 +333,16 @@ impl Row {
     }
 
     fn add_absolute(&mut self, name: &str, value: f64) {
-        self.figures.push(Figure { name: name.to_owned(), value, is_relative: false });
+        self.figures.push(SummaryFigure { name: name.to_owned(), value, is_relative: false });
     }
 
     fn add_relative(&mut self, name: &str, value: f64) {
-        self.figures.push(Figure { name: name.to_owned(), value, is_relative: true });
+        self.figures.push(SummaryFigure { name: name.to_owned(), value, is_relative: true });
     }
 }
 
-impl Measured {
-    fn new(report: Report, usage: Usage) -> Self {
+impl LoadResult {
+    fn new(report: RunReport, usage: ClusterActivity) -> Self {
         let in_flight = if report.rate.is_none() { report.clients } else { 0 };
         Self { operations: (report.operations + in_flight as u64).max(1) as f64, report, usage }
     }
@@ -364,13 +368,13 @@ impl Measured {
     }
 }
 
-impl Bench<'_> {
+impl GrowthBench<'_> {
     /// Measures the parts; `tell` receives each row as soon as it is complete. A part that fails does not stop the others, but makes this
     /// fail in the end, as does a failed operation in a closed loop.
-    pub async fn run(self, parts: &[Part], tell: &mut dyn FnMut(Row)) -> anyhow::Result<()> {
+    pub async fn run(self, parts: &[GrowthPart], tell: &mut dyn FnMut(GrowthRow)) -> anyhow::Result<()> {
         let (mut failed, mut lost) = (Vec::new(), 0_u64);
-        let mut tell = |row: Row| {
-            lost += row.measured.iter().map(Measured::lost).sum::<u64>();
+        let mut tell = |row: GrowthRow| {
+            lost += row.measured.iter().map(LoadResult::lost).sum::<u64>();
             tell(row);
         };
         for &part in parts {
@@ -378,7 +382,7 @@ impl Bench<'_> {
             if part.has_slow_logs() {
                 plan.keys.value_bytes = plan.keys.value_bytes.max(SLOW_LOG_VALUE_BYTES_MIN);
             }
-            let bench = Bench { plan: &plan, binary: self.binary, folder: self.folder };
+            let bench = GrowthBench { plan: &plan, binary: self.binary, dir: self.dir };
             if let Err(error) = bench.run_part(part, &mut tell).await {
                 eprintln!("{} has failed: {error:#}", part.name());
                 failed.push(part.name());
@@ -389,60 +393,64 @@ impl Bench<'_> {
         Ok(())
     }
 
-    async fn run_part(self, part: Part, tell: &mut dyn FnMut(Row)) -> anyhow::Result<()> {
+    async fn run_part(self, part: GrowthPart, tell: &mut dyn FnMut(GrowthRow)) -> anyhow::Result<()> {
         let bears = match (part, self.plan.bears) {
-            (Part::Joining, Some(bears)) => bears,
-            (Part::Joining | Part::Uncapped, _) => joining::capacity(self, part).await?,
+            (GrowthPart::Joining, Some(bears)) => bears,
+            (GrowthPart::Joining | GrowthPart::Uncapped, _) => joining::capacity(self, part).await?,
             _ => 0.0,
         };
-        let cap = Cap { percent: 0.0, bears };
+        let cap = InitialCapacity { percent: 0.0, bears };
         for (stores, share_percent) in self.plan.cells(part) {
-            let row = Row { share_percent, cap, ..Row::new(part, stores, Rebalanced::default()) };
+            let row = GrowthRow { share_percent, cap, ..GrowthRow::new(part, stores, RebalanceReport::default()) };
             let label = row.label();
             eprintln!("{}: starting {label}", part.name());
             let row = match part {
-                Part::Joining | Part::Uncapped => joining::run(self, row).await,
-                Part::Scaling | Part::Spreading | Part::Settled => scaling::run(self, row).await,
-                Part::Cost => cost::run(self, stores).await,
-                Part::Watch => watch::run(self, stores).await,
-                Part::Idle => idle::run(self, stores).await,
-                Part::Placement => placement::run(self, stores).await,
+                GrowthPart::Joining | GrowthPart::Uncapped => joining::run(self, row).await,
+                GrowthPart::Scaling | GrowthPart::Spreading | GrowthPart::Settled => scaling::run(self, row).await,
+                GrowthPart::Cost => cost::run(self, stores).await,
+                GrowthPart::Watch => watch::run(self, stores).await,
+                GrowthPart::Idle => idle::run(self, stores).await,
+                GrowthPart::Placement => placement::run(self, stores).await,
             };
             tell(row.with_context(|| format!("with {label}"))?);
         }
         Ok(())
     }
 
-    /// Bound in this order, the cluster is dropped before its folder.
-    async fn start(self, mut setup: Setup) -> anyhow::Result<(TempDir, Cluster)> {
-        let folder = tempfile::tempdir_in(self.folder)?;
+    /// Bound in this order, the cluster is dropped before its directory.
+    async fn start(self, mut setup: ScaleSetup) -> anyhow::Result<(TempDir, ScaleCluster)> {
+        let dir = tempfile::tempdir_in(self.dir)?;
         if let Some(all) = &self.plan.logs {
             let logs = std::fs::create_dir_all(all).and_then(|()| TempDir::with_prefix_in("cluster-", all));
             let logs = logs.with_context(|| format!("--logs: cannot create a directory in {}", all.display()))?.keep();
             eprintln!("the logs are in {}", logs.display());
             setup.logs = Some(logs);
         }
-        let cluster = Cluster::start(self.binary, &setup, folder.path()).await?;
-        Ok((folder, cluster))
+        let cluster = ScaleCluster::start(self.binary, &setup, dir.path()).await?;
+        Ok((dir, cluster))
     }
 
     /// A balanced cluster whose regions stay as they are, and the beginning of its row.
-    async fn start_balanced(self, part: Part, stores: usize) -> anyhow::Result<(TempDir, Cluster, Row)> {
+    async fn start_balanced(
+        self,
+        part: GrowthPart,
+        stores: usize,
+    ) -> anyhow::Result<(TempDir, ScaleCluster, GrowthRow)> {
         let plan = self.plan;
         let regions = plan.regions(part, stores);
         // The first regions are all on three stores. Moving thousands takes minutes, so fewer are moved, and split where they are then.
         let moved = REGIONS_MOVED * stores as u64;
         let pieces = if regions.is_multiple_of(moved) { regions / moved } else { 1 };
-        let (folder, mut cluster) = self.start(plan.setup(part, stores, regions / pieces)).await?;
+        let (dir, mut cluster) = self.start(plan.setup(part, stores, regions / pieces)).await?;
         let mut admin = cluster.admin().await?;
         admin.set(&QUICK_MOVES).await?;
-        let (before, counted) = (Replicas::read(&mut admin).await?, admin.balance().await?);
+        let (before, counted) = (ReplicaLayout::read(&mut admin).await?, admin.balance().await?);
         let bar = progress::timing(&format!("balancing {stores} stores"), plan.balance_timeout);
         let rebalanced =
             balance::wait(&mut cluster, &before, &counted, Instant::now(), plan.balance_timeout, &bar).await;
         bar.finish_and_clear();
         cluster.check()?;
-        let mut row = Row::new(part, stores, Rebalanced::default());
+        let mut row = GrowthRow::new(part, stores, RebalanceReport::default());
         match rebalanced {
             Ok(rebalanced) => row.rebalanced = rebalanced,
             Err(error) => {
@@ -459,12 +467,12 @@ impl Bench<'_> {
         }
         bar.finish_and_clear();
         row.notes.extend((pieces > 1).then(|| format!("then split into {regions} regions")));
-        Ok((folder, cluster, row))
+        Ok((dir, cluster, row))
     }
 }
 
 /// The runner has its own runtime for each thread, and blocks.
-async fn generate(load: runner::Plan) -> anyhow::Result<Report> {
+async fn generate(load: runner::RunPlan) -> anyhow::Result<RunReport> {
     let run = move || runner::run(&load, &ProgressBar::hidden());
     tokio::task::spawn_blocking(run).await.context("the load generator panicked")?
 }

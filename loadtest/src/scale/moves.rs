@@ -17,12 +17,12 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::balance::{self, Rebalanced, Replicas};
-use super::cluster::{Cluster, Setup};
+use super::balance::{self, RebalanceReport, ReplicaLayout};
+use super::cluster::{ScaleCluster, ScaleSetup};
 use super::fill::DataSet;
-use super::foreground::{self, Foreground, Window};
-use super::probe::Probe;
-use crate::admin::{Admin, Ending};
+use super::foreground::{self, ForegroundLoad, ForegroundWindow};
+use super::probe::PutProbe;
+use crate::admin::{AdminEndpoint, OperatorEnding};
 use crate::cluster::Binary;
 use crate::loader::Loader;
 use crate::progress;
@@ -38,7 +38,7 @@ const PROBED: u64 = 64;
 
 /// The parameters of the measurement.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct MovesPlan {
     pub data: DataSet,
     /// Initial size of a region, keys and values.
     pub region_bytes: u64,
@@ -67,7 +67,7 @@ pub struct Plan {
 
 /// One split.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Split {
+pub struct MeasuredSplit {
     /// Time from the request to its answer.
     pub answer_seconds: f64,
     /// Time from the request until both halves had acknowledged a put.
@@ -80,7 +80,7 @@ pub struct Split {
 
 /// One transfer of leadership.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Transfer {
+pub struct MeasuredTransfer {
     /// Time from the request to its answer.
     pub answer_seconds: f64,
     /// Time from the request until placement knew the new leader.
@@ -93,7 +93,7 @@ pub struct Transfer {
 
 /// One move of a replica.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Move {
+pub struct MeasuredMove {
     /// Bytes of keys and values in the region.
     pub user_bytes: u64,
     /// The region's size on disk, as reported by the store.
@@ -108,7 +108,7 @@ pub struct Move {
 
 /// The results.
 #[derive(Debug, Clone, Serialize)]
-pub struct Report {
+pub struct MovesReport {
     /// Bytes of keys and values.
     pub user_bytes: u64,
     /// Regions after loading.
@@ -116,24 +116,24 @@ pub struct Report {
     /// How long loading took.
     pub load_seconds: f64,
     /// Splits by key.
-    pub splits: Vec<Split>,
+    pub splits: Vec<MeasuredSplit>,
     /// Transfers of leadership.
-    pub transfers: Vec<Transfer>,
+    pub transfers: Vec<MeasuredTransfer>,
     /// Moves of a replica to the fourth store.
-    pub moves: Vec<Move>,
+    pub moves: Vec<MeasuredMove>,
     /// All other moves to the fourth store.
-    pub rebalance: Rebalanced,
+    pub rebalance: RebalanceReport,
     /// The steady load before the rebalance, while the schedulers were paused.
-    pub before: Window,
+    pub before: ForegroundWindow,
     /// The steady load during the rebalance.
-    pub during: Window,
+    pub during: ForegroundWindow,
     /// The ratio of the p99 during the rebalance to that before, for puts and for gets.
     pub p99_ratio: (f64, f64),
     /// Errors of the steady load, with their number.
     pub errors: BTreeMap<String, u64>,
 }
 
-impl Plan {
+impl MovesPlan {
     fn check(&self) -> anyhow::Result<()> {
         ensure!(self.region_bytes > 0, "--region-mebibytes must be above 0");
         ensure!(
@@ -151,10 +151,15 @@ impl Plan {
     }
 }
 
-/// Starts a cluster in `folder` and runs everything; `tell` receives a text for each step.
-pub async fn run(binary: &Binary, plan: &Plan, folder: &Path, mut tell: impl FnMut(&str)) -> anyhow::Result<Report> {
+/// Starts a cluster in `dir` and runs everything; `tell` receives a text for each step.
+pub async fn run(
+    binary: &Binary,
+    plan: &MovesPlan,
+    dir: &Path,
+    mut tell: impl FnMut(&str),
+) -> anyhow::Result<MovesReport> {
     plan.check()?;
-    let setup = Setup {
+    let setup = ScaleSetup {
         placements: plan.placements,
         proxies: plan.proxies,
         stores: 3,
@@ -164,22 +169,22 @@ pub async fn run(binary: &Binary, plan: &Plan, folder: &Path, mut tell: impl FnM
         log_bytes_per_second: None,
         logs: None,
     };
-    let mut cluster = Cluster::start(binary, &setup, folder).await?;
+    let mut cluster = ScaleCluster::start(binary, &setup, dir).await?;
     let mut admin = cluster.admin().await?;
     admin.pause_schedulers(true).await.context("pausing the schedulers")?;
     let load_seconds = load(&cluster, plan).await?;
     tell(&format!("loaded {} keys in {load_seconds:.1} s", plan.data.space.count));
 
     cluster.grow_to(4).await?;
-    let steady = foreground::Plan {
+    let steady = foreground::ForegroundPlan {
         endpoints: cluster.endpoints(),
         clients: plan.clients,
         rate: plan.rate,
         data: plan.data.clone(),
         seed: plan.seed,
     };
-    let mut steady = Foreground::start(steady).await?;
-    let mut bench = Bench { plan, cluster, admin };
+    let mut steady = ForegroundLoad::start(steady).await?;
+    let mut bench = MovesBench { plan, cluster, admin };
     let regions = bench.regions().await?.len();
 
     let mut splits = Vec::new();
@@ -202,7 +207,7 @@ pub async fn run(binary: &Binary, plan: &Plan, folder: &Path, mut tell: impl FnM
     let before = steady.window_of(plan.before).await?;
     let (rebalance, during) = bench.rebalance(&mut steady).await.context("rebalance")?;
     tell(&format!("rebalanced in {:.1} s", rebalance.seconds));
-    Ok(Report {
+    Ok(MovesReport {
         user_bytes: plan.data.bytes(),
         regions,
         load_seconds,
@@ -217,7 +222,7 @@ pub async fn run(binary: &Binary, plan: &Plan, folder: &Path, mut tell: impl FnM
     })
 }
 
-async fn load(cluster: &Cluster, plan: &Plan) -> anyhow::Result<f64> {
+async fn load(cluster: &ScaleCluster, plan: &MovesPlan) -> anyhow::Result<f64> {
     let loader = Loader::spread(&cluster.endpoints(), plan.fillers as usize);
     let bar = progress::counting("loading", plan.data.space.count);
     let loaded = plan.data.load(&loader, plan.batch, plan.seed, &bar).await?;
@@ -230,28 +235,28 @@ fn ratio(now: f64, before: f64) -> f64 {
 }
 
 /// A region, with the numbers of its keys.
-struct Held {
+struct FilledRegion {
     state: RegionState,
     region: Region,
     numbers: std::ops::Range<u64>,
 }
 
-struct Bench<'a> {
-    plan: &'a Plan,
-    cluster: Cluster,
-    admin: Admin,
+struct MovesBench<'a> {
+    plan: &'a MovesPlan,
+    cluster: ScaleCluster,
+    admin: AdminEndpoint,
 }
 
-impl Bench<'_> {
+impl MovesBench<'_> {
     /// Regions with keys, by their keys, the largest first. Waits until placement knows the sizes of all of them.
-    async fn regions(&mut self) -> anyhow::Result<Vec<Held>> {
+    async fn regions(&mut self) -> anyhow::Result<Vec<FilledRegion>> {
         let deadline = Instant::now() + KNOWN;
         loop {
             let states = self.admin.regions().await?;
             let held = states.into_iter().filter_map(|state| {
                 let region = state.report.as_ref()?.region.clone()?;
                 let numbers = self.plan.data.numbers(&region.start, &region.end)?;
-                Some(Held { state, region, numbers })
+                Some(FilledRegion { state, region, numbers })
             });
             let mut held: Vec<_> = held.collect();
             let keys: u64 = held.iter().map(|held| held.numbers.end - held.numbers.start).sum();
@@ -271,25 +276,25 @@ impl Bench<'_> {
     }
 
     /// Number `number` of the regions that fit.
-    async fn region(&mut self, number: usize, fits: impl Fn(&Held) -> bool) -> anyhow::Result<Held> {
+    async fn region(&mut self, number: usize, fits: impl Fn(&FilledRegion) -> bool) -> anyhow::Result<FilledRegion> {
         let regions = self.regions().await?;
         regions.into_iter().filter(fits).nth(number).context("no region is left for it")
     }
 
     /// Starts puts in a region, before a change.
-    async fn probe(&self, numbers: &std::ops::Range<u64>) -> anyhow::Result<(Probe, Instant)> {
+    async fn probe(&self, numbers: &std::ops::Range<u64>) -> anyhow::Result<(PutProbe, Instant)> {
         let data = &self.plan.data;
         let step = ((numbers.end - numbers.start) / PROBED).max(1) as usize;
         let keys = numbers.clone().step_by(step).map(|number| data.key(number)).collect();
         let value = data.value(&mut Random::new(self.plan.seed, 3));
-        let probe = Probe::start(&self.cluster.endpoints()[0], keys, value).await?;
+        let probe = PutProbe::start(&self.cluster.endpoints()[0], keys, value).await?;
         let calm = Instant::now();
         sleep(CALM).await;
         Ok((probe, calm))
     }
 
     /// Splits one of the largest regions in the middle.
-    async fn split(&mut self) -> anyhow::Result<Split> {
+    async fn split(&mut self) -> anyhow::Result<MeasuredSplit> {
         let held = self.region(0, |_| true).await?;
         let middle = held.numbers.start + (held.numbers.end - held.numbers.start) / 2;
         let endpoint = self.cluster.endpoints()[0].clone();
@@ -301,10 +306,10 @@ impl Bench<'_> {
         ensure!(left.end == right.start, "the halves do not meet: {left:?} and {right:?}");
         for half in [held.numbers.start..middle, middle..held.numbers.end] {
             let keys: Vec<Bytes> = half.take(1).map(|number| self.plan.data.key(number)).collect();
-            Probe::start(&endpoint, keys, value.clone()).await.context("a half does not serve")?;
+            PutProbe::start(&endpoint, keys, value.clone()).await.context("a half does not serve")?;
         }
         let serving = Instant::now();
-        Ok(Split {
+        Ok(MeasuredSplit {
             answer_seconds: (answered - begin).as_secs_f64(),
             serving_seconds: (serving - begin).as_secs_f64(),
             gap_seconds: probe.longest_gap(begin, serving).as_secs_f64(),
@@ -313,7 +318,7 @@ impl Bench<'_> {
     }
 
     /// Gives a region another leader.
-    async fn transfer(&mut self, number: usize) -> anyhow::Result<Transfer> {
+    async fn transfer(&mut self, number: usize) -> anyhow::Result<MeasuredTransfer> {
         let held = self.region(number, |held| held.other_voter().is_some()).await?;
         let to_store = held.other_voter().context("no other voter")?;
         let (mut probe, calm) = self.probe(&held.numbers).await?;
@@ -327,7 +332,7 @@ impl Bench<'_> {
         }
         let known = Instant::now();
         probe.acked_after(known).await?;
-        Ok(Transfer {
+        Ok(MeasuredTransfer {
             answer_seconds: (answered - begin).as_secs_f64(),
             known_seconds: (known - begin).as_secs_f64(),
             gap_seconds: probe.longest_gap(begin, Instant::now()).as_secs_f64(),
@@ -336,7 +341,7 @@ impl Bench<'_> {
     }
 
     /// Moves a replica of a region that was not split to the store with the fewest.
-    async fn move_peer(&mut self) -> anyhow::Result<Move> {
+    async fn move_peer(&mut self) -> anyhow::Result<MeasuredMove> {
         let stores = self.admin.stores().await?;
         let emptiest = stores.iter().min_by_key(|state| state.replicas).and_then(|state| state.store.as_ref());
         let to_store = emptiest.context("placement names no stores")?.id;
@@ -348,9 +353,9 @@ impl Bench<'_> {
         let plan = Operator::MovePeer(MovePeer { region_id: held.region.id, from_store, to_store });
         let operator = self.admin.plan(plan).await?;
         match self.admin.follow(&operator, self.plan.balance_timeout).await? {
-            Ending::Done => {}
-            Ending::Otherwise(how) => bail!("r{} from s{from_store} to s{to_store}: {how}", held.region.id),
-            Ending::Open(how) => bail!(
+            OperatorEnding::Done => {}
+            OperatorEnding::Otherwise(how) => bail!("r{} from s{from_store} to s{to_store}: {how}", held.region.id),
+            OperatorEnding::Open(how) => bail!(
                 "r{} from s{from_store} to s{to_store}: not done after {:?}: {how}",
                 held.region.id,
                 self.plan.balance_timeout
@@ -358,7 +363,7 @@ impl Bench<'_> {
         }
         let done = Instant::now();
         probe.acked_after(done).await?;
-        Ok(Move {
+        Ok(MeasuredMove {
             user_bytes: (held.numbers.end - held.numbers.start) * self.plan.data.space.entry_bytes(),
             approximate_bytes: held.approximate_bytes(),
             seconds: (done - begin).as_secs_f64(),
@@ -368,8 +373,8 @@ impl Bench<'_> {
     }
 
     /// Resumes the schedulers, and waits until the cluster is balanced.
-    async fn rebalance(&mut self, steady: &mut Foreground) -> anyhow::Result<(Rebalanced, Window)> {
-        let (before, counted) = (Replicas::read(&mut self.admin).await?, self.admin.balance().await?);
+    async fn rebalance(&mut self, steady: &mut ForegroundLoad) -> anyhow::Result<(RebalanceReport, ForegroundWindow)> {
+        let (before, counted) = (ReplicaLayout::read(&mut self.admin).await?, self.admin.balance().await?);
         let begin = Instant::now();
         self.admin.pause_schedulers(false).await.context("resuming the schedulers")?;
         let bar = progress::timing("rebalancing", self.plan.balance_timeout);
@@ -380,7 +385,7 @@ impl Bench<'_> {
     }
 }
 
-impl Held {
+impl FilledRegion {
     fn approximate_bytes(&self) -> u64 {
         self.state.report.as_ref().map_or(0, |report| report.approximate_bytes)
     }
@@ -404,7 +409,7 @@ mod tests {
 
     #[test]
     fn there_must_be_regions_enough() {
-        let mut plan = Plan {
+        let mut plan = MovesPlan {
             data: DataSet::new("k/".into(), 1_000, 88, 0).unwrap(),
             region_bytes: 20_000,
             placements: 1,
@@ -432,7 +437,7 @@ mod tests {
         let peer = |store_id, learner| Peer { id: store_id, store_id, learner, changing: false };
         let region = Region { peers: vec![peer(1, false), peer(2, true), peer(3, false)], ..Region::default() };
         let state = RegionState { leader_store: 1, ..RegionState::default() };
-        let mut held = Held { state, region, numbers: 0..1 };
+        let mut held = FilledRegion { state, region, numbers: 0..1 };
         assert_eq!(held.other_voter(), Some(3));
         assert!(held.has(2) && !held.has(4));
         held.region.peers.pop();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::Address;
+use crate::client::EndpointAddress;
 
 /// Number of clients: enough that a single slow put does not count as an interruption.
 const CLIENTS: usize = 4;
@@ -23,14 +23,14 @@ const FIRST: Duration = Duration::from_secs(30);
 
 /// Puts that continue until this is dropped.
 #[derive(Debug)]
-pub struct Probe {
+pub struct PutProbe {
     acks: Arc<Mutex<Vec<Instant>>>,
     _clients: JoinSet<()>,
 }
 
-impl Probe {
+impl PutProbe {
     /// Puts these keys in turn. Returns when the first put was acknowledged.
-    pub async fn start(endpoint: &Address, keys: Vec<Bytes>, value: Bytes) -> anyhow::Result<Self> {
+    pub async fn start(endpoint: &EndpointAddress, keys: Vec<Bytes>, value: Bytes) -> anyhow::Result<Self> {
         ensure!(!keys.is_empty(), "there must be a key to put");
         let kv = endpoint.connect().await?;
         let acks = Arc::new(Mutex::new(Vec::new()));

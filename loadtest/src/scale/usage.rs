@@ -7,9 +7,9 @@ use anyhow::Context;
 use futures::future::try_join_all;
 use serde::Serialize;
 
-use super::cluster::{Cluster, Observable};
+use super::cluster::{ObservedProcess, ScaleCluster};
 use super::sockets::Sockets;
-use crate::metrics::Page;
+use crate::metrics::ScrapedMetrics;
 use crate::resources;
 
 /// What is counted: its name here, the role that counts it, and the metric.
@@ -28,7 +28,7 @@ pub const SEGMENTS: &str = "segments";
 
 /// What a cluster has done. A process that was restarted meanwhile counts from its new start.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Usage {
+pub struct ClusterActivity {
     /// The time between both moments.
     pub seconds: f64,
     /// CPU usage of each process, in percent of one CPU.
@@ -43,13 +43,13 @@ pub struct Usage {
     pub counts: BTreeMap<&'static str, u64>,
 }
 
-impl Usage {
+impl ClusterActivity {
     /// Cores used by the processes whose names begin with `role`.
     pub fn cores(&self, role: &str) -> f64 {
         self.cpu_percent.iter().filter(|(name, _)| name.starts_with(role)).map(|(_, percent)| percent / 100.0).sum()
     }
 
-    fn add_cpu(&mut self, process: &str, before: &Cpu, now: &Cpu) {
+    fn add_cpu(&mut self, process: &str, before: &ProcessCpuTime, now: &ProcessCpuTime) {
         let seconds = self.seconds;
         let percent = |now: Duration, before: Duration| 100.0 * now.saturating_sub(before).as_secs_f64() / seconds;
         self.cpu_percent.insert(process.to_owned(), percent(now.total, before.total));
@@ -66,16 +66,16 @@ impl Usage {
 
 /// The first of the two moments. Serving metrics takes CPU, so they are read before it and after the second one.
 #[derive(Debug)]
-pub struct Meter {
-    counters: Counters,
+pub struct ActivityBaseline {
+    counters: ProcessCounters,
     sockets: Option<Sockets>,
-    cpu: BTreeMap<u32, Cpu>,
+    cpu: BTreeMap<u32, ProcessCpuTime>,
     began: Instant,
 }
 
-impl Meter {
+impl ActivityBaseline {
     /// Begins to count.
-    pub async fn start(cluster: &Cluster) -> anyhow::Result<Self> {
+    pub async fn start(cluster: &ScaleCluster) -> anyhow::Result<Self> {
         let all = cluster.processes();
         Ok(Self {
             counters: counters(&all).await?,
@@ -86,13 +86,13 @@ impl Meter {
     }
 
     /// What has happened since the start.
-    pub async fn stop(self, cluster: &mut Cluster) -> anyhow::Result<Usage> {
+    pub async fn stop(self, cluster: &mut ScaleCluster) -> anyhow::Result<ClusterActivity> {
         cluster.check()?;
         let all = cluster.processes();
         let now = cpu(&all)?;
-        let mut usage = Usage { seconds: self.began.elapsed().as_secs_f64(), ..Usage::default() };
-        for Observable { name, pid, .. } in &all {
-            usage.add_cpu(name, self.cpu.get(pid).unwrap_or(&Cpu::default()), &now[pid]);
+        let mut usage = ClusterActivity { seconds: self.began.elapsed().as_secs_f64(), ..ClusterActivity::default() };
+        for ObservedProcess { name, pid, .. } in &all {
+            usage.add_cpu(name, self.cpu.get(pid).unwrap_or(&ProcessCpuTime::default()), &now[pid]);
         }
         if let Some((now, before)) = sockets(&all).await?.zip(self.sockets) {
             usage.counts.insert(SEGMENTS, now.segments_since(&before));
@@ -111,31 +111,31 @@ impl Meter {
 }
 
 /// By process id and name.
-type Counters = BTreeMap<(u32, &'static str), u64>;
+type ProcessCounters = BTreeMap<(u32, &'static str), u64>;
 
 /// The CPU time of one process since its start.
 #[derive(Debug, Default)]
-struct Cpu {
+struct ProcessCpuTime {
     total: Duration,
     threads: BTreeMap<u32, (String, Duration)>,
 }
 
-fn cpu(all: &[Observable<'_>]) -> anyhow::Result<BTreeMap<u32, Cpu>> {
+fn cpu(all: &[ObservedProcess<'_>]) -> anyhow::Result<BTreeMap<u32, ProcessCpuTime>> {
     let mut read = BTreeMap::new();
-    for &Observable { pid, .. } in all {
+    for &ObservedProcess { pid, .. } in all {
         let threads = resources::thread_times(pid)?.into_iter().map(|(id, name, time)| (id, (name, time))).collect();
-        read.insert(pid, Cpu { total: resources::cpu_time(pid)?, threads });
+        read.insert(pid, ProcessCpuTime { total: resources::cpu_time(pid)?, threads });
     }
     Ok(read)
 }
 
-async fn sockets(all: &[Observable<'_>]) -> anyhow::Result<Option<Sockets>> {
+async fn sockets(all: &[ObservedProcess<'_>]) -> anyhow::Result<Option<Sockets>> {
     Sockets::among(&all.iter().map(|process| process.pid).collect()).await
 }
 
-async fn counters(all: &[Observable<'_>]) -> anyhow::Result<Counters> {
-    let pages = try_join_all(all.iter().map(|process| Page::read(process.metrics))).await;
-    let mut read = Counters::new();
+async fn counters(all: &[ObservedProcess<'_>]) -> anyhow::Result<ProcessCounters> {
+    let pages = try_join_all(all.iter().map(|process| ScrapedMetrics::read(process.metrics))).await;
+    let mut read = ProcessCounters::new();
     for (process, page) in all.iter().zip(pages.context("cannot read metrics")?) {
         let own = COUNTERS.into_iter().filter(|(_, role, _)| process.name.starts_with(*role));
         read.extend(own.map(|(name, _, metric)| ((process.pid, name), page.sum(metric))));
@@ -149,14 +149,14 @@ mod tests {
 
     #[test]
     fn the_busiest_thread_of_a_role_is_the_one_that_did_most_in_between() {
-        let read = |raft: u64, apply: u64| Cpu {
+        let read = |raft: u64, apply: u64| ProcessCpuTime {
             total: Duration::from_secs(raft + apply),
             threads: BTreeMap::from([
                 (1, ("raft".to_owned(), Duration::from_secs(raft))),
                 (2, ("apply".to_owned(), Duration::from_secs(apply))),
             ]),
         };
-        let mut usage = Usage { seconds: 8.0, ..Usage::default() };
+        let mut usage = ClusterActivity { seconds: 8.0, ..ClusterActivity::default() };
         usage.add_cpu("store-1", &read(90, 0), &read(92, 4));
         usage.add_cpu("store-2", &read(0, 0), &read(1, 1));
         assert_eq!(usage.busiest_threads["store"], ("apply".to_owned(), 50.0));

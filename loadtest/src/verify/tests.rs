@@ -6,12 +6,12 @@ const KEYS: usize = 10;
 const PAGE: i64 = 4;
 const REVISION: i64 = 50;
 
-fn expected() -> Expected {
-    Expected::new(Dataset::new(9), KEYS as u64, 1)
+fn expected() -> ExpectedKeys {
+    ExpectedKeys::new(Dataset::new(9), KEYS as u64, 1)
 }
 
 /// The pages of a correct server.
-fn pages(expected: &Expected) -> Vec<RangeResponse> {
+fn pages(expected: &ExpectedKeys) -> Vec<RangeResponse> {
     let kv = |place| KeyValue {
         key: Bytes::copy_from_slice(expected.key_at(place)),
         value: expected.value_at(place),
@@ -39,7 +39,7 @@ fn check(damage: impl FnOnce(&mut Vec<RangeResponse>)) -> Vec<String> {
     let expected = expected();
     let mut pages = pages(&expected);
     damage(&mut pages);
-    let mut comparison = Comparison::new(&expected, PAGE);
+    let mut comparison = PageVerifier::new(&expected, PAGE);
     pages.iter().for_each(|page| comparison.check_page(page));
     let verified = comparison.finish(KEYS as i64);
     assert_eq!(verified.problems as usize, verified.first_problems.len());
@@ -104,7 +104,7 @@ fn a_wrong_count_is_found() {
     let problems = check(|pages| pages[1].count += 1);
     assert!(problems.iter().any(|text| text.contains("the page before left")), "{problems:#?}");
     let expected = expected();
-    let verified = Comparison::new(&Expected::new(Dataset::new(9), 0, 1), PAGE).finish(expected.len() as i64);
+    let verified = PageVerifier::new(&ExpectedKeys::new(Dataset::new(9), 0, 1), PAGE).finish(expected.len() as i64);
     assert_eq!(verified.problems, 1, "the final count is not compared");
 }
 

@@ -7,17 +7,17 @@ use anyhow::{Context, bail};
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::oneshot;
 
-use super::Shape;
-use super::stream::{Target, WatchStream};
-use crate::client::Address;
+use super::WatchLoadShape;
+use super::stream::{RawWatchStream, WatchedKeys};
+use crate::client::EndpointAddress;
 
 /// Opens `shape.watches` watches on `shape.streams` streams on `shape.connections` connections, one stream after the other. Connections use
 /// the endpoints in turn. Watch w is on stream w modulo the number of streams.
 async fn open(
-    endpoints: &[Address],
-    shape: Shape,
-    target: impl Fn(usize) -> Target,
-) -> anyhow::Result<Vec<WatchStream>> {
+    endpoints: &[EndpointAddress],
+    shape: WatchLoadShape,
+    target: impl Fn(usize) -> WatchedKeys,
+) -> anyhow::Result<Vec<RawWatchStream>> {
     let mut channels = Vec::new();
     for connection in 0..shape.connections {
         channels.push(endpoints[connection % endpoints.len()].channel().await?);
@@ -26,7 +26,7 @@ async fn open(
     for number in 0..shape.streams {
         let targets = (number..shape.watches).step_by(shape.streams).map(&target).collect();
         let channel = channels[number % channels.len()].clone();
-        streams.push(WatchStream::open(channel, targets).await.with_context(|| format!("stream {number}"))?);
+        streams.push(RawWatchStream::open(channel, targets).await.with_context(|| format!("stream {number}"))?);
     }
     Ok(streams)
 }
@@ -41,9 +41,9 @@ pub struct IdleWatches {
 impl IdleWatches {
     /// Opens them. Blocks until all of them are created.
     pub fn start(
-        endpoints: &[Address],
-        shape: Shape,
-        target: impl Fn(usize) -> Target + Send + 'static,
+        endpoints: &[EndpointAddress],
+        shape: WatchLoadShape,
+        target: impl Fn(usize) -> WatchedKeys + Send + 'static,
     ) -> anyhow::Result<Self> {
         let endpoints = endpoints.to_vec();
         let (stop, stopped) = oneshot::channel();
@@ -53,7 +53,7 @@ impl IdleWatches {
             runtime.block_on(async {
                 let mut streams = open(&endpoints, shape, target).await?;
                 ready.send(()).context("nobody waits for the watches")?;
-                let mut all: FuturesUnordered<_> = streams.iter_mut().map(WatchStream::next).collect();
+                let mut all: FuturesUnordered<_> = streams.iter_mut().map(RawWatchStream::next).collect();
                 tokio::select! {
                     // Stopped, or its handle dropped.
                     _ = stopped => Ok(()),

@@ -13,13 +13,13 @@ use tokio::sync::Semaphore;
 
 /// A number of events and the sum of their revisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct EventDigest {
     pub events: u64,
     /// Sum of their revisions; wraps.
     pub revisions: u64,
 }
 
-impl Tally {
+impl EventDigest {
     fn add(&mut self, revision: i64) {
         self.events += 1;
         self.revisions = self.revisions.wrapping_add(revision as u64);
@@ -28,13 +28,13 @@ impl Tally {
 
 /// The events of one watch.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Seen {
+pub struct DeliveredEvents {
     /// All events.
-    pub tally: Tally,
+    pub tally: EventDigest,
     last: i64,
 }
 
-impl Seen {
+impl DeliveredEvents {
     /// Adds an event; its revision must be above the previous one.
     pub fn event(&mut self, revision: i64) -> anyhow::Result<()> {
         ensure!(revision > self.last, "DISORDER: revision {revision} came after {}", self.last);
@@ -46,16 +46,16 @@ impl Seen {
 
 /// What was written, so the watches must receive it.
 #[derive(Debug, Default)]
-pub struct Expected {
+pub struct ExpectedEvents {
     /// All keys together.
-    pub all: Tally,
+    pub all: EventDigest,
     /// By key; keys that were not written are missing.
-    pub keys: BTreeMap<u64, Tally>,
+    pub keys: BTreeMap<u64, EventDigest>,
     /// Puts of unknown outcome: a watch may receive up to this many additional events.
     pub unknown: u64,
 }
 
-impl Expected {
+impl ExpectedEvents {
     /// Records an acknowledged put.
     pub fn put(&mut self, key: u64, revision: i64) {
         self.all.add(revision);
@@ -64,7 +64,7 @@ impl Expected {
 
     /// Adds the records of another writer.
     pub fn add(&mut self, other: Self) {
-        let add = |mine: &mut Tally, theirs: Tally| {
+        let add = |mine: &mut EventDigest, theirs: EventDigest| {
             mine.events += theirs.events;
             mine.revisions = mine.revisions.wrapping_add(theirs.revisions);
         };
@@ -74,12 +74,12 @@ impl Expected {
     }
 
     /// What a watch of one key, or of all keys, must receive.
-    pub fn of(&self, key: Option<u64>) -> Tally {
+    pub fn of(&self, key: Option<u64>) -> EventDigest {
         key.map_or(self.all, |key| self.keys.get(&key).copied().unwrap_or_default())
     }
 
     /// Compares what a watch received with what it should have received.
-    pub fn check(&self, key: Option<u64>, seen: Tally) -> anyhow::Result<()> {
+    pub fn check(&self, key: Option<u64>, seen: EventDigest) -> anyhow::Result<()> {
         let want = self.of(key);
         ensure!(seen.events >= want.events, "LOSS: {} events of {}", seen.events, want.events);
         let most = want.events + self.unknown;
@@ -95,7 +95,7 @@ impl Expected {
 
 /// The lowest number of events that any watch of one stream has received. Updates do not have to look at all watches.
 #[derive(Debug)]
-pub struct Slowest {
+pub struct SlowestWatch {
     watches: usize,
     /// Events that every watch has received.
     least: u64,
@@ -103,7 +103,7 @@ pub struct Slowest {
     reached: VecDeque<usize>,
 }
 
-impl Slowest {
+impl SlowestWatch {
     /// No events yet.
     pub fn new(watches: usize) -> Self {
         Self { watches, least: 0, reached: VecDeque::new() }
@@ -127,7 +127,7 @@ impl Slowest {
 
 /// Limits the writers: how many puts may be in flight or not yet received by the slowest watch.
 #[derive(Debug)]
-pub struct Ahead {
+pub struct WriterThrottle {
     permits: Semaphore,
     /// For each stream, the lowest number of events that one of its watches has received.
     streams: Vec<AtomicU64>,
@@ -135,7 +135,7 @@ pub struct Ahead {
     returned: AtomicU64,
 }
 
-impl Ahead {
+impl WriterThrottle {
     /// Writers may run `puts` ahead.
     pub fn new(puts: usize, streams: usize) -> Self {
         Self {
@@ -168,14 +168,14 @@ impl Ahead {
 mod tests {
     use super::*;
 
-    fn expected(puts: &[(u64, i64)]) -> Expected {
-        let mut expected = Expected::default();
+    fn expected(puts: &[(u64, i64)]) -> ExpectedEvents {
+        let mut expected = ExpectedEvents::default();
         puts.iter().for_each(|&(key, revision)| expected.put(key, revision));
         expected
     }
 
-    fn seen(revisions: &[i64]) -> anyhow::Result<Tally> {
-        let mut seen = Seen::default();
+    fn seen(revisions: &[i64]) -> anyhow::Result<EventDigest> {
+        let mut seen = DeliveredEvents::default();
         revisions.iter().try_for_each(|&revision| seen.event(revision))?;
         Ok(seen.tally)
     }
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_put_of_unknown_outcome_may_be_seen_or_not() {
-        let written = Expected { unknown: 1, ..expected(&[(1, 5), (1, 7)]) };
+        let written = ExpectedEvents { unknown: 1, ..expected(&[(1, 5), (1, 7)]) };
         for revisions in [&[5, 7][..], &[5, 6, 7]] {
             written.check(None, seen(revisions).unwrap()).unwrap();
         }
@@ -210,21 +210,21 @@ mod tests {
 
     #[test]
     fn the_slowest_of_three_decides() {
-        let mut slowest = Slowest::new(3);
+        let mut slowest = SlowestWatch::new(3);
         let told: Vec<_> = [1, 1, 2, 3, 2, 1, 2, 3, 3].map(|events| slowest.seen(events)).into();
         assert_eq!(told, [None, None, None, None, None, Some(1), Some(2), None, Some(3)]);
     }
 
     #[test]
     fn a_jump_over_several_counts_them_all() {
-        let mut slowest = Slowest::new(2);
+        let mut slowest = SlowestWatch::new(2);
         assert!([1, 2, 3].iter().all(|&events| slowest.seen(events).is_none()));
         assert_eq!([1, 2, 3].map(|events| slowest.seen(events)), [Some(1), Some(2), Some(3)]);
     }
 
     #[tokio::test]
     async fn writers_wait_for_the_slowest_stream() {
-        let ahead = Ahead::new(2, 2);
+        let ahead = WriterThrottle::new(2, 2);
         ahead.start().await;
         ahead.start().await;
         let free = || ahead.permits.available_permits();

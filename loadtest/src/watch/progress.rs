@@ -18,11 +18,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::DELIVERY_TIMEOUT;
-use crate::client::{Address, header_revision, prefix_end, range, unlimited};
-use crate::clock::Clock;
+use crate::client::{EndpointAddress, header_revision, prefix_end, range, unlimited};
+use crate::clock::RunClock;
 use crate::histogram::Latencies;
-use crate::report::Report;
-use crate::runner::{self, Plan};
+use crate::report::RunReport;
+use crate::runner::{self, RunPlan};
 
 /// The name in a report of the get and the progress request together.
 pub const WITH_GET: &str = "get-and-progress";
@@ -35,9 +35,9 @@ const REPEAT: Duration = Duration::from_millis(100);
 const ALL_WATCHES: i64 = -1;
 
 /// Reports the puts of `plan`, with the latency of progress requests. Blocks the calling thread, which must not belong to a runtime.
-pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report> {
+pub fn run(plan: &RunPlan, name: &str, bar: &ProgressBar) -> anyhow::Result<RunReport> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let (prefix, clock) = (Bytes::from(plan.keys.prefix.clone()), Clock::from_now(plan.warmup, plan.duration));
+    let (prefix, clock) = (Bytes::from(plan.keys.prefix.clone()), RunClock::from_now(plan.warmup, plan.duration));
     let clients = plan.endpoints.iter().map(|endpoint| client(endpoint.clone(), prefix.clone(), clock));
     let clients = runtime.spawn(try_join_all(clients));
     let mut report = runner::run(plan, bar)?;
@@ -48,11 +48,11 @@ pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report>
         with_get.merge(&latencies.1);
     }
     report.kinds.extend([("progress", alone.summary()), (WITH_GET, with_get.summary())]);
-    Ok(Report { workload: name.to_owned(), latency: alone.summary(), ..report })
+    Ok(RunReport { workload: name.to_owned(), latency: alone.summary(), ..report })
 }
 
 /// Returns the latencies of progress requests: alone, and with their gets.
-async fn client(endpoint: Address, prefix: Bytes, clock: Clock) -> anyhow::Result<(Latencies, Latencies)> {
+async fn client(endpoint: EndpointAddress, prefix: Bytes, clock: RunClock) -> anyhow::Result<(Latencies, Latencies)> {
     let channel = endpoint.channel().await?;
     let mut kv = unlimited(channel.clone());
     let (requests, outgoing) = mpsc::channel(1);

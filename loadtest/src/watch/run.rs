@@ -9,22 +9,22 @@ use anyhow::Context;
 use indicatif::ProgressBar;
 use tokio::sync::watch;
 
-use super::Plan;
-use super::ledger::Expected;
-use super::share::{Common, Share, Signals, Written};
-use crate::clock::Clock;
+use super::WatchPlan;
+use super::ledger::ExpectedEvents;
+use super::worker::{Signals, WatchRunContext, WatchThreadPlan, WriterResults};
+use crate::clock::RunClock;
 use crate::histogram::Latencies;
-use crate::report::{Cpu, Report, Watching};
-use crate::resources::{self, Memory};
-use crate::runner::{Observed, follow, wait_until_ready};
+use crate::report::{CpuPerOp, RunReport, WatchResults};
+use crate::resources::{self, ResidentMemory};
+use crate::runner::{WindowObservation, follow, wait_until_ready};
 
 /// Runs it and checks that no event was lost, repeated or reordered. `name` is its name in the report. Blocks the calling thread, which
 /// must not belong to a runtime.
-pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report> {
+pub fn run(plan: &WatchPlan, name: &str, bar: &ProgressBar) -> anyhow::Result<RunReport> {
     plan.check()?;
     let threads = plan.threads();
     let resident = resources::resident_bytes_of_all(&plan.servers)?;
-    let common = Arc::new(Common::new(plan));
+    let common = Arc::new(WatchRunContext::new(plan));
     let (go, start) = watch::channel(None);
     let (tell, expected) = watch::channel(None);
     let (ready, all_ready) = mpsc::sync_channel(threads);
@@ -33,16 +33,16 @@ pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report>
     thread::scope(|scope| {
         let shares: Vec<_> = (0..threads)
             .map(|number| {
-                let (share, signals) = (Share { plan, common: &common, number }, signals.clone());
+                let (share, signals) = (WatchThreadPlan { plan, common: &common, number }, signals.clone());
                 scope.spawn(move || share.run(signals))
             })
             .collect();
         drop(signals);
         let outcome = wait_until_ready(&all_ready, threads).and_then(|()| {
-            let clock = Clock::from_now(plan.warmup, plan.duration);
+            let clock = RunClock::from_now(plan.warmup, plan.duration);
             go.send_replace(Some(clock));
             let window = follow(&plan.servers, clock, bar, || common.delivered())?;
-            let mut sum = Written::default();
+            let mut sum = WriterResults::default();
             for _ in 0..threads {
                 sum.add(all_written.recv().context("a thread ended before its time")?);
             }
@@ -59,30 +59,30 @@ pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report>
             }
         }
         let (window, written, expected) = outcome?;
-        let server_memory = Memory::of(resident, window.resident_bytes);
-        Ok(Report { server_memory, ..report(plan, name, &common, window, written, &expected, &latencies) })
+        let server_memory = ResidentMemory::of(resident, window.resident_bytes);
+        Ok(RunReport { server_memory, ..report(plan, name, &common, window, written, &expected, &latencies) })
     })
 }
 
 fn report(
-    plan: &Plan,
+    plan: &WatchPlan,
     name: &str,
-    common: &Common,
-    window: Observed,
-    written: Written,
-    expected: &Expected,
+    common: &WatchRunContext,
+    window: WindowObservation,
+    written: WriterResults,
+    expected: &ExpectedEvents,
     events: &Latencies,
-) -> Report {
+) -> RunReport {
     let seconds = plan.duration.as_secs_f64();
     let all = (plan.warmup + plan.duration).as_secs_f64();
-    let watching = Watching {
+    let watching = WatchResults {
         shape: plan.shape,
         puts_per_second: common.puts.load(Ordering::Relaxed) as f64 / all,
         puts_checked: expected.all.events,
     };
-    let cpu = Cpu::new(&window.used, window.done);
+    let cpu = CpuPerOp::new(&window.used, window.done);
     let latency = events.summary();
-    Report {
+    RunReport {
         workload: name.to_owned(),
         clients: plan.shape.watches,
         connections: plan.shape.connections,

@@ -13,12 +13,12 @@ use tokio_stream::StreamExt;
 use tonic::Streaming;
 use tonic::client::Grpc;
 
-use super::wire::{Head, WatchCodec, WatchMessage};
-use crate::client::Channel;
+use super::wire::{RawWatchCodec, WatchMessage, WatchResponseHead};
+use crate::client::AuthChannel;
 
 /// The target of one watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
+pub struct WatchedKeys {
     /// First key.
     pub key: Bytes,
     /// End of the range, exclusive; empty for one key.
@@ -27,7 +27,7 @@ pub struct Target {
     pub start_revision: i64,
 }
 
-impl Target {
+impl WatchedKeys {
     /// Every key, from now on.
     pub fn everything() -> Self {
         Self { key: Bytes::from_static(b"\0"), end: Bytes::from_static(b"\0"), start_revision: 0 }
@@ -40,7 +40,7 @@ impl Target {
 }
 
 /// An open stream. Its watches are numbered from 0 in the order of their targets, and end when it is dropped.
-pub struct WatchStream {
+pub struct RawWatchStream {
     responses: Streaming<WatchMessage>,
     /// One for each watch.
     headers: Vec<Headers>,
@@ -59,16 +59,16 @@ impl fmt::Display for Cancelled {
     }
 }
 
-impl WatchStream {
+impl RawWatchStream {
     /// Opens a stream with a watch on each target, and waits until all of them are created.
-    pub async fn open(channel: Channel, targets: Vec<Target>) -> anyhow::Result<Self> {
+    pub async fn open(channel: AuthChannel, targets: Vec<WatchedKeys>) -> anyhow::Result<Self> {
         Self::open_as(channel, targets, |create| create).await
     }
 
     /// The same, with changes to the requests that create the watches. They must not ask for filters or fragments.
     pub async fn open_as(
-        channel: Channel,
-        targets: Vec<Target>,
+        channel: AuthChannel,
+        targets: Vec<WatchedKeys>,
         change: impl Fn(WatchCreateRequest) -> WatchCreateRequest + Send + 'static,
     ) -> anyhow::Result<Self> {
         let watches = targets.len();
@@ -89,7 +89,7 @@ impl WatchStream {
         let mut client = Grpc::new(channel).max_decoding_message_size(usize::MAX);
         client.ready().await.context("the connection is lost")?;
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-        let responses = client.streaming(tonic::Request::new(requests), path, WatchCodec).await;
+        let responses = client.streaming(tonic::Request::new(requests), path, RawWatchCodec).await;
         let responses = responses.map_err(|status| anyhow::anyhow!("no watch stream: {}", status.message()))?;
         let headers = vec![Headers::allowing_etcd(None); watches];
         let mut stream = Self { responses: responses.into_inner(), headers, early: Vec::new() };
@@ -124,7 +124,7 @@ impl WatchStream {
         Ok((number, message))
     }
 
-    async fn receive(&mut self) -> anyhow::Result<(Head, WatchMessage)> {
+    async fn receive(&mut self) -> anyhow::Result<(WatchResponseHead, WatchMessage)> {
         let message = self.responses.message().await;
         let message = message.map_err(|status| anyhow::anyhow!("a watch stream broke: {}", status.message()))?;
         let message = message.context("the server ended a watch stream")?;
@@ -137,7 +137,7 @@ impl WatchStream {
     }
 }
 
-impl fmt::Debug for WatchStream {
+impl fmt::Debug for RawWatchStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WatchStream").field("watches", &self.headers.len()).finish_non_exhaustive()
     }

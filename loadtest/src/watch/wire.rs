@@ -16,7 +16,7 @@ pub struct WatchMessage(Bytes);
 
 /// The content of a response, except for its events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Head {
+pub struct WatchResponseHead {
     pub watch_id: i64,
     /// The revision in its header.
     pub revision: i64,
@@ -30,7 +30,7 @@ pub struct Head {
 
 /// One event.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Event<'a> {
+pub struct RawWatchEvent<'a> {
     /// Revision at which it happened.
     pub revision: i64,
     /// The value that was put; empty for a delete.
@@ -44,10 +44,10 @@ pub struct Event<'a> {
 
 /// The bytes are not a watch response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Malformed;
+pub struct MalformedResponse;
 
-impl From<Malformed> for Status {
-    fn from(_: Malformed) -> Self {
+impl From<MalformedResponse> for Status {
+    fn from(_: MalformedResponse) -> Self {
         Self::internal("the server sent bytes that are no watch response")
     }
 }
@@ -64,15 +64,15 @@ impl WatchMessage {
     }
 
     /// Everything but the events.
-    pub fn head(&self) -> Result<Head, Malformed> {
-        let mut head = Head::default();
-        for field in Fields(&self.0) {
+    pub fn head(&self) -> Result<WatchResponseHead, MalformedResponse> {
+        let mut head = WatchResponseHead::default();
+        for field in ProtoFields(&self.0) {
             match field? {
-                (1, Value::Bytes(header)) => head.revision = varint_of(header, 3)?,
-                (2, Value::Varint(id)) => head.watch_id = id as i64,
-                (3, Value::Varint(created)) => head.created = created != 0,
-                (4, Value::Varint(canceled)) => head.canceled = canceled != 0,
-                (11, Value::Bytes(_)) => head.events += 1,
+                (1, ProtoValue::Bytes(header)) => head.revision = varint_of(header, 3)?,
+                (2, ProtoValue::Varint(id)) => head.watch_id = id as i64,
+                (3, ProtoValue::Varint(created)) => head.created = created != 0,
+                (4, ProtoValue::Varint(canceled)) => head.canceled = canceled != 0,
+                (11, ProtoValue::Bytes(_)) => head.events += 1,
                 _ => {}
             }
         }
@@ -80,35 +80,35 @@ impl WatchMessage {
     }
 
     /// The events, in order.
-    pub fn events(&self) -> impl Iterator<Item = Result<Event<'_>, Malformed>> {
-        Fields(&self.0).filter_map(|field| match field {
-            Ok((11, Value::Bytes(event))) => Some(Event::read(event)),
+    pub fn events(&self) -> impl Iterator<Item = Result<RawWatchEvent<'_>, MalformedResponse>> {
+        ProtoFields(&self.0).filter_map(|field| match field {
+            Ok((11, ProtoValue::Bytes(event))) => Some(RawWatchEvent::read(event)),
             Ok(_) => None,
             Err(malformed) => Some(Err(malformed)),
         })
     }
 }
 
-impl<'a> Event<'a> {
-    fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
+impl<'a> RawWatchEvent<'a> {
+    fn read(bytes: &'a [u8]) -> Result<Self, MalformedResponse> {
         let mut event = Self::default();
-        for field in Fields(bytes) {
+        for field in ProtoFields(bytes) {
             match field? {
-                (2, Value::Bytes(kv)) => event.read_kv(kv)?,
-                (3, Value::Bytes(previous)) => event.previous = Some(varint_of(previous, 3)?),
+                (2, ProtoValue::Bytes(kv)) => event.read_kv(kv)?,
+                (3, ProtoValue::Bytes(previous)) => event.previous = Some(varint_of(previous, 3)?),
                 _ => {}
             }
         }
         Ok(event)
     }
 
-    fn read_kv(&mut self, kv: &'a [u8]) -> Result<(), Malformed> {
-        for field in Fields(kv) {
+    fn read_kv(&mut self, kv: &'a [u8]) -> Result<(), MalformedResponse> {
+        for field in ProtoFields(kv) {
             match field? {
-                (1, Value::Bytes(key)) => self.key = key,
-                (3, Value::Varint(revision)) => self.revision = revision as i64,
-                (4, Value::Varint(version)) => self.version = version as i64,
-                (5, Value::Bytes(value)) => self.value = value,
+                (1, ProtoValue::Bytes(key)) => self.key = key,
+                (3, ProtoValue::Varint(revision)) => self.revision = revision as i64,
+                (4, ProtoValue::Varint(version)) => self.version = version as i64,
+                (5, ProtoValue::Bytes(value)) => self.value = value,
                 _ => {}
             }
         }
@@ -117,10 +117,10 @@ impl<'a> Event<'a> {
 }
 
 /// The number in field `wanted` of a message; 0 if the field is missing.
-fn varint_of(message: &[u8], wanted: u32) -> Result<i64, Malformed> {
+fn varint_of(message: &[u8], wanted: u32) -> Result<i64, MalformedResponse> {
     let mut found = 0;
-    for field in Fields(message) {
-        if let (number, Value::Varint(value)) = field?
+    for field in ProtoFields(message) {
+        if let (number, ProtoValue::Varint(value)) = field?
             && number == wanted
         {
             found = value as i64;
@@ -131,7 +131,7 @@ fn varint_of(message: &[u8], wanted: u32) -> Result<i64, Malformed> {
 
 /// The content of a field.
 #[derive(Debug, PartialEq, Eq)]
-enum Value<'a> {
+enum ProtoValue<'a> {
     Varint(u64),
     Bytes(&'a [u8]),
     /// Four or eight bytes; no message here uses them.
@@ -139,19 +139,19 @@ enum Value<'a> {
 }
 
 /// The fields of a message, by number. Ends after the first malformed field.
-struct Fields<'a>(&'a [u8]);
+struct ProtoFields<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
-    fn field(&mut self) -> Option<(u32, Value<'a>)> {
+impl<'a> ProtoFields<'a> {
+    fn field(&mut self) -> Option<(u32, ProtoValue<'a>)> {
         let tag = self.varint()?;
         let value = match tag & 7 {
-            0 => Value::Varint(self.varint()?),
-            1 => self.take(8).map(|_| Value::Fixed)?,
+            0 => ProtoValue::Varint(self.varint()?),
+            1 => self.take(8).map(|_| ProtoValue::Fixed)?,
             2 => {
                 let length = self.varint()?;
-                Value::Bytes(self.take(usize::try_from(length).ok()?)?)
+                ProtoValue::Bytes(self.take(usize::try_from(length).ok()?)?)
             }
-            5 => self.take(4).map(|_| Value::Fixed)?,
+            5 => self.take(4).map(|_| ProtoValue::Fixed)?,
             _ => return None,
         };
         Some((u32::try_from(tag >> 3).ok()?, value))
@@ -176,8 +176,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-impl<'a> Iterator for Fields<'a> {
-    type Item = Result<(u32, Value<'a>), Malformed>;
+impl<'a> Iterator for ProtoFields<'a> {
+    type Item = Result<(u32, ProtoValue<'a>), MalformedResponse>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.0.is_empty() {
@@ -187,15 +187,15 @@ impl<'a> Iterator for Fields<'a> {
         if field.is_none() {
             self.0 = &[];
         }
-        Some(field.ok_or(Malformed))
+        Some(field.ok_or(MalformedResponse))
     }
 }
 
 /// A codec that encodes requests normally and leaves responses undecoded.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct WatchCodec;
+pub struct RawWatchCodec;
 
-impl Codec for WatchCodec {
+impl Codec for RawWatchCodec {
     type Encode = WatchRequest;
     type Decode = WatchMessage;
     type Encoder = Self;
@@ -210,7 +210,7 @@ impl Codec for WatchCodec {
     }
 }
 
-impl Encoder for WatchCodec {
+impl Encoder for RawWatchCodec {
     type Item = WatchRequest;
     type Error = Status;
 
@@ -219,7 +219,7 @@ impl Encoder for WatchCodec {
     }
 }
 
-impl Decoder for WatchCodec {
+impl Decoder for RawWatchCodec {
     type Item = WatchMessage;
     type Error = Status;
 
@@ -264,12 +264,17 @@ mod tests {
     #[test]
     fn a_response_is_read_as_it_was_meant() {
         let message = message(response().encode_to_vec());
-        let head =
-            Head { watch_id: 77, revision: 1 << 33, created: false, canceled: false, events: response().events.len() };
+        let head = WatchResponseHead {
+            watch_id: 77,
+            revision: 1 << 33,
+            created: false,
+            canceled: false,
+            events: response().events.len(),
+        };
         assert_eq!(message.head(), Ok(head));
         let events: Vec<_> = message.events().collect();
-        let first = Event { revision: 300, value: b"one", key: b"a key", version: 1 << 40, previous: Some(1) };
-        let want = [first, Event { revision: 1 << 33, value: b"", ..first }];
+        let first = RawWatchEvent { revision: 300, value: b"one", key: b"a key", version: 1 << 40, previous: Some(1) };
+        let want = [first, RawWatchEvent { revision: 1 << 33, value: b"", ..first }];
         assert_eq!(events, want.map(Ok));
     }
 

@@ -13,31 +13,31 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::v3lockpb::lock_client::LockClient;
 use tonic::{Code, Status};
 
-use crate::client::{Address, Channel, Kv, Leases, unlimited};
-use crate::runner::light;
+use crate::client::{AuthChannel, EndpointAddress, KvConnection, LeaseConnection, unlimited};
+use crate::runner::light_client;
 
 /// One worker's clients for all services. Workers on the same connection share it.
 #[derive(Clone)]
-pub struct Client {
+pub struct WorkerClient {
     /// Keys.
-    pub kv: Kv,
-    pub leases: Leases,
-    pub watches: WatchClient<Channel>,
+    pub kv: KvConnection,
+    pub leases: LeaseConnection,
+    pub watches: WatchClient<AuthChannel>,
     /// The connection, for other requests.
-    pub channel: Channel,
+    pub channel: AuthChannel,
     /// Locks, with the server's lock service.
-    pub locks: LockClient<Channel>,
+    pub locks: LockClient<AuthChannel>,
     /// Number of the worker.
     pub number: usize,
     /// The state that all workers of the run share.
-    pub common: Arc<Common>,
+    pub common: Arc<WorkloadContext>,
     /// The cheap client's channels for ranges, puts and transactions. Each connects at its first call.
-    pub(crate) light: Option<[light::Channel; 3]>,
+    pub(crate) light: Option<[light_client::LightChannel; 3]>,
 }
 
 /// The state that all workers of a run share.
 #[derive(Debug)]
-pub struct Common {
+pub struct WorkloadContext {
     /// Times in values are relative to this.
     pub begin: Instant,
     /// TTL in seconds of leases without keep-alives: longer than the run.
@@ -48,18 +48,22 @@ pub struct Common {
     pub won: AtomicI64,
 }
 
-impl Common {
+impl WorkloadContext {
     /// For a run whose leases have this TTL in seconds.
     pub fn new(lease_ttl: i64) -> Self {
         Self { begin: Instant::now(), lease_ttl, holder: AtomicU64::new(0), won: AtomicI64::new(0) }
     }
 }
 
-impl Client {
+impl WorkerClient {
     /// Opens a connection, as worker 0. With `is_light`, the methods `range`, `put` and `txn` use the cheap client.
-    pub async fn connect(address: &Address, is_light: bool, common: Arc<Common>) -> anyhow::Result<Self> {
+    pub async fn connect(
+        address: &EndpointAddress,
+        is_light: bool,
+        common: Arc<WorkloadContext>,
+    ) -> anyhow::Result<Self> {
         let channel = address.channel().await?;
-        let open = |path| light::Channel::new(address, path);
+        let open = |path| light_client::LightChannel::new(address, path);
         Ok(Self {
             kv: unlimited(channel.clone()),
             leases: LeaseClient::new(channel.clone()),
@@ -68,7 +72,11 @@ impl Client {
             channel,
             number: 0,
             common,
-            light: if is_light { Some([open(light::RANGE)?, open(light::PUT)?, open(light::TXN)?]) } else { None },
+            light: if is_light {
+                Some([open(light_client::RANGE)?, open(light_client::PUT)?, open(light_client::TXN)?])
+            } else {
+                None
+            },
         })
     }
 
@@ -94,7 +102,7 @@ impl Client {
     }
 
     /// Grants a lease that lasts longer than the run.
-    pub async fn grant(&mut self) -> Result<i64, Trouble> {
+    pub async fn grant(&mut self) -> Result<i64, WorkloadError> {
         let ttl = self.common.lease_ttl;
         let reply = self.leases.lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.into_inner();
         match reply.id != 0 && reply.ttl == ttl && reply.error.is_empty() {
@@ -104,7 +112,7 @@ impl Client {
     }
 
     /// Revokes a lease that must exist.
-    pub async fn revoke(&mut self, lease: i64) -> Result<(), Trouble> {
+    pub async fn revoke(&mut self, lease: i64) -> Result<(), WorkloadError> {
         match self.leases.lease_revoke(LeaseRevokeRequest { id: lease }).await {
             Ok(_) => Ok(()),
             Err(status) => Err(lost(lease, "when it was to be revoked", status)),
@@ -114,29 +122,29 @@ impl Client {
 
 /// Why an operation, or a check of its results, failed.
 #[derive(Debug)]
-pub enum Trouble {
+pub enum WorkloadError {
     /// The server returned an error: it is counted, and the run continues.
     Failed(Status),
     /// The server broke a guarantee: the run has no result.
     Wrong(String),
 }
 
-impl From<Status> for Trouble {
+impl From<Status> for WorkloadError {
     fn from(status: Status) -> Self {
         Self::Failed(status)
     }
 }
 
 /// A broken guarantee.
-pub(super) fn wrong(what: impl ToString) -> Trouble {
-    Trouble::Wrong(what.to_string())
+pub(super) fn wrong(what: impl ToString) -> WorkloadError {
+    WorkloadError::Wrong(what.to_string())
 }
 
 /// An error about a lease that should be alive: if it is not found, that is a broken guarantee.
-pub(super) fn lost(lease: i64, when: &str, status: Status) -> Trouble {
+pub(super) fn lost(lease: i64, when: &str, status: Status) -> WorkloadError {
     match status.code() {
         Code::NotFound => wrong(format_args!("LOST LEASE: {lease:x} was not found {when}")),
-        _ => Trouble::Failed(status),
+        _ => WorkloadError::Failed(status),
     }
 }
 
@@ -146,7 +154,9 @@ mod tests {
 
     #[test]
     fn only_a_lease_that_is_not_found_is_lost() {
-        assert!(matches!(lost(10, "now", Status::not_found("")), Trouble::Wrong(text) if text.contains("a was not")));
-        assert!(matches!(lost(10, "now", Status::unavailable("")), Trouble::Failed(_)));
+        assert!(
+            matches!(lost(10, "now", Status::not_found("")), WorkloadError::Wrong(text) if text.contains("a was not"))
+        );
+        assert!(matches!(lost(10, "now", Status::unavailable("")), WorkloadError::Failed(_)));
     }
 }

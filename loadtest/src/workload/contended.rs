@@ -21,13 +21,13 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use bytes::Bytes;
 
 use super::client::wrong;
-use super::{Client, Driver, Kind, Trouble};
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
 use crate::client::header_revision;
-use crate::keys::Picker;
+use crate::keys::KeyPicker;
 
 /// What an operation does with the keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shape {
+pub enum ContentionShape {
     /// All of this many keys are put.
     Same(u64),
     /// Some of them are put.
@@ -41,7 +41,7 @@ pub enum Shape {
     Stm(u64),
 }
 
-impl Shape {
+impl ContentionShape {
     /// The forms of the names; a capital letter is a number.
     pub const FORMS: [&'static str; 3] = ["same-N", "some-K-of-N", "stm-N"];
 
@@ -75,7 +75,7 @@ impl Shape {
     }
 }
 
-impl fmt::Display for Shape {
+impl fmt::Display for ContentionShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Same(keys) => write!(f, "same-{keys}"),
@@ -90,23 +90,23 @@ const KEYS_MAX: u64 = 128;
 
 /// One worker's transactions.
 pub struct Contended {
-    picker: Picker,
-    shape: Shape,
+    picker: KeyPicker,
+    shape: ContentionShape,
     keys: Vec<Bytes>,
     /// The counters as this worker last read them, if it has not put them since.
-    counters: Option<Counters>,
+    counters: Option<EqualCounters>,
 }
 
 /// Equal counters, each with its key.
 #[derive(Debug, PartialEq, Eq)]
-struct Counters {
+struct EqualCounters {
     value: u64,
     mod_revision: i64,
 }
 
 impl Contended {
     /// One worker's transactions.
-    pub fn new(picker: Picker, shape: Shape) -> Self {
+    pub fn new(picker: KeyPicker, shape: ContentionShape) -> Self {
         let (space, count) = (picker.space(), shape.keys());
         let number = |turn: u64| (u128::from(space.count) * u128::from(turn) / u128::from(count)) as u64;
         // None of them equals a numbered key.
@@ -115,17 +115,17 @@ impl Contended {
         Self { keys: keys.collect(), picker, shape, counters: None }
     }
 
-    async fn put(&mut self, client: &mut Client, count: u64) -> Result<Kind, Trouble> {
+    async fn put(&mut self, client: &mut WorkerClient, count: u64) -> Result<OpKind, WorkloadError> {
         let mut keys = self.keys.clone();
         while keys.len() as u64 > count {
             keys.swap_remove(self.picker.below(keys.len() as u64) as usize);
         }
         let success = keys.iter().map(|key| put(key, self.picker.value())).collect();
         client.kv.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
-        Ok(Kind::Txn)
+        Ok(OpKind::Txn)
     }
 
-    async fn raise(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn raise(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         let counters = match self.counters.take() {
             Some(counters) => counters,
             None => self.read(client).await?,
@@ -138,7 +138,7 @@ impl Contended {
         };
         let reply = client.kv.txn(request).await?.into_inner();
         if reply.succeeded {
-            return Ok(Kind::Txn);
+            return Ok(OpKind::Txn);
         }
         let seen = equal(&reply.responses)?;
         if seen.mod_revision <= counters.mod_revision {
@@ -147,11 +147,11 @@ impl Contended {
             )));
         }
         self.counters = Some(seen);
-        Ok(Kind::TxnConflict)
+        Ok(OpKind::TxnConflict)
     }
 
     /// Reads like the clients do: the first key at the current revision, and the others at the same revision from any replica.
-    async fn read(&self, client: &mut Client) -> Result<Counters, Trouble> {
+    async fn read(&self, client: &mut WorkerClient) -> Result<EqualCounters, WorkloadError> {
         let mut responses = Vec::with_capacity(self.keys.len());
         let mut revision = 0;
         for key in &self.keys {
@@ -167,26 +167,26 @@ impl Contended {
     }
 }
 
-impl Driver for Contended {
-    async fn prepare(&mut self, _: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for Contended {
+    async fn prepare(&mut self, _: &mut WorkerClient) -> Result<(), WorkloadError> {
         Ok(())
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         match self.shape {
-            Shape::Same(keys) | Shape::Some { keys, .. } => self.put(client, keys).await,
-            Shape::Stm(_) => self.raise(client).await,
+            ContentionShape::Same(keys) | ContentionShape::Some { keys, .. } => self.put(client, keys).await,
+            ContentionShape::Stm(_) => self.raise(client).await,
         }
     }
 
-    async fn finish(&mut self, client: &mut Client) -> Result<(), Trouble> {
-        if let Shape::Some { .. } = self.shape {
+    async fn finish(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
+        if let ContentionShape::Some { .. } = self.shape {
             return Ok(());
         }
         let request = TxnRequest { success: self.keys.iter().map(get).collect(), ..TxnRequest::default() };
         let reply = client.kv.txn(request).await?.into_inner();
         match self.shape {
-            Shape::Stm(_) => equal(&reply.responses).map(drop),
+            ContentionShape::Stm(_) => equal(&reply.responses).map(drop),
             _ => together(&reply.responses).map(drop),
         }
     }
@@ -215,12 +215,12 @@ fn unchanged(key: &Bytes, mod_revision: i64) -> Compare {
 }
 
 /// The keys at one moment, which must all come from one transaction.
-fn together(responses: &[ResponseOp]) -> Result<Vec<Option<&KeyValue>>, Trouble> {
+fn together(responses: &[ResponseOp]) -> Result<Vec<Option<&KeyValue>>, WorkloadError> {
     let found = responses.iter().map(|op| match &op.response {
         Some(Response::ResponseRange(range)) => Ok(range.kvs.first()),
         other => Err(wrong(format_args!("a get was answered with {other:?}"))),
     });
-    let found = found.collect::<Result<Vec<Option<&KeyValue>>, Trouble>>()?;
+    let found = found.collect::<Result<Vec<Option<&KeyValue>>, WorkloadError>>()?;
     let revision = |kv: &Option<&KeyValue>| kv.map_or(0, |kv| kv.mod_revision);
     match found.windows(2).all(|pair| revision(&pair[0]) == revision(&pair[1])) {
         true => Ok(found),
@@ -229,12 +229,12 @@ fn together(responses: &[ResponseOp]) -> Result<Vec<Option<&KeyValue>>, Trouble>
 }
 
 /// The value of all counters at one moment.
-fn equal(responses: &[ResponseOp]) -> Result<Counters, Trouble> {
+fn equal(responses: &[ResponseOp]) -> Result<EqualCounters, WorkloadError> {
     let found = together(responses)?;
-    let Some(first) = found.first().copied().flatten() else { return Ok(Counters { value: 0, mod_revision: 0 }) };
+    let Some(first) = found.first().copied().flatten() else { return Ok(EqualCounters { value: 0, mod_revision: 0 }) };
     let value = std::str::from_utf8(&first.value).ok().and_then(|text| text.parse().ok());
     match value.filter(|_| found.iter().flatten().all(|kv| kv.value == first.value)) {
-        Some(value) => Ok(Counters { value, mod_revision: first.mod_revision }),
+        Some(value) => Ok(EqualCounters { value, mod_revision: first.mod_revision }),
         None => Err(wrong(format_args!("UNEQUAL COUNTERS: {found:?}"))),
     }
 }
@@ -257,21 +257,21 @@ mod tests {
     #[test]
     fn counters_that_are_not_equal_are_found() {
         let seen = |kvs| equal(&found(kvs));
-        assert!(matches!(seen(&[("", 0), ("", 0)]), Ok(Counters { value: 0, mod_revision: 0 })));
-        assert!(matches!(seen(&[("7", 5), ("7", 5)]), Ok(Counters { value: 7, mod_revision: 5 })));
-        assert!(matches!(seen(&[("7", 5), ("7", 6)]), Err(Trouble::Wrong(text)) if text.contains("HALF")));
-        assert!(matches!(seen(&[("7", 5), ("", 0)]), Err(Trouble::Wrong(text)) if text.contains("HALF")));
-        assert!(matches!(seen(&[("7", 5), ("8", 5)]), Err(Trouble::Wrong(text)) if text.contains("UNEQUAL")));
+        assert!(matches!(seen(&[("", 0), ("", 0)]), Ok(EqualCounters { value: 0, mod_revision: 0 })));
+        assert!(matches!(seen(&[("7", 5), ("7", 5)]), Ok(EqualCounters { value: 7, mod_revision: 5 })));
+        assert!(matches!(seen(&[("7", 5), ("7", 6)]), Err(WorkloadError::Wrong(text)) if text.contains("HALF")));
+        assert!(matches!(seen(&[("7", 5), ("", 0)]), Err(WorkloadError::Wrong(text)) if text.contains("HALF")));
+        assert!(matches!(seen(&[("7", 5), ("8", 5)]), Err(WorkloadError::Wrong(text)) if text.contains("UNEQUAL")));
     }
 
     #[test]
     fn names_are_read_as_they_are_printed() {
         for name in ["same-2", "some-3-of-16", "stm-8"] {
-            assert_eq!(Shape::parse(name).expect("a shape").expect("a number").to_string(), name);
+            assert_eq!(ContentionShape::parse(name).expect("a shape").expect("a number").to_string(), name);
         }
         for bad in ["stm-0", "some-3", "some-9-of-8"] {
-            assert!(Shape::parse(bad).expect("a shape").is_err(), "{bad}");
+            assert!(ContentionShape::parse(bad).expect("a shape").is_err(), "{bad}");
         }
-        assert!(Shape::parse("txn").is_none());
+        assert!(ContentionShape::parse("txn").is_none());
     }
 }

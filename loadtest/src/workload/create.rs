@@ -14,9 +14,9 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRe
 use bytes::Bytes;
 
 use super::update::{found, has_revision};
-use super::{Client, Driver, Kind, Trouble};
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
 use crate::client::header_revision;
-use crate::keys::Picker;
+use crate::keys::KeyPicker;
 
 /// Directories of each worker, spread evenly over the key space.
 const DIRECTORIES: u64 = 20;
@@ -26,7 +26,7 @@ const INODE_BYTES: usize = 72;
 
 /// One worker's creates.
 pub struct Create {
-    picker: Picker,
+    picker: KeyPicker,
     values: Random,
     /// The revision before the run. It keeps the names apart from those of earlier runs.
     revision: i64,
@@ -35,22 +35,22 @@ pub struct Create {
 }
 
 impl Create {
-    pub fn new(mut picker: Picker) -> Self {
+    pub fn new(mut picker: KeyPicker) -> Self {
         Self { values: Random::new(picker.below(u64::MAX), 0), picker, revision: 0, files: 0, is_hot: false }
     }
 
-    pub fn in_one_directory(picker: Picker) -> Self {
+    pub fn in_one_directory(picker: KeyPicker) -> Self {
         Self { is_hot: true, ..Self::new(picker) }
     }
 }
 
-impl Driver for Create {
-    async fn prepare(&mut self, client: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for Create {
+    async fn prepare(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         self.revision = header_revision(client.kv.range(get(self.picker.own_key())).await?.get_ref());
         Ok(())
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         self.files += 1;
         let name = format!("/{:08x}{:04x}{:06x}", self.revision, client.number, self.files);
         let join = |key: &[u8], suffix: &str| Bytes::from([key, suffix.as_bytes()].concat());
@@ -72,7 +72,7 @@ impl Driver for Create {
         });
         let written = client.txn(TxnRequest { compare, success: puts.into(), failure: Vec::new() }).await?;
         match written.succeeded {
-            true => Ok(Kind::Create),
+            true => Ok(OpKind::Create),
             false => Err(tonic::Status::aborted("a directory changed during a create").into()),
         }
     }

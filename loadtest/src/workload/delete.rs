@@ -7,15 +7,15 @@ use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use bytes::Bytes;
 
 use super::client::wrong;
-use super::{Client, Driver, Kind, Trouble};
-use crate::keys::Picker;
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
+use crate::keys::KeyPicker;
 
 /// Number of keys for each worker, distributed evenly over the key space.
 const KEYS: u64 = 64;
 
 /// Alternates between puts and deletes.
 pub struct Delete {
-    picker: Picker,
+    picker: KeyPicker,
     turn: u64,
     /// The key that the next operation deletes, and whether it certainly exists.
     next: Option<(Bytes, bool)>,
@@ -23,16 +23,16 @@ pub struct Delete {
 
 impl Delete {
     /// One worker's deletes.
-    pub fn new(picker: Picker) -> Self {
+    pub fn new(picker: KeyPicker) -> Self {
         Self { picker, turn: 0, next: None }
     }
 
-    async fn delete(&self, client: &mut Client, key: Bytes, sure: bool) -> Result<Kind, Trouble> {
+    async fn delete(&self, client: &mut WorkerClient, key: Bytes, sure: bool) -> Result<OpKind, WorkloadError> {
         let shown = key.clone();
         let reply = client.kv.delete_range(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }).await?;
         match reply.get_ref().deleted {
-            1 => Ok(Kind::Delete),
-            0 if !sure => Ok(Kind::Delete),
+            1 => Ok(OpKind::Delete),
+            0 if !sure => Ok(OpKind::Delete),
             deleted => {
                 Err(wrong(format_args!("LOST: {} was put, and its delete found {deleted}", shown.escape_ascii())))
             }
@@ -40,12 +40,12 @@ impl Delete {
     }
 }
 
-impl Driver for Delete {
-    async fn prepare(&mut self, _: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for Delete {
+    async fn prepare(&mut self, _: &mut WorkerClient) -> Result<(), WorkloadError> {
         Ok(())
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         if let Some((key, sure)) = self.next.take() {
             return self.delete(client, key, sure).await;
         }
@@ -54,10 +54,10 @@ impl Driver for Delete {
         self.next = Some((key.clone(), false));
         client.kv.put(PutRequest { key: key.clone(), value: self.picker.value(), ..PutRequest::default() }).await?;
         self.next = Some((key, true));
-        Ok(Kind::Put)
+        Ok(OpKind::Put)
     }
 
-    async fn finish(&mut self, client: &mut Client) -> Result<(), Trouble> {
+    async fn finish(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         match self.next.take() {
             Some((key, sure)) => self.delete(client, key, sure).await.map(drop),
             None => Ok(()),

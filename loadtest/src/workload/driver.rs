@@ -1,13 +1,13 @@
 //! One type for the drivers of all workloads, so that the runner only runs one type, and operations need no boxing.
 
 use super::lock::Recipe;
-use super::{Client, Driver, Kind, Trouble, Workload};
+use super::{OpKind, WorkerClient, Workload, WorkloadDriver, WorkloadError};
 use super::{
     contended, create, delete, get, kubernetes, lease_churn, lease_keepalive, lock, mixed, put, range, txn, watch_past,
 };
-use crate::clock::Clock;
+use crate::clock::RunClock;
 use crate::histogram::Latencies;
-use crate::keys::Picker;
+use crate::keys::KeyPicker;
 
 /// Declares the enum, and forwards every call to the driver inside.
 macro_rules! any_driver {
@@ -20,24 +20,24 @@ macro_rules! any_driver {
             )*
         }
 
-        impl Driver for AnyDriver {
-            async fn prepare(&mut self, client: &mut Client) -> Result<(), Trouble> {
+        impl WorkloadDriver for AnyDriver {
+            async fn prepare(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
                 match self { $(Self::$name(driver) => driver.prepare(client).await,)* }
             }
 
-            fn begin(&mut self, clock: Clock) {
+            fn begin(&mut self, clock: RunClock) {
                 match self { $(Self::$name(driver) => driver.begin(clock),)* }
             }
 
-            async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+            async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
                 match self { $(Self::$name(driver) => driver.operation(client).await,)* }
             }
 
-            async fn finish(&mut self, client: &mut Client) -> Result<(), Trouble> {
+            async fn finish(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
                 match self { $(Self::$name(driver) => driver.finish(client).await,)* }
             }
 
-            fn aside(&mut self) -> Option<(Kind, Latencies)> {
+            fn aside(&mut self) -> Option<(OpKind, Latencies)> {
                 match self { $(Self::$name(driver) => driver.aside(),)* }
             }
         }
@@ -62,7 +62,7 @@ any_driver! {
 
 impl AnyDriver {
     /// The driver of one worker.
-    pub fn new(workload: Workload, picker: Picker) -> Self {
+    pub fn new(workload: Workload, picker: KeyPicker) -> Self {
         match workload {
             Workload::Put => Self::Put(put::Put::new(picker)),
             Workload::Get => Self::Get(get::Get::new(picker, false)),

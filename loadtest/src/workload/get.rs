@@ -3,37 +3,41 @@
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use tonic::Status;
 
-use super::{Client, Driver, Kind, Trouble};
-use crate::keys::Picker;
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
+use crate::keys::KeyPicker;
 
 /// Reads the next key, which must exist.
 pub struct Get {
-    picker: Picker,
+    picker: KeyPicker,
     serializable: bool,
 }
 
 impl Get {
     /// One worker's gets.
-    pub fn new(picker: Picker, serializable: bool) -> Self {
+    pub fn new(picker: KeyPicker, serializable: bool) -> Self {
         Self { picker, serializable }
     }
 }
 
-impl Driver for Get {
-    async fn prepare(&mut self, _: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for Get {
+    async fn prepare(&mut self, _: &mut WorkerClient) -> Result<(), WorkloadError> {
         Ok(())
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         get(client, &mut self.picker, self.serializable).await
     }
 }
 
 /// One get. A missing key is an error, because a server that finds nothing is fast.
-pub(super) async fn get(client: &mut Client, picker: &mut Picker, serializable: bool) -> Result<Kind, Trouble> {
+pub(super) async fn get(
+    client: &mut WorkerClient,
+    picker: &mut KeyPicker,
+    serializable: bool,
+) -> Result<OpKind, WorkloadError> {
     let reply = client.range(RangeRequest { key: picker.key(), serializable, ..RangeRequest::default() }).await?;
     match reply.kvs.len() {
-        1 => Ok(Kind::Get),
+        1 => Ok(OpKind::Get),
         _ => Err(Status::not_found("a loaded key is missing").into()),
     }
 }

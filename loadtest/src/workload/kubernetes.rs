@@ -30,34 +30,34 @@ use tonic::{Code, Status};
 
 use super::client::{lost, wrong};
 use super::update::{at_revision, revision_after};
-use super::{Client, Driver, Kind, Trouble};
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
 use crate::client::{header_revision, prefix_end, range};
-use crate::clock::Clock;
+use crate::clock::RunClock;
 use crate::histogram::Latencies;
-use crate::keys::Picker;
+use crate::keys::KeyPicker;
 
 pub mod compactor;
 pub mod event_lease;
 pub mod objects;
 mod watcher;
 
-use compactor::Compactor;
+use compactor::ApiServerCompactor;
 use event_lease::EventLease;
-use watcher::Watcher;
+use watcher::ApiServerWatcher;
 
 /// The workload's name.
 pub const NAME: &str = "kubernetes";
 
 /// The settings of the workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Settings {
+pub struct KubernetesSettings {
     /// Seconds from one compaction to the next.
     pub compaction_seconds: u32,
     /// TTL of the events' etcd leases.
     pub event_ttl_seconds: u32,
 }
 
-impl Default for Settings {
+impl Default for KubernetesSettings {
     /// The defaults of API servers: five minutes, one hour.
     fn default() -> Self {
         Self { compaction_seconds: 300, event_ttl_seconds: 3_600 }
@@ -77,8 +77,8 @@ pub(super) const STAMP_BYTES: usize = 8;
 
 /// One worker.
 pub struct Kubernetes {
-    picker: Picker,
-    settings: Settings,
+    picker: KeyPicker,
+    settings: KubernetesSettings,
     /// Last known mod_revision of pods and of the worker's own nodes; 0: missing.
     pods: HashMap<u64, i64>,
     nodes: [i64; NODES as usize],
@@ -92,13 +92,13 @@ pub struct Kubernetes {
     /// Leases to revoke at the end.
     leases: Vec<i64>,
     /// With the time of the next compaction.
-    compactor: Option<(Compactor, Instant)>,
-    watcher: Option<Rc<RefCell<Watcher>>>,
+    compactor: Option<(ApiServerCompactor, Instant)>,
+    watcher: Option<Rc<RefCell<ApiServerWatcher>>>,
 }
 
 impl Kubernetes {
     /// The operations of one worker.
-    pub fn new(picker: Picker, settings: Settings) -> Self {
+    pub fn new(picker: KeyPicker, settings: KubernetesSettings) -> Self {
         Self {
             picker,
             settings,
@@ -119,7 +119,7 @@ impl Kubernetes {
     }
 
     /// A value that contains its creation time.
-    fn value(&mut self, client: &Client) -> Bytes {
+    fn value(&mut self, client: &WorkerClient) -> Bytes {
         let value = self.picker.value();
         let mut stamped = BytesMut::with_capacity(value.len().max(STAMP_BYTES));
         stamped.put_u64_le(u64::try_from(client.common.begin.elapsed().as_nanos()).unwrap_or(u64::MAX));
@@ -128,7 +128,12 @@ impl Kubernetes {
     }
 
     /// Puts a key if its mod_revision is `expected`. Returns whether it was, and the current mod_revision.
-    async fn update(&mut self, client: &mut Client, put: PutRequest, expected: i64) -> Result<(bool, i64), Trouble> {
+    async fn update(
+        &mut self,
+        client: &mut WorkerClient,
+        put: PutRequest,
+        expected: i64,
+    ) -> Result<(bool, i64), WorkloadError> {
         let key = put.key.clone();
         let reply = client.kv.txn(at_revision(&key, expected, Request::RequestPut(put))).await?.into_inner();
         let revision = revision_after(&reply)?;
@@ -138,17 +143,17 @@ impl Kubernetes {
         Ok((reply.succeeded, revision))
     }
 
-    async fn heartbeat(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn heartbeat(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         let node = self.picker.below(NODES);
         let key = objects::node_key(client.number, node);
         let put = PutRequest { key, value: self.value(client), ..PutRequest::default() };
         let expected = self.nodes[node as usize];
         let (updated, revision) = self.update(client, put, expected).await?;
         self.nodes[node as usize] = revision;
-        Ok(if updated { Kind::Heartbeat } else { Kind::UpdateConflict })
+        Ok(if updated { OpKind::Heartbeat } else { OpKind::UpdateConflict })
     }
 
-    async fn update_pod(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn update_pod(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         let pod = self.next_pod.take().unwrap_or_else(|| self.picker.number());
         let Some(&expected) = self.pods.get(&pod) else {
             self.next_pod = Some(pod);
@@ -160,12 +165,12 @@ impl Kubernetes {
         self.pods.insert(pod, revision);
         if !updated {
             self.next_pod = Some(pod);
-            return Ok(Kind::UpdateConflict);
+            return Ok(OpKind::UpdateConflict);
         }
-        Ok(Kind::Update)
+        Ok(OpKind::Update)
     }
 
-    async fn get_pod(&mut self, client: &mut Client, pod: u64) -> Result<Kind, Trouble> {
+    async fn get_pod(&mut self, client: &mut WorkerClient, pod: u64) -> Result<OpKind, WorkloadError> {
         let get = RangeRequest { key: objects::pod_key(pod), ..RangeRequest::default() };
         let reply = client.kv.range(get).await?.into_inner();
         let Some(kv) = reply.kvs.first() else {
@@ -175,10 +180,10 @@ impl Kubernetes {
             self.pods.clear();
         }
         self.pods.insert(pod, kv.mod_revision);
-        Ok(Kind::Get)
+        Ok(OpKind::Get)
     }
 
-    async fn create_event(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn create_event(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         let lease = self.events.next(&mut client.leases, self.settings.event_ttl_seconds.into()).await?;
         if self.leases.last() != Some(&lease) {
             self.leases.push(lease);
@@ -188,22 +193,22 @@ impl Kubernetes {
         let put = PutRequest { key, value: self.value(client), lease, ..PutRequest::default() };
         let created = self.update(client, put, 0).await;
         match created {
-            Ok((true, _)) => Ok(Kind::EventCreate),
+            Ok((true, _)) => Ok(OpKind::EventCreate),
             Ok((false, revision)) => {
                 Err(wrong(format_args!("an event with a unique name existed already @{revision}")))
             }
-            Err(Trouble::Failed(status)) => Err(lost(lease, "when an event was created with it", status)),
+            Err(WorkloadError::Failed(status)) => Err(lost(lease, "when an event was created with it", status)),
             Err(trouble) => Err(trouble),
         }
     }
 
-    async fn list_page(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn list_page(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         let prefix = Bytes::from_static(objects::PODS.as_bytes());
         let (key, revision) = self.list.take().unwrap_or_else(|| (prefix.clone(), 0));
         let page = RangeRequest { limit: PAGE, revision, ..range(key, prefix_end(&prefix)) };
         let reply = match client.kv.range(page).await {
             Ok(reply) => reply.into_inner(),
-            Err(status) if revision > 0 && status.code() == Code::OutOfRange => return Ok(Kind::PageExpired),
+            Err(status) if revision > 0 && status.code() == Code::OutOfRange => return Ok(OpKind::PageExpired),
             Err(status) => return Err(status.into()),
         };
         if let (true, Some(last)) = (reply.more, reply.kvs.last()) {
@@ -212,28 +217,28 @@ impl Kubernetes {
         }
         match reply.kvs.is_empty() {
             true => Err(Status::not_found("a page of the pods that were loaded is empty").into()),
-            false => Ok(Kind::Page),
+            false => Ok(OpKind::Page),
         }
     }
 }
 
-impl Driver for Kubernetes {
-    async fn prepare(&mut self, client: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for Kubernetes {
+    async fn prepare(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         for node in 0..NODES {
             let get = RangeRequest { key: objects::node_key(client.number, node), ..RangeRequest::default() };
             let reply = client.kv.range(get).await?;
             self.nodes[node as usize] = reply.get_ref().kvs.first().map_or(0, |kv| kv.mod_revision);
         }
         if client.number < API_SERVERS {
-            self.watcher = Some(Watcher::start(client).await?);
+            self.watcher = Some(ApiServerWatcher::start(client).await?);
         }
         if client.number == 0 {
-            self.compactor = Some((Compactor::start(&mut client.kv).await?, Instant::now() + self.interval()));
+            self.compactor = Some((ApiServerCompactor::start(&mut client.kv).await?, Instant::now() + self.interval()));
         }
         Ok(())
     }
 
-    fn begin(&mut self, clock: Clock) {
+    fn begin(&mut self, clock: RunClock) {
         if let Some(watcher) = &self.watcher {
             watcher.borrow_mut().begin(clock);
         }
@@ -243,14 +248,14 @@ impl Driver for Kubernetes {
         }
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         let interval = self.interval();
         if let Some((compactor, due)) = &mut self.compactor
             && *due <= Instant::now()
         {
             *due = Instant::now() + interval;
             let compacted = compactor.compact(&mut client.kv).await?;
-            return Ok(if compacted { Kind::Compaction } else { Kind::UpdateConflict });
+            return Ok(if compacted { OpKind::Compaction } else { OpKind::UpdateConflict });
         }
         if self.next_pod.is_some() {
             return self.update_pod(client).await;
@@ -267,7 +272,7 @@ impl Driver for Kubernetes {
         }
     }
 
-    async fn finish(&mut self, client: &mut Client) -> Result<(), Trouble> {
+    async fn finish(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         if let Some(watcher) = &self.watcher {
             watcher::complete(watcher).await?;
         }
@@ -281,9 +286,9 @@ impl Driver for Kubernetes {
         Ok(())
     }
 
-    fn aside(&mut self) -> Option<(Kind, Latencies)> {
+    fn aside(&mut self) -> Option<(OpKind, Latencies)> {
         let watcher = self.watcher.take()?;
         let latencies = watcher.borrow_mut().take_latencies();
-        Some((Kind::WatchEvent, latencies))
+        Some((OpKind::WatchEvent, latencies))
     }
 }

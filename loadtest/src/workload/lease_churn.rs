@@ -6,15 +6,15 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use bytes::Bytes;
 
 use super::client::{lost, wrong};
-use super::{Client, Driver, Kind, Trouble};
-use crate::keys::Picker;
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
+use crate::keys::KeyPicker;
 
 /// Number of keys for each worker, distributed evenly over the key space.
 const KEYS: u64 = 16;
 
 /// Runs cycles of grant, put and revoke.
 pub struct LeaseChurn {
-    picker: Picker,
+    picker: KeyPicker,
     cycle: u64,
     /// For each key: whether a cycle failed in the middle, so that it is unknown what the next one will find.
     unsure: [bool; KEYS as usize],
@@ -22,21 +22,21 @@ pub struct LeaseChurn {
 
 impl LeaseChurn {
     /// One worker's cycles.
-    pub fn new(picker: Picker) -> Self {
+    pub fn new(picker: KeyPicker) -> Self {
         Self { picker, cycle: 0, unsure: [false; KEYS as usize] }
     }
 
-    fn key(&self, client: &Client, turn: u64) -> Bytes {
+    fn key(&self, client: &WorkerClient, turn: u64) -> Bytes {
         self.picker.beside(client.number, turn, KEYS)
     }
 }
 
-impl Driver for LeaseChurn {
-    async fn prepare(&mut self, _: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for LeaseChurn {
+    async fn prepare(&mut self, _: &mut WorkerClient) -> Result<(), WorkloadError> {
         Ok(())
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         let turn = self.cycle % KEYS;
         self.cycle += 1;
         let unsure = std::mem::replace(&mut self.unsure[turn as usize], true);
@@ -51,10 +51,10 @@ impl Driver for LeaseChurn {
         }
         client.revoke(lease).await?;
         self.unsure[turn as usize] = false;
-        Ok(Kind::LeaseCycle)
+        Ok(OpKind::LeaseCycle)
     }
 
-    async fn finish(&mut self, client: &mut Client) -> Result<(), Trouble> {
+    async fn finish(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         for turn in (0..KEYS).filter(|&turn| !self.unsure[turn as usize]) {
             let key = self.key(client, turn);
             let reply = client.kv.range(RangeRequest { key, ..RangeRequest::default() }).await?;

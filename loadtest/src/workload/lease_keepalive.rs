@@ -8,40 +8,40 @@ use bytes::Bytes;
 use tonic::Status;
 
 use super::client::wrong;
-use super::{Client, Driver, Kind, Trouble};
-use crate::keys::Picker;
-use crate::lease::keep_alive::KeepAlives;
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
+use crate::keys::KeyPicker;
+use crate::lease::keep_alive::KeepAliveClient;
 
 /// Keeps the worker's lease alive.
 pub struct LeaseKeepAlive {
-    picker: Picker,
+    picker: KeyPicker,
     lease: i64,
     key: Bytes,
-    stream: Option<KeepAlives>,
+    stream: Option<KeepAliveClient>,
 }
 
 impl LeaseKeepAlive {
     /// One worker's keep-alives.
-    pub fn new(picker: Picker) -> Self {
+    pub fn new(picker: KeyPicker) -> Self {
         Self { picker, lease: 0, key: Bytes::new(), stream: None }
     }
 
     /// Sends one request and waits for its answer. After an error, the next request opens a new stream.
-    async fn ask(&mut self, client: &mut Client) -> Result<LeaseKeepAliveResponse, Status> {
-        let (stream, answer) = match self.stream.take() {
+    async fn renew(&mut self, client: &mut WorkerClient) -> Result<LeaseKeepAliveResponse, Status> {
+        let (stream, response) = match self.stream.take() {
             Some(mut stream) => {
-                let answer = stream.ask(self.lease).await?;
-                (stream, answer)
+                let response = stream.renew(self.lease).await?;
+                (stream, response)
             }
-            None => KeepAlives::open(&mut client.leases, self.lease).await?,
+            None => KeepAliveClient::open(&mut client.leases, self.lease).await?,
         };
         self.stream = Some(stream);
-        Ok(answer)
+        Ok(response)
     }
 }
 
-impl Driver for LeaseKeepAlive {
-    async fn prepare(&mut self, client: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for LeaseKeepAlive {
+    async fn prepare(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         self.lease = client.grant().await?;
         self.key = self.picker.beside(client.number, 0, 1);
         let put = PutRequest { key: self.key.clone(), lease: self.lease, ..PutRequest::default() };
@@ -49,9 +49,9 @@ impl Driver for LeaseKeepAlive {
         self.operation(client).await.map(drop)
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
-        let answer = self.ask(client).await?;
-        match (answer.id, answer.ttl) {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
+        let response = self.renew(client).await?;
+        match (response.id, response.ttl) {
             (id, _) if id != self.lease => {
                 Err(wrong(format_args!("an answer for lease {id:x} to a keep-alive of {:x}", self.lease)))
             }
@@ -59,15 +59,15 @@ impl Driver for LeaseKeepAlive {
             (id, ttl) if ttl != client.common.lease_ttl => {
                 Err(wrong(format_args!("lease {id:x} was kept alive for {ttl} s instead of its full TTL")))
             }
-            _ => Ok(Kind::KeepAlive),
+            _ => Ok(OpKind::KeepAlive),
         }
     }
 
-    async fn finish(&mut self, client: &mut Client) -> Result<(), Trouble> {
+    async fn finish(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         if let Some(stream) = self.stream.take()
-            && let Some(answer) = stream.end().await?
+            && let Some(response) = stream.end().await?
         {
-            return Err(wrong(format_args!("more answers than keep-alives: {answer:?}")));
+            return Err(wrong(format_args!("more answers than keep-alives: {response:?}")));
         }
         let (id, ttl) = (self.lease, client.common.lease_ttl);
         let request = LeaseTimeToLiveRequest { id, keys: true };

@@ -29,9 +29,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::client::{lost, wrong};
-use super::{Client, Driver, Kind, Trouble};
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
 use crate::client::prefix_end;
-use crate::keys::Picker;
+use crate::keys::KeyPicker;
 
 /// What implements the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,13 +46,13 @@ pub struct Lock {
     /// Name of the lock, which is the prefix of its keys.
     name: Bytes,
     lease: i64,
-    watcher: Option<Watcher>,
+    watcher: Option<LockWatcher>,
     /// The last watch id. Every watch gets a new one.
     watches: i64,
 }
 
 /// An open watch stream.
-struct Watcher {
+struct LockWatcher {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
 }
@@ -62,7 +62,7 @@ const WATCH_REQUESTS: usize = 4;
 
 impl Lock {
     /// One worker's locks.
-    pub fn new(picker: &Picker, recipe: Recipe) -> Self {
+    pub fn new(picker: &KeyPicker, recipe: Recipe) -> Self {
         let name =
             format!("{}lock-{}", picker.space().prefix, if recipe == Recipe::Client { "client" } else { "server" });
         Self { recipe, name: name.into(), lease: 0, watcher: None, watches: 0 }
@@ -74,7 +74,7 @@ impl Lock {
     }
 
     /// Waits for the lock. Returns the revision at which its key was created.
-    async fn acquire(&mut self, client: &mut Client) -> Result<i64, Trouble> {
+    async fn acquire(&mut self, client: &mut WorkerClient) -> Result<i64, WorkloadError> {
         let key = self.own_key();
         let prefix: Bytes = [&self.name[..], b"/"].concat().into();
         let all = RangeRequest { range_end: prefix_end(&prefix), key: prefix, ..RangeRequest::default() };
@@ -104,7 +104,12 @@ impl Lock {
     }
 
     /// Creates the worker's key. Returns its revision, and that of the lock's oldest key.
-    async fn create(&self, client: &mut Client, key: &Bytes, all: &RangeRequest) -> Result<(i64, i64), Trouble> {
+    async fn create(
+        &self,
+        client: &mut WorkerClient,
+        key: &Bytes,
+        all: &RangeRequest,
+    ) -> Result<(i64, i64), WorkloadError> {
         let compare = Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Create.into(),
@@ -138,7 +143,12 @@ impl Lock {
     }
 
     /// Watches a key from a revision on until it is deleted.
-    async fn wait_for_delete(&mut self, client: &mut Client, key: Bytes, revision: i64) -> Result<(), Trouble> {
+    async fn wait_for_delete(
+        &mut self,
+        client: &mut WorkerClient,
+        key: Bytes,
+        revision: i64,
+    ) -> Result<(), WorkloadError> {
         self.watches += 1;
         let watch_id = self.watches;
         let create = WatchCreateRequest { key, start_revision: revision, watch_id, ..WatchCreateRequest::default() };
@@ -153,7 +163,7 @@ impl Lock {
                 let (requests, queue) = mpsc::channel(WATCH_REQUESTS);
                 requests.send(create).await.map_err(|_| gone())?;
                 let responses = client.watches.watch(ReceiverStream::new(queue)).await?.into_inner();
-                Watcher { requests, responses }
+                LockWatcher { requests, responses }
             }
         };
         loop {
@@ -175,7 +185,7 @@ impl Lock {
         Ok(())
     }
 
-    async fn release(&self, client: &mut Client) -> Result<(), Trouble> {
+    async fn release(&self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         let request = DeleteRangeRequest { key: self.own_key(), ..DeleteRangeRequest::default() };
         match client.kv.delete_range(request).await?.get_ref().deleted {
             1 => Ok(()),
@@ -184,13 +194,13 @@ impl Lock {
     }
 }
 
-impl Driver for Lock {
-    async fn prepare(&mut self, client: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for Lock {
+    async fn prepare(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         self.lease = client.grant().await?;
         Ok(())
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         match self.recipe {
             Recipe::Client => {
                 let created = self.acquire(client).await?;
@@ -211,17 +221,17 @@ impl Driver for Lock {
                 client.locks.unlock(UnlockRequest { key: reply.key }).await?;
             }
         }
-        Ok(Kind::Lock)
+        Ok(OpKind::Lock)
     }
 
-    async fn finish(&mut self, client: &mut Client) -> Result<(), Trouble> {
+    async fn finish(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         client.revoke(self.lease).await
     }
 }
 
 /// Records that a worker has had the lock since `revision`. No other worker may have it, and the revision must be higher than the previous
 /// one.
-fn hold(client: &Client, revision: i64, rises: bool) -> Result<(), Trouble> {
+fn hold(client: &WorkerClient, revision: i64, rises: bool) -> Result<(), WorkloadError> {
     let (me, common) = (client.number as u64 + 1, &client.common);
     let other = common.holder.swap(me, Ordering::SeqCst);
     if other != 0 {
@@ -235,6 +245,6 @@ fn hold(client: &Client, revision: i64, rises: bool) -> Result<(), Trouble> {
 }
 
 /// Records that a worker is about to release the lock.
-fn give_up(client: &Client) {
+fn give_up(client: &WorkerClient) {
     client.common.holder.store(0, Ordering::SeqCst);
 }

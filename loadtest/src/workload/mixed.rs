@@ -4,8 +4,8 @@
 //! A put may change another worker's own key. That worker's next transaction then has a conflict, as in real use.
 
 use super::txn::Txn;
-use super::{Client, Driver, Kind, Trouble, get, put};
-use crate::keys::Picker;
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError, get, put};
+use crate::keys::KeyPicker;
 
 /// The mix.
 pub struct Mixed {
@@ -16,17 +16,17 @@ pub struct Mixed {
 
 impl Mixed {
     /// One worker's operations.
-    pub fn new(picker: Picker, reads: u8) -> Self {
+    pub fn new(picker: KeyPicker, reads: u8) -> Self {
         Self { txn: Txn::new(picker), reads: reads.into() }
     }
 }
 
-impl Driver for Mixed {
-    async fn prepare(&mut self, client: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for Mixed {
+    async fn prepare(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         self.txn.prepare(client).await
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         if self.txn.picker().below(100) < self.reads {
             return get::get(client, self.txn.picker(), false).await;
         }

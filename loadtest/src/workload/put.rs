@@ -2,33 +2,33 @@
 
 use braid_proto::etcd::etcdserverpb::PutRequest;
 
-use super::{Client, Driver, Kind, Trouble};
-use crate::keys::Picker;
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
+use crate::keys::KeyPicker;
 
 /// Puts a random value at the next key.
 pub struct Put {
-    picker: Picker,
+    picker: KeyPicker,
 }
 
 impl Put {
     /// One worker's puts.
-    pub fn new(picker: Picker) -> Self {
+    pub fn new(picker: KeyPicker) -> Self {
         Self { picker }
     }
 }
 
-impl Driver for Put {
-    async fn prepare(&mut self, _: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for Put {
+    async fn prepare(&mut self, _: &mut WorkerClient) -> Result<(), WorkloadError> {
         Ok(())
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         put(client, &mut self.picker).await
     }
 }
 
 /// One put.
-pub(super) async fn put(client: &mut Client, picker: &mut Picker) -> Result<Kind, Trouble> {
+pub(super) async fn put(client: &mut WorkerClient, picker: &mut KeyPicker) -> Result<OpKind, WorkloadError> {
     client.put(PutRequest { key: picker.key(), value: picker.value(), ..PutRequest::default() }).await?;
-    Ok(Kind::Put)
+    Ok(OpKind::Put)
 }

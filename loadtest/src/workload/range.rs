@@ -19,13 +19,13 @@ use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use bytes::{BufMut, Bytes, BytesMut};
 use tonic::{Code, Status};
 
-use super::{Client, Driver, Kind, Trouble};
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
 use crate::client::header_revision;
-use crate::keys::Picker;
+use crate::keys::KeyPicker;
 
 /// The type of range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shape {
+pub enum RangeShape {
     /// All of this many keys.
     All(u64),
     /// The first ones.
@@ -45,7 +45,7 @@ pub enum Shape {
     Pages(u64),
 }
 
-impl Shape {
+impl RangeShape {
     /// The forms of the names; a capital letter is a number.
     pub const FORMS: [&'static str; 7] =
         ["range-N", "range-limit-L-of-N", "keys-only-N", "count-only-N", "count-only", "page-L-count", "page-L"];
@@ -99,16 +99,16 @@ impl Shape {
         }
     }
 
-    fn kind(self) -> Kind {
+    fn kind(self) -> OpKind {
         match self {
-            Self::All(_) | Self::Limit { .. } | Self::KeysOnly(_) => Kind::Range,
-            Self::Count(_) => Kind::Count,
-            Self::FirstPage(_) | Self::Pages(_) => Kind::Page,
+            Self::All(_) | Self::Limit { .. } | Self::KeysOnly(_) => OpKind::Range,
+            Self::Count(_) => OpKind::Count,
+            Self::FirstPage(_) | Self::Pages(_) => OpKind::Page,
         }
     }
 }
 
-impl fmt::Display for Shape {
+impl fmt::Display for RangeShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::All(span) => write!(f, "range-{span}"),
@@ -124,7 +124,7 @@ impl fmt::Display for Shape {
 
 /// Where the next page starts.
 #[derive(Debug, Clone)]
-struct Next {
+struct NextPageStart {
     key: Bytes,
     /// Number of remaining keys.
     left: u64,
@@ -133,14 +133,14 @@ struct Next {
 
 /// One worker's ranges.
 pub struct Range {
-    picker: Picker,
-    shape: Shape,
-    next: Option<Next>,
+    picker: KeyPicker,
+    shape: RangeShape,
+    next: Option<NextPageStart>,
 }
 
 impl Range {
     /// The operations of one worker.
-    pub fn new(picker: Picker, shape: Shape) -> Self {
+    pub fn new(picker: KeyPicker, shape: RangeShape) -> Self {
         Self { picker, shape, next: None }
     }
 
@@ -158,12 +158,12 @@ impl Range {
             key: space.key(first),
             range_end: after(&space.key(first + span - 1)),
             limit: self.shape.limit().cast_signed(),
-            keys_only: matches!(self.shape, Shape::KeysOnly(_)),
-            count_only: matches!(self.shape, Shape::Count(_)),
+            keys_only: matches!(self.shape, RangeShape::KeysOnly(_)),
+            count_only: matches!(self.shape, RangeShape::Count(_)),
             ..RangeRequest::default()
         };
         match self.next.take() {
-            Some(Next { key, left, revision }) => {
+            Some(NextPageStart { key, left, revision }) => {
                 (request.key, request.revision) = (key, revision);
                 (request, left)
             }
@@ -198,24 +198,24 @@ fn check(request: &RangeRequest, span: u64, reply: &RangeResponse) -> Result<(),
     }
 }
 
-impl Driver for Range {
-    async fn prepare(&mut self, _: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for Range {
+    async fn prepare(&mut self, _: &mut WorkerClient) -> Result<(), WorkloadError> {
         Ok(())
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         let (request, span) = self.request();
         let at = request.revision;
         let reply = match client.kv.range(request.clone()).await {
             Ok(reply) => reply.into_inner(),
             // Reading all pages took longer than history is kept, so it starts again, like a list.
-            Err(status) if at > 0 && status.code() == Code::OutOfRange => return Ok(Kind::PageExpired),
+            Err(status) if at > 0 && status.code() == Code::OutOfRange => return Ok(OpKind::PageExpired),
             Err(status) => return Err(status.into()),
         };
         check(&request, span, &reply)?;
-        if let (Shape::Pages(_), true, Some(last)) = (self.shape, reply.more, reply.kvs.last()) {
+        if let (RangeShape::Pages(_), true, Some(last)) = (self.shape, reply.more, reply.kvs.last()) {
             let revision = if at > 0 { at } else { header_revision(&reply) };
-            self.next = Some(Next { key: after(&last.key), left: span - reply.kvs.len() as u64, revision });
+            self.next = Some(NextPageStart { key: after(&last.key), left: span - reply.kvs.len() as u64, revision });
         }
         Ok(self.shape.kind())
     }
@@ -226,8 +226,8 @@ mod tests {
     use super::*;
     use crate::keys::{Distribution, KeySpace};
 
-    fn parsed(text: &str) -> Result<Shape, String> {
-        Shape::parse(text).unwrap_or_else(|| Err("no range".into()))
+    fn parsed(text: &str) -> Result<RangeShape, String> {
+        RangeShape::parse(text).unwrap_or_else(|| Err("no range".into()))
     }
 
     #[test]
@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn ranges_lie_within_the_key_space_and_span_exactly_what_they_should() {
         let space = KeySpace { prefix: "bench/".into(), count: 100, value_bytes: 8 };
-        let picker = Picker::new(&space, Distribution::Uniform, 1, 0, 1);
+        let picker = KeyPicker::new(&space, Distribution::Uniform, 1, 0, 1);
         let mut range = Range::new(picker, parsed("range-30").unwrap());
         for _ in 0..200 {
             let (request, span) = range.request();

@@ -8,12 +8,12 @@ use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use super::update::{at_revision, revision_after};
-use super::{Client, Driver, Kind, Trouble};
-use crate::keys::Picker;
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
+use crate::keys::KeyPicker;
 
 /// Updates the worker's own key.
 pub struct Txn {
-    picker: Picker,
+    picker: KeyPicker,
     /// Last known mod_revision of the worker's key; 0: missing.
     mod_revision: i64,
     /// Whether a distant key is put too.
@@ -22,17 +22,17 @@ pub struct Txn {
 
 impl Txn {
     /// One worker's transactions.
-    pub fn new(picker: Picker) -> Self {
+    pub fn new(picker: KeyPicker) -> Self {
         Self { picker, mod_revision: 0, spread: false }
     }
 
     /// One worker's transactions over two distant keys.
-    pub fn spread(picker: Picker) -> Self {
+    pub fn spread(picker: KeyPicker) -> Self {
         Self { spread: true, ..Self::new(picker) }
     }
 
     /// The picker, for workloads that also do other things.
-    pub(super) fn picker(&mut self) -> &mut Picker {
+    pub(super) fn picker(&mut self) -> &mut KeyPicker {
         &mut self.picker
     }
 
@@ -49,17 +49,17 @@ impl Txn {
     }
 }
 
-impl Driver for Txn {
-    async fn prepare(&mut self, client: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for Txn {
+    async fn prepare(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         let key = self.picker.own_key();
         let reply = client.kv.range(RangeRequest { key, ..RangeRequest::default() }).await?;
         self.mod_revision = reply.get_ref().kvs.first().map_or(0, |kv| kv.mod_revision);
         Ok(())
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         let reply = client.txn(self.request()).await?;
         self.mod_revision = revision_after(&reply)?;
-        Ok(if reply.succeeded { Kind::Txn } else { Kind::TxnConflict })
+        Ok(if reply.succeeded { OpKind::Txn } else { OpKind::TxnConflict })
     }
 }

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use tonic::Status;
 
 use super::client::wrong;
-use super::{Client, Driver, Kind, Trouble};
-use crate::keys::Picker;
-use crate::watch::ledger::Seen;
-use crate::watch::stream::{Target, WatchStream};
+use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
+use crate::keys::KeyPicker;
+use crate::watch::ledger::DeliveredEvents;
+use crate::watch::stream::{RawWatchStream, WatchedKeys};
 
 /// The form of its name; the capital letter is a number.
 pub const FORM: &str = "watch-past-N";
@@ -26,7 +26,7 @@ pub fn parse(text: &str) -> Option<Result<u64, String>> {
 
 /// Opens watches that start this many events ago.
 pub struct WatchPast {
-    picker: Picker,
+    picker: KeyPicker,
     events: u64,
     key: Bytes,
     /// Revision of the first event.
@@ -35,13 +35,13 @@ pub struct WatchPast {
 
 impl WatchPast {
     /// One worker's watches.
-    pub fn new(picker: Picker, events: u64) -> Self {
+    pub fn new(picker: KeyPicker, events: u64) -> Self {
         Self { picker, events, key: Bytes::new(), first: 0 }
     }
 }
 
-impl Driver for WatchPast {
-    async fn prepare(&mut self, client: &mut Client) -> Result<(), Trouble> {
+impl WorkloadDriver for WatchPast {
+    async fn prepare(&mut self, client: &mut WorkerClient) -> Result<(), WorkloadError> {
         self.key = self.picker.beside(client.number, 0, 1);
         for number in 0..self.events {
             let put = PutRequest { key: self.key.clone(), value: self.picker.value(), ..PutRequest::default() };
@@ -53,10 +53,10 @@ impl Driver for WatchPast {
         Ok(())
     }
 
-    async fn operation(&mut self, client: &mut Client) -> Result<Kind, Trouble> {
-        let target = Target { start_revision: self.first, ..Target::key(self.key.clone()) };
-        let mut stream = WatchStream::open(client.channel.clone(), vec![target]).await.map_err(broke)?;
-        let mut seen = Seen::default();
+    async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
+        let target = WatchedKeys { start_revision: self.first, ..WatchedKeys::key(self.key.clone()) };
+        let mut stream = RawWatchStream::open(client.channel.clone(), vec![target]).await.map_err(broke)?;
+        let mut seen = DeliveredEvents::default();
         while seen.tally.events < self.events {
             let (_, message) = stream.next().await.map_err(broke)?;
             for event in message.events() {
@@ -64,15 +64,15 @@ impl Driver for WatchPast {
             }
         }
         match seen.tally.events == self.events {
-            true => Ok(Kind::CatchUp),
+            true => Ok(OpKind::CatchUp),
             false => Err(wrong(format_args!("REPETITION: {} events of {}", seen.tally.events, self.events))),
         }
     }
 }
 
-fn broke(error: anyhow::Error) -> Trouble {
+fn broke(error: anyhow::Error) -> WorkloadError {
     if error.is::<HeaderAhead>() {
         return wrong(error);
     }
-    Trouble::Failed(Status::unavailable(format!("{error:#}")))
+    WorkloadError::Failed(Status::unavailable(format!("{error:#}")))
 }

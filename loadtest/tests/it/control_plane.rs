@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use crate::memory::{Fault, Faults, Memory};
+use crate::memory_server::{MemoryServer, PutFault, PutFaults};
 use crate::window::{has_not_failed, long_enough};
 use braid_judges::Request;
-use braid_loadtest::control_plane::{self, Disturbance, Plan, Report};
-use braid_loadtest::workload::kubernetes::compactor::Compactor;
+use braid_loadtest::control_plane::{self, ControlPlanePlan, ControlPlaneReport, Disturbance};
+use braid_loadtest::workload::kubernetes::compactor::ApiServerCompactor;
 
 /// Loads a server and lets a control plane live on it, with these faults in its transactions.
 async fn live(
-    txn_faults: Faults,
+    txn_faults: PutFaults,
     disturbances: &[Disturbance],
     duration: Duration,
-) -> anyhow::Result<(Memory, Report)> {
-    let server = Memory::start(|_| Fault::None).await;
-    let plan = Plan {
+) -> anyhow::Result<(MemoryServer, ControlPlaneReport)> {
+    let server = MemoryServer::start(|_| PutFault::None).await;
+    let plan = ControlPlanePlan {
         nodes: 600,
         pods_per_node: 1,
         api_servers: 2,
@@ -50,13 +50,16 @@ async fn a_control_plane_lives_and_its_watches_see_everything() {
         "event create",
         "compaction",
     ];
-    let has = |report: &Report, name: &str| report.steady.requests.get(name).is_some_and(|it| it.latency.count > 0);
-    let is_complete = |report: &Report| report.steady.events.count > 0 && names.iter().all(|name| has(report, name));
-    let run = async |duration| live(|_| Fault::None, &[Disturbance::Relist, Disturbance::Kill], duration).await;
+    let has = |report: &ControlPlaneReport, name: &str| {
+        report.steady.requests.get(name).is_some_and(|it| it.latency.count > 0)
+    };
+    let is_complete =
+        |report: &ControlPlaneReport| report.steady.events.count > 0 && names.iter().all(|name| has(report, name));
+    let run = async |duration| live(|_| PutFault::None, &[Disturbance::Relist, Disturbance::Kill], duration).await;
     let (server, report) =
         long_enough(2_000, run, |(_, report)| report.steady.failed() == 0 && !is_complete(report)).await.unwrap();
     assert!(is_complete(&report), "{:?}", report.steady);
-    let Report { steady, disturbances, server_cpus, server_memory_bytes, .. } = report;
+    let ControlPlaneReport { steady, disturbances, server_cpus, server_memory_bytes, .. } = report;
     assert!(steady.failed() == 0 && steady.relists.is_empty(), "{steady:?}");
     assert!(server_cpus > Some(0.0) && server_memory_bytes > Some(0));
     assert!(server.state.lock().await.model.compacted() > 0);
@@ -67,9 +70,9 @@ async fn a_control_plane_lives_and_its_watches_see_everything() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_of_unknown_outcome_is_repeated_and_counts_once() {
-    let faults: Faults = |revision| if revision % 5 == 0 { Fault::AnswerLost } else { Fault::None };
+    let faults: PutFaults = |revision| if revision % 5 == 0 { PutFault::AnswerLost } else { PutFault::None };
     let run = async |duration| Ok(live(faults, &[], duration).await?.1);
-    let is_too_short = |Report { steady, .. }: &Report| {
+    let is_too_short = |ControlPlaneReport { steady, .. }: &ControlPlaneReport| {
         steady.failed() == 0 || steady.requests.get("lease renewal").is_none_or(|it| it.conflicts == 0)
     };
     let steady = long_enough(2_000, run, is_too_short).await.unwrap().steady;
@@ -78,8 +81,8 @@ async fn a_write_of_unknown_outcome_is_repeated_and_counts_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_or_repeated_event_fails_the_run() {
-    let lost: Faults = |revision| if revision % 3 == 0 { Fault::Untold } else { Fault::None };
-    let repeated: Faults = |_| Fault::ToldTwice;
+    let lost: PutFaults = |revision| if revision % 3 == 0 { PutFault::Untold } else { PutFault::None };
+    let repeated: PutFaults = |_| PutFault::ToldTwice;
     for (faults, verdict) in [(lost, "LOST"), (repeated, "REPEATED")] {
         let run = async |duration| live(faults, &[], duration).await.map(drop);
         let error = long_enough(2_000, run, has_not_failed).await.unwrap_err().to_string();
@@ -89,7 +92,7 @@ async fn a_lost_or_repeated_event_fails_the_run() {
 
 #[tokio::test]
 async fn a_cluster_can_be_compacted_although_its_current_revision_is_compacted_already() {
-    let server = Memory::start(|_| Fault::None).await;
+    let server = MemoryServer::start(|_| PutFault::None).await;
     let before = {
         let mut state = server.state.lock().await;
         let revision = state.model.revision();
@@ -97,7 +100,7 @@ async fn a_cluster_can_be_compacted_although_its_current_revision_is_compacted_a
         revision
     };
     let mut kv = server.address.connect().await.unwrap();
-    let mut compactor = Compactor::start(&mut kv).await.unwrap();
+    let mut compactor = ApiServerCompactor::start(&mut kv).await.unwrap();
     assert!(compactor.compact(&mut kv).await.unwrap());
     assert!(server.state.lock().await.model.compacted() > before);
 }

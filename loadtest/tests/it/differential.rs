@@ -6,10 +6,10 @@ use braid_judges::differential::{Agreement, Failure, Limits, Plan, Session, Targ
 use braid_judges::model::{Dialect, Model};
 use braid_judges::programs::Shape;
 use braid_judges::{Answer, Request};
-use braid_loadtest::client::Address;
-use braid_loadtest::cluster::{Binary, Cluster, Setup};
+use braid_loadtest::client::EndpointAddress;
+use braid_loadtest::cluster::{Binary, ClusterSetup, ProcessCluster};
 use braid_loadtest::differential::PREFIX;
-use braid_loadtest::differential::server::Server;
+use braid_loadtest::differential::server::ServerTarget;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, ResponseHeader};
 use bytes::Bytes;
@@ -35,12 +35,12 @@ fn limits(prefix: Bytes) -> Limits {
 }
 
 /// A server with one bug.
-struct Planted {
+struct BuggyServer {
     model: Model,
     fault: fn(&mut Model, &Request) -> Answer,
 }
 
-impl Target for Planted {
+impl Target for BuggyServer {
     async fn answer(&mut self, request: &Request) -> Answer {
         (self.fault)(&mut self.model, request)
     }
@@ -135,7 +135,7 @@ fn stale_read(model: &mut Model, request: &Request) -> Answer {
 }
 
 async fn find(fault: fn(&mut Model, &Request) -> Answer, prefix: Bytes) -> Result<Agreement, Box<Failure>> {
-    let planted = Planted { model: Model::new(Dialect::Etcd), fault };
+    let planted = BuggyServer { model: Model::new(Dialect::Etcd), fault };
     let session = Session::open("planted", planted, Dialect::Etcd, limits(prefix)).await.unwrap();
     run(&plan(4_000), &mut [session], |_| ()).await.unwrap()
 }
@@ -179,8 +179,8 @@ async fn a_store_that_holds_keys_is_left_alone() {
     let mut model = Model::new(Dialect::Etcd);
     let put = braid_proto::etcd::etcdserverpb::PutRequest { key: "mine".into(), ..Default::default() };
     model.answer(&Request::Put(put)).unwrap();
-    let refused = Session::open("full", model.clone(), Dialect::Etcd, limits(Bytes::new())).await.err();
-    assert!(refused.unwrap().to_string().contains("holds 1 keys"));
+    let rejected = Session::open("full", model.clone(), Dialect::Etcd, limits(Bytes::new())).await.err();
+    assert!(rejected.unwrap().to_string().contains("holds 1 keys"));
     let session = Session::open("full", model, Dialect::Etcd, limits(PREFIX)).await.unwrap();
     let mut sessions = [session];
     run(&plan(500), &mut sessions, |_| ()).await.unwrap().unwrap_or_else(|failure| panic!("{failure}"));
@@ -190,14 +190,14 @@ async fn a_store_that_holds_keys_is_left_alone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_answers_as_the_model_does() {
     let binary = Binary::find_etcd().expect("an etcd to compare the model with: `make setup` gets one");
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     // The test kills nothing, so the data need not be on disk.
-    let setup = Setup { members: 1, flags: vec!["--unsafe-no-fsync".into()], ..Setup::default() };
-    let mut cluster = Cluster::start(&binary, &setup, folder.path()).unwrap();
+    let setup = ClusterSetup { members: 1, flags: vec!["--unsafe-no-fsync".into()], ..ClusterSetup::default() };
+    let mut cluster = ProcessCluster::start(&binary, &setup, dir.path()).unwrap();
     cluster.ready(Duration::from_secs(60)).await.unwrap();
-    let endpoints: Vec<Address> = cluster.endpoints();
+    let endpoints: Vec<EndpointAddress> = cluster.endpoints();
     for prefix in [Bytes::new(), PREFIX] {
-        let server = Server::connect(&endpoints).await.unwrap();
+        let server = ServerTarget::connect(&endpoints).await.unwrap();
         let session = Session::open("etcd", server, Dialect::OldEtcd, limits(prefix)).await.unwrap();
         assert!(session.has_leases());
         let agreement = run(&plan(3_000), &mut [session], |_| ()).await.unwrap();

@@ -2,19 +2,24 @@
 
 use std::time::Duration;
 
-use crate::memory::{Fault, LeaseFault, Memory};
-use crate::window::{has_not_failed, lacks, long_enough};
+use crate::memory_server::{LeaseFault, MemoryServer, PutFault};
+use crate::window::{has_not_failed, is_incomplete, long_enough};
 use braid_loadtest::keys::{Distribution, KeySpace};
-use braid_loadtest::measure::Measure;
-use braid_loadtest::report::Report;
-use braid_loadtest::runner::Plan;
+use braid_loadtest::measure::Benchmark;
+use braid_loadtest::report::RunReport;
+use braid_loadtest::runner::RunPlan;
 use braid_loadtest::watch::ShapeChange;
 use braid_loadtest::workload::Workload;
 use indicatif::ProgressBar;
 
-async fn run(measure: Measure, rate: Option<f64>, fault: LeaseFault, duration: Duration) -> anyhow::Result<Report> {
-    let server = Memory::start_with(|_| Fault::None, fault).await;
-    let plan = Plan {
+async fn run(
+    measure: Benchmark,
+    rate: Option<f64>,
+    fault: LeaseFault,
+    duration: Duration,
+) -> anyhow::Result<RunReport> {
+    let server = MemoryServer::start_with(|_| PutFault::None, fault).await;
+    let plan = RunPlan {
         workload: Workload::Put,
         endpoints: vec![server.address.clone()],
         clients: 12,
@@ -52,8 +57,8 @@ const WORKLOADS: [(Workload, &str); 4] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn workloads_with_leases_run_and_clean_up() {
     for (workload, kind) in WORKLOADS {
-        let run = async |duration| run(Measure::Operations(workload), None, LeaseFault::None, duration).await;
-        let report = long_enough(300, run, |report| lacks(report, &[])).await.unwrap();
+        let run = async |duration| run(Benchmark::Operations(workload), None, LeaseFault::None, duration).await;
+        let report = long_enough(300, run, |report| is_incomplete(report, &[])).await.unwrap();
         assert_eq!((report.failed(), report.unfinished), (0, 0), "{workload}: {:?}", report.errors);
         assert!(report.operations > 0 && report.kinds[kind].count == report.operations, "{workload}");
     }
@@ -71,7 +76,7 @@ async fn a_broken_promise_leaves_no_figure() {
         // Two holders at once, or one after the other in the wrong order: which is seen first is random.
         (Workload::LockService, LeaseFault::TwoHolders, "lock"),
     ] {
-        let run = async |duration| run(Measure::Operations(workload), None, fault, duration).await;
+        let run = async |duration| run(Benchmark::Operations(workload), None, fault, duration).await;
         let error = format!("{:#}", long_enough(300, run, has_not_failed).await.unwrap_err());
         assert!(error.contains(want), "{workload}, {fault:?}: {error}");
     }
@@ -79,7 +84,7 @@ async fn a_broken_promise_leaves_no_figure() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn puts_are_timed_with_and_without_leases_that_expire() {
-    let report = run(Measure::LeaseExpiry, Some(200.0), LeaseFault::None, ONE_EXPIRY).await.unwrap();
+    let report = run(Benchmark::LeaseExpiry, Some(200.0), LeaseFault::None, ONE_EXPIRY).await.unwrap();
     assert_eq!((report.workload.as_str(), report.failed()), ("lease-expiry", 0));
     assert!(report.kinds["put"].count > 0 && report.kinds["put-without"].count > 0);
     let expired = report.expired.unwrap();
@@ -90,10 +95,10 @@ async fn puts_are_timed_with_and_without_leases_that_expire() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_that_ends_early_or_in_pieces_leaves_no_figure() {
     for (fault, want) in [(LeaseFault::Early, "EARLY"), (LeaseFault::Scattered, "SCATTERED")] {
-        let error = format!("{:#}", run(Measure::LeaseExpiry, Some(200.0), fault, ONE_EXPIRY).await.unwrap_err());
+        let error = format!("{:#}", run(Benchmark::LeaseExpiry, Some(200.0), fault, ONE_EXPIRY).await.unwrap_err());
         assert!(error.contains(want), "{fault:?}: {error}");
     }
     assert!(
-        run(Measure::LeaseExpiry, None, LeaseFault::None, ONE_EXPIRY).await.unwrap_err().to_string().contains("rate")
+        run(Benchmark::LeaseExpiry, None, LeaseFault::None, ONE_EXPIRY).await.unwrap_err().to_string().contains("rate")
     );
 }

@@ -1,15 +1,15 @@
 //! Tests the library with a KV service in memory, which can be told to misbehave. No server program is needed.
 
 mod bursts;
-mod churn;
 mod control_plane;
 mod differential;
 mod faults;
 mod flood;
 mod lease;
 mod load_and_verify;
-mod memory;
+mod memory_server;
 mod runner;
 mod soak;
 mod watch;
+mod watch_churn;
 mod window;

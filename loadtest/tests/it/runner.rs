@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
-use crate::memory::{Fault, Faults, Memory};
-use crate::window::{has_not_failed, lacks, long_enough};
+use crate::memory_server::{MemoryServer, PutFault, PutFaults};
+use crate::window::{has_not_failed, is_incomplete, long_enough};
 use braid_judges::{Answer, Request};
-use braid_loadtest::client::Address;
+use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::keys::{Distribution, KeySpace};
 use braid_loadtest::loader::Loader;
-use braid_loadtest::measure::Measure;
-use braid_loadtest::report::Report;
-use braid_loadtest::runner::{self, Plan};
-use braid_loadtest::session::{Policy, Pool};
+use braid_loadtest::measure::Benchmark;
+use braid_loadtest::report::RunReport;
+use braid_loadtest::runner::{self, RunPlan};
+use braid_loadtest::session::{SessionPool, SessionRetryPolicy};
 use braid_loadtest::watch::ShapeChange;
 use braid_loadtest::workload::Workload;
-use braid_loadtest::workload::kubernetes::Settings;
+use braid_loadtest::workload::kubernetes::KubernetesSettings;
 use indicatif::ProgressBar;
 
-pub fn plan(workload: Workload, address: &Address) -> Plan {
-    Plan {
+pub fn plan(workload: Workload, address: &EndpointAddress) -> RunPlan {
+    RunPlan {
         workload,
         endpoints: vec![address.clone()],
         clients: 8,
@@ -36,31 +36,39 @@ pub fn plan(workload: Workload, address: &Address) -> Plan {
 }
 
 /// Starts a server, fills it if the workload reads, and runs the plan with the changes of `change`.
-async fn run_with(workload: Workload, faults: Faults, change: impl FnOnce(&mut Plan)) -> anyhow::Result<Report> {
-    let server = Memory::start(faults).await;
+async fn run_with(
+    workload: Workload,
+    faults: PutFaults,
+    change: impl FnOnce(&mut RunPlan),
+) -> anyhow::Result<RunReport> {
+    let server = MemoryServer::start(faults).await;
     let mut plan = plan(workload, &server.address);
     change(&mut plan);
     if workload.reads() {
-        let loader =
-            Loader { endpoints: plan.endpoints.clone(), clients: 8, connections: 1, policy: Policy::default() };
+        let loader = Loader {
+            endpoints: plan.endpoints.clone(),
+            clients: 8,
+            connections: 1,
+            policy: SessionRetryPolicy::default(),
+        };
         plan.keys.fill(&loader, 1, &ProgressBar::hidden()).await?;
-        let pool = Pool::new(&plan.endpoints, 1, Policy::default());
+        let pool = SessionPool::new(&plan.endpoints, 1, SessionRetryPolicy::default());
         assert_eq!(plan.keys.present(&pool).await?, plan.keys.count);
     }
     run_plan(plan).await
 }
 
-async fn run_plan(plan: Plan) -> anyhow::Result<Report> {
+async fn run_plan(plan: RunPlan) -> anyhow::Result<RunReport> {
     tokio::task::spawn_blocking(move || runner::run(&plan, &ProgressBar::hidden())).await?
 }
 
 /// Like `run_with`, with a window that is long enough.
 async fn run_while(
     workload: Workload,
-    faults: Faults,
-    change: impl Fn(&mut Plan),
-    is_too_short: impl Fn(&Report) -> bool,
-) -> anyhow::Result<Report> {
+    faults: PutFaults,
+    change: impl Fn(&mut RunPlan),
+    is_too_short: impl Fn(&RunReport) -> bool,
+) -> anyhow::Result<RunReport> {
     let run = async |duration| {
         run_with(workload, faults, |plan| {
             plan.duration = duration;
@@ -72,18 +80,18 @@ async fn run_while(
 }
 
 /// Runs it on a server that the test has prepared, until an operation has failed.
-async fn run_until_failure(plan: Plan) -> Report {
-    let run = async |duration| run_plan(Plan { duration, ..plan.clone() }).await;
+async fn run_until_failure(plan: RunPlan) -> RunReport {
+    let run = async |duration| run_plan(RunPlan { duration, ..plan.clone() }).await;
     long_enough(300, run, |report| report.failed() == 0).await.unwrap()
 }
 
-async fn run(workload: Workload) -> Report {
+async fn run(workload: Workload) -> RunReport {
     run_well(workload, &[], |_| ()).await
 }
 
 /// Runs it until operations of all these kinds have ended.
-async fn run_well(workload: Workload, kinds: &[&str], change: impl Fn(&mut Plan)) -> Report {
-    let report = run_while(workload, |_| Fault::None, change, |report| lacks(report, kinds)).await.unwrap();
+async fn run_well(workload: Workload, kinds: &[&str], change: impl Fn(&mut RunPlan)) -> RunReport {
+    let report = run_while(workload, |_| PutFault::None, change, |report| is_incomplete(report, kinds)).await.unwrap();
     assert_eq!((report.failed(), report.unfinished), (0, 0), "{:?}", report.errors);
     assert!(report.operations > 0);
     assert_eq!(report.latency.count, report.operations);
@@ -131,22 +139,22 @@ async fn the_cheap_client_sends_and_receives_values_larger_than_the_windows() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cheap_client_counts_what_fails_or_hangs() {
     let faults = |put: u64| match put {
-        0..50 if put % 2 == 1 => Fault::Busy,
-        0..100 => Fault::None,
-        _ => Fault::Hangs,
+        0..50 if put % 2 == 1 => PutFault::Busy,
+        0..100 => PutFault::None,
+        _ => PutFault::Hangs,
     };
-    let change = |plan: &mut Plan| {
+    let change = |plan: &mut RunPlan| {
         plan.light = true;
         plan.warmup = Duration::ZERO;
         plan.duration *= 5;
     };
-    let is_too_short = |report: &Report| report.operations + report.failed() + report.unfinished < 108;
+    let is_too_short = |report: &RunReport| report.operations + report.failed() + report.unfinished < 108;
     let report = run_while(Workload::Put, faults, change, is_too_short).await.unwrap();
     assert_eq!((report.operations, report.unfinished), (75, 8));
     assert_eq!((report.errors["Unavailable: etcdserver: no leader"], report.failed()), (25, 25));
 
-    let server = Memory::start(|_| Fault::None).await;
-    let plan = Plan { light: true, ..plan(Workload::Get, &server.address) };
+    let server = MemoryServer::start(|_| PutFault::None).await;
+    let plan = RunPlan { light: true, ..plan(Workload::Get, &server.address) };
     let report = run_until_failure(plan).await;
     assert_eq!(report.operations, 0);
     assert!(report.errors["NotFound: a loaded key is missing"] > 0, "{:?}", report.errors);
@@ -171,9 +179,9 @@ async fn every_range_runs_and_shows_what_it_should() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_range_that_shows_too_few_keys_is_no_success() {
-    let server = Memory::start(|_| Fault::None).await;
+    let server = MemoryServer::start(|_| PutFault::None).await;
     let plan = plan("range-100".parse().unwrap(), &server.address);
-    Measure::Operations(plan.workload).fill(&plan).await.unwrap();
+    Benchmark::Operations(plan.workload).fill(&plan).await.unwrap();
     let middle = plan.keys.key(250);
     let deleted = server.state.lock().await.answer(Request::delete(middle)).unwrap();
     assert!(matches!(deleted, Answer::DeleteRange(response) if response.deleted == 1));
@@ -186,7 +194,7 @@ async fn a_range_that_shows_too_few_keys_is_no_success() {
 async fn deletes_find_what_was_put() {
     let report = run_well(Workload::Delete, &["delete", "put"], |_| ()).await;
     assert_eq!(report.kinds.keys().copied().collect::<Vec<_>>(), ["delete", "put"]);
-    let faults = |put| if put == 9 { Fault::Forgotten } else { Fault::None };
+    let faults = |put| if put == 9 { PutFault::Forgotten } else { PutFault::None };
     let error = run_while(Workload::Delete, faults, |_| (), has_not_failed).await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains("LOST"), "{error}");
@@ -200,21 +208,21 @@ async fn every_distribution_runs() {
 }
 
 /// Creates the pods and runs the requests of API servers for a while, including a compaction.
-async fn kubernetes(duration: Duration) -> anyhow::Result<(Report, Memory)> {
-    let server = Memory::start(|_| Fault::None).await;
-    let settings = Settings { compaction_seconds: 1, event_ttl_seconds: 600 };
+async fn kubernetes(duration: Duration) -> anyhow::Result<(RunReport, MemoryServer)> {
+    let server = MemoryServer::start(|_| PutFault::None).await;
+    let settings = KubernetesSettings { compaction_seconds: 1, event_ttl_seconds: 600 };
     let mut plan = plan(Workload::Kubernetes(settings), &server.address);
     // The compaction is due after a second, and counts only if it ends within the run.
     plan.duration = duration;
     plan.keys.count = 1_200;
-    Measure::Operations(plan.workload).fill(&plan).await.unwrap();
+    Benchmark::Operations(plan.workload).fill(&plan).await.unwrap();
     Ok((run_plan(plan).await?, server))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kubernetes_reports_its_parts() {
     let kinds = ["heartbeat", "update", "event-create", "page", "get", "compaction", "watch-event"];
-    let (report, server) = long_enough(2_500, kubernetes, |(report, _)| lacks(report, &kinds)).await.unwrap();
+    let (report, server) = long_enough(2_500, kubernetes, |(report, _)| is_incomplete(report, &kinds)).await.unwrap();
     assert_eq!((report.failed(), report.unfinished), (0, 0), "{:?}", report.errors);
     for kind in kinds {
         assert!(report.kinds.contains_key(kind), "no {kind} in {:?}", report.kinds);
@@ -232,9 +240,9 @@ async fn kubernetes_reports_its_parts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_load_puts_every_key() {
-    let server = Memory::start(|_| Fault::None).await;
+    let server = MemoryServer::start(|_| PutFault::None).await;
     let plan = plan(Workload::Put, &server.address);
-    let run = move || Measure::Load.run(&plan, ShapeChange::default(), &ProgressBar::hidden());
+    let run = move || Benchmark::Load.run(&plan, ShapeChange::default(), &ProgressBar::hidden());
     let report = tokio::task::spawn_blocking(run).await.unwrap().unwrap();
     assert_eq!((report.operations, report.latency.count), (500, 500));
     assert!(report.to_string().starts_with("load: "), "{report}");
@@ -244,13 +252,13 @@ async fn a_load_puts_every_key() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_cannot_keep_up_is_said_to_be_so() {
     // Every put after the first hundred hangs, so eight clients are soon blocked.
-    let slow = |put| if put >= 100 { Fault::Hangs } else { Fault::None };
-    let change = |plan: &mut Plan| {
+    let slow = |put| if put >= 100 { PutFault::Hangs } else { PutFault::None };
+    let change = |plan: &mut RunPlan| {
         plan.rate = Some(1_000.0);
         plan.duration *= 5;
     };
     // 20 more were scheduled in the warm-up; 100 were done, and 8 were started. Those that start after the end are backlog too.
-    let never_started = |report: &Report| Some((report.seconds * 1e3) as u64 + 20 - 108);
+    let never_started = |report: &RunReport| Some((report.seconds * 1e3) as u64 + 20 - 108);
     let report = run_while(Workload::Put, slow, change, |report| report.backlog > never_started(report)).await.unwrap();
     assert_eq!((report.unfinished, report.backlog), (8, never_started(&report)));
     assert!(!report.kept_up());
@@ -259,7 +267,7 @@ async fn a_server_that_cannot_keep_up_is_said_to_be_so() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_get_of_a_key_that_is_not_there_is_no_success() {
-    let server = Memory::start(|_| Fault::None).await;
+    let server = MemoryServer::start(|_| PutFault::None).await;
     let plan = plan(Workload::Get, &server.address);
     let report = run_until_failure(plan).await;
     assert_eq!(report.operations, 0);
@@ -268,7 +276,7 @@ async fn a_get_of_a_key_that_is_not_there_is_no_success() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failures_are_counted_by_their_text() {
-    let faults = |put| if put % 2 == 1 { Fault::Busy } else { Fault::None };
+    let faults = |put| if put % 2 == 1 { PutFault::Busy } else { PutFault::None };
     let report = run_while(Workload::Put, faults, |_| (), |report| report.operations.min(report.failed()) == 0).await;
     let report = report.unwrap();
     assert!(report.operations > 0);
@@ -277,7 +285,7 @@ async fn failures_are_counted_by_their_text() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_loop_keeps_its_rate() {
-    let report = run_with(Workload::Put, |_| Fault::None, |plan| plan.rate = Some(500.0)).await.unwrap();
+    let report = run_with(Workload::Put, |_| PutFault::None, |plan| plan.rate = Some(500.0)).await.unwrap();
     // 500/s over 0.3 s. The schedule does not depend on the machine's speed; the time at which operations are done does a little.
     assert_eq!(report.latency.count, 150);
     assert!(report.lateness.is_some());
@@ -286,8 +294,8 @@ async fn an_open_loop_keeps_its_rate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn impossible_plans_are_refused() {
-    let refuse = async |change: fn(&mut Plan), want: &str| {
-        let error = run_with(Workload::Txn, |_| Fault::None, change).await.unwrap_err().to_string();
+    let refuse = async |change: fn(&mut RunPlan), want: &str| {
+        let error = run_with(Workload::Txn, |_| PutFault::None, change).await.unwrap_err().to_string();
         assert!(error.contains(want), "{error}");
     };
     refuse(|plan| plan.clients = 0, "at least one client").await;

@@ -2,21 +2,26 @@
 
 use std::time::Duration;
 
-use crate::memory::{Fault, Faults, Memory};
-use crate::window::{lacks, long_enough};
+use crate::memory_server::{MemoryServer, PutFault, PutFaults};
+use crate::window::{is_incomplete, long_enough};
 use braid_loadtest::keys::{Distribution, KeySpace};
-use braid_loadtest::measure::Measure;
-use braid_loadtest::report::Report;
+use braid_loadtest::measure::Benchmark;
+use braid_loadtest::report::RunReport;
 use braid_loadtest::runner;
 use braid_loadtest::watch::idle::IdleWatches;
-use braid_loadtest::watch::stream::Target;
-use braid_loadtest::watch::{self, Plan, Scenario, Shape, ShapeChange};
+use braid_loadtest::watch::stream::WatchedKeys;
+use braid_loadtest::watch::{self, ShapeChange, WatchLoadShape, WatchPlan, WatchScenario};
 use braid_loadtest::workload::Workload;
 use indicatif::ProgressBar;
 
-async fn run(measure: Measure, rate: Option<f64>, faults: Faults, duration: Duration) -> anyhow::Result<Report> {
-    let server = Memory::start(faults).await;
-    let plan = runner::Plan {
+async fn run(
+    measure: Benchmark,
+    rate: Option<f64>,
+    faults: PutFaults,
+    duration: Duration,
+) -> anyhow::Result<RunReport> {
+    let server = MemoryServer::start(faults).await;
+    let plan = runner::RunPlan {
         workload: Workload::Put,
         endpoints: vec![server.address.clone()],
         clients: 12,
@@ -36,11 +41,11 @@ async fn run(measure: Measure, rate: Option<f64>, faults: Faults, duration: Dura
 }
 
 /// A plan with ten watches, but no server.
-fn watch_plan(scenario: Scenario) -> Plan {
-    Plan {
+fn watch_plan(scenario: WatchScenario) -> WatchPlan {
+    WatchPlan {
         scenario,
         endpoints: vec!["127.0.0.1:1".parse().unwrap()],
-        shape: Shape::of(scenario, 10),
+        shape: WatchLoadShape::of(scenario, 10),
         put_connections: 1,
         threads: 1,
         warmup: Duration::ZERO,
@@ -55,10 +60,12 @@ fn watch_plan(scenario: Scenario) -> Plan {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_watch_sees_every_put_of_a_closed_loop() {
-    for scenario in [Scenario::Fanout, Scenario::Keys, Scenario::Latency, Scenario::LatencyEverything] {
-        let run = async |duration| run(Measure::Watch(scenario), None, |_| Fault::None, duration).await;
+    for scenario in
+        [WatchScenario::Fanout, WatchScenario::Keys, WatchScenario::Latency, WatchScenario::LatencyEverything]
+    {
+        let run = async |duration| run(Benchmark::Watch(scenario), None, |_| PutFault::None, duration).await;
         let report =
-            long_enough(300, run, |report| lacks(report, &["put"]) || report.latency.count == 0).await.unwrap();
+            long_enough(300, run, |report| is_incomplete(report, &["put"]) || report.latency.count == 0).await.unwrap();
         let watching = report.watching.unwrap();
         assert_eq!((report.failed(), report.unfinished), (0, 0), "{scenario:?}: {:?}", report.errors);
         assert!(report.operations > 0 && watching.puts_checked > 0, "{scenario:?}");
@@ -73,8 +80,9 @@ async fn every_watch_sees_every_put_of_a_closed_loop() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_loop_times_each_event_of_each_watch() {
-    let run = async |duration| run(Measure::Watch(Scenario::Latency), Some(500.0), |_| Fault::None, duration).await;
-    let report = long_enough(300, run, |report| lacks(report, &["put"])).await.unwrap();
+    let run =
+        async |duration| run(Benchmark::Watch(WatchScenario::Latency), Some(500.0), |_| PutFault::None, duration).await;
+    let report = long_enough(300, run, |report| is_incomplete(report, &["put"])).await.unwrap();
     // A put's latency counts from its actual start if its writer was free, so a few puts at either end of the window may or may not be in
     // it. The total number of scheduled puts does not depend on the machine.
     let scheduled = (500.0 * (report.seconds + 0.02)).round() as u64;
@@ -88,8 +96,8 @@ async fn an_open_loop_times_each_event_of_each_watch() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_that_is_lost_or_repeated_fails_the_run() {
     let verdict = async |scenario, delivery_timeout: u64, faults| {
-        let server = Memory::start(faults).await;
-        let plan = Plan {
+        let server = MemoryServer::start(faults).await;
+        let plan = WatchPlan {
             endpoints: vec![server.address.clone()],
             rate: Some(300.0),
             delivery_timeout: Duration::from_millis(delivery_timeout),
@@ -98,22 +106,22 @@ async fn an_event_that_is_lost_or_repeated_fails_the_run() {
         let run = move || watch::run(&plan, "watch", &ProgressBar::hidden());
         format!("{:#}", tokio::task::spawn_blocking(run).await.unwrap().unwrap_err())
     };
-    for scenario in [Scenario::Fanout, Scenario::Keys] {
-        let text = verdict(scenario, 300, |put| if put == 40 { Fault::Untold } else { Fault::None }).await;
+    for scenario in [WatchScenario::Fanout, WatchScenario::Keys] {
+        let text = verdict(scenario, 300, |put| if put == 40 { PutFault::Untold } else { PutFault::None }).await;
         assert!(text.contains("LOSS") && text.contains("stream"), "{text}");
-        let text = verdict(scenario, 30_000, |put| if put == 3 { Fault::ToldTwice } else { Fault::None }).await;
+        let text = verdict(scenario, 30_000, |put| if put == 3 { PutFault::ToldTwice } else { PutFault::None }).await;
         assert!(text.contains("DISORDER"), "{text}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_put_is_counted_and_holds_nobody_up() {
-    let faults: Faults = |put| match put % 10 {
-        3 => Fault::Busy,
-        7 => Fault::AnswerLost,
-        _ => Fault::None,
+    let faults: PutFaults = |put| match put % 10 {
+        3 => PutFault::Busy,
+        7 => PutFault::AnswerLost,
+        _ => PutFault::None,
     };
-    let run = async |duration| run(Measure::Watch(Scenario::Fanout), None, faults, duration).await;
+    let run = async |duration| run(Benchmark::Watch(WatchScenario::Fanout), None, faults, duration).await;
     let report = long_enough(300, run, |report| report.operations == 0 || report.errors.len() < 2).await.unwrap();
     assert!(report.operations > 0);
     assert!(report.errors.keys().any(|error| error.contains("no leader")), "{:?}", report.errors);
@@ -121,22 +129,22 @@ async fn a_failed_put_is_counted_and_holds_nobody_up() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_watches_stand_beside_puts() {
-    let run = async |duration| run(Measure::PutIdleWatchers, None, |_| Fault::None, duration).await;
-    let report = long_enough(300, run, |report| lacks(report, &[])).await.unwrap();
+    let run = async |duration| run(Benchmark::PutIdleWatchers, None, |_| PutFault::None, duration).await;
+    let report = long_enough(300, run, |report| is_incomplete(report, &[])).await.unwrap();
     assert_eq!(report.workload, "put-idle-watchers");
     assert!(report.operations > 0 && report.watching.is_none());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_that_should_see_nothing_tell_when_they_do() {
-    let server = Memory::start(|_| Fault::None).await;
-    let (endpoints, shape) = (vec![server.address.clone()], Shape::of(Scenario::Fanout, 3));
-    let open = |target: fn(usize) -> Target| {
+    let server = MemoryServer::start(|_| PutFault::None).await;
+    let (endpoints, shape) = (vec![server.address.clone()], WatchLoadShape::of(WatchScenario::Fanout, 3));
+    let open = |target: fn(usize) -> WatchedKeys| {
         let endpoints = endpoints.clone();
         tokio::task::spawn_blocking(move || IdleWatches::start(&endpoints, shape, target))
     };
-    let quiet = open(|_| Target::key("other".into())).await.unwrap().unwrap();
-    let told = open(|_| Target::everything()).await.unwrap().unwrap();
+    let quiet = open(|_| WatchedKeys::key("other".into())).await.unwrap().unwrap();
+    let told = open(|_| WatchedKeys::everything()).await.unwrap().unwrap();
     let put = braid_proto::etcd::etcdserverpb::PutRequest { key: "a".into(), ..Default::default() };
     server.address.connect().await.unwrap().put(put).await.unwrap();
     // The thread ends by itself, even if it is not stopped.
@@ -151,8 +159,8 @@ async fn watches_that_should_see_nothing_tell_when_they_do() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn impossible_plans_are_refused() {
-    let refuse = async |change: fn(&mut Plan), want: &str| {
-        let mut plan = watch_plan(Scenario::Keys);
+    let refuse = async |change: fn(&mut WatchPlan), want: &str| {
+        let mut plan = watch_plan(WatchScenario::Keys);
         change(&mut plan);
         let run = move || watch::run(&plan, "watch", &ProgressBar::hidden());
         let error = format!("{:#}", tokio::task::spawn_blocking(run).await.unwrap().unwrap_err());

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_loadtest::report::Report;
+use braid_loadtest::report::RunReport;
 
 const LONGEST: Duration = Duration::from_secs(30);
 
@@ -23,7 +23,7 @@ pub async fn long_enough<T>(
 }
 
 /// Whether nothing has failed, but no operation has ended or one of these kinds is missing.
-pub fn lacks(report: &Report, kinds: &[&str]) -> bool {
+pub fn is_incomplete(report: &RunReport, kinds: &[&str]) -> bool {
     let has = |kind: &&str| report.kinds.get(kind).is_some_and(|latencies| latencies.count > 0);
     report.failed() + report.unfinished == 0 && !(report.operations > 0 && kinds.iter().all(has))
 }

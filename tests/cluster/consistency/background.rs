@@ -78,9 +78,12 @@ async fn splits_moves_merges_and_compactions_under_load_are_events_and_no_differ
     wait_whole(&cluster, 2);
     age(&cluster);
     let etcdctl = Etcdctl::of(&cluster);
-    let endpoints: Vec<Address> = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
+    let endpoints: Vec<EndpointAddress> =
+        cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let layout = Layout { prefixes: KEYS.iter().map(|key| format!("{key}/")).collect(), keys: 40, value_bytes: 100 };
-    let mut writer = Writer::start(Plan { clients: 2, layout, ..Plan::new(endpoints) }).await.expect("the load starts");
+    let mut writer = SteadyWriter::start(WriterPlan { clients: 2, layout, ..WriterPlan::new(endpoints) })
+        .await
+        .expect("the load starts");
     writer.acked_more(50, WAIT_TIMEOUT).await.expect("the load runs");
     // A scheduler may be at work on the same region, so orders are repeated.
     let order_until = |kind: &str, order: &dyn Fn() -> String| {

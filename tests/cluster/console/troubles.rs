@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use braid_loadtest::process::Process;
+use braid_loadtest::process::ChildProcess;
 use braid_proto::etcd::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
@@ -86,7 +86,7 @@ fn start() -> (Cluster, SlowLink) {
         let (mut store, slow) = (spec(Path::new(&dir), name, args), cluster.path(&format!("{name}.slow")));
         let env = [("LD_PRELOAD", library.as_str()), ("SLOW_SYNCS", slow.as_str()), ("SKIP_SYNCS", "1")];
         store.env.extend(env.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        cluster.processes.push(Process::start(store).expect("the program starts"));
+        cluster.processes.push(ChildProcess::start(store).expect("the program starts"));
     }
     cluster.spawn(
         "proxy",

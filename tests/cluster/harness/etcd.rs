@@ -1,6 +1,6 @@
 //! A real etcd, for tests that migrate from it or compare with it.
 
-use braid_loadtest::process::{Process, Spec};
+use braid_loadtest::process::{ChildProcess, ProcessSpec};
 
 use super::{free_url, http_get, texts, wait_for};
 use crate::clients;
@@ -10,7 +10,7 @@ use crate::etcdctl::Etcdctl;
 pub struct Etcd {
     /// Where it serves clients.
     pub url: String,
-    pub process: Process,
+    pub process: ChildProcess,
     _folder: tempfile::TempDir,
 }
 
@@ -44,9 +44,15 @@ impl Etcd {
             &url,
         ]);
         let (args, log) = ([args, texts(flags)].concat(), folder.path().join("log"));
-        let spec =
-            Spec { name: "etcd".to_owned(), program, args, env: Vec::new(), env_hidden_prefixes: Vec::new(), log };
-        let process = Process::start(spec).expect("etcd starts");
+        let spec = ProcessSpec {
+            name: "etcd".to_owned(),
+            program,
+            args,
+            env: Vec::new(),
+            env_hidden_prefixes: Vec::new(),
+            log,
+        };
+        let process = ChildProcess::start(spec).expect("etcd starts");
         wait_for("etcd to be healthy", || (http_get(&url, "/health").ok()?.0 == 200).then_some(()));
         Self { url, process, _folder: folder }
     }

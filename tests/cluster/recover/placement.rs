@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use braid_common::generation::Generation;
-use braid_loadtest::process::Process;
+use braid_loadtest::process::ChildProcess;
 use braid_placement_client::PlacementClient;
 use braid_proto::pb::{CompactRequest, StatusRequest, StoreHeartbeatRequest, StoreStats};
 use tokio::time::Instant;
@@ -105,7 +105,7 @@ fn a_member_is_not_recovered_beside_one_with_a_newer_log() {
     let status = cluster.process("n1").wait(WAIT_TIMEOUT).expect("it ends");
     let log = cluster.process("n1").log_tail(10);
     assert!(!status.success() && log.contains("start n2 with the flag"), "{log}");
-    *cluster.process("n1") = Process::start(usual).expect("it starts");
+    *cluster.process("n1") = ChildProcess::start(usual).expect("it starts");
     force(&mut cluster, "n2");
     members(&current, 2);
     assert_eq!(Etcdctl::at(&current).lines(&["user", "list"]), ["ann"]);
@@ -140,7 +140,7 @@ fn an_old_copy_of_a_recovered_placement_stops_the_sequencer() {
     save_placement(&cluster);
     // After a kill the sequencer skips its window, which is as much as the old copy could ever skip.
     for _ in 0..2 {
-        *cluster.process("n1") = Process::start(usual.clone()).expect("it starts");
+        *cluster.process("n1") = ChildProcess::start(usual.clone()).expect("it starts");
         put_at(&cluster.endpoints[0]);
         kill(&mut cluster, &["n1"]);
     }

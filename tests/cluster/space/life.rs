@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use braid_loadtest::process::{Process, Spec};
+use braid_loadtest::process::{ChildProcess, ProcessSpec};
 use serde_json::Value;
 
 use super::{VALUE, noise};
@@ -178,6 +178,6 @@ fn start_on_disk(cluster: &mut Cluster, role: &str, (name, mib): (&str, u64), fl
     let mut args = texts(&["--map-root-user", "--mount", "sh", "-c", &script, &disk, env!("CARGO_BIN_EXE_braid")]);
     args.extend(texts(&[role, "--name", name, "--data-dir", &format!("{disk}/data"), "--memtable-bytes", "4MiB"]));
     args.extend(texts(flags));
-    let spec = Spec { program: "unshare".into(), ..spec(Path::new(&cluster.path("")), name, args) };
-    cluster.processes.push(Process::start(spec).expect("unshare starts"));
+    let spec = ProcessSpec { program: "unshare".into(), ..spec(Path::new(&cluster.path("")), name, args) };
+    cluster.processes.push(ChildProcess::start(spec).expect("unshare starts"));
 }

@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use braid_loadtest::process::{Process, Spec};
+use braid_loadtest::process::{ChildProcess, ProcessSpec};
 
 use crate::clients::{self, Running};
 use crate::etcdctl::Etcdctl;
@@ -18,7 +18,7 @@ fn mirror(from: &Etcdctl, to: &str, prefix: &str) -> Running {
 }
 
 /// One etcd.
-fn etcd(cluster: &Cluster) -> (Process, String) {
+fn etcd(cluster: &Cluster) -> (ChildProcess, String) {
     let program = clients::etcd().path;
     let (client, peer) = (free_url(), free_url());
     let folder = cluster.path("etcd");
@@ -28,8 +28,9 @@ fn etcd(cluster: &Cluster) -> (Process, String) {
         .chain(["--initial-cluster", "n1=", "--name", "n1", "--log-level", "error"]);
     let args = args.map(|arg| if arg == "n1=" { format!("n1={peer}") } else { arg.to_owned() }).collect();
     let log = cluster.path("etcd.log").into();
-    let spec = Spec { name: "etcd".to_owned(), program, args, env: Vec::new(), env_hidden_prefixes: Vec::new(), log };
-    let process = Process::start(spec).expect("etcd starts");
+    let spec =
+        ProcessSpec { name: "etcd".to_owned(), program, args, env: Vec::new(), env_hidden_prefixes: Vec::new(), log };
+    let process = ChildProcess::start(spec).expect("etcd starts");
     wait_for("etcd to be healthy", || (http_get(&client, "/health").ok()?.0 == 200).then_some(()));
     (process, client)
 }

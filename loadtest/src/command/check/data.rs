@@ -2,15 +2,15 @@
 
 use clap::Args;
 
-use crate::command::{Endpoints, Output, mebibytes};
+use crate::command::{Endpoints, OutputFormatArgs, mebibytes};
 use crate::dataset::Dataset;
 use crate::progress;
-use crate::session::{Policy, Pool};
-use crate::verify::{Expected, Verified, verify};
+use crate::session::{SessionPool, SessionRetryPolicy};
+use crate::verify::{ExpectedKeys, VerifyReport, verify};
 
 /// Flags of `check data`.
 #[derive(Debug, Args)]
-pub struct Data {
+pub struct CheckDataArgs {
     #[command(flatten)]
     endpoints: Endpoints,
     /// How many objects were loaded
@@ -26,14 +26,14 @@ pub struct Data {
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(i64).range(1..))]
     page: i64,
     /// Format of the result
-    #[arg(long, value_enum, default_value_t = Output::Human)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormatArgs::Human)]
+    output: OutputFormatArgs,
 }
 
-impl Data {
+impl CheckDataArgs {
     pub async fn run(self) -> anyhow::Result<()> {
-        let expected = Expected::new(Dataset::new(self.seed), self.keys.into(), self.version);
-        let pool = Pool::new(&self.endpoints.endpoints, 1, Policy::default());
+        let expected = ExpectedKeys::new(Dataset::new(self.seed), self.keys.into(), self.version);
+        let pool = SessionPool::new(&self.endpoints.endpoints, 1, SessionRetryPolicy::default());
         let bar = progress::counting("verifying", self.keys.into());
         let verified = verify(&mut pool.session(0), &expected, self.page, &bar).await?;
         bar.finish_and_clear();
@@ -43,8 +43,8 @@ impl Data {
     }
 }
 
-fn print(verified: &Verified) {
-    let Verified { keys, bytes, pages, revision, problems, first_problems } = verified;
+fn print(verified: &VerifyReport) {
+    let VerifyReport { keys, bytes, pages, revision, problems, first_problems } = verified;
     println!("{keys} keys, {:.1} MiB, read in {pages} pages at revision {revision}", mebibytes(*bytes));
     for problem in first_problems {
         println!("WRONG: {problem}");

@@ -7,15 +7,15 @@ use braid_judges::durability;
 use clap::Args;
 use serde::Serialize;
 
-use crate::command::{Endpoints, Output};
-use crate::writer::{Plan, Writer};
+use crate::command::{Endpoints, OutputFormatArgs};
+use crate::writer::{SteadyWriter, WriterPlan};
 
 /// Violations that are shown; further ones are only counted.
 const SHOWN: usize = 20;
 
 /// Flags of `check durability`.
 #[derive(Debug, Args)]
-pub struct Durability {
+pub struct CheckDurabilityArgs {
     #[command(flatten)]
     endpoints: Endpoints,
     /// How long to write
@@ -31,12 +31,12 @@ pub struct Durability {
     #[arg(long, value_name = "PREFIX,..", value_delimiter = ',', default_value = "soak/")]
     prefixes: Vec<String>,
     /// Format of the result
-    #[arg(long, value_enum, default_value_t = Output::Human)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormatArgs::Human)]
+    output: OutputFormatArgs,
 }
 
 #[derive(Serialize)]
-struct Verdict {
+struct DurabilityVerdict {
     acked: usize,
     unknown: usize,
     reads: usize,
@@ -46,20 +46,20 @@ struct Verdict {
     first_violations: Vec<String>,
 }
 
-impl Durability {
+impl CheckDurabilityArgs {
     pub async fn run(self) -> anyhow::Result<()> {
-        let mut plan = Plan::new(self.endpoints.endpoints);
+        let mut plan = WriterPlan::new(self.endpoints.endpoints);
         plan.clients = self.clients;
         plan.layout.keys = self.keys;
         plan.layout.prefixes = self.prefixes;
-        let writer = Writer::start(plan).await?;
+        let writer = SteadyWriter::start(plan).await?;
         tokio::select! {
             () = tokio::time::sleep(Duration::from_secs(self.seconds)) => {}
             interrupted = tokio::signal::ctrl_c() => interrupted?,
         }
         let (history, state) = writer.stop().await?;
         let violations = durability::check(&history, &state);
-        let verdict = Verdict {
+        let verdict = DurabilityVerdict {
             acked: history.acked().count(),
             unknown: history.unknown(),
             reads: history.reads.len(),
@@ -75,8 +75,8 @@ impl Durability {
     }
 }
 
-fn print(verdict: &Verdict) {
-    let Verdict { acked, unknown, reads, keys, revision, violations, first_violations } = verdict;
+fn print(verdict: &DurabilityVerdict) {
+    let DurabilityVerdict { acked, unknown, reads, keys, revision, violations, first_violations } = verdict;
     println!("{acked} puts acknowledged, {unknown} of unknown outcome, {reads} reads");
     println!("{keys} keys at revision {revision} afterwards");
     first_violations.iter().for_each(|text| println!("VIOLATION: {text}"));

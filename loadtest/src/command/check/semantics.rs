@@ -10,21 +10,21 @@ use bytes::Bytes;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 
-use crate::client::Address;
+use crate::client::EndpointAddress;
 use crate::command::Endpoints;
 use crate::differential::PREFIX;
-use crate::differential::server::Server;
+use crate::differential::server::ServerTarget;
 use crate::differential::split::Splitter;
 use crate::progress;
 
 /// Flags of `check semantics`. No other client may write to the servers meanwhile.
 #[derive(Debug, Args)]
-pub struct Semantics {
+pub struct CheckSemanticsArgs {
     #[command(flatten)]
     endpoints: Endpoints,
     /// Endpoints of a second server that runs the same programs
     #[arg(long, value_name = "URL,..", value_delimiter = ',')]
-    against: Vec<Address>,
+    against: Vec<EndpointAddress>,
     /// Type of the servers in --endpoints
     #[arg(long, value_name = "KIND", default_value = "braid", value_parser = dialects())]
     dialect: Dialect,
@@ -64,7 +64,7 @@ fn dialects() -> impl TypedValueParser<Value = Dialect> {
     PossibleValuesParser::new(["etcd", "old-etcd", "braid"]).try_map(|name| name.parse::<Dialect>())
 }
 
-impl Semantics {
+impl CheckSemanticsArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let seed = match self.seed {
             Some(seed) => seed,
@@ -81,7 +81,8 @@ impl Semantics {
         let mut sessions = Vec::new();
         for (dialect, endpoints) in servers {
             let name = endpoints[0].to_string();
-            let session = Session::open(&name, Server::connect(endpoints).await?, dialect, limits.clone()).await?;
+            let session =
+                Session::open(&name, ServerTarget::connect(endpoints).await?, dialect, limits.clone()).await?;
             if !session.has_leases() {
                 println!("{name} does not support leases: no key is attached to one");
             }

@@ -10,9 +10,9 @@ use clap::Args;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cluster::{Binary, Cluster, Setup, System, disk_folder};
-use crate::command::{Endpoints, Output};
-use crate::serializability::{Plan, Run};
+use crate::cluster::{Binary, ClusterSetup, ProcessCluster, System, disk_dir};
+use crate::command::{Endpoints, OutputFormatArgs};
+use crate::serializability::{SerializabilityPlan, SerializabilityRun};
 
 /// Violations that are shown; further ones are only counted.
 const SHOWN: usize = 20;
@@ -21,7 +21,7 @@ const READY: Duration = Duration::from_secs(60);
 
 /// Flags of `check serializability`.
 #[derive(Debug, Args)]
-pub struct Serializability {
+pub struct CheckSerializabilityArgs {
     #[command(flatten)]
     endpoints: Endpoints,
     /// Start three servers of this braid binary instead of using --endpoints
@@ -61,12 +61,12 @@ pub struct Serializability {
     #[arg(long)]
     dense: bool,
     /// Format of the result
-    #[arg(long, value_enum, default_value_t = Output::Human)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormatArgs::Human)]
+    output: OutputFormatArgs,
 }
 
 #[derive(Serialize)]
-struct Summary {
+struct SerializabilitySummary {
     answered: usize,
     changes: usize,
     unknown: usize,
@@ -81,30 +81,31 @@ struct Summary {
     first_violations: Vec<String>,
 }
 
-impl Serializability {
+impl CheckSerializabilityArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let seconds = Duration::try_from_secs_f64(self.seconds).context("--seconds")?;
         let kill_every = self.kill_seconds.map(Duration::try_from_secs_f64).transpose().context("--kill-seconds")?;
         let keys = Keys::new(&self.prefixes, self.keys_per_prefix)?;
-        let folder = disk_folder(self.work_dir.as_deref())?;
+        let dir = disk_dir(self.work_dir.as_deref())?;
         let mut cluster = match self.binary()? {
             Some(binary) => {
                 let flags = match binary.system {
                     System::Braid => vec!["--initial-regions".to_owned(), self.regions.to_string()],
                     System::Etcd => Vec::new(),
                 };
-                let mut cluster = Cluster::start(&binary, &Setup { flags, ..Setup::default() }, folder.path())?;
+                let mut cluster =
+                    ProcessCluster::start(&binary, &ClusterSetup { flags, ..ClusterSetup::default() }, dir.path())?;
                 cluster.ready(READY).await?;
                 Some(cluster)
             }
             None => None,
         };
         ensure!(kill_every.is_none() || cluster.is_some(), "only members that loadtest started can be killed");
-        let endpoints = cluster.as_ref().map_or(self.endpoints.endpoints.clone(), Cluster::endpoints);
-        let mut plan = Plan::new(endpoints, keys);
+        let endpoints = cluster.as_ref().map_or(self.endpoints.endpoints.clone(), ProcessCluster::endpoints);
+        let mut plan = SerializabilityPlan::new(endpoints, keys);
         plan.clients = self.clients;
         plan.seed = self.seed;
-        let run = Run::start(plan).await?;
+        let run = SerializabilityRun::start(plan).await?;
         let end = Instant::now() + seconds;
         let blows = match (&mut cluster, kill_every) {
             (Some(cluster), Some(every)) => break_in_turn(cluster, every, self.pauses, end).await?,
@@ -137,7 +138,12 @@ impl Serializability {
 }
 
 /// Kills or pauses members until the time is over. All of them run at the end. Returns the number of faults.
-async fn break_in_turn(cluster: &mut Cluster, every: Duration, pauses: bool, end: Instant) -> anyhow::Result<usize> {
+async fn break_in_turn(
+    cluster: &mut ProcessCluster,
+    every: Duration,
+    pauses: bool,
+    end: Instant,
+) -> anyhow::Result<usize> {
     let mut blows = 0;
     while Instant::now() + 2 * every < end {
         sleep(every).await;
@@ -162,7 +168,7 @@ async fn break_in_turn(cluster: &mut Cluster, every: Duration, pauses: bool, end
     Ok(blows)
 }
 
-fn summary(history: &History, verdict: &Verdict, blows: usize) -> Summary {
+fn summary(history: &History, verdict: &Verdict, blows: usize) -> SerializabilitySummary {
     let count = |what: fn(&Outcome) -> bool| history.ops.iter().filter(|op| what(&op.outcome)).count();
     let refusals = history.ops.iter().filter_map(|op| match &op.outcome {
         Outcome::Refused(why) => Some(why.clone()),
@@ -172,7 +178,7 @@ fn summary(history: &History, verdict: &Verdict, blows: usize) -> Summary {
     refusals.sort_unstable();
     refusals.dedup();
     refusals.truncate(SHOWN);
-    Summary {
+    SerializabilitySummary {
         answered: count(|outcome| matches!(outcome, Outcome::Answered { .. })),
         changes: history.ops.iter().filter(|op| matches!(op.place(), Some(Place::Took(_)))).count(),
         unknown: count(|outcome| *outcome == Outcome::Unknown),
@@ -188,8 +194,8 @@ fn summary(history: &History, verdict: &Verdict, blows: usize) -> Summary {
     }
 }
 
-fn print(summary: &Summary) {
-    let Summary { answered, changes, unknown, unknown_done, refused, blows, holes, .. } = summary;
+fn print(summary: &SerializabilitySummary) {
+    let SerializabilitySummary { answered, changes, unknown, unknown_done, refused, blows, holes, .. } = summary;
     println!("{answered} requests answered, {changes} of them changed something; {blows} members broken");
     println!("{unknown} of unknown outcome, {unknown_done} of them took effect; {refused} refused; {holes} holes");
     summary.first_refusals.iter().for_each(|why| println!("refused: {why}"));

@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::started::seconds;
-use crate::cluster::{Binary, System, disk_folder};
-use crate::command::{Output, mebibytes};
-use crate::control_plane::{Disturbance, Disturbed, Objective, Objectives, Plan, Report, Seen, Started, run};
-use crate::histogram::Summary;
+use super::cluster_args::seconds;
+use crate::cluster::{Binary, System, disk_dir};
+use crate::command::{OutputFormatArgs, mebibytes};
+use crate::control_plane::{
+    ClientSummary, ControlPlanePlan, ControlPlaneReport, Disturbance, DisturbanceReport, Objective, Objectives,
+    StartedClusterReport, run,
+};
+use crate::histogram::LatencySummary;
 use crate::scale::unless_interrupted;
 
 /// The load gets one thread for so many CPUs. Threads that wake each other take CPU time from the servers.
@@ -61,8 +64,8 @@ pub struct ControlPlane {
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
     /// Format of the result
-    #[arg(long, value_enum, default_value_t = Output::Human)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormatArgs::Human)]
+    output: OutputFormatArgs,
 }
 
 impl ControlPlane {
@@ -85,7 +88,7 @@ impl ControlPlane {
             Some(named) if named.is_empty() => Disturbance::all(binary.system),
             named => named.unwrap_or_default(),
         };
-        let plan = Plan {
+        let plan = ControlPlanePlan {
             nodes: self.nodes,
             pods_per_node: self.pods_per_node,
             api_servers: self.api_servers.into(),
@@ -97,15 +100,15 @@ impl ControlPlane {
             rest: seconds("--rest-seconds", self.rest_seconds)?,
             seed: self.seed,
         };
-        let folder = disk_folder(self.work_dir.as_deref())?;
-        let started = unless_interrupted(run(&binary, &plan, self.restore, folder.path())).await?;
+        let dir = disk_dir(self.work_dir.as_deref())?;
+        let started = unless_interrupted(run(&binary, &plan, self.restore, dir.path())).await?;
         self.output.print(&started, print)
     }
 }
 
-fn print(started: &Started) {
-    let Started { version, load_seconds, disk_bytes, troubles, report } = started;
-    let Report { nodes, start_seconds, seconds, client_cpus, missed, unfinished, .. } = report;
+fn print(started: &StartedClusterReport) {
+    let StartedClusterReport { version, load_seconds, disk_bytes, troubles, report } = started;
+    let ControlPlaneReport { nodes, start_seconds, seconds, client_cpus, missed, unfinished, .. } = report;
     let all: u64 = report.objects.values().sum();
     println!("{version}: {nodes} nodes, {all} objects, loaded in {load_seconds:.1} s");
     println!("API servers started in {start_seconds:.1} s; measured for {seconds:.0} s\n");
@@ -137,9 +140,9 @@ fn print(started: &Started) {
     troubles.iter().for_each(|trouble| println!("SERVER          {trouble}"));
 }
 
-fn print_requests(seen: &Seen, seconds: f64) {
+fn print_requests(seen: &ClientSummary, seconds: f64) {
     println!("{:<16}{:>10}{:>10}{:>10}{:>10}{:>10}{:>10}", "ms", "count", "per s", "p50", "p99", "conflicts", "failed");
-    let row = |name: &str, latency: &Summary, conflicts: u64, failed: u64| {
+    let row = |name: &str, latency: &LatencySummary, conflicts: u64, failed: u64| {
         let count = latency.count;
         // Lists are from the time before the measurement.
         let rate = if name.starts_with("list") { String::new() } else { format!("{:.1}", count as f64 / seconds) };
@@ -153,12 +156,12 @@ fn print_requests(seen: &Seen, seconds: f64) {
     println!();
 }
 
-fn print_disturbances(report: &Report) {
+fn print_disturbances(report: &ControlPlaneReport) {
     println!(
         "\nms             took s     calls  failed  call p99  longest write  event p99  latest event  resumed  objectives"
     );
-    let row = |name: &str, seconds: f64, seen: &Seen| {
-        let Seen { calls, resumed_watches, .. } = seen;
+    let row = |name: &str, seconds: f64, seen: &ClientSummary| {
+        let ClientSummary { calls, resumed_watches, .. } = seen;
         let call = seen.objectives.call.map_or(0.0, |call| call.seconds * 1e3);
         let (failed, write) = (seen.failed(), seen.longest_write_seconds * 1e3);
         let [event, latest] = [seen.events.p99_us, seen.events.max_us].map(|micros| micros / 1e3);
@@ -171,13 +174,13 @@ fn print_disturbances(report: &Report) {
     row("steady", report.seconds, &report.steady);
     report.disturbances.iter().for_each(|disturbed| row(&disturbed.name, disturbed.seconds, &disturbed.seen));
     println!();
-    for Disturbed { name, done, text, seen, .. } in &report.disturbances {
+    for DisturbanceReport { name, done, text, seen, .. } in &report.disturbances {
         println!("{name:<16}{}{text}", if *done { "" } else { "NOT DONE: " });
         print_errors(name, seen);
     }
 }
 
-fn print_errors(during: &str, seen: &Seen) {
+fn print_errors(during: &str, seen: &ClientSummary) {
     for (name, outcome) in &seen.requests {
         outcome.errors.iter().for_each(|(text, count)| println!("FAILED          {during}: {count} x {name}: {text}"));
     }

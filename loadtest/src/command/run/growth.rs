@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
 
-use super::started::{Started, seconds};
+use super::cluster_args::{StartClusterArgs, seconds};
 use super::threads;
-use crate::command::Output;
+use crate::command::OutputFormatArgs;
 use crate::keys::KeySpace;
-use crate::scale::growth::{Bench, Part, Plan, Row, chart, table};
+use crate::scale::growth::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow, chart, table};
 use crate::scale::unless_interrupted;
 use crate::workload::Workload;
 
@@ -24,12 +24,12 @@ Examples:
 /// Flags of `run growth`.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER)]
-pub struct Growth {
+pub struct GrowthArgs {
     #[command(flatten)]
-    started: Started,
+    started: StartClusterArgs,
     /// Parts to measure [default: scaling; with --shares: joining]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
-    parts: Vec<Part>,
+    parts: Vec<GrowthPart>,
     /// Numbers of stores, measured one after the other [default: see --parts]
     #[arg(long, value_name = "N,..", value_delimiter = ',')]
     stores: Option<Vec<usize>>,
@@ -68,7 +68,7 @@ pub struct Growth {
     value_bytes: usize,
     /// Cost: workloads to measure [default: put,get]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
-    workloads: Option<Vec<Measure>>,
+    workloads: Option<Vec<GrowthWorkload>>,
     /// Clients for each store, each with one operation in flight [default: 64 for cost, 128 for uncapped, else 12]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     clients_per_store: Option<u16>,
@@ -91,14 +91,14 @@ pub struct Growth {
 
 /// A workload whose clients grow with the stores.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Measure {
+enum GrowthWorkload {
     /// Uniform puts
     Put,
     /// Uniform linearizable gets
     Get,
 }
 
-impl Measure {
+impl GrowthWorkload {
     fn workload(self) -> Workload {
         match self {
             Self::Put => Workload::Put,
@@ -107,25 +107,25 @@ impl Measure {
     }
 }
 
-impl Growth {
+impl GrowthArgs {
     pub async fn run(self) -> anyhow::Result<()> {
-        let (binary, folder, plan) = (self.started.binary()?, self.started.folder()?, self.plan()?);
+        let (binary, dir, plan) = (self.started.binary()?, self.started.create_data_dir()?, self.plan()?);
         let (parts, output) = (self.parts(), self.started.output);
         plan.check(&parts)?;
         ensure!(self.chart.is_none() || parts.iter().any(|part| part.has_chart()), "--chart: add scaling to --parts");
         if self.store_cpu_percent.is_some() {
             eprintln!("--store-cpu-percent has no effect: --capped-rate limits the stores' raft logs instead");
         }
-        let mut rows: Vec<Row> = Vec::new();
-        let mut tell = |row: Row| {
+        let mut rows: Vec<GrowthRow> = Vec::new();
+        let mut tell = |row: GrowthRow| {
             let text = table::row(&row, rows.last());
             match output {
-                Output::Human => println!("{text}"),
-                Output::Json => eprintln!("{text}"),
+                OutputFormatArgs::Human => println!("{text}"),
+                OutputFormatArgs::Json => eprintln!("{text}"),
             }
             rows.push(row);
         };
-        let bench = Bench { binary: &binary, plan: &plan, folder: folder.path() };
+        let bench = GrowthBench { binary: &binary, plan: &plan, dir: dir.path() };
         let ended = unless_interrupted(bench.run(&parts.repeat(self.rounds.into()), &mut tell)).await;
         output.print(&rows, |rows| println!("{}", table::summary(rows)))?;
         if let Some((path, svg)) = self.chart.as_ref().zip(chart::svg(&rows)) {
@@ -134,16 +134,16 @@ impl Growth {
         ended
     }
 
-    fn parts(&self) -> Vec<Part> {
+    fn parts(&self) -> Vec<GrowthPart> {
         match self.parts.is_empty() {
             false => self.parts.clone(),
-            true if self.shares.is_some() => vec![Part::Joining],
-            true => vec![Part::Scaling],
+            true if self.shares.is_some() => vec![GrowthPart::Joining],
+            true => vec![GrowthPart::Scaling],
         }
     }
 
-    fn plan(&self) -> anyhow::Result<Plan> {
-        Ok(Plan {
+    fn plan(&self) -> anyhow::Result<GrowthPlan> {
+        Ok(GrowthPlan {
             stores: self.stores.clone(),
             shares: self.shares.clone(),
             capped_rate: self.capped_rate,
@@ -171,26 +171,26 @@ impl Growth {
 mod tests {
     use clap::Parser;
 
-    use super::super::Case;
+    use super::super::RunSubcommand;
     use super::*;
     use crate::command::{Cli, Command};
 
     #[test]
     fn scaling_is_the_default_part() {
-        assert_eq!(parse(&[]).parts(), [Part::Scaling]);
-        assert_eq!(parse(&["--stores=3,6", "--shares=70"]).parts(), [Part::Joining]);
-        assert_eq!(parse(&["--parts=spreading,settled"]).parts(), [Part::Spreading, Part::Settled]);
-        assert_eq!(parse(&["--stores=3,6", "--parts=idle"]).parts(), [Part::Idle]);
+        assert_eq!(parse(&[]).parts(), [GrowthPart::Scaling]);
+        assert_eq!(parse(&["--stores=3,6", "--shares=70"]).parts(), [GrowthPart::Joining]);
+        assert_eq!(parse(&["--parts=spreading,settled"]).parts(), [GrowthPart::Spreading, GrowthPart::Settled]);
+        assert_eq!(parse(&["--stores=3,6", "--parts=idle"]).parts(), [GrowthPart::Idle]);
     }
 
-    fn parse(flags: &[&str]) -> Growth {
+    fn parse(flags: &[&str]) -> GrowthArgs {
         let cli = Cli::try_parse_from(["loadtest", "run", "growth"].iter().chain(flags)).unwrap();
         let Command::Run(run) = cli.command else { panic!("another command") };
-        let Some(Case::Growth(growth)) = run.case else { panic!("another case") };
+        let Some(RunSubcommand::Growth(growth)) = run.case else { panic!("another case") };
         growth
     }
 
-    fn plan(flags: &[&str]) -> anyhow::Result<Plan> {
+    fn plan(flags: &[&str]) -> anyhow::Result<GrowthPlan> {
         let growth = parse(flags);
         let plan = growth.plan()?;
         plan.check(&growth.parts()).map(|()| plan)

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Args;
 
-use crate::cluster::{Binary, System, disk_folder};
-use crate::command::Output;
-use crate::juicefs::{Plan, Step, run};
+use crate::cluster::{Binary, System, disk_dir};
+use crate::command::OutputFormatArgs;
+use crate::juicefs::{JuicefsPlan, JuicefsStep, run};
 use crate::markdown::table_header;
 use crate::scale::unless_interrupted;
 
 /// Flags of `run juicefs`.
 #[derive(Debug, Args)]
-pub struct Juicefs {
+pub struct JuicefsArgs {
     /// Files on braid alone; each has three keys
     #[arg(long, value_name = "N", default_value_t = 10_000_000)]
     files: u32,
@@ -48,20 +48,20 @@ pub struct Juicefs {
     #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
     /// Format of the result
-    #[arg(long, value_enum, default_value_t = Output::Human)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormatArgs::Human)]
+    output: OutputFormatArgs,
 }
 
 const TITLES: &str =
     "step | operations | s | ops/s | server CPU s | CPU ms/op | p50 ms | p99 ms | peak MiB of a server";
 
-impl Juicefs {
+impl JuicefsArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let runs = self.runs()?;
         runs.iter().try_for_each(|(_, plan)| plan.check())?;
         let say = |text: String| match self.output {
-            Output::Human => println!("{text}"),
-            Output::Json => eprintln!("{text}"),
+            OutputFormatArgs::Human => println!("{text}"),
+            OutputFormatArgs::Json => eprintln!("{text}"),
         };
         let mut reports = Vec::new();
         for (binary, plan) in &runs {
@@ -70,9 +70,9 @@ impl Juicefs {
                 title += &format!(", {} regions, caches of {} MiB", plan.regions, self.cache_mib);
             }
             say(format!("{title}\n\n{}", table_header(1, TITLES)));
-            let folder = disk_folder(self.work_dir.as_deref())?;
+            let dir = disk_dir(self.work_dir.as_deref())?;
             let report =
-                unless_interrupted(run(binary, plan, folder.path(), |step| say(line(step)))).await.context(title)?;
+                unless_interrupted(run(binary, plan, dir.path(), |step| say(line(step)))).await.context(title)?;
             say(format!(
                 "\nThe walk saw all {} keys. A server has {} MiB on disk.\n",
                 report.keys,
@@ -85,11 +85,11 @@ impl Juicefs {
         braids.try_for_each(|((_, plan), report)| plan.check_memory(report))
     }
 
-    fn runs(&self) -> anyhow::Result<Vec<(Binary, Plan)>> {
-        let plan = |files: u32| Plan {
+    fn runs(&self) -> anyhow::Result<Vec<(Binary, JuicefsPlan)>> {
+        let plan = |files: u32| JuicefsPlan {
             files: files.into(),
             servers: self.servers.into(),
-            regions: self.regions.unwrap_or_else(|| Plan::usual_regions(self.files.into())),
+            regions: self.regions.unwrap_or_else(|| JuicefsPlan::usual_regions(self.files.into())),
             clients: self.clients,
             operations: self.operations,
             cache_bytes: u64::from(self.cache_mib) << 20,
@@ -112,8 +112,8 @@ impl Juicefs {
     }
 }
 
-fn line(step: &Step) -> String {
-    let Step { name, seconds, server_cpu_seconds: cpu, latency, peak_resident_bytes } = step;
+fn line(step: &JuicefsStep) -> String {
+    let JuicefsStep { name, seconds, server_cpu_seconds: cpu, latency, peak_resident_bytes } = step;
     let (count, peak) = (latency.count as f64, peak_resident_bytes >> 20);
     let (rate, each, p50, p99) = (count / seconds, cpu * 1e3 / count, latency.p50_us / 1e3, latency.p99_us / 1e3);
     format!("| {name} | {count} | {seconds:.1} | {rate:.0} | {cpu:.1} | {each:.2} | {p50:.1} | {p99:.1} | {peak} |")

@@ -2,11 +2,11 @@
 
 use clap::Args;
 
-use super::started::{Started, seconds};
+use super::cluster_args::{StartClusterArgs, seconds};
 use crate::command::mebibytes;
 use crate::scale::fill::DataSet;
-use crate::scale::foreground::Window;
-use crate::scale::moves::{Move, Plan, Report, Split, Transfer, run};
+use crate::scale::foreground::ForegroundWindow;
+use crate::scale::moves::{MeasuredMove, MeasuredSplit, MeasuredTransfer, MovesPlan, MovesReport, run};
 use crate::scale::unless_interrupted;
 
 /// Shown by `run moves --help`.
@@ -23,9 +23,9 @@ Example:
 /// Flags of `run moves`.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER)]
-pub struct Moves {
+pub struct MovesArgs {
     #[command(flatten)]
-    started: Started,
+    started: StartClusterArgs,
     /// Size of all keys and values in GB (10^9 bytes)
     #[arg(long, value_name = "N", default_value_t = 1.0)]
     gigabytes: f64,
@@ -61,15 +61,15 @@ pub struct Moves {
     balance_seconds: f64,
 }
 
-impl Moves {
+impl MovesArgs {
     pub async fn run(self) -> anyhow::Result<()> {
-        let (binary, folder, plan) = (self.started.binary()?, self.started.folder()?, self.plan()?);
+        let (binary, folder, plan) = (self.started.binary()?, self.started.create_data_dir()?, self.plan()?);
         let report = unless_interrupted(run(&binary, &plan, folder.path(), |step| eprintln!("{step}"))).await?;
         self.started.output.print(&report, print)
     }
 
-    fn plan(&self) -> anyhow::Result<Plan> {
-        Ok(Plan {
+    fn plan(&self) -> anyhow::Result<MovesPlan> {
+        Ok(MovesPlan {
             data: DataSet::of_gigabytes(self.gigabytes, "bench/", self.value_bytes, self.compressible)?,
             region_bytes: self.region_mebibytes << 20,
             placements: self.started.placements(),
@@ -87,8 +87,8 @@ impl Moves {
     }
 }
 
-fn print(report: &Report) {
-    let Report { splits, transfers, moves, rebalance, .. } = report;
+fn print(report: &MovesReport) {
+    let MovesReport { splits, transfers, moves, rebalance, .. } = report;
     println!(
         "{:.2} GB in {} regions, loaded in {:.1} s\n",
         report.user_bytes as f64 / 1e9,
@@ -97,21 +97,21 @@ fn print(report: &Report) {
     );
     println!("milliseconds              times     least    median      most");
     let lines = |what: &str, seconds: Vec<f64>| line(what, seconds.into_iter().map(|seconds| seconds * 1e3).collect());
-    let split = |what: fn(&Split) -> f64| splits.iter().map(what).collect();
+    let split = |what: fn(&MeasuredSplit) -> f64| splits.iter().map(what).collect();
     lines("split: answer", split(|split| split.answer_seconds));
     lines("  both halves serve", split(|split| split.serving_seconds));
     lines("  gap of puts", split(|split| split.gap_seconds));
     lines("  before", split(|split| split.gap_before_seconds));
-    let transfer = |what: fn(&Transfer) -> f64| transfers.iter().map(what).collect();
+    let transfer = |what: fn(&MeasuredTransfer) -> f64| transfers.iter().map(what).collect();
     lines("transfer-leader: answer", transfer(|transfer| transfer.answer_seconds));
     lines("  placement knows", transfer(|transfer| transfer.known_seconds));
     lines("  gap of puts", transfer(|transfer| transfer.gap_seconds));
     lines("  before", transfer(|transfer| transfer.gap_before_seconds));
-    let moved = |what: fn(&Move) -> f64| moves.iter().map(what).collect();
+    let moved = |what: fn(&MeasuredMove) -> f64| moves.iter().map(what).collect();
     lines("move of a replica: done", moved(|moved| moved.seconds));
     lines("  gap of puts", moved(|moved| moved.gap_seconds));
     lines("  before", moved(|moved| moved.gap_before_seconds));
-    for Move { user_bytes, approximate_bytes, seconds, .. } in moves {
+    for MeasuredMove { user_bytes, approximate_bytes, seconds, .. } in moves {
         println!(
             "moved {:.1} MiB of keys and values ({:.1} MiB on disk) in {seconds:.2} s",
             mebibytes(*user_bytes),
@@ -129,7 +129,7 @@ fn print(report: &Report) {
     );
     println!("steady load     seconds   put p50   put p99   get p50   get p99  failed   (ms)");
     for (what, window) in [("before", &report.before), ("during", &report.during)] {
-        let Window { seconds, puts, gets, failed } = window;
+        let ForegroundWindow { seconds, puts, gets, failed } = window;
         let [a, b, c, d] = [puts.p50_us, puts.p99_us, gets.p50_us, gets.p99_us].map(|micros| micros / 1e3);
         println!("{what:<15}{seconds:>8.1}{a:>10.2}{b:>10.2}{c:>10.2}{d:>10.2}{failed:>8}");
     }
@@ -148,14 +148,14 @@ fn line(what: &str, mut figures: Vec<f64>) {
 mod tests {
     use clap::Parser;
 
-    use super::super::Case;
+    use super::super::RunSubcommand;
     use super::*;
     use crate::command::{Cli, Command};
 
-    fn plan(flags: &[&str]) -> anyhow::Result<Plan> {
+    fn plan(flags: &[&str]) -> anyhow::Result<MovesPlan> {
         let cli = Cli::try_parse_from(["loadtest", "run", "moves"].iter().chain(flags))?;
         let Command::Run(run) = cli.command else { panic!("another command") };
-        let Some(Case::Moves(moves)) = run.case else { panic!("another case") };
+        let Some(RunSubcommand::Moves(moves)) = run.case else { panic!("another case") };
         moves.plan()
     }
 

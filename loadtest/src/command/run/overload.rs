@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use crate::cluster::{Binary, System, disk_folder};
+use crate::cluster::{Binary, System, disk_dir};
 use crate::command::block_on;
 use crate::command::compare::write;
 use crate::keys::KeySpace;
-use crate::overload::{self, Cell, Cores, Plan, chart, table};
-use crate::runner::flood::Request;
+use crate::overload::{self, Cores, OverloadCell, OverloadPlan, chart, table};
+use crate::runner::flood::FloodRequest;
 use crate::scale::unless_interrupted;
 
 /// Flags of `run overload`.
 #[derive(Debug, Args)]
-pub struct Overload {
+pub struct OverloadArgs {
     /// The braid binary [default: braid next to this program]
     #[arg(long, value_name = "FILE")]
     braid_bin: Option<PathBuf>,
@@ -24,10 +24,10 @@ pub struct Overload {
     etcd_bin: Option<PathBuf>,
     /// Measure only one of the two
     #[arg(long, value_enum, value_name = "SYSTEM")]
-    only: Option<Only>,
+    only: Option<SystemFilter>,
     /// The type of request
-    #[arg(long, value_enum, value_name = "TYPE", default_value_t = Request::Put)]
-    request: Request,
+    #[arg(long, value_enum, value_name = "TYPE", default_value_t = FloodRequest::Put)]
+    request: FloodRequest,
     /// Offered loads, as multiples of the servers' capacity [default: 0.5,1,2,4,10 with the first deadline, 2,4 with the others]
     #[arg(long, value_name = "N,..", value_delimiter = ',', value_parser = positive)]
     loads: Vec<f64>,
@@ -70,38 +70,37 @@ pub struct Overload {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Only {
+enum SystemFilter {
     Braid,
     Etcd,
 }
 
-impl Overload {
+impl OverloadArgs {
     pub fn run(self) -> anyhow::Result<()> {
         let plan = self.plan()?;
         // Better to fail now than after all rounds.
         [&self.json, &self.chart].into_iter().try_for_each(|path| write(path.as_deref(), ""))?;
-        let folder = disk_folder(self.work_dir.as_deref())?;
+        let dir = disk_dir(self.work_dir.as_deref())?;
         // Before the runtime starts, so that its threads are on the clients' core too.
         let cores = Cores::take()?;
-        let report =
-            block_on(unless_interrupted(overload::run(&plan, cores, folder.path(), |line| eprintln!("{line}"))))?;
+        let report = block_on(unless_interrupted(overload::run(&plan, cores, dir.path(), |line| eprintln!("{line}"))))?;
         print!("{}", table::markdown(&report));
         write(self.json.as_deref(), &serde_json::to_string_pretty(&report)?)?;
         write(self.chart.as_deref(), &chart::svg(&report))
     }
 
-    fn plan(&self) -> anyhow::Result<Plan> {
+    fn plan(&self) -> anyhow::Result<OverloadPlan> {
         let keys = KeySpace { prefix: "bench/".into(), count: self.keys, value_bytes: self.value_bytes };
         self.request.check_keys(&keys)?;
-        let regions = self.braid_regions.unwrap_or(if self.request == Request::Txn { 2 } else { 1 });
+        let regions = self.braid_regions.unwrap_or(if self.request == FloodRequest::Txn { 2 } else { 1 });
         let braid = || {
             self.braid_bin.as_ref().map_or_else(Binary::beside_this_program, |path| Binary::new(System::Braid, path))
         };
         let etcd = || self.etcd_bin.as_ref().map_or_else(Binary::find_etcd, |path| Binary::new(System::Etcd, path));
-        Ok(Plan {
+        Ok(OverloadPlan {
             binaries: match self.only {
-                Some(Only::Braid) => vec![braid()?],
-                Some(Only::Etcd) => vec![etcd()?],
+                Some(SystemFilter::Braid) => vec![braid()?],
+                Some(SystemFilter::Etcd) => vec![etcd()?],
                 None => vec![braid()?, etcd()?],
             },
             braid_flags: [keys.split_flags(regions), self.server_flags.clone()].concat(),
@@ -117,14 +116,14 @@ impl Overload {
 }
 
 /// Every load with every deadline; the usual loads if none is given.
-fn cells(loads: &[f64], deadlines: &[f64]) -> Vec<Cell> {
+fn cells(loads: &[f64], deadlines: &[f64]) -> Vec<OverloadCell> {
     let of = |(number, &deadline_seconds): (usize, &f64)| {
         let loads: &[f64] = match (loads, number) {
             ([], 0) => &[0.5, 1.0, 2.0, 4.0, 10.0],
             ([], _) => &[2.0, 4.0],
             _ => loads,
         };
-        loads.iter().map(move |&load| Cell { load, deadline_seconds })
+        loads.iter().map(move |&load| OverloadCell { load, deadline_seconds })
     };
     deadlines.iter().enumerate().flat_map(of).collect()
 }

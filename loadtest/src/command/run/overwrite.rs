@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Args, value_parser};
 
-use crate::cluster::{Binary, System, disk_folder};
-use crate::command::Output;
+use crate::cluster::{Binary, System, disk_dir};
+use crate::command::OutputFormatArgs;
 use crate::command::compare::write;
-use crate::overwrite::{Phase, Plan, Records, Report, chart, run, table};
+use crate::overwrite::{OverwritePhase, OverwritePlan, OverwriteReport, RecordShape, chart, run, table};
 use crate::scale::unless_interrupted;
 
 const PHASES: &str = "\
@@ -26,7 +26,7 @@ Example:
 /// Flags of `run overwrite`.
 #[derive(Debug, Args)]
 #[command(after_help = PHASES)]
-pub struct Overwrite {
+pub struct OverwriteArgs {
     /// The braid binary; may be repeated to compare builds [default: target/release/braid, unless --etcd-bin is given]
     #[arg(long, alias = "braid-bin", value_name = "FILE")]
     braid: Vec<PathBuf>,
@@ -53,7 +53,7 @@ pub struct Overwrite {
     load_seconds: Option<u32>,
     /// Phases after the load: see below [default: steady, for --seconds]
     #[arg(long, value_name = "PHASE,..", value_delimiter = ',', conflicts_with = "seconds")]
-    phases: Vec<Phase>,
+    phases: Vec<OverwritePhase>,
     /// Duration of the run after the load
     #[arg(long, value_name = "S", default_value_t = 240, value_parser = value_parser!(u32).range(1..))]
     seconds: u32,
@@ -85,8 +85,8 @@ pub struct Overwrite {
     #[arg(long, value_name = "DIR", conflicts_with = "work_dir")]
     keep: Option<PathBuf>,
     /// Format of the result. With several programs, JSON is a list
-    #[arg(long, value_enum, default_value_t = Output::Human)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormatArgs::Human)]
+    output: OutputFormatArgs,
     /// Also write the JSON to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -95,7 +95,7 @@ pub struct Overwrite {
     chart: Option<PathBuf>,
 }
 
-impl Overwrite {
+impl OverwriteArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let (plan, binaries) = (self.plan(), self.binaries()?);
         // Better to fail now than after the run.
@@ -103,9 +103,9 @@ impl Overwrite {
         let (mut reports, mut json) = (Vec::new(), String::new());
         for binary in &binaries {
             let report = unless_interrupted(self.measure(binary, &plan)).await?;
-            self.tell(&format!("\n{}\n", table::history(&report)));
+            self.print_text(&format!("\n{}\n", table::history(&report)));
             if let Some(error) = &report.error {
-                self.tell(&format!("ENDED EARLY: {error}\n"));
+                self.print_text(&format!("ENDED EARLY: {error}\n"));
             }
             reports.push(report);
             json = match binaries.len() {
@@ -116,29 +116,29 @@ impl Overwrite {
             write(self.chart.as_deref(), &chart::svg(&reports))?;
         }
         if reports.len() > 1 {
-            self.tell(&table::side_by_side(&reports));
+            self.print_text(&table::side_by_side(&reports));
         }
-        if self.output == Output::Json {
+        if self.output == OutputFormatArgs::Json {
             println!("{json}");
         }
-        reports.iter().try_for_each(Report::check)
+        reports.iter().try_for_each(OverwriteReport::check)
     }
 
-    async fn measure(&self, binary: &Binary, plan: &Plan) -> anyhow::Result<Report> {
+    async fn measure(&self, binary: &Binary, plan: &OverwritePlan) -> anyhow::Result<OverwriteReport> {
         if let Some(keep) = &self.keep {
             std::fs::create_dir_all(keep).with_context(|| format!("cannot create the directory {}", keep.display()))?;
         }
-        // This also refuses a folder to keep that is in memory.
-        let temporary = disk_folder(self.keep.as_deref().or(self.work_dir.as_deref()))?;
-        let folder = self.keep.as_deref().unwrap_or(temporary.path()).join(binary.system.to_string());
-        run(binary, plan, &folder, |text| self.tell(text)).await
+        // This also rejects a directory to keep that is in memory.
+        let temporary = disk_dir(self.keep.as_deref().or(self.work_dir.as_deref()))?;
+        let dir = self.keep.as_deref().unwrap_or(temporary.path()).join(binary.system.to_string());
+        run(binary, plan, &dir, |text| self.print_text(text)).await
     }
 
     /// Standard output has nothing but the JSON, if that is asked for.
-    fn tell(&self, text: &str) {
+    fn print_text(&self, text: &str) {
         match self.output {
-            Output::Human => println!("{text}"),
-            Output::Json => eprintln!("{text}"),
+            OutputFormatArgs::Human => println!("{text}"),
+            OutputFormatArgs::Json => eprintln!("{text}"),
         }
     }
 
@@ -148,16 +148,20 @@ impl Overwrite {
         braids.chain(self.etcd_bin.iter().map(|path| Binary::new(System::Etcd, path))).collect()
     }
 
-    fn plan(&self) -> Plan {
-        Plan {
+    fn plan(&self) -> OverwritePlan {
+        OverwritePlan {
             servers: self.servers.into(),
             memory_bytes: self.memory_mib.map(|mib| u64::from(mib) << 20),
             retention: self.retention.clone(),
             flags: self.flags.clone(),
             keys: self.keys,
-            records: Records { value_bytes: self.value_bytes, compressible_percent: self.compressible_percent },
+            records: RecordShape { value_bytes: self.value_bytes, compressible_percent: self.compressible_percent },
             load_time: self.load_seconds.map(|seconds| Duration::from_secs(seconds.into())),
-            phases: if self.phases.is_empty() { vec![Phase::Steady(self.seconds)] } else { self.phases.clone() },
+            phases: if self.phases.is_empty() {
+                vec![OverwritePhase::Steady(self.seconds)]
+            } else {
+                self.phases.clone()
+            },
             clients: self.clients as usize,
             batch: self.batch.into(),
             rate: self.rate,

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 
-use crate::cluster::{Binary, System, disk_folder};
-use crate::lifecycle::restarts::{self, KEYS, Plan};
+use crate::cluster::{Binary, System, disk_dir};
+use crate::lifecycle::restarts::{self, KEYS, RestartsPlan};
 use crate::scale::unless_interrupted;
 
 /// Flags of `run restarts`.
 #[derive(Debug, Args)]
-pub struct Restarts {
+pub struct RestartsArgs {
     /// The braid binary [default: braid next to this program]
     #[arg(long, value_name = "FILE")]
     braid_bin: Option<PathBuf>,
@@ -32,13 +32,13 @@ pub struct Restarts {
     work_dir: Option<PathBuf>,
 }
 
-impl Restarts {
+impl RestartsArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let braid = self.braid_bin.map_or_else(Binary::beside_this_program, |path| Binary::new(System::Braid, path))?;
         let etcd = self.etcd_bin.map(|path| Binary::new(System::Etcd, path)).transpose()?;
         let observe = Duration::from_secs(self.seconds.into());
-        let plan = Plan { regions: self.braid_regions, rate: self.rate, observe };
-        let directory = disk_folder(self.work_dir.as_deref())?;
+        let plan = RestartsPlan { regions: self.braid_regions, rate: self.rate, observe };
+        let directory = disk_dir(self.work_dir.as_deref())?;
         println!("{}", restarts::header());
         for binary in std::iter::once(braid).chain(etcd) {
             unless_interrupted(restarts::run(&binary, plan, directory.path(), &|row| println!("{row}"))).await?;

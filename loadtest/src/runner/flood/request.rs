@@ -11,12 +11,12 @@ use prost::Message;
 use tonic::Status;
 
 use crate::client::range;
-use crate::keys::{KeySpace, Picker};
-use crate::runner::light;
+use crate::keys::{KeyPicker, KeySpace};
+use crate::runner::light_client;
 
 /// A type of request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Request {
+pub enum FloodRequest {
     /// Put one key.
     Put,
     /// Read one key.
@@ -35,7 +35,7 @@ const RANGE_KEYS: u64 = 100;
 /// No lease expires during a measurement.
 const LEASE_TTL_SECONDS: i64 = 3_600;
 
-impl Request {
+impl FloodRequest {
     /// Its name in a sentence.
     pub fn plural(self) -> &'static str {
         match self {
@@ -63,16 +63,16 @@ impl Request {
     /// The path of its gRPC method.
     pub(super) fn path(self) -> &'static str {
         match self {
-            Self::Put => light::PUT,
-            Self::Get | Self::Range => light::RANGE,
-            Self::Txn => light::TXN,
+            Self::Put => light_client::PUT,
+            Self::Get | Self::Range => light_client::RANGE,
+            Self::Txn => light_client::TXN,
             Self::Lease => "/etcdserverpb.Lease/LeaseGrant",
             Self::Watch => "/etcdserverpb.Watch/Watch",
         }
     }
 
     /// Appends the next request.
-    pub(super) fn write(self, picker: &mut Picker, out: &mut Vec<u8>) {
+    pub(super) fn write(self, picker: &mut KeyPicker, out: &mut Vec<u8>) {
         let count = picker.space().count;
         match self {
             Self::Put => append(&put(picker.key(), picker), out),
@@ -120,7 +120,7 @@ impl Request {
     }
 }
 
-fn put(key: Bytes, picker: &mut Picker) -> PutRequest {
+fn put(key: Bytes, picker: &mut KeyPicker) -> PutRequest {
     PutRequest { key, value: picker.value(), ..PutRequest::default() }
 }
 

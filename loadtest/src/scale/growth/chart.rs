@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 
 use super::scaling::THROUGHPUT;
-use super::{FIRST_STORES, Row};
+use super::{FIRST_STORES, GrowthRow};
 use crate::compare::median;
 use crate::plot::{Panel, Plot, bar_chart};
 
 /// Draws the first part that has a chart.
-pub fn svg(rows: &[Row]) -> Option<String> {
+pub fn svg(rows: &[GrowthRow]) -> Option<String> {
     let first = rows.iter().find(|row| row.part.has_chart())?;
-    let rows: Vec<&Row> = rows.iter().filter(|row| row.part == first.part).collect();
+    let rows: Vec<&GrowthRow> = rows.iter().filter(|row| row.part == first.part).collect();
     Some(if first.share_percent.is_some() { goodput(&rows).svg() } else { capacity(&rows) })
 }
 
-fn capacity(rows: &[&Row]) -> String {
+fn capacity(rows: &[&GrowthRow]) -> String {
     let (sizes, fewest) = (rows.iter().map(|row| row.stores).collect::<BTreeSet<_>>(), rows[0].stores);
     let throughput = |stores: usize| {
         let figures = rows.iter().filter(|row| row.stores == stores).flat_map(|row| &row.figures);
@@ -26,7 +26,7 @@ fn capacity(rows: &[&Row]) -> String {
     bar_chart(&format!("Put throughput, relative to {fewest} stores"), subtitle, &bars)
 }
 
-fn goodput(rows: &[&Row]) -> Plot {
+fn goodput(rows: &[&GrowthRow]) -> Plot {
     let (lines, capacity) = (rows.iter().map(|row| (row.label(), row.timeline.clone())).collect(), rows[0].cap.bears);
     Plot {
         title: "Goodput while stores join".to_owned(),
@@ -40,17 +40,17 @@ fn goodput(rows: &[&Row]) -> Plot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scale::balance::Rebalanced;
-    use crate::scale::growth::Part;
+    use crate::scale::balance::RebalanceReport;
+    use crate::scale::growth::GrowthPart;
 
     #[test]
     fn the_rounds_of_one_part_fill_the_width_even_without_puts() {
-        let row = |part| Row {
+        let row = |part| GrowthRow {
             timeline: vec![(-5.0, 0.0), (9.0, 0.0)],
             share_percent: Some(70.0),
-            ..Row::new(part, 6, Rebalanced::default())
+            ..GrowthRow::new(part, 6, RebalanceReport::default())
         };
-        let drawn = svg(&[Part::Joining, Part::Uncapped, Part::Joining].map(row)).unwrap();
+        let drawn = svg(&[GrowthPart::Joining, GrowthPart::Uncapped, GrowthPart::Joining].map(row)).unwrap();
         let count = |text| drawn.matches(text).count();
         assert_eq!([count(r#"points="72.0,314.0 800.0,314.0""#), count(">6 stores at 70 %<")], [2, 1], "{drawn}");
         assert_eq!(svg(&[]), None);
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn capacity_is_relative_to_the_fewest_stores() {
         let rows = [(3, 40.0), (12, 120.0)].map(|(stores, puts)| {
-            let mut row = Row::new(Part::Scaling, stores, Rebalanced::default());
+            let mut row = GrowthRow::new(GrowthPart::Scaling, stores, RebalanceReport::default());
             row.add_relative(THROUGHPUT, puts);
             row
         });

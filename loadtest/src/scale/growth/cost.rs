@@ -2,18 +2,18 @@
 
 use tokio::time::sleep;
 
-use super::{Bench, Part, Row};
-use crate::scale::usage::Meter;
+use super::{GrowthBench, GrowthPart, GrowthRow};
+use crate::scale::usage::ActivityBaseline;
 use crate::workload::Workload;
 
 const CLIENTS_PER_STORE: usize = 64;
 
-pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> {
+pub(super) async fn run(bench: GrowthBench<'_>, stores: usize) -> anyhow::Result<GrowthRow> {
     let plan = bench.plan;
-    let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Cost, stores).await?;
+    let (_folder, mut cluster, mut row) = bench.start_balanced(GrowthPart::Cost, stores).await?;
     // Before the keys are written, so that no work that they leave behind counts as idle.
     sleep(plan.warmup).await;
-    let meter = Meter::start(&cluster).await?;
+    let meter = ActivityBaseline::start(&cluster).await?;
     sleep(plan.duration / 3).await;
     let idle = meter.stop(&mut cluster).await?.cores("");
     row.notes.push(format!("idle: {idle:.2} cores"));

@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use anyhow::Context;
 use tokio::time::sleep;
 
-use super::{Bench, Measured, Part, Row};
-use crate::report::Report;
-use crate::scale::usage::{Meter, SEGMENTS};
+use super::{GrowthBench, GrowthPart, GrowthRow, LoadResult};
+use crate::report::RunReport;
+use crate::scale::usage::{ActivityBaseline, SEGMENTS};
 
-pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> {
-    let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Idle, stores).await?;
+pub(super) async fn run(bench: GrowthBench<'_>, stores: usize) -> anyhow::Result<GrowthRow> {
+    let (_folder, mut cluster, mut row) = bench.start_balanced(GrowthPart::Idle, stores).await?;
     // Stores stay in contact for a while after their last common region has moved.
     sleep(bench.plan.duration).await;
-    let meter = Meter::start(&cluster).await?;
+    let meter = ActivityBaseline::start(&cluster).await?;
     sleep(bench.plan.duration).await;
     let usage = meter.stop(&mut cluster).await?;
-    let measured = Measured { report: Report::default(), operations: usage.seconds * stores as f64, usage };
+    let measured = LoadResult { report: RunReport::default(), operations: usage.seconds * stores as f64, usage };
     let segments = measured.each(SEGMENTS).context("counting TCP segments needs ss: install iproute2")?;
     let mut pairs = BTreeSet::new();
     for region in cluster.admin().await?.regions().await?.into_iter().filter_map(|state| state.report?.region) {

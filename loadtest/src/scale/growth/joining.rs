@@ -1,12 +1,12 @@
-//! What clients notice while stores join: one `trial` at a share of what the first stores bear. A put counts in the second in which it ends.
+//! What clients notice while stores join: one `join_trial` at a share of what the first stores bear. A put counts in the second in which it ends.
 
 use anyhow::ensure;
 use tempfile::TempDir;
 
-use super::trial::{self, Trial};
-use super::{Bench, FIRST_STORES, Part, Row, SATURATING_CLIENTS_PER_STORE, generate};
-use crate::runner::{self, flood::Counts};
-use crate::scale::cluster::Cluster;
+use super::join_trial::{self, JoinTrial};
+use super::{FIRST_STORES, GrowthBench, GrowthPart, GrowthRow, SATURATING_CLIENTS_PER_STORE, generate};
+use crate::runner::{self, flood::FloodCounts};
+use crate::scale::cluster::ScaleCluster;
 use crate::workload::Workload;
 
 const CLIENTS_PER_UNCAPPED_STORE: usize = 128;
@@ -15,29 +15,29 @@ const WINDOW_SECONDS: usize = 10;
 /// Without a limit on the logs, the machine is full before any store is near its own limit, so nothing would move.
 const SPREAD_EARLY: [(&str, &str); 1] = [("spread-percent", "10")];
 
-pub(super) async fn run(bench: Bench<'_>, mut row: Row) -> anyhow::Result<Row> {
+pub(super) async fn run(bench: GrowthBench<'_>, mut row: GrowthRow) -> anyhow::Result<GrowthRow> {
     let (_folder, mut cluster) = start(bench, row.part, row.stores).await?;
-    if row.part == Part::Uncapped {
+    if row.part == GrowthPart::Uncapped {
         cluster.admin().await?.set(&SPREAD_EARLY).await?;
     }
-    let trial = trial::run(&mut cluster, bench.plan, &mut row).await?;
+    let trial = join_trial::run(&mut cluster, bench.plan, &mut row).await?;
     add_figures(&mut row, &trial);
     Ok(row)
 }
 
 /// Puts per second of the first stores, in a closed loop on a new cluster.
-pub(super) async fn capacity(bench: Bench<'_>, part: Part) -> anyhow::Result<f64> {
+pub(super) async fn capacity(bench: GrowthBench<'_>, part: GrowthPart) -> anyhow::Result<f64> {
     let plan = bench.plan;
     let (_folder, cluster) = start(bench, part, FIRST_STORES).await?;
     let clients = if part.has_slow_logs() { SATURATING_CLIENTS_PER_STORE } else { CLIENTS_PER_UNCAPPED_STORE };
     let load = plan.load(&cluster, Workload::Put, FIRST_STORES * plan.clients_per_store.unwrap_or(clients));
-    let capacity = generate(runner::Plan { warmup: plan.warmup, ..load }).await?.operations_per_second;
+    let capacity = generate(runner::RunPlan { warmup: plan.warmup, ..load }).await?.operations_per_second;
     ensure!(capacity > 0.0, "the stores served no put: raise --capped-rate or --seconds");
     Ok(capacity)
 }
 
 /// The first stores of a cluster that will have `stores`. With slow logs it starts empty, because filling it would take too long.
-async fn start(bench: Bench<'_>, part: Part, stores: usize) -> anyhow::Result<(TempDir, Cluster)> {
+async fn start(bench: GrowthBench<'_>, part: GrowthPart, stores: usize) -> anyhow::Result<(TempDir, ScaleCluster)> {
     let plan = bench.plan;
     let (folder, cluster) = bench.start(plan.setup(part, FIRST_STORES, plan.regions(part, stores))).await?;
     if !part.has_slow_logs() {
@@ -46,11 +46,12 @@ async fn start(bench: Bench<'_>, part: Part, stores: usize) -> anyhow::Result<(T
     Ok((folder, cluster))
 }
 
-fn add_figures(row: &mut Row, trial: &Trial) {
+fn add_figures(row: &mut GrowthRow, trial: &JoinTrial) {
     let (before, during) = (&trial.seconds[trial.before.clone()], &trial.seconds[trial.during.start..]);
-    let sum = |seconds: &[Counts], count: fn(&Counts) -> u64| seconds.iter().map(count).sum::<u64>() as f64;
-    let ended = |seconds: &[Counts]| sum(seconds, |counts| counts.served + counts.lost());
-    let percent = |seconds: &[Counts], count: fn(&Counts) -> u64| 100.0 * sum(seconds, count) / ended(seconds).max(1.0);
+    let sum = |seconds: &[FloodCounts], count: fn(&FloodCounts) -> u64| seconds.iter().map(count).sum::<u64>() as f64;
+    let ended = |seconds: &[FloodCounts]| sum(seconds, |counts| counts.served + counts.lost());
+    let percent =
+        |seconds: &[FloodCounts], count: fn(&FloodCounts) -> u64| 100.0 * sum(seconds, count) / ended(seconds).max(1.0);
     let (end, window) = (trial.during.end, WINDOW_SECONDS.min(trial.during.len()));
     let windows = (trial.during.start..=end - window).map(|start| trial.goodput(start..start + window));
     let (goodput, lowest) = (trial.goodput(trial.before.clone()), windows.fold(f64::NAN, f64::min));
@@ -62,7 +63,7 @@ fn add_figures(row: &mut Row, trial: &Trial) {
         ("puts since the new stores were started", ended(during)),
         ("puts that time out, %", percent(during, |counts| counts.timed_out)),
         ("puts that are refused, %", percent(during, |counts| counts.refused)),
-        ("puts that time out, are refused or fail, %", percent(during, Counts::lost)),
+        ("puts that time out, are refused or fail, %", percent(during, FloodCounts::lost)),
         ("lowest goodput over 10 s, % of that before", 100.0 * lowest / goodput),
         ("seconds until a new store relieves an old one", trial.relieved_seconds.round()),
         ("seconds until balanced", trial.balanced_seconds.round()),
@@ -77,16 +78,16 @@ fn add_figures(row: &mut Row, trial: &Trial) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scale::balance::Rebalanced;
+    use crate::scale::balance::RebalanceReport;
 
     #[test]
     fn losses_count_apart_until_the_last_put_has_ended_and_goodput_only_while_puts_are_due() {
-        let second = |served, refused, timed_out| Counts { served, refused, timed_out, ..Counts::default() };
+        let second = |served, refused, timed_out| FloodCounts { served, refused, timed_out, ..FloodCounts::default() };
         let (warmup, before, last) = (second(0, 100, 0), second(80, 20, 0), second(0, 0, 100));
         let phases = [(1, warmup), (2, before), (5, second(20, 20, 0)), (17, second(100, 0, 0)), (1, last)];
         let seconds = phases.into_iter().flat_map(|(length, counts)| vec![counts; length]).collect();
-        let mut row = Row::new(Part::Joining, 6, Rebalanced::default());
-        add_figures(&mut row, &Trial { seconds, before: 1..3, during: 3..25, ..Trial::default() });
+        let mut row = GrowthRow::new(GrowthPart::Joining, 6, RebalanceReport::default());
+        add_figures(&mut row, &JoinTrial { seconds, before: 1..3, during: 3..25, ..JoinTrial::default() });
         let values: Vec<f64> = row.figures.iter().map(|figure| figure.value).collect();
         assert_eq!((&values[1..9], values[13]), (&[80.0, 0.0, 20.0, 2_000.0, 5.0, 5.0, 10.0, 75.0][..], 100.0));
     }

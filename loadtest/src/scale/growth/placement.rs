@@ -9,12 +9,12 @@ use braid_proto::pb::BalanceResponse;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
-use super::{Bench, Measured, Part, Plan, Row, generate};
+use super::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow, LoadResult, generate};
 use crate::runner;
-use crate::scale::balance::Rebalanced;
-use crate::scale::cluster::{Cluster, Setup};
-use crate::scale::simulated::{FIRST_KEY, Simulated};
-use crate::scale::usage::Meter;
+use crate::scale::balance::RebalanceReport;
+use crate::scale::cluster::{ScaleCluster, ScaleSetup};
+use crate::scale::simulated_stores::{FIRST_KEY, SimulatedStores};
+use crate::scale::usage::ActivityBaseline;
 use crate::workload::Workload;
 
 /// Puts per second: so few that the sequencer adds little to placement's CPU time.
@@ -24,59 +24,65 @@ const CLIENTS: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy)]
-enum Ending {
+enum LeaderExit {
     Stopped,
     Killed,
 }
 
-pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> {
-    let (plan, regions) = (bench.plan, bench.plan.regions(Part::Placement, stores));
+pub(super) async fn run(bench: GrowthBench<'_>, stores: usize) -> anyhow::Result<GrowthRow> {
+    let (plan, regions) = (bench.plan, bench.plan.regions(GrowthPart::Placement, stores));
     let placement_flags = vec![format!("--initial-split-keys={FIRST_KEY}")];
-    let setup = Setup { placements: plan.placements.max(3), placement_flags, ..plan.setup(Part::Placement, 3, 1) };
+    let setup =
+        ScaleSetup { placements: plan.placements.max(3), placement_flags, ..plan.setup(GrowthPart::Placement, 3, 1) };
     let (_folder, mut cluster) = bench.start(setup).await?;
     cluster.admin().await?.pause_schedulers(true).await?;
-    let mut simulated = Simulated::join(&cluster.placement_endpoints()?, stores, regions, plan.balance_timeout).await?;
+    let mut simulated =
+        SimulatedStores::join(&cluster.placement_endpoints()?, stores, regions, plan.balance_timeout).await?;
     until_known(&mut cluster, &mut simulated, plan.balance_timeout).await?;
     cluster.admin().await?.pause_schedulers(false).await?;
     sleep(plan.warmup).await;
 
-    let mut row = Row::new(Part::Placement, stores, Rebalanced::default());
+    let mut row = GrowthRow::new(GrowthPart::Placement, stores, RebalanceReport::default());
     row.notes.push(format!("simulated, with {regions} regions"));
-    simulated.take_largest_answer();
+    simulated.take_largest_response();
     let load = puts(&cluster, plan);
     let steady = plan.measure(&mut cluster, load).await?;
     row.add_absolute("cores of all members", steady.usage.cores("placement"));
-    row.add_absolute("largest answer to a heartbeat, bytes", simulated.take_largest_answer() as f64);
+    row.add_absolute("largest answer to a heartbeat, bytes", simulated.take_largest_response() as f64);
     row.measured.push(steady);
-    for (name, ending) in [("leader stopped", Ending::Stopped), ("leader killed", Ending::Killed)] {
-        let (load, meter) = (puts(&cluster, plan), Meter::start(&cluster).await?);
-        let load = tokio::spawn(generate(runner::Plan { duration: plan.duration * 2, ..load }));
+    for (name, ending) in [("leader stopped", LeaderExit::Stopped), ("leader killed", LeaderExit::Killed)] {
+        let (load, meter) = (puts(&cluster, plan), ActivityBaseline::start(&cluster).await?);
+        let load = tokio::spawn(generate(runner::RunPlan { duration: plan.duration * 2, ..load }));
         sleep(plan.duration / 5).await;
         let began = Instant::now();
         let leader = cluster.placement_leader().await?;
         match ending {
-            Ending::Stopped => block_in_place(|| leader.stop(plan.balance_timeout)).map(drop)?,
-            Ending::Killed => leader.kill()?,
+            LeaderExit::Stopped => block_in_place(|| leader.stop(plan.balance_timeout)).map(drop)?,
+            LeaderExit::Killed => leader.kill()?,
         }
         leader.restart()?;
         until_known(&mut cluster, &mut simulated, plan.balance_timeout).await?;
         let known = began.elapsed();
         cluster.placements_ready().await?;
-        let measured = Measured::new(load.await??, meter.stop(&mut cluster).await?).named(name);
+        let measured = LoadResult::new(load.await??, meter.stop(&mut cluster).await?).named(name);
         row.add_absolute(&format!("{name}: longest put, ms"), measured.report.latency.max_us / 1e3);
         row.add_absolute(&format!("{name}: all regions known after, s"), known.as_secs_f64());
-        row.add_absolute(&format!("{name}: largest answer, bytes"), simulated.take_largest_answer() as f64);
+        row.add_absolute(&format!("{name}: largest answer, bytes"), simulated.take_largest_response() as f64);
         row.measured.push(measured);
     }
     Ok(row)
 }
 
-fn puts(cluster: &Cluster, plan: &Plan) -> runner::Plan {
-    runner::Plan { rate: Some(RATE), ..plan.load(cluster, Workload::Put, CLIENTS) }
+fn puts(cluster: &ScaleCluster, plan: &GrowthPlan) -> runner::RunPlan {
+    runner::RunPlan { rate: Some(RATE), ..plan.load(cluster, Workload::Put, CLIENTS) }
 }
 
 /// Waits until placement's leader knows all simulated regions, and is ready to schedule.
-async fn until_known(cluster: &mut Cluster, simulated: &mut Simulated, within: Duration) -> anyhow::Result<()> {
+async fn until_known(
+    cluster: &mut ScaleCluster,
+    simulated: &mut SimulatedStores,
+    within: Duration,
+) -> anyhow::Result<()> {
     let (began, mut admin) = (Instant::now(), cluster.admin().await?);
     loop {
         cluster.check()?;

@@ -3,7 +3,7 @@
 //! 1. Under a fixed rate of puts, the busiest store's share of all applied raft entries bounds the capacity.
 //! 2. A closed loop finds the throughput that raft logs of limited speed allow.
 
-use super::{Bench, FIRST_STORES, Row, SATURATING_CLIENTS_PER_STORE};
+use super::{FIRST_STORES, GrowthBench, GrowthRow, SATURATING_CLIENTS_PER_STORE};
 use crate::runner;
 use crate::workload::Workload;
 
@@ -13,13 +13,16 @@ const BUSIEST_SHARE: &str = "busiest store's share of applied entries, %";
 /// The fixed rate, as a part of what the logs of all stores can take.
 const UTILISATION: f64 = 0.6;
 
-pub(super) async fn run(bench: Bench<'_>, Row { part, stores, .. }: Row) -> anyhow::Result<Row> {
+pub(super) async fn run(
+    bench: GrowthBench<'_>,
+    GrowthRow { part, stores, .. }: GrowthRow,
+) -> anyhow::Result<GrowthRow> {
     let plan = bench.plan;
     let (_folder, mut cluster, mut row) = bench.start_balanced(part, stores).await?;
     let clients = stores * plan.clients_per_store.unwrap_or(SATURATING_CLIENTS_PER_STORE);
     let load = plan.load(&cluster, Workload::Put, clients);
     let rate = UTILISATION * plan.capped_rate * stores as f64 / FIRST_STORES as f64;
-    let paced = plan.measure(&mut cluster, runner::Plan { rate: Some(rate), ..load.clone() }).await?;
+    let paced = plan.measure(&mut cluster, runner::RunPlan { rate: Some(rate), ..load.clone() }).await?;
     let saturated = plan.measure(&mut cluster, load).await?;
 
     let applied = paced.usage.applied_entries.values().map(|&entries| entries as f64);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Measured, Row};
+use super::{GrowthRow, LoadResult};
 use crate::compare::median;
 use crate::markdown::table_header;
 use crate::scale::usage::{COUNTERS, SEGMENTS};
@@ -10,7 +10,7 @@ use crate::scale::usage::{COUNTERS, SEGMENTS};
 const ROLES: [&str; 3] = ["store", "proxy", "placement"];
 
 /// The lines of a row, under a heading unless it continues the part of the `previous` one.
-pub fn row(row: &Row, previous: Option<&Row>) -> String {
+pub fn row(row: &GrowthRow, previous: Option<&GrowthRow>) -> String {
     let mut lines = Vec::new();
     if row.measured.is_empty() {
         lines.push(format!("\n{}: {}", row.part.name(), row.label()));
@@ -39,10 +39,10 @@ pub fn row(row: &Row, previous: Option<&Row>) -> String {
 }
 
 /// A table in Markdown for each part. A cell has the median of the rounds, and their range if they differ.
-pub fn summary(rows: &[Row]) -> String {
+pub fn summary(rows: &[GrowthRow]) -> String {
     let mut lines = Vec::new();
     for part in distinct(rows.iter().map(|row| row.part)) {
-        let rows: Vec<&Row> = rows.iter().filter(|row| row.part == part).collect();
+        let rows: Vec<&GrowthRow> = rows.iter().filter(|row| row.part == part).collect();
         let labels = labels(&rows);
         lines.extend([String::new(), table_header(1, &format!("{} | {}", part.name(), labels.join(" | ")))]);
         let figures = rows.iter().flat_map(|row| &row.figures);
@@ -60,7 +60,7 @@ pub fn summary(rows: &[Row]) -> String {
 }
 
 /// The labels of these rows, each once.
-fn labels(rows: &[&Row]) -> Vec<String> {
+fn labels(rows: &[&GrowthRow]) -> Vec<String> {
     distinct(rows.iter().map(|row| row.label()))
 }
 
@@ -82,8 +82,8 @@ fn cell(rounds: Vec<f64>, base: Option<f64>) -> String {
     format!("{}{}{}", number(median), range.unwrap_or_default(), times.unwrap_or_default())
 }
 
-fn load(stores: &str, measured: &Measured) -> Vec<String> {
-    let Measured { report, usage, .. } = measured;
+fn load(stores: &str, measured: &LoadResult) -> Vec<String> {
+    let LoadResult { report, usage, .. } = measured;
     let clients = [report.operations_per_second, report.latency.p50_us / 1e3, report.latency.p99_us / 1e3];
     let values = clients.into_iter().map(|value| (report.operations > 0).then_some(value));
     let values = values.chain(ROLES.map(|role| Some(measured.micros(usage.cores(role)))));
@@ -128,13 +128,13 @@ fn span(values: impl Iterator<Item = f64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scale::balance::Rebalanced;
-    use crate::scale::growth::Part;
+    use crate::scale::balance::RebalanceReport;
+    use crate::scale::growth::GrowthPart;
 
     #[test]
     fn the_summary_has_the_medians_and_ranges_of_the_rounds_that_were_finished() {
         let rows = [(3, 100.0), (6, 170.0), (3, 900.0), (6, 190.0), (3, 90.0)].map(|(stores, puts)| {
-            let mut row = Row::new(Part::Scaling, stores, Rebalanced::default());
+            let mut row = GrowthRow::new(GrowthPart::Scaling, stores, RebalanceReport::default());
             row.add_relative("puts", puts);
             row.add_absolute("seconds", if puts > 500.0 { f64::INFINITY } else { 12.34 });
             row

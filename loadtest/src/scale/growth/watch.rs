@@ -11,52 +11,53 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, timeout};
 use tonic::Streaming;
 
-use super::{Bench, Measured, Part, Plan, Row};
+use super::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow, LoadResult};
 use crate::admin::REQUEST_TIMEOUT;
-use crate::client::{Address, Kv, prefix_end};
+use crate::client::{EndpointAddress, KvConnection, prefix_end};
 use crate::histogram::Latencies;
-use crate::keys::{Distribution, Picker};
-use crate::report::Report;
-use crate::scale::usage::{Meter, SEQUENCER};
+use crate::keys::{Distribution, KeyPicker};
+use crate::report::RunReport;
+use crate::scale::usage::{ActivityBaseline, SEQUENCER};
 
-pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> {
-    let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Watch, stores).await?;
+pub(super) async fn run(bench: GrowthBench<'_>, stores: usize) -> anyhow::Result<GrowthRow> {
+    let (_folder, mut cluster, mut row) = bench.start_balanced(GrowthPart::Watch, stores).await?;
     let endpoint = cluster.endpoints().remove(0);
-    let mut client =
-        timeout(REQUEST_TIMEOUT, Client::open(&endpoint, bench.plan)).await.context("the watch was not created")??;
+    let mut client = timeout(REQUEST_TIMEOUT, WatchedPutClient::open(&endpoint, bench.plan))
+        .await
+        .context("the watch was not created")??;
     client.put_for(bench.plan.warmup).await?;
-    let meter = Meter::start(&cluster).await?;
+    let meter = ActivityBaseline::start(&cluster).await?;
     let latency = client.put_for(bench.plan.duration / 3).await?.summary();
     let usage = meter.stop(&mut cluster).await?;
     let (operations, seconds) = (latency.count, usage.seconds);
-    let report = Report {
+    let report = RunReport {
         operations,
         seconds,
         operations_per_second: operations as f64 / seconds,
         latency,
-        ..Report::default()
+        ..RunReport::default()
     };
-    let measured = Measured::new(report, usage).named("watched put");
+    let measured = LoadResult::new(report, usage).named("watched put");
     row.add_absolute("requests to the sequencer for a put", measured.each(SEQUENCER).context("they were not counted")?);
     row.measured.push(measured);
     Ok(row)
 }
 
-struct Client {
-    kv: Kv,
+struct WatchedPutClient {
+    kv: KvConnection,
     events: Streaming<WatchResponse>,
-    picker: Picker,
+    picker: KeyPicker,
 }
 
-impl Client {
-    async fn open(endpoint: &Address, plan: &Plan) -> anyhow::Result<Self> {
+impl WatchedPutClient {
+    async fn open(endpoint: &EndpointAddress, plan: &GrowthPlan) -> anyhow::Result<Self> {
         let key = Bytes::from(plan.keys.prefix.clone());
         let create = WatchCreateRequest { range_end: prefix_end(&key), key, ..WatchCreateRequest::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = stream::iter([create]).chain(stream::pending());
         let mut events = WatchClient::new(endpoint.channel().await?).watch(requests).await?.into_inner();
         ensure!(events.message().await?.is_some_and(|first| first.created && !first.canceled), "the watch was refused");
-        let picker = Picker::new(&plan.keys, Distribution::Uniform, plan.seed, 0, 1);
+        let picker = KeyPicker::new(&plan.keys, Distribution::Uniform, plan.seed, 0, 1);
         Ok(Self { kv: endpoint.connect().await?, events, picker })
     }
 

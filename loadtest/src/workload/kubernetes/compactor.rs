@@ -7,20 +7,20 @@ use bytes::Bytes;
 use tonic::Status;
 
 use super::objects::COMPACT_KEY;
-use crate::client::Kv;
+use crate::client::KvConnection;
 use crate::workload::update::{at_version, found};
 
 /// One API server's knowledge.
-pub struct Compactor {
+pub struct ApiServerCompactor {
     /// The revision at the previous compaction.
     revision: i64,
     /// Version of the key that decides.
     version: i64,
 }
 
-impl Compactor {
+impl ApiServerCompactor {
     /// Begins at a new revision, as API servers do. The current one may be compacted already, for example after `braid restore`.
-    pub async fn start(kv: &mut Kv) -> Result<Self, Status> {
+    pub async fn start(kv: &mut KvConnection) -> Result<Self, Status> {
         let key = Bytes::from_static(COMPACT_KEY.as_bytes());
         let put = PutRequest { key, value: "0".into(), prev_kv: true, ..PutRequest::default() };
         let reply = kv.put(put).await?.into_inner();
@@ -29,7 +29,7 @@ impl Compactor {
     }
 
     /// Compacts at the revision of the previous time. Returns false if another API server has compacted meanwhile.
-    pub async fn compact(&mut self, kv: &mut Kv) -> Result<bool, Status> {
+    pub async fn compact(&mut self, kv: &mut KvConnection) -> Result<bool, Status> {
         let key = Bytes::from_static(COMPACT_KEY.as_bytes());
         let value = self.revision.to_string().into();
         let put = PutRequest { key: key.clone(), value, ..PutRequest::default() };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use braid_proto::etcd::etcdserverpb::LeaseGrantRequest;
 use tonic::Status;
 
-use crate::client::Leases;
+use crate::client::LeaseConnection;
 
 /// How long a lease is used for new events.
 const REUSE: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ pub struct EventLease {
 
 impl EventLease {
     /// The lease for one more event. If a new one is needed, it is granted with this TTL in seconds.
-    pub async fn next(&mut self, leases: &mut Leases, ttl: i64) -> Result<i64, Status> {
+    pub async fn next(&mut self, leases: &mut LeaseConnection, ttl: i64) -> Result<i64, Status> {
         let fresh = self.granted.is_some_and(|granted| granted.elapsed() < REUSE);
         if !fresh || self.events >= EVENTS {
             let granted = leases.lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.into_inner();

@@ -8,8 +8,8 @@ use indicatif::ProgressBar;
 use super::STAMP_BYTES;
 use crate::client::{prefix_end, range};
 use crate::keys::KeySpace;
-use crate::loader::{Loaded, Loader};
-use crate::session::Pool;
+use crate::loader::{Loader, LoaderReport};
+use crate::session::SessionPool;
 
 /// Prefix of the pods.
 pub const PODS: &str = "/registry/pods/";
@@ -41,11 +41,11 @@ pub fn event_key(lease: i64, worker: usize, number: u64) -> Bytes {
 /// Puts as many pods as there are keys, with values of the same size, unless that many exist already.
 pub async fn fill(
     keys: &KeySpace,
-    pool: &Pool,
+    pool: &SessionPool,
     loader: &Loader,
     seed: u64,
     bar: &ProgressBar,
-) -> anyhow::Result<Option<Loaded>> {
+) -> anyhow::Result<Option<LoaderReport>> {
     let pods = range(PODS, prefix_end(PODS.as_bytes()));
     let there = pool.session(0).call(RangeRequest { count_only: true, ..pods }).await?;
     if there.count >= keys.count.cast_signed() {

@@ -14,21 +14,21 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::objects::{EVENTS, NODE_LEASES, PODS};
-use super::{Client, STAMP_BYTES, Trouble, wrong};
+use super::{STAMP_BYTES, WorkerClient, WorkloadError, wrong};
 use crate::client::prefix_end;
-use crate::clock::Clock;
+use crate::clock::RunClock;
 use crate::histogram::Latencies;
-use crate::watch::stream::{Target, WatchStream};
+use crate::watch::stream::{RawWatchStream, WatchedKeys};
 use crate::watch::wire::WatchMessage;
 
 /// How long events may take to arrive at the end.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// What the watches have received.
-pub struct Watcher {
+pub struct ApiServerWatcher {
     /// Time stamps are relative to this.
     begin: Instant,
-    clock: Option<Clock>,
+    clock: Option<RunClock>,
     latencies: Latencies,
     /// Highest revision of each watch.
     last: [i64; 3],
@@ -44,15 +44,15 @@ pub struct Watcher {
 /// How many of them are remembered. Acknowledgements do not arrive later than that.
 const EARLY_MAX: usize = 100_000;
 
-impl Watcher {
+impl ApiServerWatcher {
     /// Opens the stream and follows it, on a task of the worker's thread, as long as the returned value is held.
-    pub async fn start(client: &Client) -> Result<Rc<RefCell<Self>>, Trouble> {
-        let targets = [PODS, NODE_LEASES, EVENTS].map(|prefix| Target {
+    pub async fn start(client: &WorkerClient) -> Result<Rc<RefCell<Self>>, WorkloadError> {
+        let targets = [PODS, NODE_LEASES, EVENTS].map(|prefix| WatchedKeys {
             key: Bytes::from_static(prefix.as_bytes()),
             end: prefix_end(prefix.as_bytes()),
             start_revision: 0,
         });
-        let stream = WatchStream::open(client.channel.clone(), targets.to_vec()).await;
+        let stream = RawWatchStream::open(client.channel.clone(), targets.to_vec()).await;
         let stream = stream.map_err(|error| Status::unavailable(format!("{error:#}")))?;
         let watcher = Rc::new(RefCell::new(Self {
             begin: client.common.begin,
@@ -69,7 +69,7 @@ impl Watcher {
     }
 
     /// Sets the time span in which latencies count.
-    pub fn begin(&mut self, clock: Clock) {
+    pub fn begin(&mut self, clock: RunClock) {
         self.clock = Some(clock);
     }
 
@@ -116,7 +116,7 @@ impl Watcher {
     }
 }
 
-async fn follow(mut stream: WatchStream, watcher: Weak<RefCell<Watcher>>) {
+async fn follow(mut stream: RawWatchStream, watcher: Weak<RefCell<ApiServerWatcher>>) {
     loop {
         let message = stream.next().await;
         let Some(watcher) = watcher.upgrade() else { return };
@@ -131,7 +131,7 @@ async fn follow(mut stream: WatchStream, watcher: Weak<RefCell<Watcher>>) {
 }
 
 /// Waits until all of the worker's own updates have arrived.
-pub async fn complete(watcher: &RefCell<Watcher>) -> Result<(), Trouble> {
+pub async fn complete(watcher: &RefCell<ApiServerWatcher>) -> Result<(), WorkloadError> {
     let progress = Rc::clone(&watcher.borrow().progress);
     let all_seen = async {
         loop {
