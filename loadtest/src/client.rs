@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use braid_judges::ranges::{prefix_end, range};
-use braid_judges::{Answer, Request, rules_out};
+use braid_judges::{KvOpRequest, KvOpResponse, rules_out};
 use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
@@ -191,13 +191,13 @@ pub fn is_transient(status: &Status) -> bool {
 }
 
 /// Sends a request of any type.
-pub async fn send(kv: &mut KvConnection, request: Request) -> Result<Answer, Status> {
+pub async fn send(kv: &mut KvConnection, request: KvOpRequest) -> Result<KvOpResponse, Status> {
     Ok(match request {
-        Request::Range(request) => Answer::Range(kv.range(request).await?.into_inner()),
-        Request::Put(request) => Answer::Put(kv.put(request).await?.into_inner()),
-        Request::DeleteRange(request) => Answer::DeleteRange(kv.delete_range(request).await?.into_inner()),
-        Request::Txn(request) => Answer::Txn(kv.txn(request).await?.into_inner()),
-        Request::Compact(request) => Answer::Compact(kv.compact(request).await?.into_inner()),
+        KvOpRequest::Range(request) => KvOpResponse::Range(kv.range(request).await?.into_inner()),
+        KvOpRequest::Put(request) => KvOpResponse::Put(kv.put(request).await?.into_inner()),
+        KvOpRequest::DeleteRange(request) => KvOpResponse::DeleteRange(kv.delete_range(request).await?.into_inner()),
+        KvOpRequest::Txn(request) => KvOpResponse::Txn(kv.txn(request).await?.into_inner()),
+        KvOpRequest::Compact(request) => KvOpResponse::Compact(kv.compact(request).await?.into_inner()),
     })
 }
 

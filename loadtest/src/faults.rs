@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use braid_judges::durability;
-use braid_judges::serializability::{self as judge, Keys, Outcome};
-use braid_judges::watches::everything;
+use braid_judges::serializability::{self as judge, OpOutcome, WorkloadKeys};
+use braid_judges::watches::all_keys;
 
 use crate::client::EndpointAddress;
 use crate::cluster::System;
@@ -197,7 +197,8 @@ async fn serializability(
     tell: &mut impl FnMut(&str),
 ) -> anyhow::Result<()> {
     const KEYS: u64 = 5;
-    let mut asked = serializability::SerializabilityPlan::new(plan.endpoints.clone(), Keys::new(&plan.prefixes, KEYS)?);
+    let mut asked =
+        serializability::SerializabilityPlan::new(plan.endpoints.clone(), WorkloadKeys::new(&plan.prefixes, KEYS)?);
     (asked.clients, asked.seed, asked.waits) = (plan.clients, plan.seed, injector.fault_tracker().waits().clone());
     // Start with one watch for each endpoint, so that each broken member interrupts one.
     let mut followers = Vec::new();
@@ -218,19 +219,19 @@ async fn serializability(
     verdict.violated(&judged.violations);
     let (watches, mut events, mut streams) = (followers.len(), 0, 0);
     for follower in followers {
-        let shown = follower.finish(everything::newest(&history)).await?;
-        verdict.violated(&everything::check(&history, &shown));
+        let shown = follower.finish(all_keys::newest(&history)).await?;
+        verdict.violated(&all_keys::check(&history, &shown));
         events += shown.seen.len();
         streams += shown.streams;
     }
-    let count = |what: fn(&Outcome) -> bool| history.ops.iter().filter(|op| what(&op.outcome)).count();
+    let count = |what: fn(&OpOutcome) -> bool| history.ops.iter().filter(|op| what(&op.outcome)).count();
     verdict.seen.push(format!(
         "serializability: {} requests answered, {} of unknown outcome ({} of them took effect), {} refused; {watches} \
          watches saw {events} events over {streams} streams",
-        count(|outcome| matches!(outcome, Outcome::Answered { .. })),
-        count(|outcome| *outcome == Outcome::Unknown),
+        count(|outcome| matches!(outcome, OpOutcome::Answered { .. })),
+        count(|outcome| *outcome == OpOutcome::Unknown),
         judged.unknown_done,
-        count(|outcome| matches!(outcome, Outcome::Refused(_))),
+        count(|outcome| matches!(outcome, OpOutcome::Refused(_))),
     ));
     Ok(())
 }

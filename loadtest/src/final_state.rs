@@ -1,6 +1,6 @@
 //! Reads all keys of a layout at one revision, after the last fault.
 
-use braid_judges::durability::{FinalState, Layout};
+use braid_judges::durability::{FinalState, KeyLayout};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ use crate::session::RetrySession;
 const PAGE: i64 = 500;
 
 /// Reads the state.
-pub async fn read(session: &mut RetrySession, layout: &Layout) -> anyhow::Result<FinalState> {
+pub async fn read(session: &mut RetrySession, layout: &KeyLayout) -> anyhow::Result<FinalState> {
     let mut state = FinalState::default();
     for prefix in &layout.prefixes {
         let mut start = Bytes::copy_from_slice(prefix.as_bytes());

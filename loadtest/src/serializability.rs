@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use braid_judges::serializability::{Generator, History, Keys, Op, Outcome, missing};
-use braid_judges::{Answer, Moment, Random, Request};
+use braid_judges::serializability::{KvHistory, Op, OpOutcome, RequestGenerator, WorkloadKeys, missing};
+use braid_judges::{HistoryTime, KvOpRequest, KvOpResponse, Random};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -37,7 +37,7 @@ const READERS: usize = 8;
 pub struct SerializabilityPlan {
     pub endpoints: Vec<EndpointAddress>,
     pub clients: u32,
-    pub keys: Keys,
+    pub keys: WorkloadKeys,
     /// How long to wait for an answer. After that, the request has an unknown outcome.
     pub attempt: Duration,
     /// Seed of the requests.
@@ -48,7 +48,7 @@ pub struct SerializabilityPlan {
 
 impl SerializabilityPlan {
     /// 16 clients.
-    pub fn new(endpoints: Vec<EndpointAddress>, keys: Keys) -> Self {
+    pub fn new(endpoints: Vec<EndpointAddress>, keys: WorkloadKeys) -> Self {
         Self { endpoints, clients: 16, keys, attempt: Duration::from_secs(4), seed: 1, waits: WaitRecorder::default() }
     }
 }
@@ -90,7 +90,7 @@ impl SerializabilityRun {
         for number in 0..plan.clients {
             let client = RecordingClient {
                 number,
-                generator: Generator::new(plan.keys.clone(), plan.seed, number, base),
+                generator: RequestGenerator::new(plan.keys.clone(), plan.seed, number, base),
                 session: pool.session(number as usize),
                 attempt: plan.attempt,
                 begin,
@@ -121,10 +121,11 @@ impl SerializabilityRun {
     }
 
     /// Lets every client finish its request, reads what the history is missing, and returns it.
-    pub async fn stop(mut self) -> anyhow::Result<History> {
+    pub async fn stop(mut self) -> anyhow::Result<KvHistory> {
         self.stop.send_replace(true);
         let accounts = Some(self.plan.keys.accounts());
-        let mut history = History { base: self.base, accounts, ops: vec![self.opened.clone()], ..History::default() };
+        let mut history =
+            KvHistory { base: self.base, accounts, ops: vec![self.opened.clone()], ..KvHistory::default() };
         while let Some(part) = self.clients.join_next().await {
             history.ops.extend(part.context("a client panicked")?);
         }
@@ -134,7 +135,7 @@ impl SerializabilityRun {
     }
 
     /// Reads the newest state and some old ones, as an additional client.
-    async fn read_old(&self, history: &mut History) -> anyhow::Result<()> {
+    async fn read_old(&self, history: &mut KvHistory) -> anyhow::Result<()> {
         let mut session = self.pool.session(0);
         let mut random = Random::new(self.plan.seed, u64::MAX);
         let mut newest = 0;
@@ -142,18 +143,18 @@ impl SerializabilityRun {
             let back = random.below((newest - self.base).unsigned_abs() + 1).cast_signed();
             let request = everything(if number == 0 { 0 } else { newest - back });
             // A call is retried until it succeeds. The answer is that of the last attempt, which started after this.
-            let sent = Moment::from(self.begin.elapsed());
-            let mut response = Answer::Range(session.call(request.clone()).await?);
-            let ended = Moment::from(self.begin.elapsed());
+            let sent = HistoryTime::from(self.begin.elapsed());
+            let mut response = KvOpResponse::Range(session.call(request.clone()).await?);
+            let ended = HistoryTime::from(self.begin.elapsed());
             let revision = response.take_revision();
             newest = newest.max(revision);
-            let outcome = Outcome::Answered { revision, answer: response };
+            let outcome = OpOutcome::Answered { revision, answer: response };
             history.ops.push(Op {
                 client: self.plan.clients,
                 number,
                 sent,
                 ended,
-                request: Request::Range(request),
+                request: KvOpRequest::Range(request),
                 outcome,
             });
             session.advance();
@@ -162,7 +163,7 @@ impl SerializabilityRun {
     }
 
     /// Reads revisions that no answer claims, until it is certain what happened at each.
-    async fn read_missing(&self, history: &mut History) -> anyhow::Result<()> {
+    async fn read_missing(&self, history: &mut KvHistory) -> anyhow::Result<()> {
         loop {
             let missing = missing(history)?;
             if missing.is_empty() {
@@ -197,18 +198,22 @@ async fn read_revisions(mut session: RetrySession, revisions: Vec<i64>) -> anyho
 /// This is done exactly once: without accounts, the run would check less than it reports.
 async fn open_accounts(session: &mut RetrySession, plan: &SerializabilityPlan, begin: Instant) -> anyhow::Result<Op> {
     let request = plan.keys.open_accounts();
-    let sent = Moment::from(begin.elapsed());
+    let sent = HistoryTime::from(begin.elapsed());
     let result = send_request(session.kv(), request.clone(), plan.attempt).await;
-    let ended = Moment::from(begin.elapsed());
+    let ended = HistoryTime::from(begin.elapsed());
     let (revision, response) = result.map_err(|status| {
         anyhow::anyhow!("the accounts cannot be opened: {} ({:?})", status.message(), status.code())
     })?;
-    let outcome = Outcome::Answered { revision, answer: response };
+    let outcome = OpOutcome::Answered { revision, answer: response };
     Ok(Op { client: plan.clients + 1, number: 0, sent, ended, request, outcome })
 }
 
 /// Sends a request. Returns the revision in the answer's header, and the rest of the answer.
-async fn send_request(kv: &mut KvConnection, request: Request, within: Duration) -> Result<(i64, Answer), Status> {
+async fn send_request(
+    kv: &mut KvConnection,
+    request: KvOpRequest,
+    within: Duration,
+) -> Result<(i64, KvOpResponse), Status> {
     let response = timeout(within, send(kv, request)).await;
     let mut response = response.map_err(|_| Status::deadline_exceeded(format!("no answer within {within:?}")))??;
     let revision = response.take_revision();
@@ -218,7 +223,7 @@ async fn send_request(kv: &mut KvConnection, request: Request, within: Duration)
 /// One client.
 struct RecordingClient {
     number: u32,
-    generator: Generator,
+    generator: RequestGenerator,
     session: RetrySession,
     attempt: Duration,
     begin: Instant,
@@ -235,16 +240,16 @@ impl RecordingClient {
             if number.is_multiple_of(MOVE_EVERY) {
                 self.session.advance();
             }
-            let sent = Moment::from(self.begin.elapsed());
+            let sent = HistoryTime::from(self.begin.elapsed());
             let server = self.session.address();
             let result =
                 self.waits.answer(server, send_request(self.session.kv(), request.clone(), self.attempt)).await;
-            let ended = Moment::from(self.begin.elapsed());
+            let ended = HistoryTime::from(self.begin.elapsed());
             let outcome = match result {
                 Ok((revision, response)) => {
-                    self.generator.learn(&request, &response, revision);
+                    self.generator.on_response(&request, &response, revision);
                     self.answered.send_modify(|answered| *answered += 1);
-                    Some(Outcome::Answered { revision, answer: response })
+                    Some(OpOutcome::Answered { revision, answer: response })
                 }
                 Err(status) => {
                     self.session.advance();
@@ -261,10 +266,10 @@ impl RecordingClient {
 }
 
 /// What to record after a failure; none if the request cannot have had a visible effect.
-fn outcome_of(request: &Request, status: &Status) -> Option<Outcome> {
+fn outcome_of(request: &KvOpRequest, status: &Status) -> Option<OpOutcome> {
     match WriteFailure::of(status) {
         WriteFailure::NotSent => None,
-        WriteFailure::Refused => Some(Outcome::Refused(status.message().to_owned())),
-        WriteFailure::Unknown => request.may_mutate().then_some(Outcome::Unknown),
+        WriteFailure::Refused => Some(OpOutcome::Refused(status.message().to_owned())),
+        WriteFailure::Unknown => request.may_mutate().then_some(OpOutcome::Unknown),
     }
 }

@@ -10,8 +10,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use braid_judges::Moment;
-use braid_judges::durability::{FinalState, History, Layout, PutOutcome, Read, Write, found};
+use braid_judges::HistoryTime;
+use braid_judges::durability::{FinalState, KeyLayout, PutOutcome, RecordedGet, RecordedPut, WriterHistory, found};
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -34,7 +34,7 @@ pub struct WriterPlan {
     /// Clients; each has at least one key.
     pub clients: u32,
     /// Keys: client c writes those whose number modulo the clients is c.
-    pub layout: Layout,
+    pub layout: KeyLayout,
     /// How long to wait for an answer. After that, the operation has an unknown outcome.
     pub attempt: Duration,
     /// A client reads once for this many puts; 0: never.
@@ -46,7 +46,7 @@ pub struct WriterPlan {
 impl WriterPlan {
     /// 16 clients, 400 keys of 128 bytes under `faults/`, a read for every fourth put.
     pub fn new(endpoints: Vec<EndpointAddress>) -> Self {
-        let layout = Layout { prefixes: vec!["faults/".to_owned()], keys: 400, value_bytes: 128 };
+        let layout = KeyLayout { prefixes: vec!["faults/".to_owned()], keys: 400, value_bytes: 128 };
         let waits = WaitRecorder::default();
         Self { endpoints, clients: 16, layout, attempt: Duration::from_secs(5), read_every: 4, waits }
     }
@@ -73,7 +73,7 @@ pub struct SteadyWriter {
     pool: SessionPool,
     stop: watch::Sender<bool>,
     acked: watch::Receiver<u64>,
-    clients: JoinSet<History>,
+    clients: JoinSet<WriterHistory>,
 }
 
 impl SteadyWriter {
@@ -106,7 +106,7 @@ impl SteadyWriter {
                 stopped: stopped.clone(),
                 acks: acks.clone(),
                 waits: plan.waits.client(),
-                history: History::default(),
+                history: WriterHistory::default(),
             };
             clients.spawn(client.run());
         }
@@ -130,9 +130,9 @@ impl SteadyWriter {
     }
 
     /// Lets every client finish its operation. Returns the history and the cluster's current state.
-    pub async fn stop(mut self) -> anyhow::Result<(History, FinalState)> {
+    pub async fn stop(mut self) -> anyhow::Result<(WriterHistory, FinalState)> {
         self.stop.send_replace(true);
-        let mut history = History::default();
+        let mut history = WriterHistory::default();
         while let Some(part) = self.clients.join_next().await {
             history.add(part.context("a client panicked")?);
         }
@@ -143,7 +143,7 @@ impl SteadyWriter {
 
 /// One client.
 struct WriterClient {
-    layout: Layout,
+    layout: KeyLayout,
     /// The key of the next put.
     key: u32,
     /// Distance between two of its keys.
@@ -159,11 +159,11 @@ struct WriterClient {
     stopped: watch::Receiver<bool>,
     acks: watch::Sender<u64>,
     waits: wait_times::WaitClient,
-    history: History,
+    history: WriterHistory,
 }
 
 impl WriterClient {
-    async fn run(mut self) -> History {
+    async fn run(mut self) -> WriterHistory {
         while !*self.stopped.borrow() {
             let key = self.next_key();
             self.number += 1;
@@ -191,19 +191,19 @@ impl WriterClient {
     }
 
     /// One put; none if it was not sent before the load was stopped.
-    async fn write(&mut self, key: u32) -> Option<Write> {
+    async fn write(&mut self, key: u32) -> Option<RecordedPut> {
         let request = PutRequest {
             key: self.layout.key(key),
             value: self.layout.value(key, self.number),
             ..PutRequest::default()
         };
         loop {
-            let sent = Moment::from(self.begin.elapsed());
+            let sent = HistoryTime::from(self.begin.elapsed());
             let server = self.writes.address();
             let put = timeout(self.attempt, self.writes.kv().put(request.clone()));
             let put = async { put.await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) };
             let response = self.waits.answer(server, put).await;
-            let ended = Moment::from(self.begin.elapsed());
+            let ended = HistoryTime::from(self.begin.elapsed());
             let outcome = match response {
                 Ok(reply) => {
                     // A reply without a revision still counts as acknowledged, but the checkers will not accept its 0.
@@ -222,19 +222,19 @@ impl WriterClient {
                     WriteFailure::Unknown => PutOutcome::Unknown,
                 },
             };
-            return Some(Write { key, number: self.number, sent, ended, outcome });
+            return Some(RecordedPut { key, number: self.number, sent, ended, outcome });
         }
     }
 
     /// One get, at another endpoint each time; none if it failed.
-    async fn read(&mut self, key: u32) -> Option<Read> {
+    async fn read(&mut self, key: u32) -> Option<RecordedGet> {
         self.reads.advance();
-        let sent = Moment::from(self.begin.elapsed());
+        let sent = HistoryTime::from(self.begin.elapsed());
         let request = RangeRequest { key: self.layout.key(key), ..RangeRequest::default() };
         let response = timeout(self.attempt, self.reads.kv().range(request)).await;
-        let ended = Moment::from(self.begin.elapsed());
+        let ended = HistoryTime::from(self.begin.elapsed());
         let reply = response.map_err(|_| Status::deadline_exceeded("no answer")).flatten().ok()?.into_inner();
         let found = reply.kvs.first().map(|kv| found(&self.layout, key, kv));
-        Some(Read { key, sent, ended, revision: header_revision(&reply), found })
+        Some(RecordedGet { key, sent, ended, revision: header_revision(&reply), found })
     }
 }

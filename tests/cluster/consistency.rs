@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use braid_loadtest::client::EndpointAddress;
-use braid_loadtest::judges::durability::Layout;
+use braid_loadtest::judges::durability::KeyLayout;
 use braid_loadtest::writer::{SteadyWriter, WriterPlan};
 use braid_placement_client::PlacementClient;
 use braid_proto::key::user_key;
@@ -152,7 +152,7 @@ async fn replicas_are_compared_at_one_moment_while_clients_write() {
     let endpoints: Vec<EndpointAddress> =
         cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let prefixes = KEYS.iter().map(|key| format!("{key}/")).collect();
-    let layout = Layout { prefixes, keys: 160, value_bytes: 100 };
+    let layout = KeyLayout { prefixes, keys: 160, value_bytes: 100 };
     let mut writer = SteadyWriter::start(WriterPlan { clients: 8, layout, ..WriterPlan::new(endpoints) })
         .await
         .expect("the load starts");

@@ -10,9 +10,9 @@ use std::time::Duration;
 use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::differential::server::ServerTarget;
 use braid_loadtest::differential::split::Splitter;
-use braid_loadtest::judges::differential::{Limits, Plan, Session, run};
+use braid_loadtest::judges::differential::{DifferentialPlan, DifferentialSession, TargetLimits, run};
 use braid_loadtest::judges::model::Dialect;
-use braid_loadtest::judges::programs::{Shape, universe};
+use braid_loadtest::judges::programs::{ProgramShape, universe};
 use braid_loadtest::judges::{Random, seeds};
 use bytes::Bytes;
 use etcd_client::{Client, Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp, TxnOpResponse};
@@ -102,11 +102,12 @@ async fn judge(case: &Case) {
     let mut server = ServerTarget::connect(&endpoints).await.expect("the cluster is reachable");
     let splitter = Splitter::start(&endpoints[0], new, case.splits, 2 * REQUESTS, uncut_keys()).await;
     server.split_with(splitter.expect("the cluster is reachable"));
-    let limits = Limits { prefix: Bytes::new(), compactions: true };
-    let mut sessions = [Session::open("braid", server, Dialect::Etcd, limits).await.expect("an empty store")];
+    let limits = TargetLimits { prefix: Bytes::new(), compactions: true };
+    let mut sessions =
+        [DifferentialSession::open("braid", server, Dialect::Etcd, limits).await.expect("an empty store")];
     let reshaping = case.reshapes.then(|| Reshaping::start(&cluster.endpoints[0], case.regions, new));
     for seed in [known, new] {
-        let shape = Shape {
+        let shape = ProgramShape {
             length: 40,
             dialect: Dialect::Etcd,
             unknown_sorts: true,
@@ -116,7 +117,7 @@ async fn judge(case: &Case) {
             serializable: true,
         };
         println!("seed {seed}");
-        let plan = Plan { seed, first: 0, requests: REQUESTS, shape };
+        let plan = DifferentialPlan { seed, first: 0, requests: REQUESTS, shape };
         let outcome = run(&plan, &mut sessions, |_| ()).await.expect("the store can be used");
         let agreement = outcome.unwrap_or_else(|failure| panic!("{failure}"));
         assert!(agreement.requests >= REQUESTS, "{agreement:?}");

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use braid_loadtest::client::EndpointAddress;
-use braid_loadtest::judges::durability::{Layout, check};
+use braid_loadtest::judges::durability::{KeyLayout, check};
 use braid_loadtest::writer::{SteadyWriter, WriterPlan};
 use serde_json::Value;
 
@@ -28,7 +28,7 @@ pub fn prefixes() -> Vec<String> {
 fn plan(cluster: &Cluster, value_bytes: usize) -> WriterPlan {
     let endpoints: Vec<EndpointAddress> =
         cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
-    let layout = Layout { prefixes: prefixes(), keys: 160, value_bytes };
+    let layout = KeyLayout { prefixes: prefixes(), keys: 160, value_bytes };
     WriterPlan { clients: 8, layout, ..WriterPlan::new(endpoints) }
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use braid_loadtest::client::EndpointAddress;
-use braid_loadtest::judges::durability::Layout;
+use braid_loadtest::judges::durability::KeyLayout;
 use braid_loadtest::process::ChildProcess;
 use braid_loadtest::writer::{SteadyWriter, WriterPlan};
 use serde_json::Value;
@@ -56,7 +56,7 @@ async fn a_cluster_grows_from_one_to_three_servers_and_shrinks_again_under_load(
     let mut cluster = Cluster::servers_of(1, &["--initial-regions", "4"]);
     let etcdctl = Etcdctl::at(&cluster.endpoints[0]);
     let first: EndpointAddress = cluster.endpoints[0].parse().expect("a URL of ours");
-    let layout = Layout { prefixes: prefixes(), keys: 80, value_bytes: 100 };
+    let layout = KeyLayout { prefixes: prefixes(), keys: 80, value_bytes: 100 };
     let mut writer = SteadyWriter::start(WriterPlan { clients: 4, layout, ..WriterPlan::new(vec![first]) })
         .await
         .expect("the load starts");

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use braid_loadtest::client::EndpointAddress;
-use braid_loadtest::judges::durability::Layout;
-use braid_loadtest::judges::serializability::{Keys, check};
+use braid_loadtest::judges::durability::KeyLayout;
+use braid_loadtest::judges::serializability::{WorkloadKeys, check};
 use braid_loadtest::serializability::{self, SerializabilityRun};
 use braid_loadtest::writer::{self, SteadyWriter};
 use serde_json::Value;
@@ -55,7 +55,7 @@ async fn answers_are_strictly_serializable_while_regions_are_cut_moved_and_merge
     wait_whole(&cluster, 4);
     let old = age(&cluster);
     cluster.admin(&["scheduler", "pause", "all"]);
-    let keys = Keys::new(&prefixes(), 4).expect("good prefixes");
+    let keys = WorkloadKeys::new(&prefixes(), 4).expect("good prefixes");
     let plan = serializability::SerializabilityPlan {
         clients: CLIENTS,
         attempt: Duration::from_secs(3),
@@ -118,7 +118,7 @@ async fn regions_split_and_merge_by_themselves_and_a_watch_tells_everything() {
     let old = age(&cluster);
     let watching = Watching::start(&cluster.endpoints[1], everything(2)).await;
     cluster.admin(&["scheduler", "set", "load-settle-seconds=1", "merge-bytes=64KiB", "split-bytes=1MiB"]);
-    let layout = Layout { prefixes: prefixes(), keys: 160, value_bytes: 4_000 };
+    let layout = KeyLayout { prefixes: prefixes(), keys: 160, value_bytes: 4_000 };
     let plan = writer::WriterPlan { clients: 8, layout, ..writer::WriterPlan::new(addresses(&cluster)) };
     let mut writer = SteadyWriter::start(plan).await.expect("the load starts");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");

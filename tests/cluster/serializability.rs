@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use braid_loadtest::client::EndpointAddress;
-use braid_loadtest::judges::Request;
-use braid_loadtest::judges::serializability::{Keys, Outcome, Place, check};
+use braid_loadtest::judges::KvOpRequest;
+use braid_loadtest::judges::serializability::{OpOutcome, SerialPosition, WorkloadKeys, check};
 use braid_loadtest::serializability::{SerializabilityPlan, SerializabilityRun};
 
 use crate::harness::{Cluster, WAIT_TIMEOUT};
@@ -22,7 +22,7 @@ async fn answers_are_strictly_serializable_while_processes_are_killed() {
     wait_whole(&cluster, 8);
     let endpoints: Vec<EndpointAddress> =
         cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
-    let keys = Keys::new(&prefixes(), 4).expect("good prefixes");
+    let keys = WorkloadKeys::new(&prefixes(), 4).expect("good prefixes");
     let plan = SerializabilityPlan {
         clients: CLIENTS,
         attempt: Duration::from_secs(3),
@@ -44,15 +44,16 @@ async fn answers_are_strictly_serializable_while_processes_are_killed() {
     let verdict = check(&history).expect("the history is complete");
     let texts: Vec<String> = verdict.violations.iter().take(5).map(ToString::to_string).collect();
     assert!(texts.is_empty(), "{} violations, such as\n{}", verdict.violations.len(), texts.join("\n"));
-    let refused = history.ops.iter().find(|op| matches!(op.outcome, Outcome::Refused(_)));
+    let refused = history.ops.iter().find(|op| matches!(op.outcome, OpOutcome::Refused(_)));
     assert!(refused.is_none(), "nothing that was asked is wrong: {refused:?}");
     // What the verdict is worth: transactions took effect, over more than one region, and money was moved.
-    let wide = history.ops.iter().filter(|op| matches!(op.place(), Some(Place::Took(_))) && regions(&op.request) > 1);
+    let wide =
+        history.ops.iter().filter(|op| matches!(op.place(), Some(SerialPosition::Took(_))) && regions(&op.request) > 1);
     assert!(wide.count() > 50);
 }
 
 /// Over how many prefixes a request's puts are spread.
-fn regions(request: &Request) -> usize {
+fn regions(request: &KvOpRequest) -> usize {
     let mut first: Vec<u8> = request.puts().iter().map(|put| put.key[0]).collect();
     first.sort_unstable();
     first.dedup();

@@ -8,7 +8,7 @@ pub mod told;
 
 use std::time::Duration;
 
-use braid_loadtest::judges::durability::{History, Layout};
+use braid_loadtest::judges::durability::{KeyLayout, WriterHistory};
 use braid_loadtest::writer::{SteadyWriter, WriterPlan};
 
 use crate::etcdctl::Etcdctl;
@@ -29,7 +29,7 @@ async fn a_watch_tells_everything_once_and_in_order_while_regions_fail_and_move(
     wait_whole(&cluster, 8);
     let watching = Watching::start(&cluster.endpoints[1], everything(2)).await;
     let endpoints = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
-    let layout = Layout { prefixes: prefixes(), keys: 160, value_bytes: 100 };
+    let layout = KeyLayout { prefixes: prefixes(), keys: 160, value_bytes: 100 };
     let mut writer = SteadyWriter::start(WriterPlan { clients: 8, layout, ..WriterPlan::new(endpoints) })
         .await
         .expect("the load starts");
@@ -71,7 +71,7 @@ async fn a_watch_tells_everything_once_and_in_order_while_regions_fail_and_move(
 
 /// `watching`, a watch over everything from the beginning on, has told what `history` says, once and in order, and so do watches
 /// that begin now, at the beginning and in the middle.
-pub async fn tells_everything(cluster: &Cluster, watching: Watching, history: &History) {
+pub async fn tells_everything(cluster: &Cluster, watching: Watching, history: &WriterHistory) {
     let newest = history.acked().map(|(_, revision)| revision).max().expect("some puts");
     // What a later watch is told comes from the stores' disks, and must be the same; so must what is told from the middle.
     let later = Watching::start(&cluster.endpoints[0], everything(2)).await;

@@ -1,8 +1,8 @@
 //! Runs random programs against a server and a model, and compares the answers field by field, revisions included.
 //!
-//! [`programs`](crate::programs) creates and compares the programs; this module runs them. A [`Session`] cleans its part of the store,
+//! [`programs`](crate::programs) creates and compares the programs; this module runs them. A [`DifferentialSession`] cleans its part of the store,
 //! takes the store's revision as the program's base, sends each request and asks the model for the expected answer. If a program fails, the
-//! session looks for a smaller one that fails too, by running candidates in the same way. The side under test is a [`Target`]: a server, a
+//! session looks for a smaller one that fails too, by running candidates in the same way. The side under test is a [`ProgramTarget`]: a server, a
 //! simulated cluster, or a model.
 //!
 //! No other client may write meanwhile, because the model has to know every revision. Requests are sent one at a time. What concurrent
@@ -10,17 +10,17 @@
 
 use std::fmt;
 
-use crate::programs::{Difference, Program, Shape, shrink};
+use crate::programs::{FieldMismatch, ProgramShape, RequestProgram, shrink};
 
 mod session;
 mod target;
 
-pub use session::{Limits, Outcome, Session};
-pub use target::Target;
+pub use session::{DifferentialSession, ProgramOutcome, TargetLimits};
+pub use target::ProgramTarget;
 
 /// Which programs to run.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct DifferentialPlan {
     /// Names all programs.
     pub seed: u64,
     /// Number of the first program.
@@ -28,7 +28,7 @@ pub struct Plan {
     /// Programs are run until every target has answered this many requests.
     pub requests: u64,
     /// What programs look like.
-    pub shape: Shape,
+    pub shape: ProgramShape,
 }
 
 /// A run without a difference.
@@ -42,7 +42,7 @@ pub struct Agreement {
 
 /// A program that a target answers differently than the model.
 #[derive(Debug, Clone)]
-pub struct Failure {
+pub struct FailingProgram {
     pub target: String,
     pub seed: u64,
     /// The program's number.
@@ -50,12 +50,12 @@ pub struct Failure {
     /// Requests up to the first difference in the original program.
     pub requests: usize,
     /// That difference.
-    pub difference: Difference,
+    pub difference: FieldMismatch,
     /// The smallest program that fails; none if the program did not fail when run again alone.
-    pub smallest: Option<(Program, Difference)>,
+    pub smallest: Option<(RequestProgram, FieldMismatch)>,
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for FailingProgram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { target, seed, number, requests, difference, .. } = self;
         writeln!(f, "{target} differs in program {number} of seed {seed}, request {requests}: {difference}")?;
@@ -74,22 +74,22 @@ impl fmt::Display for Failure {
 ///
 /// # Errors
 /// A target cannot be used at all.
-pub async fn run<T: Target>(
-    plan: &Plan,
-    sessions: &mut [Session<T>],
+pub async fn run<T: ProgramTarget>(
+    plan: &DifferentialPlan,
+    sessions: &mut [DifferentialSession<T>],
     mut progress: impl FnMut(u64),
-) -> anyhow::Result<Result<Agreement, Box<Failure>>> {
+) -> anyhow::Result<Result<Agreement, Box<FailingProgram>>> {
     let mut agreement = Agreement { programs: 0, requests: 0 };
     while agreement.requests < plan.requests {
         let number = plan.first + agreement.programs;
-        let program = Program::draw(plan.seed, number, &plan.shape);
+        let program = RequestProgram::draw(plan.seed, number, &plan.shape);
         for session in &mut *sessions {
             let outcome = session.run(&program).await?;
             if let Some(difference) = outcome.difference {
                 let requests = outcome.requests;
                 let smallest = smallest(session, program, requests).await?;
                 let target = session.name.clone();
-                let failure = Failure { target, seed: plan.seed, number, requests, difference, smallest };
+                let failure = FailingProgram { target, seed: plan.seed, number, requests, difference, smallest };
                 return Ok(Err(Box::new(failure)));
             }
         }
@@ -101,11 +101,11 @@ pub async fn run<T: Target>(
 }
 
 /// Shrinks a program that failed at request number `requests`.
-async fn smallest<T: Target>(
-    session: &mut Session<T>,
-    mut program: Program,
+async fn smallest<T: ProgramTarget>(
+    session: &mut DifferentialSession<T>,
+    mut program: RequestProgram,
     requests: usize,
-) -> anyhow::Result<Option<(Program, Difference)>> {
+) -> anyhow::Result<Option<(RequestProgram, FieldMismatch)>> {
     program.requests.truncate(requests);
     if session.run(&program).await?.difference.is_none() {
         return Ok(None);

@@ -5,32 +5,32 @@
 //!
 //! | Property | File |
 //! |---|---|
-//! | every acknowledged write is there | `kept` |
-//! | no write was done twice | `once` |
-//! | no revision was given twice | `unique` |
-//! | revisions follow real time | `order` |
+//! | every acknowledged write is there | `lost_writes` |
+//! | no write was done twice | `duplicate_writes` |
+//! | no revision was given twice | `unique_revisions` |
+//! | revisions follow real time | `real_time_order` |
 //! | linearizable reads see everything acknowledged before | `reads` |
 
-use crate::{Moment, Violation};
+use crate::{HistoryTime, Violation};
 
+mod duplicate_writes;
+mod final_state;
 mod history;
-mod kept;
-mod once;
-mod order;
+mod lost_writes;
 mod reads;
-mod state;
-mod unique;
+mod real_time_order;
+mod unique_revisions;
 
-pub use history::{Found, History, Layout, PutOutcome, Read, VALUE_BYTES_MIN, Write};
-pub use state::{FinalState, found};
+pub use final_state::{FinalState, found};
+pub use history::{KeyLayout, ObservedKey, PutOutcome, RecordedGet, RecordedPut, VALUE_BYTES_MIN, WriterHistory};
 
 /// Checks every property.
-pub fn check(history: &History, state: &FinalState) -> Vec<Violation> {
+pub fn check(history: &WriterHistory, state: &FinalState) -> Vec<Violation> {
     [
-        kept::check(history, state),
-        once::check(history, state),
-        unique::check(history, state),
-        order::check(history, state),
+        lost_writes::check(history, state),
+        duplicate_writes::check(history, state),
+        unique_revisions::check(history, state),
+        real_time_order::check(history, state),
         reads::check(history),
     ]
     .concat()
@@ -38,15 +38,15 @@ pub fn check(history: &History, state: &FinalState) -> Vec<Violation> {
 
 /// An observation over a span of time that showed a number which only grows.
 struct Observation<T> {
-    sent: Moment,
-    ended: Moment,
+    sent: HistoryTime,
+    ended: HistoryTime,
     shown: i64,
     what: T,
 }
 
 /// Calls `judge` for each observation, with the highest number shown by observations that had ended before this one was sent (none if there
 /// is no such observation).
-fn against_the_past<T>(observations: &[Observation<T>], mut judge: impl FnMut(&Observation<T>, Option<i64>)) {
+fn check_against_earlier<T>(observations: &[Observation<T>], mut judge: impl FnMut(&Observation<T>, Option<i64>)) {
     let mut by_sent: Vec<_> = observations.iter().collect();
     let mut by_ended = by_sent.clone();
     by_sent.sort_unstable_by_key(|observation| observation.sent);

@@ -10,55 +10,55 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::{Moment, Violation};
+use crate::{HistoryTime, Violation};
 
 /// What clients know about a lease's time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Term {
+pub struct LeaseLifetime {
     /// The lease was alive by then.
-    pub since: Moment,
+    pub since: HistoryTime,
     /// The lease may not end earlier, unless it is revoked.
-    pub due: Moment,
+    pub due: HistoryTime,
     /// Its time is over by then, whenever the server's clock for it started.
-    pub over: Moment,
+    pub over: HistoryTime,
     /// When a client first asked to revoke it.
-    pub revoked: Option<Moment>,
+    pub revoked: Option<HistoryTime>,
 }
 
 /// A lease that will expire.
 #[derive(Debug, Clone, Copy)]
-struct Doomed {
+struct ExpiringLease {
     id: i64,
     /// It may not end earlier.
-    due: Moment,
+    due: HistoryTime,
     /// Keys that still exist.
     keys: usize,
     /// Revision at which the first of its keys was deleted, and when the client heard of it.
-    ended: Option<(i64, Moment)>,
+    ended: Option<(i64, HistoryTime)>,
 }
 
 /// Leases that will expire, their keys, and which keys are gone.
 #[derive(Debug, Default)]
-pub struct Ledger {
-    leases: Vec<Doomed>,
+pub struct ExpiryLedger {
+    leases: Vec<ExpiringLease>,
     /// For each key: the index of its lease, and whether the key is gone.
     keys: HashMap<Bytes, (usize, bool)>,
     gone: usize,
 }
 
-impl Ledger {
+impl ExpiryLedger {
     /// Adds a lease that may not end before `due`, with its keys.
-    pub fn lease(&mut self, id: i64, due: Moment, keys: impl IntoIterator<Item = Bytes>) {
+    pub fn lease(&mut self, id: i64, due: HistoryTime, keys: impl IntoIterator<Item = Bytes>) {
         let (place, before) = (self.leases.len(), self.keys.len());
         self.keys.extend(keys.into_iter().map(|key| (key, (place, false))));
-        self.leases.push(Doomed { id, due, keys: self.keys.len() - before, ended: None });
+        self.leases.push(ExpiringLease { id, due, keys: self.keys.len() - before, ended: None });
     }
 
     /// Records that a key was deleted, as reported at `now`. Other keys are ignored.
     ///
     /// # Errors
     /// The key should not have been deleted.
-    pub fn deleted(&mut self, key: &[u8], revision: i64, now: Moment) -> Result<(), Violation> {
+    pub fn deleted(&mut self, key: &[u8], revision: i64, now: HistoryTime) -> Result<(), Violation> {
         let Some((place, gone)) = self.keys.get_mut(key) else { return Ok(()) };
         let lease = &mut self.leases[*place];
         let wrong = |property, what: String| {
@@ -100,7 +100,7 @@ impl Ledger {
     /// # Errors
     /// Some keys still exist.
     pub fn latest(&self) -> Result<Duration, Violation> {
-        let late = |lease: &Doomed| match lease.keys {
+        let late = |lease: &ExpiringLease| match lease.keys {
             0 => Ok(lease.ended.map_or(Duration::ZERO, |(_, heard)| heard.after(lease.due))),
             keys => {
                 let text = format!("{keys} keys of lease {:x} still exist after it expired", lease.id);
@@ -116,10 +116,10 @@ mod tests {
     use super::*;
 
     /// Two leases with two keys each, due a second after the beginning.
-    fn ledger() -> Ledger {
-        let mut ledger = Ledger::default();
+    fn ledger() -> ExpiryLedger {
+        let mut ledger = ExpiryLedger::default();
         for (id, keys) in [(1, ["a", "b"]), (2, ["c", "d"])] {
-            ledger.lease(id, Moment::from(Duration::from_secs(1)), keys.map(Bytes::from));
+            ledger.lease(id, HistoryTime::from(Duration::from_secs(1)), keys.map(Bytes::from));
         }
         ledger
     }

@@ -1,9 +1,9 @@
 //! A model of etcd's KV service: the right answer to every request, one after the other, in memory.
 //!
 //! It exists for comparison, so it is simple where a server must be fast: every key has its whole history in a list, a range fetches all
-//! its keys, and all checks of a transaction come first, so a refused one has changed nothing. It shares no code with any server.
+//! its keys, and all checks of a transaction come first, so a rejected one has changed nothing. It shares no code with any server.
 //!
-//! - `check`: what is refused before anything is read; `refusal`: the error texts.
+//! - `validate`: what is rejected before anything is read; `etcd_error`: the error texts.
 //! - `range`, `txn`: the two requests with rules of their own.
 //! - `reply`: answers, and how they look on the wire.
 //!
@@ -19,18 +19,18 @@ use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
 use bytes::Bytes;
 
-use crate::Request;
+use crate::KvOpRequest;
 use crate::ranges::covers;
 
-mod check;
+mod etcd_error;
 mod range;
-mod refusal;
 mod reply;
 mod txn;
+mod validate;
 
-pub use check::{MAX_TXN_OPS, is_open_ended};
-pub use refusal::Refusal;
-pub use reply::{RangeReply, Reply, TxnReply};
+pub use etcd_error::ModelError;
+pub use reply::{ModelReply, RangeReply, TxnReply};
+pub use validate::{MAX_TXN_OPS, is_open_ended};
 
 /// Whose rules the model follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl FromStr for Dialect {
 
 /// A store.
 #[derive(Debug, Clone)]
-pub struct Model {
+pub struct EtcdModel {
     dialect: Dialect,
     /// Revision of the newest change.
     revision: i64,
@@ -64,14 +64,14 @@ pub struct Model {
     compacted: i64,
     leases: BTreeSet<i64>,
     /// Oldest change first. Keys are never removed from the map.
-    histories: BTreeMap<Bytes, Vec<Change>>,
+    histories: BTreeMap<Bytes, Vec<ModelChange>>,
     /// Every change, oldest first: its revision, its key, and its position in that key's history.
     log: Vec<(i64, Bytes, usize)>,
 }
 
 /// One change of a key.
 #[derive(Debug, Clone)]
-struct Change {
+struct ModelChange {
     revision: i64,
     /// The key from then on; none if it was deleted.
     key_value: Option<KeyValue>,
@@ -82,7 +82,7 @@ pub const FIRST_REVISION: i64 = 1;
 /// `compacted` of a store that was never compacted.
 pub const NEVER_COMPACTED: i64 = -1;
 
-impl Model {
+impl EtcdModel {
     pub fn new(dialect: Dialect) -> Self {
         Self::starting_at(dialect, FIRST_REVISION, NEVER_COMPACTED)
     }
@@ -149,13 +149,13 @@ impl Model {
     ///
     /// # Errors
     /// etcd's error. Nothing has changed then.
-    pub fn answer(&mut self, request: &Request) -> Result<Reply, Refusal> {
+    pub fn respond(&mut self, request: &KvOpRequest) -> Result<ModelReply, ModelError> {
         match request {
-            Request::Range(request) => check::range(request)?,
-            Request::Put(request) => check::put(request)?,
-            Request::DeleteRange(request) => check::delete_range(request)?,
-            Request::Txn(request) => check::txn(request)?,
-            Request::Compact(_) => {}
+            KvOpRequest::Range(request) => validate::range(request)?,
+            KvOpRequest::Put(request) => validate::put(request)?,
+            KvOpRequest::DeleteRange(request) => validate::delete_range(request)?,
+            KvOpRequest::Txn(request) => validate::txn(request)?,
+            KvOpRequest::Compact(_) => {}
         }
         self.execute(request)
     }
@@ -164,54 +164,54 @@ impl Model {
     ///
     /// # Errors
     /// etcd's error. Nothing has changed then.
-    pub fn execute(&mut self, request: &Request) -> Result<Reply, Refusal> {
+    pub fn execute(&mut self, request: &KvOpRequest) -> Result<ModelReply, ModelError> {
         match request {
-            Request::Range(request) => self.range(request, self.revision).map(Reply::Range),
-            Request::Put(request) => self.put_alone(request),
-            Request::DeleteRange(request) => {
-                let mut write = Write::new(self);
+            KvOpRequest::Range(request) => self.range(request, self.revision).map(ModelReply::Range),
+            KvOpRequest::Put(request) => self.put_alone(request),
+            KvOpRequest::DeleteRange(request) => {
+                let mut write = ModelWrite::new(self);
                 let reply = write.delete_range(request);
                 write.end();
                 Ok(reply)
             }
-            Request::Txn(request) => self.txn(request).map(Reply::Txn),
-            Request::Compact(request) => self.compact(request),
+            KvOpRequest::Txn(request) => self.txn(request).map(ModelReply::Txn),
+            KvOpRequest::Compact(request) => self.compact(request),
         }
     }
 
-    fn put_alone(&mut self, request: &PutRequest) -> Result<Reply, Refusal> {
+    fn put_alone(&mut self, request: &PutRequest) -> Result<ModelReply, ModelError> {
         self.check_lease(request)?;
         self.check_kept(request)?;
-        let mut write = Write::new(self);
+        let mut write = ModelWrite::new(self);
         let reply = write.put(request);
         write.end();
         Ok(reply)
     }
 
-    fn check_lease(&self, request: &PutRequest) -> Result<(), Refusal> {
+    fn check_lease(&self, request: &PutRequest) -> Result<(), ModelError> {
         match request.lease == 0 || self.leases.contains(&request.lease) {
             true => Ok(()),
-            false => Err(refusal::LEASE_NOT_FOUND),
+            false => Err(etcd_error::LEASE_NOT_FOUND),
         }
     }
 
     /// A value or lease can only be kept if the key exists.
-    fn check_kept(&self, request: &PutRequest) -> Result<(), Refusal> {
+    fn check_kept(&self, request: &PutRequest) -> Result<(), ModelError> {
         match (request.ignore_value || request.ignore_lease) && self.get(&request.key).is_none() {
-            true => Err(refusal::KEY_NOT_FOUND),
+            true => Err(etcd_error::KEY_NOT_FOUND),
             false => Ok(()),
         }
     }
 
-    fn compact(&mut self, request: &CompactionRequest) -> Result<Reply, Refusal> {
+    fn compact(&mut self, request: &CompactionRequest) -> Result<ModelReply, ModelError> {
         if request.revision <= self.compacted {
-            return Err(refusal::COMPACTED);
+            return Err(etcd_error::COMPACTED);
         }
         if request.revision > self.revision {
-            return Err(refusal::FUTURE);
+            return Err(etcd_error::FUTURE);
         }
         self.compacted = request.revision;
-        Ok(Reply::Compact { revision: self.revision })
+        Ok(ModelReply::Compact { revision: self.revision })
     }
 
     fn get_at(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
@@ -227,18 +227,18 @@ impl Model {
 }
 
 /// What a key with this history was at a revision.
-fn record_at(history: &[Change], revision: i64) -> Option<KeyValue> {
+fn record_at(history: &[ModelChange], revision: i64) -> Option<KeyValue> {
     history.iter().rfind(|change| change.revision <= revision)?.key_value.clone()
 }
 
 /// A change in progress. Its operations see each other's effects, and share one revision if any of them changes a key.
-struct Write<'a> {
-    model: &'a mut Model,
+struct ModelWrite<'a> {
+    model: &'a mut EtcdModel,
     changed: bool,
 }
 
-impl<'a> Write<'a> {
-    fn new(model: &'a mut Model) -> Self {
+impl<'a> ModelWrite<'a> {
+    fn new(model: &'a mut EtcdModel) -> Self {
         Self { model, changed: false }
     }
 
@@ -252,7 +252,7 @@ impl<'a> Write<'a> {
         if self.changed { self.next() } else { self.model.revision }
     }
 
-    fn put(&mut self, request: &PutRequest) -> Reply {
+    fn put(&mut self, request: &PutRequest) -> ModelReply {
         let revision = self.next();
         let before = self.model.get_at(&request.key, revision);
         let mut after = KeyValue {
@@ -274,17 +274,17 @@ impl<'a> Write<'a> {
             }
         }
         self.change(&request.key, Some(after));
-        Reply::Put { revision, prev_kv: before.filter(|_| request.prev_kv) }
+        ModelReply::Put { revision, prev_kv: before.filter(|_| request.prev_kv) }
     }
 
-    fn delete_range(&mut self, request: &DeleteRangeRequest) -> Reply {
+    fn delete_range(&mut self, request: &DeleteRangeRequest) -> ModelReply {
         let doomed = self.model.all_at(&request.key, &request.range_end, self.next());
         for key_value in &doomed {
             self.change(&key_value.key, None);
         }
         let deleted = i64::try_from(doomed.len()).expect("keys fit into memory");
         let prev_kvs = if request.prev_kv { doomed } else { Vec::new() };
-        Reply::DeleteRange { revision: self.seen(), deleted, prev_kvs }
+        ModelReply::DeleteRange { revision: self.seen(), deleted, prev_kvs }
     }
 
     /// A range inside a transaction. It sees earlier changes of the transaction, unless it asks for a revision.
@@ -293,7 +293,7 @@ impl<'a> Write<'a> {
     }
 
     fn change(&mut self, key: &Bytes, key_value: Option<KeyValue>) {
-        let change = Change { revision: self.next(), key_value };
+        let change = ModelChange { revision: self.next(), key_value };
         let history = self.model.histories.entry(key.clone()).or_default();
         self.model.log.push((change.revision, key.clone(), history.len()));
         history.push(change);

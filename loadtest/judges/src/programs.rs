@@ -1,7 +1,7 @@
 //! Random programs with predictable answers: what the differential comparison sends, and how it compares.
 //!
-//! 1. [`Program::draw`] creates program `n` of a seed: requests over a few keys, written for an empty store.
-//! 2. The caller adapts each request to the store's current revision ([`Place`]), sends it, and asks a [`Model`](crate::model::Model) for
+//! 1. [`RequestProgram::draw`] creates program `n` of a seed: requests over a few keys, written for an empty store.
+//! 2. The caller adapts each request to the store's current revision ([`ProgramBase`]), sends it, and asks a [`EtcdModel`](crate::model::EtcdModel) for
 //!    the right answer. [`compare()`] finds the first field that differs.
 //! 3. [`shrink()`] makes a failing program small, by running candidates in the same way.
 //!
@@ -10,15 +10,15 @@
 
 mod compare;
 mod generate;
-mod habits;
 mod print;
+mod probabilities;
 mod program;
 mod shrink;
 mod simplify;
 
-pub use compare::{Difference, compare};
-pub use generate::{LEASES, Shape, universe};
-pub use program::{ORIGIN, Place, Program};
+pub use compare::{FieldMismatch, compare};
+pub use generate::{LEASES, ProgramShape, universe};
+pub use program::{ORIGIN, ProgramBase, RequestProgram};
 pub use shrink::shrink;
 
 #[cfg(test)]

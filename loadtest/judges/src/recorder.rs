@@ -10,10 +10,14 @@ use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
 use bytes::Bytes;
 
-use crate::leases::Term;
-use crate::serializability::{self, Accounts, History, Missing, Op, Outcome, Place, Verdict};
-use crate::watches::{Around, Asked, Case, End, Happened, Known, Truth, key};
-use crate::{Answer, Moment, Request, Violation};
+use crate::leases::LeaseLifetime;
+use crate::serializability::{
+    self, Accounts, KvHistory, MissingRevisions, Op, OpOutcome, SerialPosition, SerializabilityVerdict,
+};
+use crate::watches::{
+    CommittedWrite, KnownAtReceipt, RequestedWatch, TerminationContext, WatchChecker, WatchTermination, WriteLog, key,
+};
+use crate::{HistoryTime, KvOpRequest, KvOpResponse, Violation};
 
 /// A request that was recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,9 +29,9 @@ pub struct WatchId(usize);
 
 /// A history that is being recorded. Every put must have a unique value.
 #[derive(Debug)]
-pub struct Recorder {
-    history: History,
-    watches: Vec<Watch>,
+pub struct HistoryRecorder {
+    history: KvHistory,
+    watches: Vec<RecordedWatch>,
     /// The newest revision that an answer claims.
     newest: i64,
     /// The highest revision of all requested compactions.
@@ -36,20 +40,20 @@ pub struct Recorder {
 }
 
 #[derive(Debug)]
-struct Watch {
-    case: Case,
+struct RecordedWatch {
+    case: WatchChecker,
     /// Nothing was done to its server while the watch lived.
     spared: bool,
 }
 
-impl Recorder {
+impl HistoryRecorder {
     /// `base` is the newest revision; the store has no keys yet.
     pub fn new(base: i64) -> Self {
-        let history = History { base, ..History::default() };
+        let history = KvHistory { base, ..KvHistory::default() };
         Self { history, watches: Vec::new(), newest: base, compacted: 0, violations: Vec::new() }
     }
 
-    /// Sets the keys whose balances must always add up; see [`Keys`](serializability::Keys).
+    /// Sets the keys whose balances must always add up; see [`Keys`](serializability::WorkloadKeys).
     pub fn accounts(&mut self, accounts: Accounts) {
         self.history.accounts = Some(accounts);
     }
@@ -70,48 +74,52 @@ impl Recorder {
         serializability::unclaimed(&self.history, last)
     }
 
-    /// A client is about to send a request. Its outcome is unknown until `answered` is called.
-    pub fn asks(&mut self, client: u32, now: Moment, request: impl Into<Request>) -> RequestId {
+    /// A client is about to send a request. Its outcome is unknown until `on_response` is called.
+    pub fn on_request(&mut self, client: u32, now: HistoryTime, request: impl Into<KvOpRequest>) -> RequestId {
         let request = request.into();
-        if let Request::Compact(compact) = &request {
+        if let KvOpRequest::Compact(compact) = &request {
             self.compacted = self.compacted.max(compact.revision);
         }
         let id = self.history.ops.len();
-        let (number, ended, outcome) = (id as u32, Moment::NEVER, Outcome::Unknown);
+        let (number, ended, outcome) = (id as u32, HistoryTime::NEVER, OpOutcome::Unknown);
         self.history.ops.push(Op { client, number, sent: now, ended, request, outcome });
         RequestId(id)
     }
 
     /// A client received its answer, or an error.
-    pub fn answered(&mut self, request: RequestId, now: Moment, answer: impl Into<Answer>) {
+    pub fn on_response(&mut self, request: RequestId, now: HistoryTime, answer: impl Into<KvOpResponse>) {
         let op = &mut self.history.ops[request.0];
-        (op.ended, op.outcome) = (now, Outcome::of(answer.into()));
-        if let Some(Place::Took(revision)) = op.place() {
+        (op.ended, op.outcome) = (now, OpOutcome::of(answer.into()));
+        if let Some(SerialPosition::Took(revision)) = op.place() {
             self.newest = self.newest.max(revision);
         }
     }
 
     /// A lease was granted or renewed for `ttl`. The request was sent at `sent` and answered at `now`.
-    pub fn leased(&mut self, lease: i64, sent: Moment, now: Moment, ttl: Duration) {
-        let term = self.history.leases.entry(lease).or_insert(Term { since: now, ..Term::default() });
+    pub fn leased(&mut self, lease: i64, sent: HistoryTime, now: HistoryTime, ttl: Duration) {
+        let term = self.history.leases.entry(lease).or_insert(LeaseLifetime { since: now, ..LeaseLifetime::default() });
         (term.due, term.over) = (term.due.max(sent + ttl), term.over.max(now + ttl));
     }
 
     /// A client is about to revoke a lease.
-    pub fn revokes(&mut self, lease: i64, now: Moment) {
-        let term = self.history.leases.entry(lease).or_insert(Term { since: Moment::NEVER, ..Term::default() });
+    pub fn on_revoke(&mut self, lease: i64, now: HistoryTime) {
+        let term = self
+            .history
+            .leases
+            .entry(lease)
+            .or_insert(LeaseLifetime { since: HistoryTime::NEVER, ..LeaseLifetime::default() });
         term.revoked.get_or_insert(now);
     }
 
     /// Leases whose time was over at `by` must have ended. Call this after recovery, when they have had enough time to end.
-    pub fn leases_settled(&mut self, by: Moment) {
+    pub fn leases_settled(&mut self, by: HistoryTime) {
         self.history.settled = by;
     }
 
     /// A client is about to ask a server for a watch.
     pub fn watches(&mut self, server: &str, request: WatchCreateRequest) -> WatchId {
         let id = self.watches.len();
-        let asked = Asked {
+        let asked = RequestedWatch {
             number: id as u64,
             server: server.to_owned(),
             request,
@@ -119,34 +127,34 @@ impl Recorder {
             shown: 0,
             areas: Arc::from([Bytes::new()]),
         };
-        self.watches.push(Watch { case: Case::new(asked), spared: true });
+        self.watches.push(RecordedWatch { case: WatchChecker::new(asked), spared: true });
         WatchId(id)
     }
 
     /// A watch received a response. A response for all watches of a stream is passed to each of them.
-    pub fn told(&mut self, watch: WatchId, now: Moment, response: WatchResponse) {
+    pub fn on_watch_response(&mut self, watch: WatchId, now: HistoryTime, response: WatchResponse) {
         for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
             self.history.watched.entry(kv.mod_revision).or_insert(now);
         }
-        let known = Known { now, newest: self.newest, compacted: self.compacted };
-        let Watch { case, spared } = &mut self.watches[watch.0];
-        case.hear(response, known, Around { spared: *spared, led: false });
+        let known = KnownAtReceipt { now, newest: self.newest, compacted: self.compacted };
+        let RecordedWatch { case, spared } = &mut self.watches[watch.0];
+        case.on_response(response, known, TerminationContext { spared: *spared, led: false });
     }
 
     /// A watch's client has left or was disconnected. Watches that are still open at the end must have received everything.
-    pub fn leaves(&mut self, watch: WatchId) {
-        self.watches[watch.0].case.end(&End::Left, Around { spared: false, led: false });
+    pub fn on_watch_closed(&mut self, watch: WatchId) {
+        self.watches[watch.0].case.end(&WatchTermination::Left, TerminationContext { spared: false, led: false });
     }
 
     /// A fault hits a server. It may end its watches because of that.
-    pub fn struck(&mut self, server: &str) {
+    pub fn on_fault(&mut self, server: &str) {
         let there = self.watches.iter_mut().filter(|watch| watch.case.asked().server == server);
         there.for_each(|watch| watch.spared = false);
     }
 
     /// The end of a lease has met a region that had not responded for five seconds, and is about to delete the other keys. That time may
     /// have begun before the lease was due.
-    pub fn lost_region(&mut self, at: Moment) {
+    pub fn lost_region(&mut self, at: HistoryTime) {
         self.history.lost_regions.insert(at);
     }
 
@@ -177,7 +185,7 @@ impl Recorder {
     ///
     /// # Errors
     /// The history cannot be judged.
-    pub fn missing(&self) -> anyhow::Result<Missing> {
+    pub fn missing(&self) -> anyhow::Result<MissingRevisions> {
         serializability::missing(&self.history)
     }
 
@@ -187,7 +195,7 @@ impl Recorder {
     }
 
     /// The recorded requests.
-    pub fn history(&self) -> &History {
+    pub fn history(&self) -> &KvHistory {
         &self.history
     }
 
@@ -195,17 +203,18 @@ impl Recorder {
     ///
     /// # Errors
     /// It cannot be judged: a request is not supported, a value was put twice, or a revision was not read.
-    pub fn judge(self) -> anyhow::Result<Verdict> {
-        let serializability::Judged { mut verdict, changes, last } = serializability::judge(&self.history)?;
+    pub fn judge(self) -> anyhow::Result<SerializabilityVerdict> {
+        let serializability::CheckedHistory { mut verdict, changes, last } = serializability::judge(&self.history)?;
         verdict.violations.extend(self.violations);
         let ops = &self.history.ops;
         let happened = changes.into_iter().map(|change| {
             // If no answer claims the change, it is unknown when its request was sent. Then no watch is sure to have been open by then.
-            let (sent, certain) = change.by.map_or((Moment(0), Moment::NEVER), |op| (ops[op].sent, ops[op].ended));
-            (change.revision, Happened { sent, certain, events: change.events })
+            let (sent, certain) =
+                change.by.map_or((HistoryTime(0), HistoryTime::NEVER), |op| (ops[op].sent, ops[op].ended));
+            (change.revision, CommittedWrite { sent, certain, events: change.events })
         });
-        let truth = Truth::known(self.history.base, last, happened);
-        for Watch { mut case, .. } in self.watches {
+        let truth = WriteLog::known(self.history.base, last, happened);
+        for RecordedWatch { mut case, .. } in self.watches {
             if let Some(revision) = case.judge(&truth) {
                 case.give_up(revision, &truth, "by the end");
             }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 /// One request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Request {
+pub enum KvOpRequest {
     Range(RangeRequest),
     Put(PutRequest),
     DeleteRange(DeleteRangeRequest),
@@ -14,7 +14,7 @@ pub enum Request {
     Compact(CompactionRequest),
 }
 
-impl Request {
+impl KvOpRequest {
     /// Reads a key.
     pub fn get(key: impl Into<Bytes>) -> Self {
         Self::Range(RangeRequest { key: key.into(), ..RangeRequest::default() })
@@ -84,7 +84,7 @@ fn txn_may_mutate(txn: &TxnRequest) -> bool {
 
 macro_rules! from {
     ($($message:ident => $variant:ident),*) => {
-        $(impl From<$message> for Request {
+        $(impl From<$message> for KvOpRequest {
             fn from(request: $message) -> Self {
                 Self::$variant(request)
             }

@@ -2,24 +2,26 @@
 //!
 //! ```text
 //!  each write, before and after ───────────────►┐
-//!  each watch: its request, its responses, and  ┤  court: one `case` for each watch, judged by the `truth`
+//!  each watch: its request, its responses, and  ┤  court: one `watch_checker` for each watch, judged by the `write_log`
 //!              how it ended                     ┘
 //! ```
 //!
-//! [`Court`] judges a run of any length while it runs, and forgets what is judged. Its writers must know the outcome of each of their
-//! writes. If the truth is only found out at the end, [`Recorder`](crate::Recorder) judges the same cases by it.
+//! [`WatchRunChecker`] judges a run of any length while it runs, and forgets what is judged. Its writers must know the outcome of each of their
+//! writes. If the truth is only found out at the end, [`HistoryRecorder`](crate::HistoryRecorder) judges the same cases by it.
 //!
 //! [`draw`] creates requests for every type of watch that etcd has.
 
-mod case;
-mod court;
-pub mod everything;
+pub mod all_keys;
 mod headers;
 mod requests;
-mod truth;
+mod run_checker;
+mod watch_checker;
+mod write_log;
 
-pub use case::{Around, Asked, Case, End, Known, says_no_leader};
-pub use court::{Counts, Court, STUCK_MAX};
-pub use headers::{ETCD_BATCH, HeaderAhead, Headers};
+pub use headers::{ETCD_BATCH, HeaderAhead, HeaderChecker};
 pub use requests::draw;
-pub use truth::{Announced, Happened, Truth, key};
+pub use run_checker::{STUCK_MAX, WatchRunChecker, WatchRunCounts};
+pub use watch_checker::{
+    KnownAtReceipt, RequestedWatch, TerminationContext, WatchChecker, WatchTermination, says_no_leader,
+};
+pub use write_log::{CommittedWrite, UnfinishedWrite, WriteLog, key};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use braid_judges::differential::Target;
-use braid_judges::{Answer, Request};
+use braid_judges::differential::ProgramTarget;
+use braid_judges::{KvOpRequest, KvOpResponse};
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::{LeaseGrantRequest, RangeRequest};
 use tokio::time::timeout;
@@ -49,7 +49,7 @@ impl ServerTarget {
         self.splitter.take()
     }
 
-    async fn send(&mut self, request: Request) -> Result<Answer, Status> {
+    async fn send(&mut self, request: KvOpRequest) -> Result<KvOpResponse, Status> {
         let at = self.next % self.connections.len();
         self.next += 1;
         let several = self.connections.len() > 1;
@@ -63,19 +63,21 @@ impl ServerTarget {
 }
 
 /// A transaction without operations: an etcd member answers it with the state that it happens to have applied.
-fn is_answered_locally(request: &Request) -> bool {
-    matches!(request, Request::Txn(txn) if txn.success.is_empty() && txn.failure.is_empty())
+fn is_answered_locally(request: &KvOpRequest) -> bool {
+    matches!(request, KvOpRequest::Txn(txn) if txn.success.is_empty() && txn.failure.is_empty())
 }
 
-impl Target for ServerTarget {
-    async fn answer(&mut self, request: &Request) -> Answer {
+impl ProgramTarget for ServerTarget {
+    async fn respond(&mut self, request: &KvOpRequest) -> KvOpResponse {
         if let Some(splitter) = &mut self.splitter {
             splitter.step();
         }
         match timeout(REQUEST_TIMEOUT, self.send(request.clone())).await {
             Ok(Ok(answer)) => answer,
-            Ok(Err(status)) => Answer::refused(&status),
-            Err(_) => Answer::refused(&Status::deadline_exceeded(format!("no answer within {REQUEST_TIMEOUT:?}"))),
+            Ok(Err(status)) => KvOpResponse::rejected(&status),
+            Err(_) => {
+                KvOpResponse::rejected(&Status::deadline_exceeded(format!("no answer within {REQUEST_TIMEOUT:?}")))
+            }
         }
     }
 

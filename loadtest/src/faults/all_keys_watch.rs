@@ -1,12 +1,12 @@
 //! A watch on all keys that survives all faults of the servers.
 //!
 //! It follows one stream. When that breaks, or is unresponsive for a while, it opens another one at the next endpoint, after the last revision
-//! that it saw, like a client that must not miss anything. What it saw is judged by `braid_judges::watches::everything`.
+//! that it saw, like a client that must not miss anything. What it saw is judged by `braid_judges::watches::all_keys`.
 
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use braid_judges::watches::everything::{Events, Seen};
+use braid_judges::watches::all_keys::{ObservedEvent, ObservedEvents};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, WatchResponse};
 use braid_proto::etcd::mvccpb::event::EventType;
 use bytes::Bytes;
@@ -31,7 +31,7 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct AllKeysWatch {
     /// The revision that must be reached; none during the run.
     until: watch::Sender<Option<i64>>,
-    task: JoinHandle<anyhow::Result<Events>>,
+    task: JoinHandle<anyhow::Result<ObservedEvents>>,
 }
 
 impl AllKeysWatch {
@@ -46,7 +46,7 @@ impl AllKeysWatch {
     }
 
     /// Waits for a revision, and returns all events.
-    pub async fn finish(mut self, revision: i64) -> anyhow::Result<Events> {
+    pub async fn finish(mut self, revision: i64) -> anyhow::Result<ObservedEvents> {
         self.until.send_replace(Some(revision));
         let ended = timeout(DELIVERY_TIMEOUT, &mut self.task).await;
         ended.with_context(|| {
@@ -65,8 +65,8 @@ async fn follow(
     endpoints: Vec<EndpointAddress>,
     from: i64,
     mut end: watch::Receiver<Option<i64>>,
-) -> anyhow::Result<Events> {
-    let mut events = Events::default();
+) -> anyhow::Result<ObservedEvents> {
+    let mut events = ObservedEvents::default();
     let mut last = from;
     for endpoint in endpoints.iter().cycle() {
         let target = WatchedKeys { start_revision: last + 1, ..WatchedKeys::everything() };
@@ -99,7 +99,7 @@ async fn follow(
                 let kv = event.kv.context("an event without a key")?;
                 last = last.max(kv.mod_revision);
                 let value = (!deleted).then_some(kv.value);
-                events.seen.push(Seen { revision: kv.mod_revision, key: kv.key, value });
+                events.seen.push(ObservedEvent { revision: kv.mod_revision, key: kv.key, value });
             }
         }
         sleep(PAUSE).await;

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use braid_judges::watches::{Counts, Court};
+use braid_judges::watches::{WatchRunChecker, WatchRunCounts};
 use braid_judges::{Random, Violation};
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{CompactionRequest, StatusRequest, WatchCreateRequest};
@@ -71,7 +71,7 @@ pub struct ChurnPlan {
 #[derive(Debug, Clone)]
 pub struct ChurnVerdict {
     /// The numbers of the judge.
-    pub counts: Counts,
+    pub counts: WatchRunCounts,
     /// The violations, up to a limit.
     pub violations: Vec<Violation>,
 }
@@ -112,7 +112,7 @@ impl WatchChurn {
         };
         let (phases, phase) = watch::channel(draw());
         let (stage, running) = watch::channel(ChurnStage::Running);
-        let checker = Court::new(newest, areas.clone().into());
+        let checker = WatchRunChecker::new(newest, areas.clone().into());
         let churn_context = Arc::new(ChurnContext {
             modern: is_modern(&plan.endpoints).await?,
             endpoints: plan.endpoints,
@@ -171,7 +171,7 @@ impl WatchChurn {
     }
 
     /// The judge's numbers so far.
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> WatchRunCounts {
         self.churn_context.checker().counts()
     }
 
@@ -209,7 +209,7 @@ impl WatchChurn {
         while let Some(ended) = self.writers.join_next().await {
             ended.context("a writer panicked")??;
         }
-        while self.churn_context.checker().behind() > 0 {
+        while self.churn_context.checker().incomplete_watches() > 0 {
             tokio::select! {
                 () = sleep(SITTING) => {}
                 Some(ended) = self.others.join_next() => ended.context("the judge panicked")?,
@@ -220,7 +220,7 @@ impl WatchChurn {
             ended.context("a client panicked")?;
         }
         let mut checker = self.churn_context.checker();
-        checker.sit(self.churn_context.now(), Duration::ZERO);
+        checker.check_pending(self.churn_context.now(), Duration::ZERO);
         Ok(ChurnVerdict { counts: checker.counts(), violations: checker.violations().to_vec() })
     }
 }
@@ -238,7 +238,7 @@ async fn judge(churn_context: Arc<ChurnContext>) {
         sleep(SITTING).await;
         let fine = if churn_context.fault_tracker.is_fine() { SITTING } else { Duration::ZERO };
         let now = churn_context.now();
-        churn_context.checker().sit(now, fine);
+        churn_context.checker().check_pending(now, fine);
     }
 }
 

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use anyhow::{Context, bail, ensure};
-use braid_judges::Moment;
-use braid_judges::leases::Ledger;
+use braid_judges::HistoryTime;
+use braid_judges::leases::ExpiryLedger;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -41,9 +41,9 @@ impl DeleteWatch {
     }
 
     /// Waits for the next deletes, and records them.
-    pub async fn next(&mut self, ledger: &mut Ledger) -> anyhow::Result<()> {
+    pub async fn next(&mut self, ledger: &mut ExpiryLedger) -> anyhow::Result<()> {
         let told = self.responses.message().await?.context("the server ended a watch stream")?;
-        let now = Moment::from(self.begin.elapsed());
+        let now = HistoryTime::from(self.begin.elapsed());
         if told.canceled {
             bail!("the server cancelled a watch: {:?}, compact revision {}", told.cancel_reason, told.compact_revision);
         }
@@ -54,7 +54,7 @@ impl DeleteWatch {
     }
 
     /// Records deletes until all keys are gone.
-    pub async fn until_gone(&mut self, ledger: &mut Ledger) -> anyhow::Result<()> {
+    pub async fn until_gone(&mut self, ledger: &mut ExpiryLedger) -> anyhow::Result<()> {
         while ledger.gone() < ledger.keys() {
             self.next(ledger).await?;
         }

@@ -9,8 +9,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use braid_judges::Moment;
-use braid_judges::leases::Ledger;
+use braid_judges::HistoryTime;
+use braid_judges::leases::ExpiryLedger;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp, TxnRequest};
@@ -52,7 +52,7 @@ pub fn run(plan: &RunPlan, name: &str, bar: &ProgressBar) -> anyhow::Result<RunR
     };
     let without = || -> anyhow::Result<RunReport> {
         let mut deletes = watch()?;
-        let watching = runtime.spawn(async move { deletes.next(&mut Ledger::default()).await });
+        let watching = runtime.spawn(async move { deletes.next(&mut ExpiryLedger::default()).await });
         let report = runner::run(plan, bar)?;
         ensure!(!watching.is_finished(), "the watch ended, or something was deleted, while nothing expired");
         watching.abort();
@@ -94,12 +94,17 @@ pub fn run(plan: &RunPlan, name: &str, bar: &ProgressBar) -> anyhow::Result<RunR
 }
 
 /// Grants leases that expire a second apart, with their keys. Returns shortly before the first one expires.
-async fn grant_expiring(channel: &AuthChannel, keys: &KeySpace, leases: u64, begin: Instant) -> anyhow::Result<Ledger> {
+async fn grant_expiring(
+    channel: &AuthChannel,
+    keys: &KeySpace,
+    leases: u64,
+    begin: Instant,
+) -> anyhow::Result<ExpiryLedger> {
     let start = Instant::now();
     let doomed = try_join_all((0..leases).map(|number| async move {
         let mut client = LeaseClient::new(channel.clone());
         let ttl = (FIRST_TTL + number).cast_signed();
-        let sent = Moment::from(begin.elapsed());
+        let sent = HistoryTime::from(begin.elapsed());
         let granted = client.lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.into_inner();
         ensure!(granted.ttl == ttl, "asked for {ttl} s, but was granted {granted:?}");
         let own: Vec<_> = (0..KEYS).map(|key| place(keys, number, key)).collect();
@@ -111,7 +116,7 @@ async fn grant_expiring(channel: &AuthChannel, keys: &KeySpace, leases: u64, beg
         }
         anyhow::Ok((granted.id, sent + Duration::from_secs(FIRST_TTL + number), own))
     }));
-    let mut ledger = Ledger::default();
+    let mut ledger = ExpiryLedger::default();
     for (id, due, own) in doomed.await.context("making leases")? {
         ledger.lease(id, due, own);
     }
@@ -128,7 +133,7 @@ fn place(keys: &KeySpace, lease: u64, key: u64) -> Bytes {
 }
 
 /// Fails if a lease still exists a while after its keys were deleted. The keys may be deleted a moment before the lease.
-async fn none_left(channel: &AuthChannel, ledger: &Ledger) -> anyhow::Result<()> {
+async fn none_left(channel: &AuthChannel, ledger: &ExpiryLedger) -> anyhow::Result<()> {
     let mut client = LeaseClient::new(channel.clone());
     for id in ledger.ids() {
         let deadline = Instant::now() + EXPIRY_DELAY_MAX;

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use anyhow::{Context, bail, ensure};
-use braid_judges::watches::{ETCD_BATCH, Headers};
+use braid_judges::watches::{ETCD_BATCH, HeaderChecker};
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use bytes::Bytes;
@@ -43,7 +43,7 @@ impl WatchedKeys {
 pub struct RawWatchStream {
     responses: Streaming<WatchMessage>,
     /// One for each watch.
-    headers: Vec<Headers>,
+    headers: Vec<HeaderChecker>,
     /// Responses with events that arrived while other watches were still being created.
     early: Vec<WatchMessage>,
 }
@@ -91,7 +91,7 @@ impl RawWatchStream {
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let responses = client.streaming(tonic::Request::new(requests), path, RawWatchCodec).await;
         let responses = responses.map_err(|status| anyhow::anyhow!("no watch stream: {}", status.message()))?;
-        let headers = vec![Headers::allowing_etcd(None); watches];
+        let headers = vec![HeaderChecker::allowing_etcd(None); watches];
         let mut stream = Self { responses: responses.into_inner(), headers, early: Vec::new() };
         let mut missing = watches;
         while missing > 0 {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::memory_server::{MemoryServer, PutFault, PutFaults};
 use crate::window::{has_not_failed, long_enough};
-use braid_judges::Request;
+use braid_judges::KvOpRequest;
 use braid_loadtest::control_plane::{self, ControlPlanePlan, ControlPlaneReport, Disturbance};
 use braid_loadtest::workload::kubernetes::compactor::ApiServerCompactor;
 
@@ -96,7 +96,7 @@ async fn a_cluster_can_be_compacted_although_its_current_revision_is_compacted_a
     let before = {
         let mut state = server.state.lock().await;
         let revision = state.model.revision();
-        state.answer(Request::compact(revision)).unwrap();
+        state.answer(KvOpRequest::compact(revision)).unwrap();
         revision
     };
     let mut kv = server.address.connect().await.unwrap();

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use braid_judges::differential::{Agreement, Failure, Limits, Plan, Session, Target, run};
-use braid_judges::model::{Dialect, Model};
-use braid_judges::programs::Shape;
-use braid_judges::{Answer, Request};
+use braid_judges::differential::{
+    Agreement, DifferentialPlan, DifferentialSession, FailingProgram, ProgramTarget, TargetLimits, run,
+};
+use braid_judges::model::{Dialect, EtcdModel};
+use braid_judges::programs::ProgramShape;
+use braid_judges::{KvOpRequest, KvOpResponse};
 use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::cluster::{Binary, ClusterSetup, ProcessCluster};
 use braid_loadtest::differential::PREFIX;
@@ -17,8 +19,8 @@ use tonic::Code;
 
 const SEED: u64 = 20_261;
 
-fn plan(requests: u64) -> Plan {
-    let shape = Shape {
+fn plan(requests: u64) -> DifferentialPlan {
+    let shape = ProgramShape {
         length: 40,
         dialect: Dialect::Etcd,
         unknown_sorts: false,
@@ -27,21 +29,21 @@ fn plan(requests: u64) -> Plan {
         physical: true,
         serializable: true,
     };
-    Plan { seed: SEED, first: 0, requests, shape }
+    DifferentialPlan { seed: SEED, first: 0, requests, shape }
 }
 
-fn limits(prefix: Bytes) -> Limits {
-    Limits { prefix, compactions: true }
+fn limits(prefix: Bytes) -> TargetLimits {
+    TargetLimits { prefix, compactions: true }
 }
 
 /// A server with one bug.
 struct BuggyServer {
-    model: Model,
-    fault: fn(&mut Model, &Request) -> Answer,
+    model: EtcdModel,
+    fault: fn(&mut EtcdModel, &KvOpRequest) -> KvOpResponse,
 }
 
-impl Target for BuggyServer {
-    async fn answer(&mut self, request: &Request) -> Answer {
+impl ProgramTarget for BuggyServer {
+    async fn respond(&mut self, request: &KvOpRequest) -> KvOpResponse {
         (self.fault)(&mut self.model, request)
     }
 
@@ -51,13 +53,13 @@ impl Target for BuggyServer {
     }
 }
 
-fn right(model: &mut Model, request: &Request) -> Answer {
-    Answer::of(model.answer(request))
+fn right(model: &mut EtcdModel, request: &KvOpRequest) -> KvOpResponse {
+    KvOpResponse::of(model.respond(request))
 }
 
-fn wrong_prev_kv(model: &mut Model, request: &Request) -> Answer {
+fn wrong_prev_kv(model: &mut EtcdModel, request: &KvOpRequest) -> KvOpResponse {
     let mut answer = right(model, request);
-    if let Answer::Put(put) = &mut answer
+    if let KvOpResponse::Put(put) = &mut answer
         && let Some(prev_kv) = &mut put.prev_kv
     {
         prev_kv.version += 1;
@@ -65,9 +67,9 @@ fn wrong_prev_kv(model: &mut Model, request: &Request) -> Answer {
     answer
 }
 
-fn delete_that_takes_a_revision_for_nothing(model: &mut Model, request: &Request) -> Answer {
+fn delete_that_takes_a_revision_for_nothing(model: &mut EtcdModel, request: &KvOpRequest) -> KvOpResponse {
     let mut answer = right(model, request);
-    if let Answer::DeleteRange(delete) = &mut answer
+    if let KvOpResponse::DeleteRange(delete) = &mut answer
         && delete.deleted == 0
         && let Some(header) = &mut delete.header
     {
@@ -76,26 +78,26 @@ fn delete_that_takes_a_revision_for_nothing(model: &mut Model, request: &Request
     answer
 }
 
-fn lost_write(model: &mut Model, request: &Request) -> Answer {
+fn lost_write(model: &mut EtcdModel, request: &KvOpRequest) -> KvOpResponse {
     match request {
-        Request::Put(put) if put.value == "xy" => right(&mut model.clone(), request),
+        KvOpRequest::Put(put) if put.value == "xy" => right(&mut model.clone(), request),
         _ => right(model, request),
     }
 }
 
-fn compacted_revision_that_cannot_be_read(model: &mut Model, request: &Request) -> Answer {
+fn compacted_revision_that_cannot_be_read(model: &mut EtcdModel, request: &KvOpRequest) -> KvOpResponse {
     match request {
-        Request::Range(range) if range.revision == model.compacted() && !range.key.is_empty() => {
+        KvOpRequest::Range(range) if range.revision == model.compacted() && !range.key.is_empty() => {
             let message = "etcdserver: mvcc: required revision has been compacted".to_owned();
-            Answer::Refused { code: Code::OutOfRange, message }
+            KvOpResponse::Refused { code: Code::OutOfRange, message }
         }
         _ => right(model, request),
     }
 }
 
-fn filled_header_of_a_nested_transaction(model: &mut Model, request: &Request) -> Answer {
+fn filled_header_of_a_nested_transaction(model: &mut EtcdModel, request: &KvOpRequest) -> KvOpResponse {
     let mut answer = right(model, request);
-    if let Answer::Txn(txn) = &mut answer {
+    if let KvOpResponse::Txn(txn) = &mut answer {
         for response in &mut txn.responses {
             if let Some(Response::ResponseTxn(nested)) = &mut response.response {
                 nested.header = txn.header.or(Some(ResponseHeader::default()));
@@ -105,27 +107,31 @@ fn filled_header_of_a_nested_transaction(model: &mut Model, request: &Request) -
     answer
 }
 
-fn limit_that_forgets_more(model: &mut Model, request: &Request) -> Answer {
+fn limit_that_forgets_more(model: &mut EtcdModel, request: &KvOpRequest) -> KvOpResponse {
     let mut answer = right(model, request);
-    if let Answer::Range(range) = &mut answer {
+    if let KvOpResponse::Range(range) = &mut answer {
         range.more = false;
     }
     answer
 }
 
-fn other_error(model: &mut Model, request: &Request) -> Answer {
+fn other_error(model: &mut EtcdModel, request: &KvOpRequest) -> KvOpResponse {
     match right(model, request) {
-        Answer::Refused { code, message } => Answer::Refused { code, message: message.replace("not found", "missing") },
+        KvOpResponse::Refused { code, message } => {
+            KvOpResponse::Refused { code, message: message.replace("not found", "missing") }
+        }
         answer => answer,
     }
 }
 
-fn stale_read(model: &mut Model, request: &Request) -> Answer {
+fn stale_read(model: &mut EtcdModel, request: &KvOpRequest) -> KvOpResponse {
     match request {
-        Request::Range(RangeRequest { revision: 0, key, .. }) if model.get(key).is_some_and(|kv| kv.version > 1) => {
+        KvOpRequest::Range(RangeRequest { revision: 0, key, .. })
+            if model.get(key).is_some_and(|kv| kv.version > 1) =>
+        {
             let before = (model.revision() - 1).max(model.compacted()).max(1);
             let mut answer = right(&mut model.as_of(before), request);
-            if let Answer::Range(range) = &mut answer {
+            if let KvOpResponse::Range(range) = &mut answer {
                 range.header = Some(ResponseHeader { revision: model.revision(), ..ResponseHeader::default() });
             }
             answer
@@ -134,9 +140,12 @@ fn stale_read(model: &mut Model, request: &Request) -> Answer {
     }
 }
 
-async fn find(fault: fn(&mut Model, &Request) -> Answer, prefix: Bytes) -> Result<Agreement, Box<Failure>> {
-    let planted = BuggyServer { model: Model::new(Dialect::Etcd), fault };
-    let session = Session::open("planted", planted, Dialect::Etcd, limits(prefix)).await.unwrap();
+async fn find(
+    fault: fn(&mut EtcdModel, &KvOpRequest) -> KvOpResponse,
+    prefix: Bytes,
+) -> Result<Agreement, Box<FailingProgram>> {
+    let planted = BuggyServer { model: EtcdModel::new(Dialect::Etcd), fault };
+    let session = DifferentialSession::open("planted", planted, Dialect::Etcd, limits(prefix)).await.unwrap();
     run(&plan(4_000), &mut [session], |_| ()).await.unwrap()
 }
 
@@ -150,7 +159,7 @@ async fn a_server_without_faults_is_not_blamed() {
 
 #[tokio::test]
 async fn planted_faults_are_found_and_shrunk() {
-    type Fault = fn(&mut Model, &Request) -> Answer;
+    type Fault = fn(&mut EtcdModel, &KvOpRequest) -> KvOpResponse;
     let faults: [(&str, Fault, usize, &str); 8] = [
         ("prev_kv", wrong_prev_kv, 2, "prev_kv"),
         ("empty delete", delete_that_takes_a_revision_for_nothing, 1, "header.revision"),
@@ -176,12 +185,12 @@ async fn planted_faults_are_found_and_shrunk() {
 
 #[tokio::test]
 async fn a_store_that_holds_keys_is_left_alone() {
-    let mut model = Model::new(Dialect::Etcd);
+    let mut model = EtcdModel::new(Dialect::Etcd);
     let put = braid_proto::etcd::etcdserverpb::PutRequest { key: "mine".into(), ..Default::default() };
-    model.answer(&Request::Put(put)).unwrap();
-    let rejected = Session::open("full", model.clone(), Dialect::Etcd, limits(Bytes::new())).await.err();
+    model.respond(&KvOpRequest::Put(put)).unwrap();
+    let rejected = DifferentialSession::open("full", model.clone(), Dialect::Etcd, limits(Bytes::new())).await.err();
     assert!(rejected.unwrap().to_string().contains("holds 1 keys"));
-    let session = Session::open("full", model, Dialect::Etcd, limits(PREFIX)).await.unwrap();
+    let session = DifferentialSession::open("full", model, Dialect::Etcd, limits(PREFIX)).await.unwrap();
     let mut sessions = [session];
     run(&plan(500), &mut sessions, |_| ()).await.unwrap().unwrap_or_else(|failure| panic!("{failure}"));
     assert!(sessions[0].target().get(b"mine").is_some());
@@ -198,7 +207,7 @@ async fn etcd_answers_as_the_model_does() {
     let endpoints: Vec<EndpointAddress> = cluster.endpoints();
     for prefix in [Bytes::new(), PREFIX] {
         let server = ServerTarget::connect(&endpoints).await.unwrap();
-        let session = Session::open("etcd", server, Dialect::OldEtcd, limits(prefix)).await.unwrap();
+        let session = DifferentialSession::open("etcd", server, Dialect::OldEtcd, limits(prefix)).await.unwrap();
         assert!(session.has_leases());
         let agreement = run(&plan(3_000), &mut [session], |_| ()).await.unwrap();
         let agreement = agreement.unwrap_or_else(|failure| panic!("{failure}"));

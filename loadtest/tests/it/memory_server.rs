@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use braid_judges::model::{Dialect, Model};
-use braid_judges::{Answer, Request as KvRequest};
+use braid_judges::model::{Dialect, EtcdModel};
+use braid_judges::{KvOpRequest as KvRequest, KvOpResponse};
 use braid_loadtest::client::EndpointAddress;
 use braid_proto::etcd::etcdserverpb::kv_server::{Kv, KvServer};
 use braid_proto::etcd::etcdserverpb::lease_server::LeaseServer;
@@ -67,7 +67,7 @@ pub struct MemoryServer {
 
 /// All keys.
 pub struct MemoryServerState {
-    pub model: Model,
+    pub model: EtcdModel,
     /// Wakes the watches.
     changed: watch::Sender<()>,
     /// The revisions that watches do not receive once, and how often they do.
@@ -99,7 +99,7 @@ impl MemoryServer {
 
     async fn serve(faults: PutFaults, lease_fault: LeaseFault, watch_fault: WatchFault) -> Self {
         let state = Arc::new(Mutex::new(MemoryServerState {
-            model: Model::new(Dialect::Etcd),
+            model: EtcdModel::new(Dialect::Etcd),
             changed: watch::Sender::new(()),
             times_told: BTreeMap::new(),
             leases: BTreeMap::new(),
@@ -141,19 +141,19 @@ fn header(revision: i64) -> Option<ResponseHeader> {
 impl MemoryServerState {
     /// All keys, in order.
     pub fn keys(&mut self) -> Vec<KeyValue> {
-        let Ok(Answer::Range(all)) = self.answer(KvRequest::everything(0)) else { unreachable!() };
+        let Ok(KvOpResponse::Range(all)) = self.answer(KvRequest::everything(0)) else { unreachable!() };
         all.kvs
     }
 
     /// Answers as etcd does.
-    pub fn answer(&mut self, request: impl Into<KvRequest>) -> Result<Answer, Status> {
+    pub fn answer(&mut self, request: impl Into<KvRequest>) -> Result<KvOpResponse, Status> {
         let before = self.model.revision();
-        let answer = Answer::of(self.model.answer(&request.into()));
+        let answer = KvOpResponse::of(self.model.respond(&request.into()));
         if self.model.revision() > before {
             self.changed.send_replace(());
         }
         match answer {
-            Answer::Refused { code, message } => Err(Status::new(code, message)),
+            KvOpResponse::Refused { code, message } => Err(Status::new(code, message)),
             answer => Ok(answer),
         }
     }
@@ -189,7 +189,7 @@ impl Kv for MemoryKvService {
 
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let mut state = self.state.lock().await;
-        let Answer::Range(response) = state.answer(request.into_inner())? else { unreachable!() };
+        let KvOpResponse::Range(response) = state.answer(request.into_inner())? else { unreachable!() };
         Ok(Response::new(RangeResponse { header: state.header(), ..response }))
     }
 
@@ -229,7 +229,7 @@ impl Kv for MemoryKvService {
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let mut state = self.state.lock().await;
         let before = state.model.revision();
-        let Answer::Txn(response) = state.answer(request.into_inner())? else { unreachable!() };
+        let KvOpResponse::Txn(response) = state.answer(request.into_inner())? else { unreachable!() };
         if state.model.events(before + 1).iter().any(|event| event.r#type() == EventType::Put) {
             let fault = (state.txn_faults)(before.cast_unsigned());
             state.spoil(&fault)?;
@@ -242,7 +242,7 @@ impl Kv for MemoryKvService {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let mut state = self.state.lock().await;
-        let Answer::DeleteRange(response) = state.answer(request.into_inner())? else { unreachable!() };
+        let KvOpResponse::DeleteRange(response) = state.answer(request.into_inner())? else { unreachable!() };
         Ok(Response::new(DeleteRangeResponse { header: state.header(), ..response }))
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::memory_server::{MemoryServer, PutFault, PutFaults};
 use crate::window::{has_not_failed, is_incomplete, long_enough};
-use braid_judges::{Answer, Request};
+use braid_judges::{KvOpRequest, KvOpResponse};
 use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::keys::{Distribution, KeySpace};
 use braid_loadtest::loader::Loader;
@@ -183,8 +183,8 @@ async fn a_range_that_shows_too_few_keys_is_no_success() {
     let plan = plan("range-100".parse().unwrap(), &server.address);
     Benchmark::Operations(plan.workload).fill(&plan).await.unwrap();
     let middle = plan.keys.key(250);
-    let deleted = server.state.lock().await.answer(Request::delete(middle)).unwrap();
-    assert!(matches!(deleted, Answer::DeleteRange(response) if response.deleted == 1));
+    let deleted = server.state.lock().await.answer(KvOpRequest::delete(middle)).unwrap();
+    assert!(matches!(deleted, KvOpResponse::DeleteRange(response) if response.deleted == 1));
     let report = run_until_failure(plan).await;
     // Some ranges contain the missing key.
     assert!(report.errors.keys().any(|text| text.contains("should show 100, but it showed 99")), "{:?}", report.errors);

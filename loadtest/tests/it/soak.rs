@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::memory_server::{MemoryServer, PutFault, PutFaults};
 use crate::window::long_enough;
-use braid_judges::durability::{History, check};
+use braid_judges::durability::{WriterHistory, check};
 use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::writer::{SteadyWriter, WriterPlan};
 
@@ -15,11 +15,11 @@ fn plan(endpoints: Vec<EndpointAddress>) -> WriterPlan {
 }
 
 /// Writes until 1,000 puts are acknowledged. Returns the history and the violated properties.
-async fn soak(faults: PutFaults) -> (History, Vec<&'static str>) {
+async fn soak(faults: PutFaults) -> (WriterHistory, Vec<&'static str>) {
     soak_with_timeout(faults, LONG).await
 }
 
-async fn soak_with_timeout(faults: PutFaults, attempt: Duration) -> (History, Vec<&'static str>) {
+async fn soak_with_timeout(faults: PutFaults, attempt: Duration) -> (WriterHistory, Vec<&'static str>) {
     let server = MemoryServer::start(faults).await;
     let mut writer = SteadyWriter::start(WriterPlan { attempt, ..plan(vec![server.address.clone()]) }).await.unwrap();
     writer.acked_more(1_000, LONG).await.unwrap();

@@ -80,7 +80,7 @@ async fn splits_moves_merges_and_compactions_under_load_are_events_and_no_differ
     let etcdctl = Etcdctl::of(&cluster);
     let endpoints: Vec<EndpointAddress> =
         cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
-    let layout = Layout { prefixes: KEYS.iter().map(|key| format!("{key}/")).collect(), keys: 40, value_bytes: 100 };
+    let layout = KeyLayout { prefixes: KEYS.iter().map(|key| format!("{key}/")).collect(), keys: 40, value_bytes: 100 };
     let mut writer = SteadyWriter::start(WriterPlan { clients: 2, layout, ..WriterPlan::new(endpoints) })
         .await
         .expect("the load starts");

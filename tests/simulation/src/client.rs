@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use braid_judges::serializability::{Generator, Keys};
-use braid_judges::{Answer, Moment, Random, Recorder, Request, Violation, watches};
+use braid_judges::serializability::{RequestGenerator, WorkloadKeys};
+use braid_judges::{HistoryRecorder, HistoryTime, KvOpRequest, KvOpResponse, Random, Violation, watches};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::WatchRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -65,7 +65,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone)]
 pub struct Book {
     /// All requests and responses.
-    pub record: Rc<RefCell<Recorder>>,
+    pub record: Rc<RefCell<HistoryRecorder>>,
     /// Clients that have not sent all their requests yet.
     pub busy: Rc<RefCell<u32>>,
     /// Other clients that have not finished yet, such as those that watch, use leases or compact.
@@ -96,7 +96,7 @@ pub struct Book {
     pub bug: Option<Bug>,
 }
 
-fn now() -> Moment {
+fn now() -> HistoryTime {
     computers::elapsed().into()
 }
 
@@ -127,16 +127,16 @@ impl Book {
     }
 
     /// Sends the requests of one client of `setup`, whatever the responses are, and rests in between.
-    pub async fn ask(self, keys: Keys, setup: Setup, client: u32) -> Outcome {
+    pub async fn ask(self, keys: WorkloadKeys, setup: Setup, client: u32) -> Outcome {
         let Setup { seed, requests, rest, range_compares, .. } = setup;
         let mut random = Random::new(seed, 1_000 + u64::from(client));
-        let mut generator = Generator::new(keys.clone(), seed, client, 1);
+        let mut generator = RequestGenerator::new(keys.clone(), seed, client, 1);
         if range_compares {
             generator = generator.with_range_compares();
         }
         let mut channel = self.connect(&mut random);
         if client == 1 {
-            while call(channel.clone(), Request::get("is anybody there")).await.revision().is_none() {
+            while call(channel.clone(), KvOpRequest::get("is anybody there")).await.revision().is_none() {
                 sleep(PAUSE).await;
             }
             self.one(&mut channel, &mut random, client, keys.open_accounts()).await;
@@ -147,7 +147,7 @@ impl Book {
             let (_, request) = generator.draw();
             let answer = self.one(&mut channel, &mut random, client, request.clone()).await;
             if let Some(revision) = answer.revision() {
-                generator.learn(&request, &answer, revision);
+                generator.on_response(&request, &answer, revision);
             }
             if !rest.is_zero() {
                 sleep(rest.mul_f64(random.below(1_000) as f64 / 1_000.0)).await;
@@ -165,21 +165,21 @@ impl Book {
     }
 
     /// Sends one request, and records it.
-    async fn one(&self, channel: &mut Channel, random: &mut Random, client: u32, request: Request) -> Answer {
+    async fn one(&self, channel: &mut Channel, random: &mut Random, client: u32, request: KvOpRequest) -> KvOpResponse {
         let took_the_present = match &request {
-            Request::Range(range) => range.revision == 0,
-            Request::Compact(_) => false,
-            Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_) => true,
+            KvOpRequest::Range(range) => range.revision == 0,
+            KvOpRequest::Compact(_) => false,
+            KvOpRequest::Put(_) | KvOpRequest::DeleteRange(_) | KvOpRequest::Txn(_) => true,
         };
         let steady = self.scene.steady(computers::elapsed());
-        let asked = self.record.borrow_mut().asks(client, now(), request.clone());
+        let asked = self.record.borrow_mut().on_request(client, now(), request.clone());
         let answer = match timeout(ANSWER_TIMEOUT, call(channel.clone(), request.clone())).await {
             Ok(answer) => answer,
-            Err(_) => Answer::refused(&Status::deadline_exceeded("no answer in time")),
+            Err(_) => KvOpResponse::rejected(&Status::deadline_exceeded("no answer in time")),
         };
-        self.record.borrow_mut().answered(asked, now(), answer.clone());
+        self.record.borrow_mut().on_response(asked, now(), answer.clone());
         self.scene.history.borrow_mut().end_call(computers::elapsed(), answer.revision().is_some());
-        if took_the_present && answer == Answer::refused(&Status::from(error::COMPACTED)) {
+        if took_the_present && answer == KvOpResponse::rejected(&Status::from(error::COMPACTED)) {
             self.violated("untrue words", "a request that names no revision is told that it is compacted".to_owned());
         }
         self.judge_liveness(channel.server, &request, steady, &answer);
@@ -204,7 +204,7 @@ impl Book {
             let watch = self.record.borrow_mut().watches(&server, create.clone());
             // After a split it may lag for longer than events outlast a compaction, if that time is shortened.
             if self.crawls && world::span(MINUTE) < MINUTE {
-                self.record.borrow_mut().struck(&server);
+                self.record.borrow_mut().on_fault(&server);
             }
             let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
             let requests = futures::stream::once(std::future::ready(request));
@@ -215,12 +215,12 @@ impl Book {
                 while let Some(response) = told.message().await? {
                     let last = response.events.last().and_then(|event| Some(event.kv.as_ref()?.mod_revision));
                     tracing::trace!(?watch, last, compacted = response.compact_revision, "a watch has a response");
-                    self.record.borrow_mut().told(watch, now(), response);
+                    self.record.borrow_mut().on_watch_response(watch, now(), response);
                 }
                 Ok::<_, Status>(())
             })
             .await;
-            self.record.borrow_mut().leaves(watch);
+            self.record.borrow_mut().on_watch_closed(watch);
             sleep(PAUSE).await;
         }
         *self.beside.borrow_mut() -= 1;
@@ -228,13 +228,13 @@ impl Book {
     }
 }
 
-pub(super) async fn call(channel: Channel, request: Request) -> Answer {
+pub(super) async fn call(channel: Channel, request: KvOpRequest) -> KvOpResponse {
     let mut client = KvClient::new(channel);
     match request {
-        Request::Range(range) => client.range(range).await.map(tonic::Response::into_inner).into(),
-        Request::Put(put) => client.put(put).await.map(tonic::Response::into_inner).into(),
-        Request::DeleteRange(delete) => client.delete_range(delete).await.map(tonic::Response::into_inner).into(),
-        Request::Txn(txn) => client.txn(txn).await.map(tonic::Response::into_inner).into(),
-        Request::Compact(compact) => client.compact(compact).await.map(tonic::Response::into_inner).into(),
+        KvOpRequest::Range(range) => client.range(range).await.map(tonic::Response::into_inner).into(),
+        KvOpRequest::Put(put) => client.put(put).await.map(tonic::Response::into_inner).into(),
+        KvOpRequest::DeleteRange(delete) => client.delete_range(delete).await.map(tonic::Response::into_inner).into(),
+        KvOpRequest::Txn(txn) => client.txn(txn).await.map(tonic::Response::into_inner).into(),
+        KvOpRequest::Compact(compact) => client.compact(compact).await.map(tonic::Response::into_inner).into(),
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_host::memory_disk::{rows_read, unmount_all};
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{
@@ -54,17 +54,17 @@ pub fn measure(seed: u64, keys: u64) -> Vec<(String, Work)> {
             cluster.fill(area, keys).await;
         }
         cluster.ask(delete(key(QUEUE, 0), key(QUEUE, keys - 1))).await;
-        let past = cluster.ask(Request::Txn(puts(AREAS.map(|area| key(area, 0))))).await;
+        let past = cluster.ask(KvOpRequest::Txn(puts(AREAS.map(|area| key(area, 0))))).await;
         let mut draw = Draw { random: Random::new(seed, 1), keys, past };
         for _ in 0..10 {
-            cluster.ask(Request::Txn(puts([draw.key()]))).await;
+            cluster.ask(KvOpRequest::Txn(puts([draw.key()]))).await;
         }
         sleep(SETTLED).await;
         let restart = cluster.work(1, async || {
             cluster.kills.set(true);
             sleep(SETTLED).await;
             cluster.until_ready().await;
-            cluster.ask(Request::Range(RangeRequest { limit: 1, ..range("a", "d") })).await;
+            cluster.ask(KvOpRequest::Range(RangeRequest { limit: 1, ..range("a", "d") })).await;
         });
         let mut found = vec![("a kill of all servers, and the first page".to_owned(), [restart.await[0], 0, 0, 0, 0])];
         let watch = async || {
@@ -96,7 +96,11 @@ pub fn write_after_a_large_delete(seed: u64, keys: u64) -> [Duration; 4] {
         let value = Bytes::from(vec![0; 64 << 10]);
         for n in 0..keys {
             cluster
-                .ask(Request::Put(PutRequest { key: key('b', n).into(), value: value.clone(), ..Default::default() }))
+                .ask(KvOpRequest::Put(PutRequest {
+                    key: key('b', n).into(),
+                    value: value.clone(),
+                    ..Default::default()
+                }))
                 .await;
         }
         net::arrives_every(150);
@@ -110,10 +114,10 @@ pub fn write_after_a_large_delete(seed: u64, keys: u64) -> [Duration; 4] {
         };
         let all = WatchCreateRequest { key: "b".into(), range_end: "c".into(), start_revision, ..Default::default() };
         let (put, spread, deleted, compared, events) = futures::join!(
-            timed(Request::Txn(puts([key('b', keys / 2)]))),
-            timed(Request::Txn(puts([key('a', 0), key('b', 0)]))),
+            timed(KvOpRequest::Txn(puts([key('b', keys / 2)]))),
+            timed(KvOpRequest::Txn(puts([key('a', 0), key('b', 0)]))),
             timed(delete(key('b', keys - 9), key('b', keys))),
-            timed(Request::Txn(TxnRequest { compare, success: put_anyway.clone(), failure: put_anyway })),
+            timed(KvOpRequest::Txn(TxnRequest { compare, success: put_anyway.clone(), failure: put_anyway })),
             cluster.watch(all, keys as usize + 2),
         );
         let mut told: Vec<_> = events.into_iter().map(|event| event.kv.expect("an event has a key").key).collect();
@@ -139,21 +143,21 @@ impl Cluster {
 
     async fn until_ready(&self) {
         for server in &self.servers {
-            while call(server.clone(), Request::get("is anybody there")).await.revision().is_none() {
+            while call(server.clone(), KvOpRequest::get("is anybody there")).await.revision().is_none() {
                 sleep(Duration::from_millis(50)).await;
             }
         }
     }
 
     /// Returns the revision of the response.
-    async fn ask(&self, request: Request) -> i64 {
+    async fn ask(&self, request: KvOpRequest) -> i64 {
         let answer = call(self.next_server(), request.clone()).await;
         answer.revision().unwrap_or_else(|| panic!("{request:?}: {answer:?}"))
     }
 
     async fn fill(&self, area: char, keys: u64) {
         for first in (0..keys).step_by(125) {
-            self.ask(Request::Txn(puts((first..keys.min(first + 125)).map(|n| key(area, n))))).await;
+            self.ask(KvOpRequest::Txn(puts((first..keys.min(first + 125)).map(|n| key(area, n))))).await;
         }
     }
 

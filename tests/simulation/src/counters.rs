@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use braid_judges::Moment;
+use braid_judges::HistoryTime;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
 use crate::{ambush, computers, crash, destructions, rejections};
@@ -19,7 +19,7 @@ thread_local! {
 pub struct Counters {
     holes: Arc<AtomicU64>,
     entries: Arc<AtomicU64>,
-    lost_regions: RefCell<Vec<Moment>>,
+    lost_regions: RefCell<Vec<HistoryTime>>,
 }
 
 impl Counters {
@@ -34,7 +34,7 @@ impl Counters {
     }
 
     /// When revocations of leases have skipped a region that did not respond (rule L2).
-    pub fn lost_regions(&self) -> Vec<Moment> {
+    pub fn lost_regions(&self) -> Vec<HistoryTime> {
         self.lost_regions.take()
     }
 }

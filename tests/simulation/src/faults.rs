@@ -292,7 +292,7 @@ impl Faults {
         }
         if now.as_millis().is_multiple_of(REMINDER.as_millis()) {
             let servers = self.troubles.iter().flat_map(|(_, trouble)| trouble.servers());
-            servers.for_each(|server| on.book.record.borrow_mut().struck(&name(server)));
+            servers.for_each(|server| on.book.record.borrow_mut().on_fault(&name(server)));
             for (one, other) in self.troubles.iter().flat_map(|(_, trouble)| trouble.links(on.machines.len() as u64)) {
                 on.book.scene.history.borrow_mut().harm(one, other, now);
             }
@@ -529,7 +529,7 @@ impl Struck<'_, '_> {
 
     /// Records that the traffic between these two is disturbed.
     fn disturb(&self, one: Address, other: Address) {
-        [one, other].iter().for_each(|server| self.book.record.borrow_mut().struck(&name(*server)));
+        [one, other].iter().for_each(|server| self.book.record.borrow_mut().on_fault(&name(*server)));
         self.book.scene.history.borrow_mut().harm(one, other, self.computers.elapsed());
         self.book.scene.falls_silent(true, self.computers.elapsed());
     }
@@ -588,7 +588,7 @@ impl Struck<'_, '_> {
     }
 
     fn is_away(&self, server: Address) {
-        self.book.record.borrow_mut().struck(&name(server));
+        self.book.record.borrow_mut().on_fault(&name(server));
         self.book.scene.leaves(server, self.computers.elapsed());
     }
 

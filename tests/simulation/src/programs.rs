@@ -10,10 +10,10 @@ use std::time::Duration;
 use std::{fmt, panic, thread};
 
 use braid_host::memory_disk;
-use braid_judges::differential::{self, Agreement, Limits, Plan, Session, Target};
+use braid_judges::differential::{self, Agreement, DifferentialPlan, DifferentialSession, ProgramTarget, TargetLimits};
 use braid_judges::model::Dialect;
-use braid_judges::programs::{Shape, universe};
-use braid_judges::{Answer, Recorder, Request};
+use braid_judges::programs::{ProgramShape, universe};
+use braid_judges::{HistoryRecorder, KvOpRequest, KvOpResponse};
 use braid_proto::etcd::etcdserverpb::LeaseGrantRequest;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::key::user_key;
@@ -155,7 +155,7 @@ pub(crate) fn world_of(seed: u64) -> crate::Setup {
 async fn ask(setup: Setup, found: Rc<RefCell<Result<Agreement, String>>>) -> Outcome {
     let Setup { seed, requests, changes, .. } = setup;
     let book = Book {
-        record: Rc::new(RefCell::new(Recorder::new(1))),
+        record: Rc::new(RefCell::new(HistoryRecorder::new(1))),
         busy: Rc::new(RefCell::new(1)),
         beside: Rc::default(),
         begun: Rc::default(),
@@ -182,9 +182,9 @@ async fn ask(setup: Setup, found: Rc<RefCell<Result<Agreement, String>>>) -> Out
     let asker = async {
         let cluster = Cluster::connect().await;
         *book.begun.borrow_mut() = true;
-        let limits = Limits { prefix: Bytes::new(), compactions: true };
-        let mut sessions = [Session::open("the cluster", cluster, Dialect::Etcd, limits).await?];
-        let shape = Shape {
+        let limits = TargetLimits { prefix: Bytes::new(), compactions: true };
+        let mut sessions = [DifferentialSession::open("the cluster", cluster, Dialect::Etcd, limits).await?];
+        let shape = ProgramShape {
             length: 40,
             dialect: Dialect::Etcd,
             unknown_sorts: true,
@@ -193,7 +193,8 @@ async fn ask(setup: Setup, found: Rc<RefCell<Result<Agreement, String>>>) -> Out
             physical: true,
             serializable: true,
         };
-        let outcome = differential::run(&Plan { seed, first: 0, requests, shape }, &mut sessions, |_| ()).await?;
+        let outcome =
+            differential::run(&DifferentialPlan { seed, first: 0, requests, shape }, &mut sessions, |_| ()).await?;
         *found.borrow_mut() = outcome.map_err(|failure| failure.to_string());
         *book.busy.borrow_mut() = 0;
         Ok(())
@@ -212,7 +213,7 @@ impl Cluster {
     async fn connect() -> Self {
         let servers: Vec<Channel> = (1..=SERVERS).map(|number| connect_to(&name(number))).collect();
         for server in &servers {
-            while call(server.clone(), Request::get("is anybody there")).await.revision().is_none() {
+            while call(server.clone(), KvOpRequest::get("is anybody there")).await.revision().is_none() {
                 sleep(Duration::from_millis(50)).await;
             }
         }
@@ -220,13 +221,15 @@ impl Cluster {
     }
 }
 
-impl Target for Cluster {
-    async fn answer(&mut self, request: &Request) -> Answer {
+impl ProgramTarget for Cluster {
+    async fn respond(&mut self, request: &KvOpRequest) -> KvOpResponse {
         let server = self.servers[self.next % self.servers.len()].clone();
         self.next += 1;
         match timeout(REQUEST_TIMEOUT, call(server, request.clone())).await {
             Ok(answer) => answer,
-            Err(_) => Answer::refused(&Status::deadline_exceeded(format!("no answer within {REQUEST_TIMEOUT:?}"))),
+            Err(_) => {
+                KvOpResponse::rejected(&Status::deadline_exceeded(format!("no answer within {REQUEST_TIMEOUT:?}")))
+            }
         }
     }
 

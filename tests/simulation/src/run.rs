@@ -10,8 +10,8 @@ use std::time::Duration;
 use std::{fmt, panic, thread};
 
 use braid_host::memory_disk::unmount_all;
-use braid_judges::serializability::Keys;
-use braid_judges::{Recorder, Violation};
+use braid_judges::serializability::WorkloadKeys;
+use braid_judges::{HistoryRecorder, Violation};
 use braid_proto::key::user_key;
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -221,8 +221,8 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
 /// Starts all clients, and a witness that reads at the end what the judges need.
 fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     let (seed, prefixes) = (setup.seed, Setup::prefixes().map(str::to_owned));
-    let keys = Keys::new(&prefixes, 3).expect("prefixes that differ");
-    let mut record = Recorder::new(1);
+    let keys = WorkloadKeys::new(&prefixes, 3).expect("prefixes that differ");
+    let mut record = HistoryRecorder::new(1);
     record.accounts(keys.accounts());
     let beside =
         [setup.leases, setup.compactions.is_some(), setup.lists, setup.races, setup.splits, setup.relays, setup.bulk]
@@ -360,7 +360,7 @@ fn go_on(
 }
 
 /// FNV-1a over all requests with their times and answers.
-fn trace(record: &Recorder) -> u64 {
+fn trace(record: &HistoryRecorder) -> u64 {
     let text = record.history().ops.iter().map(|op| format!("{op:?}"));
     text.flat_map(String::into_bytes)
         .fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))

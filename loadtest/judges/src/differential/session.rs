@@ -6,15 +6,15 @@ use braid_proto::etcd::etcdserverpb::{CompactionRequest, DeleteRangeRequest, Ran
 use bytes::Bytes;
 use tonic::Code;
 
-use super::target::Target;
-use crate::model::{Dialect, Model, NEVER_COMPACTED};
-use crate::programs::{Difference, LEASES, Place, Program, compare};
+use super::target::ProgramTarget;
+use crate::model::{Dialect, EtcdModel, NEVER_COMPACTED};
+use crate::programs::{FieldMismatch, LEASES, ProgramBase, RequestProgram, compare};
 use crate::ranges::prefix_end;
-use crate::{Answer, Request};
+use crate::{KvOpRequest, KvOpResponse};
 
 /// What a session may do to the target.
 #[derive(Debug, Clone)]
-pub struct Limits {
+pub struct TargetLimits {
     /// Prefix of all keys. Without it, programs use the whole store, which must be empty.
     pub prefix: Bytes,
     /// Programs may compact the target's history at any time.
@@ -23,12 +23,12 @@ pub struct Limits {
 
 /// A target that programs run against.
 #[derive(Debug)]
-pub struct Session<T> {
+pub struct DifferentialSession<T> {
     /// What to call it.
     pub name: String,
     target: T,
     dialect: Dialect,
-    limits: Limits,
+    limits: TargetLimits,
     leases: Vec<i64>,
     /// The target's compacted revision; none if it is not known.
     compacted: Option<i64>,
@@ -38,16 +38,16 @@ pub struct Session<T> {
 
 /// The result of a program.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outcome {
+pub struct ProgramOutcome {
     /// Requests that were answered.
     pub requests: usize,
     /// Where the last answer differs, if it does.
-    pub difference: Option<Difference>,
+    pub difference: Option<FieldMismatch>,
 }
 
-impl<T: Target> Session<T> {
+impl<T: ProgramTarget> DifferentialSession<T> {
     /// Prepares the target: grants leases, and compacts once so that the compacted revision is known.
-    pub async fn open(name: &str, mut target: T, dialect: Dialect, limits: Limits) -> anyhow::Result<Self> {
+    pub async fn open(name: &str, mut target: T, dialect: Dialect, limits: TargetLimits) -> anyhow::Result<Self> {
         let mut leases = Vec::new();
         for lease in LEASES {
             if target.grant(lease).await.with_context(|| name.to_owned())? {
@@ -57,11 +57,11 @@ impl<T: Target> Session<T> {
         let mut session = Self { name: name.to_owned(), target, dialect, limits, leases, compacted: None, stale: 0 };
         if session.limits.prefix.is_empty() {
             let everything = RangeRequest { count_only: true, ..session.everything() };
-            match session.target.answer(&Request::Range(everything)).await {
-                Answer::Range(answer) if answer.count == 0 => {}
-                Answer::Range(answer) => bail!(
+            match session.target.respond(&KvOpRequest::Range(everything)).await {
+                KvOpResponse::Range(response) if response.count == 0 => {}
+                KvOpResponse::Range(response) => bail!(
                     "{name} holds {} keys: programs that use the whole store delete all of them, so it must be empty",
-                    answer.count
+                    response.count
                 ),
                 other => bail!("{name} cannot be read: {other:?}"),
             }
@@ -87,49 +87,57 @@ impl<T: Target> Session<T> {
     ///
     /// # Errors
     /// The program could not be started: the target cannot be cleaned up or compacted.
-    pub async fn run(&mut self, program: &Program) -> anyhow::Result<Outcome> {
+    pub async fn run(&mut self, program: &RequestProgram) -> anyhow::Result<ProgramOutcome> {
         let base = self.clean().await?;
         let compacted = self.compacted(base).await?;
-        let mut model = Model::starting_at(self.dialect, base, compacted);
+        let mut model = EtcdModel::starting_at(self.dialect, base, compacted);
         self.leases.iter().for_each(|&lease| model.grant(lease));
-        let place = Place { base, prefix: self.limits.prefix.clone() };
+        let place = ProgramBase { base, prefix: self.limits.prefix.clone() };
         for (at, request) in program.requests.iter().enumerate() {
             let request = place.put(request);
-            let answer = self.target.answer(&request).await;
-            if let Err(difference) = self.judge(&mut model, base, &request, &answer) {
+            let response = self.target.respond(&request).await;
+            if let Err(difference) = self.judge(&mut model, base, &request, &response) {
                 // The target may have done something else than the model.
                 self.compacted = None;
-                return Ok(Outcome { requests: at + 1, difference: Some(difference) });
+                return Ok(ProgramOutcome { requests: at + 1, difference: Some(difference) });
             }
         }
         self.compacted = Some(model.compacted());
-        Ok(Outcome { requests: program.requests.len(), difference: None })
+        Ok(ProgramOutcome { requests: program.requests.len(), difference: None })
     }
 
-    fn judge(&mut self, model: &mut Model, base: i64, request: &Request, answer: &Answer) -> Result<(), Difference> {
-        let expected = match (request, answer.revision()) {
-            (Request::Range(range), Some(seen)) if range.serializable && seen < base => {
+    fn judge(
+        &mut self,
+        model: &mut EtcdModel,
+        base: i64,
+        request: &KvOpRequest,
+        response: &KvOpResponse,
+    ) -> Result<(), FieldMismatch> {
+        let expected = match (request, response.revision()) {
+            (KvOpRequest::Range(range), Some(seen)) if range.serializable && seen < base => {
                 self.stale += 1;
                 return Ok(());
             }
             // A replica may lag: the answer must be right for the revision that the replica has reached.
-            (Request::Range(range), Some(seen)) if range.serializable && seen < model.revision() => {
-                model.as_of(seen).answer(request)
+            (KvOpRequest::Range(range), Some(seen)) if range.serializable && seen < model.revision() => {
+                model.as_of(seen).respond(request)
             }
-            _ => model.answer(request),
+            _ => model.respond(request),
         };
-        compare(&expected, answer)
+        compare(&expected, response)
     }
 
     /// Deletes what earlier programs may have left, and returns the target's revision.
     async fn clean(&mut self) -> anyhow::Result<i64> {
         let RangeRequest { key, range_end, .. } = self.everything();
         let all = DeleteRangeRequest { key, range_end, prev_kv: false };
-        let deleted = self.target.answer(&Request::DeleteRange(all)).await;
+        let deleted = self.target.respond(&KvOpRequest::DeleteRange(all)).await;
         // Not the revision of the delete, whose header could be wrong.
-        let read = self.target.answer(&Request::Range(self.everything())).await;
+        let read = self.target.respond(&KvOpRequest::Range(self.everything())).await;
         match (&deleted, &read, read.revision()) {
-            (Answer::DeleteRange(_), Answer::Range(range), Some(revision)) if range.kvs.is_empty() => Ok(revision),
+            (KvOpResponse::DeleteRange(_), KvOpResponse::Range(range), Some(revision)) if range.kvs.is_empty() => {
+                Ok(revision)
+            }
             _ => bail!("{} cannot be cleaned up before a program: {deleted:?}, then {read:?}", self.name),
         }
     }
@@ -140,20 +148,19 @@ impl<T: Target> Session<T> {
             return Ok(compacted);
         }
         let request = match self.limits.compactions {
-            true => Request::Compact(CompactionRequest { revision: base, physical: false }),
-            false => Request::Txn(TxnRequest { success: vec![negative_range()], ..TxnRequest::default() }),
+            true => KvOpRequest::Compact(CompactionRequest { revision: base, physical: false }),
+            false => KvOpRequest::Txn(TxnRequest { success: vec![negative_range()], ..TxnRequest::default() }),
         };
-        let answer = self.target.answer(&request).await;
-        let refused =
-            matches!(&answer, Answer::Refused { code: Code::OutOfRange, message } if message.contains("compacted"));
-        let compacted = match (self.limits.compactions, &answer) {
-            (true, Answer::Compact(_)) => base,
+        let response = self.target.respond(&request).await;
+        let rejected = matches!(&response, KvOpResponse::Refused { code: Code::OutOfRange, message } if message.contains("compacted"));
+        let compacted = match (self.limits.compactions, &response) {
+            (true, KvOpResponse::Compact(_)) => base,
             // Nothing was written since the last compaction.
-            (true, _) if refused => base,
-            (false, Answer::Txn(_)) => NEVER_COMPACTED,
+            (true, _) if rejected => base,
+            (false, KvOpResponse::Txn(_)) => NEVER_COMPACTED,
             // It was compacted somewhere below; programs do not read there.
-            (false, _) if refused => 0,
-            _ => bail!("{} does not report its compacted revision: {answer:?}", self.name),
+            (false, _) if rejected => 0,
+            _ => bail!("{} does not report its compacted revision: {response:?}", self.name),
         };
         self.compacted = Some(compacted);
         Ok(compacted)

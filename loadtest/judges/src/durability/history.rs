@@ -5,11 +5,11 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::Moment;
+use crate::HistoryTime;
 
 /// The keys that are written.
 #[derive(Debug, Clone)]
-pub struct Layout {
+pub struct KeyLayout {
     /// Prefixes of keys, used in turn: give one in each region to write to all regions. No prefix may start with another, and no other key
     /// may start with one of them.
     pub prefixes: Vec<String>,
@@ -21,7 +21,7 @@ pub struct Layout {
 /// Room for the key and the number in a value.
 pub const VALUE_BYTES_MIN: usize = 24;
 
-impl Layout {
+impl KeyLayout {
     /// Checks what other code relies on.
     pub fn check(&self) -> anyhow::Result<()> {
         anyhow::ensure!(self.keys > 0, "there must be at least one key");
@@ -67,14 +67,14 @@ impl Layout {
 
 /// One put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Write {
+pub struct RecordedPut {
     pub key: u32,
     /// Its number: higher than that of every earlier write of the key.
     pub number: u32,
     /// Just before it was sent.
-    pub sent: Moment,
+    pub sent: HistoryTime,
     /// Just after the answer arrived or the client stopped waiting.
-    pub ended: Moment,
+    pub ended: HistoryTime,
     /// What the answer was.
     pub outcome: PutOutcome,
 }
@@ -92,21 +92,21 @@ pub enum PutOutcome {
 
 /// One linearizable get of a key by its writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Read {
+pub struct RecordedGet {
     pub key: u32,
     /// Just before it was sent.
-    pub sent: Moment,
+    pub sent: HistoryTime,
     /// Just after its answer came.
-    pub ended: Moment,
+    pub ended: HistoryTime,
     /// Revision in the header.
     pub revision: i64,
     /// What was there.
-    pub found: Option<Found>,
+    pub found: Option<ObservedKey>,
 }
 
 /// A key as a read returned it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Found {
+pub struct ObservedKey {
     /// The write that created the value; none if it was not written here.
     pub number: Option<u32>,
     pub mod_revision: i64,
@@ -116,16 +116,16 @@ pub struct Found {
 
 /// Everything the writers did.
 #[derive(Debug, Clone, Default)]
-pub struct History {
+pub struct WriterHistory {
     /// All puts, in any order.
-    pub writes: Vec<Write>,
+    pub writes: Vec<RecordedPut>,
     /// All answered gets, in any order.
-    pub reads: Vec<Read>,
+    pub reads: Vec<RecordedGet>,
 }
 
-impl History {
+impl WriterHistory {
     /// Acknowledged puts with their revisions.
-    pub fn acked(&self) -> impl Iterator<Item = (&Write, i64)> {
+    pub fn acked(&self) -> impl Iterator<Item = (&RecordedPut, i64)> {
         self.writes.iter().filter_map(|write| match write.outcome {
             PutOutcome::Acked(revision) => Some((write, revision)),
             PutOutcome::Unknown | PutOutcome::Refused => None,
@@ -148,8 +148,8 @@ impl History {
 mod tests {
     use super::*;
 
-    fn layout() -> Layout {
-        Layout { prefixes: vec!["a/".into(), "b/".into()], keys: 100, value_bytes: 40 }
+    fn layout() -> KeyLayout {
+        KeyLayout { prefixes: vec!["a/".into(), "b/".into()], keys: 100, value_bytes: 40 }
     }
 
     #[test]
@@ -179,10 +179,10 @@ mod tests {
     #[test]
     fn impossible_layouts_are_refused() {
         assert!(layout().check().is_ok());
-        assert!(Layout { keys: 0, ..layout() }.check().is_err());
-        assert!(Layout { value_bytes: 10, ..layout() }.check().is_err());
+        assert!(KeyLayout { keys: 0, ..layout() }.check().is_err());
+        assert!(KeyLayout { value_bytes: 10, ..layout() }.check().is_err());
         for prefixes in [vec![], vec!["".to_owned()], vec!["a".into(), "ab".into()], vec!["a".into(), "a".into()]] {
-            assert!(Layout { prefixes, ..layout() }.check().is_err());
+            assert!(KeyLayout { prefixes, ..layout() }.check().is_err());
         }
     }
 }

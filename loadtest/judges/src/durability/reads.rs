@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{Found, History, Observation, PutOutcome, Read, against_the_past};
-use crate::{Moment, Violation};
+use super::{Observation, ObservedKey, PutOutcome, RecordedGet, WriterHistory, check_against_earlier};
+use crate::{HistoryTime, Violation};
 
 /// Checks it.
-pub fn check(history: &History) -> Vec<Violation> {
-    let mut keys = BTreeMap::<u32, Vec<Observation<Option<&Read>>>>::new();
+pub fn check(history: &WriterHistory) -> Vec<Violation> {
+    let mut keys = BTreeMap::<u32, Vec<Observation<Option<&RecordedGet>>>>::new();
     for (write, shown) in history.acked() {
         let observation = Observation { sent: write.sent, ended: write.ended, shown, what: None };
         keys.entry(write.key).or_default().push(observation);
@@ -22,7 +22,7 @@ pub fn check(history: &History) -> Vec<Violation> {
         history.writes.iter().map(|write| ((write.key, write.number), (write.sent, write.outcome))).collect();
     let mut texts = Vec::new();
     for (key, observations) in &keys {
-        against_the_past(observations, |observation, past| {
+        check_against_earlier(observations, |observation, past| {
             let Some(read) = observation.what else { return };
             if let Some(past) = past.filter(|&past| past > observation.shown) {
                 let state = match read.found {
@@ -38,8 +38,12 @@ pub fn check(history: &History) -> Vec<Violation> {
 }
 
 /// What is wrong with the value that a get returned, if anything.
-fn judge(read: &Read, found: Found, written: &HashMap<(u32, u32), (Moment, PutOutcome)>) -> Option<String> {
-    let Found { number, mod_revision, .. } = found;
+fn judge(
+    read: &RecordedGet,
+    found: ObservedKey,
+    written: &HashMap<(u32, u32), (HistoryTime, PutOutcome)>,
+) -> Option<String> {
+    let ObservedKey { number, mod_revision, .. } = found;
     let key = read.key;
     let Some(number) = number else {
         return Some(format!("a get of key {key} saw a value that was never written, of revision {mod_revision}"));
@@ -60,10 +64,10 @@ fn judge(read: &Read, found: Found, written: &HashMap<(u32, u32), (Moment, PutOu
 mod tests {
     use super::super::testing::*;
     use super::*;
-    use crate::durability::Write;
+    use crate::durability::RecordedPut;
 
     /// Two acknowledged writes of key 1 and one of unknown outcome, then a get.
-    fn violations(found: Option<Found>) -> usize {
+    fn violations(found: Option<ObservedKey>) -> usize {
         let writes = [acked(1, 1, (0, 1), 10), acked(1, 2, (2, 3), 12), unknown(1, 3, (4, 5))];
         check(&history(writes, [read(1, (6, 7), 20, found)])).len()
     }
@@ -82,7 +86,7 @@ mod tests {
 
     #[test]
     fn impossible_values_are_found() {
-        assert_eq!(violations(Some(Found { number: None, mod_revision: 12, version: 2 })), 1);
+        assert_eq!(violations(Some(ObservedKey { number: None, mod_revision: 12, version: 2 })), 1);
         assert_eq!(violations(Some(found(2, 13, 2))), 1, "another revision than acknowledged");
         assert_eq!(violations(Some(found(4, 13, 3))), 1, "a write that was never sent");
         assert_eq!(violations(Some(found(3, 21, 3))), 1, "a revision above the header's");
@@ -91,7 +95,7 @@ mod tests {
     #[test]
     fn a_get_that_runs_with_a_write_may_see_it_or_not() {
         let during = |found| {
-            let writes: [Write; 2] = [acked(1, 1, (0, 1), 10), acked(1, 2, (2, 9), 12)];
+            let writes: [RecordedPut; 2] = [acked(1, 1, (0, 1), 10), acked(1, 2, (2, 9), 12)];
             check(&history(writes, [read(1, (3, 4), 20, Some(found))])).len()
         };
         assert_eq!((during(found(1, 10, 1)), during(found(2, 12, 2))), (0, 0));

@@ -6,12 +6,12 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::mvccpb::KeyValue;
 
-use super::refusal::{COMPACTED, FUTURE};
-use super::{Dialect, Model, RangeReply, Refusal};
+use super::etcd_error::{COMPACTED, FUTURE};
+use super::{Dialect, EtcdModel, ModelError, RangeReply};
 
-impl Model {
+impl EtcdModel {
     /// The answer if `now` is the newest visible revision.
-    pub(super) fn range(&self, request: &RangeRequest, now: i64) -> Result<RangeReply, Refusal> {
+    pub(super) fn range(&self, request: &RangeRequest, now: i64) -> Result<RangeReply, ModelError> {
         let at = if request.revision <= 0 { now } else { request.revision };
         if at > now {
             return Err(FUTURE);

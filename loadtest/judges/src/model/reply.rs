@@ -9,13 +9,13 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::etcd::mvccpb::KeyValue;
 
-use super::Refusal;
+use super::ModelError;
 use super::range::order;
-use crate::Answer;
+use crate::KvOpResponse;
 
 /// What the model answers. `revision` is the one in the header.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Reply {
+pub enum ModelReply {
     /// To a Range.
     Range(RangeReply),
     /// To a Put.
@@ -73,7 +73,7 @@ pub struct TxnReply {
     /// Whether every comparison held.
     pub succeeded: bool,
     /// One for each operation of the branch that ran.
-    pub replies: Vec<Reply>,
+    pub replies: Vec<ModelReply>,
 }
 
 impl RangeReply {
@@ -102,12 +102,12 @@ impl RangeReply {
     }
 }
 
-impl Answer {
+impl KvOpResponse {
     /// The answer of a server that agrees with the model.
-    pub fn of(reply: Result<Reply, Refusal>) -> Self {
+    pub fn of(reply: Result<ModelReply, ModelError>) -> Self {
         match reply {
-            Err(Refusal { code, message }) => Self::Refused { code, message: message.to_owned() },
-            Ok(Reply::Compact { revision }) => Self::Compact(CompactionResponse { header: header(revision) }),
+            Err(ModelError { code, message }) => Self::Refused { code, message: message.to_owned() },
+            Ok(ModelReply::Compact { revision }) => Self::Compact(CompactionResponse { header: header(revision) }),
             Ok(reply) => match on_wire(reply) {
                 OpResponse::ResponseRange(response) => Self::Range(response),
                 OpResponse::ResponsePut(response) => Self::Put(response),
@@ -118,23 +118,25 @@ impl Answer {
     }
 }
 
-fn on_wire(reply: Reply) -> OpResponse {
+fn on_wire(reply: ModelReply) -> OpResponse {
     match reply {
-        Reply::Range(reply) => OpResponse::ResponseRange(RangeResponse {
+        ModelReply::Range(reply) => OpResponse::ResponseRange(RangeResponse {
             header: header(reply.revision),
             kvs: (0..reply.returned).map(|at| reply.shown(at)).collect(),
             more: reply.more,
             count: reply.count,
         }),
-        Reply::Put { revision, prev_kv } => OpResponse::ResponsePut(PutResponse { header: header(revision), prev_kv }),
-        Reply::DeleteRange { revision, deleted, prev_kvs } => {
+        ModelReply::Put { revision, prev_kv } => {
+            OpResponse::ResponsePut(PutResponse { header: header(revision), prev_kv })
+        }
+        ModelReply::DeleteRange { revision, deleted, prev_kvs } => {
             OpResponse::ResponseDeleteRange(DeleteRangeResponse { header: header(revision), deleted, prev_kvs })
         }
-        Reply::Txn(TxnReply { revision, succeeded, replies }) => {
+        ModelReply::Txn(TxnReply { revision, succeeded, replies }) => {
             let responses = replies.into_iter().map(|reply| ResponseOp { response: Some(on_wire(reply)) }).collect();
             OpResponse::ResponseTxn(TxnResponse { header: header(revision), succeeded, responses })
         }
-        Reply::Compact { .. } => unreachable!("no operation of a transaction"),
+        ModelReply::Compact { .. } => unreachable!("no operation of a transaction"),
     }
 }
 

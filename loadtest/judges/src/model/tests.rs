@@ -9,12 +9,12 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use bytes::Bytes;
 
-use super::refusal::{
+use super::etcd_error::{
     COMPACTED, DUPLICATE_KEY, EMPTY_KEY, FUTURE, INVALID_SORT, KEY_NOT_FOUND, LEASE_NOT_FOUND, LEASE_PROVIDED,
     TOO_MANY_OPS, VALUE_PROVIDED,
 };
-use super::{Dialect, Model, RangeReply, Refusal, Reply, TxnReply};
-use crate::Request;
+use super::{Dialect, EtcdModel, ModelError, ModelReply, RangeReply, TxnReply};
+use crate::KvOpRequest;
 
 const VERSION: i32 = 0;
 const CREATE: i32 = 1;
@@ -74,11 +74,11 @@ fn key_value(key: &str, value: &str, create: i64, modified: i64, version: i64) -
 }
 
 /// A store at revision 1, with short functions for requests.
-struct Store(Model);
+struct Store(EtcdModel);
 
 impl Store {
     fn new() -> Self {
-        Self(Model::new(Dialect::Etcd))
+        Self(EtcdModel::new(Dialect::Etcd))
     }
 
     fn put(&mut self, key: &str, value: &str) -> i64 {
@@ -88,23 +88,23 @@ impl Store {
         }
     }
 
-    fn try_put(&mut self, request: PutRequest) -> Result<(i64, Option<KeyValue>), Refusal> {
-        match self.0.answer(&Request::Put(request))? {
-            Reply::Put { revision, prev_kv } => Ok((revision, prev_kv)),
+    fn try_put(&mut self, request: PutRequest) -> Result<(i64, Option<KeyValue>), ModelError> {
+        match self.0.respond(&KvOpRequest::Put(request))? {
+            ModelReply::Put { revision, prev_kv } => Ok((revision, prev_kv)),
             other => panic!("{other:?}"),
         }
     }
 
     fn delete(&mut self, request: DeleteRangeRequest) -> (i64, i64, Vec<KeyValue>) {
-        match self.0.answer(&Request::DeleteRange(request)) {
-            Ok(Reply::DeleteRange { revision, deleted, prev_kvs }) => (revision, deleted, prev_kvs),
+        match self.0.respond(&KvOpRequest::DeleteRange(request)) {
+            Ok(ModelReply::DeleteRange { revision, deleted, prev_kvs }) => (revision, deleted, prev_kvs),
             other => panic!("{other:?}"),
         }
     }
 
-    fn try_get(&mut self, request: RangeRequest) -> Result<RangeReply, Refusal> {
-        match self.0.answer(&Request::Range(request))? {
-            Reply::Range(reply) => Ok(reply),
+    fn try_get(&mut self, request: RangeRequest) -> Result<RangeReply, ModelError> {
+        match self.0.respond(&KvOpRequest::Range(request))? {
+            ModelReply::Range(reply) => Ok(reply),
             other => panic!("{other:?}"),
         }
     }
@@ -120,9 +120,9 @@ impl Store {
         (keys.collect::<Vec<_>>().join(" "), reply.more)
     }
 
-    fn try_txn(&mut self, request: TxnRequest) -> Result<TxnReply, Refusal> {
-        match self.0.answer(&Request::Txn(request))? {
-            Reply::Txn(reply) => Ok(reply),
+    fn try_txn(&mut self, request: TxnRequest) -> Result<TxnReply, ModelError> {
+        match self.0.respond(&KvOpRequest::Txn(request))? {
+            ModelReply::Txn(reply) => Ok(reply),
             other => panic!("{other:?}"),
         }
     }
@@ -131,9 +131,9 @@ impl Store {
         self.try_txn(request).unwrap_or_else(|refusal| panic!("{refusal:?}"))
     }
 
-    fn compact(&mut self, revision: i64) -> Result<i64, Refusal> {
-        match self.0.answer(&Request::Compact(CompactionRequest { revision, physical: false }))? {
-            Reply::Compact { revision } => Ok(revision),
+    fn compact(&mut self, revision: i64) -> Result<i64, ModelError> {
+        match self.0.respond(&KvOpRequest::Compact(CompactionRequest { revision, physical: false }))? {
+            ModelReply::Compact { revision } => Ok(revision),
             other => panic!("{other:?}"),
         }
     }
@@ -282,13 +282,13 @@ fn a_transaction_sees_itself_and_takes_one_revision() {
     ]));
     assert_eq!((reply.revision, reply.succeeded), (3, true));
     let shown = |at: usize| match &reply.replies[at] {
-        Reply::Range(range) => (range.revision, range.sorted.clone()),
+        ModelReply::Range(range) => (range.revision, range.sorted.clone()),
         other => panic!("{other:?}"),
     };
     assert_eq!(shown(0), (2, vec![key_value("a", "1", 2, 2, 1)]));
-    assert_eq!(reply.replies[1], Reply::DeleteRange { revision: 2, deleted: 0, prev_kvs: vec![] });
-    assert_eq!(reply.replies[2], Reply::Put { revision: 3, prev_kv: None });
-    assert_eq!(reply.replies[3], Reply::DeleteRange { revision: 3, deleted: 1, prev_kvs: vec![] });
+    assert_eq!(reply.replies[1], ModelReply::DeleteRange { revision: 2, deleted: 0, prev_kvs: vec![] });
+    assert_eq!(reply.replies[2], ModelReply::Put { revision: 3, prev_kv: None });
+    assert_eq!(reply.replies[3], ModelReply::DeleteRange { revision: 3, deleted: 1, prev_kvs: vec![] });
     assert_eq!(shown(4), (3, vec![]));
     assert_eq!(shown(5), (3, vec![key_value("b", "2", 3, 3, 1)]));
     assert_eq!(shown(6), (3, vec![key_value("a", "1", 2, 2, 1)]), "an explicit revision sees only that one");
@@ -310,9 +310,9 @@ fn comparisons_read_the_state_before_the_transaction() {
     let inner = nested(vec![is_new("a")], vec![put_op("b", "new")], vec![put_op("b", "old")]);
     let reply = store.txn(then(vec![put_op("a", ""), inner]));
     assert_eq!(store.0.get(b"b").unwrap().value[..], b"new"[..]);
-    let Reply::Txn(inner) = &reply.replies[1] else { panic!("{reply:?}") };
+    let ModelReply::Txn(inner) = &reply.replies[1] else { panic!("{reply:?}") };
     assert_eq!((inner.revision, inner.succeeded), (0, true));
-    assert_eq!(inner.replies, [Reply::Put { revision: 2, prev_kv: None }]);
+    assert_eq!(inner.replies, [ModelReply::Put { revision: 2, prev_kv: None }]);
 
     let failed = TxnRequest { compare: vec![is_new("a")], success: vec![put_op("c", "")], failure: vec![get_op("a")] };
     let reply = store.txn(failed);
@@ -421,9 +421,9 @@ fn an_old_etcd_checks_puts_first_and_shows_leases_with_keys() {
     let ops = ops.into_iter().chain([Op::RequestPut(keep)]).map(|op| RequestOp { request: Some(op) });
     let request = then(ops.collect());
     for (dialect, refusal, lease) in [(Dialect::Etcd, FUTURE, 0), (Dialect::OldEtcd, KEY_NOT_FOUND, 7)] {
-        let mut store = Store(Model::new(dialect));
+        let mut store = Store(EtcdModel::new(dialect));
         store.0.grant(7);
-        store.0.answer(&Request::Put(PutRequest { lease: 7, ..put("a", "1") })).unwrap();
+        store.0.respond(&KvOpRequest::Put(PutRequest { lease: 7, ..put("a", "1") })).unwrap();
         assert_eq!(store.try_txn(request.clone()), Err(refusal), "{dialect:?}");
         let keys = RangeRequest { keys_only: true, ..get("a", "") };
         assert_eq!(store.get(keys.clone()).shown(0).lease, lease, "{dialect:?}");
@@ -462,10 +462,10 @@ fn a_put_keeps_nothing_of_a_key_that_its_transaction_has_deleted() {
 
 #[test]
 fn events_follow_the_operations_also_if_a_key_changes_twice() {
-    let mut model = Model::new(Dialect::Etcd);
+    let mut model = EtcdModel::new(Dialect::Etcd);
     model.advance_to(9);
-    let twice = Request::Txn(then(vec![put_op("b", "1"), put_op("a", "1"), put_op("b", "2")]));
-    assert_eq!(model.answer(&twice), Err(DUPLICATE_KEY));
+    let twice = KvOpRequest::Txn(then(vec![put_op("b", "1"), put_op("a", "1"), put_op("b", "2")]));
+    assert_eq!(model.respond(&twice), Err(DUPLICATE_KEY));
     model.execute(&twice).unwrap();
     let events: Vec<_> = model.events(10).into_iter().map(|event| (event.prev_kv, event.kv.unwrap())).collect();
     let (a, b) = (key_value("a", "1", 10, 10, 1), key_value("b", "1", 10, 10, 1));

@@ -12,43 +12,43 @@ use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{Compare, RangeRequest, TxnRequest};
 use braid_proto::etcd::mvccpb::KeyValue;
 
-use super::refusal::{COMPACTED, FUTURE, KEY_NOT_FOUND};
-use super::{Dialect, Model, Refusal, Reply, TxnReply, Write};
+use super::etcd_error::{COMPACTED, FUTURE, KEY_NOT_FOUND};
+use super::{Dialect, EtcdModel, ModelError, ModelReply, ModelWrite, TxnReply};
 use crate::ranges::covers;
 
 /// A transaction whose comparisons are decided.
-struct Decided<'a> {
+struct DecidedTxn<'a> {
     succeeded: bool,
     /// The operations of the branch that runs.
-    ops: Vec<Step<'a>>,
+    ops: Vec<DecidedOp<'a>>,
 }
 
-enum Step<'a> {
+enum DecidedOp<'a> {
     Plain(&'a Op),
-    Nested(Decided<'a>),
+    Nested(DecidedTxn<'a>),
 }
 
-impl Model {
-    pub(super) fn txn(&mut self, request: &TxnRequest) -> Result<TxnReply, Refusal> {
+impl EtcdModel {
+    pub(super) fn txn(&mut self, request: &TxnRequest) -> Result<TxnReply, ModelError> {
         let decided = self.decide(request);
         if self.dialect == Dialect::OldEtcd {
             self.check(&decided, |op| matches!(op, Op::RequestPut(_)))?;
         }
         self.check(&decided, |_| true)?;
         check_kept_after_delete(&decided, &mut Vec::new())?;
-        let mut write = Write::new(self);
+        let mut write = ModelWrite::new(self);
         let replies = write.run(&decided);
         Ok(TxnReply { revision: write.end(), succeeded: decided.succeeded, replies })
     }
 
-    fn decide<'a>(&self, request: &'a TxnRequest) -> Decided<'a> {
+    fn decide<'a>(&self, request: &'a TxnRequest) -> DecidedTxn<'a> {
         let succeeded = request.compare.iter().all(|compare| self.holds(compare));
         let branch = if succeeded { &request.success } else { &request.failure };
         let step = |op: &'a Op| match op {
-            Op::RequestTxn(nested) => Step::Nested(self.decide(nested)),
-            plain => Step::Plain(plain),
+            Op::RequestTxn(nested) => DecidedOp::Nested(self.decide(nested)),
+            plain => DecidedOp::Plain(plain),
         };
-        Decided { succeeded, ops: branch.iter().filter_map(|op| op.request.as_ref()).map(step).collect() }
+        DecidedTxn { succeeded, ops: branch.iter().filter_map(|op| op.request.as_ref()).map(step).collect() }
     }
 
     /// Whether a comparison holds for every key it names. A missing key compares like a key whose numbers are all zero, and no comparison
@@ -63,28 +63,28 @@ impl Model {
     }
 
     /// Checks the operations selected by `which`.
-    fn check(&self, decided: &Decided<'_>, which: fn(&Op) -> bool) -> Result<(), Refusal> {
+    fn check(&self, decided: &DecidedTxn<'_>, which: fn(&Op) -> bool) -> Result<(), ModelError> {
         for step in &decided.ops {
             match step {
-                Step::Nested(nested) => self.check(nested, which)?,
-                Step::Plain(op) if !which(op) => {}
-                Step::Plain(Op::RequestPut(put)) if self.dialect == Dialect::OldEtcd => {
+                DecidedOp::Nested(nested) => self.check(nested, which)?,
+                DecidedOp::Plain(op) if !which(op) => {}
+                DecidedOp::Plain(Op::RequestPut(put)) if self.dialect == Dialect::OldEtcd => {
                     self.check_kept(put)?;
                     self.check_lease(put)?;
                 }
-                Step::Plain(Op::RequestPut(put)) => {
+                DecidedOp::Plain(Op::RequestPut(put)) => {
                     self.check_lease(put)?;
                     self.check_kept(put)?;
                 }
-                Step::Plain(Op::RequestRange(range)) => self.check_revision(range)?,
-                Step::Plain(_) => {}
+                DecidedOp::Plain(Op::RequestRange(range)) => self.check_revision(range)?,
+                DecidedOp::Plain(_) => {}
             }
         }
         Ok(())
     }
 
     /// Unlike a standalone range, one inside a transaction may not ask for a negative revision below the compacted one.
-    fn check_revision(&self, range: &RangeRequest) -> Result<(), Refusal> {
+    fn check_revision(&self, range: &RangeRequest) -> Result<(), ModelError> {
         match range.revision {
             0 => Ok(()),
             revision if revision > self.revision => Err(FUTURE),
@@ -94,19 +94,19 @@ impl Model {
     }
 }
 
-impl Write<'_> {
-    fn run(&mut self, decided: &Decided<'_>) -> Vec<Reply> {
+impl ModelWrite<'_> {
+    fn run(&mut self, decided: &DecidedTxn<'_>) -> Vec<ModelReply> {
         let mut replies = Vec::new();
         for step in &decided.ops {
             replies.push(match step {
-                Step::Plain(Op::RequestRange(range)) => Reply::Range(self.range(range)),
-                Step::Plain(Op::RequestPut(put)) => self.put(put),
-                Step::Plain(Op::RequestDeleteRange(delete)) => self.delete_range(delete),
-                Step::Plain(Op::RequestTxn(_)) => unreachable!("decided as a nested transaction"),
+                DecidedOp::Plain(Op::RequestRange(range)) => ModelReply::Range(self.range(range)),
+                DecidedOp::Plain(Op::RequestPut(put)) => self.put(put),
+                DecidedOp::Plain(Op::RequestDeleteRange(delete)) => self.delete_range(delete),
+                DecidedOp::Plain(Op::RequestTxn(_)) => unreachable!("decided as a nested transaction"),
                 // etcd never fills in the header of a nested transaction.
-                Step::Nested(nested) => {
+                DecidedOp::Nested(nested) => {
                     let replies = self.run(nested);
-                    Reply::Txn(TxnReply { revision: 0, succeeded: nested.succeeded, replies })
+                    ModelReply::Txn(TxnReply { revision: 0, succeeded: nested.succeeded, replies })
                 }
             });
         }
@@ -115,16 +115,16 @@ impl Write<'_> {
 }
 
 /// A put cannot keep the value or lease of a key that an `earlier` operation of its transaction has deleted.
-fn check_kept_after_delete<'a>(decided: &Decided<'a>, earlier: &mut Vec<&'a Op>) -> Result<(), Refusal> {
+fn check_kept_after_delete<'a>(decided: &DecidedTxn<'a>, earlier: &mut Vec<&'a Op>) -> Result<(), ModelError> {
     for step in &decided.ops {
         match *step {
-            Step::Nested(ref nested) => check_kept_after_delete(nested, earlier)?,
-            Step::Plain(Op::RequestPut(put))
+            DecidedOp::Nested(ref nested) => check_kept_after_delete(nested, earlier)?,
+            DecidedOp::Plain(Op::RequestPut(put))
                 if (put.ignore_value || put.ignore_lease) && deletes(earlier, &put.key) =>
             {
                 return Err(KEY_NOT_FOUND);
             }
-            Step::Plain(op) => earlier.push(op),
+            DecidedOp::Plain(op) => earlier.push(op),
         }
     }
     Ok(())

@@ -8,12 +8,12 @@ use braid_proto::etcd::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeRes
 use braid_proto::etcd::mvccpb::KeyValue;
 
 use super::print::{self, key_value};
-use crate::Answer;
-use crate::model::{RangeReply, Refusal, Reply, TxnReply};
+use crate::KvOpResponse;
+use crate::model::{ModelError, ModelReply, RangeReply, TxnReply};
 
 /// A field that differs from the model's answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Difference {
+pub struct FieldMismatch {
     pub field: String,
     /// The model's value.
     pub expected: String,
@@ -21,7 +21,7 @@ pub struct Difference {
     pub actual: String,
 }
 
-impl fmt::Display for Difference {
+impl fmt::Display for FieldMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: expected {}, got {}", self.field, self.expected, self.actual)
     }
@@ -31,34 +31,38 @@ impl fmt::Display for Difference {
 ///
 /// # Errors
 /// The first field that differs.
-pub fn compare(expected: &Result<Reply, Refusal>, actual: &Answer) -> Result<(), Difference> {
+pub fn compare(expected: &Result<ModelReply, ModelError>, actual: &KvOpResponse) -> Result<(), FieldMismatch> {
     match (expected, actual) {
-        (Err(expected), Answer::Refused { code, message }) => {
+        (Err(expected), KvOpResponse::Refused { code, message }) => {
             same("code", &format!("{:?}", expected.code), &format!("{code:?}"))?;
             same("message", &expected.message, &message.as_str())
         }
-        (Ok(Reply::Range(expected)), Answer::Range(actual)) => range("", expected, actual),
-        (Ok(Reply::Put { revision, prev_kv }), Answer::Put(actual)) => put("", *revision, prev_kv.as_ref(), actual),
-        (Ok(Reply::DeleteRange { revision, deleted, prev_kvs }), Answer::DeleteRange(actual)) => {
+        (Ok(ModelReply::Range(expected)), KvOpResponse::Range(actual)) => range("", expected, actual),
+        (Ok(ModelReply::Put { revision, prev_kv }), KvOpResponse::Put(actual)) => {
+            put("", *revision, prev_kv.as_ref(), actual)
+        }
+        (Ok(ModelReply::DeleteRange { revision, deleted, prev_kvs }), KvOpResponse::DeleteRange(actual)) => {
             delete_range("", *revision, *deleted, prev_kvs, actual)
         }
-        (Ok(Reply::Txn(expected)), Answer::Txn(actual)) => txn("", expected, actual),
-        (Ok(Reply::Compact { revision }), Answer::Compact(actual)) => header("", *revision, actual.header.as_ref()),
+        (Ok(ModelReply::Txn(expected)), KvOpResponse::Txn(actual)) => txn("", expected, actual),
+        (Ok(ModelReply::Compact { revision }), KvOpResponse::Compact(actual)) => {
+            header("", *revision, actual.header.as_ref())
+        }
         (expected, actual) => {
             let field = "answer".to_owned();
-            Err(Difference {
+            Err(FieldMismatch {
                 field,
-                expected: print::answer(&Answer::of(expected.clone())),
+                expected: print::answer(&KvOpResponse::of(expected.clone())),
                 actual: print::answer(actual),
             })
         }
     }
 }
 
-fn same<T: PartialEq + fmt::Debug>(field: &str, expected: &T, actual: &T) -> Result<(), Difference> {
+fn same<T: PartialEq + fmt::Debug>(field: &str, expected: &T, actual: &T) -> Result<(), FieldMismatch> {
     match expected == actual {
         true => Ok(()),
-        false => Err(Difference {
+        false => Err(FieldMismatch {
             field: field.to_owned(),
             expected: format!("{expected:?}"),
             actual: format!("{actual:?}"),
@@ -66,19 +70,19 @@ fn same<T: PartialEq + fmt::Debug>(field: &str, expected: &T, actual: &T) -> Res
     }
 }
 
-fn header(path: &str, revision: i64, actual: Option<&ResponseHeader>) -> Result<(), Difference> {
+fn header(path: &str, revision: i64, actual: Option<&ResponseHeader>) -> Result<(), FieldMismatch> {
     same(&format!("{path}header.revision"), &Some(revision), &actual.map(|header| header.revision))
 }
 
-fn same_key_value(field: &str, expected: Option<&KeyValue>, actual: Option<&KeyValue>) -> Result<(), Difference> {
+fn same_key_value(field: &str, expected: Option<&KeyValue>, actual: Option<&KeyValue>) -> Result<(), FieldMismatch> {
     let show = |found: Option<&KeyValue>| found.map_or_else(|| "nothing".to_owned(), key_value);
     match expected == actual {
         true => Ok(()),
-        false => Err(Difference { field: field.to_owned(), expected: show(expected), actual: show(actual) }),
+        false => Err(FieldMismatch { field: field.to_owned(), expected: show(expected), actual: show(actual) }),
     }
 }
 
-fn range(path: &str, expected: &RangeReply, actual: &RangeResponse) -> Result<(), Difference> {
+fn range(path: &str, expected: &RangeReply, actual: &RangeResponse) -> Result<(), FieldMismatch> {
     header(path, expected.revision, actual.header.as_ref())?;
     same(&format!("{path}count"), &expected.count, &actual.count)?;
     same(&format!("{path}more"), &expected.more, &actual.more)?;
@@ -97,7 +101,7 @@ fn range(path: &str, expected: &RangeReply, actual: &RangeResponse) -> Result<()
     Ok(())
 }
 
-fn put(path: &str, revision: i64, prev_kv: Option<&KeyValue>, actual: &PutResponse) -> Result<(), Difference> {
+fn put(path: &str, revision: i64, prev_kv: Option<&KeyValue>, actual: &PutResponse) -> Result<(), FieldMismatch> {
     header(path, revision, actual.header.as_ref())?;
     same_key_value(&format!("{path}prev_kv"), prev_kv, actual.prev_kv.as_ref())
 }
@@ -108,7 +112,7 @@ fn delete_range(
     deleted: i64,
     prev_kvs: &[KeyValue],
     actual: &DeleteRangeResponse,
-) -> Result<(), Difference> {
+) -> Result<(), FieldMismatch> {
     header(path, revision, actual.header.as_ref())?;
     same(&format!("{path}deleted"), &deleted, &actual.deleted)?;
     same(&format!("{path}prev_kvs.len"), &prev_kvs.len(), &actual.prev_kvs.len())?;
@@ -118,24 +122,27 @@ fn delete_range(
     Ok(())
 }
 
-fn txn(path: &str, expected: &TxnReply, actual: &TxnResponse) -> Result<(), Difference> {
+fn txn(path: &str, expected: &TxnReply, actual: &TxnResponse) -> Result<(), FieldMismatch> {
     header(path, expected.revision, actual.header.as_ref())?;
     same(&format!("{path}succeeded"), &expected.succeeded, &actual.succeeded)?;
     same(&format!("{path}responses.len"), &expected.replies.len(), &actual.responses.len())?;
     for (at, (expected, actual)) in expected.replies.iter().zip(&actual.responses).enumerate() {
         let path = format!("{path}responses[{at}].");
         match (expected, &actual.response) {
-            (Reply::Range(expected), Some(OpResponse::ResponseRange(actual))) => range(&path, expected, actual)?,
-            (Reply::Put { revision, prev_kv }, Some(OpResponse::ResponsePut(actual))) => {
+            (ModelReply::Range(expected), Some(OpResponse::ResponseRange(actual))) => range(&path, expected, actual)?,
+            (ModelReply::Put { revision, prev_kv }, Some(OpResponse::ResponsePut(actual))) => {
                 put(&path, *revision, prev_kv.as_ref(), actual)?;
             }
-            (Reply::DeleteRange { revision, deleted, prev_kvs }, Some(OpResponse::ResponseDeleteRange(actual))) => {
+            (
+                ModelReply::DeleteRange { revision, deleted, prev_kvs },
+                Some(OpResponse::ResponseDeleteRange(actual)),
+            ) => {
                 delete_range(&path, *revision, *deleted, prev_kvs, actual)?;
             }
-            (Reply::Txn(expected), Some(OpResponse::ResponseTxn(actual))) => txn(&path, expected, actual)?,
+            (ModelReply::Txn(expected), Some(OpResponse::ResponseTxn(actual))) => txn(&path, expected, actual)?,
             (expected, actual) => {
                 let (expected, actual) = (format!("{expected:?}"), format!("{actual:?}"));
-                return Err(Difference { field: path + "response", expected, actual });
+                return Err(FieldMismatch { field: path + "response", expected, actual });
             }
         }
     }

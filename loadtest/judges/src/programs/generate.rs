@@ -2,7 +2,7 @@
 //! interesting ones.
 //!
 //! Programs use few keys and few values, so that requests interact: ranges contain some of the keys, deletes find something, keys are
-//! created again after a delete, puts conflict inside transactions, and sorts have ties. Each program has its own `habits`.
+//! created again after a delete, puts conflict inside transactions, and sorts have ties. Each program has its own `probabilities`.
 
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
@@ -12,11 +12,11 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use bytes::Bytes;
 
-use super::habits::Habits;
-use super::program::{ORIGIN, Program};
-use crate::model::{Dialect, MAX_TXN_OPS, Model, NEVER_COMPACTED, is_open_ended};
+use super::probabilities::OpProbabilities;
+use super::program::{ORIGIN, RequestProgram};
+use crate::model::{Dialect, EtcdModel, MAX_TXN_OPS, NEVER_COMPACTED, is_open_ended};
 use crate::ranges::{covers, prefix_end};
-use crate::{Random, Request};
+use crate::{KvOpRequest, Random};
 
 /// Leases to which keys may be attached, if the server supports leases.
 pub const LEASES: [i64; 2] = [0x00d1_ff00_0000_0001, 0x00d1_ff00_0000_0002];
@@ -53,12 +53,12 @@ const KEYS: [&[u8]; 24] = [
 
 /// What programs look like.
 #[derive(Debug, Clone)]
-pub struct Shape {
+pub struct ProgramShape {
     /// Random requests in a program. A few more follow, which read everything and clean up.
     pub length: usize,
     /// Rules of the model that runs along.
     pub dialect: Dialect,
-    /// Programs ask for sorts that do not exist. etcd 3.5.1 interprets them as something else; later releases refuse them.
+    /// Programs ask for sorts that do not exist. etcd 3.5.1 interprets them as something else; later releases reject them.
     pub unknown_sorts: bool,
     /// The server supports leases. Programs try to attach keys to some in any case.
     pub leases: bool,
@@ -75,21 +75,21 @@ pub fn universe() -> Vec<Bytes> {
     KEYS.iter().map(|key| Bytes::from_static(key)).collect()
 }
 
-impl Program {
+impl RequestProgram {
     /// Program `number` of a seed. The same arguments always give the same program.
-    pub fn draw(seed: u64, number: u64, shape: &Shape) -> Self {
+    pub fn draw(seed: u64, number: u64, shape: &ProgramShape) -> Self {
         let mut random = Random::new(seed, number);
-        let habits = Habits::draw(&mut random);
-        let mut model = Model::starting_at(shape.dialect, ORIGIN, NEVER_COMPACTED);
+        let probabilities = OpProbabilities::draw(&mut random);
+        let mut model = EtcdModel::starting_at(shape.dialect, ORIGIN, NEVER_COMPACTED);
         if shape.leases {
             LEASES.into_iter().for_each(|lease| model.grant(lease));
         }
-        let mut generator = Generator { random, habits, model, shape, compared: Default::default() };
+        let mut generator = ProgramGenerator { random, probabilities, model, shape, compared: Default::default() };
         let mut requests = Vec::new();
         for at in 0..shape.length {
             // First some data to work with.
             let request = match at < shape.length / 5 && generator.percent(70) {
-                true => Request::Put(generator.put()),
+                true => KvOpRequest::Put(generator.put()),
                 false => generator.request(),
             };
             requests.push(request);
@@ -100,16 +100,16 @@ impl Program {
     }
 }
 
-struct Generator<'a> {
+struct ProgramGenerator<'a> {
     random: Random,
-    habits: Habits,
+    probabilities: OpProbabilities,
     /// The range of the last compare.
     compared: (Bytes, Bytes),
-    model: Model,
-    shape: &'a Shape,
+    model: EtcdModel,
+    shape: &'a ProgramShape,
 }
 
-impl Generator<'_> {
+impl ProgramGenerator<'_> {
     fn percent(&mut self, chance: u64) -> bool {
         self.random.below(100) < chance
     }
@@ -118,33 +118,33 @@ impl Generator<'_> {
         choices[self.random.below(choices.len() as u64) as usize].clone()
     }
 
-    /// Runs the last requests on the model. It does not matter whether the model refused them.
-    fn follow(&mut self, requests: &[Request]) {
+    /// Runs the last requests on the model. It does not matter whether the model rejected them.
+    fn follow(&mut self, requests: &[KvOpRequest]) {
         if let Some(request) = requests.last() {
-            let _refused = self.model.answer(request).is_err();
+            let _refused = self.model.respond(request).is_err();
         }
     }
 
-    fn request(&mut self) -> Request {
+    fn request(&mut self) -> KvOpRequest {
         match self.random.below(100) {
-            0..25 => Request::Range(self.range(Where::Alone)),
-            25..50 => Request::Put(self.put()),
-            50..57 => Request::DeleteRange(self.delete_range()),
-            57..97 => Request::Txn(self.txn()),
-            _ if self.shape.compactions => Request::Compact(self.compaction()),
-            _ => Request::Range(self.range(Where::Alone)),
+            0..25 => KvOpRequest::Range(self.range(OpContext::Alone)),
+            25..50 => KvOpRequest::Put(self.put()),
+            50..57 => KvOpRequest::DeleteRange(self.delete_range()),
+            57..97 => KvOpRequest::Txn(self.txn()),
+            _ if self.shape.compactions => KvOpRequest::Compact(self.compaction()),
+            _ => KvOpRequest::Range(self.range(OpContext::Alone)),
         }
     }
 
     /// Reads everything, now and at two earlier revisions, and then deletes it.
-    fn ending(&mut self) -> Vec<Request> {
+    fn ending(&mut self) -> Vec<KvOpRequest> {
         let everything =
             |revision| RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..RangeRequest::default() };
         let (first, second) = (self.past(), self.past());
         let revisions = [0, first, second];
-        let mut ending: Vec<_> = revisions.map(|revision| Request::Range(everything(revision))).into();
+        let mut ending: Vec<_> = revisions.map(|revision| KvOpRequest::Range(everything(revision))).into();
         let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: true };
-        ending.push(Request::DeleteRange(all));
+        ending.push(KvOpRequest::DeleteRange(all));
         ending
     }
 
@@ -153,7 +153,7 @@ impl Generator<'_> {
     }
 
     fn known_key(&mut self) -> Bytes {
-        self.habits.keys[self.random.below(self.habits.keys.len() as u64) as usize].clone()
+        self.probabilities.keys[self.random.below(self.probabilities.keys.len() as u64) as usize].clone()
     }
 
     fn keys(&mut self) -> (Bytes, Bytes) {
@@ -170,7 +170,7 @@ impl Generator<'_> {
     }
 
     fn value(&mut self) -> Bytes {
-        self.habits.values[self.random.below(self.habits.values.len() as u64) as usize].clone()
+        self.probabilities.values[self.random.below(self.probabilities.values.len() as u64) as usize].clone()
     }
 
     fn lease(&mut self) -> i64 {
@@ -209,15 +209,15 @@ impl Generator<'_> {
         (self.model.compacted() - below).max(ORIGIN)
     }
 
-    fn range(&mut self, place: Where) -> RangeRequest {
+    fn range(&mut self, place: OpContext) -> RangeRequest {
         let (key, range_end) = self.keys();
         let mut request = RangeRequest { key, range_end, revision: self.revision(), ..RangeRequest::default() };
         request.keys_only = self.percent(15);
         request.count_only = self.percent(15);
-        if self.percent(self.habits.limits) {
+        if self.percent(self.probabilities.limits) {
             request.limit = if self.percent(5) { -1 } else { 1 + self.below(3) };
         }
-        if self.percent(self.habits.orders) {
+        if self.percent(self.probabilities.orders) {
             request.sort_order = self.below(3) as i32;
             request.sort_target = self.below(5) as i32;
         }
@@ -227,7 +227,7 @@ impl Generator<'_> {
         if self.shape.unknown_sorts && self.percent(1) {
             request.sort_target = self.one(&[-1, 5]);
         }
-        if self.percent(self.habits.filters) {
+        if self.percent(self.probabilities.filters) {
             let bounds = [
                 &mut request.min_mod_revision,
                 &mut request.max_mod_revision,
@@ -240,7 +240,7 @@ impl Generator<'_> {
                 }
             }
         }
-        if place == Where::Alone && self.shape.serializable && self.percent(10) {
+        if place == OpContext::Alone && self.shape.serializable && self.percent(10) {
             request.serializable = true;
             request.revision = 0;
         }
@@ -257,8 +257,8 @@ impl Generator<'_> {
         };
         // A missing key makes the whole request fail, so mostly keep something only where it exists.
         if self.model.get(&request.key).is_some() || self.percent(10) {
-            request.ignore_value = self.percent(self.habits.kept);
-            request.ignore_lease = self.percent(self.habits.kept);
+            request.ignore_value = self.percent(self.probabilities.kept);
+            request.ignore_lease = self.percent(self.probabilities.kept);
         }
         if request.ignore_value && self.percent(90) {
             request.value = Bytes::new();
@@ -271,11 +271,11 @@ impl Generator<'_> {
 
     fn delete_range(&mut self) -> DeleteRangeRequest {
         // Large deletes leave nothing to read, and inside a transaction they conflict with nearly every put.
-        let (key, range_end) = match self.percent(self.habits.deleted_ranges) {
+        let (key, range_end) = match self.percent(self.probabilities.deleted_ranges) {
             true => self.keys(),
             false => (self.key(), Bytes::new()),
         };
-        DeleteRangeRequest { key, range_end, prev_kv: self.percent(self.habits.deleted_kvs) }
+        DeleteRangeRequest { key, range_end, prev_kv: self.percent(self.probabilities.deleted_kvs) }
     }
 
     fn compaction(&mut self) -> CompactionRequest {
@@ -290,7 +290,7 @@ impl Generator<'_> {
         CompactionRequest { revision, physical: self.shape.physical && self.percent(20) }
     }
 
-    /// A transaction. Most refused ones are thrown away, because they would test nothing else.
+    /// A transaction. Most rejected ones are thrown away, because they would test nothing else.
     fn txn(&mut self) -> TxnRequest {
         if self.percent(1) {
             return self.huge_txn();
@@ -302,7 +302,7 @@ impl Generator<'_> {
                 // delete has removed.
                 keep_nothing(&mut request);
             }
-            if self.model.clone().answer(&Request::Txn(request.clone())).is_ok() || self.percent(25) {
+            if self.model.clone().respond(&KvOpRequest::Txn(request.clone())).is_ok() || self.percent(25) {
                 return request;
             }
         }
@@ -324,7 +324,7 @@ impl Generator<'_> {
     fn guarded_txn(&mut self) -> TxnRequest {
         let (one, other) = (self.known_key(), self.known_key());
         let (key, range_end) = (one.clone().min(other.clone()), one.max(other));
-        let inside = self.habits.keys.iter().filter(|candidate| covers(&key, &range_end, candidate));
+        let inside = self.probabilities.keys.iter().filter(|candidate| covers(&key, &range_end, candidate));
         let inside: Vec<KeyValue> = inside.filter_map(|key| self.model.get(key)).collect();
         let (target, result, union) = match self.random.below(5) {
             0 => (CompareTarget::Version, CompareResult::Greater, TargetUnion::Version(0)),
@@ -344,7 +344,7 @@ impl Generator<'_> {
         let delete = Op::RequestDeleteRange(DeleteRangeRequest {
             key,
             range_end,
-            prev_kv: self.percent(self.habits.deleted_kvs),
+            prev_kv: self.percent(self.probabilities.deleted_kvs),
         });
         let mut success = vec![RequestOp { request: Some(delete) }];
         success.extend((0..self.random.below(3)).map(|_| self.op(2)));
@@ -364,12 +364,12 @@ impl Generator<'_> {
     fn op(&mut self, depth: usize) -> RequestOp {
         let mut request = match self.random.below(200) {
             0 => None,
-            _ if depth < 3 && self.percent(self.habits.nested) => Some(Op::RequestTxn(self.any_txn(depth + 1))),
-            _ if self.percent(self.habits.deletes) => Some(Op::RequestDeleteRange(self.delete_range())),
-            1..85 => Some(Op::RequestRange(self.range(Where::Txn))),
+            _ if depth < 3 && self.percent(self.probabilities.nested) => Some(Op::RequestTxn(self.any_txn(depth + 1))),
+            _ if self.percent(self.probabilities.deletes) => Some(Op::RequestDeleteRange(self.delete_range())),
+            1..85 => Some(Op::RequestRange(self.range(OpContext::Txn))),
             _ => Some(Op::RequestPut(self.put())),
         };
-        if self.percent(self.habits.compared_keys) {
+        if self.percent(self.probabilities.compared_keys) {
             let (key, range_end) = self.compared.clone();
             match &mut request {
                 Some(Op::RequestRange(range)) => (range.key, range.range_end) = (key, range_end),
@@ -382,12 +382,12 @@ impl Generator<'_> {
     }
 
     fn compare(&mut self) -> Compare {
-        let (key, range_end) = match self.percent(self.habits.compared_ranges) {
+        let (key, range_end) = match self.percent(self.probabilities.compared_ranges) {
             true => self.keys(),
             false => (self.key(), Bytes::new()),
         };
         self.compared = (key.clone(), range_end.clone());
-        let target = self.habits.target.map_or_else(|| self.below(5) as i32, i32::from);
+        let target = self.probabilities.target.map_or_else(|| self.below(5) as i32, i32::from);
         let now = self.model.get(&key).unwrap_or_default();
         let step = if self.percent(55) { 0 } else { self.below(3) - 1 };
         let near = |number: i64| number + step;
@@ -430,7 +430,7 @@ impl Generator<'_> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Where {
+enum OpContext {
     Alone,
     Txn,
 }

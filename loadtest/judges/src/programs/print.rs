@@ -7,10 +7,10 @@ use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use braid_proto::etcd::mvccpb::KeyValue;
 
-use super::program::{Program, offset};
-use crate::{Answer, Request};
+use super::program::{RequestProgram, offset};
+use crate::{KvOpRequest, KvOpResponse};
 
-impl fmt::Display for Program {
+impl fmt::Display for RequestProgram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, request) in self.requests.iter().enumerate() {
             writeln!(f, "{:>4}  {}", at + 1, one(request))?;
@@ -20,13 +20,13 @@ impl fmt::Display for Program {
 }
 
 /// One request on one line.
-pub fn one(request: &Request) -> String {
+pub fn one(request: &KvOpRequest) -> String {
     match request {
-        Request::Range(request) => range(request),
-        Request::Put(request) => put(request),
-        Request::DeleteRange(request) => delete_range(request),
-        Request::Txn(request) => txn(request),
-        Request::Compact(request) => {
+        KvOpRequest::Range(request) => range(request),
+        KvOpRequest::Put(request) => put(request),
+        KvOpRequest::DeleteRange(request) => delete_range(request),
+        KvOpRequest::Txn(request) => txn(request),
+        KvOpRequest::Compact(request) => {
             format!("compact {}{}", number(request.revision), flag(request.physical, " physical"))
         }
     }
@@ -40,16 +40,16 @@ pub fn key_value(key_value: &KeyValue) -> String {
 }
 
 /// The type of an answer.
-pub fn answer(answer: &Answer) -> String {
-    let kind = match answer {
-        Answer::Refused { code, message } => return format!("{code:?} {message:?}"),
-        Answer::Range(_) => "a range",
-        Answer::Put(_) => "a put",
-        Answer::DeleteRange(_) => "a delete",
-        Answer::Txn(_) => "a transaction",
-        Answer::Compact(_) => "a compaction",
+pub fn answer(response: &KvOpResponse) -> String {
+    let kind = match response {
+        KvOpResponse::Refused { code, message } => return format!("{code:?} {message:?}"),
+        KvOpResponse::Range(_) => "a range",
+        KvOpResponse::Put(_) => "a put",
+        KvOpResponse::DeleteRange(_) => "a delete",
+        KvOpResponse::Txn(_) => "a transaction",
+        KvOpResponse::Compact(_) => "a compaction",
     };
-    let revision = answer.revision().map_or_else(|| "without a header".to_owned(), |at| format!("at revision {at}"));
+    let revision = response.revision().map_or_else(|| "without a header".to_owned(), |at| format!("at revision {at}"));
     format!("the answer of {kind} {revision}")
 }
 

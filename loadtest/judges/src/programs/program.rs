@@ -8,7 +8,7 @@ use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use bytes::Bytes;
 
-use crate::Request;
+use crate::KvOpRequest;
 use crate::model::is_open_ended;
 use crate::ranges::prefix_end;
 
@@ -20,9 +20,9 @@ const REVISIONS: i64 = ORIGIN - 1000;
 
 /// Requests in order.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Program {
+pub struct RequestProgram {
     /// The requests, written for a store at [`ORIGIN`].
-    pub requests: Vec<Request>,
+    pub requests: Vec<KvOpRequest>,
 }
 
 /// How far a number in a program is from [`ORIGIN`]; none if it is not a revision.
@@ -32,25 +32,25 @@ pub fn offset(number: i64) -> Option<i64> {
 
 /// Where a program runs.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct ProgramBase {
     /// Revision of the store when it starts.
     pub base: i64,
     /// Prefix of every key. Without it, the program uses the whole store.
     pub prefix: Bytes,
 }
 
-impl Place {
+impl ProgramBase {
     /// The request to send.
-    pub fn put(&self, request: &Request) -> Request {
+    pub fn put(&self, request: &KvOpRequest) -> KvOpRequest {
         match request {
-            Request::Range(request) => Request::Range(self.range(request)),
-            Request::Put(request) => Request::Put(self.put_request(request)),
-            Request::DeleteRange(request) => Request::DeleteRange(self.delete_range(request)),
-            Request::Txn(request) => Request::Txn(self.txn(request)),
-            Request::Compact(request) => {
+            KvOpRequest::Range(request) => KvOpRequest::Range(self.range(request)),
+            KvOpRequest::Put(request) => KvOpRequest::Put(self.put_request(request)),
+            KvOpRequest::DeleteRange(request) => KvOpRequest::DeleteRange(self.delete_range(request)),
+            KvOpRequest::Txn(request) => KvOpRequest::Txn(self.txn(request)),
+            KvOpRequest::Compact(request) => {
                 let mut request = *request;
                 request.revision = self.revision(request.revision);
-                Request::Compact(request)
+                KvOpRequest::Compact(request)
             }
         }
     }

@@ -1,8 +1,8 @@
 //! Makes a failing program smaller: removes requests, then parts of requests, as long as it still fails.
 
-use super::program::Program;
+use super::program::RequestProgram;
 use super::simplify::simpler;
-use crate::Request;
+use crate::KvOpRequest;
 
 /// How many programs a shrink may run.
 pub const RUNS_MAX: usize = 3_000;
@@ -11,37 +11,37 @@ pub const RUNS_MAX: usize = 3_000;
 ///
 /// # Errors
 /// Errors of `fails`.
-pub async fn shrink<F>(program: Program, mut fails: F) -> anyhow::Result<(Program, usize)>
+pub async fn shrink<F>(program: RequestProgram, mut fails: F) -> anyhow::Result<(RequestProgram, usize)>
 where
-    F: AsyncFnMut(&Program) -> anyhow::Result<bool>,
+    F: AsyncFnMut(&RequestProgram) -> anyhow::Result<bool>,
 {
-    let mut search = Search { smallest: program.requests, runs: 0 };
+    let mut search = ShrinkSearch { smallest: program.requests, runs: 0 };
     loop {
         let before = search.smallest.clone();
         search.leave_out(&mut fails).await?;
         search.simplify(&mut fails).await?;
         if search.smallest == before || search.runs >= RUNS_MAX {
-            return Ok((Program { requests: search.smallest }, search.runs));
+            return Ok((RequestProgram { requests: search.smallest }, search.runs));
         }
     }
 }
 
-struct Search {
-    smallest: Vec<Request>,
+struct ShrinkSearch {
+    smallest: Vec<KvOpRequest>,
     runs: usize,
 }
 
-impl Search {
+impl ShrinkSearch {
     /// Whether a candidate fails too. If so, it becomes the smallest program.
-    async fn accept<F>(&mut self, requests: Vec<Request>, fails: &mut F) -> anyhow::Result<bool>
+    async fn accept<F>(&mut self, requests: Vec<KvOpRequest>, fails: &mut F) -> anyhow::Result<bool>
     where
-        F: AsyncFnMut(&Program) -> anyhow::Result<bool>,
+        F: AsyncFnMut(&RequestProgram) -> anyhow::Result<bool>,
     {
         if self.runs >= RUNS_MAX {
             return Ok(false);
         }
         self.runs += 1;
-        let candidate = Program { requests };
+        let candidate = RequestProgram { requests };
         let fails = fails(&candidate).await?;
         if fails {
             self.smallest = candidate.requests;
@@ -52,7 +52,7 @@ impl Search {
     /// Tries to remove half of the requests, then each quarter, and so on.
     async fn leave_out<F>(&mut self, fails: &mut F) -> anyhow::Result<()>
     where
-        F: AsyncFnMut(&Program) -> anyhow::Result<bool>,
+        F: AsyncFnMut(&RequestProgram) -> anyhow::Result<bool>,
     {
         let mut size = self.smallest.len().div_ceil(2);
         while size > 0 {
@@ -71,7 +71,7 @@ impl Search {
 
     async fn simplify<F>(&mut self, fails: &mut F) -> anyhow::Result<()>
     where
-        F: AsyncFnMut(&Program) -> anyhow::Result<bool>,
+        F: AsyncFnMut(&RequestProgram) -> anyhow::Result<bool>,
     {
         let mut at = 0;
         while at < self.smallest.len() {

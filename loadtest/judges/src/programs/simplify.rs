@@ -7,22 +7,22 @@ use braid_proto::etcd::etcdserverpb::{
 use bytes::Bytes;
 
 use super::program::{ORIGIN, offset};
-use crate::Request;
+use crate::KvOpRequest;
 
 /// Every variant of the request with one part removed.
-pub fn simpler(request: &Request) -> Vec<Request> {
+pub fn simpler(request: &KvOpRequest) -> Vec<KvOpRequest> {
     match request {
-        Request::Range(request) => ranges(request).into_iter().map(Request::Range).collect(),
-        Request::Put(request) => puts(request).into_iter().map(Request::Put).collect(),
-        Request::DeleteRange(request) => deletes(request).into_iter().map(Request::DeleteRange).collect(),
-        Request::Txn(request) => {
+        KvOpRequest::Range(request) => ranges(request).into_iter().map(KvOpRequest::Range).collect(),
+        KvOpRequest::Put(request) => puts(request).into_iter().map(KvOpRequest::Put).collect(),
+        KvOpRequest::DeleteRange(request) => deletes(request).into_iter().map(KvOpRequest::DeleteRange).collect(),
+        KvOpRequest::Txn(request) => {
             let ops = request.success.iter().chain(&request.failure).filter_map(alone);
-            ops.chain(txns(request).into_iter().map(Request::Txn)).collect()
+            ops.chain(txns(request).into_iter().map(KvOpRequest::Txn)).collect()
         }
-        Request::Compact(request) => {
+        KvOpRequest::Compact(request) => {
             let mut all = vec![CompactionRequest { physical: false, ..*request }];
             all.extend(earlier(request.revision).map(|revision| CompactionRequest { revision, ..*request }));
-            changed(request, all).into_iter().map(Request::Compact).collect()
+            changed(request, all).into_iter().map(KvOpRequest::Compact).collect()
         }
     }
 }
@@ -88,12 +88,12 @@ fn deletes(request: &DeleteRangeRequest) -> Vec<DeleteRangeRequest> {
 }
 
 /// An operation as a standalone request.
-fn alone(op: &RequestOp) -> Option<Request> {
+fn alone(op: &RequestOp) -> Option<KvOpRequest> {
     Some(match op.request.clone()? {
-        Op::RequestRange(request) => Request::Range(request),
-        Op::RequestPut(request) => Request::Put(request),
-        Op::RequestDeleteRange(request) => Request::DeleteRange(request),
-        Op::RequestTxn(request) => Request::Txn(request),
+        Op::RequestRange(request) => KvOpRequest::Range(request),
+        Op::RequestPut(request) => KvOpRequest::Put(request),
+        Op::RequestDeleteRange(request) => KvOpRequest::DeleteRange(request),
+        Op::RequestTxn(request) => KvOpRequest::Txn(request),
     })
 }
 

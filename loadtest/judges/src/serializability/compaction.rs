@@ -1,30 +1,30 @@
-//! Compacted history stays compacted: once a compaction was answered, reads below it are refused. No other reads are refused for that
+//! Compacted history stays compacted: once a compaction was answered, reads below it are rejected. No other reads are rejected for that
 //! reason.
 
-use super::history::{History, Op, Outcome};
+use super::history::{KvHistory, Op, OpOutcome};
 use super::texts::op_text;
-use crate::{Moment, Request, Violation};
+use crate::{HistoryTime, KvOpRequest, Violation};
 
 /// A compaction that may have happened.
-struct Compaction<'a> {
+struct PossibleCompaction<'a> {
     op: &'a Op,
     revision: i64,
     /// When it was certainly done, if that is known.
-    done: Option<Moment>,
+    done: Option<HistoryTime>,
 }
 
 /// Checks it.
-pub fn check(history: &History) -> Vec<Violation> {
+pub fn check(history: &KvHistory) -> Vec<Violation> {
     let compactions = history.ops.iter().filter_map(|op| {
-        let Request::Compact(request) = &op.request else { return None };
+        let KvOpRequest::Compact(request) = &op.request else { return None };
         let done = match op.outcome {
-            Outcome::Answered { .. } => Some(op.ended),
-            Outcome::Unknown => None,
-            Outcome::Refused(_) => return None,
+            OpOutcome::Answered { .. } => Some(op.ended),
+            OpOutcome::Unknown => None,
+            OpOutcome::Refused(_) => return None,
         };
-        Some(Compaction { op, revision: request.revision, done })
+        Some(PossibleCompaction { op, revision: request.revision, done })
     });
-    let compactions: Vec<Compaction<'_>> = compactions.collect();
+    let compactions: Vec<PossibleCompaction<'_>> = compactions.collect();
     let judged = history.ops.iter().filter_map(|op| {
         let text = judge(op, &compactions)?;
         Some(Violation { property: "compaction", text: format!("{text}\n  in: {}", op_text(op)) })
@@ -32,15 +32,15 @@ pub fn check(history: &History) -> Vec<Violation> {
     judged.collect()
 }
 
-fn judge(op: &Op, compactions: &[Compaction<'_>]) -> Option<String> {
-    let Request::Range(range) = &op.request else { return None };
+fn judge(op: &Op, compactions: &[PossibleCompaction<'_>]) -> Option<String> {
+    let KvOpRequest::Range(range) = &op.request else { return None };
     let mut below = compactions.iter().filter(|compaction| range.revision < compaction.revision);
     match &op.outcome {
-        Outcome::Refused(why) if why.contains("has been compacted") => {
+        OpOutcome::Refused(why) if why.contains("has been compacted") => {
             let excused = below.any(|compaction| compaction.op.sent < op.ended);
             (!excused).then(|| format!("no compaction was requested above @{}", range.revision))
         }
-        Outcome::Answered { .. } if range.revision > 0 => {
+        OpOutcome::Answered { .. } if range.revision > 0 => {
             let before = below.find(|compaction| compaction.done.is_some_and(|done| done < op.sent))?;
             Some(format!("@{} was read after this: {}", range.revision, op_text(before.op)))
         }

@@ -10,17 +10,17 @@ use braid_proto::etcd::etcdserverpb::{Compare, PutRequest, RangeRequest, RangeRe
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
 use bytes::Bytes;
 
-use crate::leases::Term;
-use crate::{Answer, Moment, Request, rules_out};
+use crate::leases::LeaseLifetime;
+use crate::{HistoryTime, KvOpRequest, KvOpResponse, rules_out};
 
 /// The outcome of a request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Outcome {
+pub enum OpOutcome {
     Answered {
         /// Revision in the answer's header.
         revision: i64,
         /// The rest of the answer, which is not an error.
-        answer: Answer,
+        answer: KvOpResponse,
     },
     /// Perhaps done, now or later.
     Unknown,
@@ -28,12 +28,12 @@ pub enum Outcome {
     Refused(String),
 }
 
-impl Outcome {
+impl OpOutcome {
     /// What an answer or an error says about its request.
-    pub fn of(mut answer: Answer) -> Self {
+    pub fn of(mut answer: KvOpResponse) -> Self {
         match answer {
-            Answer::Refused { code, message } if rules_out(code) => Self::Refused(message),
-            Answer::Refused { .. } => Self::Unknown,
+            KvOpResponse::Refused { code, message } if rules_out(code) => Self::Refused(message),
+            KvOpResponse::Refused { .. } => Self::Unknown,
             _ => Self::Answered { revision: answer.take_revision(), answer },
         }
     }
@@ -46,17 +46,17 @@ pub struct Op {
     /// Its number. The numbers of one client increase.
     pub number: u32,
     /// Just before it was sent.
-    pub sent: Moment,
+    pub sent: HistoryTime,
     /// Just after its answer arrived or the client stopped waiting.
-    pub ended: Moment,
+    pub ended: HistoryTime,
     /// What was asked.
-    pub request: Request,
-    pub outcome: Outcome,
+    pub request: KvOpRequest,
+    pub outcome: OpOutcome,
 }
 
 /// Everything that happened to a key space that was empty before and that no other client wrote to.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct History {
+pub struct KvHistory {
     /// Revision at which the key space was empty.
     pub base: i64,
     /// All requests, in any order.
@@ -68,13 +68,13 @@ pub struct History {
     /// The log is complete up to here. Inclusive. 0 without a log.
     pub logged: i64,
     /// Revisions that watches received, and when first: what happened there must be known too.
-    pub watched: BTreeMap<i64, Moment>,
+    pub watched: BTreeMap<i64, HistoryTime>,
     /// Granted leases. No id is used twice.
-    pub leases: BTreeMap<i64, Term>,
+    pub leases: BTreeMap<i64, LeaseLifetime>,
     /// Leases whose time was over by then must have ended.
-    pub settled: Moment,
+    pub settled: HistoryTime,
     /// When servers have reported that the end of a lease has met a region which had not responded for five seconds.
-    pub lost_regions: BTreeSet<Moment>,
+    pub lost_regions: BTreeSet<HistoryTime>,
     /// Accounts between which money is moved, if any.
     pub accounts: Option<Accounts>,
 }
@@ -88,7 +88,7 @@ pub struct Accounts {
 
 /// The place of an answered request in the order of all requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum SerialPosition {
     /// It changed something, at this revision.
     Took(i64),
     /// It saw the state after this revision and changed nothing.
@@ -97,29 +97,29 @@ pub enum Place {
 
 impl Op {
     /// Its place; none without an answer.
-    pub fn place(&self) -> Option<Place> {
-        let Outcome::Answered { revision, answer } = &self.outcome else { return None };
+    pub fn place(&self) -> Option<SerialPosition> {
+        let OpOutcome::Answered { revision, answer } = &self.outcome else { return None };
         Some(match &self.request {
-            Request::Range(range) if range.revision > 0 => Place::Saw(range.revision),
-            _ if answer.mutated() => Place::Took(*revision),
-            _ => Place::Saw(*revision),
+            KvOpRequest::Range(range) if range.revision > 0 => SerialPosition::Saw(range.revision),
+            _ if answer.mutated() => SerialPosition::Took(*revision),
+            _ => SerialPosition::Saw(*revision),
         })
     }
 
     /// The revision in the answer's header.
     pub fn shown(&self) -> Option<i64> {
         match self.outcome {
-            Outcome::Answered { revision, .. } => Some(revision),
-            Outcome::Unknown | Outcome::Refused(_) => None,
+            OpOutcome::Answered { revision, .. } => Some(revision),
+            OpOutcome::Unknown | OpOutcome::Refused(_) => None,
         }
     }
 
     /// Every range in the answer, with its request.
     pub fn ranges(&self) -> Vec<(&RangeRequest, &RangeResponse)> {
-        let Outcome::Answered { answer, .. } = &self.outcome else { return Vec::new() };
+        let OpOutcome::Answered { answer, .. } = &self.outcome else { return Vec::new() };
         match (&self.request, answer) {
-            (Request::Range(request), Answer::Range(answer)) => vec![(request, answer)],
-            (Request::Txn(request), Answer::Txn(answer)) => {
+            (KvOpRequest::Range(request), KvOpResponse::Range(answer)) => vec![(request, answer)],
+            (KvOpRequest::Txn(request), KvOpResponse::Txn(answer)) => {
                 let branch = if answer.succeeded { &request.success } else { &request.failure };
                 let pairs = branch.iter().zip(&answer.responses);
                 pairs.filter_map(|(op, answer)| range_pair(op, answer)).collect()
@@ -137,12 +137,12 @@ fn range_pair<'a>(request: &'a RequestOp, answer: &'a ResponseOp) -> Option<(&'a
 }
 
 /// Fails if the checker does not support a request.
-fn supported(request: &Request) -> anyhow::Result<()> {
+fn supported(request: &KvOpRequest) -> anyhow::Result<()> {
     match request {
-        Request::Range(range) => plain_range(range),
-        Request::Put(put) => plain_put(put),
-        Request::DeleteRange(_) | Request::Compact(_) => Ok(()),
-        Request::Txn(txn) => {
+        KvOpRequest::Range(range) => plain_range(range),
+        KvOpRequest::Put(put) => plain_put(put),
+        KvOpRequest::DeleteRange(_) | KvOpRequest::Compact(_) => Ok(()),
+        KvOpRequest::Txn(txn) => {
             txn.compare.iter().try_for_each(plain_compare)?;
             txn.success.iter().chain(&txn.failure).try_for_each(|op| match &op.request {
                 Some(OpRequest::RequestRange(range)) => {
@@ -181,14 +181,14 @@ fn plain_compare(compare: &Compare) -> anyhow::Result<()> {
 }
 
 /// Finds the request that wrote something, by value or by revision.
-pub(super) struct Index<'a> {
+pub(super) struct WriterIndex<'a> {
     by_value: HashMap<&'a [u8], (usize, &'a [u8])>,
     /// Requests by the revision that their answers claim. More than one for a revision is a violation.
     pub taken: BTreeMap<i64, Vec<usize>>,
 }
 
-impl<'a> Index<'a> {
-    pub fn new(history: &'a History) -> anyhow::Result<Self> {
+impl<'a> WriterIndex<'a> {
+    pub fn new(history: &'a KvHistory) -> anyhow::Result<Self> {
         let mut index = Self { by_value: HashMap::new(), taken: BTreeMap::new() };
         for (at, op) in history.ops.iter().enumerate() {
             supported(&op.request)?;
@@ -196,7 +196,7 @@ impl<'a> Index<'a> {
                 let before = index.by_value.insert(&put.value, (at, &put.key));
                 ensure!(before.is_none(), "the value {} is put twice", put.value.escape_ascii());
             }
-            if let Some(Place::Took(revision)) = op.place() {
+            if let Some(SerialPosition::Took(revision)) = op.place() {
                 index.taken.entry(revision).or_default().push(at);
             }
         }

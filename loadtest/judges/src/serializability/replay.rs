@@ -7,30 +7,30 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::etcd::mvccpb::Event;
 
-use super::blame::{Blame, Witness};
-use super::differ::{Difference, differences, snapshots};
-use super::ends::Ends;
-use super::history::{History, Index, Outcome, Place};
-use super::order::Floor;
-use super::state::{Changes, Effect, State, effect_of};
+use super::anomalies::{AnomalyClassifier, ObservationSource};
+use super::diff::{ResponseDiff, differences, snapshots};
+use super::history::{KvHistory, OpOutcome, SerialPosition, WriterIndex};
+use super::lease_ends::ReplayedLeases;
+use super::real_time_order::ObservedFloor;
+use super::state::{ReplayState, RequestChanges, WriteEffect, effect_of};
 use super::texts::{effect_text, op_text};
-use super::unknown::Unknowns;
-use crate::{Answer, Request, Violation};
+use super::unknown_outcomes::UnclaimedChanges;
+use crate::{KvOpRequest, KvOpResponse, Violation};
 
 /// The result of a replay.
-pub(super) struct Replayed {
+pub(super) struct ReplayResult {
     pub violations: Vec<Violation>,
     pub unknown_done: usize,
     pub holes: usize,
     /// In the order of revisions.
-    pub changes: Vec<Change>,
+    pub changes: Vec<ReplayedChange>,
     /// The last revision about which anything is known.
     pub last: i64,
 }
 
 /// The change at one revision.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Change {
+pub(crate) struct ReplayedChange {
     pub revision: i64,
     /// The events that a watch with `prev_kv` must receive, in this order.
     pub events: Vec<Event>,
@@ -39,10 +39,10 @@ pub(crate) struct Change {
 }
 
 /// Replays a history whose evidence is complete.
-pub(super) fn replay(history: &History, index: &Index<'_>, floors: &[Floor]) -> Replayed {
+pub(super) fn replay(history: &KvHistory, index: &WriterIndex<'_>, floors: &[ObservedFloor]) -> ReplayResult {
     let mut views = BTreeMap::<i64, Vec<usize>>::new();
     for (at, op) in history.ops.iter().enumerate() {
-        if let Some(Place::Saw(revision)) = op.place() {
+        if let Some(SerialPosition::Saw(revision)) = op.place() {
             views.entry(revision.max(history.base)).or_default().push(at);
         }
     }
@@ -52,17 +52,17 @@ pub(super) fn replay(history: &History, index: &Index<'_>, floors: &[Floor]) -> 
     let mut replay = Replay {
         history,
         index,
-        state: State::default(),
-        unknowns: Unknowns::new(history, index, floors),
-        blame: Blame::new(history, index),
-        ends: Ends::new(history),
+        state: ReplayState::default(),
+        unknowns: UnclaimedChanges::new(history, index, floors),
+        blame: AnomalyClassifier::new(history, index),
+        ends: ReplayedLeases::new(history),
         violations: Vec::new(),
         changes: Vec::new(),
     };
     for revision in revisions {
         replay.step(revision, views.get(&revision).map_or(&[], Vec::as_slice));
     }
-    let (unknown_done, repeated) = replay.unknowns.settle();
+    let (unknown_done, repeated) = replay.unknowns.assign_all();
     let mut violations = replay.violations;
     violations.extend(repeated);
     violations.extend(replay.ends.outlived(&replay.state, history.settled));
@@ -71,18 +71,18 @@ pub(super) fn replay(history: &History, index: &Index<'_>, floors: &[Floor]) -> 
     let unclaimed = replay.changes.iter().filter(|change| change.by.is_none()).count();
     let all = usize::try_from(last - history.base).unwrap_or(0);
     let holes = all.saturating_sub(claimed + unclaimed);
-    Replayed { violations, unknown_done, holes, changes: replay.changes, last }
+    ReplayResult { violations, unknown_done, holes, changes: replay.changes, last }
 }
 
 struct Replay<'a> {
-    history: &'a History,
-    index: &'a Index<'a>,
-    state: State,
-    unknowns: Unknowns<'a>,
-    blame: Blame<'a>,
-    ends: Ends<'a>,
+    history: &'a KvHistory,
+    index: &'a WriterIndex<'a>,
+    state: ReplayState,
+    unknowns: UnclaimedChanges<'a>,
+    blame: AnomalyClassifier<'a>,
+    ends: ReplayedLeases<'a>,
     violations: Vec<Violation>,
-    changes: Vec<Change>,
+    changes: Vec<ReplayedChange>,
 }
 
 impl Replay<'_> {
@@ -97,7 +97,7 @@ impl Replay<'_> {
         }
         if let Some(records) = self.history.snapshots.get(&revision) {
             let found = snapshots(self.state.records(), records);
-            self.blame.all(Witness::Snapshot(revision), revision, found);
+            self.blame.all(ObservationSource::Snapshot(revision), revision, found);
         }
     }
 
@@ -117,7 +117,7 @@ impl Replay<'_> {
             }
         }
         if revision > self.history.base && revision <= self.history.logged {
-            let logged = self.history.log.get(&revision).map_or_else(Effect::new, |events| effect_of(events));
+            let logged = self.history.log.get(&revision).map_or_else(WriteEffect::new, |events| effect_of(events));
             let claimed = effect_of(&events);
             if logged != claimed {
                 self.contradicted(ops[0], revision, &claimed, &logged);
@@ -125,16 +125,16 @@ impl Replay<'_> {
                 events = self.state.follow(logged, revision);
             }
         }
-        self.changes.push(Change { revision, events, by: Some(ops[0]) });
+        self.changes.push(ReplayedChange { revision, events, by: Some(ops[0]) });
     }
 
     /// A request that took this revision.
-    fn mutate(&mut self, at: usize, revision: i64) -> Option<Changes> {
+    fn mutate(&mut self, at: usize, revision: i64) -> Option<RequestChanges> {
         let op = &self.history.ops[at];
-        let Outcome::Answered { answer, .. } = &op.outcome else { return None };
+        let OpOutcome::Answered { answer, .. } = &op.outcome else { return None };
         let (right, mut changes) = self.state.apply(&op.request, revision, None);
         let found = differences(&right, answer);
-        if let (Answer::Txn(right), Answer::Txn(shown)) = (&right, answer)
+        if let (KvOpResponse::Txn(right), KvOpResponse::Txn(shown)) = (&right, answer)
             && right.succeeded != shown.succeeded
         {
             self.state.undo(changes);
@@ -143,12 +143,12 @@ impl Replay<'_> {
         let effect = self.state.effect(&changes);
         self.violations.extend(self.ends.attached(revision, &effect));
         self.blame.changed(revision, &effect, Some(at));
-        self.blame.all(Witness::Op(at), revision - 1, found);
+        self.blame.all(ObservationSource::Op(at), revision - 1, found);
         Some(changes)
     }
 
     /// The cluster's log has a different change than the answer to a request.
-    fn contradicted(&mut self, at: usize, revision: i64, claimed: &Effect, logged: &Effect) {
+    fn contradicted(&mut self, at: usize, revision: i64, claimed: &WriteEffect, logged: &WriteEffect) {
         let property = if logged.is_empty() {
             "lost write"
         } else if logged.iter().all(|(key, after)| claimed.get(key) == Some(after)) {
@@ -167,14 +167,14 @@ impl Replay<'_> {
     /// A request that saw the state after this revision.
     fn view(&mut self, at: usize, revision: i64) {
         let op = &self.history.ops[at];
-        let Outcome::Answered { revision: shown, answer } = &op.outcome else { return };
+        let OpOutcome::Answered { revision: shown, answer } = &op.outcome else { return };
         // Reported by `order`: that state did not exist yet.
-        if matches!(op.request, Request::Range(_)) && revision > *shown {
+        if matches!(op.request, KvOpRequest::Range(_)) && revision > *shown {
             return;
         }
         let (right, changes) = self.state.apply(&op.request, revision + 1, None);
         self.state.undo(changes);
-        self.blame.all(Witness::Op(at), revision, differences(&right, answer));
+        self.blame.all(ObservationSource::Op(at), revision, differences(&right, answer));
     }
 
     /// A revision in the cluster's log that no answer claims.
@@ -185,25 +185,25 @@ impl Replay<'_> {
         let order = |event: &Event| events.iter().position(|other| key_of(other) == key_of(event));
         let mut told = self.state.follow(effect, revision);
         told.sort_by_key(order);
-        self.changes.push(Change { revision, events: told, by: None });
+        self.changes.push(ReplayedChange { revision, events: told, by: None });
     }
 
     /// A revision that no answer claims and that is not in the log. If it was not read, nothing that matters happened there (see
     /// `evidence`).
     fn unclaimed(&mut self, revision: i64) {
         let Some(records) = self.history.snapshots.get(&revision) else { return };
-        let after = State::of(records);
+        let after = ReplayState::of(records);
         let difference = self.state.difference(&after);
-        let (effect, odd): (Effect, Effect) = difference
+        let (effect, odd): (WriteEffect, WriteEffect) = difference
             .into_iter()
             .partition(|(_, record)| record.as_ref().is_none_or(|record| record.mod_revision == revision));
         let odd = odd.into_iter().map(|(key, shown)| {
             self.blame.corrected(key.clone());
             let right = self.state.get(&key).cloned();
-            Difference::Key { key, right, shown }
+            ResponseDiff::Key { key, right, shown }
         });
         let odd: Vec<_> = odd.collect();
-        self.blame.all(Witness::Snapshot(revision), revision, odd);
+        self.blame.all(ObservationSource::Snapshot(revision), revision, odd);
         if !effect.is_empty() {
             let events = match self.unexplained(revision, &effect) {
                 // The order of the changes is known from the request.
@@ -213,15 +213,15 @@ impl Replay<'_> {
                 }
                 None => self.state.follow(effect, revision),
             };
-            self.changes.push(Change { revision, events, by: None });
+            self.changes.push(ReplayedChange { revision, events, by: None });
         }
         self.state = after;
     }
 
     /// Finds the cause of a change: the end of a lease, or a request of unknown outcome, which is returned. Without one, the change is a
     /// violation.
-    fn unexplained(&mut self, revision: i64, effect: &Effect) -> Option<usize> {
-        let lease = Ends::lease_of(&self.state, effect);
+    fn unexplained(&mut self, revision: i64, effect: &WriteEffect) -> Option<usize> {
+        let lease = ReplayedLeases::lease_of(&self.state, effect);
         let due = lease.filter(|&lease| self.ends.is_due(lease, revision));
         // If both the end of a lease and a request explain the change, the lease may still be alive, and the request may still happen.
         if due.is_some_and(|lease| self.ends.may_be_end(lease, &self.state, revision, effect))
@@ -231,7 +231,7 @@ impl Replay<'_> {
             return None;
         }
         // A change that leaves some keys of a lease was more likely a client's delete.
-        let writer = match due.filter(|&lease| Ends::left(lease, &self.state, effect).is_none()) {
+        let writer = match due.filter(|&lease| ReplayedLeases::left(lease, &self.state, effect).is_none()) {
             Some(_) => None,
             None => match self.unknowns.happened(&mut self.state, revision, effect) {
                 Ok(writer) => Some(writer),

@@ -14,24 +14,24 @@ use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
 use bytes::Bytes;
 
-use crate::{Answer, Request};
+use crate::{KvOpRequest, KvOpResponse};
 
 /// Records by key.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct State {
+pub struct ReplayState {
     keys: BTreeMap<Bytes, KeyValue>,
 }
 
 /// The changes of a request, step by step.
 #[derive(Debug, Default)]
-pub struct Changes {
+pub struct RequestChanges {
     steps: Vec<(Bytes, Option<KeyValue>)>,
 }
 
 /// Keys with their records after a change, or none if they were deleted.
-pub type Effect = BTreeMap<Bytes, Option<KeyValue>>;
+pub type WriteEffect = BTreeMap<Bytes, Option<KeyValue>>;
 
-impl State {
+impl ReplayState {
     /// A state with these records.
     pub fn of(records: &[KeyValue]) -> Self {
         Self { keys: records.iter().map(|record| (record.key.clone(), record.clone())).collect() }
@@ -49,27 +49,32 @@ impl State {
 
     /// Executes a request as if it took this revision. Returns the right answer, without headers. `branch` overrides a transaction's
     /// compares.
-    pub fn apply(&mut self, request: &Request, revision: i64, branch: Option<bool>) -> (Answer, Changes) {
-        let mut changes = Changes::default();
+    pub fn apply(
+        &mut self,
+        request: &KvOpRequest,
+        revision: i64,
+        branch: Option<bool>,
+    ) -> (KvOpResponse, RequestChanges) {
+        let mut changes = RequestChanges::default();
         let answer = match request {
-            Request::Range(range) => Answer::Range(self.range(range)),
-            Request::Put(put) => Answer::Put(self.put(put, revision, &mut changes)),
-            Request::DeleteRange(delete) => Answer::DeleteRange(self.delete(delete, &mut changes)),
-            Request::Txn(txn) => Answer::Txn(self.txn(txn, revision, branch, &mut changes)),
-            Request::Compact(_) => Answer::Compact(CompactionResponse::default()),
+            KvOpRequest::Range(range) => KvOpResponse::Range(self.range(range)),
+            KvOpRequest::Put(put) => KvOpResponse::Put(self.put(put, revision, &mut changes)),
+            KvOpRequest::DeleteRange(delete) => KvOpResponse::DeleteRange(self.delete(delete, &mut changes)),
+            KvOpRequest::Txn(txn) => KvOpResponse::Txn(self.txn(txn, revision, branch, &mut changes)),
+            KvOpRequest::Compact(_) => KvOpResponse::Compact(CompactionResponse::default()),
         };
         (answer, changes)
     }
 
     /// Undoes the last `apply`.
-    pub fn undo(&mut self, changes: Changes) {
+    pub fn undo(&mut self, changes: RequestChanges) {
         for (key, before) in changes.steps.into_iter().rev() {
             self.set(key, before);
         }
     }
 
     /// The events that a watch receives for `changes`, just made at a revision, in their order.
-    pub fn events(&self, changes: &Changes, revision: i64) -> Vec<Event> {
+    pub fn events(&self, changes: &RequestChanges, revision: i64) -> Vec<Event> {
         let mut told = HashSet::new();
         let first = changes.steps.iter().filter(|(key, _)| told.insert(key));
         let changed = first.filter(|(key, before)| self.get(key) != before.as_ref());
@@ -77,7 +82,7 @@ impl State {
     }
 
     /// Applies a change that the cluster reported. Returns its events, with the previous records.
-    pub fn follow(&mut self, effect: Effect, revision: i64) -> Vec<Event> {
+    pub fn follow(&mut self, effect: WriteEffect, revision: i64) -> Vec<Event> {
         let follow = |(key, after): (Bytes, Option<KeyValue>)| {
             let before = self.set(key.clone(), after.clone());
             event(&key, revision, after, before)
@@ -86,7 +91,7 @@ impl State {
     }
 
     /// The total effect of `changes`, just made.
-    pub fn effect(&self, changes: &Changes) -> Effect {
+    pub fn effect(&self, changes: &RequestChanges) -> WriteEffect {
         let mut first = HashMap::new();
         for (key, before) in &changes.steps {
             first.entry(key).or_insert(before);
@@ -96,7 +101,7 @@ impl State {
     }
 
     /// The effect that a request would have at this revision.
-    pub fn effect_of(&mut self, request: &Request, revision: i64) -> Effect {
+    pub fn effect_of(&mut self, request: &KvOpRequest, revision: i64) -> WriteEffect {
         let (_, changes) = self.apply(request, revision, None);
         let effect = self.effect(&changes);
         self.undo(changes);
@@ -104,7 +109,7 @@ impl State {
     }
 
     /// The changes that lead from this state to another one.
-    pub fn difference(&self, other: &Self) -> Effect {
+    pub fn difference(&self, other: &Self) -> WriteEffect {
         let gone = self.keys.keys().filter(|key| !other.keys.contains_key(*key)).map(|key| (key.clone(), None));
         let new = other.keys.iter().filter(|(key, record)| self.get(key) != Some(record));
         gone.chain(new.map(|(key, record)| (key.clone(), Some(record.clone())))).collect()
@@ -117,7 +122,7 @@ impl State {
         }
     }
 
-    fn put(&mut self, request: &PutRequest, revision: i64, changes: &mut Changes) -> PutResponse {
+    fn put(&mut self, request: &PutRequest, revision: i64, changes: &mut RequestChanges) -> PutResponse {
         let before = self.get(&request.key).cloned();
         let record = KeyValue {
             key: request.key.clone(),
@@ -132,7 +137,7 @@ impl State {
         PutResponse { header: None, prev_kv: before.filter(|_| request.prev_kv) }
     }
 
-    fn delete(&mut self, request: &DeleteRangeRequest, changes: &mut Changes) -> DeleteRangeResponse {
+    fn delete(&mut self, request: &DeleteRangeRequest, changes: &mut RequestChanges) -> DeleteRangeResponse {
         let found: Vec<_> = self.within(&request.key, &request.range_end).cloned().collect();
         for record in &found {
             self.set(record.key.clone(), None);
@@ -154,21 +159,27 @@ impl State {
         }
     }
 
-    fn txn(&mut self, txn: &TxnRequest, revision: i64, branch: Option<bool>, changes: &mut Changes) -> TxnResponse {
+    fn txn(
+        &mut self,
+        txn: &TxnRequest,
+        revision: i64,
+        branch: Option<bool>,
+        changes: &mut RequestChanges,
+    ) -> TxnResponse {
         let succeeded = branch.unwrap_or_else(|| txn.compare.iter().all(|compare| self.holds(compare)));
         let ops = if succeeded { &txn.success } else { &txn.failure };
         let responses = ops.iter().map(|op| self.op(op, revision, changes)).collect();
         TxnResponse { header: None, succeeded, responses }
     }
 
-    fn op(&mut self, op: &RequestOp, revision: i64, changes: &mut Changes) -> ResponseOp {
+    fn op(&mut self, op: &RequestOp, revision: i64, changes: &mut RequestChanges) -> ResponseOp {
         let response = match op.request.as_ref() {
             Some(OpRequest::RequestRange(range)) => Some(OpResponse::ResponseRange(self.range(range))),
             Some(OpRequest::RequestPut(put)) => Some(OpResponse::ResponsePut(self.put(put, revision, changes))),
             Some(OpRequest::RequestDeleteRange(delete)) => {
                 Some(OpResponse::ResponseDeleteRange(self.delete(delete, changes)))
             }
-            // Refused when the history is checked.
+            // Rejected when the history is checked.
             Some(OpRequest::RequestTxn(_)) | None => None,
         };
         ResponseOp { response }
@@ -193,7 +204,7 @@ impl State {
 }
 
 /// The total effect of events.
-pub fn effect_of(events: &[Event]) -> Effect {
+pub fn effect_of(events: &[Event]) -> WriteEffect {
     let records = events.iter().filter_map(|event| Some((event.r#type(), event.kv.as_ref()?)));
     records.map(|(kind, kv)| (kv.key.clone(), (kind == EventType::Put).then(|| kv.clone()))).collect()
 }

@@ -10,9 +10,9 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use bytes::Bytes;
 
-use super::history::{Op, Outcome, Place};
-use super::state::Effect;
-use crate::{Answer, Moment, Request};
+use super::history::{Op, OpOutcome, SerialPosition};
+use super::state::WriteEffect;
+use crate::{HistoryTime, KvOpRequest, KvOpResponse};
 
 /// The most records of one answer that are printed.
 const RECORDS: usize = 12;
@@ -21,12 +21,12 @@ const RECORDS: usize = 12;
 pub fn op_text(op: &Op) -> String {
     let Op { client, number, sent, ended, .. } = op;
     let outcome = match &op.outcome {
-        Outcome::Answered { revision, answer } => match op.place() {
-            Some(Place::Took(_)) => format!("took @{revision}: {}", answer_text(answer)),
-            _ => format!("header @{revision}: {}", answer_text(answer)),
+        OpOutcome::Answered { revision, answer } => match op.place() {
+            Some(SerialPosition::Took(_)) => format!("took @{revision}: {}", response_text(answer)),
+            _ => format!("header @{revision}: {}", response_text(answer)),
         },
-        Outcome::Unknown => "unknown".to_owned(),
-        Outcome::Refused(why) => format!("refused: {why}"),
+        OpOutcome::Unknown => "unknown".to_owned(),
+        OpOutcome::Refused(why) => format!("refused: {why}"),
     };
     format!("c{client}.{number} [{}..{}] {} -> {outcome}", seconds(*sent), seconds(*ended), request_text(&op.request))
 }
@@ -39,7 +39,7 @@ pub fn record_text(record: Option<&KeyValue>) -> String {
 }
 
 /// Keys with their records after a change.
-pub fn effect_text(effect: &Effect) -> String {
+pub fn effect_text(effect: &WriteEffect) -> String {
     let text = |(key, after): (&Bytes, &Option<KeyValue>)| match after {
         Some(_) => format!("{} became {}", key.escape_ascii(), record_text(after.as_ref())),
         None => format!("{} was deleted", key.escape_ascii()),
@@ -50,22 +50,22 @@ pub fn effect_text(effect: &Effect) -> String {
     }
 }
 
-fn seconds(moment: Moment) -> String {
+fn seconds(moment: HistoryTime) -> String {
     format!("{:.6}s", moment.0 as f64 / 1e9)
 }
 
-fn request_text(request: &Request) -> String {
+fn request_text(request: &KvOpRequest) -> String {
     match request {
-        Request::Range(range) => range_text(range),
-        Request::Put(put) => put_text(put),
-        Request::DeleteRange(delete) => delete_text(delete),
-        Request::Txn(txn) => {
+        KvOpRequest::Range(range) => range_text(range),
+        KvOpRequest::Put(put) => put_text(put),
+        KvOpRequest::DeleteRange(delete) => delete_text(delete),
+        KvOpRequest::Txn(txn) => {
             let compares: Vec<_> = txn.compare.iter().map(compare_text).collect();
             let [then, otherwise] =
                 [&txn.success, &txn.failure].map(|ops| ops.iter().map(op_request_text).collect::<Vec<_>>().join("; "));
             format!("txn if [{}] then [{then}] else [{otherwise}]", compares.join(", "))
         }
-        Request::Compact(compact) => format!("compact @{}", compact.revision),
+        KvOpRequest::Compact(compact) => format!("compact @{}", compact.revision),
     }
 }
 
@@ -125,41 +125,41 @@ fn compare_text(compare: &Compare) -> String {
     format!("{} {target}", keys(&compare.key, &compare.range_end))
 }
 
-fn answer_text(answer: &Answer) -> String {
+fn response_text(answer: &KvOpResponse) -> String {
     match answer {
-        Answer::Range(range) => range_answer_text(range),
-        Answer::Put(put) => put_answer_text(put),
-        Answer::DeleteRange(delete) => delete_answer_text(delete),
-        Answer::Txn(txn) => {
-            let answers: Vec<_> = txn.responses.iter().map(op_answer_text).collect();
+        KvOpResponse::Range(range) => range_response_text(range),
+        KvOpResponse::Put(put) => put_response_text(put),
+        KvOpResponse::DeleteRange(delete) => delete_response_text(delete),
+        KvOpResponse::Txn(txn) => {
+            let answers: Vec<_> = txn.responses.iter().map(op_response_text).collect();
             format!("{} [{}]", if txn.succeeded { "succeeded" } else { "failed" }, answers.join("; "))
         }
-        Answer::Compact(_) => "compacted".to_owned(),
-        Answer::Refused { message, .. } => message.clone(),
+        KvOpResponse::Compact(_) => "compacted".to_owned(),
+        KvOpResponse::Refused { message, .. } => message.clone(),
     }
 }
 
-fn op_answer_text(op: &ResponseOp) -> String {
+fn op_response_text(op: &ResponseOp) -> String {
     match &op.response {
-        Some(OpResponse::ResponseRange(range)) => range_answer_text(range),
-        Some(OpResponse::ResponsePut(put)) => put_answer_text(put),
-        Some(OpResponse::ResponseDeleteRange(delete)) => delete_answer_text(delete),
+        Some(OpResponse::ResponseRange(range)) => range_response_text(range),
+        Some(OpResponse::ResponsePut(put)) => put_response_text(put),
+        Some(OpResponse::ResponseDeleteRange(delete)) => delete_response_text(delete),
         Some(OpResponse::ResponseTxn(_)) | None => "?".to_owned(),
     }
 }
 
-fn range_answer_text(range: &RangeResponse) -> String {
+fn range_response_text(range: &RangeResponse) -> String {
     format!("{} keys{}", range.count, records(&range.kvs))
 }
 
-fn put_answer_text(put: &PutResponse) -> String {
+fn put_response_text(put: &PutResponse) -> String {
     match &put.prev_kv {
         Some(_) => format!("put, was {}", record_text(put.prev_kv.as_ref())),
         None => "put".to_owned(),
     }
 }
 
-fn delete_answer_text(delete: &DeleteRangeResponse) -> String {
+fn delete_response_text(delete: &DeleteRangeResponse) -> String {
     format!("{} deleted{}", delete.deleted, records(&delete.prev_kvs))
 }
 

@@ -6,7 +6,7 @@
 //! - transactions on one to four keys in different regions: compare-and-swap with a recent or an old state, compares with revisions that
 //!   are about to be assigned, writes together with deletes and reads of both;
 //! - transfers between accounts, whose sum never changes, and reads of all accounts;
-//! - with [`Generator::with_range_compares`], transactions that compare ranges over several regions, and then put, delete or read.
+//! - with [`RequestGenerator::with_range_compares`], transactions that compare ranges over several regions, and then put, delete or read.
 //!
 //! There are a few keys under each prefix. The first prefixes are for keys that are created and deleted, the last third for accounts, which
 //! are never deleted.
@@ -19,10 +19,10 @@ use braid_proto::etcd::etcdserverpb::request_op::Request as OpRequest;
 use braid_proto::etcd::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use bytes::Bytes;
 
+use super::bank_invariant::balance;
 use super::history::Accounts;
-use super::invariant::balance;
 use crate::ranges::{prefix_end, range};
-use crate::{Answer, Random, Request};
+use crate::{KvOpRequest, KvOpResponse, Random};
 
 /// The initial balance of each account.
 const START: i64 = 1_000;
@@ -31,7 +31,7 @@ const BACK_MAX: i64 = 500;
 
 /// The keys.
 #[derive(Debug, Clone)]
-pub struct Keys {
+pub struct WorkloadKeys {
     /// Prefixes of the keys that are created and deleted, in their order.
     prefixes: Vec<Bytes>,
     /// Keys under each prefix.
@@ -40,7 +40,7 @@ pub struct Keys {
     accounts: Vec<Bytes>,
 }
 
-impl Keys {
+impl WorkloadKeys {
     /// Keys under at least two prefixes, `per_prefix` under each. Give a prefix in each region.
     pub fn new(prefixes: &[String], per_prefix: u64) -> anyhow::Result<Self> {
         let prefixes: BTreeSet<&str> = prefixes.iter().map(String::as_str).collect();
@@ -65,10 +65,10 @@ impl Keys {
     }
 
     /// The very first request: it opens the accounts.
-    pub fn open_accounts(&self) -> Request {
+    pub fn open_accounts(&self) -> KvOpRequest {
         let puts = self.accounts.iter().enumerate();
         let success = puts.map(|(at, key)| put_op(key, format!("open.{at}={START}"), false)).collect();
-        Request::Txn(TxnRequest { success, ..TxnRequest::default() })
+        KvOpRequest::Txn(TxnRequest { success, ..TxnRequest::default() })
     }
 
     fn key(&self, prefix: usize, number: u64) -> Bytes {
@@ -82,8 +82,8 @@ fn name(prefix: &[u8], number: u64) -> Bytes {
 
 /// The requests of one client.
 #[derive(Debug)]
-pub struct Generator {
-    keys: Keys,
+pub struct RequestGenerator {
+    keys: WorkloadKeys,
     random: Random,
     client: u32,
     /// Number of the last request.
@@ -97,15 +97,15 @@ pub struct Generator {
     /// The last known mod_revisions; 0 for missing keys.
     known: HashMap<Bytes, i64>,
     /// Why the last request was sent.
-    purpose: Purpose,
+    purpose: FollowUpAction,
     /// A request that follows from the last answer.
-    next: Option<Request>,
+    next: Option<KvOpRequest>,
     /// Whether some transactions compare ranges.
     range_compares: bool,
 }
 
 #[derive(Debug, Clone)]
-enum Purpose {
+enum FollowUpAction {
     /// No follow-up.
     Itself,
     /// To swap the values of these keys.
@@ -114,9 +114,9 @@ enum Purpose {
     Transfer([Bytes; 2]),
 }
 
-impl Generator {
+impl RequestGenerator {
     /// The requests of one client. They differ between clients and between seeds.
-    pub fn new(keys: Keys, seed: u64, client: u32, base: i64) -> Self {
+    pub fn new(keys: WorkloadKeys, seed: u64, client: u32, base: i64) -> Self {
         Self {
             keys,
             random: Random::new(seed, u64::from(client)),
@@ -126,7 +126,7 @@ impl Generator {
             base,
             newest: base,
             known: HashMap::new(),
-            purpose: Purpose::Itself,
+            purpose: FollowUpAction::Itself,
             next: None,
             range_compares: false,
         }
@@ -139,10 +139,10 @@ impl Generator {
     }
 
     /// The next request and its number.
-    pub fn draw(&mut self) -> (u32, Request) {
+    pub fn draw(&mut self) -> (u32, KvOpRequest) {
         self.number += 1;
         self.values = 0;
-        self.purpose = Purpose::Itself;
+        self.purpose = FollowUpAction::Itself;
         let request = match self.next.take() {
             Some(request) => request,
             None => self.fresh(),
@@ -151,24 +151,24 @@ impl Generator {
     }
 
     /// Evaluates the answer to the last request.
-    pub fn learn(&mut self, request: &Request, answer: &Answer, revision: i64) {
+    pub fn on_response(&mut self, request: &KvOpRequest, response: &KvOpResponse, revision: i64) {
         self.newest = self.newest.max(revision);
-        let past = matches!(request, Request::Range(range) if range.revision > 0);
+        let past = matches!(request, KvOpRequest::Range(range) if range.revision > 0);
         if past {
             return;
         }
-        for record in answer.records() {
+        for record in response.records() {
             self.known.insert(record.key.clone(), record.mod_revision);
         }
-        if answer.mutated() {
+        if response.mutated() {
             for put in request.puts() {
                 self.known.insert(put.key.clone(), revision);
             }
         }
-        match std::mem::replace(&mut self.purpose, Purpose::Itself) {
-            Purpose::Itself => {}
-            Purpose::Swap(keys) => {
-                let seen = answer.records();
+        match std::mem::replace(&mut self.purpose, FollowUpAction::Itself) {
+            FollowUpAction::Itself => {}
+            FollowUpAction::Swap(keys) => {
+                let seen = response.records();
                 let seen = |key: &Bytes| seen.iter().find(|record| record.key == *key).map_or(0, |it| it.mod_revision);
                 let compare: Vec<_> = keys.iter().map(|key| unchanged(key, seen(key))).collect();
                 self.values = 0;
@@ -176,8 +176,8 @@ impl Generator {
                 self.next = Some(self.swap(compare, &keys));
                 self.number -= 1;
             }
-            Purpose::Transfer(pair) => {
-                let records = answer.records();
+            FollowUpAction::Transfer(pair) => {
+                let records = response.records();
                 if let [from, to] = records[..] {
                     let amount = 1 + i64::try_from(self.random.below(50)).expect("small");
                     let balances = [from, to].map(|record| balance(&record.value).unwrap_or(0));
@@ -187,13 +187,13 @@ impl Generator {
                         put_op(&pair[0], format!("{}={}", label(0), balances[0] - amount), true),
                         put_op(&pair[1], format!("{}={}", label(1), balances[1] + amount), true),
                     ];
-                    self.next = Some(Request::Txn(TxnRequest { compare, success: puts, failure: Vec::new() }));
+                    self.next = Some(KvOpRequest::Txn(TxnRequest { compare, success: puts, failure: Vec::new() }));
                 }
             }
         }
     }
 
-    fn fresh(&mut self) -> Request {
+    fn fresh(&mut self) -> KvOpRequest {
         // Without the option no number is drawn here, so that recorded seeds keep their requests.
         if self.range_compares && self.random.below(8) == 0 {
             return if self.random.below(4) == 0 { self.sweep() } else { self.guarded() };
@@ -201,34 +201,36 @@ impl Generator {
         match self.random.below(100) {
             0..22 => {
                 let key = self.key();
-                Request::Put(PutRequest { value: self.value(), key, prev_kv: self.coin(), ..PutRequest::default() })
+                KvOpRequest::Put(PutRequest { value: self.value(), key, prev_kv: self.coin(), ..PutRequest::default() })
             }
-            22..34 => Request::Range(RangeRequest { key: self.any_key(), ..RangeRequest::default() }),
+            22..34 => KvOpRequest::Range(RangeRequest { key: self.any_key(), ..RangeRequest::default() }),
             34..37 => {
                 let key = self.any_key();
-                Request::Range(RangeRequest { key, revision: self.old_revision(), ..RangeRequest::default() })
+                KvOpRequest::Range(RangeRequest { key, revision: self.old_revision(), ..RangeRequest::default() })
             }
             37..40 => {
                 let area = self.area();
-                Request::Range(RangeRequest { revision: self.old_revision(), ..area })
+                KvOpRequest::Range(RangeRequest { revision: self.old_revision(), ..area })
             }
-            40..48 => Request::Range(self.area()),
-            48..55 => {
-                Request::DeleteRange(DeleteRangeRequest { key: self.key(), prev_kv: self.coin(), ..Default::default() })
-            }
+            40..48 => KvOpRequest::Range(self.area()),
+            48..55 => KvOpRequest::DeleteRange(DeleteRangeRequest {
+                key: self.key(),
+                prev_kv: self.coin(),
+                ..Default::default()
+            }),
             55..58 => {
                 let RangeRequest { key, range_end, .. } = self.span();
-                Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: self.coin() })
+                KvOpRequest::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: self.coin() })
             }
             58..68 => {
                 let keys = self.some_keys(4);
                 let success = keys.iter().map(get_op).collect();
-                self.purpose = Purpose::Swap(keys);
-                Request::Txn(TxnRequest { success, ..TxnRequest::default() })
+                self.purpose = FollowUpAction::Swap(keys);
+                KvOpRequest::Txn(TxnRequest { success, ..TxnRequest::default() })
             }
             68..71 => {
                 let keys = self.some_keys(2);
-                let compare = keys.iter().map(|key| self.foresee(key)).collect();
+                let compare = keys.iter().map(|key| self.compare_future_revision(key)).collect();
                 self.swap(compare, &keys)
             }
             71..74 => {
@@ -243,31 +245,31 @@ impl Generator {
                 let mut keys = self.some_keys(8);
                 keys.extend((0..4).map(|_| self.any_key()));
                 let success = keys.iter().map(get_op).collect();
-                Request::Txn(TxnRequest { success, ..TxnRequest::default() })
+                KvOpRequest::Txn(TxnRequest { success, ..TxnRequest::default() })
             }
             _ => {
                 let accounts = &self.keys.accounts;
                 let end = prefix_end(&accounts[accounts.len() - 1]);
-                Request::Range(range(accounts[0].clone(), end))
+                KvOpRequest::Range(range(accounts[0].clone(), end))
             }
         }
     }
 
     /// Compares a key with a revision that a write in progress may get.
-    fn foresee(&mut self, key: &Bytes) -> Compare {
+    fn compare_future_revision(&mut self, key: &Bytes) -> Compare {
         use CompareResult::{Equal, Greater, Less, NotEqual};
         let result = [Equal, Greater, Less, NotEqual][self.random.below(4) as usize].into();
         Compare { result, ..unchanged(key, self.newest + 1 + self.random.below(4).cast_signed()) }
     }
 
     /// Puts all keys if the compares hold, otherwise reads them.
-    fn swap(&mut self, compare: Vec<Compare>, keys: &[Bytes]) -> Request {
+    fn swap(&mut self, compare: Vec<Compare>, keys: &[Bytes]) -> KvOpRequest {
         let success = keys.iter().map(|key| put_op(key, self.value(), true)).collect();
-        Request::Txn(TxnRequest { compare, success, failure: keys.iter().map(get_op).collect() })
+        KvOpRequest::Txn(TxnRequest { compare, success, failure: keys.iter().map(get_op).collect() })
     }
 
     /// Puts and a delete in one transaction, with reads before and after.
-    fn mixed(&mut self) -> Request {
+    fn mixed(&mut self) -> KvOpRequest {
         let mut keys = self.some_keys(4);
         let gone = keys.pop().expect("at least one key");
         let whole = self.area();
@@ -278,12 +280,12 @@ impl Generator {
             success.push(put_op(key, value, self.coin()));
         }
         success.push(range_op(whole));
-        Request::Txn(TxnRequest { success, ..TxnRequest::default() })
+        KvOpRequest::Txn(TxnRequest { success, ..TxnRequest::default() })
     }
 
     /// Compares the values in a range, which holds unless the range is empty, and deletes that range or a wider one without
     /// `prev_kv`. A region may answer the compare with one key that stands for all, but the delete needs every key.
-    fn sweep(&mut self) -> Request {
+    fn sweep(&mut self) -> KvOpRequest {
         use CompareResult::{Greater, Less, NotEqual};
         let span = self.span();
         // Every value starts with a digit.
@@ -294,13 +296,13 @@ impl Generator {
         let all = range(prefixes[0].clone(), prefix_end(&prefixes[prefixes.len() - 1]));
         let RangeRequest { key, range_end, .. } = if self.random.below(4) == 0 { all } else { span };
         let success = vec![delete_op(DeleteRangeRequest { key, range_end, prev_kv: false })];
-        Request::Txn(TxnRequest { compare, success, failure: Vec::new() })
+        KvOpRequest::Txn(TxnRequest { compare, success, failure: Vec::new() })
     }
 
     /// One or two compares of ranges that decide between puts, a delete and reads.
     ///
     /// No branch has two deletes: if answers are lost, the judge could not tell in which order a watch must show them.
-    fn guarded(&mut self) -> Request {
+    fn guarded(&mut self) -> KvOpRequest {
         let count = 1 + self.random.below(2);
         let compare: Vec<_> = (0..count).map(|_| self.range_compare()).collect();
         let (success, failure) = match self.random.below(4) {
@@ -315,7 +317,7 @@ impl Generator {
                 return self.swap(compare, &keys);
             }
         };
-        Request::Txn(TxnRequest { compare, success: vec![success], failure: vec![failure] })
+        KvOpRequest::Txn(TxnRequest { compare, success: vec![success], failure: vec![failure] })
     }
 
     /// A compare of a range that often holds for some of its keys only.
@@ -335,14 +337,14 @@ impl Generator {
         compare_range(self.span(), target, result, with)
     }
 
-    fn transfer(&mut self) -> Request {
+    fn transfer(&mut self) -> KvOpRequest {
         let count = self.keys.accounts.len() as u64;
         let from = self.random.below(count);
         let to = (from + 1 + self.random.below(count - 1)) % count;
         let pair = [from, to].map(|at| self.keys.accounts[at as usize].clone());
         let success = pair.iter().map(get_op).collect();
-        self.purpose = Purpose::Transfer(pair);
-        Request::Txn(TxnRequest { success, ..TxnRequest::default() })
+        self.purpose = FollowUpAction::Transfer(pair);
+        KvOpRequest::Txn(TxnRequest { success, ..TxnRequest::default() })
     }
 
     /// A range over several prefixes, sometimes as a page or a count.
@@ -449,10 +451,10 @@ mod tests {
     #[test]
     fn keys_are_spread_and_accounts_are_out_of_reach_of_deletes() {
         let prefixes = ["!a/", "/b/", "~h/"].map(str::to_owned);
-        let keys = Keys::new(&prefixes, 4).unwrap();
+        let keys = WorkloadKeys::new(&prefixes, 4).unwrap();
         assert_eq!(keys.prefixes, ["!a/", "/b/"]);
         assert_eq!(keys.accounts().total, 4 * START);
-        let mut generator = Generator::new(keys, 1, 0, 1);
+        let mut generator = RequestGenerator::new(keys, 1, 0, 1);
         for _ in 0..1_000 {
             let span = generator.span();
             assert!(span.key < span.range_end && span.range_end[..] <= b"/b0"[..], "{span:?}");
@@ -462,7 +464,7 @@ mod tests {
     #[test]
     fn impossible_keys_are_refused() {
         let keys = |prefixes: &[&str], count| {
-            Keys::new(&prefixes.iter().map(|&prefix| prefix.to_owned()).collect::<Vec<_>>(), count).map(drop)
+            WorkloadKeys::new(&prefixes.iter().map(|&prefix| prefix.to_owned()).collect::<Vec<_>>(), count).map(drop)
         };
         assert!(keys(&["a", "b"], 2).is_ok());
         for (prefixes, count) in

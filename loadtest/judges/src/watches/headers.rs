@@ -10,7 +10,7 @@ pub const ETCD_BATCH: usize = 1_000;
 
 /// The headers of one watch. The default allows no exception.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Headers {
+pub struct HeaderChecker {
     exception: Exception,
     /// The highest header that counts. Inclusive.
     promised: i64,
@@ -38,7 +38,7 @@ enum Exception {
     Filtered(i64),
 }
 
-impl Headers {
+impl HeaderChecker {
     /// For a watch whose server may be etcd. `filtered_from` is its start revision if it has filters.
     pub fn allowing_etcd(filtered_from: Option<i64>) -> Self {
         Self { exception: filtered_from.map_or(Exception::FullBatch, Exception::Filtered), ..Self::default() }
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn only_fragments_and_batches_of_etcd_may_have_a_header_that_is_ahead() {
         let (strict, plain, filtered) =
-            (Headers::default(), Headers::allowing_etcd(None), Headers::allowing_etcd(Some(1)));
+            (HeaderChecker::default(), HeaderChecker::allowing_etcd(None), HeaderChecker::allowing_etcd(Some(1)));
         for (mut headers, header, is_fragment, last, is_legal) in [
             (strict, 5, false, 5, true),
             (strict, 6, false, 5, false),

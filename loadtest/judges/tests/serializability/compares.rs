@@ -1,7 +1,7 @@
 //! Compares of ranges. The simulated server shares the judge's model, so a table checks the model itself.
 
-use braid_judges::serializability::{Op, Outcome, check};
-use braid_judges::{Answer, Request};
+use braid_judges::serializability::{Op, OpOutcome, check};
+use braid_judges::{KvOpRequest, KvOpResponse};
 use braid_proto::etcd::etcdserverpb::compare::CompareResult::{Equal, Greater, Less, NotEqual};
 use braid_proto::etcd::etcdserverpb::compare::TargetUnion::{CreateRevision, ModRevision, Value, Version};
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::simulate::{Options, Server, simulate};
 
 /// A transaction that deletes a range if a compare of it holds.
-pub fn delete_if(span: [&'static str; 2], result: CompareResult, with: TargetUnion) -> Request {
+pub fn delete_if(span: [&'static str; 2], result: CompareResult, with: TargetUnion) -> KvOpRequest {
     let [key, range_end] = span.map(Bytes::from);
     let target = match &with {
         Version(_) => CompareTarget::Version,
@@ -25,12 +25,14 @@ pub fn delete_if(span: [&'static str; 2], result: CompareResult, with: TargetUni
     let delete = DeleteRangeRequest { key: key.clone(), range_end: range_end.clone(), prev_kv: false };
     let compare = Compare { result: result.into(), target: target.into(), key, range_end, target_union: Some(with) };
     let success = vec![RequestOp { request: Some(OpRequest::RequestDeleteRange(delete)) }];
-    Request::Txn(TxnRequest { compare: vec![compare], success, failure: Vec::new() })
+    KvOpRequest::Txn(TxnRequest { compare: vec![compare], success, failure: Vec::new() })
 }
 
 /// Whether a compare of values held for two keys or more, which were then deleted without `prev_kv`.
 fn swept(op: &Op) -> bool {
-    let (Request::Txn(txn), Outcome::Answered { answer: Answer::Txn(answer), .. }) = (&op.request, &op.outcome) else {
+    let (KvOpRequest::Txn(txn), OpOutcome::Answered { answer: KvOpResponse::Txn(answer), .. }) =
+        (&op.request, &op.outcome)
+    else {
         return false;
     };
     let ([compare], [done]) = (&txn.compare[..], &answer.responses[..]) else { return false };
@@ -43,7 +45,7 @@ fn a_compare_holds_for_every_key_or_like_for_a_missing_one() {
     let mut server = Server::new();
     // a: created @2, changed @4, version 2. b: created @3, version 1.
     for (key, value) in [("a", "1"), ("b", "2"), ("a", "3")] {
-        server.handle(&Request::put(key, value));
+        server.handle(&KvOpRequest::put(key, value));
     }
     let value = |text: &'static str| Value(Bytes::from(text));
     let cases = [
@@ -66,7 +68,7 @@ fn a_compare_holds_for_every_key_or_like_for_a_missing_one() {
     ];
     for (span, result, with, holds) in cases {
         let request = delete_if(span, result, with);
-        let (_, Answer::Txn(answer)) = server.clone().handle(&request) else { panic!("no transaction") };
+        let (_, KvOpResponse::Txn(answer)) = server.clone().handle(&request) else { panic!("no transaction") };
         assert_eq!(answer.succeeded, holds, "{request:?}");
     }
 }
@@ -88,7 +90,7 @@ fn right_histories_with_compares_of_ranges_are_accepted() {
 #[test]
 fn ranges_are_compared_only_on_request() {
     for op in simulate(1, &Options::default(), None).history.ops {
-        let Request::Txn(txn) = op.request else { continue };
+        let KvOpRequest::Txn(txn) = op.request else { continue };
         assert!(txn.compare.iter().all(|compare| compare.range_end.is_empty()), "{txn:?}");
     }
 }

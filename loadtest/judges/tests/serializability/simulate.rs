@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use braid_judges::ranges::covers;
-use braid_judges::serializability::{Generator, History, Keys, Op, Outcome, State, missing};
-use braid_judges::{Answer, Moment, Random, Request};
+use braid_judges::serializability::{KvHistory, Op, OpOutcome, ReplayState, RequestGenerator, WorkloadKeys, missing};
+use braid_judges::{HistoryTime, KvOpRequest, KvOpResponse, Random};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::request_op::Request as OpRequest;
 use bytes::Bytes;
@@ -16,7 +16,7 @@ pub const BASE: i64 = 1;
 
 /// A mistake that the server makes once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub enum ServerBug {
     /// A read shows an older state with the current revision.
     StaleRead,
     /// A read shows a state and its revision, but both are older than an acknowledged write.
@@ -39,7 +39,7 @@ pub enum Fault {
     Phantom,
     /// A read shows a change above the revision that it names.
     FutureRead,
-    /// A refused put is executed anyway.
+    /// A rejected put is executed anyway.
     RefusedWrite,
     /// A transaction succeeds although a compare does not hold.
     WrongCompare,
@@ -84,8 +84,8 @@ impl Default for Options {
 }
 
 /// A history, and whether the fault happened.
-pub struct Simulated {
-    pub history: History,
+pub struct SimulatedHistory {
+    pub history: KvHistory,
     pub server: Server,
     pub committed: bool,
 }
@@ -93,34 +93,38 @@ pub struct Simulated {
 /// The server.
 #[derive(Debug, Clone)]
 pub struct Server {
-    pub state: State,
+    pub state: ReplayState,
     pub revision: i64,
-    versions: BTreeMap<i64, State>,
+    versions: BTreeMap<i64, ReplayState>,
 }
 
 impl Server {
     pub fn new() -> Self {
-        Self { state: State::default(), revision: BASE, versions: BTreeMap::from([(BASE, State::default())]) }
+        Self {
+            state: ReplayState::default(),
+            revision: BASE,
+            versions: BTreeMap::from([(BASE, ReplayState::default())]),
+        }
     }
 
     /// The state after a revision.
-    pub fn at(&self, revision: i64) -> State {
+    pub fn at(&self, revision: i64) -> ReplayState {
         self.versions.range(..=revision).next_back().map(|(_, state)| state.clone()).unwrap_or_default()
     }
 
     /// Executes a request correctly.
-    pub fn handle(&mut self, request: &Request) -> (i64, Answer) {
-        if let Request::Range(range) = request
+    pub fn handle(&mut self, request: &KvOpRequest) -> (i64, KvOpResponse) {
+        if let KvOpRequest::Range(range) = request
             && range.revision > 0
         {
             return (self.revision, self.at(range.revision).apply(request, 0, None).0);
         }
-        let (answer, _) = self.state.apply(request, self.revision + 1, None);
-        if answer.mutated() {
+        let (response, _) = self.state.apply(request, self.revision + 1, None);
+        if response.mutated() {
             self.revision += 1;
             self.versions.insert(self.revision, self.state.clone());
         }
-        (self.revision, answer)
+        (self.revision, response)
     }
 
     /// Leaves a hole of this many revisions.
@@ -129,7 +133,7 @@ impl Server {
     }
 
     /// Reads everything that a history is missing.
-    pub fn complete(&self, history: &mut History) {
+    pub fn complete(&self, history: &mut KvHistory) {
         loop {
             let missing = missing(history).expect("a history of ours");
             if missing.is_empty() {
@@ -141,17 +145,17 @@ impl Server {
         }
     }
 
-    fn replace(&mut self, state: State) {
+    fn replace(&mut self, state: ReplayState) {
         self.versions.insert(self.revision, state.clone());
         self.state = state;
     }
 }
 
 /// Runs a simulation. `fault` happens at the first opportunity after a third of the requests.
-pub fn simulate(seed: u64, options: &Options, fault: Option<Fault>) -> Simulated {
-    let keys = Keys::new(&options.keys.0, options.keys.1).expect("good keys");
+pub fn simulate(seed: u64, options: &Options, fault: Option<ServerBug>) -> SimulatedHistory {
+    let keys = WorkloadKeys::new(&options.keys.0, options.keys.1).expect("good keys");
     let generator = |client| {
-        let generator = Generator::new(keys.clone(), seed, client, BASE);
+        let generator = RequestGenerator::new(keys.clone(), seed, client, BASE);
         if options.range_compares { generator.with_range_compares() } else { generator }
     };
     let mut simulation = Simulation {
@@ -187,13 +191,13 @@ enum Event {
 struct Simulation<'a> {
     random: Random,
     server: Server,
-    clients: Vec<Generator>,
+    clients: Vec<RequestGenerator>,
     ops: Vec<Op>,
     /// The outcome of each request that will not be answered.
-    doomed: Vec<Option<Outcome>>,
+    doomed: Vec<Option<OpOutcome>>,
     queue: BinaryHeap<Reverse<(u64, Event)>>,
     clock: u64,
-    fault: Option<Fault>,
+    fault: Option<ServerBug>,
     committed: bool,
     /// Newest revision that a client has seen.
     acknowledged: i64,
@@ -207,11 +211,11 @@ impl Simulation<'_> {
         self.queue.push(Reverse((at, event)));
     }
 
-    fn open(&mut self, keys: &Keys) {
+    fn open(&mut self, keys: &WorkloadKeys) {
         let request = keys.open_accounts();
-        let (revision, answer) = self.server.handle(&request);
-        let (sent, ended) = (Moment(1), Moment(2));
-        let outcome = Outcome::Answered { revision, answer };
+        let (revision, response) = self.server.handle(&request);
+        let (sent, ended) = (HistoryTime(1), HistoryTime(2));
+        let outcome = OpOutcome::Answered { revision, answer: response };
         self.ops.push(Op { client: self.options.clients, number: 0, sent, ended, request, outcome });
         self.doomed.push(None);
         self.clock = 2;
@@ -235,21 +239,21 @@ impl Simulation<'_> {
     fn send(&mut self, client: u32, now: u64) {
         let (number, request) = self.clients[client as usize].draw();
         let at = self.ops.len();
-        let (sent, ended) = (Moment(now), Moment(u64::MAX));
+        let (sent, ended) = (HistoryTime(now), HistoryTime(u64::MAX));
         let doomed = if self.random.below(1000) >= self.options.unanswered {
             None
         } else if self.random.below(5) == 0 {
-            Some(Outcome::Refused("etcdserver: no".to_owned()))
+            Some(OpOutcome::Refused("etcdserver: no".to_owned()))
         } else {
-            Some(Outcome::Unknown)
+            Some(OpOutcome::Unknown)
         };
-        self.ops.push(Op { client, number, sent, ended, request, outcome: Outcome::Unknown });
+        self.ops.push(Op { client, number, sent, ended, request, outcome: OpOutcome::Unknown });
         let (first, second) = (self.random.below(20), self.random.below(20));
         match &doomed {
             None => self.schedule(first, Event::Do(at)),
-            Some(Outcome::Refused(_)) if self.due(Fault::RefusedWrite) => self.schedule(first, Event::Do(at)),
+            Some(OpOutcome::Refused(_)) if self.due(ServerBug::RefusedWrite) => self.schedule(first, Event::Do(at)),
             // An unknown request may be executed at once, long after its client stopped waiting, or never.
-            Some(Outcome::Unknown) if self.random.below(3) > 0 => {
+            Some(OpOutcome::Unknown) if self.random.below(3) > 0 => {
                 let late = self.random.below(100);
                 self.schedule(late, Event::Do(at));
             }
@@ -262,7 +266,7 @@ impl Simulation<'_> {
     }
 
     /// Whether a fault should happen now, if there is an opportunity.
-    fn due(&self, fault: Fault) -> bool {
+    fn due(&self, fault: ServerBug) -> bool {
         self.fault == Some(fault) && !self.committed && self.ops.len() > self.options.requests / 3
     }
 
@@ -272,156 +276,158 @@ impl Simulation<'_> {
         if hole {
             self.server.revision += 1;
         }
-        let refused = matches!(self.doomed[at], Some(Outcome::Refused(_)));
+        let rejected = matches!(self.doomed[at], Some(OpOutcome::Refused(_)));
         let done = match self.faulty(at, &request) {
             Some(done) => done,
             // It should have been executed anyway, but another request already was.
-            None if refused => return,
+            None if rejected => return,
             None => self.server.handle(&request),
         };
         if self.doomed[at].is_none() {
-            self.ops[at].outcome = Outcome::Answered { revision: done.0, answer: done.1 };
+            self.ops[at].outcome = OpOutcome::Answered { revision: done.0, answer: done.1 };
             let later = self.random.below(20);
             self.schedule(later, Event::End(at));
         }
     }
 
     fn answer(&mut self, at: usize, now: u64) {
-        self.ops[at].ended = Moment(now);
+        self.ops[at].ended = HistoryTime(now);
         if let Some(outcome) = self.doomed[at].clone() {
             self.ops[at].outcome = outcome;
         }
         let op = self.ops[at].clone();
-        if let Outcome::Answered { revision, answer } = &op.outcome {
+        if let OpOutcome::Answered { revision, answer: response } = &op.outcome {
             self.acknowledged = self.acknowledged.max(*revision);
-            self.clients[op.client as usize].learn(&op.request, answer, *revision);
+            self.clients[op.client as usize].on_response(&op.request, response, *revision);
         }
         let pause = self.random.below(5);
         self.schedule(pause, Event::Send(op.client));
     }
 
-    fn end(mut self, keys: &Keys) -> Simulated {
-        let mut history = History { base: BASE, accounts: Some(keys.accounts()), ..History::default() };
+    fn end(mut self, keys: &WorkloadKeys) -> SimulatedHistory {
+        let mut history = KvHistory { base: BASE, accounts: Some(keys.accounts()), ..KvHistory::default() };
         // Reads without an answer prove nothing.
-        self.ops.retain(|op| op.request.may_mutate() || op.outcome != Outcome::Unknown);
+        self.ops.retain(|op| op.request.may_mutate() || op.outcome != OpOutcome::Unknown);
         history.ops = self.ops;
         for number in 0..=self.options.old_reads {
             let back = self.random.below((self.server.revision - BASE + 1).unsigned_abs()).cast_signed();
             let revision = if number == 0 { 0 } else { self.server.revision - back };
-            let request = Request::everything(revision);
-            let (revision, answer) = self.server.handle(&request);
+            let request = KvOpRequest::everything(revision);
+            let (revision, response) = self.server.handle(&request);
             let now = (self.clock << 20) + 4 * number as u64;
             history.ops.push(Op {
                 client: self.options.clients,
                 number: 1 + number as u32,
-                sent: Moment(now + 1),
-                ended: Moment(now + 2),
+                sent: HistoryTime(now + 1),
+                ended: HistoryTime(now + 2),
                 request,
-                outcome: Outcome::Answered { revision, answer },
+                outcome: OpOutcome::Answered { revision, answer: response },
             });
         }
         self.server.complete(&mut history);
-        Simulated { history, server: self.server, committed: self.committed }
+        SimulatedHistory { history, server: self.server, committed: self.committed }
     }
 
     /// Makes the mistake if it is due and the request is an opportunity.
-    fn faulty(&mut self, at: usize, request: &Request) -> Option<(i64, Answer)> {
+    fn faulty(&mut self, at: usize, request: &KvOpRequest) -> Option<(i64, KvOpResponse)> {
         let fault = self.fault.filter(|&fault| self.due(fault))?;
-        let answer = self.commit(fault, at, request)?;
+        let response = self.commit(fault, at, request)?;
         self.committed = true;
-        Some(answer)
+        Some(response)
     }
 
-    fn commit(&mut self, fault: Fault, at: usize, request: &Request) -> Option<(i64, Answer)> {
+    fn commit(&mut self, fault: ServerBug, at: usize, request: &KvOpRequest) -> Option<(i64, KvOpResponse)> {
         let answered = self.doomed[at].is_none();
         let server = &mut self.server;
         let mut right = server.clone();
-        let (revision, answer) = right.handle(request);
-        let plain_read = matches!(request, Request::Range(range) if range.revision == 0 && !range.count_only);
+        let (revision, response) = right.handle(request);
+        let plain_read = matches!(request, KvOpRequest::Range(range) if range.revision == 0 && !range.count_only);
         let floor_of_op = self.ops[at].sent;
         match fault {
-            Fault::StaleRead if plain_read && answered => {
+            ServerBug::StaleRead if plain_read && answered => {
                 let old = (BASE..revision).rev().take(5).map(|old| server.at(old).apply(request, 0, None).0);
-                Some((revision, old.into_iter().find(|old| *old != answer)?))
+                Some((revision, old.into_iter().find(|old| *old != response)?))
             }
-            Fault::OldHeader if plain_read && answered => {
+            ServerBug::OldHeader if plain_read && answered => {
                 let acknowledged = self.ops.iter().filter(|op| op.ended < floor_of_op).filter_map(Op::shown).max()?;
                 let old = acknowledged - 2;
                 Some((old, server.at(old).apply(request, 0, None).0))
             }
-            Fault::LostWrite if matches!(request, Request::Put(_)) && answered => {
+            ServerBug::LostWrite if matches!(request, KvOpRequest::Put(_)) && answered => {
                 server.revision += 1;
                 // The next read does not see it. Without a read, the fault could not be found.
                 let state = server.state.clone();
                 self.plant_read(state, revision);
-                Some((revision, answer))
+                Some((revision, response))
             }
-            Fault::LostDelete if matches!(request, Request::DeleteRange(_)) && answer.mutated() && answered => {
+            ServerBug::LostDelete
+                if matches!(request, KvOpRequest::DeleteRange(_)) && response.mutated() && answered =>
+            {
                 server.revision += 1;
                 let state = server.state.clone();
                 self.plant_read(state, revision);
-                Some((revision, answer))
+                Some((revision, response))
             }
-            Fault::RepeatedRevision if matches!(request, Request::Put(_)) && answered => {
+            ServerBug::RepeatedRevision if matches!(request, KvOpRequest::Put(_)) && answered => {
                 server.revision -= 1;
                 Some(server.handle(request))
             }
-            Fault::LateRevision if matches!(request, Request::Put(_)) && answered => {
+            ServerBug::LateRevision if matches!(request, KvOpRequest::Put(_)) && answered => {
                 // The highest revision that was known when the request was sent, plus its own: two below.
                 let known = self.ops.iter().filter(|op| op.ended < floor_of_op).filter_map(Op::shown).max()?;
                 let free = (BASE + 1..known).rev().find(|revision| !server.versions.contains_key(revision))?;
-                let answer = server.state.apply(request, free, None).0;
+                let response = server.state.apply(request, free, None).0;
                 let state = server.state.clone();
                 server.replace(state);
-                Some((free, answer))
+                Some((free, response))
             }
-            Fault::SplitRead if answered && answer.mutated() => {
+            ServerBug::SplitRead if answered && response.mutated() => {
                 let mut before = server.state.clone();
                 let txn = writes_of(request)?;
-                let answer = server.handle(request);
-                before.apply(&half(&txn), answer.0, Some(true));
+                let response = server.handle(request);
+                before.apply(&half(&txn), response.0, Some(true));
                 // The next read sees only half; the history is correct again afterwards.
-                self.plant_read(before, answer.0);
-                Some(answer)
+                self.plant_read(before, response.0);
+                Some(response)
             }
-            Fault::SplitWrite if !answered && answer.mutated() => {
+            ServerBug::SplitWrite if !answered && response.mutated() => {
                 let txn = writes_of(request)?;
                 server.revision += 1;
                 let revision = server.revision;
                 let mut state = server.state.clone();
                 state.apply(&half(&txn), revision, Some(true));
                 server.replace(state);
-                Some((revision, answer))
+                Some((revision, response))
             }
-            Fault::RepeatedWrite if matches!(request, Request::Put(_)) && answered => {
-                let answer = server.handle(request);
+            ServerBug::RepeatedWrite if matches!(request, KvOpRequest::Put(_)) && answered => {
+                let response = server.handle(request);
                 server.handle(request);
-                Some(answer)
+                Some(response)
             }
-            Fault::Phantom if answered => {
-                let Answer::Range(mut range) = answer else { return None };
+            ServerBug::Phantom if answered => {
+                let KvOpResponse::Range(mut range) = response else { return None };
                 range.kvs.iter_mut().find(|record| !record.value.contains(&b'='))?.value =
                     Bytes::from_static(b"strange");
-                Some((revision, Answer::Range(range)))
+                Some((revision, KvOpResponse::Range(range)))
             }
-            Fault::FutureRead if plain_read && answered && server.revision - 1 > self.acknowledged => {
+            ServerBug::FutureRead if plain_read && answered && server.revision - 1 > self.acknowledged => {
                 let named = server.revision - 1;
-                shows_above(&answer, named).then_some((named, answer))
+                shows_above(&response, named).then_some((named, response))
             }
-            Fault::RefusedWrite if matches!(self.doomed[at], Some(Outcome::Refused(_))) && answer.mutated() => {
+            ServerBug::RefusedWrite if matches!(self.doomed[at], Some(OpOutcome::Refused(_))) && response.mutated() => {
                 (!request.puts().is_empty()).then(|| server.handle(request))
             }
-            Fault::WrongCompare if answered => {
-                let (Request::Txn(txn), Answer::Txn(failed)) = (request, &answer) else { return None };
+            ServerBug::WrongCompare if answered => {
+                let (KvOpRequest::Txn(txn), KvOpResponse::Txn(failed)) = (request, &response) else { return None };
                 if failed.succeeded || request.puts().is_empty() {
                     return None;
                 }
                 let mut certain = txn.clone();
                 certain.compare.clear();
-                Some(server.handle(&Request::Txn(certain)))
+                Some(server.handle(&KvOpRequest::Txn(certain)))
             }
-            Fault::FirstKeyOnly if answered => {
-                let Request::Txn(mut txn) = request.clone() else { return None };
+            ServerBug::FirstKeyOnly if answered => {
+                let KvOpRequest::Txn(mut txn) = request.clone() else { return None };
                 for compare in &mut txn.compare {
                     let first = server.state.records().find(|it| covers(&compare.key, &compare.range_end, &it.key));
                     if let Some(first) = first {
@@ -429,18 +435,18 @@ impl Simulation<'_> {
                         compare.range_end = Bytes::new();
                     }
                 }
-                let narrowed = Request::Txn(txn);
+                let narrowed = KvOpRequest::Txn(txn);
                 let (_, shown) = server.clone().handle(&narrowed);
-                (shown != answer).then(|| server.handle(&narrowed))
+                (shown != response).then(|| server.handle(&narrowed))
             }
-            Fault::ForgottenHistory if answered => {
-                let Request::Range(range) = request else { return None };
-                let now = Request::Range(RangeRequest { revision: 0, ..range.clone() });
+            ServerBug::ForgottenHistory if answered => {
+                let KvOpRequest::Range(range) = request else { return None };
+                let now = KvOpRequest::Range(RangeRequest { revision: 0, ..range.clone() });
                 let (_, shown) = server.clone().handle(&now);
                 (range.revision > 0 && shows_above(&shown, range.revision)).then_some((revision, shown))
             }
-            Fault::Money if answered => {
-                let Request::Txn(txn) = request else { return None };
+            ServerBug::Money if answered => {
+                let KvOpRequest::Txn(txn) = request else { return None };
                 let mut txn = txn.clone();
                 let put = txn.success.iter_mut().find_map(|op| match &mut op.request {
                     Some(OpRequest::RequestPut(put)) if put.value.contains(&b'=') => Some(put),
@@ -448,41 +454,41 @@ impl Simulation<'_> {
                 })?;
                 put.value = [&put.value[..], b"0"].concat().into();
                 // The client really sent this request, so only the sum is wrong.
-                let request = Request::Txn(txn);
-                let answer = server.handle(&request);
+                let request = KvOpRequest::Txn(txn);
+                let response = server.handle(&request);
                 self.ops[at].request = request;
-                answer.1.mutated().then_some(answer)
+                response.1.mutated().then_some(response)
             }
             _ => None,
         }
     }
 
     /// Adds an answered read of the whole store that shows `state` at `revision`.
-    fn plant_read(&mut self, mut state: State, revision: i64) {
-        let request = Request::everything(0);
-        let answer = state.apply(&request, 0, None).0;
+    fn plant_read(&mut self, mut state: ReplayState, revision: i64) {
+        let request = KvOpRequest::everything(0);
+        let response = state.apply(&request, 0, None).0;
         let number = u32::try_from(self.ops.len()).unwrap();
-        let (sent, ended) = (Moment(3), Moment(u64::MAX - 1));
-        let outcome = Outcome::Answered { revision, answer };
+        let (sent, ended) = (HistoryTime(3), HistoryTime(u64::MAX - 1));
+        let outcome = OpOutcome::Answered { revision, answer: response };
         self.ops.push(Op { client: self.options.clients + 1, number, sent, ended, request, outcome });
         self.doomed.push(None);
     }
 }
 
 /// Whether an answer has a record that is newer than a revision.
-fn shows_above(answer: &Answer, revision: i64) -> bool {
-    answer.records().iter().any(|record| record.mod_revision > revision)
+fn shows_above(response: &KvOpResponse, revision: i64) -> bool {
+    response.records().iter().any(|record| record.mod_revision > revision)
 }
 
 /// A transaction of at least two puts, without its compares.
-fn writes_of(request: &Request) -> Option<Request> {
-    (matches!(request, Request::Txn(_)) && request.puts().len() > 1).then(|| request.clone())
+fn writes_of(request: &KvOpRequest) -> Option<KvOpRequest> {
+    (matches!(request, KvOpRequest::Txn(_)) && request.puts().len() > 1).then(|| request.clone())
 }
 
 /// The transaction without its last put.
-fn half(request: &Request) -> Request {
-    let Request::Txn(mut txn) = request.clone() else { panic!("no transaction") };
+fn half(request: &KvOpRequest) -> KvOpRequest {
+    let KvOpRequest::Txn(mut txn) = request.clone() else { panic!("no transaction") };
     let put = txn.success.iter().rposition(|op| matches!(op.request, Some(OpRequest::RequestPut(_))));
     txn.success.remove(put.expect("it has puts"));
-    Request::Txn(txn)
+    KvOpRequest::Txn(txn)
 }

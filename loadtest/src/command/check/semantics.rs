@@ -3,9 +3,9 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
-use braid_judges::differential::{Limits, Plan, Session, run};
+use braid_judges::differential::{DifferentialPlan, DifferentialSession, TargetLimits, run};
 use braid_judges::model::Dialect;
-use braid_judges::programs::{Place, Shape, universe};
+use braid_judges::programs::{ProgramBase, ProgramShape, universe};
 use bytes::Bytes;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -71,8 +71,10 @@ impl CheckSemanticsArgs {
             None => SystemTime::now().duration_since(UNIX_EPOCH).context("the clock")?.as_secs(),
         };
         println!("seed {seed}");
-        let limits =
-            Limits { prefix: if self.whole_store { Bytes::new() } else { PREFIX }, compactions: !self.no_compactions };
+        let limits = TargetLimits {
+            prefix: if self.whole_store { Bytes::new() } else { PREFIX },
+            compactions: !self.no_compactions,
+        };
         let mut servers = vec![(self.dialect, &self.endpoints.endpoints)];
         if !self.against.is_empty() {
             servers.push((self.against_dialect, &self.against));
@@ -82,7 +84,8 @@ impl CheckSemanticsArgs {
         for (dialect, endpoints) in servers {
             let name = endpoints[0].to_string();
             let session =
-                Session::open(&name, ServerTarget::connect(endpoints).await?, dialect, limits.clone()).await?;
+                DifferentialSession::open(&name, ServerTarget::connect(endpoints).await?, dialect, limits.clone())
+                    .await?;
             if !session.has_leases() {
                 println!("{name} does not support leases: no key is attached to one");
             }
@@ -92,15 +95,15 @@ impl CheckSemanticsArgs {
             let splitter = self.splitter(seed, &limits.prefix).await?;
             sessions[0].target().split_with(splitter);
         }
-        let plan = Plan {
+        let plan = DifferentialPlan {
             seed,
             first: self.first_program,
             requests: self.operations,
-            shape: Shape {
+            shape: ProgramShape {
                 length: self.program_length.into(),
                 dialect: self.dialect,
                 unknown_sorts: dialects.iter().all(|&dialect| dialect == Dialect::Etcd),
-                leases: sessions.iter().all(Session::has_leases),
+                leases: sessions.iter().all(DifferentialSession::has_leases),
                 compactions: limits.compactions,
                 physical: !self.no_physical,
                 serializable: !self.no_serializable,
@@ -116,7 +119,7 @@ impl CheckSemanticsArgs {
         match outcome {
             Ok(agreement) => {
                 println!("{} requests in {} programs: no difference", agreement.requests, agreement.programs);
-                let stale: u64 = sessions.iter().map(Session::stale).sum();
+                let stale: u64 = sessions.iter().map(DifferentialSession::stale).sum();
                 if stale > 0 {
                     println!("{stale} serializable answers were older than their program and not compared");
                 }
@@ -130,7 +133,7 @@ impl CheckSemanticsArgs {
     }
 
     async fn splitter(&self, seed: u64, prefix: &Bytes) -> anyhow::Result<Splitter> {
-        let place = Place { base: 0, prefix: prefix.clone() };
+        let place = ProgramBase { base: 0, prefix: prefix.clone() };
         let keys = universe().iter().map(|key| place.key(key)).collect();
         Splitter::start(&self.endpoints.endpoints[0], seed, self.splits, self.operations, keys).await
     }

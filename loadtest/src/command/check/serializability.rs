@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use braid_judges::serializability::{History, Keys, Outcome, Place, Verdict, check};
+use braid_judges::serializability::{
+    KvHistory, OpOutcome, SerialPosition, SerializabilityVerdict, WorkloadKeys, check,
+};
 use clap::Args;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -85,7 +87,7 @@ impl CheckSerializabilityArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let seconds = Duration::try_from_secs_f64(self.seconds).context("--seconds")?;
         let kill_every = self.kill_seconds.map(Duration::try_from_secs_f64).transpose().context("--kill-seconds")?;
-        let keys = Keys::new(&self.prefixes, self.keys_per_prefix)?;
+        let keys = WorkloadKeys::new(&self.prefixes, self.keys_per_prefix)?;
         let dir = disk_dir(self.work_dir.as_deref())?;
         let mut cluster = match self.binary()? {
             Some(binary) => {
@@ -168,10 +170,10 @@ async fn break_in_turn(
     Ok(blows)
 }
 
-fn summary(history: &History, verdict: &Verdict, blows: usize) -> SerializabilitySummary {
-    let count = |what: fn(&Outcome) -> bool| history.ops.iter().filter(|op| what(&op.outcome)).count();
+fn summary(history: &KvHistory, verdict: &SerializabilityVerdict, blows: usize) -> SerializabilitySummary {
+    let count = |what: fn(&OpOutcome) -> bool| history.ops.iter().filter(|op| what(&op.outcome)).count();
     let refusals = history.ops.iter().filter_map(|op| match &op.outcome {
-        Outcome::Refused(why) => Some(why.clone()),
+        OpOutcome::Refused(why) => Some(why.clone()),
         _ => None,
     });
     let mut refusals: Vec<String> = refusals.collect();
@@ -179,11 +181,11 @@ fn summary(history: &History, verdict: &Verdict, blows: usize) -> Serializabilit
     refusals.dedup();
     refusals.truncate(SHOWN);
     SerializabilitySummary {
-        answered: count(|outcome| matches!(outcome, Outcome::Answered { .. })),
-        changes: history.ops.iter().filter(|op| matches!(op.place(), Some(Place::Took(_)))).count(),
-        unknown: count(|outcome| *outcome == Outcome::Unknown),
+        answered: count(|outcome| matches!(outcome, OpOutcome::Answered { .. })),
+        changes: history.ops.iter().filter(|op| matches!(op.place(), Some(SerialPosition::Took(_)))).count(),
+        unknown: count(|outcome| *outcome == OpOutcome::Unknown),
         unknown_done: verdict.unknown_done,
-        refused: count(|outcome| matches!(outcome, Outcome::Refused(_))),
+        refused: count(|outcome| matches!(outcome, OpOutcome::Refused(_))),
         first_refusals: refusals,
         blows,
         holes: verdict.holes,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use braid_judges::watches::{End, says_no_leader};
+use braid_judges::watches::{WatchTermination, says_no_leader};
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{
@@ -106,7 +106,7 @@ impl CheckedStream {
     /// Cancels a watch.
     pub fn cancel(&mut self, watch_id: i64) {
         if let Some((number, _)) = self.watches.get(&watch_id) {
-            self.churn_context.checker().leaves(*number);
+            self.churn_context.checker().on_cancel_request(*number);
             self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
         }
     }
@@ -124,7 +124,7 @@ impl CheckedStream {
     /// Whether the judge is still missing something for a watch up to a revision.
     pub fn is_behind(&self, revision: i64) -> bool {
         let checker = self.churn_context.checker();
-        self.watches.values().any(|(number, _)| checker.lacks(*number, revision))
+        self.watches.values().any(|(number, _)| checker.is_behind(*number, revision))
     }
 
     /// Waits for the next response. It can be cancelled without losing anything.
@@ -150,7 +150,7 @@ impl CheckedStream {
 
     /// Ends the stream. Returns for each watch the revision at which it would resume, by id, also if the stream had ended before.
     pub fn leave(mut self) -> BTreeMap<i64, i64> {
-        self.end(&End::Left);
+        self.end(&WatchTermination::Left);
         std::mem::take(&mut self.left)
     }
 
@@ -179,13 +179,13 @@ impl CheckedStream {
             None => watch_id,
         };
         let Some((number, is_created)) = self.watches.get_mut(&id) else {
-            checker.stray(churn_context.endpoints[self.server].url(), &response, now);
+            checker.on_stray_response(churn_context.endpoints[self.server].url(), &response, now);
             return ChurnStreamEvent::News;
         };
         let number = *number;
         *is_created |= created;
         let begin = response.compact_revision;
-        let resume = checker.hear(number, response, now, spared);
+        let resume = checker.on_response(number, response, now, spared);
         if canceled {
             self.watches.remove(&id);
             return ChurnStreamEvent::Ended(resume.max(begin));
@@ -196,11 +196,11 @@ impl CheckedStream {
     fn on_closed(&mut self, status: &Status) -> ChurnStreamEvent {
         let no_leader = says_no_leader(status.message());
         let words = format!("{} ({:?})", status.message(), status.code());
-        self.end(&End::Broken { words, no_leader });
+        self.end(&WatchTermination::Broken { words, no_leader });
         ChurnStreamEvent::Over
     }
 
-    fn end(&mut self, end: &End) {
+    fn end(&mut self, end: &WatchTermination) {
         let (spared, now) = (self.had_no_fault(), self.churn_context.now());
         let mut checker = self.churn_context.checker();
         for (id, (number, _)) in std::mem::take(&mut self.watches) {
@@ -215,6 +215,6 @@ impl CheckedStream {
 
 impl Drop for CheckedStream {
     fn drop(&mut self) {
-        self.end(&End::Left);
+        self.end(&WatchTermination::Left);
     }
 }

@@ -10,8 +10,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use braid_judges::watches::{Court, draw};
-use braid_judges::{Moment, Random};
+use braid_judges::watches::{WatchRunChecker, draw};
+use braid_judges::{HistoryTime, Random};
 use braid_proto::etcd::etcdserverpb::WatchCreateRequest;
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -72,21 +72,21 @@ pub struct ChurnContext {
     /// The stage of the run.
     pub stage: watch::Receiver<ChurnStage>,
     /// See `checker`.
-    pub(super) checker: Mutex<Court>,
+    pub(super) checker: Mutex<WatchRunChecker>,
     /// See `now`.
     pub(super) begin: Instant,
 }
 
 impl ChurnContext {
     /// The judge. Hold this only briefly.
-    pub fn checker(&self) -> MutexGuard<'_, Court> {
+    pub fn checker(&self) -> MutexGuard<'_, WatchRunChecker> {
         // If a task panicked while it held the lock, the panic ends the run.
         self.checker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The current time.
-    pub fn now(&self) -> Moment {
-        Moment::from(self.begin.elapsed())
+    pub fn now(&self) -> HistoryTime {
+        HistoryTime::from(self.begin.elapsed())
     }
 
     /// The request for the next watch.

@@ -39,7 +39,7 @@ pub async fn write(
     while churn_context.runs() {
         let phase = churn_context.phase.borrow().clone();
         let attempt = writer_keys.draw(&phase);
-        let announced = churn_context.checker().announce(churn_context.now());
+        let announced = churn_context.checker().begin_write(churn_context.now());
         let (attempt, revision) =
             retry_until_committed(&churn_context, &waits, &mut session, &mut writer_keys, attempt).await?;
         let events = writer_keys.on_committed(&attempt, revision);
@@ -82,7 +82,9 @@ async fn retry_until_committed(
                 if took == last {
                     let name = guard.key.escape_ascii();
                     let text = format!("the write of {name} at @{} was refused for its own effect", guard.mod_revision);
-                    churn_context.checker().blame(churn_context.now(), Violation { property: "repeated write", text });
+                    churn_context
+                        .checker()
+                        .add_violation(churn_context.now(), Violation { property: "repeated write", text });
                 }
                 return Ok((attempts.swap_remove(took), guard.mod_revision));
             }

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use braid_judges::Request as KvRequest;
+use braid_judges::KvOpRequest as KvRequest;
 use braid_proto::etcd::etcdserverpb::lease_server::Lease as LeaseService;
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{

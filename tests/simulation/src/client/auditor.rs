@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::id::{RegionId, StoreId};
@@ -75,7 +75,7 @@ impl Book {
     /// Checks that an acknowledged write is visible at the same process, even to a serializable read (rule Q4).
     async fn read_own_write(&self, mut channel: Channel, random: &mut Random) {
         let (asked, server) = (computers::elapsed(), channel.server);
-        let put = Request::put(OWN, format!("{CLIENT}.{}.{}", random.below(1_000_000), asked.as_millis()));
+        let put = KvOpRequest::put(OWN, format!("{CLIENT}.{}.{}", random.below(1_000_000), asked.as_millis()));
         let Some(written) = self.one(&mut channel, random, CLIENT, put).await.revision() else { return };
         let range = RangeRequest { key: OWN.into(), serializable: true, ..RangeRequest::default() };
         let Ok(Ok(read)) = timeout(ANSWER_TIMEOUT, KvClient::new(channel).range(range)).await else { return };

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, TargetUnion};
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
@@ -66,7 +66,7 @@ impl Book {
         let (begun, range) = (computers::elapsed(), KeyRange::user(PREFIX.as_bytes(), END.as_bytes()));
         self.bulk_work.replace(Some((range.clone(), Duration::MAX)));
         let delete =
-            Request::DeleteRange(DeleteRangeRequest { key: PREFIX.into(), range_end: END.into(), prev_kv: false });
+            KvOpRequest::DeleteRange(DeleteRangeRequest { key: PREFIX.into(), range_end: END.into(), prev_kv: false });
         if lease == 0 {
             let request = if random.below(4) == 0 { delete.clone() } else { guarded_deletes(random) };
             self.one(channel, random, CLIENT, request).await;
@@ -74,10 +74,10 @@ impl Book {
                 let (key, value) =
                     (format!("{PREFIX}{:03}", random.below(KEYS.into())), format!("{CLIENT}.{number}.2"));
                 let put = PutRequest { key: key.into(), value: value.into(), prev_kv: true, ..PutRequest::default() };
-                self.one(channel, random, CLIENT, Request::Put(put)).await;
+                self.one(channel, random, CLIENT, KvOpRequest::Put(put)).await;
             }
         } else {
-            self.record.borrow_mut().revokes(lease, now());
+            self.record.borrow_mut().on_revoke(lease, now());
             let mut leases = LeaseClient::new(channel.clone());
             while leases
                 .lease_revoke(LeaseRevokeRequest { id: lease })
@@ -95,7 +95,7 @@ impl Book {
 }
 
 /// If one of the keys exists, deletes two overlapping ranges in either order, with a put and reads between them.
-fn guarded_deletes(random: &mut Random) -> Request {
+fn guarded_deletes(random: &mut Random) -> KvOpRequest {
     let key = |number: u64| format!("{PREFIX}{number:03}");
     let cut = random.below(KEYS.into());
     let mut deletes = [(key(0), key(cut + 20)), (key(cut), END.to_owned())].map(|(start, end)| {
@@ -125,14 +125,14 @@ fn guarded_deletes(random: &mut Random) -> Request {
         ..Compare::default()
     };
     let success = [first, page.clone(), note, second, page].map(|op| RequestOp { request: Some(op) }).to_vec();
-    Request::Txn(TxnRequest { compare: vec![exists], success, failure: Vec::new() })
+    KvOpRequest::Txn(TxnRequest { compare: vec![exists], success, failure: Vec::new() })
 }
 
-fn puts(first: u32, lease: i64) -> Request {
+fn puts(first: u32, lease: i64) -> KvOpRequest {
     let put = |number| {
         let (key, value) = (format!("{PREFIX}{number:03}"), format!("{CLIENT}.{number}.{}", u8::from(lease != 0)));
         let put = PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() };
         RequestOp { request: Some(Op::RequestPut(put)) }
     };
-    Request::Txn(TxnRequest { success: (first..first + AT_ONCE).map(put).collect(), ..TxnRequest::default() })
+    KvOpRequest::Txn(TxnRequest { success: (first..first + AT_ONCE).map(put).collect(), ..TxnRequest::default() })
 }

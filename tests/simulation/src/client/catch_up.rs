@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::victim::{KEY, Step};
@@ -42,7 +42,7 @@ impl Book {
             }
             let (end, mut puts) = (Instant::now() + length, 0);
             while Instant::now() < end {
-                let answer = timeout(ANSWER_TIMEOUT, call(channel.clone(), Request::put(KEY, "missed"))).await;
+                let answer = timeout(ANSWER_TIMEOUT, call(channel.clone(), KvOpRequest::put(KEY, "missed"))).await;
                 puts += u32::from(answer.is_ok_and(|answer| answer.revision().is_some()));
                 if puts >= BURST_PUTS {
                     sleep(PUT_INTERVAL).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use futures::StreamExt;
 use tokio::time::sleep;
 
@@ -37,7 +37,7 @@ impl Book {
                 async move { book.read(&mut channel, &mut random, revision).await }
             };
             futures::stream::iter(unclaimed).map(read).buffer_unordered(AT_ONCE).collect::<()>().await;
-            self.one(&mut channel, &mut random, CLIENT, Request::compact(revision)).await;
+            self.one(&mut channel, &mut random, CLIENT, KvOpRequest::compact(revision)).await;
         }
         *self.beside.borrow_mut() -= 1;
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Answer, Random, Request};
+use braid_judges::{KvOpRequest, KvOpResponse, Random};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
 use braid_proto::id::StoreId;
@@ -30,7 +30,7 @@ impl Book {
     /// Puts until every region refuses, deletes everything, compacts, puts again, and drains the first store.
     pub async fn fill_disks(self, setup: Setup) -> Outcome {
         let mut random = Random::new(setup.seed, 23_001);
-        self.insist(&mut random, Request::get("is anybody there")).await;
+        self.insist(&mut random, KvOpRequest::get("is anybody there")).await;
         *self.begun.borrow_mut() = true;
         let stored = self.put_until_full(&mut random).await;
         tracing::info!(stored, "every region refuses puts");
@@ -46,10 +46,10 @@ impl Book {
         }
 
         let all = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false };
-        let revision = self.insist(&mut random, Request::DeleteRange(all)).await;
-        self.insist(&mut random, Request::compact(revision)).await;
+        let revision = self.insist(&mut random, KvOpRequest::DeleteRange(all)).await;
+        self.insist(&mut random, KvOpRequest::compact(revision)).await;
         for prefix in Setup::prefixes() {
-            self.insist(&mut random, Request::put(prefix, "again")).await;
+            self.insist(&mut random, KvOpRequest::put(prefix, "again")).await;
         }
         if setup.servers > 3 {
             self.drain_first_store(&mut random, setup.disks[1]).await;
@@ -62,10 +62,10 @@ impl Book {
     async fn put_until_full(&self, random: &mut Random) -> u64 {
         let (mut stored, mut refusals, mut channel) = (0, 0, self.connect(random));
         for (number, prefix) in Setup::prefixes().iter().cycle().enumerate() {
-            let put = Request::put(format!("{prefix}{number:05}"), vec![b'v'; VALUE_BYTES]);
+            let put = KvOpRequest::put(format!("{prefix}{number:05}"), vec![b'v'; VALUE_BYTES]);
             match timeout(ANSWER_TIMEOUT, call(channel.clone(), put)).await {
                 Ok(answer) if answer.revision().is_some() => (stored, refusals) = (stored + VALUE_BYTES as u64, 0),
-                Ok(answer) if answer == Answer::refused(&Status::from(error::NO_SPACE)) => {
+                Ok(answer) if answer == KvOpResponse::rejected(&Status::from(error::NO_SPACE)) => {
                     refusals += u32::from(*self.healed.borrow());
                 }
                 _ => (channel, refusals) = (self.connect(random), 0),
@@ -79,7 +79,7 @@ impl Book {
     }
 
     /// Repeats a request until it succeeds, and returns its revision.
-    pub(super) async fn insist(&self, random: &mut Random, request: Request) -> i64 {
+    pub(super) async fn insist(&self, random: &mut Random, request: KvOpRequest) -> i64 {
         loop {
             let answer = timeout(ANSWER_TIMEOUT, call(self.connect(random), request.clone())).await;
             if let Some(revision) = answer.ok().and_then(|answer| answer.revision()) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
@@ -46,7 +46,7 @@ impl Book {
     /// Floods the first region, and judges what becomes of the puts.
     pub async fn flood(self, seed: u64, flood: Flood) -> Outcome {
         let mut random = Random::new(seed, 25_001);
-        self.insist(&mut random, Request::get("is anybody there")).await;
+        self.insist(&mut random, KvOpRequest::get("is anybody there")).await;
         *self.begun.borrow_mut() = true;
         let channels: Vec<_> = (0..3).map(|_| self.connect(&mut random)).collect();
         let (light, prefixes) = ([self.connect(&mut random)], Setup::prefixes());

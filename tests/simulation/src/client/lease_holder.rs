@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest};
 use tokio::time::{sleep, timeout};
@@ -46,7 +46,7 @@ impl Book {
                 }
             }
             if random.below(2) == 0 {
-                self.record.borrow_mut().revokes(id, now());
+                self.record.borrow_mut().on_revoke(id, now());
                 let revoked = LeaseClient::new(channel.clone());
                 let revoked = timeout(ANSWER_TIMEOUT, { revoked }.lease_revoke(LeaseRevokeRequest { id })).await;
                 tracing::debug!(?revoked, id, "revoked");
@@ -83,7 +83,7 @@ impl Book {
         let key = format!("{prefix}{:02}", random.below(KEYS)).into();
         *puts += 1;
         let value = format!("{client}.{puts}.0").into();
-        let put = Request::Put(PutRequest { key, value, lease, ..PutRequest::default() });
+        let put = KvOpRequest::Put(PutRequest { key, value, lease, ..PutRequest::default() });
         self.one(channel, random, client, put).await;
     }
 

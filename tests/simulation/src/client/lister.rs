@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
@@ -46,7 +46,7 @@ impl Book {
                 0 => {
                     let from = format!("{PREFIX}{:03}", random.below(KEYS.into()));
                     let range = RangeRequest { key: from.into(), range_end: END.into(), ..RangeRequest::default() };
-                    self.one(&mut channel, &mut random, CLIENT, Request::Range(range)).await;
+                    self.one(&mut channel, &mut random, CLIENT, KvOpRequest::Range(range)).await;
                     continue;
                 }
                 1 => {
@@ -77,19 +77,19 @@ impl Book {
 }
 
 /// Puts a part of the keys. Each round has values of its own.
-fn puts(first: u32, round: u32) -> Request {
+fn puts(first: u32, round: u32) -> KvOpRequest {
     let keys = first..first + AT_ONCE;
     let success = keys.map(|number| put(key(number), format!("{CLIENT}.{number}.{round}"))).collect();
-    Request::Txn(TxnRequest { success, ..TxnRequest::default() })
+    KvOpRequest::Txn(TxnRequest { success, ..TxnRequest::default() })
 }
 
 /// Deletes a part of the keys, together with a put in what may be another region.
-fn wipe(first: u32, round: u32) -> Request {
+fn wipe(first: u32, round: u32) -> KvOpRequest {
     let [key, range_end] = [first, first + AT_ONCE].map(|number| key(number).into());
     let delete = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
     let delete = RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
     let success = vec![delete, put(BESIDE.to_owned(), format!("{CLIENT}.{KEYS}.{round}"))];
-    Request::Txn(TxnRequest { success, ..TxnRequest::default() })
+    KvOpRequest::Txn(TxnRequest { success, ..TxnRequest::default() })
 }
 
 fn put(key: String, value: String) -> RequestOp {

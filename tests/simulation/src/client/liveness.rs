@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use braid_judges::{Answer, Request};
+use braid_judges::{KvOpRequest, KvOpResponse};
 use braid_proto::error;
 use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::span::txn_spans;
@@ -15,15 +15,15 @@ use crate::net::Address;
 use crate::scene::Steady;
 
 /// What a request touches.
-fn keys(request: &Request) -> Vec<KeyRange> {
+fn keys(request: &KvOpRequest) -> Vec<KeyRange> {
     match request {
-        Request::Range(range) => vec![KeyRange::user(&range.key, &range.range_end)],
-        Request::Put(put) => {
+        KvOpRequest::Range(range) => vec![KeyRange::user(&range.key, &range.range_end)],
+        KvOpRequest::Put(put) => {
             let record = (put.lease != 0).then(|| KeyRange::single(lease_key(put.lease)));
             record.into_iter().chain([KeyRange::user(&put.key, b"")]).collect()
         }
-        Request::DeleteRange(delete) => vec![KeyRange::user(&delete.key, &delete.range_end)],
-        Request::Txn(txn) => {
+        KvOpRequest::DeleteRange(delete) => vec![KeyRange::user(&delete.key, &delete.range_end)],
+        KvOpRequest::Txn(txn) => {
             let mut keys = Vec::new();
             let all = txn_spans(txn, &mut |span| {
                 keys.push(span);
@@ -32,7 +32,7 @@ fn keys(request: &Request) -> Vec<KeyRange> {
             debug_assert!(all.is_continue(), "nobody stops it");
             keys
         }
-        Request::Compact(_) => Vec::new(),
+        KvOpRequest::Compact(_) => Vec::new(),
     }
 }
 
@@ -46,14 +46,20 @@ impl Book {
     }
 
     /// Judges a request that was answered or given up. `steady`: nothing had changed for a long time when it was sent.
-    pub(super) fn judge_liveness(&self, server: Address, request: &Request, steady: Option<Steady>, answer: &Answer) {
-        let Answer::Refused { code, message } = answer else { return };
+    pub(super) fn judge_liveness(
+        &self,
+        server: Address,
+        request: &KvOpRequest,
+        steady: Option<Steady>,
+        answer: &KvOpResponse,
+    ) {
+        let KvOpResponse::Refused { code, message } = answer else { return };
         let is_given_up =
             lost_region::is_lost_region(&Status::new(*code, message)) || message == error::NO_LEADER.message;
         let is_late = *code == Code::DeadlineExceeded || message.contains("timed out") || is_given_up;
         // A put with a lease that is ending is refused only when all its keys are gone, in whatever region.
         let keys = if self.has_ending_lease(request) { vec![KeyRange::default()] } else { keys(request) };
-        let may_lock = matches!(request, Request::Txn(_) | Request::DeleteRange(_));
+        let may_lock = matches!(request, KvOpRequest::Txn(_) | KvOpRequest::DeleteRange(_));
         if is_late && !(may_lock && self.locks_are_scarce) && self.must_answer(server, &keys, steady) {
             let (at, locks) = (computers::elapsed(), self.scene.describe_locks());
             let text = format!(
@@ -63,8 +69,8 @@ impl Book {
         }
     }
 
-    fn has_ending_lease(&self, request: &Request) -> bool {
-        let Request::Put(put) = request else { return false };
+    fn has_ending_lease(&self, request: &KvOpRequest) -> bool {
+        let KvOpRequest::Put(put) = request else { return false };
         let record = self.record.borrow();
         record.history().leases.get(&put.lease).is_some_and(|term| term.revoked.is_some() || term.due <= now())
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use tokio::time::sleep;
 
@@ -31,12 +31,12 @@ impl Book {
             let reader = self.scene.behind().filter(|_| random.below(4) > 0).unwrap_or(any);
             let writer = 1 + (reader + random.below(self.servers - 1)) % self.servers;
             let [written, read] = [0, 0].map(|_| KEYS[random.below(KEYS.len() as u64) as usize]);
-            let put = Request::put(written, format!("{CLIENT}.{round}.0"));
+            let put = KvOpRequest::put(written, format!("{CLIENT}.{round}.0"));
             let put = self.one(&mut servers[writer as usize - 1].clone(), &mut random, CLIENT, put).await;
             if put.revision().is_some() {
                 let read = match random.below(3) {
-                    0 => Request::get(read),
-                    1 => Request::get(written),
+                    0 => KvOpRequest::get(read),
+                    1 => KvOpRequest::get(written),
                     _ => from(read),
                 };
                 self.one(&mut servers[reader as usize - 1].clone(), &mut random, CLIENT, read).await;
@@ -49,6 +49,6 @@ impl Book {
 }
 
 /// Reads a range, which spans several regions if the keys do.
-fn from(key: &str) -> Request {
-    Request::Range(RangeRequest { key: key.to_owned().into(), range_end: END.into(), ..RangeRequest::default() })
+fn from(key: &str) -> KvOpRequest {
+    KvOpRequest::Range(RangeRequest { key: key.to_owned().into(), range_end: END.into(), ..RangeRequest::default() })
 }

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use braid_judges::Request;
+use braid_judges::KvOpRequest;
 use futures::future::join;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -71,7 +71,7 @@ impl Book {
     async fn keep_putting(&self, server: Address) -> Infallible {
         let channel = self.connect_at(server);
         loop {
-            let put = Request::put(format!("{KEY}{}", computers::elapsed().as_millis()), "value");
+            let put = KvOpRequest::put(format!("{KEY}{}", computers::elapsed().as_millis()), "value");
             let answer = timeout(ANSWER_TIMEOUT, call(channel.clone(), put)).await;
             let is_served = answer.is_ok_and(|answer| answer.revision().is_some());
             self.scene.history.borrow_mut().end_call(computers::elapsed(), is_served);

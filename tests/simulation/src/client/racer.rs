@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
@@ -55,7 +55,7 @@ impl Book {
 }
 
 /// A request for `key`, and at times for another one, whose puts have a value that begins with `label`.
-fn draw(random: &mut Random, (key, other): (&str, &str), newest: i64, label: &str) -> Request {
+fn draw(random: &mut Random, (key, other): (&str, &str), newest: i64, label: &str) -> KvOpRequest {
     let put = |key: &str, number| {
         let value = format!("{label}.{number}").into();
         PutRequest { key: key.to_owned().into(), value, prev_kv: true, ..PutRequest::default() }
@@ -76,18 +76,20 @@ fn draw(random: &mut Random, (key, other): (&str, &str), newest: i64, label: &st
             };
             let success = vec![op(Op::RequestPut(put(key, 0))), op(Op::RequestPut(put(&inode, 1)))];
             let failure = (random.below(2) == 0).then(|| op(Op::RequestRange(get(&inode)))).into_iter().collect();
-            Request::Txn(TxnRequest { compare, success, failure })
+            KvOpRequest::Txn(TxnRequest { compare, success, failure })
         }
-        0 | 1 => Request::Put(put(key, 0)),
-        2 => Request::Range(get(key)),
-        3 => Request::DeleteRange(DeleteRangeRequest { key: key.to_owned().into(), ..DeleteRangeRequest::default() }),
+        0 | 1 => KvOpRequest::Put(put(key, 0)),
+        2 => KvOpRequest::Range(get(key)),
+        3 => {
+            KvOpRequest::DeleteRange(DeleteRangeRequest { key: key.to_owned().into(), ..DeleteRangeRequest::default() })
+        }
         4 | 5 if key != other => {
             let compare = if random.below(2) == 0 { compare } else { vec![unchanged(key.max(other), newest)] };
             let success = vec![op(Op::RequestPut(put(key, 0))), op(Op::RequestPut(put(other, 1)))];
             let failure = vec![op(Op::RequestRange(get(key))), op(Op::RequestRange(get(other)))];
-            Request::Txn(TxnRequest { compare, success, failure })
+            KvOpRequest::Txn(TxnRequest { compare, success, failure })
         }
-        _ => Request::Txn(TxnRequest { compare, success, failure: vec![op(Op::RequestRange(get(key)))] }),
+        _ => KvOpRequest::Txn(TxnRequest { compare, success, failure: vec![op(Op::RequestRange(get(key)))] }),
     }
 }
 

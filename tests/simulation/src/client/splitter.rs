@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use braid_proto::key::user_key;
@@ -44,12 +44,12 @@ impl Book {
     }
 }
 
-fn puts(round: u64) -> Request {
+fn puts(round: u64) -> KvOpRequest {
     let put = |key: &'static str| {
         let put = PutRequest { key: key.into(), value: format!("{CLIENT}.{round}.{key}").into(), ..Default::default() };
         RequestOp { request: Some(Op::RequestPut(put)) }
     };
-    Request::Txn(TxnRequest { success: KEYS.map(put).into(), ..TxnRequest::default() })
+    KvOpRequest::Txn(TxnRequest { success: KEYS.map(put).into(), ..TxnRequest::default() })
 }
 
 async fn split_or_merge(mut admin: AdminClient<Channel>) -> Result<(), Status> {

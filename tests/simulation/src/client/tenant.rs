@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
@@ -31,7 +31,7 @@ impl Book {
     /// Runs as the only client, under whatever faults there are.
     pub async fn reuse_lease_ids(self, seed: u64) -> Outcome {
         let mut random = Random::new(seed, 27_000);
-        self.insist(&mut random, Request::get(KEY)).await;
+        self.insist(&mut random, KvOpRequest::get(KEY)).await;
         *self.begun.borrow_mut() = true;
         let mut id = 1;
         for _ in 0..LEASES {

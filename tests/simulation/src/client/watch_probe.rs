@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -59,7 +59,7 @@ impl Book {
             }
             // The time keeps the values of different watches apart.
             let now = computers::elapsed().as_millis() as u64;
-            let put = Request::put(key, format!("{CLIENT}.{}.{number}", random.below(1_000_000) + 1_000_000 * now));
+            let put = KvOpRequest::put(key, format!("{CLIENT}.{}.{number}", random.below(1_000_000) + 1_000_000 * now));
             wanted = self.one(&mut channel, random, CLIENT, put).await.revision().unwrap_or(wanted);
             sleep(Duration::from_millis(random.below(500))).await;
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::key::strip_user;
 use braid_proto::pb::admin_client::AdminClient;
@@ -40,7 +40,7 @@ impl Book {
         if !self.record.borrow().history().leases.is_empty() {
             self.see_leases_end(&mut channel, &mut random).await;
         }
-        while self.one(&mut channel, &mut random, CLIENT, Request::everything(0)).await.revision().is_none() {}
+        while self.one(&mut channel, &mut random, CLIENT, KvOpRequest::everything(0)).await.revision().is_none() {}
         self.put_everywhere(&mut channel, &mut random).await;
         self.see_health(&mut random).await;
         self.compare_replicas(&mut random).await;
@@ -68,7 +68,7 @@ impl Book {
         for (number, start) in starts.into_iter().enumerate() {
             // Each attempt has its own value, because one without an answer may have been executed.
             for attempt in 0.. {
-                let put = Request::put([&start[..], b"\0"].concat(), format!("{CLIENT}.{number}.{attempt}"));
+                let put = KvOpRequest::put([&start[..], b"\0"].concat(), format!("{CLIENT}.{number}.{attempt}"));
                 if self.one(channel, random, CLIENT, put).await.revision().is_some() {
                     break;
                 }
@@ -107,7 +107,7 @@ impl Book {
     async fn see_leases_end(&self, channel: &mut Channel, random: &mut Random) {
         let begun = now();
         loop {
-            let answer = self.one(channel, random, CLIENT, Request::everything(0)).await;
+            let answer = self.one(channel, random, CLIENT, KvOpRequest::everything(0)).await;
             let over = answer.revision().is_some() && answer.records().iter().all(|record| record.lease == 0);
             if over || now().after(begun) > LEASES_END {
                 break;
@@ -119,7 +119,7 @@ impl Book {
 
     /// Reads everything at an old revision, however long that takes.
     pub(super) async fn read(&self, channel: &mut Channel, random: &mut Random, revision: i64) {
-        let Request::Range(all) = Request::everything(revision) else { unreachable!("it reads") };
+        let KvOpRequest::Range(all) = KvOpRequest::everything(revision) else { unreachable!("it reads") };
         loop {
             match timeout(ANSWER_TIMEOUT, KvClient::new(channel.clone()).range(all.clone())).await {
                 Ok(Ok(answer)) => return self.record.borrow_mut().read(revision, answer.into_inner().kvs),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
@@ -72,7 +72,7 @@ impl Book {
         let channel = self.connect_at(server);
         if delay != Delay::ColdStart {
             for key in ["a/", "b/", "c/"] {
-                while super::call(channel.clone(), Request::get(key)).await.revision().is_none() {
+                while super::call(channel.clone(), KvOpRequest::get(key)).await.revision().is_none() {
                     sleep(super::PAUSE).await;
                 }
             }

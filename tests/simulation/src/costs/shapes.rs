@@ -1,6 +1,6 @@
 //! Shapes of requests. What each returns and changes does not depend on the size of the data.
 
-use braid_judges::{Random, Request};
+use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, TargetUnion};
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
@@ -16,7 +16,7 @@ pub struct Shape {
     pub name: String,
     /// The units in which its work may grow, because its response depends on every key of a range.
     pub may_grow: &'static [&'static str],
-    pub draw: Box<dyn Fn(&mut Draw) -> Request>,
+    pub draw: Box<dyn Fn(&mut Draw) -> KvOpRequest>,
 }
 
 /// Draws the parts of requests. A seed gives the same relative positions at every size.
@@ -51,33 +51,36 @@ const WHOLE_RANGES: [Named<RangeRequest>; 2] = [
     ("filter that nothing passes", |draw| RangeRequest { max_create_revision: 1, ..draw.third() }),
 ];
 
-const OTHERS: [Named<Request>; 8] = [
-    ("gets", |draw| Request::Txn(txn((0..20).map(|_| Op::RequestRange(range(draw.key(), "")))))),
-    ("overwrite", |draw| Request::Put(put(draw.key()))),
-    ("create", |draw| Request::Put(put(draw.key() + "+"))),
+const OTHERS: [Named<KvOpRequest>; 8] = [
+    ("gets", |draw| KvOpRequest::Txn(txn((0..20).map(|_| Op::RequestRange(range(draw.key(), "")))))),
+    ("overwrite", |draw| KvOpRequest::Put(put(draw.key()))),
+    ("create", |draw| KvOpRequest::Put(put(draw.key() + "+"))),
     ("delete", |draw| delete(draw.key(), String::new())),
     ("delete of neighbours", |draw| {
         let RangeRequest { key, range_end, .. } = draw.few();
-        Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: true })
+        KvOpRequest::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: true })
     }),
     ("delete of nothing", |draw| delete("c0".to_owned(), key(QUEUE, draw.position()))),
     ("compare and puts", |draw| {
         let compare = vec![version(range(draw.key(), ""), CompareResult::Less)];
-        Request::Txn(TxnRequest { compare, ..puts(AREAS.map(|area| key(area, draw.position()))) })
+        KvOpRequest::Txn(TxnRequest { compare, ..puts(AREAS.map(|area| key(area, draw.position()))) })
     }),
     ("compare that the first key of a range fails", |draw| {
-        Request::Txn(TxnRequest { compare: vec![version(draw.page(), CompareResult::Greater)], ..puts([draw.key()]) })
+        KvOpRequest::Txn(TxnRequest {
+            compare: vec![version(draw.page(), CompareResult::Greater)],
+            ..puts([draw.key()])
+        })
     }),
 ];
 
 /// A way to send a range.
-type Way = fn(RangeRequest, &mut Draw) -> Request;
+type Way = fn(RangeRequest, &mut Draw) -> KvOpRequest;
 
 const WAYS: [(&str, Way); 4] = [
-    ("", |range, _| Request::Range(range)),
-    (", serializable", |range, _| Request::Range(RangeRequest { serializable: true, ..range })),
-    (", in a transaction", |range, _| Request::Txn(txn([Op::RequestRange(range)]))),
-    (", after a put", |range, draw| Request::Txn(txn([Op::RequestPut(put(draw.key())), Op::RequestRange(range)]))),
+    ("", |range, _| KvOpRequest::Range(range)),
+    (", serializable", |range, _| KvOpRequest::Range(RangeRequest { serializable: true, ..range })),
+    (", in a transaction", |range, _| KvOpRequest::Txn(txn([Op::RequestRange(range)]))),
+    (", after a put", |range, draw| KvOpRequest::Txn(txn([Op::RequestPut(put(draw.key())), Op::RequestRange(range)]))),
 ];
 
 pub fn all() -> Vec<Shape> {
@@ -94,7 +97,7 @@ pub fn all() -> Vec<Shape> {
     for (name, writes) in [("compare of a whole range", 0), ("compare of a whole range, and a put", 1)] {
         let draw = Box::new(move |draw: &mut Draw| {
             let compare = vec![version(range(key('a', draw.keys - 9), "c"), CompareResult::Less)];
-            Request::Txn(TxnRequest { compare, ..puts((0..writes).map(|_| draw.key())) })
+            KvOpRequest::Txn(TxnRequest { compare, ..puts((0..writes).map(|_| draw.key())) })
         });
         all.push(Shape { name: name.to_owned(), may_grow: &["rows", "messages", "bytes sent"], draw });
     }
@@ -143,8 +146,8 @@ pub fn range(start: impl Into<String>, end: impl Into<String>) -> RangeRequest {
     RangeRequest { key: start.into().into(), range_end: end.into().into(), ..Default::default() }
 }
 
-pub fn delete(start: String, end: String) -> Request {
-    Request::DeleteRange(DeleteRangeRequest { key: start.into(), range_end: end.into(), prev_kv: false })
+pub fn delete(start: String, end: String) -> KvOpRequest {
+    KvOpRequest::DeleteRange(DeleteRangeRequest { key: start.into(), range_end: end.into(), prev_kv: false })
 }
 
 pub fn puts(keys: impl IntoIterator<Item = String>) -> TxnRequest {

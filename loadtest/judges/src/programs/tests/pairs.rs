@@ -13,9 +13,9 @@ use braid_proto::etcd::etcdserverpb::{
 use bytes::Bytes;
 
 use super::shape;
-use crate::model::{Dialect, Model, NEVER_COMPACTED, is_open_ended};
-use crate::programs::{LEASES, ORIGIN, Program};
-use crate::{Answer, Request};
+use crate::model::{Dialect, EtcdModel, NEVER_COMPACTED, is_open_ended};
+use crate::programs::{LEASES, ORIGIN, RequestProgram};
+use crate::{KvOpRequest, KvOpResponse};
 
 const TARGETS: [CompareTarget; 5] =
     [CompareTarget::Version, CompareTarget::Create, CompareTarget::Mod, CompareTarget::Value, CompareTarget::Lease];
@@ -86,8 +86,8 @@ struct Pairs {
 
 impl Pairs {
     /// Records what a request did, in a cluster whose regions are split at `cuts`, in ascending order.
-    fn note(&mut self, cuts: &[Bytes], request: &Request, answer: &Answer) {
-        if let (Request::Txn(txn), Answer::Txn(done)) = (request, answer) {
+    fn note(&mut self, cuts: &[Bytes], request: &KvOpRequest, answer: &KvOpResponse) {
+        if let (KvOpRequest::Txn(txn), KvOpResponse::Txn(done)) = (request, answer) {
             self.note_txn(cuts, txn, done, &mut Vec::new());
         }
     }
@@ -152,8 +152,8 @@ fn seen(cuts: &[&'static str], compared: (&'static str, &'static str), op: Op) -
     let compare = Compare { key, range_end, target: CompareTarget::Version.into(), ..Compare::default() };
     let inner = TxnRequest { success: vec![RequestOp { request: Some(op) }], ..TxnRequest::default() };
     let success = vec![RequestOp { request: Some(Op::RequestTxn(inner)) }];
-    let request = Request::Txn(TxnRequest { compare: vec![compare], success, failure: Vec::new() });
-    let answer = Answer::of(Model::new(Dialect::Etcd).answer(&request));
+    let request = KvOpRequest::Txn(TxnRequest { compare: vec![compare], success, failure: Vec::new() });
+    let answer = KvOpResponse::of(EtcdModel::new(Dialect::Etcd).respond(&request));
     let (mut pairs, cuts) = (Pairs::default(), cuts.iter().map(|cut| Bytes::from(*cut)).collect::<Vec<_>>());
     pairs.note(&cuts, &request, &answer);
     pairs.seen.iter().map(ToString::to_string).collect()
@@ -181,10 +181,10 @@ fn every_compare_meets_every_operation() {
     let (mut pairs, mut requests) = (Pairs::default(), 0);
     let cuts = ["a0", "d"].map(Bytes::from);
     for number in 0.. {
-        let mut model = Model::starting_at(Dialect::Etcd, ORIGIN, NEVER_COMPACTED);
+        let mut model = EtcdModel::starting_at(Dialect::Etcd, ORIGIN, NEVER_COMPACTED);
         LEASES.into_iter().for_each(|lease| model.grant(lease));
-        for request in Program::draw(4, number, &shape()).requests {
-            let answer = Answer::of(model.answer(&request));
+        for request in RequestProgram::draw(4, number, &shape()).requests {
+            let answer = KvOpResponse::of(model.respond(&request));
             pairs.note(&cuts, &request, &answer);
             requests += 1;
         }

@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
-use braid_judges::Answer;
-use braid_judges::model::{Dialect, Model as Etcd};
+use braid_judges::KvOpResponse;
+use braid_judges::model::{Dialect, EtcdModel as Etcd};
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{
@@ -253,7 +253,7 @@ impl EvalHarness {
     fn compact(&mut self, revision: i64) {
         if revision > self.compacted() {
             self.etcd.advance_to(self.counter);
-            self.etcd.answer(&braid_judges::Request::compact(revision)).expect("not in the future");
+            self.etcd.respond(&braid_judges::KvOpRequest::compact(revision)).expect("not in the future");
         }
     }
 
@@ -410,8 +410,8 @@ fn random_programs_end_as_in_etcd() {
         }
         world.prune();
         assert!(world.overlay.is_empty(), "seed {seed}");
-        let everything = Answer::of(world.etcd.answer(&braid_judges::Request::everything(0)));
-        let Answer::Range(everything) = everything else { panic!("{everything:?}") };
+        let everything = KvOpResponse::of(world.etcd.respond(&braid_judges::KvOpRequest::everything(0)));
+        let KvOpResponse::Range(everything) = everything else { panic!("{everything:?}") };
         let left: Vec<Bytes> = everything.kvs.into_iter().map(|kv| kv.value).collect();
         let all = braid_proto::key::KeyRange::user(b"\0", b"\0");
         let live: Vec<Bytes> =

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 /// Time since the history began, in nanoseconds. One clock, real or simulated, measures all times of a history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment(pub u64);
+pub struct HistoryTime(pub u64);
 
-impl Moment {
+impl HistoryTime {
     /// Later than every recorded moment.
     pub const NEVER: Self = Self(u64::MAX);
 
@@ -17,13 +17,13 @@ impl Moment {
     }
 }
 
-impl From<Duration> for Moment {
+impl From<Duration> for HistoryTime {
     fn from(since_the_beginning: Duration) -> Self {
         Self(u64::try_from(since_the_beginning.as_nanos()).unwrap_or(u64::MAX))
     }
 }
 
-impl Add<Duration> for Moment {
+impl Add<Duration> for HistoryTime {
     type Output = Self;
 
     fn add(self, more: Duration) -> Self {

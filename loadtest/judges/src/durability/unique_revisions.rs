@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 
-use super::{FinalState, History};
+use super::{FinalState, WriterHistory};
 use crate::Violation;
 
 /// Checks it.
-pub fn check(history: &History, state: &FinalState) -> Vec<Violation> {
+pub fn check(history: &WriterHistory, state: &FinalState) -> Vec<Violation> {
     let acked = history.acked().map(|(write, revision)| (revision, (write.key, Some(write.number))));
     let seen = history.reads.iter().filter_map(|read| Some((read.key, read.found?)));
     let seen = seen.chain(state.keys.iter().map(|(key, found)| (*key, *found)));

@@ -14,7 +14,7 @@ const VALUES: [&[u8]; 6] = [b"", b"x", b"y", b"xy", b"\0", b"a somewhat longer v
 
 /// Chances are in percent.
 #[derive(Debug, Clone)]
-pub struct Habits {
+pub struct OpProbabilities {
     /// The keys that are used.
     pub keys: Vec<Bytes>,
     /// The values that are written. If there is only one, a compare of all values in a range is often true.
@@ -43,7 +43,7 @@ pub struct Habits {
     pub filters: u64,
 }
 
-impl Habits {
+impl OpProbabilities {
     /// Draws the habits of a program.
     pub fn draw(random: &mut Random) -> Self {
         let keys = 3 + random.below(10) as usize;

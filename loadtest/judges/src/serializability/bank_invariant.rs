@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use braid_proto::etcd::mvccpb::KeyValue;
 use bytes::Bytes;
 
-use super::history::{Accounts, History, Outcome};
+use super::history::{Accounts, KvHistory, OpOutcome};
 use super::texts::op_text;
 use crate::Violation;
 
@@ -15,7 +15,7 @@ pub(super) fn balance(value: &[u8]) -> Option<i64> {
 }
 
 /// Checks it.
-pub fn check(history: &History) -> Vec<Violation> {
+pub fn check(history: &KvHistory) -> Vec<Violation> {
     let Some(accounts) = &history.accounts else { return Vec::new() };
     let mut violations = Vec::new();
     let mut judge = |records: &[&KeyValue], who: &dyn Fn() -> String| {
@@ -26,7 +26,7 @@ pub fn check(history: &History) -> Vec<Violation> {
         }
     };
     for op in &history.ops {
-        let Outcome::Answered { answer, .. } = &op.outcome else { continue };
+        let OpOutcome::Answered { answer, .. } = &op.outcome else { continue };
         // An answer that changed something shows both old and new states.
         if !answer.mutated() {
             judge(&answer.records(), &|| op_text(op));

@@ -13,19 +13,19 @@ use std::collections::BTreeSet;
 
 use anyhow::ensure;
 
-use super::history::{History, Outcome, Place};
+use super::history::{KvHistory, OpOutcome, SerialPosition};
 
 /// More revisions than this are not requested, because another client is writing.
 const REVISIONS_MAX: usize = 100_000;
 
 /// Revisions at which the whole key space must be read next.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Missing {
+pub struct MissingRevisions {
     /// The revisions, in ascending order.
     pub revisions: Vec<i64>,
 }
 
-impl Missing {
+impl MissingRevisions {
     /// Whether everything is known.
     pub fn is_empty(&self) -> bool {
         self.revisions.is_empty()
@@ -33,23 +33,23 @@ impl Missing {
 }
 
 /// Revisions up to `last` about which nothing is known: no answer claims them, and they were not read.
-pub fn unclaimed(history: &History, last: i64) -> Vec<i64> {
+pub fn unclaimed(history: &KvHistory, last: i64) -> Vec<i64> {
     let taken = taken(history);
     let known = |revision: &i64| taken.contains(revision) || history.snapshots.contains_key(revision);
     (history.base.max(history.logged) + 1..=last).filter(|revision| !known(revision)).collect()
 }
 
 /// Revisions that answers claim.
-fn taken(history: &History) -> BTreeSet<i64> {
+fn taken(history: &KvHistory) -> BTreeSet<i64> {
     let taken = history.ops.iter().filter_map(|op| match op.place() {
-        Some(Place::Took(revision)) => Some(revision),
+        Some(SerialPosition::Took(revision)) => Some(revision),
         _ => None,
     });
     taken.collect()
 }
 
 /// What is still missing. Read these revisions, add them to the history's snapshots, and call this again.
-pub fn missing(history: &History) -> anyhow::Result<Missing> {
+pub fn missing(history: &KvHistory) -> anyhow::Result<MissingRevisions> {
     let taken = taken(history);
     let points = points(history, &taken);
     let last = points.last().max(taken.last()).copied().unwrap_or(history.base);
@@ -68,19 +68,19 @@ pub fn missing(history: &History) -> anyhow::Result<Missing> {
         }
         before = end;
     }
-    Ok(Missing { revisions: missing.into_iter().collect() })
+    Ok(MissingRevisions { revisions: missing.into_iter().collect() })
 }
 
 /// Revisions that no answer claims, and at which the state matters.
-fn points(history: &History, taken: &BTreeSet<i64>) -> BTreeSet<i64> {
+fn points(history: &KvHistory, taken: &BTreeSet<i64>) -> BTreeSet<i64> {
     let mut points: BTreeSet<i64> = history.snapshots.keys().copied().collect();
     points.extend(history.watched.keys());
     let mut highest = history.watched.keys().last().copied().unwrap_or(0).max(history.base);
     for op in &history.ops {
-        let Outcome::Answered { revision, answer } = &op.outcome else { continue };
+        let OpOutcome::Answered { revision, answer } = &op.outcome else { continue };
         // An answer that shows something above its header's revision is wrong, and that revision cannot be read.
         highest = highest.max(*revision);
-        if let Some(Place::Saw(seen)) = op.place() {
+        if let Some(SerialPosition::Saw(seen)) = op.place() {
             points.insert(seen.min(*revision));
         }
         points.extend(answer.records().iter().map(|record| record.mod_revision));
@@ -90,7 +90,7 @@ fn points(history: &History, taken: &BTreeSet<i64>) -> BTreeSet<i64> {
 }
 
 /// Adds what is missing from the run after `before` up to `last`.
-fn run(history: &History, before: i64, last: i64, points: &BTreeSet<i64>, missing: &mut BTreeSet<i64>) {
+fn run(history: &KvHistory, before: i64, last: i64, points: &BTreeSet<i64>, missing: &mut BTreeSet<i64>) {
     let mut wanted: Vec<i64> = points.range(before + 1..=last).copied().collect();
     if wanted.last() != Some(&last) {
         wanted.push(last);

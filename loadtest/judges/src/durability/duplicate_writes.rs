@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{FinalState, History, PutOutcome};
+use super::{FinalState, PutOutcome, WriterHistory};
 use crate::Violation;
 
 /// Checks it.
-pub fn check(history: &History, state: &FinalState) -> Vec<Violation> {
+pub fn check(history: &WriterHistory, state: &FinalState) -> Vec<Violation> {
     let mut puts = BTreeMap::<u32, (i64, i64)>::new();
     for write in &history.writes {
         let (acked, unknown) = puts.entry(write.key).or_default();

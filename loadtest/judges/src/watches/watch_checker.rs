@@ -21,10 +21,10 @@ use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
 use bytes::Bytes;
 
-use super::headers::Headers;
-use super::truth::{Happened, Truth, key};
+use super::headers::HeaderChecker;
+use super::write_log::{CommittedWrite, WriteLog, key};
 use crate::ranges::covers;
-use crate::{Moment, Violation};
+use crate::{HistoryTime, Violation};
 
 /// How long after it has caught up with the past a watch counts as live, so that no compaction can end it any more. A watch without a start
 /// revision has to catch up with what happens while etcd creates it.
@@ -36,7 +36,7 @@ const BARE: Duration = Duration::from_secs(1);
 
 /// The request for a watch, and its server.
 #[derive(Debug, Clone)]
-pub struct Asked {
+pub struct RequestedWatch {
     /// Its number among all watches.
     pub number: u64,
     /// The server's name.
@@ -52,8 +52,8 @@ pub struct Asked {
 
 /// What was known when a watch received something.
 #[derive(Debug, Clone, Copy)]
-pub struct Known {
-    pub now: Moment,
+pub struct KnownAtReceipt {
+    pub now: HistoryTime,
     /// The newest revision that any client had seen.
     pub newest: i64,
     /// The highest revision of all requested compactions.
@@ -62,7 +62,7 @@ pub struct Known {
 
 /// An end of a watch that is not a response for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum End {
+pub enum WatchTermination {
     /// Its client left.
     Left,
     /// Its stream ended, with this text from the server.
@@ -76,7 +76,7 @@ pub enum End {
 
 /// What could excuse the end of a watch.
 #[derive(Debug, Clone, Copy)]
-pub struct Around {
+pub struct TerminationContext {
     /// No fault hit the server while the watch lived.
     pub spared: bool,
     /// The region of its keys is known to have had a leader shortly before; false if that is unknown.
@@ -85,8 +85,8 @@ pub struct Around {
 
 /// One watch.
 #[derive(Debug)]
-pub struct Case {
-    asked: Asked,
+pub struct WatchChecker {
+    asked: RequestedWatch,
     created: Option<Created>,
     /// The first revision that is not judged yet. Inclusive. Never decreases.
     next: i64,
@@ -96,15 +96,15 @@ pub struct Case {
     unfinished: bool,
     /// According to the server, it has received everything up to here. Inclusive.
     promised: i64,
-    headers: Headers,
+    headers: HeaderChecker,
     /// Received, but not judged yet.
-    told: VecDeque<Told>,
+    told: VecDeque<ReceivedRevision>,
     /// It has never received a previous record.
     bare: bool,
     /// Since when it has known everything that existed when it was created.
-    caught_up: Option<Moment>,
+    caught_up: Option<HistoryTime>,
     /// Its client has asked to cancel it.
-    leaves: bool,
+    cancel_requested: bool,
     ended: bool,
     violations: Vec<Violation>,
 }
@@ -113,12 +113,12 @@ pub struct Case {
 #[derive(Debug, Clone, Copy)]
 struct Created {
     revision: i64,
-    known: Known,
+    known: KnownAtReceipt,
 }
 
 /// The events received for one revision.
 #[derive(Debug)]
-struct Told {
+struct ReceivedRevision {
     revision: i64,
     events: Vec<Event>,
     /// Previous records may be missing: they were compacted, or see `BARE`.
@@ -130,9 +130,9 @@ pub fn says_no_leader(words: &str) -> bool {
     words.contains("no leader")
 }
 
-impl Case {
+impl WatchChecker {
     /// A watch that is about to be requested.
-    pub fn new(asked: Asked) -> Self {
+    pub fn new(asked: RequestedWatch) -> Self {
         Self {
             asked,
             created: None,
@@ -140,24 +140,24 @@ impl Case {
             last: (0, Vec::new()),
             unfinished: false,
             promised: 0,
-            headers: Headers::default(),
+            headers: HeaderChecker::default(),
             told: VecDeque::new(),
             bare: true,
             caught_up: None,
-            leaves: false,
+            cancel_requested: false,
             ended: false,
             violations: Vec::new(),
         }
     }
 
-    /// The same if the server may be etcd; see [`Headers::allowing_etcd`].
-    pub fn allowing_etcd(asked: Asked) -> Self {
+    /// The same if the server may be etcd; see [`HeaderChecker::allowing_etcd`].
+    pub fn allowing_etcd(asked: RequestedWatch) -> Self {
         let filtered_from = (!asked.request.filters.is_empty()).then_some(asked.request.start_revision);
-        Self { headers: Headers::allowing_etcd(filtered_from), ..Self::new(asked) }
+        Self { headers: HeaderChecker::allowing_etcd(filtered_from), ..Self::new(asked) }
     }
 
     /// Its request.
-    pub fn asked(&self) -> &Asked {
+    pub fn asked(&self) -> &RequestedWatch {
         &self.asked
     }
 
@@ -196,7 +196,7 @@ impl Case {
 
     /// Whether its client has asked to cancel it.
     pub fn is_leaving(&self) -> bool {
-        self.leaves
+        self.cancel_requested
     }
 
     /// New violations since the last call.
@@ -205,20 +205,21 @@ impl Case {
     }
 
     /// Its client is about to cancel it.
-    pub fn leaves(&mut self) {
-        self.leaves = true;
+    pub fn cancel_requested(&mut self) {
+        self.cancel_requested = true;
     }
 
     /// Handles a response for this watch.
-    pub fn hear(&mut self, response: WatchResponse, known: Known, around: Around) {
+    pub fn on_response(&mut self, response: WatchResponse, known: KnownAtReceipt, around: TerminationContext) {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if self.ended {
-            return self.blame("wrong end", format!("it received more after its end, with revision @{revision}"));
+            return self
+                .add_violation("wrong end", format!("it received more after its end, with revision @{revision}"));
         }
         if response.created {
             self.create(Created { revision, known });
         } else if self.created.is_none() {
-            self.blame("early event", format!("it received @{revision} before it was created"));
+            self.add_violation("early event", format!("it received @{revision} before it was created"));
         }
         if response.canceled {
             return self.cancelled(&response, known, around);
@@ -226,11 +227,14 @@ impl Case {
         if !response.events.is_empty() {
             let events = response.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision));
             if let Err(ahead) = self.headers.check(revision, response.fragment, events) {
-                self.blame("header ahead", ahead.to_string());
+                self.add_violation("header ahead", ahead.to_string());
             }
             self.events(response, known);
             if revision < self.last.0 {
-                self.blame("wrong header", format!("events up to @{} came with revision @{revision}", self.last.0));
+                self.add_violation(
+                    "wrong header",
+                    format!("events up to @{} came with revision @{revision}", self.last.0),
+                );
             }
         } else if !response.created {
             self.reported(revision);
@@ -246,45 +250,48 @@ impl Case {
     pub fn reported(&mut self, revision: i64) {
         let heard = self.last.0.max(self.promised);
         if revision < heard {
-            self.blame("wrong report", format!("a progress report named @{revision} after it had received @{heard}"));
+            self.add_violation(
+                "wrong report",
+                format!("a progress report named @{revision} after it had received @{heard}"),
+            );
         }
         self.promised = self.promised.max(revision);
     }
 
     /// Handles an end that is not a response for this watch.
-    pub fn end(&mut self, end: &End, around: Around) {
+    pub fn end(&mut self, end: &WatchTermination, around: TerminationContext) {
         if std::mem::replace(&mut self.ended, true) {
             return;
         }
-        let End::Broken { words, no_leader } = end else { return };
+        let WatchTermination::Broken { words, no_leader } = end else { return };
         let excused = *no_leader && self.may_end_leaderless(around);
         if around.spared && !excused {
             let why = if *no_leader { ", although its keys had a leader" } else { ", although nothing was done to it" };
-            self.blame("wrong end", format!("the server ended it with {words:?}{why}"));
+            self.add_violation("wrong end", format!("the server ended it with {words:?}{why}"));
         }
     }
 
-    /// Whether it may be told that its keys have no leader. If the watch was refused for that reason, it has lost nothing. An open watch
+    /// Whether it may be told that its keys have no leader. If the watch was rejected for that reason, it has lost nothing. An open watch
     /// may only end if the region stays without a leader.
-    fn may_end_leaderless(&self, around: Around) -> bool {
+    fn may_end_leaderless(&self, around: TerminationContext) -> bool {
         self.asked.require_leader && (self.created.is_none() || !around.led)
     }
 
     /// Compares everything that is settled. If it has to stop early, it returns the revision that is still missing; 0 if the watch has not
     /// been created yet.
-    pub fn judge(&mut self, truth: &Truth) -> Option<i64> {
+    pub fn judge(&mut self, truth: &WriteLog) -> Option<i64> {
         if self.created.is_none() {
             return (!self.ended).then_some(0);
         }
         self.next = self.next.max(truth.begin());
-        while self.pop_told(|told, next| told.revision < next).is_some() {}
+        while self.pop_received(|told, next| told.revision < next).is_some() {}
         let (complete, settled) = (self.complete(), truth.settled());
         let last = if self.ended { settled.min(complete) } else { settled };
         for (revision, happened) in truth.between(self.next, last) {
-            self.invented(revision);
-            match self.pop_told(|told, _| told.revision == revision && revision <= complete) {
+            self.report_phantom_events(revision);
+            match self.pop_received(|told, _| told.revision == revision && revision <= complete) {
                 Some(told) => self.compare(&told, happened),
-                None if !self.must_tell(revision, happened) => {}
+                None if !self.must_deliver(revision, happened) => {}
                 None if revision > complete => {
                     self.next = revision;
                     return Some(revision);
@@ -293,13 +300,13 @@ impl Case {
             }
             self.next = revision + 1;
         }
-        self.invented(last + 1);
+        self.report_phantom_events(last + 1);
         self.next = self.next.max(last + 1);
         None
     }
 
     /// Stops waiting for something that the watch should have received; `when` says why.
-    pub fn give_up(&mut self, revision: i64, truth: &Truth, when: &str) {
+    pub fn give_up(&mut self, revision: i64, truth: &WriteLog, when: &str) {
         let what = match truth.between(revision, revision).next() {
             Some((_, happened)) => {
                 let keys = happened.events.iter().filter(|event| self.shows(event)).map(|event| text(key(event)));
@@ -307,14 +314,14 @@ impl Case {
             }
             None => "has not been created".to_owned(),
         };
-        self.blame("standstill", format!("it {what} {when}"));
+        self.add_violation("standstill", format!("it {what} {when}"));
         self.ended = true;
         self.next = i64::MAX;
     }
 
     fn create(&mut self, created: Created) {
         if self.created.is_some() {
-            return self.blame("wrong end", "it was created twice".to_owned());
+            return self.add_violation("wrong end", "it was created twice".to_owned());
         }
         self.next = match self.asked.request.start_revision {
             0 => created.revision.min(created.known.newest) + 1,
@@ -323,9 +330,12 @@ impl Case {
         self.created = Some(created);
     }
 
-    fn events(&mut self, response: WatchResponse, known: Known) {
+    fn events(&mut self, response: WatchResponse, known: KnownAtReceipt) {
         if response.fragment && !self.asked.request.fragment {
-            self.blame("torn revision", format!("a fragment came at @{}, but it had not asked for any", self.last.0));
+            self.add_violation(
+                "torn revision",
+                format!("a fragment came at @{}, but it had not asked for any", self.last.0),
+            );
         }
         self.bare &= response.events.iter().all(|event| event.prev_kv.is_none());
         let young = self.created.is_some_and(|created| known.now.0 - created.known.now.0 < BARE.as_nanos() as u64);
@@ -333,12 +343,12 @@ impl Case {
         let before = self.last.0;
         for event in response.events {
             let Some(kv) = &event.kv else {
-                self.blame("wrong event", "an event without a key".to_owned());
+                self.add_violation("wrong event", "an event without a key".to_owned());
                 continue;
             };
             let (revision, key) = (kv.mod_revision, kv.key.clone());
             if let Some((property, why)) = self.out_of_place(revision, &key, before, continued) {
-                self.blame(property, format!("@{revision} of {} {why}", text(&key)));
+                self.add_violation(property, format!("@{revision} of {} {why}", text(&key)));
                 // A late event is not lost, but there is nothing left to compare it with.
                 if revision < self.last.0 || self.last.1.contains(&key) {
                     continue;
@@ -349,14 +359,14 @@ impl Case {
             }
             self.last.1.push(key.clone());
             if !self.covers(&key) || self.is_filtered(&event) {
-                self.blame("strange event", format!("@{revision} of {} is not what it asked for", text(&key)));
+                self.add_violation("strange event", format!("@{revision} of {} is not what it asked for", text(&key)));
             } else if revision >= self.next && self.asked.areas.iter().any(|area| key.starts_with(area)) {
                 match self.told.back_mut().filter(|told| told.revision == revision) {
                     Some(told) => told.events.push(event),
                     None => {
                         // The same holds while a watch is being cancelled: by then etcd has forgotten what it wanted.
-                        let bare = known.compacted >= revision || self.leaves || self.bare && young;
-                        self.told.push_back(Told { revision, events: vec![event], bare });
+                        let bare = known.compacted >= revision || self.cancel_requested || self.bare && young;
+                        self.told.push_back(ReceivedRevision { revision, events: vec![event], bare });
                     }
                 }
             }
@@ -390,15 +400,15 @@ impl Case {
         }
     }
 
-    fn cancelled(&mut self, response: &WatchResponse, known: Known, around: Around) {
+    fn cancelled(&mut self, response: &WatchResponse, known: KnownAtReceipt, around: TerminationContext) {
         self.ended = true;
         let (boundary, reason) = (response.compact_revision, &response.cancel_reason);
         if boundary == 0 {
             if says_no_leader(reason) && self.may_end_leaderless(around) {
                 return;
             }
-            if !self.leaves || !reason.is_empty() {
-                self.blame("wrong end", format!("the server cancelled it with {reason:?}"));
+            if !self.cancel_requested || !reason.is_empty() {
+                self.add_violation("wrong end", format!("the server cancelled it with {reason:?}"));
             }
             return;
         }
@@ -412,11 +422,11 @@ impl Case {
         } else {
             return;
         };
-        self.blame("wrong end", format!("it ended as compacted at @{boundary}, although {why}"));
+        self.add_violation("wrong end", format!("it ended as compacted at @{boundary}, although {why}"));
     }
 
     /// Whether a change belongs to its request, and the watch certainly existed by then.
-    fn must_tell(&self, revision: i64, happened: &Happened) -> bool {
+    fn must_deliver(&self, revision: i64, happened: &CommittedWrite) -> bool {
         let stood = match (&self.created, self.asked.request.start_revision) {
             (Some(created), 0) => revision > created.revision || happened.sent > created.known.now,
             _ => true,
@@ -441,7 +451,7 @@ impl Case {
     }
 
     /// The oldest received events that are not judged, if `wanted` accepts them. `wanted` also gets the revision that is judged next.
-    fn pop_told(&mut self, wanted: impl Fn(&Told, i64) -> bool) -> Option<Told> {
+    fn pop_received(&mut self, wanted: impl Fn(&ReceivedRevision, i64) -> bool) -> Option<ReceivedRevision> {
         match self.told.front() {
             Some(told) if wanted(told, self.next) => self.told.pop_front(),
             _ => None,
@@ -449,43 +459,49 @@ impl Case {
     }
 
     /// Reports everything received for revisions below `revision`, at which nothing happened.
-    fn invented(&mut self, revision: i64) {
-        while let Some(told) = self.pop_told(|told, _| told.revision < revision) {
+    fn report_phantom_events(&mut self, revision: i64) {
+        while let Some(told) = self.pop_received(|told, _| told.revision < revision) {
             for event in &told.events {
-                self.blame("invented event", format!("@{} of {} never happened", told.revision, text(key(event))));
+                self.add_violation(
+                    "invented event",
+                    format!("@{} of {} never happened", told.revision, text(key(event))),
+                );
             }
         }
     }
 
     /// Reports every change of a revision that was not received.
-    fn lost(&mut self, revision: i64, happened: &Happened, told: &[Event]) {
+    fn lost(&mut self, revision: i64, happened: &CommittedWrite, told: &[Event]) {
         let is_told = |event: &Event| told.iter().any(|told| key(told) == key(event));
         let lost: Vec<_> = happened.events.iter().filter(|event| self.shows(event) && !is_told(event)).collect();
         for event in lost {
             let complete = self.complete();
             let text = format!("@{revision} of {} was not received, although it is at @{complete}", text(key(event)));
-            self.blame("lost event", text);
+            self.add_violation("lost event", text);
         }
     }
 
     /// Compares the received events of a revision with what happened there.
-    fn compare(&mut self, told: &Told, happened: &Happened) {
+    fn compare(&mut self, told: &ReceivedRevision, happened: &CommittedWrite) {
         let expected: Vec<&Event> = happened.events.iter().filter(|event| self.shows(event)).collect();
         let mut right = expected.len() == told.events.len();
         for event in &told.events {
             let name = text(key(event));
             let Some(expected) = expected.iter().find(|expected| key(expected) == key(event)) else {
-                self.blame("invented event", format!("{name} did not change at @{}", told.revision));
+                self.add_violation("invented event", format!("{name} did not change at @{}", told.revision));
                 continue;
             };
             if (event.r#type, &event.kv) != (expected.r#type, &expected.kv) {
                 let [is, was] = [event, expected].map(|event| record(event.kv.as_ref()));
-                self.blame("wrong event", format!("@{} of {name} was received as {is}, but was {was}", told.revision));
+                self.add_violation(
+                    "wrong event",
+                    format!("@{} of {name} was received as {is}, but was {was}", told.revision),
+                );
             }
             let before = expected.prev_kv.as_ref().filter(|_| self.asked.request.prev_kv);
             if event.prev_kv.as_ref() != before && !(event.prev_kv.is_none() && told.bare) {
                 let [is, was] = [event.prev_kv.as_ref(), before].map(record);
-                self.blame("wrong prev_kv", format!("@{} of {name} came with {is}, not {was}", told.revision));
+                self.add_violation("wrong prev_kv", format!("@{} of {name} came with {is}, not {was}", told.revision));
             }
         }
         right &= expected.iter().zip(&told.events).all(|(expected, told)| key(expected) == key(told));
@@ -493,19 +509,19 @@ impl Case {
             let violations = self.violations.len();
             self.lost(told.revision, happened, &told.events);
             if self.violations.len() == violations && expected.len() == told.events.len() {
-                self.blame("disorder", format!("the keys of @{} came in another order", told.revision));
+                self.add_violation("disorder", format!("the keys of @{} came in another order", told.revision));
             }
         }
     }
 
-    fn blame(&mut self, property: &'static str, what: String) {
+    fn add_violation(&mut self, property: &'static str, what: String) {
         self.violations.push(Violation { property, text: format!("{what}\n  {self}") });
     }
 }
 
-impl fmt::Display for Case {
+impl fmt::Display for WatchChecker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Asked { number, server, request, require_leader, .. } = &self.asked;
+        let RequestedWatch { number, server, request, require_leader, .. } = &self.asked;
         write!(f, "watch {number} at {server} of ")?;
         match (&request.key[..], &request.range_end[..]) {
             (b"\0", b"\0") => f.write_str("everything")?,

@@ -10,24 +10,26 @@ use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use braid_proto::etcd::mvccpb::Event;
 use bytes::Bytes;
 
-use super::case::{Around, Asked, Case, End, Known, says_no_leader};
-use super::truth::{Announced, Truth, key};
+use super::watch_checker::{
+    KnownAtReceipt, RequestedWatch, TerminationContext, WatchChecker, WatchTermination, says_no_leader,
+};
+use super::write_log::{UnfinishedWrite, WriteLog, key};
 use crate::ranges::prefix_end;
-use crate::{Moment, Violation};
+use crate::{HistoryTime, Violation};
 
 /// How long a watch may be stuck while every server runs. Elections, splits and moves take seconds, also on a busy machine.
 pub const STUCK_MAX: Duration = Duration::from_secs(60);
 /// Violations that are kept with their text; further ones are only counted.
-const TOLD: usize = 200;
+const VIOLATIONS_SHOWN_MAX: usize = 200;
 /// etcd ends a stream if three checks in a row, a second apart, find no leader. So there was none for two seconds. If a write succeeded
 /// between these two moments before the end, there was a leader.
 const LEADERLESS: [Duration; 2] = [Duration::from_millis(1900), Duration::from_millis(500)];
 
 /// The judge of a run.
 #[derive(Debug)]
-pub struct Court {
-    truth: Truth,
-    cases: BTreeMap<u64, Open>,
+pub struct WatchRunChecker {
+    truth: WriteLog,
+    cases: BTreeMap<u64, UncheckedWatch>,
     /// Prefixes of all written keys, in their order.
     areas: Arc<[Bytes]>,
     /// The highest revision of all requested compactions.
@@ -35,20 +37,20 @@ pub struct Court {
     /// Total time in which every server ran.
     fine: Duration,
     violations: Vec<Violation>,
-    counts: Counts,
+    counts: WatchRunCounts,
 }
 
 /// A watch that is not fully judged.
 #[derive(Debug)]
-struct Open {
-    case: Case,
-    /// What it is waiting for, and since when; see `Case::judge`.
+struct UncheckedWatch {
+    case: WatchChecker,
+    /// What it is waiting for, and since when; see `WatchChecker::judge`.
     waits: Option<(i64, Duration)>,
 }
 
 /// Numbers of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct WatchRunCounts {
     /// Writes that took effect.
     pub writes: u64,
     pub watches: u64,
@@ -66,7 +68,7 @@ pub struct Counts {
     pub violations: u64,
 }
 
-impl fmt::Display for Counts {
+impl fmt::Display for WatchRunCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { writes, watches, most, events, reports, fragments, ended, violations: _ } = self;
         write!(
@@ -77,27 +79,27 @@ impl fmt::Display for Counts {
     }
 }
 
-impl Court {
+impl WatchRunChecker {
     /// `now` is the newest revision; all keys written from now on are in one of `areas`.
     pub fn new(now: i64, areas: Arc<[Bytes]>) -> Self {
         Self {
-            truth: Truth::new(now),
+            truth: WriteLog::new(now),
             cases: BTreeMap::new(),
             areas,
             compacted: 0,
             fine: Duration::ZERO,
             violations: Vec::new(),
-            counts: Counts::default(),
+            counts: WatchRunCounts::default(),
         }
     }
 
     /// What is known to have happened.
-    pub fn truth(&self) -> &Truth {
+    pub fn truth(&self) -> &WriteLog {
         &self.truth
     }
 
     /// The numbers so far.
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> WatchRunCounts {
         self.counts
     }
 
@@ -112,15 +114,15 @@ impl Court {
     }
 
     /// A write is about to be sent.
-    pub fn announce(&mut self, now: Moment) -> Announced {
-        self.truth.announce(now)
+    pub fn begin_write(&mut self, now: HistoryTime) -> UnfinishedWrite {
+        self.truth.begin_write(now)
     }
 
     /// Reports the outcome of a write.
-    pub fn report(&mut self, write: Announced, now: Moment, took: Option<(i64, Vec<Event>)>) {
+    pub fn report(&mut self, write: UnfinishedWrite, now: HistoryTime, took: Option<(i64, Vec<Event>)>) {
         self.counts.writes += u64::from(took.is_some());
         if let Err(text) = self.truth.report(write, now, took) {
-            self.blame(now, Violation { property: "order of revisions", text });
+            self.add_violation(now, Violation { property: "order of revisions", text });
         }
     }
 
@@ -130,9 +132,9 @@ impl Court {
     }
 
     /// Adds a violation that a client found itself.
-    pub fn blame(&mut self, now: Moment, mut violation: Violation) {
+    pub fn add_violation(&mut self, now: HistoryTime, mut violation: Violation) {
         self.counts.violations += 1;
-        if self.violations.len() < TOLD {
+        if self.violations.len() < VIOLATIONS_SHOWN_MAX {
             violation.text = format!("{}\n  {:.1} s after the start", violation.text, now.0 as f64 / 1e9);
             self.violations.push(violation);
         }
@@ -143,8 +145,9 @@ impl Court {
         self.counts.watches += 1;
         let number = self.counts.watches;
         let (server, areas) = (server.to_owned(), Arc::clone(&self.areas));
-        let case = Case::allowing_etcd(Asked { number, server, request, require_leader, shown, areas });
-        self.cases.insert(number, Open { case, waits: None });
+        let case =
+            WatchChecker::allowing_etcd(RequestedWatch { number, server, request, require_leader, shown, areas });
+        self.cases.insert(number, UncheckedWatch { case, waits: None });
         self.counts.most = self.counts.most.max(self.open_watches());
         number
     }
@@ -156,17 +159,17 @@ impl Court {
 
     /// Handles a response for a watch. `spared`: no fault hit its server while it lived. Returns the revision at which its client would
     /// resume if it had ended.
-    pub fn hear(&mut self, number: u64, response: WatchResponse, now: Moment, spared: bool) -> i64 {
+    pub fn on_response(&mut self, number: u64, response: WatchResponse, now: HistoryTime, spared: bool) -> i64 {
         self.counts.events += response.events.len() as u64;
         self.counts.fragments += u64::from(response.fragment);
         let report = response.events.is_empty() && !response.created && !response.canceled;
         self.counts.reports += u64::from(report);
-        let known = Known { now, newest: self.truth.newest(), compacted: self.compacted };
+        let known = KnownAtReceipt { now, newest: self.truth.newest(), compacted: self.compacted };
         let no_leader = response.canceled && says_no_leader(&response.cancel_reason);
         let led = no_leader && self.cases.get(&number).is_some_and(|open| self.had_leader(open.case.asked(), now));
         let Some(open) = self.cases.get_mut(&number) else { return 0 };
         let had_ended = open.case.has_ended();
-        open.case.hear(response, known, Around { spared, led });
+        open.case.on_response(response, known, TerminationContext { spared, led });
         self.counts.ended += u64::from(open.case.has_ended() && !had_ended && !open.case.is_leaving());
         let resume = open.case.resume();
         self.collect(number, now);
@@ -174,17 +177,17 @@ impl Court {
     }
 
     /// Handles a response for a watch that the stream does not have, or no longer has.
-    pub fn stray(&mut self, server: &str, response: &WatchResponse, now: Moment) {
+    pub fn on_stray_response(&mut self, server: &str, response: &WatchResponse, now: HistoryTime) {
         // If a compaction and the client end it at the same time, both get a response.
         if response.created || !response.canceled {
             let (events, id) = (response.events.len(), response.watch_id);
             let text = format!("{server} sent {events} events for watch id {id}, which its stream does not have");
-            self.blame(now, Violation { property: "strange event", text });
+            self.add_violation(now, Violation { property: "strange event", text });
         }
     }
 
     /// Handles a progress report for all these watches, which share a stream.
-    pub fn reported(&mut self, numbers: impl IntoIterator<Item = u64>, revision: i64, now: Moment) {
+    pub fn reported(&mut self, numbers: impl IntoIterator<Item = u64>, revision: i64, now: HistoryTime) {
         self.counts.reports += 1;
         for number in numbers {
             if let Some(open) = self.cases.get_mut(&number) {
@@ -195,32 +198,32 @@ impl Court {
     }
 
     /// A client is about to cancel a watch.
-    pub fn leaves(&mut self, number: u64) {
+    pub fn on_cancel_request(&mut self, number: u64) {
         if let Some(open) = self.cases.get_mut(&number) {
-            open.case.leaves();
+            open.case.cancel_requested();
         }
     }
 
     /// A watch ended without a response for it. Returns the revision at which its client would resume.
-    pub fn end(&mut self, number: u64, end: &End, now: Moment, spared: bool) -> i64 {
+    pub fn end(&mut self, number: u64, end: &WatchTermination, now: HistoryTime, spared: bool) -> i64 {
         let asked = self.cases.get(&number).map(|open| open.case.asked());
-        let no_leader = matches!(end, End::Broken { no_leader: true, .. });
+        let no_leader = matches!(end, WatchTermination::Broken { no_leader: true, .. });
         let led = no_leader && asked.is_some_and(|asked| self.had_leader(asked, now));
         let Some(open) = self.cases.get_mut(&number) else { return 0 };
         let resume = open.case.resume();
-        self.counts.ended += u64::from(!open.case.has_ended() && *end != End::Left);
-        open.case.end(end, Around { spared, led });
+        self.counts.ended += u64::from(!open.case.has_ended() && *end != WatchTermination::Left);
+        open.case.end(end, TerminationContext { spared, led });
         self.collect(number, now);
         resume
     }
 
     /// Whether a watch is not judged up to a revision yet.
-    pub fn lacks(&self, number: u64, revision: i64) -> bool {
+    pub fn is_behind(&self, number: u64, revision: i64) -> bool {
         self.cases.get(&number).is_some_and(|open| open.case.needs() <= revision)
     }
 
     /// Judges everything that can be judged. `fine` is the additional time in which every server ran.
-    pub fn sit(&mut self, now: Moment, fine: Duration) {
+    pub fn check_pending(&mut self, now: HistoryTime, fine: Duration) {
         self.fine += fine;
         let numbers: Vec<u64> = self.cases.keys().copied().collect();
         for number in numbers {
@@ -247,19 +250,20 @@ impl Court {
     }
 
     /// Watches that are still missing something, or are not fully judged.
-    pub fn behind(&self) -> usize {
+    pub fn incomplete_watches(&self) -> usize {
         let settled = self.truth.settled();
-        let lacks = |open: &&Open| open.waits.is_some() || open.case.has_ended() || open.case.needs() <= settled;
+        let lacks =
+            |open: &&UncheckedWatch| open.waits.is_some() || open.case.has_ended() || open.case.needs() <= settled;
         self.cases.values().filter(lacks).count()
     }
 
-    fn collect(&mut self, number: u64, now: Moment) {
+    fn collect(&mut self, number: u64, now: HistoryTime) {
         let violations = self.cases.get_mut(&number).map(|open| open.case.take_violations());
-        violations.into_iter().flatten().for_each(|violation| self.blame(now, violation));
+        violations.into_iter().flatten().for_each(|violation| self.add_violation(now, violation));
     }
 
     /// Whether the keys of a watch are known to have had a leader all the time. Only the keys of a single area are certainly in one region.
-    fn had_leader(&self, asked: &Asked, now: Moment) -> bool {
+    fn had_leader(&self, asked: &RequestedWatch, now: HistoryTime) -> bool {
         let WatchCreateRequest { key: first, range_end: end, .. } = &asked.request;
         let Some(area) = self.areas.iter().find(|area| first.starts_with(area)) else { return false };
         if !end.is_empty() && (end[..] == *b"\0" || *end > prefix_end(area)) {

@@ -8,7 +8,7 @@
 //! | repeated write | a write appears at a revision that it did not take; or a key counted too many puts |
 //! | snapshot | an answer shows a change above the revision that it claims to have seen |
 //! | phantom value | a value that no request put, or that was put by a branch that was not taken |
-//! | refused write | a value of a request that was refused |
+//! | rejected write | a value of a request that was rejected |
 //! | wrong answer | anything else |
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -17,9 +17,9 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::etcd::mvccpb::event::EventType;
 use bytes::Bytes;
 
-use super::differ::Difference;
-use super::history::{History, Index, Op, Outcome, Place};
-use super::state::Effect;
+use super::diff::ResponseDiff;
+use super::history::{KvHistory, Op, OpOutcome, SerialPosition, WriterIndex};
+use super::state::WriteEffect;
 use super::texts::{op_text, record_text};
 use crate::Violation;
 use crate::ranges::covers;
@@ -32,7 +32,7 @@ const SNAPSHOT: &str = "snapshot";
 
 /// Where something was seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Witness {
+pub(super) enum ObservationSource {
     /// An answer.
     Op(usize),
     /// The whole key space at a revision, read afterwards.
@@ -42,29 +42,29 @@ pub(super) enum Witness {
 }
 
 /// Collects differences until everything is replayed. Only then is it known whether another answer showed a change that one answer lacks.
-pub(super) struct Blame<'a> {
-    history: &'a History,
-    index: &'a Index<'a>,
+pub(super) struct AnomalyClassifier<'a> {
+    history: &'a KvHistory,
+    index: &'a WriterIndex<'a>,
     /// For each key: the revisions at which it changed, in ascending order, and whether it existed afterwards.
     changes: HashMap<Bytes, Vec<(i64, bool)>>,
     /// For each revision: the keys that changed, and the request that changed them.
     writes: HashMap<i64, (Vec<Bytes>, Option<usize>)>,
     /// Changes that are missing from answers, with those answers.
-    lacking: BTreeMap<(Bytes, i64), Vec<Witness>>,
+    lacking: BTreeMap<(Bytes, i64), Vec<ObservationSource>>,
     /// Keys whose later records prove nothing, because their versions are too low or the replay was corrected.
     miscounted: BTreeSet<Bytes>,
     violations: Vec<Violation>,
 }
 
-impl<'a> Blame<'a> {
-    pub fn new(history: &'a History, index: &'a Index<'a>) -> Self {
+impl<'a> AnomalyClassifier<'a> {
+    pub fn new(history: &'a KvHistory, index: &'a WriterIndex<'a>) -> Self {
         let (changes, writes) = (HashMap::new(), HashMap::new());
         let (lacking, miscounted) = (BTreeMap::new(), BTreeSet::new());
         Self { history, index, changes, writes, lacking, miscounted, violations: Vec::new() }
     }
 
     /// Records what changed at a revision.
-    pub fn changed(&mut self, revision: i64, effect: &Effect, writer: Option<usize>) {
+    pub fn changed(&mut self, revision: i64, effect: &WriteEffect, writer: Option<usize>) {
         for (key, after) in effect {
             self.changes.entry(key.clone()).or_default().push((revision, after.is_some()));
         }
@@ -79,26 +79,26 @@ impl<'a> Blame<'a> {
     }
 
     /// Adds all differences between one answer and the state at `view`.
-    pub fn all(&mut self, witness: Witness, view: i64, found: Vec<Difference>) {
+    pub fn all(&mut self, witness: ObservationSource, view: i64, found: Vec<ResponseDiff>) {
         let mut lacking = BTreeMap::<i64, BTreeSet<Bytes>>::new();
         let keys = found.iter().filter_map(|difference| match difference {
-            Difference::Key { key, .. } => Some(key.clone()),
-            Difference::Other(_) => None,
+            ResponseDiff::Key { key, .. } => Some(key.clone()),
+            ResponseDiff::Other(_) => None,
         });
         let differing: BTreeSet<Bytes> = keys.collect();
         let mut too_new = false;
         for difference in found {
             match difference {
-                Difference::Other(what) => {
+                ResponseDiff::Other(what) => {
                     let text = format!("{what}\n  in: {}", self.witness_text(witness));
                     self.violations.push(Violation { property: "wrong answer", text });
                 }
-                Difference::Key { key, right, shown } => {
+                ResponseDiff::Key { key, right, shown } => {
                     match self.key(witness, view, &key, right.as_ref(), shown.as_ref()) {
-                        Meaning::Lacks(revision) => {
+                        AnomalyKind::Lacks(revision) => {
                             lacking.entry(revision).or_default().insert(key);
                         }
-                        Meaning::Wrong { property, why, other } => {
+                        AnomalyKind::Wrong { property, why, other } => {
                             too_new |= property == SNAPSHOT;
                             if why == MISCOUNTED {
                                 self.miscounted.insert(key.clone());
@@ -167,31 +167,31 @@ impl<'a> Blame<'a> {
     /// The meaning of a difference in one key.
     fn key(
         &self,
-        witness: Witness,
+        witness: ObservationSource,
         view: i64,
         key: &Bytes,
         right: Option<&KeyValue>,
         shown: Option<&KeyValue>,
-    ) -> Meaning {
+    ) -> AnomalyKind {
         let writer = shown.and_then(|shown| self.index.writer(shown));
-        let wrong = |property, why| Meaning::Wrong { property, why, other: writer };
+        let wrong = |property, why| AnomalyKind::Wrong { property, why, other: writer };
         if let Some(shown) = shown {
             let Some(writer) = writer else { return wrong("phantom value", "no request put this") };
             let op = &self.history.ops[writer];
             match (op.place(), &op.outcome) {
-                (_, Outcome::Refused(_)) => return wrong("refused write", "a refused request took effect"),
-                (Some(Place::Saw(_)), _) => return wrong("phantom value", "its request changed nothing"),
-                (Some(Place::Took(took)), _) if took != shown.mod_revision => {
+                (_, OpOutcome::Refused(_)) => return wrong("refused write", "a refused request took effect"),
+                (Some(SerialPosition::Saw(_)), _) => return wrong("phantom value", "its request changed nothing"),
+                (Some(SerialPosition::Took(took)), _) if took != shown.mod_revision => {
                     return wrong("repeated write", "its request took another revision");
                 }
                 _ => {}
             }
             // A transaction sees its own writes.
             let own = match witness {
-                Witness::Op(at) => {
-                    matches!(self.history.ops[at].place(), Some(Place::Took(own)) if own == shown.mod_revision)
+                ObservationSource::Op(at) => {
+                    matches!(self.history.ops[at].place(), Some(SerialPosition::Took(own)) if own == shown.mod_revision)
                 }
-                Witness::Snapshot(_) | Witness::Log(_) => false,
+                ObservationSource::Snapshot(_) | ObservationSource::Log(_) => false,
             };
             if shown.mod_revision > view && !own {
                 return wrong(SNAPSHOT, "this was written later");
@@ -211,7 +211,9 @@ impl<'a> Blame<'a> {
         }
         let last = self.last_change(key, view);
         match last {
-            Some((revision, _)) if shown.is_none_or(|shown| shown.mod_revision < revision) => Meaning::Lacks(revision),
+            Some((revision, _)) if shown.is_none_or(|shown| shown.mod_revision < revision) => {
+                AnomalyKind::Lacks(revision)
+            }
             _ => wrong("wrong answer", "the record is not right"),
         }
     }
@@ -224,7 +226,13 @@ impl<'a> Blame<'a> {
     }
 
     /// A key whose change at a revision the witness shows correctly, although it lacks the changes of other keys.
-    fn other_part(&self, witness: Witness, view: i64, revision: i64, differing: &BTreeSet<Bytes>) -> Option<Bytes> {
+    fn other_part(
+        &self,
+        witness: ObservationSource,
+        view: i64,
+        revision: i64,
+        differing: &BTreeSet<Bytes>,
+    ) -> Option<Bytes> {
         let (keys, _) = self.writes.get(&revision)?;
         let shown = |key: &&Bytes| {
             let current = self.last_change(key, view).is_some_and(|(last, _)| last == revision);
@@ -234,16 +242,21 @@ impl<'a> Blame<'a> {
     }
 
     /// Whether a witness shows what a key held.
-    fn shows(&self, witness: Witness, key: &Bytes) -> bool {
-        let Witness::Op(at) = witness else { return true };
+    fn shows(&self, witness: ObservationSource, key: &Bytes) -> bool {
+        let ObservationSource::Op(at) = witness else { return true };
         let op = &self.history.ops[at];
-        let Outcome::Answered { answer, .. } = &op.outcome else { return false };
+        let OpOutcome::Answered { answer, .. } = &op.outcome else { return false };
         answer.records().iter().any(|record| record.key == *key) || shows_absence(op, key)
     }
 
     /// A witness of a record that depends on this change: a later record of the same life of the key, whose version counts the put, or the
     /// first record of the next life, which follows the delete.
-    fn seen_later(&self, key: &Bytes, revision: i64, seen: &HashMap<(Bytes, i64), Seen>) -> Option<Witness> {
+    fn seen_later(
+        &self,
+        key: &Bytes,
+        revision: i64,
+        seen: &HashMap<(Bytes, i64), ObservedRecord>,
+    ) -> Option<ObservationSource> {
         let changes = self.changes.get(key)?;
         let at = changes.iter().position(|&(at, _)| at == revision)?;
         let put = changes[at].1;
@@ -258,34 +271,34 @@ impl<'a> Blame<'a> {
     }
 
     /// A witness for each record.
-    fn seen(&self) -> HashMap<(Bytes, i64), Seen> {
+    fn seen(&self) -> HashMap<(Bytes, i64), ObservedRecord> {
         let mut seen = HashMap::new();
         let mut add = |record: &KeyValue, by| {
             let create_revision = record.create_revision;
-            seen.insert((record.key.clone(), record.mod_revision), Seen { create_revision, by });
+            seen.insert((record.key.clone(), record.mod_revision), ObservedRecord { create_revision, by });
         };
         for (revision, records) in &self.history.snapshots {
-            records.iter().for_each(|record| add(record, Witness::Snapshot(*revision)));
+            records.iter().for_each(|record| add(record, ObservationSource::Snapshot(*revision)));
         }
         for (revision, events) in &self.history.log {
             let put = events.iter().filter(|event| event.r#type() == EventType::Put);
-            put.filter_map(|event| event.kv.as_ref()).for_each(|record| add(record, Witness::Log(*revision)));
+            put.filter_map(|event| event.kv.as_ref()).for_each(|record| add(record, ObservationSource::Log(*revision)));
         }
         for (at, op) in self.history.ops.iter().enumerate() {
-            let Outcome::Answered { answer, .. } = &op.outcome else { continue };
-            answer.records().into_iter().for_each(|record| add(record, Witness::Op(at)));
+            let OpOutcome::Answered { answer, .. } = &op.outcome else { continue };
+            answer.records().into_iter().for_each(|record| add(record, ObservationSource::Op(at)));
         }
         seen
     }
 
     /// A witness that a key was deleted at a revision.
-    fn seen_gone(&self, key: &Bytes, revision: i64) -> Option<Witness> {
+    fn seen_gone(&self, key: &Bytes, revision: i64) -> Option<ObservationSource> {
         let changes = self.changes.get(key)?;
         let at = changes.iter().position(|&change| change == (revision, false))?;
         let next = changes.get(at + 1).map_or(i64::MAX, |&(next, _)| next);
         let during = |view: i64| (revision..next).contains(&view);
         if self.history.log.contains_key(&revision) {
-            return Some(Witness::Log(revision));
+            return Some(ObservationSource::Log(revision));
         }
         let snapshot = self
             .history
@@ -293,22 +306,23 @@ impl<'a> Blame<'a> {
             .iter()
             .find(|(view, records)| during(**view) && records.iter().all(|record| record.key != *key));
         let op = || {
-            let absent =
-                |op: &Op| matches!(op.place(), Some(Place::Saw(view)) if during(view)) && shows_absence(op, key);
-            self.history.ops.iter().position(absent).map(Witness::Op)
+            let absent = |op: &Op| {
+                matches!(op.place(), Some(SerialPosition::Saw(view)) if during(view)) && shows_absence(op, key)
+            };
+            self.history.ops.iter().position(absent).map(ObservationSource::Op)
         };
-        snapshot.map(|(view, _)| Witness::Snapshot(*view)).or_else(op)
+        snapshot.map(|(view, _)| ObservationSource::Snapshot(*view)).or_else(op)
     }
 
     fn writer_at(&self, revision: i64) -> Option<usize> {
         self.writes.get(&revision)?.1
     }
 
-    fn witness_text(&self, witness: Witness) -> String {
+    fn witness_text(&self, witness: ObservationSource) -> String {
         match witness {
-            Witness::Op(at) => op_text(&self.history.ops[at]),
-            Witness::Snapshot(revision) => format!("the whole key space at @{revision}, read afterwards"),
-            Witness::Log(revision) => format!("the cluster's log at @{revision}"),
+            ObservationSource::Op(at) => op_text(&self.history.ops[at]),
+            ObservationSource::Snapshot(revision) => format!("the whole key space at @{revision}, read afterwards"),
+            ObservationSource::Log(revision) => format!("the cluster's log at @{revision}"),
         }
     }
 
@@ -318,12 +332,12 @@ impl<'a> Blame<'a> {
 }
 
 /// A record that a witness has seen.
-struct Seen {
+struct ObservedRecord {
     create_revision: i64,
-    by: Witness,
+    by: ObservationSource,
 }
 
-enum Meaning {
+enum AnomalyKind {
     /// The change at this revision is missing.
     Lacks(i64),
     /// A violation that is certain at once; `other` wrote what was shown.

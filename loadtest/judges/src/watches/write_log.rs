@@ -13,15 +13,15 @@ use braid_proto::etcd::mvccpb::Event;
 use braid_proto::etcd::mvccpb::event::EventType;
 use bytes::Bytes;
 
-use crate::Moment;
+use crate::HistoryTime;
 
 /// The changes of one write, all at one revision.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Happened {
+pub struct CommittedWrite {
     /// Just before it was sent.
-    pub sent: Moment,
+    pub sent: HistoryTime,
     /// Just after its outcome was certain.
-    pub certain: Moment,
+    pub certain: HistoryTime,
     /// The events that a watch with `prev_kv` must receive, in this order.
     pub events: Vec<Event>,
 }
@@ -29,17 +29,17 @@ pub struct Happened {
 /// A write that is not finished.
 #[derive(Debug)]
 #[must_use = "what happened is not settled until the write's outcome is reported"]
-pub struct Announced {
+pub struct UnfinishedWrite {
     number: u64,
     /// The newest revision seen before it was sent: it takes a higher one.
     floor: i64,
-    sent: Moment,
+    sent: HistoryTime,
 }
 
 /// The history that watches are judged by.
 #[derive(Debug, Default)]
-pub struct Truth {
-    happened: BTreeMap<i64, Happened>,
+pub struct WriteLog {
+    happened: BTreeMap<i64, CommittedWrite>,
     /// Unfinished writes, by their floors and numbers.
     under_way: BTreeSet<(i64, u64)>,
     announced: u64,
@@ -49,27 +49,32 @@ pub struct Truth {
     begin: i64,
 }
 
-impl Truth {
+impl WriteLog {
     /// No write has been announced yet, and `now` is the newest revision.
     pub fn new(now: i64) -> Self {
         Self { newest: now, begin: now + 1, ..Self::default() }
     }
 
     /// Everything that happened after `base` and up to `last`, found out afterwards.
-    pub fn known(base: i64, last: i64, happened: impl IntoIterator<Item = (i64, Happened)>) -> Self {
+    pub fn known(base: i64, last: i64, happened: impl IntoIterator<Item = (i64, CommittedWrite)>) -> Self {
         Self { happened: happened.into_iter().collect(), newest: last, begin: base + 1, ..Self::default() }
     }
 
     /// Call this before a write is sent.
-    pub fn announce(&mut self, sent: Moment) -> Announced {
+    pub fn begin_write(&mut self, sent: HistoryTime) -> UnfinishedWrite {
         self.announced += 1;
         self.under_way.insert((self.newest, self.announced));
-        Announced { number: self.announced, floor: self.newest, sent }
+        UnfinishedWrite { number: self.announced, floor: self.newest, sent }
     }
 
     /// Reports the outcome of a write: its revision with its events, or none if it did not take effect. Returns an error if that is a
     /// violation.
-    pub fn report(&mut self, write: Announced, now: Moment, took: Option<(i64, Vec<Event>)>) -> Result<(), String> {
+    pub fn report(
+        &mut self,
+        write: UnfinishedWrite,
+        now: HistoryTime,
+        took: Option<(i64, Vec<Event>)>,
+    ) -> Result<(), String> {
         self.under_way.remove(&(write.floor, write.number));
         let Some((revision, events)) = took else { return Ok(()) };
         self.newest = self.newest.max(revision);
@@ -84,7 +89,7 @@ impl Truth {
         if let Some(other) = self.happened.get(&revision) {
             return Err(format!("@{revision} was given to writes of {} and of {}", keys(&other.events), keys(&events)));
         }
-        self.happened.insert(revision, Happened { sent: write.sent, certain: now, events });
+        self.happened.insert(revision, CommittedWrite { sent: write.sent, certain: now, events });
         Ok(())
     }
 
@@ -104,7 +109,7 @@ impl Truth {
     }
 
     /// The changes from one revision to another, both inclusive.
-    pub fn between(&self, first: i64, last: i64) -> impl Iterator<Item = (i64, &Happened)> {
+    pub fn between(&self, first: i64, last: i64) -> impl Iterator<Item = (i64, &CommittedWrite)> {
         // The range of a tree panics if its start is above its end.
         self.happened
             .range(first..=last.max(first))
@@ -120,7 +125,7 @@ impl Truth {
     }
 
     /// All known changes, newest first, settled or not.
-    pub fn backwards(&self) -> impl Iterator<Item = (i64, &Happened)> {
+    pub fn backwards(&self) -> impl Iterator<Item = (i64, &CommittedWrite)> {
         self.happened.iter().rev().map(|(&revision, it)| (revision, it))
     }
 
@@ -155,16 +160,16 @@ mod tests {
 
     #[test]
     fn what_is_below_every_write_under_way_is_settled() {
-        let mut truth = Truth::new(10);
+        let mut truth = WriteLog::new(10);
         assert_eq!((truth.settled(), truth.begin()), (10, 11));
-        let slow = truth.announce(Moment(1));
-        let quick = truth.announce(Moment(2));
-        truth.report(quick, Moment(3), Some((12, Vec::new()))).unwrap();
+        let slow = truth.begin_write(HistoryTime(1));
+        let quick = truth.begin_write(HistoryTime(2));
+        truth.report(quick, HistoryTime(3), Some((12, Vec::new()))).unwrap();
         assert_eq!((truth.settled(), truth.newest()), (10, 12), "the slow one may have taken 11");
-        let later = truth.announce(Moment(4));
-        truth.report(slow, Moment(5), None).unwrap();
+        let later = truth.begin_write(HistoryTime(4));
+        truth.report(slow, HistoryTime(5), None).unwrap();
         assert_eq!(truth.settled(), 12);
-        truth.report(later, Moment(6), Some((20, Vec::new()))).unwrap();
+        truth.report(later, HistoryTime(6), Some((20, Vec::new()))).unwrap();
         assert_eq!(truth.settled(), 20);
         assert_eq!(truth.between(11, 19).map(|(revision, _)| revision).collect::<Vec<_>>(), [12]);
         assert_eq!(truth.between(21, 20).count(), 0);
@@ -174,10 +179,14 @@ mod tests {
 
     #[test]
     fn revisions_follow_real_time_and_belong_to_one_write() {
-        let mut truth = Truth::new(10);
-        let [a, b, c] = [1, 2, 3].map(|at| truth.announce(Moment(at)));
-        truth.report(a, Moment(4), Some((12, Vec::new()))).unwrap();
-        assert!(truth.report(b, Moment(5), Some((12, Vec::new()))).unwrap_err().contains("@12 was given to writes of"));
-        assert!(truth.report(c, Moment(6), Some((10, Vec::new()))).unwrap_err().contains("after @10 had been shown"));
+        let mut truth = WriteLog::new(10);
+        let [a, b, c] = [1, 2, 3].map(|at| truth.begin_write(HistoryTime(at)));
+        truth.report(a, HistoryTime(4), Some((12, Vec::new()))).unwrap();
+        assert!(
+            truth.report(b, HistoryTime(5), Some((12, Vec::new()))).unwrap_err().contains("@12 was given to writes of")
+        );
+        assert!(
+            truth.report(c, HistoryTime(6), Some((10, Vec::new()))).unwrap_err().contains("after @10 had been shown")
+        );
     }
 }

@@ -4,7 +4,7 @@
 //!    revision, once and in order.
 //! 2. Events at revisions that no answer claims must come from a request of unknown outcome: a request must have put their values.
 //!
-//! This needs less information than a `Case`: what happened at revisions that no answer claims may be unknown.
+//! This needs less information than a `WatchChecker`: what happened at revisions that no answer claims may be unknown.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -13,15 +13,15 @@ use braid_proto::etcd::etcdserverpb::response_op::Response as OpResponse;
 use bytes::Bytes;
 
 use super::HeaderAhead;
-use crate::serializability::{History, Op, Outcome, Place};
-use crate::{Answer, Request, Violation};
+use crate::serializability::{KvHistory, Op, OpOutcome, SerialPosition};
+use crate::{KvOpRequest, KvOpResponse, Violation};
 
 /// Violations of one type that are kept with their text.
-const TOLD: usize = 20;
+const VIOLATIONS_SHOWN_MAX: usize = 20;
 
 /// One event.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Seen {
+pub struct ObservedEvent {
     pub revision: i64,
     pub key: Bytes,
     /// The new value; none if the key was deleted.
@@ -30,9 +30,9 @@ pub struct Seen {
 
 /// The events of a watch.
 #[derive(Debug, Clone, Default)]
-pub struct Events {
+pub struct ObservedEvents {
     /// In the order of their arrival.
-    pub seen: Vec<Seen>,
+    pub seen: Vec<ObservedEvent>,
     /// How many streams were needed.
     pub streams: u64,
     /// The first event that an earlier header had covered.
@@ -40,9 +40,9 @@ pub struct Events {
 }
 
 /// The highest revision that an answer claims.
-pub fn newest(history: &History) -> i64 {
+pub fn newest(history: &KvHistory) -> i64 {
     let took = history.ops.iter().filter_map(|op| match op.place() {
-        Some(Place::Took(revision)) => Some(revision),
+        Some(SerialPosition::Took(revision)) => Some(revision),
         _ => None,
     });
     took.max().unwrap_or(0)
@@ -50,23 +50,23 @@ pub fn newest(history: &History) -> i64 {
 
 /// What the watch must show at one revision, according to the answers.
 #[derive(Debug, Default)]
-struct Expected {
+struct ExpectedRevision {
     puts: BTreeSet<(Bytes, Bytes)>,
     deletes: i64,
 }
 
 /// Everything that the watch showed wrongly.
-pub fn check(history: &History, events: &Events) -> Vec<Violation> {
+pub fn check(history: &KvHistory, events: &ObservedEvents) -> Vec<Violation> {
     let mut violations = Vec::new();
     let mut violated = |text: String| {
-        if violations.len() < TOLD {
+        if violations.len() < VIOLATIONS_SHOWN_MAX {
             violations.push(Violation { property: "watch", text });
         }
     };
     if let Some(ahead) = events.header_ahead {
         violated(format!("HEADER: {ahead}"));
     }
-    let mut at: BTreeMap<i64, Vec<&Seen>> = BTreeMap::new();
+    let mut at: BTreeMap<i64, Vec<&ObservedEvent>> = BTreeMap::new();
     let mut last = 0;
     for seen in &events.seen {
         if seen.revision < last {
@@ -79,9 +79,9 @@ pub fn check(history: &History, events: &Events) -> Vec<Violation> {
         }
         same.push(seen);
     }
-    let mut expected: BTreeMap<i64, Expected> = BTreeMap::new();
+    let mut expected: BTreeMap<i64, ExpectedRevision> = BTreeMap::new();
     for op in &history.ops {
-        if let Some(Place::Took(revision)) = op.place() {
+        if let Some(SerialPosition::Took(revision)) = op.place() {
             add(op, expected.entry(revision).or_default());
         }
     }
@@ -116,14 +116,14 @@ pub fn check(history: &History, events: &Events) -> Vec<Violation> {
 }
 
 /// Adds the changes of an answered request.
-fn add(op: &Op, expected: &mut Expected) {
-    let Outcome::Answered { answer, .. } = &op.outcome else { return };
+fn add(op: &Op, expected: &mut ExpectedRevision) {
+    let OpOutcome::Answered { answer, .. } = &op.outcome else { return };
     match (&op.request, answer) {
-        (Request::Put(put), Answer::Put(_)) => {
+        (KvOpRequest::Put(put), KvOpResponse::Put(_)) => {
             expected.puts.insert((put.key.clone(), put.value.clone()));
         }
-        (Request::DeleteRange(_), Answer::DeleteRange(deleted)) => expected.deletes += deleted.deleted,
-        (Request::Txn(txn), Answer::Txn(answer)) => {
+        (KvOpRequest::DeleteRange(_), KvOpResponse::DeleteRange(deleted)) => expected.deletes += deleted.deleted,
+        (KvOpRequest::Txn(txn), KvOpResponse::Txn(answer)) => {
             let branch = if answer.succeeded { &txn.success } else { &txn.failure };
             for (asked, answered) in branch.iter().zip(&answer.responses) {
                 match (&asked.request, &answered.response) {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use braid_judges::serializability::{Verdict, check};
+use braid_judges::serializability::{SerializabilityVerdict, check};
 
-use super::simulate::{Fault, Options, simulate};
+use super::simulate::{Options, ServerBug, simulate};
 
 /// Histories with the fault in each test.
 const HISTORIES: usize = 10;
@@ -18,7 +18,7 @@ const CONFUSED: &[&str] =
     &["lost write", "repeated write", "snapshot", "split transaction", "stale read", "wrong answer"];
 
 /// Checks histories with a fault. Returns the verdicts of those in which the fault happened.
-fn verdicts(fault: Fault, options: &Options) -> Vec<Verdict> {
+fn verdicts(fault: ServerBug, options: &Options) -> Vec<SerializabilityVerdict> {
     let seeds = (0..).map(|seed| simulate(seed, options, Some(fault)));
     let with_fault = seeds.take(20 * HISTORIES).filter(|simulated| simulated.committed).take(HISTORIES);
     let verdicts: Vec<_> = with_fault.map(|simulated| check(&simulated.history).expect("it can be judged")).collect();
@@ -27,12 +27,12 @@ fn verdicts(fault: Fault, options: &Options) -> Vec<Verdict> {
 }
 
 /// Every history with the fault must show `always`, and nothing else except `perhaps`.
-fn must_find(fault: Fault, always: &str, perhaps: &[&str]) {
+fn must_find(fault: ServerBug, always: &str, perhaps: &[&str]) {
     must_find_one(fault, &[always], perhaps, &Options::default());
 }
 
 /// Every history with the fault must show one of `always`, and nothing else except `perhaps`.
-fn must_find_one(fault: Fault, always: &[&str], perhaps: &[&str], options: &Options) {
+fn must_find_one(fault: ServerBug, always: &[&str], perhaps: &[&str], options: &Options) {
     let allowed: BTreeSet<&str> = perhaps.iter().chain(always).copied().collect();
     for verdict in verdicts(fault, options) {
         let texts: Vec<_> = verdict.violations.iter().map(ToString::to_string).collect();
@@ -75,24 +75,24 @@ fn right_histories_with_many_unknown_outcomes_are_accepted() {
 #[test]
 fn a_stale_read_is_found() {
     // A page that is too old may only lack a key that nobody has read before.
-    must_find_one(Fault::StaleRead, &["stale read", "lost write"], &[], &Options::default());
+    must_find_one(ServerBug::StaleRead, &["stale read", "lost write"], &[], &Options::default());
 }
 
 #[test]
 fn a_lost_write_is_found() {
-    must_find(Fault::LostWrite, "lost write", &["wrong answer"]);
+    must_find(ServerBug::LostWrite, "lost write", &["wrong answer"]);
 }
 
 #[test]
 fn a_lost_delete_is_found() {
     // If the key was deleted again before the next read, a read did see it gone.
-    must_find_one(Fault::LostDelete, &["lost write", "stale read"], CONFUSED, &Options::default());
+    must_find_one(ServerBug::LostDelete, &["lost write", "stale read"], CONFUSED, &Options::default());
 }
 
 #[test]
 fn a_repeated_revision_is_found() {
     must_find(
-        Fault::RepeatedRevision,
+        ServerBug::RepeatedRevision,
         "repeated revision",
         &["real time", "snapshot", "split transaction", "stale read", "wrong answer"],
     );
@@ -100,63 +100,63 @@ fn a_repeated_revision_is_found() {
 
 #[test]
 fn a_half_shown_transaction_is_found() {
-    must_find(Fault::SplitRead, "split transaction", &["invariant"]);
+    must_find(ServerBug::SplitRead, "split transaction", &["invariant"]);
 }
 
 #[test]
 fn a_half_done_transaction_of_unknown_outcome_is_found() {
     let options = Options { unanswered: UNANSWERED, ..Options::default() };
-    must_find_one(Fault::SplitWrite, &["split transaction"], &["invariant"], &options);
+    must_find_one(ServerBug::SplitWrite, &["split transaction"], &["invariant"], &options);
 }
 
 #[test]
 fn a_header_below_an_acknowledged_revision_is_found() {
-    must_find(Fault::OldHeader, "real time", &[]);
+    must_find(ServerBug::OldHeader, "real time", &[]);
 }
 
 #[test]
 fn a_revision_below_an_acknowledged_one_is_found() {
-    must_find(Fault::LateRevision, "real time", CONFUSED);
+    must_find(ServerBug::LateRevision, "real time", CONFUSED);
 }
 
 #[test]
 fn a_write_done_twice_is_found() {
-    must_find(Fault::RepeatedWrite, "repeated write", &[]);
+    must_find(ServerBug::RepeatedWrite, "repeated write", &[]);
 }
 
 #[test]
 fn a_phantom_value_is_found() {
-    must_find(Fault::Phantom, "phantom value", &[]);
+    must_find(ServerBug::Phantom, "phantom value", &[]);
 }
 
 #[test]
 fn a_change_above_the_named_revision_is_found() {
-    must_find(Fault::FutureRead, "snapshot", &[]);
+    must_find(ServerBug::FutureRead, "snapshot", &[]);
 }
 
 #[test]
 fn a_refused_write_that_is_done_is_found() {
     let options = Options { unanswered: UNANSWERED, ..Options::default() };
-    must_find_one(Fault::RefusedWrite, &["refused write"], &[], &options);
+    must_find_one(ServerBug::RefusedWrite, &["refused write"], &[], &options);
 }
 
 #[test]
 fn a_wrong_compare_is_found() {
-    must_find(Fault::WrongCompare, "wrong answer", &["invariant"]);
+    must_find(ServerBug::WrongCompare, "wrong answer", &["invariant"]);
 }
 
 #[test]
 fn a_compare_of_only_the_first_key_of_a_range_is_found() {
     let options = Options { range_compares: true, ..Options::default() };
-    must_find_one(Fault::FirstKeyOnly, &["wrong answer"], &[], &options);
+    must_find_one(ServerBug::FirstKeyOnly, &["wrong answer"], &[], &options);
 }
 
 #[test]
 fn an_old_revision_that_changed_is_found() {
-    must_find(Fault::ForgottenHistory, "snapshot", &["stale read", "lost write"]);
+    must_find(ServerBug::ForgottenHistory, "snapshot", &["stale read", "lost write"]);
 }
 
 #[test]
 fn money_that_appears_is_found() {
-    must_find(Fault::Money, "invariant", &[]);
+    must_find(ServerBug::Money, "invariant", &[]);
 }

@@ -6,20 +6,20 @@
 
 use std::collections::BTreeMap;
 
-use super::{FinalState, Found, History, PutOutcome, Write};
+use super::{FinalState, ObservedKey, PutOutcome, RecordedPut, WriterHistory};
 use crate::Violation;
 
 /// The history of one key.
 #[derive(Default)]
-struct Key<'a> {
+struct KeyWrites<'a> {
     /// The acknowledged write with the highest revision.
-    last_acked: Option<(i64, &'a Write)>,
+    last_acked: Option<(i64, &'a RecordedPut)>,
     unknown: Vec<u32>,
 }
 
 /// Checks it.
-pub fn check(history: &History, state: &FinalState) -> Vec<Violation> {
-    let mut keys = BTreeMap::<u32, Key<'_>>::new();
+pub fn check(history: &WriterHistory, state: &FinalState) -> Vec<Violation> {
+    let mut keys = BTreeMap::<u32, KeyWrites<'_>>::new();
     for write in &history.writes {
         let key = keys.entry(write.key).or_default();
         match write.outcome {
@@ -40,15 +40,15 @@ pub fn check(history: &History, state: &FinalState) -> Vec<Violation> {
     texts.map(|text| Violation { property: "durability", text }).collect()
 }
 
-impl Key<'_> {
+impl KeyWrites<'_> {
     /// What is wrong with the value that was read, if anything.
-    fn judge(&self, key: u32, found: Option<&Found>) -> Option<String> {
+    fn judge(&self, key: u32, found: Option<&ObservedKey>) -> Option<String> {
         let acked = self.last_acked.map(|(revision, write)| (revision, write.number));
         let Some(found) = found else {
             return acked
                 .map(|(revision, number)| format!("key {key} is gone: write {number} was acked at {revision}"));
         };
-        let Found { number, mod_revision, .. } = *found;
+        let ObservedKey { number, mod_revision, .. } = *found;
         let Some(number) = number else {
             return Some(format!("key {key} holds a value that was never written, of revision {mod_revision}"));
         };
@@ -70,11 +70,11 @@ mod tests {
     use super::*;
 
     /// Two acknowledged writes of key 1 with one of unknown outcome between them.
-    fn past() -> History {
+    fn past() -> WriterHistory {
         history([acked(1, 1, (0, 1), 10), unknown(1, 2, (2, 3)), acked(1, 3, (4, 5), 12)], [])
     }
 
-    fn judge(found: impl IntoIterator<Item = (u32, Found)>) -> Vec<String> {
+    fn judge(found: impl IntoIterator<Item = (u32, ObservedKey)>) -> Vec<String> {
         check(&past(), &state(100, found)).into_iter().map(|violation| violation.text).collect()
     }
 
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn a_damaged_value_and_foreign_keys_are_found() {
-        let damaged = Found { number: None, mod_revision: 12, version: 2 };
+        let damaged = ObservedKey { number: None, mod_revision: 12, version: 2 };
         assert!(judge([(1, damaged)])[0].contains("never written"));
         assert!(judge([(1, found(3, 12, 2)), (2, found(1, 5, 1))])[0].contains("never written"));
         let mut with_stranger = state(100, [(1, found(3, 12, 2))]);
@@ -120,8 +120,8 @@ mod tests {
 
     #[test]
     fn a_refused_write_must_not_be_there() {
-        let refused = history([write(1, 1, (0, 1), PutOutcome::Refused)], []);
-        assert_eq!(check(&refused, &state(9, [])), []);
-        assert_eq!(check(&refused, &state(9, [(1, found(1, 5, 1))])).len(), 1);
+        let rejected = history([write(1, 1, (0, 1), PutOutcome::Refused)], []);
+        assert_eq!(check(&rejected, &state(9, [])), []);
+        assert_eq!(check(&rejected, &state(9, [(1, found(1, 5, 1))])).len(), 1);
     }
 }

@@ -6,34 +6,34 @@ use std::time::Duration;
 
 use braid_proto::etcd::mvccpb::KeyValue;
 
-use super::history::{History, Outcome};
-use super::state::{Effect, State};
+use super::history::{KvHistory, OpOutcome};
+use super::state::{ReplayState, WriteEffect};
 use super::texts::{effect_text, op_text};
-use crate::leases::Term;
-use crate::{Moment, Violation};
+use crate::leases::LeaseLifetime;
+use crate::{HistoryTime, Violation};
 
 /// How long a region may take to respond before the end of a lease leaves it out. Its keys are deleted when it responds again.
 const LEFT_OUT: Duration = Duration::from_secs(5);
 
 /// What is known about leases during a replay.
-pub(super) struct Ends<'a> {
-    terms: &'a BTreeMap<i64, Term>,
+pub(super) struct ReplayedLeases<'a> {
+    terms: &'a BTreeMap<i64, LeaseLifetime>,
     /// For each revision: the first moment at which a client had seen it or a later one.
-    shown: BTreeMap<i64, Moment>,
+    shown: BTreeMap<i64, HistoryTime>,
     /// Ended leases, with the revision at which their keys were deleted.
     ended: BTreeMap<i64, i64>,
-    /// See [`History::lost_regions`].
-    lost_regions: &'a BTreeSet<Moment>,
+    /// See [`KvHistory::lost_regions`].
+    lost_regions: &'a BTreeSet<HistoryTime>,
 }
 
-impl<'a> Ends<'a> {
-    pub fn new(history: &'a History) -> Self {
+impl<'a> ReplayedLeases<'a> {
+    pub fn new(history: &'a KvHistory) -> Self {
         let shown = if history.leases.is_empty() { BTreeMap::new() } else { first_shown(history) };
         Self { terms: &history.leases, shown, ended: BTreeMap::new(), lost_regions: &history.lost_regions }
     }
 
     /// The lease whose end may have caused this change: it only deletes keys, and all of them belong to that lease.
-    pub fn lease_of(state: &State, effect: &Effect) -> Option<i64> {
+    pub fn lease_of(state: &ReplayState, effect: &WriteEffect) -> Option<i64> {
         let mut leases = effect.iter().map(|(key, after)| match after {
             None => state.get(key).map_or(0, |record| record.lease),
             Some(_) => 0,
@@ -43,17 +43,17 @@ impl<'a> Ends<'a> {
     }
 
     /// A key of `lease` that the change does not touch.
-    pub fn left<'s>(lease: i64, state: &'s State, effect: &Effect) -> Option<&'s KeyValue> {
+    pub fn left<'s>(lease: i64, state: &'s ReplayState, effect: &WriteEffect) -> Option<&'s KeyValue> {
         state.records().find(|record| record.lease == lease && !effect.contains_key(&record.key))
     }
 
     /// Whether a change deletes all the keys that the end of `lease` must delete.
-    pub fn may_be_end(&self, lease: i64, state: &State, revision: i64, effect: &Effect) -> bool {
+    pub fn may_be_end(&self, lease: i64, state: &ReplayState, revision: i64, effect: &WriteEffect) -> bool {
         Self::left(lease, state, effect).is_none() || self.may_leave_out(lease, revision)
     }
 
     /// Records that a lease has ended. Returns what is wrong with that, if anything.
-    pub fn ends(&mut self, lease: i64, state: &State, revision: i64, effect: &Effect) -> Option<Violation> {
+    pub fn ends(&mut self, lease: i64, state: &ReplayState, revision: i64, effect: &WriteEffect) -> Option<Violation> {
         self.ended.insert(lease, revision);
         let left = Self::left(lease, state, effect).filter(|_| !self.may_leave_out(lease, revision))?;
         let text = format!(
@@ -70,12 +70,12 @@ impl<'a> Ends<'a> {
         let shown = self.shown_by(revision);
         // A server reports the region before it deletes the other keys.
         let has_met_one = self.lost_regions.range(begun.unwrap_or_default()..).any(|at| *at <= shown);
-        has_met_one || begun.is_some_and(|begun| shown != Moment::NEVER && shown.after(begun) >= LEFT_OUT)
+        has_met_one || begun.is_some_and(|begun| shown != HistoryTime::NEVER && shown.after(begun) >= LEFT_OUT)
     }
 
     /// The first moment at which a client had seen `revision` or a later one.
-    fn shown_by(&self, revision: i64) -> Moment {
-        self.shown.range(revision..).next().map_or(Moment::NEVER, |(_, &moment)| moment)
+    fn shown_by(&self, revision: i64) -> HistoryTime {
+        self.shown.range(revision..).next().map_or(HistoryTime::NEVER, |(_, &moment)| moment)
     }
 
     /// Whether a lease's time was over, or a client had asked to revoke it, when a revision was first shown.
@@ -85,13 +85,13 @@ impl<'a> Ends<'a> {
     }
 
     /// The violation if a lease ended too early.
-    pub fn early(&self, lease: i64, revision: i64, effect: &Effect) -> Violation {
+    pub fn early(&self, lease: i64, revision: i64, effect: &WriteEffect) -> Violation {
         let text = format!("lease {lease:x} ended at @{revision}, before its time: {}", effect_text(effect));
         Violation { property: "lease", text }
     }
 
     /// A violation if the change attaches a key to a lease that has ended.
-    pub fn attached(&self, revision: i64, effect: &Effect) -> Option<Violation> {
+    pub fn attached(&self, revision: i64, effect: &WriteEffect) -> Option<Violation> {
         let mut leases = effect.values().flatten().map(|record| record.lease);
         let (lease, ended) = leases.find_map(|lease| Some((lease, self.ended.get(&lease)?)))?;
         let text = format!("lease {lease:x} had ended at @{ended}, and at @{revision} {}", effect_text(effect));
@@ -99,8 +99,8 @@ impl<'a> Ends<'a> {
     }
 
     /// Keys whose leases should have ended long ago.
-    pub fn outlived(&self, state: &State, settled: Moment) -> Vec<Violation> {
-        let over = |lease| self.terms.get(lease).is_some_and(|term: &Term| term.over < settled);
+    pub fn outlived(&self, state: &ReplayState, settled: HistoryTime) -> Vec<Violation> {
+        let over = |lease| self.terms.get(lease).is_some_and(|term: &LeaseLifetime| term.over < settled);
         let left = state.records().filter(|record| over(&record.lease));
         let text =
             |key: &[u8], lease| format!("{} still exists after the end of its lease {lease:x}", key.escape_ascii());
@@ -108,10 +108,10 @@ impl<'a> Ends<'a> {
     }
 }
 
-/// Puts that were refused because their lease was not found, although it was alive all the time.
-pub(super) fn refused(history: &History) -> Vec<Violation> {
+/// Puts that were rejected because their lease was not found, although it was alive all the time.
+pub(super) fn rejected(history: &KvHistory) -> Vec<Violation> {
     let judged = history.ops.iter().filter_map(|op| {
-        let gone = matches!(&op.outcome, Outcome::Refused(why) if why.contains("lease not found"));
+        let gone = matches!(&op.outcome, OpOutcome::Refused(why) if why.contains("lease not found"));
         let puts = if gone { op.request.puts() } else { Vec::new() };
         let alive = |lease| {
             let known = history.leases.get(&lease).filter(|term| term.since < op.sent && op.ended < term.due);
@@ -125,13 +125,13 @@ pub(super) fn refused(history: &History) -> Vec<Violation> {
 }
 
 /// For each revision: the first moment at which a client had seen it or a later one.
-fn first_shown(history: &History) -> BTreeMap<i64, Moment> {
+fn first_shown(history: &KvHistory) -> BTreeMap<i64, HistoryTime> {
     let mut shown = history.watched.clone();
     for (revision, op) in history.ops.iter().filter_map(|op| Some((op.shown()?, op))) {
         let first = shown.entry(revision).or_insert(op.ended);
         *first = op.ended.min(*first);
     }
-    let mut first = Moment::NEVER;
+    let mut first = HistoryTime::NEVER;
     for moment in shown.values_mut().rev() {
         first = first.min(*moment);
         *moment = first;

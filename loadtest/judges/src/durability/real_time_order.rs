@@ -1,37 +1,37 @@
 //! Revisions follow real time: a put has a higher revision than everything that ended before it was sent, and the header of a get has a
 //! revision at least as high.
 
-use super::{FinalState, History, Observation, against_the_past};
+use super::{FinalState, Observation, WriterHistory, check_against_earlier};
 use crate::Violation;
 
 /// What showed a revision.
-enum Who {
+enum RevisionObserver {
     Put { key: u32, number: u32 },
     Get { key: u32 },
 }
 
 /// Checks it.
-pub fn check(history: &History, state: &FinalState) -> Vec<Violation> {
+pub fn check(history: &WriterHistory, state: &FinalState) -> Vec<Violation> {
     let mut observations = Vec::with_capacity(history.writes.len() + history.reads.len());
     observations.extend(history.acked().map(|(write, shown)| {
-        let what = Who::Put { key: write.key, number: write.number };
+        let what = RevisionObserver::Put { key: write.key, number: write.number };
         Observation { sent: write.sent, ended: write.ended, shown, what }
     }));
     observations.extend(history.reads.iter().map(|read| {
-        let what = Who::Get { key: read.key };
+        let what = RevisionObserver::Get { key: read.key };
         Observation { sent: read.sent, ended: read.ended, shown: read.revision, what }
     }));
     let mut texts = Vec::new();
-    against_the_past(&observations, |observation, past| {
+    check_against_earlier(&observations, |observation, past| {
         let (Some(past), shown) = (past, observation.shown) else { return };
         match observation.what {
-            Who::Put { key, number } if shown <= past => {
+            RevisionObserver::Put { key, number } if shown <= past => {
                 texts.push(format!("write {number} of key {key} got revision {shown} after {past} had been shown"));
             }
-            Who::Get { key } if shown < past => {
+            RevisionObserver::Get { key } if shown < past => {
                 texts.push(format!("a get of key {key} showed revision {shown} after {past} had been shown"));
             }
-            Who::Put { .. } | Who::Get { .. } => {}
+            RevisionObserver::Put { .. } | RevisionObserver::Get { .. } => {}
         }
     });
     let highest = observations.iter().map(|observation| observation.shown).max();
@@ -48,9 +48,9 @@ pub fn check(history: &History, state: &FinalState) -> Vec<Violation> {
 mod tests {
     use super::super::testing::*;
     use super::*;
-    use crate::durability::{Read, Write};
+    use crate::durability::{RecordedGet, RecordedPut};
 
-    fn violations(writes: impl Into<Vec<Write>>, reads: impl Into<Vec<Read>>) -> usize {
+    fn violations(writes: impl Into<Vec<RecordedPut>>, reads: impl Into<Vec<RecordedGet>>) -> usize {
         check(&history(writes, reads), &state(100, [])).len()
     }
 

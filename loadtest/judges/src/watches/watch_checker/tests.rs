@@ -7,7 +7,7 @@ use braid_proto::etcd::etcdserverpb::ResponseHeader;
 use super::*;
 
 const SECOND: u64 = 1_000_000_000;
-const FINE: Around = Around { spared: true, led: false };
+const FINE: TerminationContext = TerminationContext { spared: true, led: false };
 
 /// Changes of keys below `a/`, one revision after the other from 11 on: keys with their new values, or none if they are deleted.
 fn events(writes: &[&[(&'static str, Option<&'static str>)]]) -> Vec<(i64, Vec<Event>)> {
@@ -42,12 +42,12 @@ fn past() -> Vec<(i64, Vec<Event>)> {
     ])
 }
 
-fn truth() -> Truth {
-    let mut truth = Truth::new(10);
+fn truth() -> WriteLog {
+    let mut truth = WriteLog::new(10);
     for (revision, events) in past() {
         let sent = revision as u64 * SECOND;
-        let write = truth.announce(Moment(sent));
-        truth.report(write, Moment(sent + SECOND / 2), Some((revision, events))).unwrap();
+        let write = truth.begin_write(HistoryTime(sent));
+        truth.report(write, HistoryTime(sent + SECOND / 2), Some((revision, events))).unwrap();
     }
     truth
 }
@@ -58,15 +58,22 @@ fn request() -> WatchCreateRequest {
 }
 
 /// Each revision is a second.
-fn known(at: i64) -> Known {
-    Known { now: Moment(at as u64 * SECOND), newest: at, compacted: 0 }
+fn known(at: i64) -> KnownAtReceipt {
+    KnownAtReceipt { now: HistoryTime(at as u64 * SECOND), newest: at, compacted: 0 }
 }
 
 /// A watch that was created.
-fn standing(request: WatchCreateRequest) -> Case {
+fn standing(request: WatchCreateRequest) -> WatchChecker {
     let areas = Arc::from(["a/", "b/"].map(Bytes::from));
-    let mut case = Case::new(Asked { number: 7, server: "n1".into(), request, require_leader: true, shown: 0, areas });
-    case.hear(WatchResponse { created: true, ..response(10, Vec::new()) }, known(10), FINE);
+    let mut case = WatchChecker::new(RequestedWatch {
+        number: 7,
+        server: "n1".into(),
+        request,
+        require_leader: true,
+        shown: 0,
+        areas,
+    });
+    case.on_response(WatchResponse { created: true, ..response(10, Vec::new()) }, known(10), FINE);
     case
 }
 
@@ -82,8 +89,8 @@ fn told() -> Vec<WatchResponse> {
 }
 
 /// The violated properties, and where the watch is, after it has received `responses`.
-fn judged(mut case: Case, responses: impl IntoIterator<Item = WatchResponse>) -> (Vec<String>, Option<i64>) {
-    responses.into_iter().for_each(|response| case.hear(response, known(15), FINE));
+fn judged(mut case: WatchChecker, responses: impl IntoIterator<Item = WatchResponse>) -> (Vec<String>, Option<i64>) {
+    responses.into_iter().for_each(|response| case.on_response(response, known(15), FINE));
     let waits = case.judge(&truth());
     (case.take_violations().into_iter().map(|violation| violation.to_string()).collect(), waits)
 }
@@ -128,8 +135,8 @@ fn a_watch_that_has_ended_is_judged_up_to_what_it_was_told() {
     let mut responses = told();
     responses.remove(0);
     responses.pop();
-    responses.into_iter().for_each(|response| case.hear(response, known(15), FINE));
-    case.end(&End::Left, FINE);
+    responses.into_iter().for_each(|response| case.on_response(response, known(15), FINE));
+    case.end(&WatchTermination::Left, FINE);
     assert_eq!(case.resume(), 14);
     assert!(!case.is_judged());
     assert_eq!(case.judge(&truth()), None);
@@ -183,16 +190,16 @@ fn records_and_what_was_before_are_compared() {
     without[2].events[0].prev_kv = None;
     finds(without.clone(), &["wrong prev_kv: @13 of a/1 came with nothing, not \"x\" (@11"]);
     for (excuse, why) in [
-        (Known { compacted: 13, ..known(15) }, "a compaction has taken it away"),
+        (KnownAtReceipt { compacted: 13, ..known(15) }, "a compaction has taken it away"),
         (known(10), "etcd does not know yet that it is wanted"),
     ] {
         let mut case = standing(request());
-        without.iter().take(3).for_each(|response| case.hear(response.clone(), excuse, FINE));
+        without.iter().take(3).for_each(|response| case.on_response(response.clone(), excuse, FINE));
         case.judge(&truth());
         assert_eq!(case.take_violations(), [], "{why}");
     }
     let mut leaving = standing(request());
-    leaving.leaves();
+    leaving.cancel_requested();
     assert_eq!(judged(leaving, without).0, Vec::<String>::new(), "etcd has forgotten that it was wanted");
     let unasked = WatchCreateRequest { prev_kv: false, ..request() };
     let (violations, _) = judged(standing(unasked), told());
@@ -231,11 +238,11 @@ fn a_watch_from_now_on_must_be_told_what_came_after_it_stood() {
     let now = |revision| {
         let areas = Arc::from([Bytes::from("a/")]);
         let request = WatchCreateRequest { start_revision: 0, ..request() };
-        let asked = Asked { number: 7, server: "n1".into(), request, require_leader: false, shown: 10, areas };
-        let mut case = Case::new(asked);
+        let asked = RequestedWatch { number: 7, server: "n1".into(), request, require_leader: false, shown: 10, areas };
+        let mut case = WatchChecker::new(asked);
         // It was created when 12 was known and 13 was on its way.
-        let at = Known { now: Moment(13 * SECOND + 1), ..known(12) };
-        case.hear(WatchResponse { created: true, ..response(revision, Vec::new()) }, at, FINE);
+        let at = KnownAtReceipt { now: HistoryTime(13 * SECOND + 1), ..known(12) };
+        case.on_response(WatchResponse { created: true, ..response(revision, Vec::new()) }, at, FINE);
         case
     };
     for (revision, told, wanted) in [
@@ -260,9 +267,10 @@ fn a_watch_from_now_on_must_be_told_what_came_after_it_stood() {
 
 #[test]
 fn a_server_may_end_a_watch_only_for_a_reason() {
-    let broken = |no_leader| End::Broken { words: "etcdserver: no leader (Unavailable)".into(), no_leader };
+    let broken =
+        |no_leader| WatchTermination::Broken { words: "etcdserver: no leader (Unavailable)".into(), no_leader };
     for (end, spared, led, wrong) in [
-        (End::Left, true, true, false),
+        (WatchTermination::Left, true, true, false),
         (broken(false), false, false, false),
         (broken(false), true, false, true),
         (broken(true), true, false, false),
@@ -270,24 +278,24 @@ fn a_server_may_end_a_watch_only_for_a_reason() {
         (broken(true), false, true, false),
     ] {
         let mut case = standing(request());
-        case.end(&end, Around { spared, led });
+        case.end(&end, TerminationContext { spared, led });
         assert_eq!(case.take_violations().len(), usize::from(wrong), "{end:?} {spared} {led}");
     }
     let mut case = standing(request());
     let cancelled = WatchResponse { canceled: true, ..response(14, Vec::new()) };
-    case.hear(cancelled.clone(), known(15), FINE);
+    case.on_response(cancelled.clone(), known(15), FINE);
     assert_eq!(case.take_violations().len(), 1, "nobody asked for it");
     let leaderless = WatchResponse { cancel_reason: "etcdserver: no leader".to_owned(), ..cancelled.clone() };
     for (led, wrong) in [(false, 0), (true, 1)] {
         let mut case = standing(request());
-        case.hear(leaderless.clone(), known(15), Around { spared: true, led });
+        case.on_response(leaderless.clone(), known(15), TerminationContext { spared: true, led });
         assert_eq!(case.take_violations().len(), wrong, "its keys alone may have no leader: {led}");
     }
     let mut case = standing(request());
-    case.leaves();
-    case.hear(cancelled, known(15), FINE);
+    case.cancel_requested();
+    case.on_response(cancelled, known(15), FINE);
     assert_eq!(case.take_violations(), []);
-    case.hear(told().remove(0), known(15), FINE);
+    case.on_response(told().remove(0), known(15), FINE);
     assert_eq!(case.take_violations().len(), 1, "it was told something after its end");
 }
 
@@ -295,10 +303,10 @@ fn a_server_may_end_a_watch_only_for_a_reason() {
 fn compacted_is_only_what_was_compacted() {
     let end = |start: i64, heard: usize, late: i64, boundary: i64| {
         let mut case = standing(WatchCreateRequest { start_revision: start, ..request() });
-        told().into_iter().take(heard).for_each(|response| case.hear(response, known(14), FINE));
-        let now = Moment(known(14).now.0 + late as u64 * SECOND);
+        told().into_iter().take(heard).for_each(|response| case.on_response(response, known(14), FINE));
+        let now = HistoryTime(known(14).now.0 + late as u64 * SECOND);
         let gone = WatchResponse { canceled: true, compact_revision: boundary, ..response(0, Vec::new()) };
-        case.hear(gone, Known { now, compacted: 14, ..known(14) }, FINE);
+        case.on_response(gone, KnownAtReceipt { now, compacted: 14, ..known(14) }, FINE);
         let violations = case.take_violations();
         violations.first().map(|violation| violation.text.lines().next().unwrap_or_default().to_owned())
     };
@@ -320,7 +328,11 @@ fn a_watch_from_now_on_is_live_a_moment_after_it_stands() {
     for (seconds, wrong) in [(1, 0), (3, 1)] {
         let mut case = standing(WatchCreateRequest { start_revision: 0, ..request() });
         let gone = WatchResponse { canceled: true, compact_revision: 14, ..response(0, Vec::new()) };
-        case.hear(gone, Known { now: Moment((10 + seconds) * SECOND), newest: 14, compacted: 14 }, FINE);
+        case.on_response(
+            gone,
+            KnownAtReceipt { now: HistoryTime((10 + seconds) * SECOND), newest: 14, compacted: 14 },
+            FINE,
+        );
         assert_eq!(case.take_violations().len(), wrong, "after {seconds} s");
     }
 }

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use braid_judges::serializability::{History, Op, Outcome, check};
-use braid_judges::{Answer, Moment, Random, Request};
+use braid_judges::serializability::{KvHistory, Op, OpOutcome, check};
+use braid_judges::{HistoryTime, KvOpRequest, KvOpResponse, Random};
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 
 use super::simulate::{Options, Server, simulate};
@@ -17,40 +17,40 @@ const HISTORIES: u64 = 1_000;
 
 /// The KV service as one object whose answers contain revisions.
 #[derive(Clone)]
-struct Object(Server);
+struct KvObject(Server);
 
 /// A revision and an answer. For a read at the end only the answer counts.
 #[derive(Debug, Clone)]
-struct Told {
+struct RevisionedResponse {
     revision: Option<i64>,
-    answer: Answer,
+    answer: KvOpResponse,
 }
 
-impl PartialEq for Told {
+impl PartialEq for RevisionedResponse {
     fn eq(&self, other: &Self) -> bool {
         let revisions = self.revision.zip(other.revision);
         revisions.is_none_or(|(a, b)| a == b) && self.answer == other.answer
     }
 }
 
-impl SequentialSpec for Object {
-    type Op = Request;
-    type Ret = Told;
+impl SequentialSpec for KvObject {
+    type Op = KvOpRequest;
+    type Ret = RevisionedResponse;
 
-    fn invoke(&mut self, request: &Request) -> Told {
-        let (revision, answer) = self.0.handle(request);
+    fn invoke(&mut self, request: &KvOpRequest) -> RevisionedResponse {
+        let (revision, response) = self.0.handle(request);
         // A future revision cannot be read: no answer is equal to this one.
-        let future = matches!(request, Request::Range(range) if range.revision > revision);
-        Told { revision: Some(if future { -1 } else { revision }), answer }
+        let future = matches!(request, KvOpRequest::Range(range) if range.revision > revision);
+        RevisionedResponse { revision: Some(if future { -1 } else { revision }), answer: response }
     }
 }
 
 /// The verdict of the tester.
-fn consistent(history: &History) -> bool {
+fn consistent(history: &KvHistory) -> bool {
     let mut events = Vec::new();
     let mut threads = BTreeMap::<u32, usize>::new();
-    let last = history.ops.iter().map(|op| op.ended).max().unwrap_or(Moment(0));
-    let mut ops: Vec<&Op> = history.ops.iter().filter(|op| !matches!(op.outcome, Outcome::Refused(_))).collect();
+    let last = history.ops.iter().map(|op| op.ended).max().unwrap_or(HistoryTime(0));
+    let mut ops: Vec<&Op> = history.ops.iter().filter(|op| !matches!(op.outcome, OpOutcome::Refused(_))).collect();
     ops.sort_by_key(|op| op.sent);
     for op in ops {
         // A request without an answer occupies its thread for ever, so the client continues as a new one.
@@ -58,9 +58,9 @@ fn consistent(history: &History) -> bool {
         let thread = (op.client, *epoch);
         events.push((op.sent, thread, op.request.clone(), None));
         match &op.outcome {
-            Outcome::Answered { revision, answer } => {
-                let answer = Told { revision: Some(*revision), answer: answer.clone() };
-                events.push((op.ended, thread, op.request.clone(), Some(answer)));
+            OpOutcome::Answered { revision, answer: response } => {
+                let response = RevisionedResponse { revision: Some(*revision), answer: response.clone() };
+                events.push((op.ended, thread, op.request.clone(), Some(response)));
             }
             _ => *epoch += 1,
         }
@@ -68,20 +68,25 @@ fn consistent(history: &History) -> bool {
     events.sort_by_key(|(at, ..)| *at);
     let mut at = last;
     for (revision, records) in &history.snapshots {
-        let request = Request::everything(*revision);
+        let request = KvOpRequest::everything(*revision);
         let count = i64::try_from(records.len()).expect("few");
         let range =
             braid_proto::etcd::etcdserverpb::RangeResponse { kvs: records.clone(), count, ..Default::default() };
         let thread = (u32::MAX, 0);
-        at = Moment(at.0 + 1);
+        at = HistoryTime(at.0 + 1);
         events.push((at, thread, request.clone(), None));
-        events.push((at, thread, request, Some(Told { revision: None, answer: Answer::Range(range) })));
+        events.push((
+            at,
+            thread,
+            request,
+            Some(RevisionedResponse { revision: None, answer: KvOpResponse::Range(range) }),
+        ));
     }
-    let mut tester = LinearizabilityTester::new(Object(Server::new()));
-    for (_, thread, request, answer) in events {
-        let taken = match answer {
+    let mut tester = LinearizabilityTester::new(KvObject(Server::new()));
+    for (_, thread, request, response) in events {
+        let taken = match response {
             None => tester.on_invoke(thread, request).map(drop),
-            Some(answer) => tester.on_return(thread, answer).map(drop),
+            Some(response) => tester.on_return(thread, response).map(drop),
         };
         taken.expect("requests and answers alternate");
     }
@@ -95,7 +100,7 @@ fn small(unanswered: u64) -> Options {
 }
 
 /// Changes one thing in a history.
-fn damage(history: &mut History, random: &mut Random) {
+fn damage(history: &mut KvHistory, random: &mut Random) {
     let at = random.below(history.ops.len() as u64) as usize;
     let other = random.below(history.ops.len() as u64) as usize;
     let shift = (1 + random.below(40)) << 20;
@@ -103,25 +108,26 @@ fn damage(history: &mut History, random: &mut Random) {
     let op = &mut history.ops[at];
     match random.below(6) {
         // It was sent later than the client says, or ended earlier, so more orders become certain.
-        0 => op.sent = Moment((op.sent.0 + shift).min(op.ended.0)),
-        1 => op.ended = Moment(op.ended.0.saturating_sub(shift).max(op.sent.0)),
+        0 => op.sent = HistoryTime((op.sent.0 + shift).min(op.ended.0)),
+        1 => op.ended = HistoryTime(op.ended.0.saturating_sub(shift).max(op.sent.0)),
         // The request is moved as a whole.
         2 => {
-            (op.sent, op.ended) = (Moment(op.sent.0 + shift), Moment(op.ended.0 + shift));
+            (op.sent, op.ended) = (HistoryTime(op.sent.0 + shift), HistoryTime(op.ended.0 + shift));
         }
         3 => {
-            if let Outcome::Answered { revision, .. } = &mut op.outcome {
+            if let OpOutcome::Answered { revision, .. } = &mut op.outcome {
                 *revision -= 1;
             }
         }
         4 => {
-            if let Outcome::Answered { answer: Answer::Range(range), .. } = &mut op.outcome {
+            if let OpOutcome::Answered { answer: KvOpResponse::Range(range), .. } = &mut op.outcome {
                 range.kvs.pop();
             }
         }
         _ => {
             // Another answer to the same type of request.
-            if let (Outcome::Answered { answer: a, .. }, Outcome::Answered { answer: b, .. }) = (&op.outcome, &stolen)
+            if let (OpOutcome::Answered { answer: a, .. }, OpOutcome::Answered { answer: b, .. }) =
+                (&op.outcome, &stolen)
                 && std::mem::discriminant(a) == std::mem::discriminant(b)
             {
                 op.outcome = stolen;
@@ -164,7 +170,7 @@ fn compare(unanswered: u64, damages: u64) -> [u64; 2] {
     verdicts
 }
 
-fn alternates(history: &History) -> bool {
+fn alternates(history: &KvHistory) -> bool {
     let mut ops: Vec<&Op> = history.ops.iter().collect();
     ops.sort_by_key(|op| (op.client, op.sent));
     ops.windows(2).all(|pair| pair[0].client != pair[1].client || pair[0].ended < pair[1].sent)

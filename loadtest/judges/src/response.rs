@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 /// One answer.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Answer {
+pub enum KvOpResponse {
     /// To a Range.
     Range(RangeResponse),
     /// To a Put.
@@ -44,9 +44,9 @@ pub fn rules_out(code: Code) -> bool {
     )
 }
 
-impl Answer {
+impl KvOpResponse {
     /// A failed call.
-    pub fn refused(status: &Status) -> Self {
+    pub fn rejected(status: &Status) -> Self {
         Self::Refused { code: status.code(), message: status.message().to_owned() }
     }
 
@@ -138,7 +138,7 @@ fn collect_records<'a>(txn: &'a TxnResponse, records: &mut Vec<&'a KeyValue>) {
 
 macro_rules! from {
     ($($message:ident => $variant:ident),*) => {
-        $(impl From<$message> for Answer {
+        $(impl From<$message> for KvOpResponse {
             fn from(response: $message) -> Self {
                 Self::$variant(response)
             }
@@ -154,13 +154,13 @@ from!(
     CompactionResponse => Compact
 );
 
-impl From<Status> for Answer {
+impl From<Status> for KvOpResponse {
     fn from(status: Status) -> Self {
-        Self::refused(&status)
+        Self::rejected(&status)
     }
 }
 
-impl<T: Into<Answer>> From<Result<T, Status>> for Answer {
+impl<T: Into<KvOpResponse>> From<Result<T, Status>> for KvOpResponse {
     fn from(answer: Result<T, Status>) -> Self {
         answer.map_or_else(Self::from, T::into)
     }

@@ -5,30 +5,35 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::history::{History, Index, Outcome, Place};
-use super::order::Floor;
-use super::state::{Effect, State};
+use super::history::{KvHistory, OpOutcome, SerialPosition, WriterIndex};
+use super::real_time_order::ObservedFloor;
+use super::state::{ReplayState, WriteEffect};
 use super::texts::{op_text, record_text};
 use crate::Violation;
 
 /// Changes at revisions that no answer claims, with the requests that could have caused them.
-pub(super) struct Unknowns<'a> {
-    history: &'a History,
-    index: &'a Index<'a>,
-    floors: &'a [Floor],
+pub(super) struct UnclaimedChanges<'a> {
+    history: &'a KvHistory,
+    index: &'a WriterIndex<'a>,
+    floors: &'a [ObservedFloor],
     unknown: Vec<usize>,
     found: Vec<(i64, Vec<usize>)>,
 }
 
-impl<'a> Unknowns<'a> {
-    pub fn new(history: &'a History, index: &'a Index<'a>, floors: &'a [Floor]) -> Self {
+impl<'a> UnclaimedChanges<'a> {
+    pub fn new(history: &'a KvHistory, index: &'a WriterIndex<'a>, floors: &'a [ObservedFloor]) -> Self {
         let ops = history.ops.iter().enumerate();
-        let unknown = ops.filter(|(_, op)| op.outcome == Outcome::Unknown).map(|(at, _)| at).collect();
+        let unknown = ops.filter(|(_, op)| op.outcome == OpOutcome::Unknown).map(|(at, _)| at).collect();
         Self { history, index, floors, unknown, found: Vec::new() }
     }
 
     /// Records a change of `state` at a revision. Returns a request that may have caused it, or the violation.
-    pub fn happened(&mut self, state: &mut State, revision: i64, effect: &Effect) -> Result<usize, Violation> {
+    pub fn happened(
+        &mut self,
+        state: &mut ReplayState,
+        revision: i64,
+        effect: &WriteEffect,
+    ) -> Result<usize, Violation> {
         let writers = self.writers(effect);
         let possible: Vec<usize> = match writers.iter().next() {
             Some(&Some(writer)) if writers.len() == 1 => vec![writer],
@@ -43,12 +48,12 @@ impl<'a> Unknowns<'a> {
     }
 
     /// Whether any request may have caused a change. Records nothing.
-    pub fn may_have_caused(&self, state: &mut State, revision: i64, effect: &Effect) -> bool {
+    pub fn may_have_caused(&self, state: &mut ReplayState, revision: i64, effect: &WriteEffect) -> bool {
         self.unknown.iter().any(|&op| self.fits(op, state, revision, effect))
     }
 
     /// Assigns a separate request to every revision. Returns the number of requests, and a violation for each revision without one.
-    pub fn settle(&self) -> (usize, Vec<Violation>) {
+    pub fn assign_all(&self) -> (usize, Vec<Violation>) {
         let mut taken = HashMap::new();
         let mut violations = Vec::new();
         for (at, (revision, candidates)) in self.found.iter().enumerate() {
@@ -66,8 +71,8 @@ impl<'a> Unknowns<'a> {
     }
 
     /// Whether a request has no answer, was sent in time, and has exactly this effect at a revision.
-    fn fits(&self, op: usize, state: &mut State, revision: i64, effect: &Effect) -> bool {
-        let unknown = self.history.ops[op].outcome == Outcome::Unknown && self.floors[op].revision < revision;
+    fn fits(&self, op: usize, state: &mut ReplayState, revision: i64, effect: &WriteEffect) -> bool {
+        let unknown = self.history.ops[op].outcome == OpOutcome::Unknown && self.floors[op].revision < revision;
         unknown && state.effect_of(&self.history.ops[op].request, revision) == *effect
     }
 
@@ -87,16 +92,16 @@ impl<'a> Unknowns<'a> {
     }
 
     /// The requests that put the new values; none for a value that no request put.
-    fn writers(&self, effect: &Effect) -> BTreeSet<Option<usize>> {
+    fn writers(&self, effect: &WriteEffect) -> BTreeSet<Option<usize>> {
         effect.values().flatten().map(|record| self.index.writer(record)).collect()
     }
 
     /// The violation for a change that no request explains.
     fn explain(
         &self,
-        state: &mut State,
+        state: &mut ReplayState,
         revision: i64,
-        effect: &Effect,
+        effect: &WriteEffect,
         writers: &BTreeSet<Option<usize>>,
     ) -> Violation {
         let ops = &self.history.ops;
@@ -113,7 +118,7 @@ impl<'a> Unknowns<'a> {
             let who: String = who.iter().map(|&op| names(op)).collect();
             Violation { property, text: format!("{why} {changes}{who}") }
         };
-        let partial = |op: usize, state: &mut State| {
+        let partial = |op: usize, state: &mut ReplayState| {
             let whole = state.effect_of(&ops[op].request, revision);
             whole.len() > effect.len() && effect.iter().all(|(key, after)| whole.get(key) == Some(after))
         };
@@ -132,9 +137,11 @@ impl<'a> Unknowns<'a> {
             };
         };
         match (&ops[writer].outcome, ops[writer].place()) {
-            (Outcome::Refused(_), _) => told("refused write", "a refused request took effect", &known),
-            (_, Some(Place::Took(_))) => told("repeated write", "a request took effect again", &known),
-            (_, Some(Place::Saw(_))) => told("phantom value", "a request that changed nothing took effect", &known),
+            (OpOutcome::Refused(_), _) => told("refused write", "a refused request took effect", &known),
+            (_, Some(SerialPosition::Took(_))) => told("repeated write", "a request took effect again", &known),
+            (_, Some(SerialPosition::Saw(_))) => {
+                told("phantom value", "a request that changed nothing took effect", &known)
+            }
             _ if self.floors[writer].revision >= revision => {
                 told("real time", "a request took effect before it was sent,", &known)
             }
