@@ -33,7 +33,7 @@ pub fn simulate_if_paused() {
     }
     let seed = env::var("BRAID_TEST_SEED").map_or(1, |seed| seed.parse().expect("BRAID_TEST_SEED is a number"));
     println!("BRAID_TEST_SEED={seed}");
-    world::simulate(Some(Rc::new(Machine { started: Instant::now(), dice: RefCell::new(Dice::new(seed)) })));
+    world::simulate(Some(Rc::new(TestWorld { started: Instant::now(), rng: RefCell::new(Dice::new(seed)) })));
     abort_on_task_panic();
 }
 
@@ -60,18 +60,18 @@ pub fn ignore_stalls() {
     });
 }
 
-struct Machine {
+struct TestWorld {
     started: Instant,
-    dice: RefCell<Dice>,
+    rng: RefCell<Dice>,
 }
 
-impl SimulatedEnv for Machine {
+impl SimulatedEnv for TestWorld {
     fn clock(&self) -> u64 {
         (UPTIME + self.started.elapsed()).as_nanos() as u64
     }
 
     fn random_u64(&self) -> u64 {
-        self.dice.borrow_mut().draw()
+        self.rng.borrow_mut().draw()
     }
 }
 
