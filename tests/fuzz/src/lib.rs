@@ -65,26 +65,27 @@ mod args {
     }
 }
 
-struct Target {
+struct FuzzTarget {
     /// Valid inputs to start from.
     seeds: fn() -> Vec<Vec<u8>>,
-    /// Panics if a property does not hold. Returns `None` if the parser has refused the input.
+    /// Panics if a property does not hold. Returns `None` if the parser has rejected the input.
     check: fn(&[u8]) -> Option<()>,
 }
 
-static TARGET: LazyLock<Target> = LazyLock::new(|| match env::var("BRAID_FUZZ_TARGET").unwrap_or_default().as_str() {
-    "authority" => targets::authority::TARGET,
-    "backup" => targets::backup::TARGET,
-    "bolt" => targets::bolt::TARGET,
-    "certificate" => targets::certificate::TARGET,
-    "yaml" => targets::yaml::TARGET,
-    other => panic!("BRAID_FUZZ_TARGET is {other:?}, which names no file in tests/fuzz/src/targets"),
-});
+static TARGET: LazyLock<FuzzTarget> =
+    LazyLock::new(|| match env::var("BRAID_FUZZ_TARGET").unwrap_or_default().as_str() {
+        "authority" => targets::authority::TARGET,
+        "backup" => targets::backup::TARGET,
+        "bolt" => targets::bolt::TARGET,
+        "certificate" => targets::certificate::TARGET,
+        "yaml" => targets::yaml::TARGET,
+        other => panic!("BRAID_FUZZ_TARGET is {other:?}, which names no file in tests/fuzz/src/targets"),
+    });
 
-/// Writes the seeds into the folder `BRAID_FUZZ_CORPUS`, if that is set.
+/// Writes the seeds into the directory `BRAID_FUZZ_CORPUS`, if that is set.
 ///
 /// # Panics
-/// The parser refuses a seed, so the target may no longer get past a checksum.
+/// The parser rejects a seed, so the target may no longer get past a checksum.
 pub fn write_seeds() {
     let Some(corpus) = env::var_os("BRAID_FUZZ_CORPUS").map(PathBuf::from) else { return };
     for (number, seed) in (TARGET.seeds)().into_iter().enumerate() {

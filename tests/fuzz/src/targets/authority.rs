@@ -8,10 +8,10 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
 
-use crate::Target;
+use crate::FuzzTarget;
 use crate::port::authority::AuthorityRewriteStream;
 
-pub const TARGET: Target = Target { seeds, check };
+pub const TARGET: FuzzTarget = FuzzTarget { seeds, check };
 
 /// The preface, and empty settings.
 const START: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";

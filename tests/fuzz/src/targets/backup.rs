@@ -11,9 +11,9 @@ use braid_archive::name::BackupName;
 use braid_archive::timeline;
 use prost::Message as _;
 
-use crate::Target;
+use crate::FuzzTarget;
 
-pub const TARGET: Target = Target { seeds, check };
+pub const TARGET: FuzzTarget = FuzzTarget { seeds, check };
 
 /// A whole file.
 const FILE: u8 = 0;

@@ -5,10 +5,10 @@ use std::io;
 
 use braid_bolt::{BoltDatabase, BoltReadError, BoltWriter, Layout, ReadAtOffset};
 
-use crate::Target;
+use crate::FuzzTarget;
 use crate::page::{BRANCH, BUCKET, ELEMENT, HEADER, Header, IS_BUCKET, LEAF, META, META_PAGE, Meta, checksum};
 
-pub const TARGET: Target = Target { seeds, check };
+pub const TARGET: FuzzTarget = FuzzTarget { seeds, check };
 
 const PAGE: usize = 1_024;
 /// Bytes of the input for each page.

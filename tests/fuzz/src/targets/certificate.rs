@@ -14,11 +14,11 @@ use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage};
 use x509_cert::{Certificate, TbsCertificate, Version};
 
-use crate::Target;
+use crate::FuzzTarget;
 use crate::certificate::{self, parse};
 use crate::tls::lenient_verifier::{CLIENT_AUTH, LenientVerifier};
 
-pub const TARGET: Target = Target { seeds, check };
+pub const TARGET: FuzzTarget = FuzzTarget { seeds, check };
 
 const NOW: Duration = Duration::from_secs(1_900_000_000);
 

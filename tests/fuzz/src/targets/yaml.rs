@@ -2,11 +2,11 @@
 
 use serde_json::Value;
 
-use crate::Target;
+use crate::FuzzTarget;
 use crate::args::etcd::is_time;
 use crate::args::file::{Setting, text, yaml};
 
-pub const TARGET: Target = Target { seeds, check };
+pub const TARGET: FuzzTarget = FuzzTarget { seeds, check };
 
 fn seeds() -> Vec<Vec<u8>> {
     let files = [
