@@ -164,7 +164,7 @@ fn key_of_op(op: &braid_proto::etcd::etcdserverpb::RequestOp) -> Option<&Bytes> 
 mod tests {
     use braid_proto::etcd::etcdserverpb::PutRequest;
     use braid_proto::pb::{FrontierRequest, KeepLeaseRequest};
-    use braid_scripts::dice::Dice;
+    use braid_scripts::rng::TestRng;
 
     use super::*;
 
@@ -204,7 +204,7 @@ mod tests {
     fn a_busy_region_samples_a_part_and_finds_its_middle() {
         let load = LoadRecorder::default();
         load.set_leading(true, 0);
-        let mut dice = Dice::new(1);
+        let mut dice = TestRng::new(1);
         let mut touch = |now| load.count_request(&put(dice.below(1_000)), || now);
         for second in 0..30_u64 {
             (0..5_000).for_each(|_| assert!(touch(second * 1_000)));

@@ -7,7 +7,7 @@ use std::path::Path;
 use braid_loadtest::process::{ChildProcess, ProcessSpec};
 use braid_proto::error::NO_SPACE;
 use braid_proto::etcd::etcdserverpb::PutRequest;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use tokio::runtime::Runtime;
 
 use crate::delays::slow_library;
@@ -175,7 +175,7 @@ fn rules_say_when_the_quota_is_used_up() {
     let mut recording = Recording::new(std::slice::from_ref(&url));
     let runtime = Runtime::new().expect("threads");
     let client = runtime.block_on(async { Client::at(&url) });
-    let mut dice = Dice::new(1);
+    let mut dice = TestRng::new(1);
     // With one key, a rewrite could drop overwritten values and get below the quota again.
     for key in 0_u32.. {
         let value = dice.bytes(500_000).into();

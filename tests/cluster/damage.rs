@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use braid_loadtest::judges::seeds;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
@@ -219,7 +219,7 @@ fn a_server_has_everything_or_refuses_to_start_whichever_file_is_lost() {
     kinds_of_files(dir.as_ref(), &mut kinds);
 
     for seed in (seeds::first()..).take(seeds::count(1, 6) as usize) {
-        let mut dice = Dice::new(seed);
+        let mut dice = TestRng::new(seed);
         for (kind, files) in &kinds {
             fs::remove_dir_all(&dir).expect("it can be removed");
             copy(whole.as_ref(), dir.as_ref(), true);

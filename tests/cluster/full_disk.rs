@@ -6,7 +6,7 @@ use std::path::Path;
 use braid_loadtest::disk::testing::in_namespace;
 use braid_loadtest::disk::{Medium, MountedDisk};
 use braid_loadtest::process::ChildProcess;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, free_url, must_run, spec, texts, turn, wait_for};
@@ -25,7 +25,7 @@ fn run_with_server(keys: usize, test: impl FnOnce(&MountedDisk, &Path, &mut Chil
     let args = texts(&["dev", "--listen-client-urls", &url, "--data-dir", &data.display().to_string()]);
     let mut server = ChildProcess::start(spec(dir.path(), "dev", args)).expect("the program starts");
     let etcdctl = Etcdctl::at(&url);
-    let value = Dice::new(1).bytes(1 << 20);
+    let value = TestRng::new(1).bytes(1 << 20);
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         (0..keys).for_each(|key| succeed(&mut server, &etcdctl, &["put", &format!("k/{key:03}")], &value));
         test(&disk, &data, &mut server, &etcdctl);

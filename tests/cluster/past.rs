@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use braid_loadtest::process::{ChildProcess, ProcessSpec};
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{FollowedRequest, FollowingBackup};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use etcd_client::{Client, Txn, TxnOp};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -332,7 +332,7 @@ async fn backups_get_into_a_bucket_with_faults_and_leave_nothing_unseen() {
 
 /// Text without a pattern, always the same of one seed.
 pub fn noise(seed: u64, length: usize) -> String {
-    Dice::new(seed).text(length)
+    TestRng::new(seed).text(length)
 }
 
 /// What the leader was taking when its store died has no known end, and is sent once more.

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use braid_loadtest::process::{ChildProcess, ProcessSpec};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, WAIT_TIMEOUT, free_url, http_get, must_run, spec, stop, texts, turn, wait_for};
@@ -20,7 +20,7 @@ const LASTS: Duration = Duration::from_secs(10);
 
 /// Text that no compressor makes much smaller.
 fn noise() -> String {
-    Dice::new(1).text(VALUE)
+    TestRng::new(1).text(VALUE)
 }
 
 #[test]

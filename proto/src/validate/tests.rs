@@ -1,4 +1,4 @@
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::*;
 use crate::error::{
@@ -183,7 +183,7 @@ fn a_delete_without_an_end_collides_with_nothing_as_in_etcd() {
 #[test]
 fn merged_ranges_hold_exactly_what_was_inserted() {
     const KEYS: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
-    let mut rng = Dice::new(1);
+    let mut rng = TestRng::new(1);
     for _ in 0..2_000 {
         let mut ranges = KeysAndRanges::default();
         let mut held = [false; KEYS.len()];

@@ -8,7 +8,7 @@ use braid_proto::etcd::etcdserverpb::*;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::TokenKey;
 use braid_proto::pb::user_change::Change;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use bytes::Bytes;
 
 use super::*;
@@ -17,7 +17,7 @@ use super::*;
 const NAMES: [&str; 5] = ["", "root", "ann", "bob", "cid"];
 const KEYS: [&str; 6] = ["", "\0", "a", "b", "b\0", "d"];
 
-fn some_change(random: &mut Dice) -> Change {
+fn some_change(random: &mut TestRng) -> Change {
     let (name, role) = (random.choose(&NAMES).to_owned(), random.choose(&NAMES).to_owned());
     let (key, range_end) = (random.choose(&KEYS).into(), random.choose(&KEYS).into());
     let perm_type = [Type::Read, Type::Write, Type::Readwrite][random.below(3) as usize].into();
@@ -178,7 +178,7 @@ fn agree(auth_store: &AuthStore, model: &Model) {
 #[test]
 fn random_changes_come_to_what_a_simple_model_says() {
     for seed in 0..60 {
-        let (mut random, mut auth_store, mut model) = (Dice::new(seed), AuthStore::default(), Model::default());
+        let (mut random, mut auth_store, mut model) = (TestRng::new(seed), AuthStore::default(), Model::default());
         let mut follower = AuthStore::default();
         for step in 0..120 {
             let change = some_change(&mut random);

@@ -108,7 +108,7 @@ fn merge(runs: Vec<SortedRun>) -> Result<VersionIter> {
 #[cfg(test)]
 mod tests {
     use braid_archive::order::key_of;
-    use braid_scripts::dice::Dice;
+    use braid_scripts::rng::TestRng;
 
     use super::*;
     use crate::tests::put;
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn versions_are_sorted_in_memory_and_over_several_tiers() {
         for run_bytes in [RUN_BYTES, 100 * CHANGE_BYTES, 5 * CHANGE_BYTES] {
-            let mut rng = Dice::new(run_bytes as u64);
+            let mut rng = TestRng::new(run_bytes as u64);
             let by_revision: Vec<RevisionedChange> =
                 (1..400).map(|at| (at, put(&rng.roll(50).to_string(), 3))).collect();
             let mut by_key: Vec<RevisionedChange> = by_revision.iter().rev().cloned().collect();

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::io;
 
 use crate::page::{BRANCH, ELEMENT, HEADER, META, Meta};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use crate::{BoltDatabase, BoltReadError, BoltWriter, KEY_BYTES_MAX, Layout, ReadAtOffset};
 
 type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 /// Usually small, sometimes several pages long.
-fn some_value(random: &mut Dice) -> Vec<u8> {
+fn some_value(random: &mut TestRng) -> Vec<u8> {
     let bytes = match random.below(40) {
         0 => 20_000,
         1..4 => 5_000,
@@ -23,12 +23,12 @@ fn some_value(random: &mut Dice) -> Vec<u8> {
     (first..first + bytes).map(|byte| byte as u8).collect()
 }
 
-fn some_buckets(random: &mut Dice) -> Buckets {
+fn some_buckets(random: &mut TestRng) -> Buckets {
     let mut buckets = Buckets::new();
     for name in 0..random.below(6) {
         let rows = [0, 1, 3, 200, 3_000][random.below(5) as usize];
         let keys = 1 + random.below(60);
-        let row = |random: &mut Dice| {
+        let row = |random: &mut TestRng| {
             let bytes = 1 + random.below(keys);
             (random.bytes(bytes as usize), some_value(random))
         };
@@ -72,7 +72,7 @@ fn read(file: &[u8], names: impl Iterator<Item = Vec<u8>>) -> Result<Buckets, Bo
 #[test]
 fn what_is_written_is_read_back() {
     for seed in 0..30 {
-        let buckets = some_buckets(&mut Dice::new(seed));
+        let buckets = some_buckets(&mut TestRng::new(seed));
         let found = read(&file(&buckets), buckets.keys().cloned().chain([b"absent".to_vec()]));
         assert!(found.expect("a whole file") == buckets, "seed {seed}");
     }
@@ -91,7 +91,7 @@ fn little_room_is_left_empty_whatever_the_size_of_rows() {
 
 #[test]
 fn a_damaged_file_ends_with_an_error_or_other_rows_and_never_worse() {
-    let mut random = Dice::new(7);
+    let mut random = TestRng::new(7);
     let rows = (0..2_000_u32).map(|n| (n.to_be_bytes().to_vec(), random.bytes(n as usize % 90))).collect();
     let buckets = Buckets::from([(b"key".to_vec(), rows)]);
     let whole = file(&buckets);

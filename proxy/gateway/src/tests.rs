@@ -2,7 +2,7 @@
 
 use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
 use braid_proto::etcd::etcdserverpb::{Compare, RangeRequest, WatchCreateRequest};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use prost::Message as _;
 use prost::encoding::encode_varint;
 
@@ -153,7 +153,7 @@ fn errors_look_as_in_etcd() {
 }
 
 /// A random message as services encode it: without default values, and with fields in the order of the JSON output.
-fn random(schema: &Schema, id: MessageId, depth: usize, rng: &mut Dice) -> Vec<u8> {
+fn random(schema: &Schema, id: MessageId, depth: usize, rng: &mut TestRng) -> Vec<u8> {
     let mut message = Vec::new();
     let mut oneofs = 0_u64;
     for field in &schema.of(id).fields {
@@ -197,11 +197,11 @@ fn random(schema: &Schema, id: MessageId, depth: usize, rng: &mut Dice) -> Vec<u
 }
 
 /// Often one that JSON escapes.
-fn character(rng: &mut Dice) -> char {
+fn character(rng: &mut TestRng) -> char {
     char::from_u32((rng.below(0x11_0000) >> rng.roll(16)) as u32).unwrap_or('"')
 }
 
-fn number(schema: &Schema, field: &FieldSchema, rng: &mut Dice) -> u64 {
+fn number(schema: &Schema, field: &FieldSchema, rng: &mut TestRng) -> u64 {
     let number = rng.draw() >> rng.roll(64) | 1;
     match field.kind {
         FieldKind::Bool => 1,
@@ -218,7 +218,7 @@ fn number(schema: &Schema, field: &FieldSchema, rng: &mut Dice) -> u64 {
 
 #[test]
 fn random_messages_come_back_as_they_were() {
-    let mut rng = Dice::new(7);
+    let mut rng = TestRng::new(7);
     for schema in [Schema::etcd(), Schema::admin()] {
         for round in 0..200 {
             schema.ids().for_each(|id| comes_back(schema, id, round, &mut rng));
@@ -226,7 +226,7 @@ fn random_messages_come_back_as_they_were() {
     }
 }
 
-fn comes_back(schema: &'static Schema, id: MessageId, round: usize, rng: &mut Dice) {
+fn comes_back(schema: &'static Schema, id: MessageId, round: usize, rng: &mut TestRng) {
     let message = random(schema, id, 3, rng);
     let text = written(schema, id, &message);
     let value = JsonScanner::default().next(text.as_bytes(), true).expect("JSON").expect("a value");

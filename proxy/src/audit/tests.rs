@@ -2,7 +2,7 @@
 
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp, ResponseOp};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use serde_json::{Value, json};
 
 use super::*;
@@ -33,7 +33,7 @@ fn no_name_or_key_forges_an_audit_line() {
     let pieces =
         ["\n", "\r", "\"", "\\", "\\x0a", "\\u0022", "\u{2028}", "\x1b[2K", "\"}\n{\"", "\",\"result\":\"ok", "a"];
     for seed in 0..1_000 {
-        let mut rng = Dice::new(seed);
+        let mut rng = TestRng::new(seed);
         let name: String = (0..rng.roll(8)).map(|_| rng.choose(&pieces)).collect();
         let length = rng.roll(8);
         let key = [rng.bytes(length), rng.choose(&pieces).as_bytes().to_vec()].concat();

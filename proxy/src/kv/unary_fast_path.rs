@@ -275,7 +275,7 @@ mod tests {
     use std::collections::VecDeque;
 
     use braid_proto::etcd::etcdserverpb::{RequestOp, request_op};
-    use braid_scripts::dice::Dice;
+    use braid_scripts::rng::TestRng;
     use futures::FutureExt as _;
 
     use super::*;
@@ -347,7 +347,7 @@ mod tests {
     fn nothing_is_lost_of_what_comes_otherwise() {
         let mut passed_on = 0;
         for seed in 1..2_000_u64 {
-            let mut random = Dice::new(seed);
+            let mut random = TestRng::new(seed);
             let mut roll = |sides: usize| random.below(sides as u64) as usize;
             let (_, mut bytes) = message_of(roll(400));
             match roll(5) {

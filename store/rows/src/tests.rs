@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use tempfile::TempDir;
 
 use super::ingest::{can_link, ingest};
@@ -12,7 +12,7 @@ mod levels;
 mod multi_get;
 mod write_buffer;
 
-fn short_key(random: &mut Dice) -> Vec<u8> {
+fn short_key(random: &mut TestRng) -> Vec<u8> {
     vec![b'a' + random.below(3) as u8; 1 + random.roll(4)]
 }
 
@@ -48,7 +48,7 @@ fn walk(db: &DB, family: &str, bounds: &(Vec<u8>, Vec<u8>), from: &[u8]) -> Vec<
 fn memory_says_what_rocksdb_says() {
     let dir = tempfile::tempdir().unwrap();
     let databases = [on_disk(&dir), DB::open_memory(&memory::MemoryRowDisk::default(), "memory")];
-    let mut random = Dice(11);
+    let mut random = TestRng(11);
     for round in 0..400_u32 {
         let family = if random.below(2) == 0 { "one" } else { "two" };
         let (key, other, what) = (short_key(&mut random), short_key(&mut random), random.below(8));

@@ -8,7 +8,7 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{self, Region, RegionEpoch, TxnEffect};
 use braid_rows::{DB, Options, WriteBatch};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use braid_store_core::record::Record;
 use braid_store_core::view::BaseView;
 use bytes::Bytes;
@@ -81,7 +81,7 @@ impl HistoryModel {
     }
 
     /// A transaction of up to three changes of different keys.
-    fn txn(&mut self, random: &mut Dice, keys: u64) -> TxnEffect {
+    fn txn(&mut self, random: &mut TestRng, keys: u64) -> TxnEffect {
         self.revision += 1 + random.below(2) as i64;
         let mut changes: Vec<pb::Change> = Vec::new();
         for _ in 0..=random.below(3) {
@@ -122,7 +122,7 @@ impl HistoryModel {
     }
 }
 
-fn range(random: &mut Dice, keys: u64) -> KeyRange {
+fn range(random: &mut TestRng, keys: u64) -> KeyRange {
     let (a, b) = (random.below(keys), random.below(keys + 20));
     let key = |n: u64| user_key(format!("k{n:03}").as_bytes());
     KeyRange { start: key(a.min(b)), end: if random.below(4) == 0 { Bytes::from_static(b"!") } else { key(a.max(b)) } }
@@ -139,7 +139,7 @@ fn scanned(view: &dyn BaseView, range: &KeyRange, revision: i64) -> Vec<(Bytes, 
 }
 
 /// Everything that can be asked at `revision`, in a few ranges.
-fn check(data: &RegionData, history: &HistoryModel, revision: i64, random: &mut Dice, keys: u64) {
+fn check(data: &RegionData, history: &HistoryModel, revision: i64, random: &mut TestRng, keys: u64) {
     let snapshot = data.snapshot().expect("readable");
     for _ in 0..3 {
         let range = range(random, keys);
@@ -174,7 +174,7 @@ fn mvcc_reads_match_history_at_every_revision() {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let db = open(&dir);
         let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-        let mut random = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = TestRng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let mut history = HistoryModel { revision: 1, ..Default::default() };
         let keys = 40;
         for step in 0..150 {
@@ -360,7 +360,7 @@ fn changes_since_a_revision_come_in_order_from_memory_and_from_disk() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let db = open(&dir);
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-    let mut random = Dice(99);
+    let mut random = TestRng(99);
     let mut history = HistoryModel { revision: 1, ..Default::default() };
     let mut made = Vec::new();
     for _ in 0..80 {

@@ -192,7 +192,7 @@ fn descend<'t, T>(path: &mut Vec<&'t IntervalNode<T>>, mut tree: &'t Tree<T>) {
 mod tests {
     use std::collections::BTreeMap;
 
-    use braid_scripts::dice::Dice;
+    use braid_scripts::rng::TestRng;
 
     use super::*;
 
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn a_key_finds_the_ranges_that_hold_it() {
         let (mut ranges, mut list) = (IntervalTree::default(), BTreeMap::new());
-        let mut random = Dice::new(7);
+        let mut random = TestRng::new(7);
         for turn in 0..4_000 {
             let start = random.below(40) as u8;
             let end = if random.below(8) == 0 { u8::MAX } else { start + 1 + random.below(30) as u8 };

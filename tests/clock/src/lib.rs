@@ -9,7 +9,7 @@ use std::sync::Once;
 use std::time::Duration;
 use std::{env, panic};
 
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use braid_world::world::{self, SimulatedEnv};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
@@ -33,7 +33,7 @@ pub fn simulate_if_paused() {
     }
     let seed = env::var("BRAID_TEST_SEED").map_or(1, |seed| seed.parse().expect("BRAID_TEST_SEED is a number"));
     println!("BRAID_TEST_SEED={seed}");
-    world::simulate(Some(Rc::new(TestWorld { started: Instant::now(), rng: RefCell::new(Dice::new(seed)) })));
+    world::simulate(Some(Rc::new(TestWorld { started: Instant::now(), rng: RefCell::new(TestRng::new(seed)) })));
     abort_on_task_panic();
 }
 
@@ -62,7 +62,7 @@ pub fn ignore_stalls() {
 
 struct TestWorld {
     started: Instant,
-    rng: RefCell<Dice>,
+    rng: RefCell<TestRng>,
 }
 
 impl SimulatedEnv for TestWorld {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use etcd_client::Client;
 use futures::future::join_all;
 use serde_json::Value;
@@ -32,14 +32,14 @@ pub fn age(cluster: &Cluster) -> u64 {
 /// Writes history: keys all over printable ASCII, each of which is put and deleted.
 pub struct Past<'a> {
     cluster: &'a Cluster,
-    random: Dice,
+    random: TestRng,
     /// How many it has written.
     pub versions: u64,
 }
 
 impl<'a> Past<'a> {
     pub fn new(cluster: &'a Cluster) -> Self {
-        Self { cluster, random: Dice::new(1), versions: 0 }
+        Self { cluster, random: TestRng::new(1), versions: 0 }
     }
 
     /// Writes until half of the stores have had history in so many `levels` at once.

@@ -8,29 +8,29 @@
 //! ```
 //!
 //! 1. An empty line ends a block. The lines above `---` are steps, and the text below it is what they cause.
-//! 2. [`check`] carries out the steps of all scripts in a folder, and compares what happens with what the scripts say.
+//! 2. [`check`] carries out the steps of all scripts in a directory, and compares what happens with what the scripts say.
 //! 3. With `BRAID_TEST_UPDATE=1` it writes what happens into the scripts instead. Read the difference before you commit it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-pub mod dice;
+pub mod rng;
 
 /// If this variable is set, scripts are updated.
 const UPDATE: &str = "BRAID_TEST_UPDATE";
 /// Stands below `---` if the steps cause nothing.
 const NOTHING: &str = "nothing happens";
 
-/// Checks all scripts in `folder`, which is relative to the package. `start` returns the world in which a script begins, and `step` carries
+/// Checks all scripts in `dir`, which is relative to the package. `start` returns the world in which a script begins, and `step` carries
 /// out one of its lines and returns what that causes.
 ///
 /// # Panics
 /// Something else happens than a script says. The message contains the whole text of all such scripts, as they would have to be.
-pub fn check<W>(folder: &str, start: impl Fn() -> W, step: impl Fn(&mut W, &str) -> Vec<String>) {
+pub fn check<W>(dir: &str, start: impl Fn() -> W, step: impl Fn(&mut W, &str) -> Vec<String>) {
     let updates = env::var_os(UPDATE).is_some_and(|value| !value.is_empty());
     let mut wrong = Vec::new();
-    for path in scripts(Path::new(folder)) {
+    for path in scripts(Path::new(dir)) {
         let name = path.display();
         let expected = fs::read_to_string(&path).unwrap_or_else(|error| panic!("cannot read {name}: {error}"));
         let mut played = String::new();
@@ -54,11 +54,11 @@ pub fn check<W>(folder: &str, start: impl Fn() -> W, step: impl Fn(&mut W, &str)
     );
 }
 
-fn scripts(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap_or_else(|error| panic!("cannot read {}: {error}", folder.display()));
+fn scripts(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("cannot read {}: {error}", dir.display()));
     let mut scripts: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry of the folder").path()).collect();
     scripts.sort();
-    assert!(!scripts.is_empty(), "there are no scripts in {}", folder.display());
+    assert!(!scripts.is_empty(), "there are no scripts in {}", dir.display());
     scripts
 }
 

@@ -1,6 +1,6 @@
 //! Few modules of a crate depend on each other in a circle, so that each can be read and changed without most of the others.
 //!
-//! A module is a file beside `lib.rs` or `main.rs`, with the folder of its name. It depends on those that its paths from the crate's root
+//! A module is a file beside `lib.rs` or `main.rs`, with the directory of its name. It depends on those that its paths from the crate's root
 //! name, directly or through a `use` in the root. Comments and tests do not count, including the crates in `tests/`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,11 +46,11 @@ fn circles_are_found_through_groups_folders_and_exports() {
     assert_eq!(circles, ["abc"]);
 }
 
-/// The files below `folder` in `src`, with their paths from there, apart from tests.
-fn sources(src: &Path, folder: &Path) -> Vec<(PathBuf, String)> {
+/// The files below `dir` in `src`, with their paths from there, apart from tests.
+fn sources(src: &Path, dir: &Path) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(src.join(folder)).unwrap() {
-        let path = folder.join(entry.unwrap().file_name());
+    for entry in fs::read_dir(src.join(dir)).unwrap() {
+        let path = dir.join(entry.unwrap().file_name());
         if path.file_stem().is_some_and(|stem| stem == "tests") {
             continue;
         }

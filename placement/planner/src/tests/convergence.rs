@@ -2,7 +2,7 @@
 //! respected.
 
 use braid_proto::id::StoreId;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::sim::{Faults, config, labels};
 use super::*;
@@ -37,7 +37,7 @@ fn random_start(seed: u64, regions: usize, faults: Faults) -> Sim {
 /// Any cluster: one to five replicas, stores with and without labels, some of them drained or lost, small and large regions, some of them
 /// hot.
 fn any_start(seed: u64) -> Sim {
-    let mut dice = Dice::new(seed);
+    let mut dice = TestRng::new(seed);
     let replicas = [1, 3, 3, 3, 5][dice.roll(5)];
     let split_ops = [config().split_ops, 6_000][dice.roll(2)];
     let mut sim = Sim::new(PlannerConfig { replicas, split_ops, ..config() }, seed);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::StoreStats;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::sim::{Sim, config, labels};
 use crate::{PlannerConfig, ReportedLoad, SchedulerKind};
@@ -211,7 +211,7 @@ fn a_full_zone_is_not_relieved_by_another_one() {
 #[test]
 fn any_disks_come_to_rest_and_none_stays_full_while_another_could_help() {
     for seed in 1..=16 {
-        let mut dice = Dice::new(seed);
+        let mut dice = TestRng::new(seed);
         let disks: Vec<u64> = (0..4 + dice.roll(4)).map(|_| [600, 640, 1_000, 3_000][dice.roll(4)]).collect();
         let regions = 2 + dice.roll(20);
         let mut cluster = Cluster::new(&disks, regions, 600 / regions as u64);

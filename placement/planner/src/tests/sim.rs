@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use bytes::Bytes;
 
 use crate::schedulers::slow_stores::{LatencyKind, Slowness};
@@ -45,7 +45,7 @@ pub struct Counts {
 
 pub struct Sim {
     pub planner: Planner,
-    pub dice: Dice,
+    pub dice: TestRng,
     pub faults: Faults,
     pub counts: Counts,
     pub regions: BTreeMap<RegionId, ReportedRegion>,
@@ -98,7 +98,7 @@ impl Sim {
         let location = ["zone", "rack", "host"].map(str::to_owned).to_vec();
         Self {
             planner: Planner::new(config, location).unwrap(),
-            dice: Dice::new(seed),
+            dice: TestRng::new(seed),
             faults: Faults::default(),
             counts: Counts::default(),
             regions: BTreeMap::new(),

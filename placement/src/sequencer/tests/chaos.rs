@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use crate::sequencer::*;
 
@@ -41,7 +41,7 @@ struct Client {
 }
 
 struct World {
-    dice: Dice,
+    dice: TestRng,
     now: Duration,
     members: Vec<Sequencer>,
     /// Prepared but not released requests, by member.
@@ -70,7 +70,7 @@ struct World {
 impl World {
     fn new(seed: u64, crashes_allowed: bool) -> Self {
         Self {
-            dice: Dice::new(seed),
+            dice: TestRng::new(seed),
             now: Duration::ZERO,
             members: (0..MEMBERS).map(|_| Sequencer::new(CLUSTER)).collect(),
             paused: (0..MEMBERS).map(|_| Vec::new()).collect(),

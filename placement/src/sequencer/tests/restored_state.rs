@@ -1,7 +1,7 @@
 //! Placement's state may be an older copy, because a disk was restored. Processes that continued meanwhile have heard later epochs and
 //! revisions than this state contains, and report them while the new sequencer starts.
 
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use crate::sequencer::*;
 
@@ -9,7 +9,7 @@ const CLUSTER: ClusterId = ClusterId(7);
 
 /// The replicated record, and the member that leads.
 struct Copy {
-    dice: Dice,
+    dice: TestRng,
     record: WindowRecord,
     term: u64,
     now: Duration,
@@ -22,11 +22,11 @@ struct Copy {
 
 impl Copy {
     fn new(seed: u64) -> Self {
-        let mut dice = Dice::new(seed);
+        let mut dice = TestRng::new(seed);
         let (epoch, given) = (1 + dice.roll(5) as u64, 2_000 + dice.roll(3_000) as i64);
         let closed = dice.one_in(3);
         let end = if closed { given } else { given + 1 + dice.roll(3_000) as i64 };
-        let heard = |dice: &mut Dice| (epoch + dice.roll(6) as u64, end - 1_500 + dice.roll(5_000) as i64);
+        let heard = |dice: &mut TestRng| (epoch + dice.roll(6) as u64, end - 1_500 + dice.roll(5_000) as i64);
         let heard = (0..dice.roll(5)).map(|_| heard(&mut dice)).collect();
         let (epoch, end, given) = (SequencerEpoch(epoch), Revision(end), Revision(given));
         let record = WindowRecord { epoch, end, given, closed, answers: Vec::new() };

@@ -2,7 +2,7 @@
 //! copy was made, and looks at no epoch or log.
 
 use braid_proto::key::KeyRange;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::*;
 
@@ -28,7 +28,7 @@ enum Mistake {
 
 /// A cluster. A replica's `revision` is the step at which it last changed.
 struct History {
-    dice: Dice,
+    dice: TestRng,
     /// In key order.
     regions: Vec<Region>,
     stores: Stores,
@@ -42,7 +42,7 @@ impl History {
     fn draw(seed: u64) -> Self {
         let first = region(if seed.is_multiple_of(3) { &[1, 2, 3, 4, 5] } else { &[1, 2, 3] });
         let stores = Stores((1..=STORES).map(|store| (StoreId(store), StoreInventory::new())).collect());
-        let (dice, off) = (Dice::new(seed), BTreeSet::new());
+        let (dice, off) = (TestRng::new(seed), BTreeSet::new());
         let mut history = Self { dice, regions: vec![first], stores, off, step: 0, last_id: 100 };
         history.replicate(0);
         for step in 1..history.dice.below(60) {

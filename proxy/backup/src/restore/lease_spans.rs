@@ -36,14 +36,14 @@ impl LeaseSpans {
 
 #[cfg(test)]
 mod tests {
-    use braid_scripts::dice::Dice;
+    use braid_scripts::rng::TestRng;
 
     use super::*;
 
     #[test]
     fn spans_cover_all_keys_but_not_the_gap_between_prefixes() {
         for seed in 0..20 {
-            let (mut rng, mut all) = (Dice::new(seed), LeaseSpans::default());
+            let (mut rng, mut all) = (TestRng::new(seed), LeaseSpans::default());
             let keys: Vec<String> =
                 (0..200).map(|_| format!("/{}/{}", ["a", "z"][rng.roll(2)], rng.roll(500))).collect();
             keys.iter().for_each(|key| all.add(7, key.as_bytes()));

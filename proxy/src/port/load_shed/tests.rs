@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use braid_proto::error;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use futures::{StreamExt as _, stream};
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
@@ -25,7 +25,7 @@ use crate::port::http2::{DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, RESET,
 
 /// Rejects rows of calls, and remembers them.
 #[derive(Clone)]
-struct RandomShedPolicy(Arc<Mutex<(Dice, bool, HashSet<String>)>>);
+struct RandomShedPolicy(Arc<Mutex<(TestRng, bool, HashSet<String>)>>);
 
 impl ShedPolicy for RandomShedPolicy {
     fn is_under_pressure(&self) -> bool {
@@ -78,7 +78,7 @@ async fn echo(request: Request<Incoming>, seen: Arc<AtomicUsize>) -> Result<Resp
     Ok(Response::builder().header("said", said).body(Body::empty()).unwrap())
 }
 
-fn request(number: usize, rng: &mut Dice) -> (Request<Body>, usize) {
+fn request(number: usize, rng: &mut TestRng) -> (Request<Body>, usize) {
     let path = if rng.one_in(30) { "/etcdserverpb.KV/Range" } else { "/etcdserverpb.KV/Put" };
     let mut request = Request::post(format!("http://server{path}")).header("grpc-timeout", format!("{number}m"));
     if rng.one_in(2) {
@@ -98,10 +98,10 @@ fn request(number: usize, rng: &mut Dice) -> (Request<Body>, usize) {
 async fn refused_calls_are_told_so_and_all_others_arrive_as_they_were_sent() {
     const CALLS: usize = 1_500;
     for seed in 0..8 {
-        let mut rng = Dice::new(seed);
+        let mut rng = TestRng::new(seed);
         let (near, far) = duplex([61, 1_000, 70_000, 1 << 20][seed as usize % 4]);
         let (judge, seen) =
-            (RandomShedPolicy(Arc::new(Mutex::new((Dice::new(!seed), false, HashSet::new())))), Arc::default());
+            (RandomShedPolicy(Arc::new(Mutex::new((TestRng::new(!seed), false, HashSet::new())))), Arc::default());
         let mut server = server::conn::http2::Builder::new(TokioExecutor::new());
         server
             .initial_connection_window_size(70_000)
@@ -145,7 +145,7 @@ fn put_call(out: &mut Vec<u8>, stream: u32) {
 #[test]
 fn without_refusals_any_bytes_pass_unchanged_and_with_them_nothing_panics() {
     for seed in 0..2_000 {
-        let (mut rng, mut input) = (Dice::new(seed), PREFACE.to_vec());
+        let (mut rng, mut input) = (TestRng::new(seed), PREFACE.to_vec());
         for stream in (1..60).step_by(2) {
             let (kind, length) = (rng.choose(&[DATA, HEADERS, RESET, SETTINGS, 9]), rng.roll(40));
             match rng.one_in(10) {

@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::RestoredChange;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::*;
 
@@ -50,7 +50,7 @@ fn spread(lanes: &mut RestoreQueues, cuts: &Cuts, load: RestoreBatch) {
 #[test]
 fn every_change_arrives_once_and_those_of_a_key_in_order() {
     for seed in 0..300 {
-        let mut random = Dice::new(seed);
+        let mut random = TestRng::new(seed);
         let (mut real, mut known) = (Cuts::new(), Cuts::new());
         let mut lanes = RestoreQueues::default();
         let mut under_way: Vec<(Bytes, RestoreBatch)> = Vec::new();

@@ -2,11 +2,11 @@
 
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::key::user_key;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::*;
 
-fn some_key(random: &mut Dice) -> Bytes {
+fn some_key(random: &mut TestRng) -> Bytes {
     Bytes::from(format!("{}", (b'a' + random.below(10) as u8) as char))
 }
 
@@ -28,8 +28,8 @@ fn answered(request: &RangeRequest, live: &Live) -> RangeResponse {
     finish(request, inside.into_iter().take(read).collect(), count)
 }
 
-fn live(random: &mut Dice) -> Live {
-    let key_value = |random: &mut Dice| {
+fn live(random: &mut TestRng) -> Live {
+    let key_value = |random: &mut TestRng| {
         let mod_revision = 1 + random.below(NOW as u64 - 1) as i64;
         KeyValue {
             key: some_key(random),
@@ -44,7 +44,7 @@ fn live(random: &mut Dice) -> Live {
 }
 
 /// Random changes of a transaction. Applies them to `live`.
-fn changes(random: &mut Dice, live: &mut Live) -> Vec<Change> {
+fn changes(random: &mut TestRng, live: &mut Live) -> Vec<Change> {
     let mut changes = Vec::new();
     for _ in 0..random.below(6) {
         let key = some_key(random);
@@ -77,7 +77,7 @@ fn own(changes: Vec<Change>) -> OwnWrites {
     OwnWrites::new(Share { subs: (0..changes.len() as u32).collect(), changes, ..Share::default() }, NOW)
 }
 
-fn request(random: &mut Dice) -> RangeRequest {
+fn request(random: &mut TestRng) -> RangeRequest {
     let range_end = if random.below(3) == 0 { Bytes::from_static(&[0]) } else { some_key(random) };
     let mut request = RangeRequest { key: some_key(random), range_end, ..RangeRequest::default() };
     request.limit = random.below(5) as i64;
@@ -100,7 +100,7 @@ fn request(random: &mut Dice) -> RangeRequest {
 fn txn_range_reads_its_own_writes() {
     let (mut shown, mut more) = (0, 0);
     for seed in 0..20_000 {
-        let random = &mut Dice::new(seed);
+        let random = &mut TestRng::new(seed);
         let before = live(random);
         let mut now = before.clone();
         let first = changes(random, &mut now);

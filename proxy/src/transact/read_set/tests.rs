@@ -5,7 +5,7 @@ use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use braid_proto::pb::{Change, region_response};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use braid_store_core::eval::{self, EvalContext, EvalOutcome, EvalRequest, ReadBudget, deciding_keys};
 use braid_store_core::overlay::Overlay;
 use braid_store_core::view::OverlayView;
@@ -15,7 +15,7 @@ use super::super::plan::{ReadKind, TxnPlan};
 use super::*;
 
 /// A key and, for a range, its end.
-fn some_keys(random: &mut Dice) -> (Bytes, Bytes) {
+fn some_keys(random: &mut TestRng) -> (Bytes, Bytes) {
     let (a, b) = (b'a' + random.below(8) as u8, b'a' + random.below(9) as u8);
     match random.below(3) {
         0 => (vec![a].into(), Bytes::new()),
@@ -23,11 +23,11 @@ fn some_keys(random: &mut Dice) -> (Bytes, Bytes) {
     }
 }
 
-fn some_value(random: &mut Dice) -> Bytes {
+fn some_value(random: &mut TestRng) -> Bytes {
     ["", "x", "x", "y"][random.below(4) as usize].into()
 }
 
-fn some_compare(random: &mut Dice) -> Compare {
+fn some_compare(random: &mut TestRng) -> Compare {
     let (key, range_end) = some_keys(random);
     let (target, union) = match random.below(3) {
         0 => (0, TargetUnion::Version(random.below(3) as i64)),
@@ -36,7 +36,7 @@ fn some_compare(random: &mut Dice) -> Compare {
     Compare { key, range_end, target, result: random.below(4) as i32, target_union: Some(union) }
 }
 
-fn some_op(random: &mut Dice, depth: u64) -> RequestOp {
+fn some_op(random: &mut TestRng, depth: u64) -> RequestOp {
     let (key, range_end) = some_keys(random);
     let op = match random.below(4 + depth) {
         0 => Op::RequestPut(PutRequest {
@@ -58,7 +58,7 @@ fn some_op(random: &mut Dice, depth: u64) -> RequestOp {
     RequestOp { request: Some(op) }
 }
 
-fn some_txn(random: &mut Dice, depth: u64) -> TxnRequest {
+fn some_txn(random: &mut TestRng, depth: u64) -> TxnRequest {
     let compare = (0..random.below(3)).map(|_| some_compare(random)).collect();
     let [success, failure] = [(); 2].map(|()| (0..=random.below(2)).map(|_| some_op(random, depth)).collect());
     TxnRequest { compare, success, failure }
@@ -164,7 +164,7 @@ fn listed(evaluated: EvalOutcome, segments: &DeleteSegments, kvs: &[KeyValue]) -
 
 #[test]
 fn what_locks_answer_decides_a_transaction_as_the_whole_state_does() {
-    let mut random = Dice::new(1);
+    let mut random = TestRng::new(1);
     let mut taken = [0; 2];
     for _ in 0..20_000 {
         let mut kvs: Vec<KeyValue> = Vec::new();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::*;
 
@@ -66,7 +66,7 @@ impl Owner {
         count.unwrap()
     }
 
-    fn check(&mut self, random: &mut Dice) {
+    fn check(&mut self, random: &mut TestRng) {
         assert_eq!(self.counts.total(), self.keys.len() as u64);
         let whole = KeyRange::default();
         assert_eq!(self.count(&whole), self.keys.len() as u64);
@@ -86,7 +86,7 @@ impl Owner {
 
 #[test]
 fn counts_are_exact_whatever_comes_and_goes() {
-    let mut random = Dice::new(0x5eed_b0c4);
+    let mut random = TestRng::new(0x5eed_b0c4);
     let mut owner = Owner::default();
     owner.check(&mut random);
     for phase in 0..12 {
@@ -137,7 +137,7 @@ fn a_clone_keeps_its_moment() {
 
 #[test]
 fn splitting_off_gives_each_side_its_keys() {
-    let mut random = Dice::new(0x0ddba11);
+    let mut random = TestRng::new(0x0ddba11);
     for at in [0, 1, 340, 341, 2_000, 4_999, 5_000, 9_000] {
         let mut left = Owner::built(0..5_000);
         let keys = left.keys.clone();

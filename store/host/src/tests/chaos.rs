@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Peer, Region};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::cluster::{Cluster, clock, eventually, mpsc, propose, region};
 use super::conf_change::voters;
@@ -15,7 +15,7 @@ use crate::{ChangeRejected, PeerChange, ProposalOutcome};
 fn outcomes_tell_the_truth_whatever_happens_to_the_leaders() {
     clock::use_threads();
     let mut cluster = Cluster::three();
-    let mut rng = Dice(0x9E37_79B9_7F4A_7C15);
+    let mut rng = TestRng(0x9E37_79B9_7F4A_7C15);
     let mut asked: Vec<(String, mpsc::Receiver<ProposalOutcome>)> = Vec::new();
     for round in 0..25 {
         // Propose on every host, because a leader that is cut off still believes that it leads.
@@ -117,7 +117,7 @@ fn proposal_overflow_ends_term_without_gap() {
 }
 
 /// A random change of `region` that may be valid.
-fn some_change(region: &Region, rng: &mut Dice, next_id: u64) -> PeerChange {
+fn some_change(region: &Region, rng: &mut TestRng, next_id: u64) -> PeerChange {
     let host = 1 + rng.below(5);
     match region.peer_on(StoreId(host)) {
         None => PeerChange::AddLearner(Peer::learner(next_id, host)),
@@ -147,7 +147,7 @@ fn peers_come_and_go(seed: u64) -> (usize, usize) {
     cluster.timing.leader_missing = Duration::from_secs(2);
     (1..=5).for_each(|host| cluster.start(host));
     cluster.create(&[region(1, "", "", &[1, 2, 3])]);
-    let mut rng = Dice(seed);
+    let mut rng = TestRng(seed);
     let mut asked: Vec<(String, mpsc::Receiver<ProposalOutcome>)> = Vec::new();
     let mut changes: Vec<mpsc::Receiver<Result<(), ChangeRejected>>> = Vec::new();
     let mut next_id = 100;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::{Domain, Peer, RaftFrame, RaftMessage, Region};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use braid_world::world::{self, SimulatedEnv};
 use parking_lot::Mutex;
 use protobuf::Message as _;
@@ -44,7 +44,7 @@ const TRAVEL: Duration = Duration::from_millis(60);
 
 struct World {
     begun: Instant,
-    dice: RefCell<Dice>,
+    dice: RefCell<TestRng>,
 }
 
 impl SimulatedEnv for World {
@@ -442,7 +442,7 @@ fn run(end: CrashKind, last: u64) -> (u64, usize) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.expect("a runtime");
     let done = runtime.block_on(async {
-        world::simulate(Some(Rc::new(World { begun: Instant::now(), dice: RefCell::new(Dice::new(11)) })));
+        world::simulate(Some(Rc::new(World { begun: Instant::now(), dice: RefCell::new(TestRng::new(11)) })));
         let mut run = Run::new(end, last);
         let lived = timeout(RUN_TIMEOUT, async {
             run.live().await;

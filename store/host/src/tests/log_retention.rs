@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::Peer;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::cluster::{Cluster, eventually, region};
 use crate::{DiskAllowance, PeerChange};
@@ -15,7 +15,7 @@ const VALUE_BYTES: usize = 64 << 10;
 
 /// Text that the log cannot compress.
 fn noise() -> String {
-    Dice::new(1).bytes(VALUE_BYTES).into_iter().map(|byte| char::from(b'?' + byte % 64)).collect()
+    TestRng::new(1).bytes(VALUE_BYTES).into_iter().map(|byte| char::from(b'?' + byte % 64)).collect()
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fs::{self, OpenOptions};
 use std::path::{Path, PathBuf};
 
 use braid_rows::DB;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::cluster::{Cluster, eventually, get};
 use super::kv::{CF, Kv};
@@ -53,7 +53,7 @@ fn put(db: &DB, family: &str, key: &str) {
 
 #[test]
 fn a_host_has_everything_or_sets_its_directory_aside_whichever_file_is_lost() {
-    let (mut cluster, mut rng) = (Cluster::three(), Dice::new(1));
+    let (mut cluster, mut rng) = (Cluster::three(), TestRng::new(1));
     let rows: Vec<(String, String)> = (0..60).map(|n| (format!("k{n}"), rng.text(40_000))).collect();
     // Some rows end in a table, and the others in three write-ahead logs.
     for (rows, flushed) in rows.chunks(15).zip([&[CF, CF_HOST][..], &[CF_HOST], &[CF_HOST], &[]]) {

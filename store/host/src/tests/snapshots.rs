@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Peer, Region, SnapshotFile, SnapshotManifest};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use futures::FutureExt as _;
 use rocksdb::{Options, SstFileWriter};
 
@@ -178,7 +178,7 @@ fn a_raft_snapshot_that_has_arrived_does_not_wait_behind_those_that_are_made() {
     cluster.net.holds_snapshots_of.store(1, Ordering::Release);
     cluster.start(1);
     cluster.create(&[region(1, "", "h", &[1]), region(2, "h", "p", &[1]), region(3, "p", "", &[2])]);
-    let mut random = Dice::new(1);
+    let mut random = TestRng::new(1);
     let mut inbound_message = || char::from(b' ' + random.below(64) as u8);
     for n in 0..100 {
         for (region, prefix) in [(1, "a"), (2, "i"), (3, "q")] {

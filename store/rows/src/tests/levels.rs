@@ -68,18 +68,18 @@ fn name(number: u64) -> Vec<u8> {
     (number as u16).to_be_bytes().to_vec()
 }
 
-fn key_of(name_number: u64, random: &mut Dice) -> Vec<u8> {
+fn key_of(name_number: u64, random: &mut TestRng) -> Vec<u8> {
     [name(name_number), vec![random.below(4) as u8]].concat()
 }
 
 /// Up to `most` keys in order, of all names or of a few neighbours.
-fn draw_keys(random: &mut Dice, most: usize) -> BTreeSet<Vec<u8>> {
+fn draw_keys(random: &mut TestRng, most: usize) -> BTreeSet<Vec<u8>> {
     let width = random.choose(&[10, NAMES / 8, NAMES]);
     let first = random.below(NAMES - width + 1);
     (0..=random.roll(most)).map(|_| key_of(first + random.below(width), random)).collect()
 }
 
-fn draw_rows(random: &mut Dice) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn draw_rows(random: &mut TestRng) -> Vec<(Vec<u8>, Vec<u8>)> {
     draw_keys(random, 120).into_iter().map(|key| (key, random.bytes(40))).collect()
 }
 
@@ -105,7 +105,7 @@ enum Start {
 
 impl Read {
     /// One read of each kind, and gets of some `known` keys. `place` draws a bound, or where to seek to.
-    fn draw_all(random: &mut Dice, known: &[Vec<u8>], place: fn(&mut Dice) -> Vec<u8>) -> Vec<Self> {
+    fn draw_all(random: &mut TestRng, known: &[Vec<u8>], place: fn(&mut TestRng) -> Vec<u8>) -> Vec<Self> {
         let mut reads = vec![Self::Walk { lower: None, upper: None, start: Start::First }];
         for start in [Start::First, Start::At(place(random)), Start::Last] {
             let mut bounds = [place(random), place(random)];
@@ -157,7 +157,7 @@ impl Read {
 }
 
 /// Changes the rows of both databases alike. Returns the keys that it has put.
-fn change(databases: &[DB; 2], random: &mut Dice, dir: &Path) -> Vec<Vec<u8>> {
+fn change(databases: &[DB; 2], random: &mut TestRng, dir: &Path) -> Vec<Vec<u8>> {
     let (kind, rows) = (random.below(10), draw_rows(random));
     let first = random.below(NAMES);
     let range = (name(first), name(first + 1 + random.below(NAMES / 4)));
@@ -183,7 +183,7 @@ fn change(databases: &[DB; 2], random: &mut Dice, dir: &Path) -> Vec<Vec<u8>> {
     rows.into_iter().map(|(key, _)| key).collect()
 }
 
-fn check(seed: u64, buffer_bytes: usize, place: fn(&mut Dice) -> Vec<u8>) {
+fn check(seed: u64, buffer_bytes: usize, place: fn(&mut TestRng) -> Vec<u8>) {
     let dir = tempfile::tempdir().unwrap();
     let mut options = Options::default();
     options.create_if_missing(true);
@@ -193,7 +193,7 @@ fn check(seed: u64, buffer_bytes: usize, place: fn(&mut Dice) -> Vec<u8>) {
     let disk = disk.with_buffer(BufferOptions { bytes: buffer_bytes, row_cache: None });
     let databases = [disk, DB::open_memory(&memory::MemoryRowDisk::default(), "memory")];
     let disk = &databases[0];
-    let (mut random, mut known, mut snapshots, mut deepest) = (Dice::new(seed), Vec::new(), Vec::new(), 0_usize);
+    let (mut random, mut known, mut snapshots, mut deepest) = (TestRng::new(seed), Vec::new(), Vec::new(), 0_usize);
     for step in 0..STEPS {
         match random.below(20) {
             0..10 => known.extend(change(&databases, &mut random, dir.path())),

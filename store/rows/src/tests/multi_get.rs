@@ -25,7 +25,7 @@ fn cached(db: &DB, keys: &[[u8; 4]]) -> usize {
 fn many_lookups_find_what_single_ones_do() {
     let dir = tempfile::tempdir().unwrap();
     let db = on_disk(&dir).with_buffer(BufferOptions { bytes: 1 << 20, row_cache: Some(("one", 4 << 10)) });
-    let (family, mut random) = (db.cf_handle("one").unwrap(), Dice(5));
+    let (family, mut random) = (db.cf_handle("one").unwrap(), TestRng(5));
     for round in 0..60_u8 {
         for _ in 0..20 {
             let (key, bytes) = ([random.below(200) as u8], if random.below(30) == 0 { 5_000 } else { 9 });

@@ -13,13 +13,13 @@ fn in_memory() -> DB {
     DB::open_memory(&memory::MemoryRowDisk::default(), "memory")
 }
 
-fn key(random: &mut Dice) -> Vec<u8> {
+fn key(random: &mut TestRng) -> Vec<u8> {
     [short_key(random), short_key(random)].concat()
 }
 
 /// Does something to `db` that depends only on `seed`.
 fn change(db: &DB, seed: u64) {
-    let random = &mut Dice(seed);
+    let random = &mut TestRng(seed);
     let families = ["one", "two"].map(|name| db.cf_handle(name).unwrap());
     let mut batch = WriteBatch::in_lane(random.below(3) as usize);
     for _ in 0..=random.below(4) {
@@ -48,7 +48,7 @@ fn gets_walks_and_old_snapshots_are_those_of_a_database_without_a_buffer() {
         buffered(memory("b"), 300, 2_000),
         buffered(memory("c"), 3_000, 2_000).with_lanes(1),
     ];
-    let (mut random, mut snapshots) = (Dice(5), VecDeque::new());
+    let (mut random, mut snapshots) = (TestRng(5), VecDeque::new());
     for round in 0..4_000 {
         let seed = random.below(u64::MAX) | 1;
         databases.iter().for_each(|db| change(db, seed));

@@ -6,7 +6,7 @@ use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{self, Region, RegionEpoch, TxnEffect};
 use braid_rows::{IteratorMode, Options, WriteBatch};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use tempfile::TempDir;
 
 use super::*;
@@ -64,7 +64,7 @@ impl CompactionFixture {
         boundary.open(&db).expect("readable");
         let region = Region { id: 7, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), ..Default::default() };
         let data = RegionData::open(Arc::clone(&db), &region, Arc::clone(&boundary));
-        let mut random = Dice::new(1);
+        let mut random = TestRng::new(1);
         for revision in 2..=newest {
             let value = random.bytes(bytes);
             let change = pb::Change {
@@ -136,7 +136,7 @@ async fn what_is_deleted_is_free_once_that_revision_is_compacted() {
     let done = move || _ = pass.send(());
     let compaction = CompactionWorker::start(db, boundary, Duration::ZERO, Duration::ZERO, done).expect("a thread");
     compaction.attach_regions(&store.regions);
-    let value = Dice::new(1).bytes(bytes);
+    let value = TestRng::new(1).bytes(bytes);
     let key = |revision: i64| user_key(format!("k{revision}").as_bytes());
     let apply = |revision, changes| {
         let txn = TxnEffect { revision, changes, ..Default::default() };

@@ -5,7 +5,7 @@ use braid_proto::id::RegionId;
 use braid_proto::key::user_key;
 use braid_proto::pb::{Change, LockRow, LockToken, TxnEffect, Wipe, region_request, region_response};
 use braid_rows::{IteratorMode, LiveFile, WouldBlockReason, WriteBatch, try_nonblocking};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use braid_store_core::record::put_varint;
 use rocksdb::perf;
 
@@ -49,7 +49,7 @@ pub fn open(dir: &tempfile::TempDir) -> (Arc<DB>, Arc<CompactionBoundary>) {
 
 /// Bytes that cannot be compressed.
 fn noise(bytes: usize) -> Vec<u8> {
-    Dice::new(1).bytes(bytes)
+    TestRng::new(1).bytes(bytes)
 }
 
 fn wanting(want: SpacePressure) -> ReclaimDemand {
@@ -78,7 +78,7 @@ fn swept(store: &TestStore) -> u64 {
 fn a_pass_writes_what_it_keeps_once_while_clients_write() {
     let dir = tempfile::tempdir().expect("a folder");
     let (db, boundary) = open(&dir);
-    let (history, mut dice) = (db.cf_handle(HISTORY).expect("a family"), Dice::new(1));
+    let (history, mut dice) = (db.cf_handle(HISTORY).expect("a family"), TestRng::new(1));
     let mut supersede = |revision: i64| {
         let mut row = Vec::new();
         put_varint(&mut row, revision.unsigned_abs());

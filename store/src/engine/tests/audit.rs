@@ -11,7 +11,7 @@ fn replica(seed: u64) -> RegionData {
         (Arc::new(DB::open_memory(&braid_rows::memory::MemoryRowDisk::default(), "rows")), Arc::default());
     continue_series(&db, &boundary, None, 1).expect("written");
     let data = RegionData::open(db, &region(), boundary);
-    let (mut random, mut history) = (Dice(seed), HistoryModel { revision: 1, ..Default::default() });
+    let (mut random, mut history) = (TestRng(seed), HistoryModel { revision: 1, ..Default::default() });
     let mut txns: Vec<TxnEffect> = (0..40).map(|_| history.txn(&mut random, 20)).collect();
     let revision = history.revision + 1;
     let put = |n: u32| pb::Change {

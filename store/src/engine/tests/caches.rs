@@ -32,7 +32,7 @@ fn large(dir: &TempDir) -> DB {
 #[test]
 fn a_get_reads_a_few_blocks_even_if_the_index_is_larger_than_the_cache() {
     let dir = tempfile::tempdir().expect("a temporary folder");
-    let (db, mut random) = (large(&dir), Dice(1));
+    let (db, mut random) = (large(&dir), TestRng(1));
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut counts = PerfContext::default();
     for _ in 0..200 {
@@ -46,7 +46,7 @@ fn a_get_reads_a_few_blocks_even_if_the_index_is_larger_than_the_cache() {
 #[test]
 fn a_miss_in_the_caches_is_never_taken_for_an_absent_key_or_the_end_of_a_range() {
     let dir = tempfile::tempdir().expect("a temporary folder");
-    let (db, mut random) = (large(&dir), Dice(2));
+    let (db, mut random) = (large(&dir), TestRng(2));
     let reader = EngineReader::now(&db);
     let (mut hits, mut misses, mut number) = (0_u32, 0_u32, 0);
     // Which blocks the cache keeps differs from run to run, so it takes more or fewer reads to see enough of both.

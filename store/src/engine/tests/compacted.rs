@@ -12,7 +12,7 @@ struct CompactedFixture {
     history: HistoryModel,
     /// (revision, sub, key) of every change, in order.
     made: Vec<(i64, u32, Bytes)>,
-    random: Dice,
+    random: TestRng,
 }
 
 const KEYS: u64 = 30;
@@ -25,7 +25,7 @@ impl CompactedFixture {
         let db = open_with(&dir, &boundary);
         boundary.open(&db).expect("readable");
         let data = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
-        let random = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let random = TestRng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let history = HistoryModel { revision: 1, ..Default::default() };
         Self { dir, db, boundary, data, history, made: Vec::new(), random }
     }

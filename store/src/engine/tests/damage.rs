@@ -74,7 +74,7 @@ fn a_damaged_version_fails_reads_at_its_revision_only() {
 
 /// The keys `k...` and `z...`. Only the latter have history. In the file of live records, a block in the middle of `k...` is damaged.
 fn cut_off(dir: &TempDir) -> RegionData {
-    let mut random = Dice(3);
+    let mut random = TestRng(3);
     let mut noise = |bytes: usize| (0..bytes).map(|_| random.below(256) as u8).collect::<Vec<u8>>();
     let put = |name: String, revision: i64, value: Vec<u8>| pb::Change {
         key: user_key(name.as_bytes()),

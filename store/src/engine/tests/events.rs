@@ -69,7 +69,7 @@ fn scene(transactions: u64) -> EventsFixture {
     let db = open_with(&dir, &boundary);
     boundary.open(&db).expect("readable");
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
-    let mut random = Dice(77);
+    let mut random = TestRng(77);
     let mut history = HistoryModel { revision: 1, ..Default::default() };
     let mut made = Vec::new();
     for _ in 0..transactions {
@@ -93,7 +93,7 @@ fn every_source_tells_the_same() {
     let child = Region { id: 8, ..region() };
     let from_versions = RegionData::open(Arc::clone(&db), &child, Arc::clone(&boundary));
     assert_eq!(from_versions.snapshot().expect("readable").published().events_mark, history.revision);
-    let mut random = Dice(3);
+    let mut random = TestRng(3);
     let inherited = RegionData::open(Arc::clone(&db), &Region { id: 9, ..region() }, Arc::clone(&boundary));
     inherited.inherit(&data);
     for after in [1, 2, history.revision / 2, history.revision - 5, history.revision] {
@@ -256,7 +256,7 @@ fn limited_history_ends_between_revisions_and_continues_without_gaps() {
     let EventsFixture { dir, db, boundary, data, history, made } = scene(500);
     let reopened = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
     let child = RegionData::open(Arc::clone(&db), &Region { id: 8, ..region() }, Arc::clone(&boundary));
-    let mut random = Dice(5);
+    let mut random = TestRng(5);
     for data in [&data, &reopened, &child] {
         let snapshot = data.snapshot().expect("readable");
         let (mut all, mut next, mut ahead) = (Vec::new(), Some((1, u32::MAX)), ChangeReadAhead::default());

@@ -99,7 +99,7 @@ fn keys_with_thirty_versions_and_zero_bytes_are_read_at_every_revision() {
         let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
         let mut naive = Naive::default();
         naive.history.revision = 1;
-        let mut random = Dice(0xdeeb + first);
+        let mut random = TestRng(0xdeeb + first);
         for round in 0..30 {
             let mut txns = Vec::new();
             for name in &names {

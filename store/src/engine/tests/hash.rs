@@ -73,7 +73,7 @@ fn naive(history: &HistoryModel, range: &KeyRange, boundary: i64, revision: i64)
 #[test]
 fn replicas_agree_whatever_each_has_dropped() {
     for seed in 1..=6_u64 {
-        let mut random = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = TestRng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let mut history = HistoryModel { revision: 1, ..Default::default() };
         let (keeps, drops) = (Replica::new(), Replica::new());
         let mut dropped = false;
@@ -109,7 +109,7 @@ fn replicas_agree_whatever_each_has_dropped() {
 
 #[test]
 fn what_reads_at_one_revision_show_hashes_the_same_after_its_compaction() {
-    let mut random = Dice(31);
+    let mut random = TestRng(31);
     let mut history = HistoryModel { revision: 1, ..Default::default() };
     let replica = Replica::new();
     for _ in 0..80 {
@@ -126,7 +126,7 @@ fn what_reads_at_one_revision_show_hashes_the_same_after_its_compaction() {
 
 #[test]
 fn parts_make_the_whole() {
-    let mut random = Dice(77);
+    let mut random = TestRng(77);
     let mut history = HistoryModel { revision: 1, ..Default::default() };
     let replica = Replica::new();
     for _ in 0..80 {
@@ -146,7 +146,7 @@ fn parts_make_the_whole() {
 
 #[test]
 fn pieces_make_the_whole() {
-    let mut random = Dice(78);
+    let mut random = TestRng(78);
     let mut history = HistoryModel { revision: 1, ..Default::default() };
     let replica = Replica::new();
     for _ in 0..80 {
@@ -165,7 +165,7 @@ fn pieces_make_the_whole() {
 
 #[test]
 fn damage_anywhere_makes_another_hash() {
-    let mut random = Dice(5);
+    let mut random = TestRng(5);
     let mut history = HistoryModel { revision: 1, ..Default::default() };
     let replica = Replica::new();
     for _ in 0..60 {
@@ -206,7 +206,7 @@ fn damage_anywhere_makes_another_hash() {
 
 #[test]
 fn what_the_store_may_have_dropped_is_not_hashed() {
-    let mut random = Dice(6);
+    let mut random = TestRng(6);
     let mut history = HistoryModel { revision: 1, ..Default::default() };
     let replica = Replica::new();
     for _ in 0..20 {

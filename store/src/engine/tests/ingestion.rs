@@ -46,7 +46,7 @@ fn parts(db: &DB, made: &ChangeHistory) -> [LoadedRows; 2] {
     ranges.map(|(start, end)| build_ingest_rows(db, &made.by_key(&KeyRange { start, end })).expect("sound"))
 }
 
-fn agrees(data: &RegionData, history: &HistoryModel, made: &ChangeHistory, random: &mut Dice) {
+fn agrees(data: &RegionData, history: &HistoryModel, made: &ChangeHistory, random: &mut TestRng) {
     for revision in 1..=history.revision {
         check(data, history, revision, random, KEYS);
     }
@@ -63,7 +63,7 @@ fn every_read_and_watch_shows_what_was() {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let db = open(&dir);
         let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-        let mut random = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = TestRng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let (mut history, mut made) = (HistoryModel { revision: 1, ..Default::default() }, ChangeHistory::default());
         (0..60).for_each(|_| made.add(&history.txn(&mut random, KEYS)));
 
@@ -125,7 +125,7 @@ fn a_key_that_one_transaction_has_changed_twice_comes_back_as_it_was() {
 fn after_a_power_failure_they_are_taken_in_again() {
     let (disk, dir) = (MemoryRowDisk::default(), tempfile::tempdir().expect("a temporary folder"));
     let open = || Arc::new(DB::open_memory(&disk, dir.path()));
-    let mut random = Dice(5);
+    let mut random = TestRng(5);
     let (mut history, mut made) = (HistoryModel { revision: 1, ..Default::default() }, ChangeHistory::default());
     (0..60).for_each(|_| made.add(&history.txn(&mut random, KEYS)));
     let parts = parts(&open(), &made);
@@ -139,7 +139,7 @@ fn after_a_power_failure_they_are_taken_in_again() {
 }
 
 /// Reads at every revision show this history, with and without counts.
-fn reads_as(data: &RegionData, history: &HistoryModel, random: &mut Dice) {
+fn reads_as(data: &RegionData, history: &HistoryModel, random: &mut TestRng) {
     for _ in 0..2 {
         for revision in 1..=history.revision {
             check(data, history, revision, random, KEYS);
@@ -154,7 +154,7 @@ fn rows_of_a_load_that_was_interrupted_are_in_no_read_of_what_was_there_before()
     let open = || Arc::new(DB::open_memory(&disk, dir.path()));
     let db = open();
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-    let (mut random, mut history) = (Dice(8), HistoryModel { revision: 1, ..Default::default() });
+    let (mut random, mut history) = (TestRng(8), HistoryModel { revision: 1, ..Default::default() });
     for _ in 0..30 {
         data.apply(&[history.txn(&mut random, KEYS)], &[], &[], WriteBatch::default()).expect("applied");
     }
@@ -178,7 +178,7 @@ fn rows_of_a_load_that_was_interrupted_are_in_no_read_of_what_was_there_before()
 /// A replica that no quorum reaches answers reads up to its marks, before the entry is applied again.
 #[test]
 fn wherever_the_process_ends_no_revision_is_named_whose_rows_are_missing() {
-    let mut random = Dice(7);
+    let mut random = TestRng(7);
     let (mut history, mut made) = (HistoryModel { revision: 1, ..Default::default() }, ChangeHistory::default());
     (0..60).for_each(|_| made.add(&history.txn(&mut random, KEYS)));
     for power_fails in [false, true] {
@@ -232,7 +232,7 @@ fn leases_find_their_keys() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let db = open(&dir);
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-    let (mut random, mut model) = (Dice(9), Leased { revision: 1, ..Default::default() });
+    let (mut random, mut model) = (TestRng(9), Leased { revision: 1, ..Default::default() });
     (0..90).for_each(|_| _ = model.txn(&mut random, &region().range()));
     let live = model.live.iter().map(|(key, record)| {
         let Record { create_revision, mod_revision, version, lease, value } = record.clone();

@@ -50,7 +50,7 @@ impl Leased {
     }
 
     /// A few changes in `within`. Sometimes all of its keys are deleted first, or all that have one of the leases.
-    pub fn txn(&mut self, random: &mut Dice, within: &KeyRange) -> TxnEffect {
+    pub fn txn(&mut self, random: &mut TestRng, within: &KeyRange) -> TxnEffect {
         self.revision += 1;
         let mut changes = Vec::new();
         let kind = random.below(30);
@@ -123,7 +123,7 @@ fn visited(walk: &mut dyn FnMut(Visit<'_>) -> Result<(), Damaged>) -> Vec<(Bytes
 }
 
 /// Checks that index, walk and model agree about every lease, in ranges inside `side`.
-pub fn agree(data: &RegionData, side: &Region, model: &Leased, random: &mut Dice) {
+pub fn agree(data: &RegionData, side: &Region, model: &Leased, random: &mut TestRng) {
     let snapshot = data.snapshot().expect("readable");
     let views: [&dyn BaseView; 2] = [data, &snapshot];
     for inside in [side.range(), range(random, KEYS).intersect(&side.range())] {
@@ -149,7 +149,7 @@ fn index_and_walk_agree_while_keys_change_and_regions_split() {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let db = open(&dir);
         let open = |side: &Region| RegionData::open(Arc::clone(&db), side, Arc::default());
-        let mut random = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = TestRng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let mut model = Leased { revision: 1, ..Default::default() };
         let mut sides: Vec<(RegionData, Region)> = vec![(open(&region()), region())];
         for step in 0..160_u64 {
@@ -193,7 +193,7 @@ fn rows_too_many_do_no_harm() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let db = open(&dir);
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-    let mut random = Dice(5);
+    let mut random = TestRng(5);
     let mut model = Leased { revision: 1, ..Default::default() };
     for _ in 0..40 {
         let txn = model.txn(&mut random, &region().range());
@@ -229,7 +229,7 @@ fn rows_go_and_come_with_the_records_of_a_region() {
     let db = open(&dir);
     let (left, right) = (Region { end: key(60), ..region() }, Region { id: 8, start: key(60), ..region() });
     let sides = [&left, &right].map(|side| RegionData::open(Arc::clone(&db), side, Arc::default()));
-    let mut random = Dice(17);
+    let mut random = TestRng(17);
     let mut model = Leased { revision: 1, ..Default::default() };
     for _ in 0..60 {
         for (data, side) in sides.iter().zip([&left, &right]) {

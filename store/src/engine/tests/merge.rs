@@ -36,7 +36,7 @@ fn apply(data: &RegionData, revision: i64, changes: Vec<pb::Change>) {
 
 /// Applies the next transaction, each change where it belongs. The changes on both sides have the same revision, as in a transaction over
 /// both regions.
-fn step(history: &mut HistoryModel, random: &mut Dice, left: &RegionData, right: &RegionData) {
+fn step(history: &mut HistoryModel, random: &mut TestRng, left: &RegionData, right: &RegionData) {
     let txn = history.txn(random, KEYS);
     let (low, high): (Vec<_>, Vec<_>) = txn.changes.into_iter().partition(|change| change.key < key(20));
     for (data, changes) in [(left, low), (right, high)] {
@@ -66,7 +66,7 @@ struct Merged {
     data: RegionData,
     region: Region,
     history: HistoryModel,
-    random: Dice,
+    random: TestRng,
     /// Newest revision before the merge.
     before: i64,
 }
@@ -82,7 +82,7 @@ fn scene(seed: u64, into_left: bool, counted: bool) -> Merged {
         left.build_counts().expect("counted");
         right.build_counts().expect("counted");
     }
-    let mut random = Dice(0x3e76e + seed);
+    let mut random = TestRng(0x3e76e + seed);
     let mut history = HistoryModel { revision: 1, ..Default::default() };
     for _ in 0..80 {
         step(&mut history, &mut random, &left, &right);
@@ -230,7 +230,7 @@ fn what_has_changed_elsewhere_is_read_anew_when_it_comes_back() {
     let db = open(&dir);
     let (left, right) = sides();
     let data = RegionData::open(Arc::clone(&db), &whole(7), Arc::default());
-    let mut random = Dice(0x7e1d);
+    let mut random = TestRng(0x7e1d);
     let mut history = HistoryModel { revision: 1, ..Default::default() };
     for _ in 0..40 {
         let txn = history.txn(&mut random, KEYS);

@@ -104,7 +104,7 @@ struct Hosts {
     dir: TempDir,
     model: Leased,
     leases: BTreeMap<i64, StoredLease>,
-    random: Dice,
+    random: TestRng,
 }
 
 impl Hosts {
@@ -211,7 +211,7 @@ fn leases_and_the_index_of_their_keys_come_through_raft_snapshots() {
         dir: tempfile::tempdir().expect("a temporary folder"),
         model: Leased { revision: 1, ..Default::default() },
         leases: BTreeMap::new(),
-        random: Dice(0x1ea5e),
+        random: TestRng(0x1ea5e),
     };
     // The third host was never told of the region, so it gets everything by snapshot.
     for host in [1, 2] {

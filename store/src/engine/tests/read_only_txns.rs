@@ -31,7 +31,7 @@ fn read(
 fn the_ranges_of_a_transaction_see_what_plain_ones_see() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let data = RegionData::open(open(&dir), &region(), Arc::default());
-    let (mut random, mut history) = (Dice(77), HistoryModel { revision: 1, ..HistoryModel::default() });
+    let (mut random, mut history) = (TestRng(77), HistoryModel { revision: 1, ..HistoryModel::default() });
     for round in 0..300 {
         data.apply(&[history.txn(&mut random, 60)], &[], &[], WriteBatch::default()).expect("applied");
         let now = (history.revision - random.below(3) as i64).max(1);
@@ -66,7 +66,7 @@ fn the_first_count_makes_the_others_cheap() {
     let data = RegionData::open(open(&dir), &region(), Arc::default());
     let mut history = HistoryModel { revision: 1, ..HistoryModel::default() };
     for _ in 0..50 {
-        data.apply(&[history.txn(&mut Dice(history.revision as u64), 60)], &[], &[], WriteBatch::default())
+        data.apply(&[history.txn(&mut TestRng(history.revision as u64), 60)], &[], &[], WriteBatch::default())
             .expect("applied");
     }
     let all = RangeRequest { key: "k".into(), range_end: "l".into(), limit: 1_000, ..RangeRequest::default() };

@@ -5,7 +5,7 @@ use super::*;
 const MB: u64 = 1 << 20;
 
 fn fill(data: &RegionData, revision: &mut i64, keys: impl Iterator<Item = String>, bytes: usize) {
-    let mut random = Dice(0x512e);
+    let mut random = TestRng(0x512e);
     for key in keys {
         *revision += 1;
         // Random, so that it does not compress.

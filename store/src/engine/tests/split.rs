@@ -13,11 +13,11 @@ fn at_20() -> (Region, Region) {
 }
 
 /// A range inside `region`.
-fn inside(region: &Region, random: &mut Dice) -> KeyRange {
+fn inside(region: &Region, random: &mut TestRng) -> KeyRange {
     range(random, 40).intersect(&region.range())
 }
 
-fn check_side(data: &RegionData, side: &Region, history: &HistoryModel, revision: i64, random: &mut Dice) {
+fn check_side(data: &RegionData, side: &Region, history: &HistoryModel, revision: i64, random: &mut TestRng) {
     let snapshot = data.snapshot().expect("readable");
     for _ in 0..4 {
         let range = inside(side, random);
@@ -36,7 +36,7 @@ fn both_sides_of_a_split_read_what_was_before_it_and_after() {
         if counted {
             parent.build_counts().expect("counted");
         }
-        let mut random = Dice(0x5b117 + u64::from(counted));
+        let mut random = TestRng(0x5b117 + u64::from(counted));
         let mut history = HistoryModel { revision: 1, ..Default::default() };
         for _ in 0..60 {
             let txn = history.txn(&mut random, 40);
@@ -91,7 +91,7 @@ fn a_child_says_which_changes_it_does_not_know() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let db = open(&dir);
     let parent = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-    let mut random = Dice(3);
+    let mut random = TestRng(3);
     let mut history = HistoryModel { revision: 1, ..Default::default() };
     while history.live(&at_20().1.range(), i64::MAX).is_empty() {
         let txn = history.txn(&mut random, 40);
@@ -148,7 +148,7 @@ fn the_data_of_a_region_lies_in_its_ranges_and_nowhere_else() {
     let (left_region, right_region) = at_20();
     let left = RegionData::open(Arc::clone(&db), &left_region, Arc::default());
     let right = RegionData::open(Arc::clone(&db), &right_region, Arc::default());
-    let mut random = Dice(11);
+    let mut random = TestRng(11);
     let mut history = HistoryModel { revision: 1, ..Default::default() };
     for _ in 0..60 {
         let mut txn = history.txn(&mut random, 40);

@@ -59,7 +59,7 @@ fn are_loaded(data: &RegionData) -> bool {
 
 #[test]
 fn they_are_exact_whenever_the_process_ends() {
-    let ((disk, mut data), mut random) = (stored(), Dice(7));
+    let ((disk, mut data), mut random) = (stored(), TestRng(7));
     for number in 2..20 {
         for _ in 0..random.below(4) {
             let first = random.below(2 * KEYS);
@@ -141,7 +141,7 @@ fn they_are_stale_after_changes_that_no_later_event_shows() {
 
 #[test]
 fn the_last_keys_are_found_through_them_at_any_revision() {
-    let ((_disk, data), mut random) = (stored(), Dice(3));
+    let ((_disk, data), mut random) = (stored(), TestRng(3));
     flip(&data, 11, 2_000..2 * KEYS, false);
     pass(&data);
     for _ in 0..30 {

@@ -33,14 +33,14 @@ fn shown(version: KeyVersion) -> (Bytes, i64, Option<Bytes>, i64) {
 fn pages_make_the_whole_history_while_it_goes_on() {
     let mut pages = 0;
     for seed in 1..=12_u64 {
-        let mut random = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = TestRng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let dir = tempfile::tempdir().expect("a temporary folder");
         let boundary = Arc::new(CompactionBoundary::default());
         let db = open_with(&dir, &boundary);
         boundary.open(&db).expect("readable");
         let data = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
         let mut history = HistoryModel { revision: 1, ..Default::default() };
-        let go_on = |history: &mut HistoryModel, random: &mut Dice, txns: u64| {
+        let go_on = |history: &mut HistoryModel, random: &mut TestRng, txns: u64| {
             for _ in 0..txns {
                 data.apply(&[history.txn(random, KEYS)], &[], &[], WriteBatch::default()).expect("applied");
             }

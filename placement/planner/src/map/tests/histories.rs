@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::*;
 
@@ -20,7 +20,7 @@ struct Replica {
 }
 
 struct Cluster {
-    dice: Dice,
+    dice: TestRng,
     first: Vec<Region>,
     /// Regions as their majorities know them.
     regions: BTreeMap<u64, Replica>,
@@ -45,7 +45,7 @@ fn place_of(key: &Bytes, end: bool) -> u64 {
 impl Cluster {
     fn new(seed: u64) -> Self {
         let mut cluster = Self {
-            dice: Dice::new(seed),
+            dice: TestRng::new(seed),
             first: Vec::new(),
             regions: BTreeMap::new(),
             held: BTreeMap::new(),

@@ -1,11 +1,11 @@
 //! Indexes and sums always match a fresh count.
 
 use braid_proto::pb::{Peer, Region, RegionEpoch};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::*;
 
-fn random_news(dice: &mut Dice, id: u64, version: u64) -> ReportedRegion {
+fn random_news(dice: &mut TestRng, id: u64, version: u64) -> ReportedRegion {
     let first = dice.below(5);
     let peers: Vec<Peer> = (0..3)
         .map(|at| Peer { learner: at == 2 && dice.below(4) == 0, ..Peer::voter(id * 10 + at, (first + at) % 5 + 1) })
@@ -56,7 +56,7 @@ fn check(map: &RegionMap) {
 #[test]
 fn the_map_counts_as_if_counted_anew() {
     for seed in 1..=20 {
-        let (mut dice, mut map) = (Dice(seed), RegionMap::new(vec!["zone".to_owned()]));
+        let (mut dice, mut map) = (TestRng(seed), RegionMap::new(vec!["zone".to_owned()]));
         for step in 0..200 {
             let id = 1 + dice.below(30);
             match dice.below(7) {
@@ -80,7 +80,7 @@ fn the_map_counts_as_if_counted_anew() {
 
 #[test]
 fn the_map_forgets_what_a_newer_region_covers_and_refuses_older_reports() {
-    let (mut dice, mut map) = (Dice(5), RegionMap::new(Vec::new()));
+    let (mut dice, mut map) = (TestRng(5), RegionMap::new(Vec::new()));
     (1..=4).for_each(|id| _ = map.on_leader_report(random_news(&mut dice, id, 3), 0));
     let mut merged = random_news(&mut dice, 2, 4);
     merged.region.end = "004".into();
@@ -105,7 +105,7 @@ fn schedulers_go_around_a_set_from_any_point() {
 
 #[test]
 fn new_amounts_are_counted_and_no_message_stays_in_memory() {
-    let (mut dice, mut map) = (Dice(1), RegionMap::default());
+    let (mut dice, mut map) = (TestRng(1), RegionMap::default());
     (1..=5).for_each(|id| map.put_store(StoreId(id), BTreeMap::new(), 1.0));
     let first = random_news(&mut dice, 1, 1);
     for keys in [5, 0, 7] {

@@ -2,12 +2,12 @@
 
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::RestoredLease;
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::*;
 use crate::merge::ArchiveMerger;
 
-fn change(random: &mut Dice, revision: i64, sub: u32) -> RestoredChange {
+fn change(random: &mut TestRng, revision: i64, sub: u32) -> RestoredChange {
     let value = vec![b'a' + random.roll(4) as u8; random.roll(40_000)];
     let key = format!("key {}", random.roll(50)).into();
     let kv = KeyValue { key, value: value.into(), mod_revision: revision, version: 1, ..KeyValue::default() };
@@ -15,7 +15,7 @@ fn change(random: &mut Dice, revision: i64, sub: u32) -> RestoredChange {
 }
 
 /// Random changes, in order.
-fn changes(random: &mut Dice) -> Vec<(i64, RestoredChange)> {
+fn changes(random: &mut TestRng) -> Vec<(i64, RestoredChange)> {
     let mut revision = 1;
     let mut all = Vec::new();
     for _ in 0..random.roll(60) {
@@ -44,7 +44,7 @@ fn read(bytes: &[u8]) -> Result<FileDigest, ArchiveReadError> {
 #[test]
 fn what_is_cut_into_files_comes_back_in_order() {
     for seed in 0..40 {
-        let random = &mut Dice::new(seed);
+        let random = &mut TestRng::new(seed);
         let all = changes(random);
         let mut files = vec![Vec::new(); 1 + random.roll(5)];
         for change in &all {
@@ -68,7 +68,7 @@ fn what_is_cut_into_files_comes_back_in_order() {
 
 #[test]
 fn whatever_has_changed_or_is_missing_is_found() {
-    let random = &mut Dice::new(1);
+    let random = &mut TestRng::new(1);
     let all: Vec<_> = (1..200).map(|revision| (revision, change(random, revision, 0))).collect();
     let (bytes, seal) = write(&all, RestorePart::default());
     assert!(all.len() > 100 && read(&bytes).expect("whole") == seal && seal.bytes == bytes.len() as u64);
@@ -99,7 +99,7 @@ fn others_files_are_told_apart() {
 
 #[test]
 fn a_file_can_be_ended_while_it_grows() {
-    let random = &mut Dice::new(3);
+    let random = &mut TestRng::new(3);
     let mut writer = ArchiveWriter::begin(Vec::new()).expect("memory takes it");
     for revision in 1..20 {
         writer.change(revision, change(random, revision, 0)).expect("memory takes it");

@@ -1,18 +1,18 @@
-//! One [`Dice`] for several tasks.
+//! One [`TestRng`] for several tasks.
 
 use std::sync::Arc;
 
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use parking_lot::Mutex;
 
 /// Clones share the same sequence.
 #[derive(Clone, Debug)]
-pub struct SharedRng(Arc<Mutex<Dice>>);
+pub struct SharedRng(Arc<Mutex<TestRng>>);
 
 impl SharedRng {
     /// The sequence of `seed`.
     pub fn new(seed: u64) -> Self {
-        Self(Arc::new(Mutex::new(Dice::new(seed))))
+        Self(Arc::new(Mutex::new(TestRng::new(seed))))
     }
 
     /// A new sequence that is independent of this one.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Follow, RegionEpoch, RegionEvent, RegionEvents, RegionFrontier, StoreFrontier};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use parking_lot::Mutex;
 
 use super::super::{EventMerger, MergerEffect, MergerLimits, PieceRoute, RelocateReason};
@@ -20,7 +20,7 @@ const STEPS: usize = 300;
 const STORES: u64 = 3;
 const KEYS: &[&str] = &["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 
-fn some_index(random: &mut Dice, len: usize) -> usize {
+fn some_index(random: &mut TestRng, len: usize) -> usize {
     random.below(len as u64) as usize
 }
 
@@ -120,7 +120,7 @@ struct Watch {
 }
 
 struct World {
-    random: Dice,
+    random: TestRng,
     merge: EventMerger,
     /// Whether stores sometimes promise more than they know. Wrong promises from before a piece was followed again cannot be detected, so
     /// regions do not move then, and all watches start now.
@@ -142,7 +142,7 @@ struct World {
 
 impl World {
     fn new(seed: u64, lies: bool) -> Self {
-        let mut random = Dice::new(seed);
+        let mut random = TestRng::new(seed);
         let small = MergerLimits {
             group_events: 6,
             total_bytes: 1_500,

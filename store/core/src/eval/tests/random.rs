@@ -11,7 +11,7 @@ use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use braid_proto::pb::{Change, EtcdError, region_response};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use bytes::Bytes;
 
 use super::etcd::{self, Expected};
@@ -45,7 +45,7 @@ enum Outcome {
 
 /// A region's leader and its sequencer, and etcd to compare with.
 struct EvalHarness {
-    random: Dice,
+    random: TestRng,
     etcd: Etcd,
     base: ModelView,
     overlay: Overlay,
@@ -68,7 +68,7 @@ struct EvalHarness {
 impl EvalHarness {
     fn new(seed: u64) -> Self {
         Self {
-            random: Dice::new(seed),
+            random: TestRng::new(seed),
             etcd: Etcd::new(Dialect::Etcd),
             base: ModelView::default(),
             overlay: Overlay::default(),

@@ -9,7 +9,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::key::user_key;
 use braid_proto::pb::{Region, RegionEntry, region_response};
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use bytes::Bytes;
 use prost::Message;
 
@@ -21,18 +21,18 @@ use crate::view::tests::model::ModelView;
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
-fn some_key(random: &mut Dice) -> Bytes {
+fn some_key(random: &mut TestRng) -> Bytes {
     Bytes::from(KEYS[random.below(4) as usize])
 }
 
 /// A range of one key, or of all keys from one on.
-fn some_end(random: &mut Dice) -> Bytes {
+fn some_end(random: &mut TestRng) -> Bytes {
     if random.below(3) == 0 { Bytes::from_static(b"\0") } else { Bytes::new() }
 }
 
 // ---------------------------------------------------------------- programs
 
-fn request(random: &mut Dice, near: i64) -> EvalRequest {
+fn request(random: &mut TestRng, near: i64) -> EvalRequest {
     match random.below(6) {
         0 | 1 => EvalRequest::Put(put(random)),
         2 => EvalRequest::DeleteRange(delete(random)),
@@ -43,16 +43,16 @@ fn request(random: &mut Dice, near: i64) -> EvalRequest {
     }
 }
 
-fn put(random: &mut Dice) -> PutRequest {
+fn put(random: &mut TestRng) -> PutRequest {
     let value = Bytes::from(random.below(4).to_string());
     PutRequest { key: some_key(random), value, prev_kv: random.below(2) == 0, ..Default::default() }
 }
 
-fn delete(random: &mut Dice) -> DeleteRangeRequest {
+fn delete(random: &mut TestRng) -> DeleteRangeRequest {
     DeleteRangeRequest { key: some_key(random), range_end: some_end(random), prev_kv: random.below(2) == 0 }
 }
 
-fn branch(random: &mut Dice) -> Vec<RequestOp> {
+fn branch(random: &mut TestRng) -> Vec<RequestOp> {
     let mut touched = Vec::new();
     let mut ops = Vec::new();
     for _ in 0..random.below(4) {
@@ -85,7 +85,7 @@ fn branch(random: &mut Dice) -> Vec<RequestOp> {
 }
 
 /// The constants are near the current revisions, so that the result often depends on an unknown number.
-fn compare(random: &mut Dice, near: i64) -> Compare {
+fn compare(random: &mut TestRng, near: i64) -> Compare {
     use compare::{CompareTarget as T, TargetUnion as U};
     let revision = near + random.below(9) as i64 - 4;
     let (target, with) = match random.below(4) {
@@ -155,7 +155,7 @@ impl PipelineHarness {
 #[test]
 fn any_program_answers_as_one_etcd_would() {
     for seed in 1..=400_u64 {
-        let mut random = Dice::new(seed);
+        let mut random = TestRng::new(seed);
         let mut pipeline = Pipeline::new(Region { id: 7, epoch: Some(EPOCH), ..Default::default() });
         pipeline.on_leader(Term(5), Vec::new(), Vec::new(), &mut Vec::new());
         let mut world = PipelineHarness {

@@ -195,15 +195,15 @@ impl LockTable {
 #[cfg(test)]
 mod tests {
     use braid_proto::pb::LockRange;
-    use braid_scripts::dice::Dice;
+    use braid_scripts::rng::TestRng;
     use bytes::Bytes;
 
     use super::*;
 
     /// Up to four keys or ranges, some of them empty or unbounded.
-    fn spans(random: &mut Dice) -> Vec<(KeyRange, bool)> {
+    fn spans(random: &mut TestRng) -> Vec<(KeyRange, bool)> {
         let keys = ["a", "a\0", "b", "c", "c\0", "d", "e", "f", "g", ""];
-        let span = |random: &mut Dice| {
+        let span = |random: &mut TestRng| {
             let (start, end) = (Bytes::from(random.choose(&keys[..9])), Bytes::from(random.choose(&keys)));
             let span = if random.below(4) == 0 { KeyRange { start, end } } else { KeyRange::single(start) };
             (span, random.below(2) == 0)
@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn the_index_finds_the_same_locks_as_a_comparison_with_each() {
         for seed in 0..200 {
-            let (mut random, mut table) = (Dice::new(seed), LockTable::default());
+            let (mut random, mut table) = (TestRng::new(seed), LockTable::default());
             for seq in 1..40 {
                 let some = random.below(seq) + 1;
                 match random.below(8) {

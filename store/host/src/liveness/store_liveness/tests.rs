@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::*;
 
@@ -294,7 +294,7 @@ struct Clock {
 }
 
 impl Clock {
-    fn draw(random: &mut Dice) -> Clock {
+    fn draw(random: &mut TestRng) -> Clock {
         Clock { offset: random.below(1 << 50), rate_ppm: 990_000 + random.below(20_001) }
     }
 
@@ -314,14 +314,14 @@ fn support_expires_at_holder_before_granter() {
     assert!(renewed > 10_000, "the runs hold support most of the time: {renewed}");
 }
 
-fn table_of_any_grace(host: u64, incarnation: u64, random: &mut Dice) -> SupportTable {
+fn table_of_any_grace(host: u64, incarnation: u64, random: &mut TestRng) -> SupportTable {
     let grace = Duration::from_millis(random.below(3) * 700);
     SupportTable::new(host, incarnation, SupportConfig { grace, ..config() })
 }
 
 /// Returns in how many steps support was held. Real time runs in steps of 5 ms.
 fn run(seed: u64) -> u64 {
-    let mut random = Dice::new(seed);
+    let mut random = TestRng::new(seed);
     let clocks = [Clock::draw(&mut random), Clock::draw(&mut random)];
     let mut lives = [1, 1];
     let mut tables = [0, 1].map(|host| table_of_any_grace(host, 1, &mut random));
@@ -372,7 +372,7 @@ fn run(seed: u64) -> u64 {
 
 fn post(
     wire: &mut Vec<(u64, usize, u64, pb::Support)>,
-    random: &mut Dice,
+    random: &mut TestRng,
     real: u64,
     delay_max: u64,
     to: usize,

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 use raft::eraftpb::Entry;
 
 use super::*;
@@ -161,7 +161,7 @@ fn a_power_failure_after_a_purge_leaves_a_raft_state_and_a_note() {
     };
     write(1, state_and_note(5), true);
     // Another region fills more files than the engine keeps for reuse, and needs none of them.
-    let mut random = Dice::new(1);
+    let mut random = TestRng::new(1);
     for index in 6..16 {
         let entry = Entry { index, term: 5, data: random.bytes(1 << 20).into(), ..Default::default() };
         write(2, vec![LogOp::Append(vec![entry]), LogOp::Compact(index + 1)], true);

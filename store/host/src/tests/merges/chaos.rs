@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use braid_scripts::dice::Dice;
+use braid_scripts::rng::TestRng;
 
 use super::*;
 use crate::tests::cluster::clock;
@@ -128,7 +128,7 @@ fn step_towards(handle: &PeerHandle, term: Term, stores: &[u64], new_peer: u64) 
     soon(|done| handle.propose_change(term, region.region_epoch(), change, done)).is_ok()
 }
 
-fn key(rng: &mut Dice, n: usize) -> String {
+fn key(rng: &mut TestRng, n: usize) -> String {
     format!("{}{n}", (b'a' + rng.below(26) as u8) as char)
 }
 
@@ -154,7 +154,7 @@ fn run(seed: u64) -> Counts {
     cluster.keep_entries = 30;
     (1..=4).for_each(|host| cluster.start(host));
     cluster.create(&[region(1, "", "", &[1, 2, 3])]);
-    let mut rng = Dice(seed);
+    let mut rng = TestRng(seed);
     let mut counts = Counts::default();
     let mut asked: Vec<(String, mpsc::Receiver<ProposalOutcome>)> = Vec::new();
     let mut next_id = 100;

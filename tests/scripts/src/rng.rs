@@ -3,9 +3,9 @@
 
 /// An xorshift generator. Its state must not be 0.
 #[derive(Debug)]
-pub struct Dice(pub u64);
+pub struct TestRng(pub u64);
 
-impl Dice {
+impl TestRng {
     /// Takes any seed, also 0.
     pub fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
