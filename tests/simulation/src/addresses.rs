@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::net::Address;
+use crate::net::ComputerId;
 use crate::server;
 
 /// How DNS answers.
@@ -27,19 +27,19 @@ pub enum Dns {
 /// When a look-up gives up: the C library asks twice, and waits five seconds each time.
 const GIVEN_UP: Duration = Duration::from_secs(10);
 /// Numbers that no computer has, so that their addresses are unused at first. They are few, so that addresses are used again.
-const SPARE: [Address; 2] = [101, 102];
+const SPARE: [ComputerId; 2] = [101, 102];
 
 #[derive(Default)]
-struct Addresses {
+struct AddressTable {
     /// Computers that have lost their first address, and the one that they have now.
-    moved: BTreeMap<Address, Option<IpAddr>>,
+    moved: BTreeMap<ComputerId, Option<IpAddr>>,
     /// What DNS says about them, if that is not their first address.
-    published: BTreeMap<Address, IpAddr>,
+    published: BTreeMap<ComputerId, IpAddr>,
     dns: Dns,
 }
 
 thread_local! {
-    static ADDRESSES: RefCell<Addresses> = RefCell::default();
+    static ADDRESSES: RefCell<AddressTable> = RefCell::default();
 }
 
 /// Every computer has its first address, and DNS works.
@@ -47,34 +47,34 @@ pub fn begin() {
     ADDRESSES.take();
 }
 
-fn first(computer: Address) -> IpAddr {
+fn first(computer: ComputerId) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, computer as u8).into()
 }
 
 /// The address of a computer; `None`: it has vanished.
-pub fn of(computer: Address) -> Option<IpAddr> {
+pub fn of(computer: ComputerId) -> Option<IpAddr> {
     ADDRESSES.with_borrow(|addresses| addresses.moved.get(&computer).copied()).unwrap_or(Some(first(computer)))
 }
 
 /// The computer that has `ip` now.
-pub fn owner(ip: IpAddr) -> Option<Address> {
+pub fn owner(ip: IpAddr) -> Option<ComputerId> {
     (0..SPARE[0]).find(|computer| of(*computer) == Some(ip))
 }
 
 /// The addresses that a computer can be given.
 pub fn unused() -> Vec<IpAddr> {
-    let left: Vec<Address> = ADDRESSES.with_borrow(|addresses| addresses.moved.keys().copied().collect());
+    let left: Vec<ComputerId> = ADDRESSES.with_borrow(|addresses| addresses.moved.keys().copied().collect());
     SPARE.into_iter().chain(left).map(first).filter(|ip| owner(*ip).is_none()).collect()
 }
 
 /// Gives a computer an unused address, or takes its address away. DNS is not told.
-pub fn give(computer: Address, ip: Option<IpAddr>) {
+pub fn give(computer: ComputerId, ip: Option<IpAddr>) {
     assert_eq!(ip.and_then(owner), None, "{ip:?} is in use");
     ADDRESSES.with_borrow_mut(|addresses| _ = addresses.moved.insert(computer, ip));
 }
 
 /// Tells DNS the address of a computer, if it has one.
-pub fn publish(computer: Address) {
+pub fn publish(computer: ComputerId) {
     let record = of(computer).map(|ip| (computer, ip));
     ADDRESSES.with_borrow_mut(|addresses| addresses.published.extend(record));
 }

@@ -17,53 +17,53 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use crate::Setup;
-use crate::computers::{self, Outcome};
-use crate::net::Address;
-use crate::planted::Bug;
-use crate::scene::Scene;
+use crate::SimSetup;
+use crate::cluster_state::SimClusterState;
+use crate::computers::{self, ComputerExit};
+use crate::net::ComputerId;
+use crate::planted_bugs::PlantedBug;
 use crate::server::name;
 use crate::setup::MINUTE;
 
 mod administrator;
-mod auditor;
-mod bulk;
+mod admissible_load;
+mod bulk_delete;
 mod catch_up;
 mod channel;
 mod compactor;
-mod copier;
-mod filler;
-mod flooder;
-mod inspector;
+mod contention;
+mod data_dir_copies;
+mod disk_full;
+mod fault_scenarios;
+mod final_checks;
+mod health_poll;
+mod health_scenarios;
 mod leaders;
 mod lease_holder;
-mod lister;
+mod lease_id_reuse;
 mod liveness;
-mod messenger;
-mod mover;
-mod operator;
-mod racer;
-mod rights;
+mod overload;
+mod permissions;
+mod range_reads;
+mod read_after_write;
+mod report_audit;
 mod scale_in;
-mod splitter;
-mod tenant;
-mod victim;
+mod slow_move;
+mod split_during_txn;
 mod watch_probe;
-mod witness;
-mod workday;
 
-pub(super) use channel::{Channel, connect_to};
-pub use flooder::Flood;
-pub use workday::{Delay, Workday};
+pub use admissible_load::{AdmissibleLoad, DelayCause};
+pub(super) use channel::{SimChannel, connect_to};
+pub use overload::FloodSetup;
 
 /// How long a client waits for an answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after an error.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// What clients share with each other and with the judges.
 #[derive(Clone)]
-pub struct Book {
+pub struct SimClients {
     /// All requests and responses.
     pub record: Rc<RefCell<HistoryRecorder>>,
     /// Clients that have not sent all their requests yet.
@@ -76,11 +76,11 @@ pub struct Book {
     pub healed: Rc<RefCell<bool>>,
     pub servers: u64,
     /// The process that has only a proxy, if there is one.
-    pub separate_proxy: Option<Address>,
+    pub separate_proxy: Option<ComputerId>,
     /// The server that has no proxy, if there is one. Its clients use the separate proxy.
-    pub bare: Option<Address>,
+    pub bare: Option<ComputerId>,
     /// The server that most clients use; `None`: they are spread evenly.
-    pub favourite: Option<Address>,
+    pub favourite: Option<ComputerId>,
     /// Whether entries may be applied so late that leaders do not answer in time.
     pub applies_late: bool,
     /// Whether a region may have only a few locks, and deletes only a few keys at a time under them. Transactions then wait seconds.
@@ -90,45 +90,45 @@ pub struct Book {
     /// The keys of the last large delete or revocation, and until when it ran. Requests for them wait for it.
     pub bulk_work: Rc<RefCell<Option<(KeyRange, Duration)>>>,
     /// The real state of the cluster.
-    pub scene: Rc<Scene>,
+    pub cluster_state: Rc<SimClusterState>,
     /// Wrong reports, and requests that waited without a reason.
     pub untrue: Rc<RefCell<Vec<Violation>>>,
-    pub bug: Option<Bug>,
+    pub bug: Option<PlantedBug>,
 }
 
 fn now() -> HistoryTime {
     computers::elapsed().into()
 }
 
-impl Book {
+impl SimClients {
     /// Records a violation.
     fn violated(&self, property: &'static str, text: String) {
         self.untrue.borrow_mut().push(Violation { property, text });
     }
 
     /// Draws one of the processes that serve clients.
-    fn any_proxy(&self, random: &mut Random) -> Address {
+    fn any_proxy(&self, random: &mut Random) -> ComputerId {
         let drawn = 1 + random.below(self.servers + u64::from(self.separate_proxy.is_some()));
         self.proxy_of(drawn)
     }
 
     /// The process that serves the clients of `server`.
-    fn proxy_of(&self, server: Address) -> Address {
+    fn proxy_of(&self, server: ComputerId) -> ComputerId {
         self.separate_proxy.filter(|_| server > self.servers || self.bare == Some(server)).unwrap_or(server)
     }
 
-    fn connect_at(&self, server: Address) -> Channel {
+    fn connect_at(&self, server: ComputerId) -> SimChannel {
         connect_to(&name(self.proxy_of(server)))
     }
 
-    fn connect(&self, random: &mut Random) -> Channel {
+    fn connect(&self, random: &mut Random) -> SimChannel {
         let any = self.any_proxy(random);
         self.connect_at(self.favourite.filter(|_| random.below(4) > 0).unwrap_or(any))
     }
 
     /// Sends the requests of one client of `setup`, whatever the responses are, and rests in between.
-    pub async fn ask(self, keys: WorkloadKeys, setup: Setup, client: u32) -> Outcome {
-        let Setup { seed, requests, rest, range_compares, .. } = setup;
+    pub async fn run_kv_client(self, keys: WorkloadKeys, setup: SimSetup, client: u32) -> ComputerExit {
+        let SimSetup { seed, requests, rest, range_compares, .. } = setup;
         let mut random = Random::new(seed, 1_000 + u64::from(client));
         let mut generator = RequestGenerator::new(keys.clone(), seed, client, 1);
         if range_compares {
@@ -139,13 +139,13 @@ impl Book {
             while call(channel.clone(), KvOpRequest::get("is anybody there")).await.revision().is_none() {
                 sleep(PAUSE).await;
             }
-            self.one(&mut channel, &mut random, client, keys.open_accounts()).await;
+            self.send_and_record(&mut channel, &mut random, client, keys.open_accounts()).await;
             *self.begun.borrow_mut() = true;
         }
-        self.begins().await;
+        self.wait_first_response().await;
         for _ in 0..requests {
             let (_, request) = generator.draw();
-            let answer = self.one(&mut channel, &mut random, client, request.clone()).await;
+            let answer = self.send_and_record(&mut channel, &mut random, client, request.clone()).await;
             if let Some(revision) = answer.revision() {
                 generator.on_response(&request, &answer, revision);
             }
@@ -158,27 +158,33 @@ impl Book {
     }
 
     /// Waits for the cluster's first response.
-    async fn begins(&self) {
+    async fn wait_first_response(&self) {
         while !*self.begun.borrow() {
             sleep(PAUSE).await;
         }
     }
 
     /// Sends one request, and records it.
-    async fn one(&self, channel: &mut Channel, random: &mut Random, client: u32, request: KvOpRequest) -> KvOpResponse {
+    async fn send_and_record(
+        &self,
+        channel: &mut SimChannel,
+        random: &mut Random,
+        client: u32,
+        request: KvOpRequest,
+    ) -> KvOpResponse {
         let took_the_present = match &request {
             KvOpRequest::Range(range) => range.revision == 0,
             KvOpRequest::Compact(_) => false,
             KvOpRequest::Put(_) | KvOpRequest::DeleteRange(_) | KvOpRequest::Txn(_) => true,
         };
-        let steady = self.scene.steady(computers::elapsed());
+        let steady = self.cluster_state.steady(computers::elapsed());
         let asked = self.record.borrow_mut().on_request(client, now(), request.clone());
-        let answer = match timeout(ANSWER_TIMEOUT, call(channel.clone(), request.clone())).await {
+        let answer = match timeout(RESPONSE_TIMEOUT, call(channel.clone(), request.clone())).await {
             Ok(answer) => answer,
             Err(_) => KvOpResponse::rejected(&Status::deadline_exceeded("no answer in time")),
         };
         self.record.borrow_mut().on_response(asked, now(), answer.clone());
-        self.scene.history.borrow_mut().end_call(computers::elapsed(), answer.revision().is_some());
+        self.cluster_state.history.borrow_mut().end_call(computers::elapsed(), answer.revision().is_some());
         if took_the_present && answer == KvOpResponse::rejected(&Status::from(error::COMPACTED)) {
             self.violated("untrue words", "a request that names no revision is told that it is compacted".to_owned());
         }
@@ -191,7 +197,7 @@ impl Book {
     }
 
     /// Runs one watch after another, until the main clients have finished.
-    pub async fn watch(self, seed: u64, client: u32, areas: Vec<Bytes>) -> Outcome {
+    pub async fn watch(self, seed: u64, client: u32, areas: Vec<Bytes>) -> ComputerExit {
         let mut random = Random::new(seed, 2_000 + u64::from(client));
         while *self.busy.borrow() > 0 {
             let (newest, compacted) = (self.record.borrow().newest(), self.record.borrow().compacted());
@@ -228,7 +234,7 @@ impl Book {
     }
 }
 
-pub(super) async fn call(channel: Channel, request: KvOpRequest) -> KvOpResponse {
+pub(super) async fn call(channel: SimChannel, request: KvOpRequest) -> KvOpResponse {
     let mut client = KvClient::new(channel);
     match request {
         KvOpRequest::Range(range) => client.range(range).await.map(tonic::Response::into_inner).into(),

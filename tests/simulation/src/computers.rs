@@ -25,34 +25,34 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, advance, sleep_until};
 
 use crate::machine;
-use crate::net::{self, Address};
+use crate::net::{self, ComputerId};
 
 /// How a computer's program ends.
-pub type Outcome = Result<(), Box<dyn Error>>;
-type Program = Pin<Box<dyn Future<Output = Outcome>>>;
+pub type ComputerExit = Result<(), Box<dyn Error>>;
+type ComputerProgram = Pin<Box<dyn Future<Output = ComputerExit>>>;
 
 /// The computer of all clients.
-pub const CLIENTS: Address = 0;
+pub const CLIENTS: ComputerId = 0;
 /// A computer gets a turn after this many milliseconds even if nothing has arrived. What its timers send meanwhile leaves then.
 const PATROL: u64 = 5;
 
 thread_local! {
     /// The computer whose turn it is.
-    static HERE: Cell<Option<Here>> = const { Cell::new(None) };
+    static HERE: Cell<Option<CurrentComputer>> = const { Cell::new(None) };
     /// Milliseconds that the simulation has lasted.
     static NOW: Cell<u64> = const { Cell::new(0) };
 }
 
 #[derive(Clone, Copy)]
-struct Here {
-    computer: Address,
+struct CurrentComputer {
+    computer: ComputerId,
     /// When it was started: in the simulation, and by its own clock.
     begun: Duration,
     origin: Instant,
 }
 
 /// The computer whose turn it is.
-pub fn current() -> Option<Address> {
+pub fn current() -> Option<ComputerId> {
     HERE.get().map(|here| here.computer)
 }
 
@@ -69,8 +69,8 @@ pub struct Computers<'a> {
 }
 
 struct Computer<'a> {
-    start: Box<dyn Fn() -> Program + 'a>,
-    running: Option<Running>,
+    start: Box<dyn Fn() -> ComputerProgram + 'a>,
+    running: Option<ComputerRuntime>,
     /// It runs no tasks, but its clock continues.
     frozen: bool,
 }
@@ -83,24 +83,24 @@ impl<'a> Computers<'a> {
     }
 
     /// Adds a computer. Each time it is started, it runs the future that `start` returns.
-    pub fn add<F: Future<Output = Outcome> + 'static>(&mut self, start: impl Fn() -> F + 'a) {
+    pub fn add<F: Future<Output = ComputerExit> + 'static>(&mut self, start: impl Fn() -> F + 'a) {
         // `panics` has already recorded a panic.
         let program = move || AssertUnwindSafe(start()).catch_unwind().map(|ended| ended.unwrap_or(Ok(())));
         self.computers.push(Computer { start: Box::new(move || Box::pin(program())), running: None, frozen: false });
-        self.start(self.computers.len() as Address - 1);
+        self.start(self.computers.len() as ComputerId - 1);
     }
 
     /// Starts a computer that is down.
-    pub fn start(&mut self, computer: Address) {
+    pub fn start(&mut self, computer: ComputerId) {
         let Computer { start, running, frozen } = &mut self.computers[computer as usize];
         assert!(running.is_none(), "computer {computer} runs");
         *frozen = false;
         net::start(computer);
-        *running = Some(Running::new(computer, start()));
+        *running = Some(ComputerRuntime::new(computer, start()));
     }
 
     /// Ends everything that runs on a computer.
-    pub fn kill(&mut self, computer: Address) {
+    pub fn kill(&mut self, computer: ComputerId) {
         if let Some(running) = self.computers[computer as usize].running.take() {
             net::kill(computer);
             running.end();
@@ -108,12 +108,12 @@ impl<'a> Computers<'a> {
     }
 
     /// Freezes a computer, like a process that is suspended or a virtual machine that is moved.
-    pub fn freeze(&mut self, computer: Address) {
+    pub fn freeze(&mut self, computer: ComputerId) {
         self.computers[computer as usize].frozen = true;
     }
 
     /// Resumes a frozen computer, if it runs. For its tasks, the clock jumps.
-    pub fn thaw(&mut self, computer: Address) {
+    pub fn thaw(&mut self, computer: ComputerId) {
         let computer = &mut self.computers[computer as usize];
         if std::mem::take(&mut computer.frozen)
             && let Some(running) = &mut computer.running
@@ -123,7 +123,7 @@ impl<'a> Computers<'a> {
     }
 
     /// Calls `read` on a computer, with that computer's clock; `None`: it is down or frozen.
-    pub fn see<T>(&self, computer: Address, read: impl FnOnce() -> T) -> Option<T> {
+    pub fn inspect<T>(&self, computer: ComputerId, read: impl FnOnce() -> T) -> Option<T> {
         let Computer { running, frozen, .. } = &self.computers[computer as usize];
         let running = running.as_ref().filter(|_| !frozen)?;
         HERE.set(Some(running.here));
@@ -142,14 +142,14 @@ impl<'a> Computers<'a> {
     ///
     /// # Errors
     /// A computer's program has failed.
-    pub fn turn(&mut self) -> Result<bool, String> {
-        let awake = |computer: Address| !self.computers[computer as usize].frozen;
+    pub fn step(&mut self) -> Result<bool, String> {
+        let awake = |computer: ComputerId| !self.computers[computer as usize].frozen;
         let now = net::next_arrival(awake).map_or(self.patrol, |at| at.min(self.patrol)).max(NOW.get());
         NOW.set(now);
-        let mut due: Vec<Address> = net::turn(now).into_iter().collect();
+        let mut due: Vec<ComputerId> = net::advance_to(now).into_iter().collect();
         if now == self.patrol {
             self.patrol += PATROL;
-            due = (0..self.computers.len() as Address).collect();
+            due = (0..self.computers.len() as ComputerId).collect();
         }
         due.retain(|computer| !self.computers[*computer as usize].frozen);
         for last in (1..due.len()).rev() {
@@ -157,7 +157,7 @@ impl<'a> Computers<'a> {
         }
         for computer in due {
             if let Some(running) = &mut self.computers[computer as usize].running {
-                running.turn(now).map_err(|error| format!("computer {computer}: {error}"))?;
+                running.step(now).map_err(|error| format!("computer {computer}: {error}"))?;
             } else {
                 net::arrive(computer);
             }
@@ -168,33 +168,33 @@ impl<'a> Computers<'a> {
 
 impl Drop for Computers<'_> {
     fn drop(&mut self) {
-        (0..self.computers.len() as Address).for_each(|computer| self.kill(computer));
+        (0..self.computers.len() as ComputerId).for_each(|computer| self.kill(computer));
         net::end();
     }
 }
 
 /// What runs on a computer.
-struct Running {
+struct ComputerRuntime {
     runtime: Runtime,
-    here: Here,
+    here: CurrentComputer,
     /// `None`: it has ended.
-    program: Option<Program>,
-    rest: Arc<Rest>,
+    program: Option<ComputerProgram>,
+    rest: Arc<IdleSignal>,
     /// It was frozen, so its clock jumps at its next turn.
     jumps: bool,
 }
 
 /// Tells when no task has anything to do.
 #[derive(Default)]
-struct Rest {
+struct IdleSignal {
     wanted: AtomicBool,
     is_there: AtomicBool,
     waker: AtomicWaker,
 }
 
-impl Rest {
+impl IdleSignal {
     /// Called when the runtime is about to advance its time.
-    fn comes(&self) {
+    fn on_idle(&self) {
         if self.wanted.load(Ordering::Relaxed) {
             self.is_there.store(true, Ordering::Relaxed);
             self.waker.wake();
@@ -202,21 +202,21 @@ impl Rest {
     }
 }
 
-impl Running {
-    fn new(computer: Address, program: Program) -> Self {
-        let rest = Arc::<Rest>::default();
+impl ComputerRuntime {
+    fn new(computer: ComputerId, program: ComputerProgram) -> Self {
+        let rest = Arc::<IdleSignal>::default();
         let resting = Arc::clone(&rest);
         let mut runtime = Builder::new_current_thread();
-        runtime.enable_time().start_paused(true).on_thread_park(move || resting.comes());
+        runtime.enable_time().start_paused(true).on_thread_park(move || resting.on_idle());
         let runtime = runtime.build().expect("a runtime without threads and files");
         let origin = runtime.block_on(async { Instant::now() });
-        let here = Here { computer, begun: Duration::from_millis(NOW.get()), origin };
+        let here = CurrentComputer { computer, begun: Duration::from_millis(NOW.get()), origin };
         Self { runtime, here, program: Some(program), rest, jumps: false }
     }
 
-    fn turn(&mut self, now: u64) -> Outcome {
+    fn step(&mut self, now: u64) -> ComputerExit {
         HERE.set(Some(self.here));
-        machine::turn(Duration::from_millis(now));
+        machine::set_time(Duration::from_millis(now));
         let until = self.here.origin + Duration::from_millis(now).saturating_sub(self.here.begun);
         let Self { runtime, program, rest, jumps, .. } = self;
         if std::mem::take(jumps) {
@@ -249,7 +249,7 @@ impl Running {
         }));
         rest.wanted.store(false, Ordering::Relaxed);
         // The result of a process that has crashed during this turn is ignored.
-        let is_heard = !net::is_silent();
+        let is_heard = !net::is_muted();
         HERE.set(None);
         if is_heard { outcome } else { Ok(()) }
     }

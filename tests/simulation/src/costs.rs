@@ -21,16 +21,16 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use tokio::time::sleep;
 
-use crate::client::{Channel, call, connect_to};
+use crate::client::{SimChannel, call, connect_to};
 use crate::computers::{self, Computers};
-use crate::counters::Counters;
+use crate::counters::CounterRecorder;
 use crate::programs::{SERVERS, server, world_of};
 use crate::server::name;
-use crate::{Setup, chance, crash, machine, memory, net, panics, work};
+use crate::{SimSetup, crash, machine, memory, net, panics, seeded_random, yield_budget};
 
 mod shapes;
 
-use shapes::{AREAS, Draw, QUEUE, delete, key, puts, range};
+use shapes::{AREAS, QUEUE, RequestSampler, delete, key, puts, range};
 
 /// Requests of each shape; fewer of those that read much.
 const DRAWS: usize = 9;
@@ -42,29 +42,29 @@ const SETTLED: Duration = Duration::from_secs(6);
 pub const UNITS: [&str; 5] = ["rows", "bytes held", "messages", "bytes sent", "entries"];
 
 /// The average work of a request, in [`UNITS`].
-pub type Work = [u64; UNITS.len()];
+pub type AverageWork = [u64; UNITS.len()];
 
 /// The work of each shape of request, with this many `keys` in a region. It is 0 in units that may grow with the keys.
 ///
 /// # Panics
 /// A request fails, or does too much on the thread of the connections.
-pub fn measure(seed: u64, keys: u64) -> Vec<(String, Work)> {
+pub fn measure(seed: u64, keys: u64) -> Vec<(String, AverageWork)> {
     run(seed, async move |cluster| {
         for area in AREAS.into_iter().chain([QUEUE]) {
             cluster.fill(area, keys).await;
         }
-        cluster.ask(delete(key(QUEUE, 0), key(QUEUE, keys - 1))).await;
-        let past = cluster.ask(KvOpRequest::Txn(puts(AREAS.map(|area| key(area, 0))))).await;
-        let mut draw = Draw { random: Random::new(seed, 1), keys, past };
+        cluster.send_request(delete(key(QUEUE, 0), key(QUEUE, keys - 1))).await;
+        let past = cluster.send_request(KvOpRequest::Txn(puts(AREAS.map(|area| key(area, 0))))).await;
+        let mut draw = RequestSampler { random: Random::new(seed, 1), keys, past };
         for _ in 0..10 {
-            cluster.ask(KvOpRequest::Txn(puts([draw.key()]))).await;
+            cluster.send_request(KvOpRequest::Txn(puts([draw.key()]))).await;
         }
         sleep(SETTLED).await;
         let restart = cluster.work(1, async || {
             cluster.kills.set(true);
             sleep(SETTLED).await;
             cluster.until_ready().await;
-            cluster.ask(KvOpRequest::Range(RangeRequest { limit: 1, ..range("a", "d") })).await;
+            cluster.send_request(KvOpRequest::Range(RangeRequest { limit: 1, ..range("a", "d") })).await;
         });
         let mut found = vec![("a kill of all servers, and the first page".to_owned(), [restart.await[0], 0, 0, 0, 0])];
         let watch = async || {
@@ -74,7 +74,7 @@ pub fn measure(seed: u64, keys: u64) -> Vec<(String, Work)> {
         found.push(("the past of a key".to_owned(), cluster.work(DRAWS, watch).await));
         for shape in shapes::all() {
             let draws = if shape.may_grow.is_empty() { DRAWS } else { DRAWS / 3 };
-            let mut work = cluster.work(draws, async || _ = cluster.ask((shape.draw)(&mut draw)).await).await;
+            let mut work = cluster.work(draws, async || _ = cluster.send_request((shape.draw)(&mut draw)).await).await;
             work.iter_mut()
                 .zip(UNITS)
                 .filter(|(_, unit)| shape.may_grow.contains(unit))
@@ -96,7 +96,7 @@ pub fn write_after_a_large_delete(seed: u64, keys: u64) -> [Duration; 4] {
         let value = Bytes::from(vec![0; 64 << 10]);
         for n in 0..keys {
             cluster
-                .ask(KvOpRequest::Put(PutRequest {
+                .send_request(KvOpRequest::Put(PutRequest {
                     key: key('b', n).into(),
                     value: value.clone(),
                     ..Default::default()
@@ -106,10 +106,10 @@ pub fn write_after_a_large_delete(seed: u64, keys: u64) -> [Duration; 4] {
         net::arrives_every(150);
         let compare = vec![Compare { key: "b".into(), range_end: "c".into(), ..Compare::default() }];
         let put_anyway = puts([key('a', 1)]).success;
-        let start_revision = cluster.ask(delete("b".to_owned(), "c".to_owned())).await;
+        let start_revision = cluster.send_request(delete("b".to_owned(), "c".to_owned())).await;
         let timed = async |request| {
             let begun = computers::elapsed();
-            cluster.ask(request).await;
+            cluster.send_request(request).await;
             computers::elapsed() - begun
         };
         let all = WatchCreateRequest { key: "b".into(), range_end: "c".into(), start_revision, ..Default::default() };
@@ -128,16 +128,16 @@ pub fn write_after_a_large_delete(seed: u64, keys: u64) -> [Duration; 4] {
 }
 
 /// The cluster as its client sees it.
-struct Cluster {
-    servers: Vec<Channel>,
+struct CostClient {
+    servers: Vec<SimChannel>,
     turn: Cell<usize>,
-    counters: Rc<Counters>,
+    counters: Rc<CounterRecorder>,
     /// If this is set, all servers are killed and started again.
     kills: Rc<Cell<bool>>,
 }
 
-impl Cluster {
-    fn next_server(&self) -> Channel {
+impl CostClient {
+    fn next_server(&self) -> SimChannel {
         self.servers[self.turn.replace(self.turn.get() + 1) % self.servers.len()].clone()
     }
 
@@ -150,14 +150,14 @@ impl Cluster {
     }
 
     /// Returns the revision of the response.
-    async fn ask(&self, request: KvOpRequest) -> i64 {
-        let answer = call(self.next_server(), request.clone()).await;
-        answer.revision().unwrap_or_else(|| panic!("{request:?}: {answer:?}"))
+    async fn send_request(&self, request: KvOpRequest) -> i64 {
+        let response = call(self.next_server(), request.clone()).await;
+        response.revision().unwrap_or_else(|| panic!("{request:?}: {response:?}"))
     }
 
     async fn fill(&self, area: char, keys: u64) {
         for first in (0..keys).step_by(125) {
-            self.ask(KvOpRequest::Txn(puts((first..keys.min(first + 125)).map(|n| key(area, n))))).await;
+            self.send_request(KvOpRequest::Txn(puts((first..keys.min(first + 125)).map(|n| key(area, n))))).await;
         }
     }
 
@@ -173,7 +173,7 @@ impl Cluster {
         events
     }
 
-    async fn work(&self, times: usize, mut request: impl AsyncFnMut()) -> Work {
+    async fn work(&self, times: usize, mut request: impl AsyncFnMut()) -> AverageWork {
         let totals = |held| [rows_read(), held, net::sent().0, net::sent().1, self.counters.entries()];
         let (before, mut held) = (totals(0), 0);
         for _ in 0..times {
@@ -189,13 +189,13 @@ impl Cluster {
 }
 
 /// Runs `client` beside three servers.
-fn run<T: 'static>(seed: u64, client: impl AsyncFnOnce(Cluster) -> T + 'static) -> T {
+fn run<T: 'static>(seed: u64, client: impl AsyncFnOnce(CostClient) -> T + 'static) -> T {
     // Before the seed applies: finding a free name may take random numbers.
     let dir = tempfile::tempdir().expect("a temporary folder");
-    chance::follows(seed);
-    let simulated = machine::enter(&Setup { small: false, ..world_of(seed) });
+    seeded_random::set_seed(seed);
+    let simulated = machine::enter(&SimSetup { small: false, ..world_of(seed) });
     let (counters, kills, found) =
-        (Rc::new(Counters::default()), Rc::new(Cell::new(false)), Rc::new(RefCell::new(None)));
+        (Rc::new(CounterRecorder::default()), Rc::new(Cell::new(false)), Rc::new(RefCell::new(None)));
     let _counted = metrics::set_default_local_recorder(&*counters);
     panics::listen();
     net::begin(seed, 1, 1);
@@ -204,7 +204,7 @@ fn run<T: 'static>(seed: u64, client: impl AsyncFnOnce(Cluster) -> T + 'static) 
     let client = Cell::new(Some(async move {
         let (counters, kills, found) = shared;
         let servers = (1..=SERVERS).map(|number| connect_to(&name(number))).collect();
-        let cluster = Cluster { servers, turn: Cell::new(0), counters, kills };
+        let cluster = CostClient { servers, turn: Cell::new(0), counters, kills };
         cluster.until_ready().await;
         found.replace(Some(client(cluster).await));
         Ok(())
@@ -217,10 +217,10 @@ fn run<T: 'static>(seed: u64, client: impl AsyncFnOnce(Cluster) -> T + 'static) 
     }
     let mut has_ended = Ok(false);
     while has_ended == Ok(false) && !panics::any() && computers.elapsed() < Duration::from_secs(300) {
-        has_ended = computers.turn();
+        has_ended = computers.step();
         if kills.take() {
             for machine in &machines {
-                crash::end(machine.number, &machine.folder.lock(), None);
+                crash::end(machine.number, &machine.dir.lock(), None);
                 computers.kill(machine.number);
                 computers.start(machine.number);
             }
@@ -229,7 +229,7 @@ fn run<T: 'static>(seed: u64, client: impl AsyncFnOnce(Cluster) -> T + 'static) 
     drop(computers);
     unmount_all();
     drop(simulated);
-    assert_eq!([panics::messages(), work::found()].concat(), Vec::<String>::new());
+    assert_eq!([panics::messages(), yield_budget::found()].concat(), Vec::<String>::new());
     assert_eq!(has_ended, Ok(true));
     found.take().expect("the client has finished")
 }

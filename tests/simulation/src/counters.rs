@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use braid_judges::HistoryTime;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
-use crate::{ambush, computers, crash, destructions, rejections};
+use crate::{computers, crash, destroyed_replicas, fault_trigger, rejections};
 
 thread_local! {
     /// Bytes of raft snapshots that were sent.
@@ -16,13 +16,13 @@ thread_local! {
 
 /// Records them.
 #[derive(Default)]
-pub struct Counters {
+pub struct CounterRecorder {
     holes: Arc<AtomicU64>,
     entries: Arc<AtomicU64>,
     lost_regions: RefCell<Vec<HistoryTime>>,
 }
 
-impl Counters {
+impl CounterRecorder {
     /// Revisions that were left unused, for any reason.
     pub fn holes(&self) -> u64 {
         self.holes.load(Ordering::Relaxed)
@@ -39,7 +39,7 @@ impl Counters {
     }
 }
 
-impl Recorder for Counters {
+impl Recorder for CounterRecorder {
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
@@ -48,9 +48,9 @@ impl Recorder for Counters {
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
         // The servers look a counter up each time they increment it.
-        crash::cue(key.name());
-        ambush::cue(key.name());
-        destructions::cue(key.name());
+        crash::on_counter(key.name());
+        fault_trigger::on_counter(key.name());
+        destroyed_replicas::on_counter(key.name());
         rejections::on_counted(key);
         match key.name() {
             "braid_revision_holes_total" => Counter::from_arc(Arc::clone(&self.holes)),

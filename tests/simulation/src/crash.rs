@@ -1,6 +1,6 @@
 //! Crashes processes between two disk writes, in the middle of whatever they are doing.
 //!
-//! The disk triggers the crash. After the chosen write it ignores all further ones, the process's network goes silent, and the writing task
+//! The disk triggers the crash. After the chosen write it ignores all further ones, the process's network becomes unresponsive, and the writing task
 //! unwinds. What other tasks do until the computer's turn ends has no effect.
 
 use std::cell::RefCell;
@@ -12,21 +12,21 @@ use braid_host::memory_disk::{self, MemoryDisk};
 use braid_judges::Random;
 use braid_store::engine::{EVENTS, StoredKey};
 
-use crate::net::{self, Address};
-use crate::server::{Folder, name};
-use crate::{computers, destructions, files};
+use crate::net::{self, ComputerId};
+use crate::server::{SimDataDir, name};
+use crate::{computers, destroyed_replicas, files};
 
 /// Counters that a host increments when it begins work that its next start has to finish: installing a raft snapshot, destroying a peer.
 /// The work takes only a few writes, so a crash at a random write almost never interrupts it.
-pub const CUES: [&str; 2] = ["braid_raft_snapshots_received_total", destructions::DESTROYED];
+pub const CUES: [&str; 2] = ["braid_raft_snapshots_received_total", destroyed_replicas::DESTROYED];
 
-/// Stands for the small files, which are on neither of a folder's disks. The moments before and after a sync count as their writes.
+/// Stands for the small files, which are on neither of a directory's disks. The moments before and after a sync count as their writes.
 pub const FILES: usize = 2;
 
 /// Which write is a process's last one.
 #[derive(Clone, Copy, Debug)]
-pub struct Last {
-    /// The index of the folder's disk that makes the write, or [`FILES`].
+pub struct CrashPoint {
+    /// The index of the directory's disk that makes the write, or [`FILES`].
     pub disk: usize,
     /// One of [`CUES`]: writes count only after the process has incremented it. `None`: they count at once.
     pub after: Option<&'static str>,
@@ -38,7 +38,7 @@ pub struct Last {
     pub kept: u64,
 }
 
-impl Last {
+impl CrashPoint {
     /// Draws a moment at which small files are synced. A first start has some fifty of these, and a raft snapshot ten.
     pub fn of_files(random: &mut Random) -> Self {
         let most = [12, 56][random.below(2) as usize];
@@ -48,14 +48,14 @@ impl Last {
 }
 
 /// A process whose last write is chosen.
-struct Armed {
-    folder: Folder,
-    last: Last,
+struct ArmedCrash {
+    dir: SimDataDir,
+    last: CrashPoint,
 }
 
 thread_local! {
-    static ARMED: RefCell<BTreeMap<Address, Armed>> = const { RefCell::new(BTreeMap::new()) };
-    static ENDED: RefCell<Vec<Address>> = const { RefCell::new(Vec::new()) };
+    static ARMED: RefCell<BTreeMap<ComputerId, ArmedCrash>> = const { RefCell::new(BTreeMap::new()) };
+    static ENDED: RefCell<Vec<ComputerId>> = const { RefCell::new(Vec::new()) };
     static FORGOTTEN: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -73,8 +73,8 @@ pub fn forgotten() -> Vec<String> {
 
 /// Ends the process of `computer`. With `power`, its machine loses power: that function gets the number of a disk's unsynced writes, and
 /// returns how many survive.
-pub fn end(computer: Address, folder: &Folder, mut power: Option<&mut dyn FnMut(usize) -> usize>) {
-    let Folder { dir, disks, .. } = folder;
+pub fn end(computer: ComputerId, folder: &SimDataDir, mut power: Option<&mut dyn FnMut(usize) -> usize>) {
+    let SimDataDir { dir, disks, .. } = folder;
     let mut random = Random::new(computers::elapsed().as_millis() as u64, 18_000 + computer);
     files::end(dir, power.is_some().then_some(&mut random));
     let before = compacted(&disks[1]);
@@ -95,11 +95,11 @@ fn compacted(store: &MemoryDisk) -> i64 {
 }
 
 /// Makes the process of `computer`, which uses `folder`, crash after its `last` write. So does its next process, if this one ends earlier.
-pub fn arm(computer: Address, folder: Folder, last: Last) {
+pub fn arm(computer: ComputerId, folder: SimDataDir, last: CrashPoint) {
     for (number, disk) in folder.disks.iter().enumerate() {
         disk.watch(Arc::new(move |synced| written(computer, number, synced)));
     }
-    ARMED.with_borrow_mut(|armed| _ = armed.insert(computer, Armed { folder, last }));
+    ARMED.with_borrow_mut(|armed| _ = armed.insert(computer, ArmedCrash { dir: folder, last }));
 }
 
 /// The current computer is about to sync a small file, or has just done so.
@@ -109,13 +109,13 @@ pub fn syncs_file() {
     }
 }
 
-/// The folder of `computer` is replaced, so a planned crash no longer applies.
-pub fn changes_folder(computer: Address) {
+/// The directory of `computer` is replaced, so a planned crash no longer applies.
+pub fn changes_dir(computer: ComputerId) {
     ARMED.with_borrow_mut(|armed| _ = armed.remove(&computer));
 }
 
 /// Notes that the current computer has incremented `counter`.
-pub fn cue(counter: &str) {
+pub fn on_counter(counter: &str) {
     ARMED.with_borrow_mut(|armed| {
         if let Some(armed) = computers::current().and_then(|computer| armed.get_mut(&computer)) {
             armed.last.after.take_if(|cue| *cue == counter);
@@ -129,16 +129,16 @@ pub fn disarm() {
 }
 
 /// The computers whose process has crashed since the last call.
-pub fn ended() -> Vec<Address> {
+pub fn take_crashed() -> Vec<ComputerId> {
     ENDED.take()
 }
 
-fn written(computer: Address, disk: usize, synced: bool) {
-    // A write of the folder's next process, or of one that has ended already.
+fn written(computer: ComputerId, disk: usize, synced: bool) {
+    // A write of the directory's next process, or of one that has ended already.
     if computers::current() != Some(computer) {
         return;
     }
-    let is_last = |armed: &mut Armed| {
+    let is_last = |armed: &mut ArmedCrash| {
         if armed.last.after.is_none() && armed.last.disk == disk && (synced || !armed.last.synced) {
             armed.last.writes = armed.last.writes.saturating_sub(1);
         }
@@ -148,11 +148,11 @@ fn written(computer: Address, disk: usize, synced: bool) {
         true => armed.remove(&computer),
         false => None,
     });
-    if let Some(Armed { folder, last }) = ends {
+    if let Some(ArmedCrash { dir: folder, last }) = ends {
         let mut kept = |unsynced| (unsynced as u64 * last.kept).div_ceil(1_000) as usize;
         end(computer, &folder, (last.kept < 1_000).then_some(&mut kept));
         memory_disk::eject(&folder.dir);
-        net::silence(computer);
+        net::mute(computer);
         ENDED.with_borrow_mut(|ended| ended.push(computer));
         // This is not a failure, so the panic hook is skipped.
         panic::resume_unwind(Box::new("the process has ended"));

@@ -1,7 +1,7 @@
-//! The small files of simulated servers. They are real files, but a sync only notes what is durable. When a process ends, its folder is
-//! copied as the next start would find it, and that copy replaces the folder. So destructors of the ended process change nothing.
+//! The small files of simulated servers. They are real files, but a sync only notes what is durable. When a process ends, its directory is
+//! copied as the next start would find it, and that copy replaces the directory. So destructors of the ended process change nothing.
 //!
-//! After a power failure, each folder has either its current names or those of its last sync. Each file has its current content, that of
+//! After a power failure, each directory has either its current names or those of its last sync. Each file has its current content, that of
 //! its last sync, or a part of the current one.
 
 use std::cell::RefCell;
@@ -19,29 +19,29 @@ use braid_judges::Random;
 const READABLE: &str = "the files of a simulation can be read and written";
 
 thread_local! {
-    /// Files and folders by their inode numbers.
+    /// Files and directories by their inode numbers.
     static INODES: RefCell<BTreeMap<u64, Rc<Inode>>> = const { RefCell::new(BTreeMap::new()) };
-    /// What ended processes have left in these folders.
-    static LEFT: RefCell<BTreeMap<PathBuf, Copy>> = const { RefCell::new(BTreeMap::new()) };
+    /// What ended processes have left in these directories.
+    static LEFT: RefCell<BTreeMap<PathBuf, FileTreeCopy>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// A file or a folder, whatever its name is.
+/// A file or a directory, whatever its name is.
 struct Inode {
     /// Keeps its number from being used again.
     open: File,
     /// Its content at its last sync.
-    synced: RefCell<Content>,
+    synced: RefCell<InodeContent>,
 }
 
 #[derive(Clone)]
-enum Content {
+enum InodeContent {
     Bytes(Vec<u8>),
     Names(BTreeMap<OsString, Rc<Inode>>),
 }
 
-enum Copy {
+enum FileTreeCopy {
     File(Vec<u8>),
-    Folder(Vec<(OsString, Copy)>),
+    Dir(Vec<(OsString, FileTreeCopy)>),
 }
 
 /// Notes that the current content of `file` is durable.
@@ -70,7 +70,7 @@ pub fn start(dir: &Path) {
     .expect(READABLE);
 }
 
-/// Replaces `to` by a copy of the folder `from`.
+/// Replaces `to` by a copy of the directory `from`.
 pub fn duplicate(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).expect(READABLE);
@@ -89,7 +89,8 @@ impl Inode {
         if let Some(known) = INODES.with_borrow(|inodes| inodes.get(&metadata.ino()).cloned()) {
             return Ok(known);
         }
-        let empty = if metadata.is_dir() { Content::Names(BTreeMap::new()) } else { Content::Bytes(Vec::new()) };
+        let empty =
+            if metadata.is_dir() { InodeContent::Names(BTreeMap::new()) } else { InodeContent::Bytes(Vec::new()) };
         let inode = Rc::new(Self { open: File::open(path)?, synced: RefCell::new(empty) });
         INODES.with_borrow_mut(|inodes| _ = inodes.insert(metadata.ino(), Rc::clone(&inode)));
         Ok(inode)
@@ -100,40 +101,42 @@ impl Inode {
     }
 
     /// Its current content.
-    fn content(&self) -> io::Result<Content> {
+    fn content(&self) -> io::Result<InodeContent> {
         let path = path_of(&self.open);
         if !self.open.metadata()?.is_dir() {
-            return fs::read(path).map(Content::Bytes);
+            return fs::read(path).map(InodeContent::Bytes);
         }
         let named = |entry: fs::DirEntry| Ok((entry.file_name(), Self::at(&entry.path())?));
-        fs::read_dir(path)?.map(|entry| named(entry?)).collect::<io::Result<_>>().map(Content::Names)
+        fs::read_dir(path)?.map(|entry| named(entry?)).collect::<io::Result<_>>().map(InodeContent::Names)
     }
 
-    fn copy(&self, power: &mut Option<&mut Random>) -> io::Result<Copy> {
+    fn copy(&self, power: &mut Option<&mut Random>) -> io::Result<FileTreeCopy> {
         let mut content = self.content()?;
         if let Some(random) = power {
             let synced = self.synced.borrow();
             match (&mut content, &*synced, random.below(3)) {
                 (_, _, 0) => {}
-                (Content::Bytes(now), Content::Bytes(before), 1) if now != before => now.truncate(now.len() / 2),
+                (InodeContent::Bytes(now), InodeContent::Bytes(before), 1) if now != before => {
+                    now.truncate(now.len() / 2)
+                }
                 _ => content = synced.clone(),
             }
         }
         match content {
-            Content::Bytes(bytes) => Ok(Copy::File(bytes)),
-            Content::Names(names) => {
+            InodeContent::Bytes(bytes) => Ok(FileTreeCopy::File(bytes)),
+            InodeContent::Names(names) => {
                 let copies = names.into_iter().map(|(name, inode)| Ok((name, inode.copy(power)?)));
-                copies.collect::<io::Result<_>>().map(Copy::Folder)
+                copies.collect::<io::Result<_>>().map(FileTreeCopy::Dir)
             }
         }
     }
 }
 
-impl Copy {
+impl FileTreeCopy {
     fn write(&self, path: &Path) -> io::Result<()> {
         match self {
             Self::File(bytes) => fs::write(path, bytes)?,
-            Self::Folder(entries) => {
+            Self::Dir(entries) => {
                 fs::create_dir(path)?;
                 entries.iter().try_for_each(|(name, copy)| copy.write(&path.join(name)))?;
             }
@@ -149,11 +152,11 @@ mod tests {
     use braid_world::durable;
 
     use super::*;
-    use crate::{Setup, machine};
+    use crate::{SimSetup, machine};
 
     /// What the file `a/b` may contain if the process that has done `work` ends. `-` stands for no file.
     fn outcomes(loses_power: bool, work: impl Fn(&Path) -> io::Result<()>) -> String {
-        let _machines = machine::enter(&Setup::of(1));
+        let _machines = machine::enter(&SimSetup::of(1));
         let outcome = |seed| {
             let dir = tempfile::tempdir().expect("a folder");
             work(&dir.path().join("a")).expect("written");

@@ -15,7 +15,7 @@ use std::time::Duration;
 use braid_judges::Violation;
 use braid_proto::pb::{HealthFinding, HealthResponse};
 
-use crate::net::Address;
+use crate::net::ComputerId;
 
 /// An answer may still show a fault that ended so long ago: leaders are elected, connections made again, and reports sent.
 pub const AFTERMATH: Duration = Duration::from_secs(15);
@@ -34,16 +34,16 @@ const NOT_KNOWN_YET: &str = "not_known_yet";
 
 /// The faults and the clients' calls of a run so far.
 #[derive(Debug, Default)]
-pub struct History {
+pub struct FaultHistory {
     /// When a link was last disturbed. A fault of a process counts for the link from it to itself.
-    harms: BTreeMap<(Address, Address), Duration>,
+    harms: BTreeMap<(ComputerId, ComputerId), Duration>,
     /// When each call ended, and whether it was served.
     calls: Vec<(Duration, bool)>,
 }
 
-impl History {
+impl FaultHistory {
     /// Notes that the link between two processes is disturbed `until` then, or the process itself if they are the same.
-    pub fn harm(&mut self, one: Address, other: Address, until: Duration) {
+    pub fn record_fault(&mut self, one: ComputerId, other: ComputerId, until: Duration) {
         let last = self.harms.entry((one, other)).or_default();
         *last = until.max(*last);
     }
@@ -54,21 +54,21 @@ impl History {
     }
 
     /// The processes that had a fault, or a disturbed link, at `since` or later.
-    pub fn harmed(&self, since: Duration) -> BTreeSet<Address> {
+    pub fn harmed(&self, since: Duration) -> BTreeSet<ComputerId> {
         self.links(since).flat_map(|(one, other)| [one, other]).collect()
     }
 
     /// Whether these processes, and all links between them, have had no fault at `since` or later.
-    pub fn has_spared(&self, team: &BTreeSet<Address>, since: Duration) -> bool {
-        !self.links(since).any(|(one, other)| team.contains(&one) && team.contains(&other))
+    pub fn has_spared(&self, copyset: &BTreeSet<ComputerId>, since: Duration) -> bool {
+        !self.links(since).any(|(one, other)| copyset.contains(&one) && copyset.contains(&other))
     }
 
-    fn links(&self, since: Duration) -> impl Iterator<Item = (Address, Address)> {
+    fn links(&self, since: Duration) -> impl Iterator<Item = (ComputerId, ComputerId)> {
         self.harms.iter().filter(move |(_, last)| **last >= since).map(|(link, _)| *link)
     }
 
     /// How the calls have fared up to `now`.
-    pub fn calls(&self, now: Duration) -> Calls {
+    pub fn calls(&self, now: Duration) -> CallOutcomes {
         let failures = || self.calls.iter().filter(|(_, is_served)| !is_served).map(|(at, _)| *at);
         let mostly_fail = |period: u32| {
             let end = now - PERIOD * period;
@@ -78,21 +78,21 @@ impl History {
             count(false) > count(true)
         };
         if failures().any(|at| at + FAILING <= now) && (0..PERIODS).all(mostly_fail) {
-            return Calls::Failing;
+            return CallOutcomes::Failing;
         }
         // Only the main clients' calls are noted, and a fault may have hit those of the others.
         let since = now.saturating_sub(REMEMBERED + AFTERMATH);
         if failures().any(|at| at >= since) || self.links(since).next().is_some() {
-            Calls::Mixed
+            CallOutcomes::Mixed
         } else {
-            Calls::Served
+            CallOutcomes::Served
         }
     }
 }
 
 /// What clients have got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Calls {
+pub enum CallOutcomes {
     /// Every call has been served for longer than `health` remembers.
     Served,
     /// Some may have failed in that time.
@@ -103,7 +103,7 @@ pub enum Calls {
 
 /// The truth while `health` was asked.
 #[derive(Clone, Debug)]
-pub struct Facts {
+pub struct HealthTruth {
     /// Some processes hold a majority of placement's group and of each region, and have been spared for [`AFTERMATH`].
     pub has_majority: bool,
     /// No fault has begun or ended for a while.
@@ -117,10 +117,10 @@ pub struct Facts {
     /// The names of all processes that were ever harmed, and the ids of their stores.
     pub harmed: BTreeSet<String>,
     /// What clients have got.
-    pub calls: Calls,
+    pub calls: CallOutcomes,
 }
 
-impl Facts {
+impl HealthTruth {
     fn names_harmed(&self, finding: &HealthFinding) -> bool {
         finding.text.split(|letter: char| !letter.is_ascii_alphanumeric()).any(|word| self.harmed.contains(word))
     }
@@ -129,17 +129,17 @@ impl Facts {
     fn explain(&self, error: &HealthFinding) -> bool {
         match error.kind.as_str() {
             NOT_KNOWN_YET => self.has_new_leader,
-            CALLS_FAIL => self.calls != Calls::Served,
+            CALLS_FAIL => self.calls != CallOutcomes::Served,
             _ => self.names_harmed(error),
         }
     }
 }
 
-/// What is wrong with `answer`.
-pub fn judge(facts: &Facts, answer: &HealthResponse) -> Vec<Violation> {
+/// What is wrong with `response`.
+pub fn judge(facts: &HealthTruth, response: &HealthResponse) -> Vec<Violation> {
     let mut wrong = Vec::new();
     let is_served = facts.has_majority && facts.is_steady && !facts.is_slow;
-    for finding in &answer.findings {
+    for finding in &response.findings {
         let text = || format!("a majority works, and `health` says ({}): {}", finding.kind, finding.text);
         if facts.has_majority && finding.text.contains("admin recover") {
             wrong.push(Violation { property: "false advice", text: text() });
@@ -148,8 +148,8 @@ pub fn judge(facts: &Facts, answer: &HealthResponse) -> Vec<Violation> {
         }
     }
     // Just after a repair, "healthy" is true although calls have failed until then.
-    if facts.calls == Calls::Failing && facts.is_steady {
-        let said: Vec<&HealthFinding> = answer.notices.iter().chain(&answer.findings).collect();
+    if facts.calls == CallOutcomes::Failing && facts.is_steady {
+        let said: Vec<&HealthFinding> = response.notices.iter().chain(&response.findings).collect();
         let missed = |what: String| Violation {
             property: "missed outage",
             text: format!("most calls have been failing for {FAILING:?}, and `health` {what}"),

@@ -1,4 +1,4 @@
-//! Checks that there is never a second cluster, and that no two folders ever work under one id. A second placement group under the same
+//! Checks that there is never a second cluster, and that no two directories ever work under one id. A second placement group under the same
 //! cluster id shows by its peers, which have the ids of the first one's.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,32 +8,32 @@ use std::time::Duration;
 use braid_judges::Violation;
 use braid_proto::id::{ClusterId, StoreId};
 
-use crate::server::{Folder, Machine};
+use crate::server::{SimDataDir, SimMachine};
 
-/// The property that two folders with one id violate.
+/// The property that two directories with one id violate.
 pub const ONE_ID_TWICE: &str = "one id twice";
 /// Time between two checks.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The ids that folders have had so far.
+/// The ids that directories have had so far.
 #[derive(Default)]
-pub struct Identities {
+pub struct IdentityChecker {
     next: Duration,
     clusters: BTreeSet<ClusterId>,
-    /// The folders of each store and of each peer of placement.
+    /// The directories of each store and of each peer of placement.
     owners: BTreeMap<String, BTreeSet<String>>,
 }
 
-impl Identities {
-    /// Reads the folders, if a check is due.
-    pub fn check(&mut self, now: Duration, machines: &[Arc<Machine>]) {
+impl IdentityChecker {
+    /// Reads the directories, if a check is due.
+    pub fn check(&mut self, now: Duration, machines: &[Arc<SimMachine>]) {
         if now >= self.next {
             self.next = now + PAUSE;
-            machines.iter().for_each(|machine| self.read(&machine.folder.lock()));
+            machines.iter().for_each(|machine| self.read(&machine.dir.lock()));
         }
     }
 
-    fn read(&mut self, folder: &Folder) {
+    fn read(&mut self, folder: &SimDataDir) {
         self.clusters.extend(folder.cluster);
         let name = folder.dir.file_name().unwrap_or_default().display().to_string();
         if let Some(registered) = folder.registered {
@@ -64,13 +64,13 @@ mod tests {
 
     use super::*;
 
-    /// What is wrong with folders of these names, clusters and stores.
-    fn violated(folders: &[(&str, u64, u64)]) -> Vec<&'static str> {
-        let mut identities = Identities::default();
-        for (name, cluster, store) in folders {
+    /// What is wrong with directories of these names, clusters and stores.
+    fn violated(dirs: &[(&str, u64, u64)]) -> Vec<&'static str> {
+        let mut identities = IdentityChecker::default();
+        for (name, cluster, store) in dirs {
             let (cluster_id, store_id) = (ClusterId(*cluster), StoreId(*store));
             let registered = Some(StoreRegistration { cluster_id, store_id });
-            identities.read(&Folder { cluster: Some(cluster_id), registered, ..Folder::new(name.into()) });
+            identities.read(&SimDataDir { cluster: Some(cluster_id), registered, ..SimDataDir::new(name.into()) });
         }
         identities.violations().map(|violation| violation.property).collect()
     }

@@ -2,7 +2,7 @@
 //! networks and disks.
 //!
 //! ```text
-//!   seed ──► [`Setup`] ──► servers ([`server`]) on machines ([`machine`]) ◄── [`faults`]
+//!   seed ──► [`SimSetup`] ──► servers ([`server`]) on machines ([`machine`]) ◄── [`faults`]
 //!                              ▲ gRPC over simulated connections
 //!                          clients ([`client`]) ──► record ──► judges
 //! ```
@@ -11,47 +11,47 @@
 //! advances when no task has work, connections that are slow, cut or broken, names that change their address, rows and logs in memory
 //! that lose what was not synced, and host threads whose steps run in any order.
 //!
-//! Every random choice follows from the seed, so a failure can be repeated at will, in a process that runs nothing else ([`apart`]).
+//! Every random choice follows from the seed, so a failure can be repeated at will, in a process that runs nothing else ([`subprocess`]).
 
 mod addresses;
-pub mod ambush;
-pub mod apart;
-mod chance;
 pub mod client;
 mod clock;
+mod cluster_state;
 pub mod computers;
 pub mod costs;
 mod counters;
 mod crash;
-mod destructions;
-mod failing;
+mod destroyed_replicas;
+mod disk_state;
+mod failing_store;
+pub mod fault_trigger;
 pub mod faults;
 mod files;
 mod health;
-mod holes;
 mod identities;
-mod leases;
+mod leader_leases;
+pub mod log_coverage;
 pub mod machine;
 mod memory;
 pub mod net;
 mod panics;
-pub mod planted;
+pub mod placement_recovery;
+pub mod planted_bugs;
+pub mod presets;
 pub mod programs;
-pub mod recoveries;
 mod rejections;
+mod revision_holes;
 pub mod rules;
 pub mod run;
-mod scene;
-pub mod seen;
+mod seeded_random;
 pub mod server;
 pub mod setup;
 mod shrink;
-pub mod situations;
 mod slow_disk;
-mod speed;
-mod truth;
-mod work;
+mod store_capacity;
+pub mod subprocess;
+mod yield_budget;
 
-pub use run::{Report, run};
-pub use setup::Setup;
+pub use run::{SimReport, run};
+pub use setup::SimSetup;
 pub use shrink::shrink;

@@ -18,8 +18,8 @@ use braid_world::world::{self, ByteStream, DiskBytes, SimulatedEnv};
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
-use crate::net::{Address, Connection, Socket};
-use crate::setup::{MINUTE, Setup};
+use crate::net::{ComputerId, SimConnection, SocketBehaviour};
+use crate::setup::{MINUTE, SimSetup};
 use crate::{addresses, clock, computers, crash, files};
 
 /// The time at which a simulation begins: leases of earlier starts have long ended.
@@ -39,27 +39,27 @@ const DISK: DiskBytes = DiskBytes { total: 1 << 40, free: 1 << 39, available: 1 
 
 /// How much of their CPU the servers use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cpu {
+pub struct CpuProfile {
     /// At first.
     pub percent: u32,
     /// From this time of the simulation on, they use all of it.
     pub saturated_from: Option<Duration>,
 }
 
-struct Machines {
-    dice: RefCell<SmallRng>,
+struct SimWorld {
+    rng: RefCell<SmallRng>,
     seed: u64,
     threads: Duration,
     small: bool,
     lists: bool,
     minute: Duration,
-    cpu: Option<Cpu>,
+    cpu: Option<CpuProfile>,
     broken: Option<&'static str>,
 }
 
 /// What a disk does not write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stuck {
+pub enum DiskHang {
     /// Rows. The raft log goes on.
     Rows,
     /// Anything.
@@ -68,11 +68,11 @@ pub enum Stuck {
 
 thread_local! {
     /// How many microseconds the clock of a computer counts in a second, if that is not a million.
-    static RATES: RefCell<BTreeMap<Address, u64>> = RefCell::default();
+    static RATES: RefCell<BTreeMap<ComputerId, u64>> = RefCell::default();
     /// Computers whose disk can fill up: its size, and what is on it.
-    static SMALL_DISKS: RefCell<BTreeMap<Address, (u64, MemoryDisk)>> = RefCell::default();
+    static SMALL_DISKS: RefCell<BTreeMap<ComputerId, (u64, MemoryDisk)>> = RefCell::default();
     /// Computers whose disk takes no rows at the moment.
-    static STUCK: RefCell<BTreeMap<Address, Stuck>> = RefCell::default();
+    static STUCK: RefCell<BTreeMap<ComputerId, DiskHang>> = RefCell::default();
     /// How long the next install of a raft snapshot takes, on whichever computer. Empty once that has begun.
     pub(crate) static INSTALL_DELAY: Cell<Option<Duration>> = const { Cell::new(None) };
 }
@@ -83,12 +83,12 @@ pub fn rate(seed: u64, machine: u64) -> u64 {
 }
 
 /// From now on, this computer's clock counts `rate` microseconds in a second.
-pub fn has_clock(computer: Address, rate: u64) {
+pub fn has_clock(computer: ComputerId, rate: u64) {
     RATES.with_borrow_mut(|rates| _ = rates.insert(computer, rate));
 }
 
 /// From now on, this computer has room for so many bytes, which the rows on this disk use up. `None`: it never fills up.
-pub fn set_disk(computer: Address, small: Option<(u64, MemoryDisk)>) {
+pub fn set_disk(computer: ComputerId, small: Option<(u64, MemoryDisk)>) {
     SMALL_DISKS.with_borrow_mut(|disks| match small {
         Some(small) => disks.insert(computer, small),
         None => disks.remove(&computer),
@@ -96,7 +96,7 @@ pub fn set_disk(computer: Address, small: Option<(u64, MemoryDisk)>) {
 }
 
 /// Makes the disk of this computer stop taking rows, or take them again.
-pub fn gets_stuck(computer: Address, stuck: Option<Stuck>) {
+pub fn gets_stuck(computer: ComputerId, stuck: Option<DiskHang>) {
     STUCK.with_borrow_mut(|all| match stuck {
         Some(stuck) => all.insert(computer, stuck),
         None => all.remove(&computer),
@@ -104,41 +104,41 @@ pub fn gets_stuck(computer: Address, stuck: Option<Stuck>) {
 }
 
 /// Whether the disk of this computer takes no rows.
-pub fn has_stuck_disk(computer: Address) -> bool {
+pub fn has_stuck_disk(computer: ComputerId) -> bool {
     STUCK.with_borrow(|all| all.contains_key(&computer))
 }
 
 /// Runs this thread in the simulation that `setup` describes, until the guard is dropped.
-pub fn enter(setup: &Setup) -> Guard {
-    let Setup { seed, threads, small, minute, cpu, broken, .. } = *setup;
+pub fn enter(setup: &SimSetup) -> SimWorldGuard {
+    let SimSetup { seed, threads, small, minute, cpu, broken, .. } = *setup;
     let lists = setup.lists || setup.bulk;
-    let dice = RefCell::new(SmallRng::seed_from_u64(seed));
+    let rng = RefCell::new(SmallRng::seed_from_u64(seed));
     addresses::begin();
     RATES.take();
     STUCK.take();
     INSTALL_DELAY.take();
     SMALL_DISKS.take();
-    world::simulate(Some(Rc::new(Machines { dice, seed, threads, small, lists, minute, cpu, broken })));
-    turn(Duration::ZERO);
-    Guard
+    world::simulate(Some(Rc::new(SimWorld { rng, seed, threads, small, lists, minute, cpu, broken })));
+    set_time(Duration::ZERO);
+    SimWorldGuard
 }
 
 /// Sets the time that libraries see, in a simulation that has lasted for `elapsed`.
-pub fn turn(elapsed: Duration) {
+pub fn set_time(elapsed: Duration) {
     clock::set(Some(Duration::from_nanos(BEGIN_NANOS) + elapsed));
 }
 
 /// See [`enter`].
-pub struct Guard;
+pub struct SimWorldGuard;
 
-impl Drop for Guard {
+impl Drop for SimWorldGuard {
     fn drop(&mut self) {
         world::simulate(None);
         clock::set(None);
     }
 }
 
-impl SimulatedEnv for Machines {
+impl SimulatedEnv for SimWorld {
     fn clock(&self) -> u64 {
         let rate = computers::current().and_then(|computer| RATES.with_borrow(|rates| rates.get(&computer).copied()));
         let counted = computers::elapsed().as_nanos() * u128::from(rate.unwrap_or(1_000_000)) / 1_000_000;
@@ -146,7 +146,7 @@ impl SimulatedEnv for Machines {
     }
 
     fn random_u64(&self) -> u64 {
-        self.dice.borrow_mut().next_u64()
+        self.rng.borrow_mut().next_u64()
     }
 
     fn look_up(&self, host: &str) -> BoxFuture<io::Result<Vec<IpAddr>>> {
@@ -156,11 +156,11 @@ impl SimulatedEnv for Machines {
     /// The options of a socket are a part of the rules that they serve.
     fn dial(&self, to: SocketAddr) -> BoxFuture<io::Result<Box<dyn ByteStream>>> {
         let discards = !self.breaks(Rule::P4);
-        let socket = Socket { discards, times_out: discards && !self.breaks(Rule::P1) };
+        let socket = SocketBehaviour { discards, times_out: discards && !self.breaks(Rule::P1) };
         let own = computers::current().expect("only computers connect");
         Box::pin(async move {
             let Some(computer) = addresses::owner(to.ip()) else { return pending().await };
-            Ok(Box::new(Connection::to(own, computer, to.port(), socket).await?) as Box<dyn ByteStream>)
+            Ok(Box::new(SimConnection::to(own, computer, to.port(), socket).await?) as Box<dyn ByteStream>)
         })
     }
 
@@ -181,7 +181,7 @@ impl SimulatedEnv for Machines {
     }
 
     fn cpu_percent(&self) -> u32 {
-        let is_saturated = |cpu: Cpu| cpu.saturated_from.is_some_and(|from| computers::elapsed() >= from);
+        let is_saturated = |cpu: CpuProfile| cpu.saturated_from.is_some_and(|from| computers::elapsed() >= from);
         if self.cpu.is_some_and(is_saturated) {
             crate::rejections::note_exhausted(Duration::ZERO);
             return 100;
@@ -208,7 +208,7 @@ impl SimulatedEnv for Machines {
     }
 
     fn log_hangs(&self) -> bool {
-        computers::current().is_some_and(|computer| STUCK.with_borrow(|all| all.get(&computer) == Some(&Stuck::All)))
+        computers::current().is_some_and(|computer| STUCK.with_borrow(|all| all.get(&computer) == Some(&DiskHang::All)))
     }
 
     fn take_install_delay(&self) -> Option<Duration> {

@@ -20,11 +20,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Instant;
 
-use braid_simulation::planted::{self, Bug};
-use braid_simulation::rules::{RULES, Rule};
-use braid_simulation::seen::Seen;
-use braid_simulation::situations::RARE;
-use braid_simulation::{Report, Setup, apart, programs, run, shrink};
+use braid_simulation::log_coverage::LogCoverage;
+use braid_simulation::planted_bugs::{self, PlantedBug};
+use braid_simulation::presets::RARE;
+use braid_simulation::rules::{ProtocolRule, RULES};
+use braid_simulation::{SimReport, SimSetup, programs, run, shrink, subprocess};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
@@ -48,7 +48,7 @@ fn main() {
     let (first, last) = match seeds.as_deref() {
         Some([seed]) => (*seed, *seed),
         Some([first, last]) if first <= last => (*first, *last),
-        _ => refuse(),
+        _ => reject(),
     };
     if option == "--seen" {
         return show_unseen(first, last);
@@ -61,16 +61,16 @@ fn main() {
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     match option {
         "" if first == last => end(run_seeds(first, last, run_seed)),
-        "" => end(run_seeds(first, last, run_apart)),
+        "" => end(run_seeds(first, last, run_in_subprocess)),
         "--programs" => end(run_seeds(first, last, |seed| {
-            let report = programs::run(&programs::Setup::of(seed, REQUESTS));
+            let report = programs::run(&programs::ProgramsSetup::of(seed, REQUESTS));
             (report.outcome.is_ok(), report)
         })),
-        "--shrink" => (first..=last).for_each(|seed| print!("{}", shrink(Setup::of(seed)))),
+        "--shrink" => (first..=last).for_each(|seed| print!("{}", shrink(SimSetup::of(seed)))),
         "--planted" => show_planted(first, last),
         "--broken" if !braid_world::rules::CAN_BE_BROKEN => {
             eprintln!("this program cannot break rules; build it with `--features sabotage`");
-            refuse()
+            reject()
         }
         "--broken" => for_rules(rules, |rule| {
             let noticed = (first..=last).find_map(|seed| rule.noticed(seed));
@@ -80,11 +80,11 @@ fn main() {
             (first..=last).filter_map(|seed| rule.kept(seed)).for_each(|fault| println!("{}: {fault}", rule.name));
         }),
         "--twice" => (first..=last).for_each(run_twice),
-        _ => refuse(),
+        _ => reject(),
     }
 }
 
-fn refuse() -> ! {
+fn reject() -> ! {
     eprintln!("{USAGE}");
     std::process::exit(2);
 }
@@ -94,14 +94,14 @@ fn end(failed: u64) -> ! {
     std::process::exit(i32::from(failed > 0))
 }
 
-fn run_seed(seed: u64) -> (bool, Report) {
-    let report = run(Setup::of(seed));
-    (report.is_well(), report)
+fn run_seed(seed: u64) -> (bool, SimReport) {
+    let report = run(SimSetup::of(seed));
+    (report.is_ok(), report)
 }
 
 /// Runs `seed` in a process of its own, so that what it finds can be repeated with that seed alone.
-fn run_apart(seed: u64) -> (bool, String) {
-    let mut command = Command::new(apart::PROGRAM);
+fn run_in_subprocess(seed: u64) -> (bool, String) {
+    let mut command = Command::new(subprocess::PROGRAM);
     let output = command.arg(seed.to_string()).stderr(Stdio::inherit()).output().expect("this program starts again");
     let printed = String::from_utf8_lossy(&output.stdout);
     match printed.is_empty() {
@@ -136,19 +136,19 @@ fn run_seeds<R: Display>(first: u64, last: u64, run: impl Fn(u64) -> (bool, R) +
 
 /// Prints which seeds find each planted bug, and by which symptoms.
 fn show_planted(first: u64, last: u64) {
-    for bug in Bug::ALL {
-        let reports = (first..=last).map(|seed| run(Setup::with(bug, seed)));
+    for bug in PlantedBug::ALL {
+        let reports = (first..=last).map(|seed| run(SimSetup::with(bug, seed)));
         let found: BTreeMap<u64, BTreeSet<&str>> = reports
-            .filter(|report| !report.is_well())
-            .map(|report| (report.setup.seed, planted::found(&report)))
+            .filter(|report| !report.is_ok())
+            .map(|report| (report.setup.seed, planted_bugs::found(&report)))
             .collect();
         println!("{bug:?}: {} of {} seeds, {found:?}", found.len(), last - first + 1);
     }
 }
 
 /// Calls `show` for each rule, or only for the `wanted` ones, on all cores.
-fn for_rules(wanted: &[String], show: impl Fn(&Rule) + Sync) {
-    let is_wanted = |rule: &&Rule| wanted.is_empty() || wanted.iter().any(|name| name == rule.name);
+fn for_rules(wanted: &[String], show: impl Fn(&ProtocolRule) + Sync) {
+    let is_wanted = |rule: &&ProtocolRule| wanted.is_empty() || wanted.iter().any(|name| name == rule.name);
     let (rules, next) = (RULES.iter().filter(is_wanted).collect::<Vec<_>>(), AtomicUsize::new(0));
     let work = || {
         while let Some(rule) = rules.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -161,7 +161,7 @@ fn for_rules(wanted: &[String], show: impl Fn(&Rule) + Sync) {
 
 /// Prints the log statements of the servers that no seed has reached.
 fn show_unseen(first: u64, last: u64) {
-    let seen = Seen::listen();
+    let seen = LogCoverage::listen();
     run_seeds(first, last, run_seed);
     seen.texts().iter().for_each(|(text, count)| println!("{count} times: {text}"));
     match seen.missing() {
@@ -175,13 +175,13 @@ fn show_unseen(first: u64, last: u64) {
 
 /// Runs these seeds in each setup of [`RARE`], and prints how often its situations were reached. Returns how many runs have failed.
 fn show_rare(first: u64, last: u64) -> u64 {
-    let (seen, mut failed) = (Seen::listen(), 0);
+    let (seen, mut failed) = (LogCoverage::listen(), 0);
     let count = |text: &str| seen.texts().get(text).copied().unwrap_or(0);
     for (situation, texts) in RARE {
         let before: Vec<u64> = texts.iter().map(|text| count(text)).collect();
         failed += run_seeds(first, last, |seed| {
-            let report = run(situation(Setup::of(seed)));
-            (report.is_well(), report)
+            let report = run(situation(SimSetup::of(seed)));
+            (report.is_ok(), report)
         });
         texts.iter().zip(before).for_each(|(text, before)| println!("{} times: {text}", count(text) - before));
     }
@@ -190,7 +190,7 @@ fn show_rare(first: u64, last: u64) -> u64 {
 
 /// Prints whether `seed` takes the same course twice.
 fn run_twice(seed: u64) {
-    let [one, other] = [run_apart(seed).1, run_apart(seed).1];
+    let [one, other] = [run_in_subprocess(seed).1, run_in_subprocess(seed).1];
     match one == other && one.contains("trace") {
         true => print!("the same twice: {one}"),
         false => print!("not the same: {one}{other}"),

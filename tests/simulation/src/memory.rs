@@ -8,7 +8,7 @@ use std::thread::LocalKey;
 use mimalloc::MiMalloc;
 
 use crate::computers;
-use crate::net::Address;
+use crate::net::ComputerId;
 
 /// The most computers in a simulation. 0 is the clients' computer, and also stands for everything outside the simulation.
 const COMPUTERS_MAX: usize = 16;
@@ -20,20 +20,20 @@ const LEFT_BYTES: i64 = 8 << 20;
 const HEAD: usize = 16;
 
 /// Bytes, by computer.
-type Counts = [Cell<i64>; COMPUTERS_MAX];
+type AllocatedBytes = [Cell<i64>; COMPUTERS_MAX];
 
 thread_local! {
     /// What each holds now.
-    static HELD: Counts = const { [const { Cell::new(0) }; COMPUTERS_MAX] };
+    static HELD: AllocatedBytes = const { [const { Cell::new(0) }; COMPUTERS_MAX] };
     /// The most that it has held.
-    static MOST: Counts = const { [const { Cell::new(0) }; COMPUTERS_MAX] };
+    static MOST: AllocatedBytes = const { [const { Cell::new(0) }; COMPUTERS_MAX] };
 }
 
 /// Describes the servers that hold too much now that the load is over, or did before. A block that a server has passed to others counts as
 /// its own until they free it.
 pub fn judge(servers: u64) -> Vec<String> {
     let name = crate::server::name;
-    let read = |all: &'static LocalKey<Counts>, server: Address| all.with(|all| all[server as usize].get());
+    let read = |all: &'static LocalKey<AllocatedBytes>, server: ComputerId| all.with(|all| all[server as usize].get());
     let most = (1..=servers).map(|server| (server, read(&MOST, server))).filter(|(_, most)| *most > MOST_BYTES);
     let left = (1..=servers).map(|server| (server, read(&HELD, server))).filter(|(_, left)| *left > LEFT_BYTES);
     let most = most.map(|(server, most)| format!("{} has held {most} bytes at once", name(server)));
@@ -61,10 +61,10 @@ fn count(computer: usize, bytes: i64) {
 }
 
 /// Wraps the real allocator, and counts.
-struct Counting;
+struct PerComputerAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: PerComputerAllocator = PerComputerAllocator;
 
 /// The layout with a header, and the block's offset in it.
 fn with_head(layout: Layout) -> Option<(Layout, usize)> {
@@ -74,7 +74,7 @@ fn with_head(layout: Layout) -> Option<(Layout, usize)> {
 
 #[allow(unsafe_code, reason = "only an allocator sees what is allocated")]
 // SAFETY: blocks are those of `MiMalloc`, which are larger by a head that keeps their alignment and that no other code writes to.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for PerComputerAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let Some((whole, head)) = with_head(layout) else { return std::ptr::null_mut() };
         // SAFETY: it is not empty.

@@ -9,7 +9,7 @@
 //! Traffic that a cut holds up arrives when the cut ends, because TCP resends it; some connections do not live that long. A link can also
 //! be slow for half of its connections, or lose all of them at once, with everything in transit.
 //!
-//! A kernel forgets a connection without a word if its machine vanishes, or if its [`Socket`] gives up bytes that are held up. The other
+//! A kernel forgets a connection without a word if its machine vanishes, or if its [`SocketBehaviour`] gives up bytes that are held up. The other
 //! end learns of that only when it sends something, and some machine has that address.
 
 use std::cell::RefCell;
@@ -32,28 +32,28 @@ use crate::addresses;
 use crate::computers::{self, CLIENTS};
 
 /// Number of a computer.
-pub type Address = u64;
+pub type ComputerId = u64;
 
 /// From one computer to another, or only the traffic of the connections to one port of either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Way {
-    pub from: Address,
+pub struct NetPath {
+    pub from: ComputerId,
     /// The receiver.
-    pub to: Address,
+    pub to: ComputerId,
     /// The port that the connections were made to; `None`: all traffic.
     pub port: Option<u16>,
 }
 
-impl Way {
+impl NetPath {
     /// All traffic from one computer to another.
-    pub fn between(from: Address, to: Address) -> Self {
+    pub fn between(from: ComputerId, to: ComputerId) -> Self {
         Self { from, to, port: None }
     }
 
     /// Both directions between `one` and each of `others`.
     pub fn around(
-        one: Address,
-        others: impl Iterator<Item = Address>,
+        one: ComputerId,
+        others: impl Iterator<Item = ComputerId>,
         port: Option<u16>,
     ) -> impl Iterator<Item = Self> {
         others.flat_map(move |other| [(one, other), (other, one)].map(|(from, to)| Self { from, to, port }))
@@ -62,18 +62,18 @@ impl Way {
 
 /// Traffic that is always slower than the rest: what one server receives on connections to one port, at either end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Late {
+pub struct DelayedTraffic {
     /// The receiver.
-    pub to: Address,
+    pub to: ComputerId,
     /// The sender; `None`: all others.
-    pub from: Option<Address>,
+    pub from: Option<ComputerId>,
     pub port: u16,
     /// How many milliseconds later.
     pub by: u64,
 }
 
-impl Late {
-    fn delays(&self, wire: &Wire) -> bool {
+impl DelayedTraffic {
+    fn delays(&self, wire: &HalfConnection) -> bool {
         let (from, to) = wire.way;
         to == self.to && from != to && wire.port == self.port && self.from.is_none_or(|late| late == from)
     }
@@ -81,19 +81,19 @@ impl Late {
 
 /// What the kernel of the computer that has dialled does with bytes that it cannot deliver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Socket {
+pub struct SocketBehaviour {
     /// It drops them when the socket is closed: `SO_LINGER` is 0.
     pub discards: bool,
     /// It drops them, and the connection, after `UNDELIVERED_MAX`: `TCP_USER_TIMEOUT`.
     pub times_out: bool,
 }
 
-impl Socket {
+impl SocketBehaviour {
     /// Without options, it keeps sending them, also after the socket is closed.
     pub const PLAIN: Self = Self { discards: false, times_out: false };
 }
 
-/// See [`Socket::times_out`]. In milliseconds.
+/// See [`SocketBehaviour::times_out`]. In milliseconds.
 const UNDELIVERED_MAX: u64 = 4_000;
 /// The time at which something arrives that is lost.
 const NEVER: u64 = u64::MAX;
@@ -101,11 +101,11 @@ const NEVER: u64 = u64::MAX;
 const WINDOW: usize = 1 << 18;
 
 thread_local! {
-    static NET: RefCell<Net> = RefCell::new(Net::new(0, 0, 1));
+    static NET: RefCell<SimNetwork> = RefCell::new(SimNetwork::new(0, 0, 1));
 }
 
 /// Everything in transit between the computers of this thread.
-struct Net {
+struct SimNetwork {
     /// Milliseconds since the simulation began.
     now: u64,
     /// Arrival times are multiples of this many milliseconds.
@@ -114,57 +114,57 @@ struct Net {
     latency: u64,
     random: Random,
     /// By arrival time, and then by the order of sending.
-    coming: BTreeMap<(u64, u64), Arrival>,
+    coming: BTreeMap<(u64, u64), NetEvent>,
     sent: u64,
     /// Ways that are cut, and what they hold up.
-    cuts: BTreeMap<Way, Vec<Arrival>>,
+    cuts: BTreeMap<NetPath, Vec<NetEvent>>,
     /// When the kernel looks whether these wires have delivered what was held up, in order.
-    timeouts: VecDeque<(u64, Arc<Wire>)>,
+    timeouts: VecDeque<(u64, Arc<HalfConnection>)>,
     /// Additional milliseconds for every second connection between two computers.
-    slow: BTreeMap<(Address, Address), u64>,
-    late: Option<Late>,
-    listeners: BTreeMap<(Address, u16), Arc<Mutex<Waiting>>>,
+    slow: BTreeMap<(ComputerId, ComputerId), u64>,
+    late: Option<DelayedTraffic>,
+    listeners: BTreeMap<(ComputerId, u16), Arc<Mutex<AcceptQueue>>>,
     /// Both ends of each connection, by its number.
-    ends: BTreeMap<u64, [End; 2]>,
+    ends: BTreeMap<u64, [ConnectionEnd; 2]>,
     connections: u64,
     /// Computers whose process has ended, though some of its tasks do not know yet.
-    silent: BTreeSet<Address>,
+    silent: BTreeSet<ComputerId>,
 }
 
-enum Arrival {
+enum NetEvent {
     /// Bytes, or the end.
-    Bytes(Arc<Wire>),
+    Bytes(Arc<HalfConnection>),
     /// A request for a connection.
-    Knock(u16, Connection),
+    Knock(u16, SimConnection),
 }
 
-impl Arrival {
-    fn wire(&self) -> &Arc<Wire> {
+impl NetEvent {
+    fn wire(&self) -> &Arc<HalfConnection> {
         match self {
             Self::Bytes(wire) => wire,
             Self::Knock(_, theirs) => &theirs.end.from,
         }
     }
 
-    fn to(&self) -> Address {
+    fn to(&self) -> ComputerId {
         self.wire().way.1
     }
 }
 
 /// One direction of a connection.
-struct Wire {
-    way: (Address, Address),
+struct HalfConnection {
+    way: (ComputerId, ComputerId),
     /// The port that the connection was made to.
     port: u16,
     /// The number of the connection.
     connection: u64,
     /// The writer's socket.
-    socket: Socket,
-    state: Mutex<State>,
+    socket: SocketBehaviour,
+    state: Mutex<HalfConnectionState>,
 }
 
 #[derive(Default)]
-struct State {
+struct HalfConnectionState {
     /// Sent and not read; the first `there` have arrived.
     bytes: BytesMut,
     there: usize,
@@ -187,7 +187,7 @@ struct State {
     writer: Option<Waker>,
 }
 
-impl Net {
+impl SimNetwork {
     fn new(seed: u64, latency: u64, step: u64) -> Self {
         Self {
             now: 0,
@@ -208,7 +208,7 @@ impl Net {
     }
 
     /// When something arrives that is sent now.
-    fn arrival(&mut self, wire: &Wire) -> u64 {
+    fn arrival(&mut self, wire: &HalfConnection) -> u64 {
         // Most latencies are short, a few are long.
         let spread = self.latency + 1;
         let way = 1 + self.random.below(spread) * self.random.below(spread) / spread;
@@ -218,20 +218,20 @@ impl Net {
     }
 
     /// What holds up the traffic of `wire`, if something does.
-    fn held_up(&mut self, wire: &Wire) -> Option<&mut Vec<Arrival>> {
+    fn held_up(&mut self, wire: &HalfConnection) -> Option<&mut Vec<NetEvent>> {
         let (from, to) = wire.way;
-        let ways = [None, Some(wire.port)].map(|port| Way { from, to, port });
+        let ways = [None, Some(wire.port)].map(|port| NetPath { from, to, port });
         let cut = ways.into_iter().find(|way| self.cuts.contains_key(way))?;
         self.cuts.get_mut(&cut)
     }
 
     /// The end that writes to `wire`, unless both have hung up.
-    fn writer(&self, wire: &Arc<Wire>) -> Option<End> {
+    fn writer(&self, wire: &Arc<HalfConnection>) -> Option<ConnectionEnd> {
         self.ends.get(&wire.connection)?.iter().find(|end| Arc::ptr_eq(&end.to, wire)).cloned()
     }
 
     /// Notes that `wire` has failed to deliver something. Returns whether its writer has already given that up.
-    fn fails(&mut self, wire: &Arc<Wire>) -> bool {
+    fn fails(&mut self, wire: &Arc<HalfConnection>) -> bool {
         let mut state = wire.state.lock();
         if state.held_since.is_none() && wire.socket.times_out {
             self.timeouts.push_back((self.now + UNDELIVERED_MAX, Arc::clone(wire)));
@@ -240,44 +240,45 @@ impl Net {
         wire.socket.discards && state.hung_up.is_some()
     }
 
-    fn send(&mut self, at: u64, what: Arrival) {
+    fn send(&mut self, at: u64, what: NetEvent) {
         self.sent += 1;
         self.coming.insert((at, self.sent), what);
     }
 
-    fn connect(&mut self, from: Address, to: Address, port: u16, socket: Socket) -> Connection {
+    fn connect(&mut self, from: ComputerId, to: ComputerId, port: u16, socket: SocketBehaviour) -> SimConnection {
         self.connections += 1;
         let number = self.connections;
-        let wire = |way, socket| Arc::new(Wire { way, port, connection: number, socket, state: Mutex::default() });
-        let (there, back) = (wire((from, to), socket), wire((to, from), Socket::PLAIN));
+        let wire =
+            |way, socket| Arc::new(HalfConnection { way, port, connection: number, socket, state: Mutex::default() });
+        let (there, back) = (wire((from, to), socket), wire((to, from), SocketBehaviour::PLAIN));
         let at = self.arrival(&there);
-        let own = End { from: Arc::clone(&back), to: Arc::clone(&there) };
-        let theirs = End { from: there, to: back };
+        let own = ConnectionEnd { from: Arc::clone(&back), to: Arc::clone(&there) };
+        let theirs = ConnectionEnd { from: there, to: back };
         self.ends.insert(number, [own.clone(), theirs.clone()]);
-        self.send(at, Arrival::Knock(port, Connection { number, end: theirs }));
-        Connection { number, end: own }
+        self.send(at, NetEvent::Knock(port, SimConnection { number, end: theirs }));
+        SimConnection { number, end: own }
     }
 }
 
 /// Starts a network in this thread, whose random choices follow from `seed`. Traffic takes at most `latency` milliseconds, and arrives at
 /// multiples of `step`.
 pub fn begin(seed: u64, latency: u64, step: u64) {
-    NET.set(Net::new(seed, latency, step));
+    NET.set(SimNetwork::new(seed, latency, step));
 }
 
 /// Forgets all that is still on its way between computers that are gone.
 pub fn end() {
-    drop(NET.replace(Net::new(0, 0, 1)));
+    drop(NET.replace(SimNetwork::new(0, 0, 1)));
 }
 
 /// When the next thing arrives at a computer that is `awake`, in milliseconds.
-pub fn next_arrival(awake: impl Fn(Address) -> bool) -> Option<u64> {
+pub fn next_arrival(awake: impl Fn(ComputerId) -> bool) -> Option<u64> {
     NET.with_borrow(|net| net.coming.iter().find(|(_, what)| awake(what.to())).map(|((at, _), _)| *at))
 }
 
 /// Sets the time, in milliseconds since the start. Returns the computers at which something arrives.
-pub fn turn(now: u64) -> BTreeSet<Address> {
-    let due: Vec<(u64, Arc<Wire>)> = NET.with_borrow_mut(|net| {
+pub fn advance_to(now: u64) -> BTreeSet<ComputerId> {
+    let due: Vec<(u64, Arc<HalfConnection>)> = NET.with_borrow_mut(|net| {
         let count = net.timeouts.partition_point(|(at, _)| *at <= now);
         net.timeouts.drain(..count).collect()
     });
@@ -294,8 +295,8 @@ pub fn turn(now: u64) -> BTreeSet<Address> {
 }
 
 /// Gives `computer` what has arrived for it by now.
-pub fn arrive(computer: Address) {
-    let (now, arrived): (u64, Vec<Arrival>) = NET.with_borrow_mut(|net| {
+pub fn arrive(computer: ComputerId) {
+    let (now, arrived): (u64, Vec<NetEvent>) = NET.with_borrow_mut(|net| {
         let due = net.coming.range(..(net.now + 1, 0)).filter(|(_, what)| what.to() == computer);
         let due: Vec<(u64, u64)> = due.map(|(at, _)| *at).collect();
         (net.now, due.iter().filter_map(|at| net.coming.remove(at)).collect())
@@ -304,7 +305,7 @@ pub fn arrive(computer: Address) {
 }
 
 /// Delivers `what`, unless something keeps it from its reader.
-fn deliver(computer: Address, what: Arrival, now: u64) {
+fn deliver(computer: ComputerId, what: NetEvent, now: u64) {
     let wire = Arc::clone(what.wire());
     if wire.is_given_up() {
         return;
@@ -325,9 +326,9 @@ fn deliver(computer: Address, what: Arrival, now: u64) {
             let end = NET.with_borrow(|net| net.writer(&wire));
             end.iter().flat_map(|end| [&end.to, &end.from]).for_each(|wire| wire.lose());
         }
-        Arrival::Bytes(wire) => wire.arrive(now),
+        NetEvent::Bytes(wire) => wire.arrive(now),
         // If nothing listens there, the connection is dropped, which the other side notices.
-        Arrival::Knock(port, theirs) => {
+        NetEvent::Knock(port, theirs) => {
             wire.state.lock().held_since = None;
             let listener = NET.with_borrow(|net| net.listeners.get(&(computer, port)).cloned());
             if let Some(listener) = listener {
@@ -341,7 +342,7 @@ fn deliver(computer: Address, what: Arrival, now: u64) {
 }
 
 /// The kernel that writes to `wire` drops what it has not delivered, and forgets the connection.
-fn give_up(wire: &Arc<Wire>) {
+fn give_up(wire: &Arc<HalfConnection>) {
     match NET.with_borrow(|net| net.writer(wire)) {
         Some(end) => end.forget(),
         None => wire.drop_undelivered(),
@@ -349,17 +350,17 @@ fn give_up(wire: &Arc<Wire>) {
 }
 
 /// From now on nothing passes this way.
-pub fn cut(way: Way) {
+pub fn cut(way: NetPath) {
     NET.with_borrow_mut(|net| _ = net.cuts.entry(way).or_default());
 }
 
 /// Whether any traffic from one computer to another is cut.
-pub fn is_cut(from: Address, to: Address) -> bool {
+pub fn is_cut(from: ComputerId, to: ComputerId) -> bool {
     NET.with_borrow(|net| net.cuts.keys().any(|way| (way.from, way.to) == (from, to)))
 }
 
 /// Slows this traffic down from now on, and no other.
-pub fn comes_late(late: Option<Late>) {
+pub fn comes_late(late: Option<DelayedTraffic>) {
     NET.with_borrow_mut(|net| net.late = late);
 }
 
@@ -369,26 +370,26 @@ pub fn arrives_every(step: u64) {
 }
 
 /// Every second connection from one computer to another takes so many milliseconds longer from now on; 0: none does.
-pub fn slow_down(from: Address, to: Address, by: u64) {
+pub fn slow_down(from: ComputerId, to: ComputerId, by: u64) {
     NET.with_borrow_mut(|net| _ = net.slow.insert((from, to), by));
 }
 
 /// All connections between two computers break, and lose what is in transit.
-pub fn reset(one: Address, other: Address) {
-    let ends: Vec<End> = NET.with_borrow(|net| {
-        let between = |end: &&End| [(one, other), (other, one)].contains(&end.to.way);
+pub fn reset(one: ComputerId, other: ComputerId) {
+    let ends: Vec<ConnectionEnd> = NET.with_borrow(|net| {
+        let between = |end: &&ConnectionEnd| [(one, other), (other, one)].contains(&end.to.way);
         net.ends.values().flatten().filter(between).cloned().collect()
     });
     ends.iter().for_each(|end| end.to.lose());
 }
 
 /// Ends a cut.
-pub fn mend(way: Way) {
+pub fn heal(way: NetPath) {
     let (mut broken, mut ends) = (Vec::new(), Vec::new());
     NET.with_borrow_mut(|net| {
         for what in net.cuts.remove(&way).unwrap_or_default() {
             match what {
-                Arrival::Bytes(wire) if wire.has_both_ends() && net.random.below(2) == 0 => {
+                NetEvent::Bytes(wire) if wire.has_both_ends() && net.random.below(2) == 0 => {
                     ends.extend(net.writer(&wire));
                     broken.push(wire);
                 }
@@ -399,55 +400,56 @@ pub fn mend(way: Way) {
             }
         }
     });
-    ends.iter().for_each(End::hang_up);
+    ends.iter().for_each(ConnectionEnd::hang_up);
     // Its reader need not wait for what was lost.
     broken.iter().for_each(|wire| wire.arrive(NEVER));
 }
 
 /// The process of a computer has ended: whatever its tasks still send goes nowhere.
-pub fn silence(computer: Address) {
+pub fn mute(computer: ComputerId) {
     kill(computer);
     NET.with_borrow_mut(|net| _ = net.silent.insert(computer));
 }
 
 /// Whether the process of the computer whose turn it is has ended.
-pub fn is_silent() -> bool {
-    let silent = |net: &Net| computers::current().is_some_and(|computer| net.silent.contains(&computer));
+pub fn is_muted() -> bool {
+    let silent = |net: &SimNetwork| computers::current().is_some_and(|computer| net.silent.contains(&computer));
     NET.with(|net| net.try_borrow().is_ok_and(|net| silent(&net)))
 }
 
 /// A new process begins on a computer.
-pub fn start(computer: Address) {
+pub fn start(computer: ComputerId) {
     NET.with_borrow_mut(|net| _ = net.silent.remove(&computer));
 }
 
 /// A port takes no new connections.
-pub fn close(computer: Address, port: u16) {
+pub fn close(computer: ComputerId, port: u16) {
     drop(NET.with_borrow_mut(|net| net.listeners.remove(&(computer, port))));
 }
 
 /// A computer is gone: all its connections end, in the order in which they began.
-pub fn kill(computer: Address) {
+pub fn kill(computer: ComputerId) {
     let (listeners, ends) = NET.with_borrow_mut(|net| {
-        let ports: Vec<(Address, u16)> =
+        let ports: Vec<(ComputerId, u16)> =
             net.listeners.range((computer, 0)..=(computer, u16::MAX)).map(|(port, _)| *port).collect();
         let listeners: Vec<_> = ports.iter().filter_map(|port| net.listeners.remove(port)).collect();
-        let ends: Vec<End> = net.ends.values().flatten().filter(|end| end.to.way.0 == computer).cloned().collect();
+        let ends: Vec<ConnectionEnd> =
+            net.ends.values().flatten().filter(|end| end.to.way.0 == computer).cloned().collect();
         (listeners, ends)
     });
-    ends.iter().for_each(End::close);
+    ends.iter().for_each(ConnectionEnd::close);
     drop(listeners);
 }
 
 /// The machine of a computer is gone with its address, and no other server is told. Its process must be killed next.
-pub fn vanish(computer: Address) {
-    let is_own = |end: &&End| end.to.way.0 == computer && end.to.way.1 != CLIENTS;
-    let ends: Vec<End> = NET.with_borrow(|net| net.ends.values().flatten().filter(is_own).cloned().collect());
-    ends.iter().for_each(End::forget);
+pub fn vanish(computer: ComputerId) {
+    let is_own = |end: &&ConnectionEnd| end.to.way.0 == computer && end.to.way.1 != CLIENTS;
+    let ends: Vec<ConnectionEnd> = NET.with_borrow(|net| net.ends.values().flatten().filter(is_own).cloned().collect());
+    ends.iter().for_each(ConnectionEnd::forget);
     addresses::give(computer, None);
 }
 
-impl Wire {
+impl HalfConnection {
     /// Takes in what has arrived by `now`.
     fn arrive(&self, now: u64) {
         let mut state = self.state.lock();
@@ -495,7 +497,7 @@ impl Wire {
     }
 
     fn send(self: &Arc<Self>, bytes: &[u8]) {
-        self.leaves(|state, at| {
+        self.transmit(|state, at| {
             state.bytes.extend_from_slice(bytes);
             match state.coming.back_mut() {
                 Some((last, length)) if *last == at => *length += bytes.len(),
@@ -506,12 +508,12 @@ impl Wire {
 
     fn hang_up(self: &Arc<Self>) {
         if self.state.lock().hung_up.is_none() {
-            self.leaves(|state, at| state.hung_up = Some(at));
+            self.transmit(|state, at| state.hung_up = Some(at));
         }
     }
 
     /// Sends something. `write` records when it arrives, which is after everything sent before.
-    fn leaves(self: &Arc<Self>, write: impl FnOnce(&mut State, u64)) {
+    fn transmit(self: &Arc<Self>, write: impl FnOnce(&mut HalfConnectionState, u64)) {
         NET.with_borrow_mut(|net| {
             if net.silent.contains(&self.way.0) {
                 return;
@@ -523,7 +525,7 @@ impl Wire {
             write(&mut state, at);
             drop(state);
             if last != Some(at) {
-                net.send(at, Arrival::Bytes(Arc::clone(self)));
+                net.send(at, NetEvent::Bytes(Arc::clone(self)));
             }
         });
     }
@@ -531,12 +533,12 @@ impl Wire {
 
 /// One computer's end of a connection.
 #[derive(Clone)]
-struct End {
-    from: Arc<Wire>,
-    to: Arc<Wire>,
+struct ConnectionEnd {
+    from: Arc<HalfConnection>,
+    to: Arc<HalfConnection>,
 }
 
-impl End {
+impl ConnectionEnd {
     fn hang_up(&self) {
         self.to.hang_up();
         self.from.state.lock().unheard = true;
@@ -559,17 +561,17 @@ impl End {
 }
 
 /// A connection with another computer, or within one.
-pub struct Connection {
+pub struct SimConnection {
     number: u64,
-    end: End,
+    end: ConnectionEnd,
 }
 
-impl Connection {
+impl SimConnection {
     /// Connects computer `from` with a port of another one.
     ///
     /// # Errors
     /// Nothing listens there.
-    pub async fn to(from: Address, to: Address, port: u16, socket: Socket) -> io::Result<Self> {
+    pub async fn to(from: ComputerId, to: ComputerId, port: u16, socket: SocketBehaviour) -> io::Result<Self> {
         if NET.with_borrow(|net| net.silent.contains(&from)) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
@@ -589,11 +591,11 @@ impl Connection {
     }
 }
 
-impl Drop for Connection {
+impl Drop for SimConnection {
     fn drop(&mut self) {
         self.end.close();
         NET.with_borrow_mut(|net| {
-            let ended = |end: &End| end.to.state.lock().hung_up.is_some();
+            let ended = |end: &ConnectionEnd| end.to.state.lock().hung_up.is_some();
             if net.ends.get(&self.number).is_some_and(|ends| ends.iter().all(ended)) {
                 net.ends.remove(&self.number);
             }
@@ -601,13 +603,13 @@ impl Drop for Connection {
     }
 }
 
-impl Connected for Connection {
+impl Connected for SimConnection {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for SimConnection {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut state = self.end.from.state.lock();
         let length = state.there.min(into.remaining());
@@ -632,7 +634,7 @@ pub fn sent() -> (u64, u64) {
     SENT.with_borrow(|sent| *sent)
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for SimConnection {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
         let to = &self.end.to;
         let length = {
@@ -665,26 +667,26 @@ impl AsyncWrite for Connection {
 
 /// Connections to a port that have not been accepted yet.
 #[derive(Default)]
-struct Waiting {
-    connections: VecDeque<Connection>,
+struct AcceptQueue {
+    connections: VecDeque<SimConnection>,
     listener: Option<Waker>,
 }
 
 /// Connections to one port of a computer, as they come.
-pub struct Incoming(Arc<Mutex<Waiting>>);
+pub struct SimListener(Arc<Mutex<AcceptQueue>>);
 
-impl Incoming {
+impl SimListener {
     /// Listens.
-    pub fn at(computer: Address, port: u16) -> Self {
-        let waiting = Arc::<Mutex<Waiting>>::default();
+    pub fn at(computer: ComputerId, port: u16) -> Self {
+        let waiting = Arc::<Mutex<AcceptQueue>>::default();
         let before = NET.with_borrow_mut(|net| net.listeners.insert((computer, port), Arc::clone(&waiting)));
         assert!(before.is_none(), "port {port} of computer {computer} is taken");
         Self(waiting)
     }
 }
 
-impl Stream for Incoming {
-    type Item = io::Result<Connection>;
+impl Stream for SimListener {
+    type Item = io::Result<SimConnection>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut waiting = self.0.lock();
@@ -708,22 +710,22 @@ mod tests {
     /// Lets everything arrive that does so by then.
     fn pass(until: u64) {
         while let Some(at) = next_arrival(|_| true).filter(|at| *at <= until) {
-            turn(at).into_iter().for_each(arrive);
+            advance_to(at).into_iter().for_each(arrive);
         }
-        turn(until);
+        advance_to(until);
     }
 
     /// A connection from computer 1 to computer 2, with both ends.
-    fn connected(seed: u64) -> (Connection, Connection) {
-        connected_with(seed, Socket::PLAIN)
+    fn connected(seed: u64) -> (SimConnection, SimConnection) {
+        connected_with(seed, SocketBehaviour::PLAIN)
     }
 
-    fn connected_with(seed: u64, socket: Socket) -> (Connection, Connection) {
+    fn connected_with(seed: u64, socket: SocketBehaviour) -> (SimConnection, SimConnection) {
         end();
         addresses::begin();
         begin(seed, 3, 1);
-        let mut incoming = Incoming::at(2, 80);
-        let mut connecting = Box::pin(Connection::to(1, 2, 80, socket));
+        let mut incoming = SimListener::at(2, 80);
+        let mut connecting = Box::pin(SimConnection::to(1, 2, 80, socket));
         assert!(connecting.as_mut().now_or_never().is_none(), "that takes time");
         pass(10);
         let here = connecting.now_or_never().expect("long enough").expect("somebody listens");
@@ -744,11 +746,11 @@ mod tests {
             for word in [b"one", b"two"] {
                 here.write_all(word).now_or_never().expect("room").expect("open");
                 assert!(there.read(&mut read).now_or_never().is_none(), "it is on its way");
-                cut(Way::between(1, 2));
+                cut(NetPath::between(1, 2));
                 pass(50);
                 assert!(there.read(&mut read).now_or_never().is_none(), "nothing gets through");
             }
-            mend(Way::between(1, 2));
+            heal(NetPath::between(1, 2));
             pass(100);
             there.read_exact(&mut read).now_or_never().expect("the way is whole").expect("all of it");
             assert_eq!(read, *b"onetwo");
@@ -766,22 +768,24 @@ mod tests {
 
     #[test]
     fn a_socket_decides_what_becomes_of_bytes_that_are_held_up() {
-        let (discards, times_out) =
-            (Socket { discards: true, times_out: false }, Socket { discards: false, times_out: true });
+        let (discards, times_out) = (
+            SocketBehaviour { discards: true, times_out: false },
+            SocketBehaviour { discards: false, times_out: true },
+        );
         for (socket, is_closed, length, arrives) in [
-            (Socket::PLAIN, true, 15_000, true),
+            (SocketBehaviour::PLAIN, true, 15_000, true),
             (discards, true, 100, false),
             (discards, false, 15_000, true),
             (times_out, false, 3_000, true),
             (times_out, false, 5_000, false),
         ] {
             let (mut here, mut there) = connected_with(1, socket);
-            cut(Way::between(1, 2));
+            cut(NetPath::between(1, 2));
             here.write_all(b"a").now_or_never().expect("room").expect("open");
             pass(50);
             let _open = (!is_closed).then_some(here);
             pass(length);
-            mend(Way::between(1, 2));
+            heal(NetPath::between(1, 2));
             pass(length + 50);
             let read = there.read(&mut [0]).now_or_never().map(|read| read.expect("no error"));
             assert_eq!(read, arrives.then_some(1), "{socket:?} after {length} ms");
@@ -809,11 +813,11 @@ mod tests {
     #[test]
     fn a_port_is_cut_off_alone() {
         let (mut here, mut there) = connected(1);
-        cut(Way { from: 1, to: 2, port: Some(81) });
+        cut(NetPath { from: 1, to: 2, port: Some(81) });
         here.write_all(b"a").now_or_never().expect("room").expect("open");
         pass(50);
         there.read_exact(&mut [0]).now_or_never().expect("another port is cut").expect("a byte");
-        cut(Way { from: 1, to: 2, port: Some(80) });
+        cut(NetPath { from: 1, to: 2, port: Some(80) });
         here.write_all(b"b").now_or_never().expect("room").expect("open");
         pass(100);
         assert!(there.read(&mut [0]).now_or_never().is_none(), "nothing gets through");
@@ -823,8 +827,12 @@ mod tests {
     #[test]
     fn what_comes_late_is_one_way_of_one_port() {
         let (mut here, mut there) = connected(1);
-        let late = Late { to: 2, from: None, port: 80, by: 40 };
-        let others = [Late { to: 1, ..late }, Late { from: Some(3), ..late }, Late { port: 81, ..late }];
+        let late = DelayedTraffic { to: 2, from: None, port: 80, by: 40 };
+        let others = [
+            DelayedTraffic { to: 1, ..late },
+            DelayedTraffic { from: Some(3), ..late },
+            DelayedTraffic { port: 81, ..late },
+        ];
         let mut now = 10;
         for (late, is_there) in others.map(|late| (late, true)).into_iter().chain([(late, false)]) {
             comes_late(Some(late));
@@ -859,7 +867,7 @@ mod tests {
         kill(2);
         pass(20);
         assert_eq!(here.read(&mut [0]).now_or_never().expect("it is known").expect("an end"), 0);
-        let mut connecting = Box::pin(Connection::to(1, 2, 80, Socket::PLAIN));
+        let mut connecting = Box::pin(SimConnection::to(1, 2, 80, SocketBehaviour::PLAIN));
         assert!(connecting.as_mut().now_or_never().is_none());
         pass(30);
         assert!(connecting.now_or_never().expect("an answer").is_err());

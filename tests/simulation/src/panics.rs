@@ -19,7 +19,7 @@ pub fn listen() {
         let usual = panic::take_hook();
         panic::set_hook(Box::new(move |info| match world::is_simulated() {
             // Tasks of a crashed process find that their disk ignores them.
-            true if net::is_silent() => {}
+            true if net::is_muted() => {}
             true => MESSAGES.with_borrow_mut(|messages| messages.push(info.to_string())),
             false => usual(info),
         }));

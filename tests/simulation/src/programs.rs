@@ -22,11 +22,11 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use crate::client::{Book, Channel, call, connect_to};
-use crate::computers::{Computers, Outcome};
-use crate::server::{Folder, Machine, name};
+use crate::client::{SimChannel, SimClients, call, connect_to};
+use crate::computers::{ComputerExit, Computers};
+use crate::server::{SimDataDir, SimMachine, name};
 use crate::setup::MINUTE;
-use crate::{chance, machine, net, panics};
+use crate::{machine, net, panics, seeded_random};
 
 pub(crate) const SERVERS: u64 = 3;
 /// The keys at which the first regions are split: into one, three and sixteen regions.
@@ -46,7 +46,7 @@ const ENDLESS: Duration = Duration::from_secs(600);
 
 /// The cluster and its programs.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct ProgramsSetup {
     /// Decides the programs, and what happens to the cluster.
     pub seed: u64,
     /// Keys at which the first regions are split.
@@ -59,7 +59,7 @@ pub struct Setup {
     pub broken: Option<&'static str>,
 }
 
-impl Setup {
+impl ProgramsSetup {
     /// What `seed` decides: six seeds in a row have every number of regions, with and without changes.
     pub fn of(seed: u64, requests: u64) -> Self {
         Self { seed, cuts: CUTS[(seed % 3) as usize], changes: seed / 3 % 2 == 1, requests, broken: None }
@@ -68,15 +68,15 @@ impl Setup {
 
 /// The result of a run.
 #[derive(Debug)]
-pub struct Report {
-    pub setup: Setup,
+pub struct ProgramsReport {
+    pub setup: ProgramsSetup,
     /// On failure, the first response that differs from etcd's, or why there was none.
     pub outcome: Result<Agreement, String>,
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for ProgramsReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Setup { seed, cuts, changes, .. } = &self.setup;
+        let ProgramsSetup { seed, cuts, changes, .. } = &self.setup;
         let changing = if *changes { ", which change" } else { "" };
         write!(f, "seed {seed}, {} regions{changing}: ", cuts.len() + 1)?;
         match &self.outcome {
@@ -90,7 +90,7 @@ impl fmt::Display for Report {
 ///
 /// # Panics
 /// The machine has no room for small files, or for another thread.
-pub fn run(setup: &Setup) -> Report {
+pub fn run(setup: &ProgramsSetup) -> ProgramsReport {
     let (sender, receiver) = mpsc::sync_channel(1);
     let running = thread::spawn({
         let setup = setup.clone();
@@ -100,28 +100,28 @@ pub fn run(setup: &Setup) -> Report {
         Ok(report) => report,
         Err(RecvTimeoutError::Disconnected) => panic::resume_unwind(running.join().expect_err("it has said nothing")),
         Err(RecvTimeoutError::Timeout) => {
-            Report { setup: setup.clone(), outcome: Err("somebody works without end".to_owned()) }
+            ProgramsReport { setup: setup.clone(), outcome: Err("somebody works without end".to_owned()) }
         }
     }
 }
 
-fn run_here(setup: Setup) -> Report {
+fn run_here(setup: ProgramsSetup) -> ProgramsReport {
     // Before the seed applies: finding a free name may take random numbers.
     let dir = tempfile::tempdir().expect("a temporary folder");
-    chance::follows(setup.seed);
-    let _machines = machine::enter(&crate::Setup { broken: setup.broken, ..world_of(setup.seed) });
+    seeded_random::set_seed(setup.seed);
+    let _machines = machine::enter(&crate::SimSetup { broken: setup.broken, ..world_of(setup.seed) });
     panics::listen();
     net::begin(setup.seed, 1, 1);
     let mut computers = Computers::new(setup.seed);
     let found = Rc::new(RefCell::new(Err("nobody has answered".to_owned())));
-    let client = Cell::new(Some(ask(setup.clone(), Rc::clone(&found))));
+    let client = Cell::new(Some(run_programs(setup.clone(), Rc::clone(&found))));
     computers.add(move || client.take().expect("clients are started once"));
     for number in 1..=SERVERS {
         let machine = server(number, setup.cuts, dir.path());
         computers.add(move || Arc::clone(&machine).run());
     }
     let ended = loop {
-        match computers.turn() {
+        match computers.step() {
             Ok(false) => {}
             Ok(true) => break Ok(()),
             Err(why) => break Err(why),
@@ -131,30 +131,30 @@ fn run_here(setup: Setup) -> Report {
     memory_disk::unmount_all();
     let found = Rc::into_inner(found).expect("all clients have gone").into_inner();
     let panics = panics::messages();
-    let trouble = ended.err().or_else(|| (!panics.is_empty()).then(|| panics.join("\n")));
-    Report { setup, outcome: trouble.map_or(found, Err) }
+    let active_fault = ended.err().or_else(|| (!panics.is_empty()).then(|| panics.join("\n")));
+    ProgramsReport { setup, outcome: active_fault.map_or(found, Err) }
 }
 
-/// A server without faults, with its folder in `dir`.
-pub(crate) fn server(number: u64, cuts: &[&[u8]], dir: &Path) -> Arc<Machine> {
-    Arc::new(Machine {
+/// A server without faults, with its directory in `dir`.
+pub(crate) fn server(number: u64, cuts: &[&[u8]], dir: &Path) -> Arc<SimMachine> {
+    Arc::new(SimMachine {
         number,
         servers: SERVERS,
         cuts: cuts.iter().map(|key| user_key(key)).collect(),
-        folder: Mutex::new(Folder::new(dir.join(name(number)))),
-        ..Machine::default()
+        dir: Mutex::new(SimDataDir::new(dir.join(name(number)))),
+        ..SimMachine::default()
     })
 }
 
 /// Some seeds have small limits, so that work is split over several entries, locks or pages.
-pub(crate) fn world_of(seed: u64) -> crate::Setup {
-    crate::Setup { threads: Duration::ZERO, minute: MINUTE, cpu: None, ..crate::Setup::of(seed) }
+pub(crate) fn world_of(seed: u64) -> crate::SimSetup {
+    crate::SimSetup { threads: Duration::ZERO, minute: MINUTE, cpu: None, ..crate::SimSetup::of(seed) }
 }
 
 /// Runs the programs, with an administrator beside them if `setup` says so.
-async fn ask(setup: Setup, found: Rc<RefCell<Result<Agreement, String>>>) -> Outcome {
-    let Setup { seed, requests, changes, .. } = setup;
-    let book = Book {
+async fn run_programs(setup: ProgramsSetup, found: Rc<RefCell<Result<Agreement, String>>>) -> ComputerExit {
+    let ProgramsSetup { seed, requests, changes, .. } = setup;
+    let sim_clients = SimClients {
         record: Rc::new(RefCell::new(HistoryRecorder::new(1))),
         busy: Rc::new(RefCell::new(1)),
         beside: Rc::default(),
@@ -168,20 +168,20 @@ async fn ask(setup: Setup, found: Rc<RefCell<Result<Agreement, String>>>) -> Out
         locks_are_scarce: false,
         bulk_work: Rc::default(),
         crawls: false,
-        scene: Rc::default(),
+        cluster_state: Rc::default(),
         untrue: Rc::default(),
         bug: None,
     };
     let keys = universe().into_iter().filter_map(|key| String::from_utf8(key.into()).ok()).collect();
     let administrator = async {
         match changes {
-            true => book.clone().order(seed, PAUSE, keys, false).await,
+            true => sim_clients.clone().order(seed, PAUSE, keys, false).await,
             false => Ok(()),
         }
     };
     let asker = async {
-        let cluster = Cluster::connect().await;
-        *book.begun.borrow_mut() = true;
+        let cluster = ClusterTarget::connect().await;
+        *sim_clients.begun.borrow_mut() = true;
         let limits = TargetLimits { prefix: Bytes::new(), compactions: true };
         let mut sessions = [DifferentialSession::open("the cluster", cluster, Dialect::Etcd, limits).await?];
         let shape = ProgramShape {
@@ -196,22 +196,22 @@ async fn ask(setup: Setup, found: Rc<RefCell<Result<Agreement, String>>>) -> Out
         let outcome =
             differential::run(&DifferentialPlan { seed, first: 0, requests, shape }, &mut sessions, |_| ()).await?;
         *found.borrow_mut() = outcome.map_err(|failure| failure.to_string());
-        *book.busy.borrow_mut() = 0;
+        *sim_clients.busy.borrow_mut() = 0;
         Ok(())
     };
     futures::try_join!(asker, administrator).map(|((), ())| ())
 }
 
 /// The cluster as a target for programs: each request goes to the next server.
-struct Cluster {
-    servers: Vec<Channel>,
+struct ClusterTarget {
+    servers: Vec<SimChannel>,
     next: usize,
 }
 
-impl Cluster {
+impl ClusterTarget {
     /// Waits until every server answers.
     async fn connect() -> Self {
-        let servers: Vec<Channel> = (1..=SERVERS).map(|number| connect_to(&name(number))).collect();
+        let servers: Vec<SimChannel> = (1..=SERVERS).map(|number| connect_to(&name(number))).collect();
         for server in &servers {
             while call(server.clone(), KvOpRequest::get("is anybody there")).await.revision().is_none() {
                 sleep(Duration::from_millis(50)).await;
@@ -221,7 +221,7 @@ impl Cluster {
     }
 }
 
-impl ProgramTarget for Cluster {
+impl ProgramTarget for ClusterTarget {
     async fn respond(&mut self, request: &KvOpRequest) -> KvOpResponse {
         let server = self.servers[self.next % self.servers.len()].clone();
         self.next += 1;

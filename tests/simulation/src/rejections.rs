@@ -1,6 +1,6 @@
 //! Checks in every run that no call gets "too many requests" unless a resource was exhausted.
 //!
-//! What is exhausted comes from the simulation, not from the servers' measurements: a store of finite [speed](crate::speed) that has a
+//! What is exhausted comes from the simulation, not from the servers' measurements: a store of finite [speed](crate::store_capacity) that has a
 //! backlog, or a CPU that the setup saturates.
 
 use std::cell::Cell;
@@ -49,12 +49,12 @@ mod tests {
     use braid_proto::pb::ClientBound;
 
     use super::*;
-    use crate::counters::Counters;
+    use crate::counters::CounterRecorder;
 
     #[test]
     fn rejection_is_a_violation_unless_a_resource_is_exhausted() {
         let is_violation = |bound| {
-            metrics::with_local_recorder(&Counters::default(), || too_many(bound));
+            metrics::with_local_recorder(&CounterRecorder::default(), || too_many(bound));
             violation().is_some()
         };
         let bounds = [ClientBound::Time, ClientBound::TimeAtStore, ClientBound::Requests, ClientBound::Resting];

@@ -1,13 +1,14 @@
 //! The rules of `docs/protocol.md`, each with the way in which simulated servers can be made to break it.
 
 use crate::faults::FaultScenario;
-use crate::planted::Bug;
-use crate::situations::{
-    broken_connections, broken_link, changing_rights, crowded, cut_locks, cut_off, deposed, ended, hanging_disk, hasty,
-    inherited_leases, late_leases, late_numbers, late_rows, late_shares, leases, long_reads, long_work, no_placement,
-    no_room, one_way, outage, overtaken, power_cuts, restarts, split_locks, stuck, unlucky,
+use crate::planted_bugs::PlantedBug;
+use crate::presets::{
+    broken_connections, broken_link, changing_permissions, compaction_during_reads, contended_keys,
+    crashes_during_txns, cut_locks, cut_off, deposed, hanging_disk, inherited_leases, late_leases, late_revisions,
+    late_rows, late_shares, leases, long_reads, long_work, no_placement, one_way, outage, partitioned_leaders,
+    power_cuts, raft_backpressure, restarts, split_locks, stuck, with_fault_scenario,
 };
-use crate::{Setup, programs, recoveries, run};
+use crate::{SimSetup, placement_recovery, programs, run};
 
 /// The number of requests in a seed's programs.
 const REQUESTS: u64 = 300;
@@ -32,13 +33,13 @@ const UNLIKE_ETCD: &str = "the cluster differs";
 
 /// One rule.
 #[derive(Clone, Copy, Debug)]
-pub struct Rule {
+pub struct ProtocolRule {
     /// Its name on the page.
     pub name: &'static str,
     /// How it is broken.
     pub breach: Breach,
     /// Makes the situation frequent in which the breach matters. `None`: it is frequent anyway.
-    situation: Option<fn(Setup) -> Setup>,
+    situation: Option<fn(SimSetup) -> SimSetup>,
     /// What shows that it is broken.
     symptoms: Symptoms,
     /// The seed with which the search for it begins.
@@ -51,73 +52,73 @@ pub enum Breach {
     /// At the line that keeps it ([`braid_world::sabotage`]).
     Line,
     /// By a part of each server that is replaced by a wrong one.
-    Part(Bug),
-    /// At the line that keeps it, in [`recoveries`].
+    Part(PlantedBug),
+    /// At the line that keeps it, in [`placement_recovery`].
     Recovery,
 }
 
-const fn line(name: &'static str, symptoms: Symptoms) -> Rule {
-    Rule { name, breach: Breach::Line, situation: None, symptoms, first: 1 }
+const fn line(name: &'static str, symptoms: Symptoms) -> ProtocolRule {
+    ProtocolRule { name, breach: Breach::Line, situation: None, symptoms, first: 1 }
 }
 
-const fn part(name: &'static str, bug: Bug, symptoms: Symptoms) -> Rule {
-    Rule { name, breach: Breach::Part(bug), situation: None, symptoms, first: 1 }
+const fn part(name: &'static str, bug: PlantedBug, symptoms: Symptoms) -> ProtocolRule {
+    ProtocolRule { name, breach: Breach::Part(bug), situation: None, symptoms, first: 1 }
 }
 
-const fn recovery(name: &'static str, symptoms: Symptoms) -> Rule {
-    Rule { name, breach: Breach::Recovery, situation: None, symptoms, first: 1 }
+const fn recovery(name: &'static str, symptoms: Symptoms) -> ProtocolRule {
+    ProtocolRule { name, breach: Breach::Recovery, situation: None, symptoms, first: 1 }
 }
 
 /// A rule that only matters in a situation that is rare.
-const fn rare(name: &'static str, situation: fn(Setup) -> Setup, symptoms: Symptoms) -> Rule {
-    Rule { name, breach: Breach::Line, situation: Some(situation), symptoms, first: 1 }
+const fn rare(name: &'static str, situation: fn(SimSetup) -> SimSetup, symptoms: Symptoms) -> ProtocolRule {
+    ProtocolRule { name, breach: Breach::Line, situation: Some(situation), symptoms, first: 1 }
 }
 
 /// All rules, each with its symptoms, and the first seed that has noticed its breach.
-pub const RULES: [Rule; 72] = [
+pub const RULES: [ProtocolRule; 72] = [
     line("R1", &["repeated write", "repeated revision"]),
-    part("R2", Bug::Prefetches, &["real time"]),
+    part("R2", PlantedBug::Prefetches, &["real time"]),
     rare("R3", restarts, HOLES),
     line("R4", &["snapshot:", UNLIKE_ETCD]),
-    part("R5", Bug::OldRead, &["real time"]).since(2),
+    part("R5", PlantedBug::OldRead, &["real time"]).since(2),
     line("R6", &["frontier_heard"]),
     line("N1", &["real time"]),
-    rare("N2", late_numbers, &["frontier_said"]),
-    part("N3", Bug::OldBound, &["real time"]).since(6),
+    rare("N2", late_revisions, &["frontier_said"]),
+    part("N3", PlantedBug::OldBound, &["real time"]).since(6),
     line("N4", WAITS).since(5),
     rare("N5", broken_connections, HOLES),
     line("N6", &["uncounted holes", UNLIKE_ETCD]),
     line("N7", &["which nobody has reached"]).since(3),
-    part("O1", Bug::DoneTwice, &["repeated write"]),
+    part("O1", PlantedBug::DoneTwice, &["repeated write"]),
     line("O2", &["lost write", "cannot be merged"]).since(4),
-    rare("O3", no_room, SUPERSEDES),
-    rare("O4", hasty, WRONG).since(58),
+    rare("O3", raft_backpressure, SUPERSEDES),
+    rare("O4", partitioned_leaders, WRONG).since(58),
     line("O5", &["wrong answer"]).since(4),
     line("O6", SUPERSEDES),
     rare("O7", deposed, TWO_LEADERS),
     rare("O8", cut_off, TWO_LEADERS),
-    rare("Q1", late_numbers, &["real time"]),
+    rare("Q1", late_revisions, &["real time"]),
     rare("Q2", cut_off, WRONG).since(3),
     rare("Q3", late_rows, &["frontier_read"]),
     rare("Q4", stuck, &["is missing at the same server"]).since(2),
-    rare("Q5", overtaken, &["is told that it is compacted"]).since(4),
+    rare("Q5", compaction_during_reads, &["is told that it is compacted"]).since(4),
     rare("Q6", long_reads, WRONG).since(64),
-    rare("M1", crowded, WRONG),
+    rare("M1", contended_keys, WRONG),
     line("M2", SUPERSEDES),
     rare("M3", one_way, WRONG).since(2),
     line("M4", &["split transaction"]),
-    part("M5", Bug::LockTwice, WRONG).since(2),
-    rare("M6", ended, WAITS).since(13),
+    part("M5", PlantedBug::LockTwice, WRONG).since(2),
+    rare("M6", crashes_during_txns, WAITS).since(13),
     line("M7", &["split transaction", "frontier_said"]),
     rare("M8", long_work, WRONG),
     line("M9", &["wrong answer", UNLIKE_ETCD]),
     line("M10", SUPERSEDES),
-    part("F1", Bug::HastyPromise, &["frontier_heard"]),
+    part("F1", PlantedBug::HastyPromise, &["frontier_heard"]),
     line("F2", &["frontier_said"]),
     line("F3", &["frontier_heard", "lost event"]).since(12),
     rare("F4", late_shares, &["lost event"]),
-    part("F5", Bug::LostEvent, &["lost event"]),
-    rare("F6", late_numbers, &["lost event"]).since(3),
+    part("F5", PlantedBug::LostEvent, &["lost event"]),
+    rare("F6", late_revisions, &["lost event"]).since(3),
     line("F7", &["header ahead"]).since(4),
     rare("S1", cut_locks, &["lost event", "in the middle of it", NO_SUCH_KEY]).since(5),
     rare("S2", stuck, TWO_LEADERS),
@@ -125,7 +126,7 @@ pub const RULES: [Rule; 72] = [
     line("S4", &["cannot be merged"]).since(4),
     line("K1", &["destroyed replica"]).since(5),
     rare("K2", outage, &["has no quorum without it"]),
-    rare("K3", |setup| unlucky(FaultScenario::Handover, setup), &["false advice"]),
+    rare("K3", |setup| with_fault_scenario(FaultScenario::Handover, setup), &["false advice"]),
     recovery("G1", &["lost guard"]).since(7),
     recovery("G2", &["repeated revision", "older placement", "a put takes for ever"]).since(4),
     recovery("G3", &["older placement", "repeated revision", "two leaders"]),
@@ -134,22 +135,22 @@ pub const RULES: [Rule; 72] = [
     rare("L2", late_leases, &["had ended at"]),
     rare("L3", leases, &["before its time"]).since(2),
     rare("L4", inherited_leases, &["before its time"]).since(3),
-    rare("L5", |setup| unlucky(FaultScenario::LateRevocation, setup), &["living lease"]),
+    rare("L5", |setup| with_fault_scenario(FaultScenario::LateRevocation, setup), &["living lease"]),
     rare("C1", power_cuts, &["forgotten boundary"]),
     line("C2", &["compaction:", UNLIKE_ETCD]),
     line("C3", &[UNLIKE_ETCD]),
-    rare("A1", changing_rights, &["rights:"]).since(5),
+    rare("A1", changing_permissions, &["rights:"]).since(5),
     rare("V1", no_placement, KEPT_WAITING),
     rare("V2", hanging_disk, KEPT_WAITING).since(2),
     rare("V3", broken_link, KEPT_WAITING),
-    rare("V4", |setup| unlucky(FaultScenario::FailingStore, setup), &["missed outage"]),
-    rare("P1", |setup| unlucky(FaultScenario::FailedNode, setup), OUT_OF_REACH),
-    rare("P2", |setup| unlucky(FaultScenario::ReusedAddress, setup), OUT_OF_REACH),
-    rare("P3", |setup| unlucky(FaultScenario::SlowDns, setup), OUT_OF_REACH),
-    rare("P4", |setup| unlucky(FaultScenario::LateWrite, setup), &["late write"]),
+    rare("V4", |setup| with_fault_scenario(FaultScenario::FailingStore, setup), &["missed outage"]),
+    rare("P1", |setup| with_fault_scenario(FaultScenario::FailedNode, setup), OUT_OF_REACH),
+    rare("P2", |setup| with_fault_scenario(FaultScenario::ReusedAddress, setup), OUT_OF_REACH),
+    rare("P3", |setup| with_fault_scenario(FaultScenario::SlowDns, setup), OUT_OF_REACH),
+    rare("P4", |setup| with_fault_scenario(FaultScenario::LateWrite, setup), &["late write"]),
 ];
 
-impl Rule {
+impl ProtocolRule {
     const fn since(self, first: u64) -> Self {
         Self { first, ..self }
     }
@@ -174,15 +175,15 @@ impl Rule {
         let broken = is_broken.then_some(self.name);
         let setup = match (self.breach, self.situation) {
             (Breach::Recovery, _) => {
-                let report = recoveries::run(seed, broken);
+                let report = placement_recovery::run(seed, broken);
                 return counts(&report.findings()).then(|| report.to_string());
             }
-            (Breach::Part(bug), _) => Setup { bug: is_broken.then_some(bug), ..Setup::with(bug, seed) },
-            (Breach::Line, Some(situation)) => Setup { broken, ..situation(Setup::of(seed)) },
-            (Breach::Line, None) => Setup { broken, ..Setup::of(seed) },
+            (Breach::Part(bug), _) => SimSetup { bug: is_broken.then_some(bug), ..SimSetup::with(bug, seed) },
+            (Breach::Line, Some(situation)) => SimSetup { broken, ..situation(SimSetup::of(seed)) },
+            (Breach::Line, None) => SimSetup { broken, ..SimSetup::of(seed) },
         };
         // Most breaches show only between leaders on different servers, so leaders must not gather.
-        let report = run(Setup { cpu: None, ..setup });
+        let report = run(SimSetup { cpu: None, ..setup });
         if counts(&report.findings()) {
             return Some(report.to_string());
         }
@@ -190,7 +191,7 @@ impl Rule {
         if !self.symptoms.contains(&UNLIKE_ETCD) {
             return None;
         }
-        let report = programs::run(&programs::Setup { broken, ..programs::Setup::of(seed, REQUESTS) });
+        let report = programs::run(&programs::ProgramsSetup { broken, ..programs::ProgramsSetup::of(seed, REQUESTS) });
         report.outcome.as_ref().is_err_and(|why| counts(why)).then(|| report.to_string())
     }
 }

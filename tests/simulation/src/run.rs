@@ -19,23 +19,23 @@ use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
-use crate::client::Book;
-use crate::computers::{Computers, Outcome};
-use crate::counters::Counters;
-use crate::destructions::Destructions;
-use crate::faults::{FaultScenario, Faults, Handicap, Struck};
-use crate::identities::Identities;
-use crate::leases::Leases;
-use crate::scene::Scene;
-use crate::server::{Folder, Machine, name};
-use crate::setup::{MINUTE, Setup};
-use crate::{chance, crash, holes, machine, memory, net, panics, work};
+use crate::client::SimClients;
+use crate::cluster_state::SimClusterState;
+use crate::computers::{ComputerExit, Computers};
+use crate::counters::CounterRecorder;
+use crate::destroyed_replicas::DestroyChecker;
+use crate::faults::{FaultContext, FaultScenario, PartialFailure, SimFaultInjector};
+use crate::identities::IdentityChecker;
+use crate::leader_leases::LeaderLeaseChecker;
+use crate::server::{SimDataDir, SimMachine, name};
+use crate::setup::{MINUTE, SimSetup};
+use crate::{crash, machine, memory, net, panics, revision_holes, seeded_random, yield_budget};
 
 /// A cluster without faults has finished all requests by then. The final checks have as long again.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same if messages to a server are late, or disks or threads are slow. A transaction over several regions then takes a second.
 const FINISH_TIMEOUT_LATE: Duration = Duration::from_secs(120);
-/// The same if the cluster [crawls](Book::crawls), or its disks are filled.
+/// The same if the cluster [crawls](SimClients::crawls), or its disks are filled.
 const FINISH_TIMEOUT_CRAWLING: Duration = Duration::from_secs(360);
 /// Far more real time than one step of a simulation takes, even on a busy machine.
 const ENDLESS: Duration = Duration::from_secs(60);
@@ -44,8 +44,8 @@ const TROUBLES: Duration = Duration::from_secs(15);
 
 /// The result of a run.
 #[derive(Debug)]
-pub struct Report {
-    pub setup: Setup,
+pub struct SimReport {
+    pub setup: SimSetup,
     /// What must not have happened.
     pub violations: Vec<Violation>,
     /// Why it did not finish.
@@ -58,9 +58,9 @@ pub struct Report {
     pub trace: u64,
 }
 
-impl Report {
+impl SimReport {
     /// Whether nothing is wrong.
-    pub fn is_well(&self) -> bool {
+    pub fn is_ok(&self) -> bool {
         self.violations.is_empty() && self.stuck.is_none()
     }
 
@@ -71,14 +71,14 @@ impl Report {
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for SimReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
             "seed {}: {:?} simulated, {} faults, trace {:016x}",
             self.setup.seed, self.lasted, self.faults, self.trace
         )?;
-        if self.is_well() { Ok(()) } else { writeln!(f, "{}  {:?}", self.findings(), self.setup) }
+        if self.is_ok() { Ok(()) } else { writeln!(f, "{}  {:?}", self.findings(), self.setup) }
     }
 }
 
@@ -86,7 +86,7 @@ impl fmt::Display for Report {
 ///
 /// # Panics
 /// The machine has no room for small files, or for another thread.
-pub fn run(setup: Setup) -> Report {
+pub fn run(setup: SimSetup) -> SimReport {
     let (sender, receiver) = mpsc::sync_channel(1);
     let turns = Arc::<AtomicU64>::default();
     let running = thread::spawn({
@@ -103,7 +103,7 @@ pub fn run(setup: Setup) -> Report {
     match ended {
         Ok(report) => report,
         Err(RecvTimeoutError::Disconnected) => panic::resume_unwind(running.join().expect_err("it has said nothing")),
-        Err(RecvTimeoutError::Timeout) => Report {
+        Err(RecvTimeoutError::Timeout) => SimReport {
             setup,
             violations: Vec::new(),
             stuck: Some("somebody works without end, and time stands still".to_owned()),
@@ -115,66 +115,75 @@ pub fn run(setup: Setup) -> Report {
 }
 
 /// `turns` counts the steps of simulated time.
-fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
+fn run_here(setup: SimSetup, turns: &AtomicU64) -> SimReport {
     // Before the seed applies: finding a free name may take random numbers.
     let dir = tempfile::tempdir().expect("a temporary folder");
-    chance::follows(setup.seed);
+    seeded_random::set_seed(setup.seed);
     let _machines = machine::enter(&setup);
-    let counters = Counters::default();
+    let counters = CounterRecorder::default();
     let _counted = metrics::set_default_local_recorder(&counters);
     panics::listen();
-    work::begin();
+    yield_budget::begin();
     crash::begin();
     net::begin(setup.seed, setup.latency.as_millis() as u64, setup.step.as_millis() as u64);
     net::comes_late(setup.late);
     let mut computers = Computers::new(setup.seed);
-    let book = start_clients(&mut computers, &setup);
+    let sim_clients = start_clients(&mut computers, &setup);
     let machines = start_servers(&mut computers, &setup, dir.path());
-    book.scene.set(machines.clone());
+    sim_clients.cluster_state.set(machines.clone());
     for slow in setup.slow_disks.iter().map(|(slow, _)| *slow).chain(setup.late.map(|late| late.to)) {
-        book.scene.history.borrow_mut().harm(slow, slow, Duration::MAX);
+        sim_clients.cluster_state.history.borrow_mut().record_fault(slow, slow, Duration::MAX);
     }
-    Faults::before_first_start(&setup, &machines);
-    let (mut faults, mut leases, mut destructions) = (Faults::new(&setup), Leases::default(), Destructions::default());
+    SimFaultInjector::before_first_start(&setup, &machines);
+    let (mut faults, mut leases, mut destructions) =
+        (SimFaultInjector::new(&setup), LeaderLeaseChecker::default(), DestroyChecker::default());
     let troubles = TROUBLES
         + setup.outage.map_or(Duration::ZERO, |outage| outage.length)
-        + setup.handicap.map_or(Duration::ZERO, |_| Handicap::LENGTH)
+        + setup.handicap.map_or(Duration::ZERO, |_| PartialFailure::LENGTH)
         + setup.scenario.map_or(Duration::ZERO, FaultScenario::length);
-    let mut identities = Identities::default();
+    let mut identities = IdentityChecker::default();
     let check = |computers: &Computers<'_>| {
         leases.check(computers, &machines);
-        destructions.check(&book.scene);
-        book.scene.note_leaders(computers.elapsed());
+        destructions.check(&sim_clients.cluster_state);
+        sim_clients.cluster_state.note_leaders(computers.elapsed());
         identities.check(computers.elapsed(), &machines);
     };
-    let finish_timeout = finish_timeout(&setup, &book);
-    let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), finish_timeout, check);
-    let (lasted, dealt) = (computers.elapsed(), faults.dealt);
+    let finish_timeout = finish_timeout(&setup, &sim_clients);
+    let ended = run_until_finished(
+        (&mut computers, turns),
+        &machines,
+        &sim_clients,
+        (&mut faults, troubles),
+        finish_timeout,
+        check,
+    );
+    let (lasted, dealt) = (computers.elapsed(), faults.injected);
     let kept = memory::judge(setup.processes());
     drop(computers);
-    let (destroyed, has_ended) = (destructions.found(&book.scene), book.scene.has_ended());
+    let (destroyed, has_ended) =
+        (destructions.found(&sim_clients.cluster_state), sim_clients.cluster_state.has_ended());
     unmount_all();
-    let mut record = Rc::into_inner(book.record).expect("all clients have gone").into_inner();
+    let mut record = Rc::into_inner(sim_clients.record).expect("all clients have gone").into_inner();
     counters.lost_regions().into_iter().for_each(|at| record.lost_region(at));
     let trace = trace(&record);
-    let mut violations = book.untrue.take();
+    let mut violations = sim_clients.untrue.take();
     violations.extend(panics::messages().into_iter().map(|text| Violation { property: "panic", text }));
     violations.extend(kept.into_iter().map(|text| Violation { property: "memory", text }));
-    violations.extend(work::found().into_iter().map(|text| Violation { property: "held up", text }));
+    violations.extend(yield_budget::found().into_iter().map(|text| Violation { property: "held up", text }));
     violations.extend(leases.found().map(|text| Violation { property: "two leases", text }));
     violations.extend(identities.violations());
     violations.extend(crate::rejections::violation());
     let forgotten = crash::forgotten().into_iter();
     violations.extend(forgotten.map(|text| Violation { property: "forgotten boundary", text }));
     violations.extend(destroyed.into_iter().map(|text| Violation { property: "destroyed replica", text }));
-    let mut report = Report { setup, violations, stuck: ended.err(), lasted, faults: dealt, trace };
+    let mut report = SimReport { setup, violations, stuck: ended.err(), lasted, faults: dealt, trace };
     if report.stuck.is_none() {
-        let hidden = holes::hidden(record.history());
+        let hidden = revision_holes::hidden(record.history());
         match record.judge() {
             Ok(verdict) => {
                 report.violations.extend(verdict.violations);
                 // A process that is killed cannot count the revisions that it was about to use.
-                let uncounted = holes::uncounted(verdict.holes.saturating_sub(hidden), counters.holes());
+                let uncounted = revision_holes::uncounted(verdict.holes.saturating_sub(hidden), counters.holes());
                 report.violations.extend(uncounted.filter(|_| !has_ended));
             }
             Err(error) => report.stuck = Some(format!("it cannot be judged: {error}")),
@@ -183,23 +192,23 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     report
 }
 
-fn finish_timeout(setup: &Setup, book: &Book) -> Duration {
-    if book.crawls || !setup.disks.is_empty() {
+fn finish_timeout(setup: &SimSetup, sim_clients: &SimClients) -> Duration {
+    if sim_clients.crawls || !setup.disks.is_empty() {
         return FINISH_TIMEOUT_CRAWLING;
     }
-    let is_slow = setup.late.is_some() || !setup.slow_disks.is_empty() || book.applies_late;
+    let is_slow = setup.late.is_some() || !setup.slow_disks.is_empty() || sim_clients.applies_late;
     if is_slow { FINISH_TIMEOUT_LATE } else { FINISH_TIMEOUT }
 }
 
-fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Vec<Arc<Machine>> {
+fn start_servers(computers: &mut Computers<'_>, setup: &SimSetup, dir: &Path) -> Vec<Arc<SimMachine>> {
     let server = |number| {
-        Arc::new(Machine {
+        Arc::new(SimMachine {
             number,
             servers: setup.servers,
             has_one_port: setup.has_one_port(),
             is_bare: setup.bare_server() == Some(number),
             cuts: setup.cuts.iter().map(|key| user_key(key.as_bytes())).collect(),
-            folder: Mutex::new(Folder::new(dir.join(name(number)))),
+            dir: Mutex::new(SimDataDir::new(dir.join(name(number)))),
             clock: setup.drift.then(|| machine::rate(setup.seed, number)),
             slow_disk: setup.slow_disks.iter().find(|(slow, _)| *slow == number).map(|(_, write)| *write),
             disk_bytes: setup.disks.get(number as usize - 1).copied(),
@@ -207,10 +216,10 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
             admits_everything: setup.workday.is_some_and(|day| !day.admission_control),
             bug: setup.bug,
             scenario: setup.scenario,
-            ..Machine::default()
+            ..SimMachine::default()
         })
     };
-    let machines: Vec<Arc<Machine>> = (1..=setup.processes()).map(server).collect();
+    let machines: Vec<Arc<SimMachine>> = (1..=setup.processes()).map(server).collect();
     for machine in &machines {
         let machine = Arc::clone(machine);
         computers.add(move || Arc::clone(&machine).run());
@@ -219,8 +228,8 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
 }
 
 /// Starts all clients, and a witness that reads at the end what the judges need.
-fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
-    let (seed, prefixes) = (setup.seed, Setup::prefixes().map(str::to_owned));
+fn start_clients(computers: &mut Computers<'_>, setup: &SimSetup) -> SimClients {
+    let (seed, prefixes) = (setup.seed, SimSetup::prefixes().map(str::to_owned));
     let keys = WorkloadKeys::new(&prefixes, 3).expect("prefixes that differ");
     let mut record = HistoryRecorder::new(1);
     record.accounts(keys.accounts());
@@ -230,7 +239,7 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
             .iter()
             .sum::<u32>();
     let applies_late = setup.threads > Duration::from_millis(100);
-    let book = Book {
+    let sim_clients = SimClients {
         record: Rc::new(RefCell::new(record)),
         busy: Rc::new(RefCell::new(setup.clients)),
         // The auditor and the watch probe always run.
@@ -245,115 +254,117 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         locks_are_scarce: setup.small,
         bulk_work: Rc::default(),
         crawls: applies_late && setup.small,
-        scene: Rc::new(Scene::new(setup.late.map(|late| late.to).or(setup.slow_disks.first().map(|(slow, _)| *slow)))),
+        cluster_state: Rc::new(SimClusterState::new(
+            setup.late.map(|late| late.to).or(setup.slow_disks.first().map(|(slow, _)| *slow)),
+        )),
         untrue: Rc::default(),
         bug: setup.bug,
     };
-    let clients = FuturesUnordered::<LocalBoxFuture<'static, Outcome>>::new();
-    if let Some(only) = only_client(book.clone(), setup) {
+    let clients = FuturesUnordered::<LocalBoxFuture<'static, ComputerExit>>::new();
+    if let Some(only) = only_client(sim_clients.clone(), setup) {
         clients.push(only);
         start(computers, clients);
-        return book;
+        return sim_clients;
     }
     for client in 1..=setup.clients {
-        clients.push(Box::pin(book.clone().ask(keys.clone(), setup.clone(), client)));
+        clients.push(Box::pin(sim_clients.clone().run_kv_client(keys.clone(), setup.clone(), client)));
     }
     let areas: Vec<Bytes> = prefixes.iter().map(|prefix| Bytes::copy_from_slice(prefix.as_bytes())).collect();
     for client in 1..=setup.watchers {
-        clients.push(Box::pin(book.clone().watch(seed, client, areas.clone())));
+        clients.push(Box::pin(sim_clients.clone().watch(seed, client, areas.clone())));
     }
     if let Some(pause) = setup.orders {
         let keys = prefixes.iter().flat_map(|prefix| [prefix.clone(), format!("{prefix}01")]).collect();
-        clients.push(Box::pin(book.clone().order(seed, pause, keys, setup.minute < MINUTE)));
+        clients.push(Box::pin(sim_clients.clone().order(seed, pause, keys, setup.minute < MINUTE)));
     }
     if setup.leases {
         // Without the accounts, which are never deleted.
         let come_and_go = prefixes.iter().take(prefixes.len() * 2 / 3).cloned().collect();
-        clients.push(Box::pin(book.clone().lease(seed, 300, come_and_go)));
+        clients.push(Box::pin(sim_clients.clone().lease(seed, 300, come_and_go)));
     }
     if let Some(pause) = setup.compactions {
-        clients.push(Box::pin(book.clone().compact(seed, pause)));
+        clients.push(Box::pin(sim_clients.clone().compact(seed, pause)));
     }
     if setup.lists {
-        clients.push(Box::pin(book.clone().list(seed)));
+        clients.push(Box::pin(sim_clients.clone().list(seed)));
     }
     if setup.bulk {
-        clients.push(Box::pin(book.clone().delete_in_bulk(seed)));
+        clients.push(Box::pin(sim_clients.clone().delete_in_bulk(seed)));
     }
     if setup.copies {
-        clients.push(Box::pin(book.clone().start_copies(seed)));
+        clients.push(Box::pin(sim_clients.clone().start_copies(seed)));
     }
     if setup.races {
-        clients.push(Box::pin(book.clone().race(seed)));
+        clients.push(Box::pin(sim_clients.clone().race(seed)));
     }
     if setup.splits {
-        clients.push(Box::pin(book.clone().split_locks(seed)));
+        clients.push(Box::pin(sim_clients.clone().split_locks(seed)));
     }
     if setup.relays {
-        clients.push(Box::pin(book.clone().relay(seed)));
+        clients.push(Box::pin(sim_clients.clone().read_after_write(seed)));
     }
     if let Some(cpu) = setup.cpu {
-        clients.push(Box::pin(book.clone().follow_leaders(seed, cpu)));
+        clients.push(Box::pin(sim_clients.clone().follow_leaders(seed, cpu)));
     }
-    clients.push(Box::pin(book.clone().audit(seed)));
-    clients.push(Box::pin(book.clone().inspect(seed)));
-    clients.push(Box::pin(book.clone().probe_watches(seed)));
-    if finish_timeout(setup, &book) == FINISH_TIMEOUT {
-        clients.push(Box::pin(book.clone().check_catch_up_after_faults()));
+    clients.push(Box::pin(sim_clients.clone().audit(seed)));
+    clients.push(Box::pin(sim_clients.clone().inspect(seed)));
+    clients.push(Box::pin(sim_clients.clone().probe_watches(seed)));
+    if finish_timeout(setup, &sim_clients) == FINISH_TIMEOUT {
+        clients.push(Box::pin(sim_clients.clone().check_catch_up_after_faults()));
     }
-    clients.push(Box::pin(book.clone().witness()));
+    clients.push(Box::pin(sim_clients.clone().run_final_checks()));
     start(computers, clients);
-    book
+    sim_clients
 }
 
 /// The client that runs without any other, if `setup` has one.
-fn only_client(book: Book, setup: &Setup) -> Option<LocalBoxFuture<'static, Outcome>> {
+fn only_client(sim_clients: SimClients, setup: &SimSetup) -> Option<LocalBoxFuture<'static, ComputerExit>> {
     let seed = setup.seed;
     match (setup.flood, setup.scenario) {
-        _ if !setup.disks.is_empty() => Some(Box::pin(book.fill_disks(setup.clone()))),
-        (Some(flood), _) => Some(Box::pin(book.flood(seed, flood))),
-        (_, Some(scenario)) => Some(Box::pin(book.meet(seed, scenario))),
-        _ if setup.rights => Some(Box::pin(book.change_rights(seed))),
-        _ if setup.reuses_ids => Some(Box::pin(book.reuse_lease_ids(seed))),
-        _ => Some(Box::pin(book.work(seed, setup.workday?.delay))),
+        _ if !setup.disks.is_empty() => Some(Box::pin(sim_clients.fill_disks(setup.clone()))),
+        (Some(flood), _) => Some(Box::pin(sim_clients.flood(seed, flood))),
+        (_, Some(scenario)) => Some(Box::pin(sim_clients.run_fault_scenario(seed, scenario))),
+        _ if setup.rights => Some(Box::pin(sim_clients.change_permissions(seed))),
+        _ if setup.reuses_ids => Some(Box::pin(sim_clients.reuse_lease_ids(seed))),
+        _ => Some(Box::pin(sim_clients.work(seed, setup.workday?.delay))),
     }
 }
 
-fn start(computers: &mut Computers<'_>, clients: FuturesUnordered<LocalBoxFuture<'static, Outcome>>) {
+fn start(computers: &mut Computers<'_>, clients: FuturesUnordered<LocalBoxFuture<'static, ComputerExit>>) {
     let clients = Cell::new(Some(clients));
     computers.add(move || clients.take().expect("clients are started once").try_collect::<()>());
 }
 
 /// Advances until all clients have finished, and calls `check` after each step. An error says why they do not finish.
-fn go_on(
+fn run_until_finished(
     (computers, turns): (&mut Computers<'_>, &AtomicU64),
-    machines: &[Arc<Machine>],
-    book: &Book,
-    (faults, troubles): (&mut Faults, Duration),
+    machines: &[Arc<SimMachine>],
+    sim_clients: &SimClients,
+    (faults, troubles): (&mut SimFaultInjector, Duration),
     finish_timeout: Duration,
     mut check: impl FnMut(&Computers<'_>),
 ) -> Result<(), String> {
     let (mut began, mut finished) = (None, None);
-    while !computers.turn()? {
+    while !computers.step()? {
         turns.fetch_add(1, Ordering::Relaxed);
         check(computers);
         if panics::any() {
             return Err("a server has panicked".to_owned());
         }
-        finished = finished.or((*book.busy.borrow() == 0).then(|| computers.elapsed()));
+        finished = finished.or((*sim_clients.busy.borrow() == 0).then(|| computers.elapsed()));
         if computers.elapsed() > finish_timeout + troubles.max(finished.unwrap_or_default()) {
             return Err(format!("clients still wait after {:?}", computers.elapsed()));
         }
-        began = began.or(book.begun.borrow().then(|| computers.elapsed()));
+        began = began.or(sim_clients.begun.borrow().then(|| computers.elapsed()));
         let Some(began) = began else {
-            faults.restart_early(Struck { computers, machines, book });
+            faults.restart_early(FaultContext { computers, machines, sim_clients });
             continue;
         };
-        let done = *book.busy.borrow() == 0 && !faults.has_outage(computers.elapsed());
+        let done = *sim_clients.busy.borrow() == 0 && !faults.has_outage(computers.elapsed());
         let over = done || computers.elapsed() > began + troubles;
-        faults.strike(Struck { computers, machines, book }, over);
+        faults.step(FaultContext { computers, machines, sim_clients }, over);
         if over {
-            *book.healed.borrow_mut() = true;
+            *sim_clients.healed.borrow_mut() = true;
         }
     }
     Ok(())

@@ -41,11 +41,11 @@ use tonic::service::Routes;
 use tonic::transport::Server as GrpcServer;
 use tower::{ServiceExt, service_fn};
 
-use crate::computers::Outcome;
+use crate::computers::ComputerExit;
 use crate::faults::FaultScenario;
-use crate::net::{self, Address, Incoming};
-use crate::planted::{self, Bug};
-use crate::{addresses, failing, files, machine, slow_disk, speed, work};
+use crate::net::{self, ComputerId, SimListener};
+use crate::planted_bugs::{self, PlantedBug};
+use crate::{addresses, failing_store, files, machine, slow_disk, store_capacity, yield_budget};
 
 /// Where placement's members listen.
 pub const PLACEMENT_PORT: u16 = 2380;
@@ -55,7 +55,7 @@ pub const STORE_PORT: u16 = 2381;
 const MOVED_PORT: u16 = 2382;
 /// Where clients are served.
 pub const CLIENT_PORT: u16 = 2379;
-/// A store refuses puts if its disk has fewer free bytes.
+/// A store rejects puts if its disk has fewer free bytes.
 pub const FREE_BYTES_MIN: u64 = 512 << 10;
 /// How often a peer port pings its callers, and how long it waits for them.
 const PING_EVERY: Duration = Duration::from_secs(5);
@@ -69,7 +69,7 @@ const BCRYPT_COST: u32 = 4;
 
 /// What outlives the processes of one server.
 #[derive(Default)]
-pub struct Machine {
+pub struct SimMachine {
     /// Its number, from 1 on.
     pub number: u64,
     /// The number of members of placement's group.
@@ -78,12 +78,12 @@ pub struct Machine {
     pub stores: u64,
     /// Whether it has only its placement member.
     pub is_bare: bool,
-    /// See [`crate::Setup::has_one_port`].
+    /// See [`crate::SimSetup::has_one_port`].
     pub has_one_port: bool,
     /// Internal keys at which the first regions are split.
     pub cuts: Vec<Bytes>,
-    /// Its current folder.
-    pub folder: Mutex<Folder>,
+    /// Its current directory.
+    pub dir: Mutex<SimDataDir>,
     /// How many microseconds its clock counts in a second, if it is wrong.
     pub clock: Option<u64>,
     /// The longest time that a write of its store's raft log takes, if its disk is slow.
@@ -94,7 +94,7 @@ pub struct Machine {
     pub speed: Option<u32>,
     /// Its proxy runs without admission control.
     pub admits_everything: bool,
-    pub bug: Option<Bug>,
+    pub bug: Option<PlantedBug>,
     /// What its cluster goes through.
     pub scenario: Option<FaultScenario>,
     /// Its store fails most puts at the moment. Only in [`FaultScenario::FailingStore`].
@@ -120,16 +120,16 @@ pub struct Machine {
 /// See [`Store::leases`].
 type ListLeases = Box<dyn Fn() -> Vec<Arc<Region>> + Send + Sync>;
 
-/// A server's folder.
+/// A server's directory.
 #[derive(Clone, Default)]
-pub struct Folder {
+pub struct SimDataDir {
     /// Small files.
     pub dir: PathBuf,
     /// Data of its placement member and of its store.
     pub disks: [MemoryDisk; 2],
     /// Its store's registration with placement.
     pub registered: Option<StoreRegistration>,
-    /// The cluster that a process has run in with this folder.
+    /// The cluster that a process has run in with this directory.
     pub cluster: Option<ClusterId>,
     /// The id of its member; 0: it has none yet.
     pub member_id: u64,
@@ -137,7 +137,7 @@ pub struct Folder {
     pub stores_lost: u32,
 }
 
-impl Folder {
+impl SimDataDir {
     pub fn new(dir: PathBuf) -> Self {
         Self { dir, ..Self::default() }
     }
@@ -155,12 +155,12 @@ impl Folder {
 }
 
 /// The name of a server.
-pub fn name(number: Address) -> String {
+pub fn name(number: ComputerId) -> String {
     format!("n{number}")
 }
 
 /// The server of that name.
-pub fn number(name: &str) -> Option<Address> {
+pub fn number(name: &str) -> Option<ComputerId> {
     name.strip_prefix('n')?.parse().ok()
 }
 
@@ -173,16 +173,16 @@ fn member_port(has_moved: bool) -> u16 {
     if has_moved { MOVED_PORT } else { PLACEMENT_PORT }
 }
 
-fn member_url(number: Address, has_moved: bool) -> Url {
+fn member_url(number: ComputerId, has_moved: bool) -> Url {
     Url::of_address(format!("{}:{}", name(number), member_port(has_moved)))
 }
 
-impl Machine {
+impl SimMachine {
     /// Runs the server until it is stopped or killed.
     ///
     /// # Errors
     /// It does not start.
-    pub async fn run(self: Arc<Self>) -> Outcome {
+    pub async fn run(self: Arc<Self>) -> ComputerExit {
         self.is_refused.store(false, Ordering::Relaxed);
         self.has_stopped.store(false, Ordering::Relaxed);
         let stop = Arc::<Notify>::default();
@@ -192,8 +192,8 @@ impl Machine {
         }
         self.is_member_open.store(false, Ordering::Relaxed);
         self.leads.store(false, Ordering::Relaxed);
-        let mut folder = self.open_folder()?;
-        let Links { cluster, id, member, own: _own, client, fabric, store_routes } =
+        let mut folder = self.open_data_dir()?;
+        let SimProcessClients { cluster, id, member, own: _own, client, fabric, store_routes } =
             self.join_cluster(&mut folder).await?;
         let drawn = RevisionClientConfig::new(world::random_u64().max(1), cluster.0);
         let request = self.registration(cluster);
@@ -201,7 +201,7 @@ impl Machine {
         if self.has_store() {
             let claim = IdentityClaim::new(self.role(), &request.name);
             registered = Some(registration::admit(&client, request.clone(), &mut folder, claim).await?);
-            self.folder.lock().registered = registered;
+            self.dir.lock().registered = registered;
         }
         let is_store = registered.is_some() && member.is_none();
         let _generation = is_store.then(|| generation::follow(&folder, &fabric.generations)).transpose()?;
@@ -214,11 +214,11 @@ impl Machine {
                 // Simulated stores start together, so a new leader of placement would hear all of them at once.
                 tokio::time::sleep(STAGGER * self.number as u32).await;
             }
-            let (config, book) = (store_config(folder.subdir(STORE)?, registered), fabric.addresses.clone());
-            store_addresses::load(folder.path(), &book);
-            tokio::spawn(store_addresses::persist_changes(Arc::from(folder.path()), book.clone()));
+            let (config, sim_clients) = (store_config(folder.subdir(STORE)?, registered), fabric.addresses.clone());
+            store_addresses::load(folder.path(), &sim_clients);
+            tokio::spawn(store_addresses::persist_changes(Arc::from(folder.path()), sim_clients.clone()));
             let (client, numbers, regions) = (Arc::clone(&client), Arc::clone(&numbers), Arc::clone(&regions));
-            store = Some(Store::open(config, client, numbers, regions, fabric.transport(), book).await?);
+            store = Some(Store::open(config, client, numbers, regions, fabric.transport(), sim_clients).await?);
         }
         let _leaves = store.as_ref().map(|store| self.serve_store(store, &regions, &fabric, &store_routes));
 
@@ -234,7 +234,7 @@ impl Machine {
         let proxy = self.has_proxy().then(|| Proxy::start(config, Arc::clone(&client), Arc::clone(&numbers), regions));
         let serving = async {
             let Some(proxy) = &proxy else { return pending().await };
-            let mut clients = Incoming::at(self.number, CLIENT_PORT);
+            let mut clients = SimListener::at(self.number, CLIENT_PORT);
             while let Some(connection) = clients.try_next().await? {
                 tokio::spawn(proxy.serve_connection(connection));
             }
@@ -246,7 +246,7 @@ impl Machine {
             () = stop.notified() => {}
             error = registration::wait_for_duplicate(&client) => return Err(error.into()),
             error = self.watch_member(member.as_ref()) => return Err(error.into()),
-            () = self.note_refusal(store.as_ref().zip(registered), &client, request) => {}
+            () = self.note_rejection(store.as_ref().zip(registered), &client, request) => {}
         }
         if let Some(proxy) = &proxy {
             proxy.stop();
@@ -292,8 +292,8 @@ impl Machine {
         }
     }
 
-    fn open_folder(&self) -> anyhow::Result<DataFolder> {
-        let Folder { dir, disks, .. } = self.folder.lock().clone();
+    fn open_data_dir(&self) -> anyhow::Result<DataFolder> {
+        let SimDataDir { dir, disks, .. } = self.dir.lock().clone();
         files::start(&dir);
         disks.iter().zip([PLACEMENT, STORE]).for_each(|(disk, part)| disk.mount(&dir.join(part)));
         // A small disk here has less room than a real process needs to start.
@@ -304,12 +304,12 @@ impl Machine {
     }
 
     /// Finds the cluster of the process, and opens its member if it has one.
-    async fn join_cluster(&self, folder: &mut DataFolder) -> anyhow::Result<Links> {
+    async fn join_cluster(&self, folder: &mut DataFolder) -> anyhow::Result<SimProcessClients> {
         let links = |cluster, id, client: PlacementClient| {
-            self.folder.lock().cluster = Some(cluster);
+            self.dir.lock().cluster = Some(cluster);
             client.set_cluster_id(cluster);
             let fabric = Arc::new(RaftTransport::new(cluster, client.generations().clone()));
-            Links {
+            SimProcessClients {
                 cluster,
                 id,
                 member: None,
@@ -332,12 +332,12 @@ impl Machine {
         let port = member_port(has_moved);
         let lend_port = async |routes| {
             let (_serving, ended) = oneshot::channel::<()>();
-            serve(Incoming::at(self.number, port), routes, async { _ = ended.await });
+            serve(SimListener::at(self.number, port), routes, async { _ = ended.await });
             pending().await
         };
-        let membership = self.settle(folder, has_moved, lend_port).await?;
+        let membership = self.resolve_membership(folder, has_moved, lend_port).await?;
         net::close(self.number, port);
-        self.folder.lock().member_id = membership.me().id;
+        self.dir.lock().member_id = membership.me().id;
         let ip = addresses::of(self.number).expect("a machine that runs has an address");
         let own = PoolPeer::own(&membership.me().url.addr, vec![(ip, port).into()]);
         let links = links(membership.cluster_id, membership.me().id, PlacementClient::new(membership.endpoints()));
@@ -348,23 +348,23 @@ impl Machine {
             PlacementMember::open(&membership, true, layout, AutoCompaction::Off, checks, folder, fabric).await?;
         member.persist_addresses_in(folder.path(), membership.roster());
         let routes = with_store(member.add_to(fabric.routes()), Arc::clone(&links.store_routes));
-        serve(Incoming::at(self.number, port), fabric.guard(routes), pending());
+        serve(SimListener::at(self.number, port), fabric.guard(routes), pending());
         _ = member.maybe_force_new_cluster(pending()).await?;
         self.is_member_open.store(true, Ordering::Relaxed);
-        Ok(Links { member: Some(member), own: Some(own), ..links })
+        Ok(SimProcessClients { member: Some(member), own: Some(own), ..links })
     }
 
     /// Starts a second process of this server in `dir`, at the address that the first one does not have. It ends once it has its ids.
     ///
     /// # Errors
-    /// It is refused.
+    /// It is rejected.
     pub async fn start_copy(&self, dir: &Path) -> anyhow::Result<Membership> {
         let mut folder = DataFolder::open_without_reserve(dir)?;
-        self.settle(&mut folder, !self.has_moved.load(Ordering::Relaxed), async |_| pending().await).await
+        self.resolve_membership(&mut folder, !self.has_moved.load(Ordering::Relaxed), async |_| pending().await).await
     }
 
     /// Its flags say that the cluster is new, and where the others were at first. `serve` must not return.
-    async fn settle(
+    async fn resolve_membership(
         &self,
         folder: &mut DataFolder,
         has_moved: bool,
@@ -392,20 +392,20 @@ impl Machine {
         regions: &Arc<RegionClient>,
         fabric: &RaftTransport,
         at_member: &OnceLock<Routes>,
-    ) -> Leaves {
+    ) -> LocalStoreGuard {
         *self.leases.lock() = Some(Box::new(store.leases()));
         let real = store.local();
-        let mut local = self.speed.map_or(Arc::clone(&real), |rate| speed::limit(real, rate));
+        let mut local = self.speed.map_or(Arc::clone(&real), |rate| store_capacity::limit(real, rate));
         if self.scenario == Some(FaultScenario::FailingStore) {
-            local = failing::wrap(local, Arc::clone(&self.fails_puts));
+            local = failing_store::wrap(local, Arc::clone(&self.fails_puts));
         }
         let service = store.service().through(Arc::clone(&local));
         if let Some(bug) = self.bug {
-            local = Arc::new(planted::Regions { real: local, bug, known: Arc::default() });
+            local = Arc::new(planted_bugs::BuggyRegions { real: local, bug, known: Arc::default() });
         }
-        regions.add_local(store.store_id(), Arc::new(work::Regions(local)));
+        regions.add_local(store.store_id(), Arc::new(yield_budget::MeasuredRegions(local)));
         let inbound = match self.slow_disk {
-            Some(write) => slow_disk::before(store.inbound(), write),
+            Some(write) => slow_disk::wrap(store.inbound(), write),
             None => store.inbound(),
         };
         fabric.registry.register(Domain::Store, store.store_id().0, inbound);
@@ -416,9 +416,9 @@ impl Machine {
         if self.has_one_port && self.has_member() {
             at_member.set(routes).expect("a process has one store");
         } else {
-            serve(Incoming::at(self.number, store_port(self.has_one_port)), fabric.guard(routes), pending());
+            serve(SimListener::at(self.number, store_port(self.has_one_port)), fabric.guard(routes), pending());
         }
-        Leaves(Arc::clone(regions), store.store_id())
+        LocalStoreGuard(Arc::clone(regions), store.store_id())
     }
 
     /// Keeps [`Self::leads`] up to date, until placement has gone on without `member`.
@@ -432,8 +432,8 @@ impl Machine {
         }
     }
 
-    /// Sets [`Self::is_refused`] when placement refuses `store`. Never returns: the faults replace such a process.
-    async fn note_refusal(
+    /// Sets [`Self::is_refused`] when placement rejects `store`. Never returns: the faults replace such a process.
+    async fn note_rejection(
         &self,
         store: Option<(&Store, StoreRegistration)>,
         client: &PlacementClient,
@@ -453,7 +453,9 @@ impl Machine {
 
     fn sequencer(&self, real: Arc<dyn InProcessSequencer>) -> Arc<dyn InProcessSequencer> {
         match self.bug {
-            Some(bug) => Arc::new(planted::Sequencer { real, bug, last: Mutex::default(), reserved: Mutex::default() }),
+            Some(bug) => {
+                Arc::new(planted_bugs::BuggySequencer { real, bug, last: Mutex::default(), reserved: Mutex::default() })
+            }
             None => real,
         }
     }
@@ -470,7 +472,7 @@ impl Machine {
 }
 
 /// What a process has once it knows its cluster.
-struct Links {
+struct SimProcessClients {
     cluster: ClusterId,
     /// Its id in the clients' member list.
     id: u64,
@@ -485,9 +487,9 @@ struct Links {
 
 /// Removes a store from its process's region client when dropped. A killed process frees all its memory, but here the two would keep each
 /// other alive.
-struct Leaves(Arc<RegionClient>, StoreId);
+struct LocalStoreGuard(Arc<RegionClient>, StoreId);
 
-impl Drop for Leaves {
+impl Drop for LocalStoreGuard {
     fn drop(&mut self) {
         self.0.remove_local(self.1);
     }
@@ -529,7 +531,7 @@ fn with_store(member: Routes, store: Arc<OnceLock<Routes>>) -> Routes {
 }
 
 /// Serves `routes` with the limits of `braid server`: a server that was frozen finds many requests that were cancelled meanwhile.
-fn serve(incoming: Incoming, routes: Routes, until: impl Future<Output = ()> + Send + 'static) {
+fn serve(incoming: SimListener, routes: Routes, until: impl Future<Output = ()> + Send + 'static) {
     let serving = GrpcServer::builder()
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_MAX))
         .http2_max_local_error_reset_streams(Some(STRAY_FRAMES_MAX))

@@ -5,24 +5,24 @@ use std::time::Duration;
 
 use braid_judges::Random;
 
-use crate::ambush::Change;
-use crate::client::{Flood, Workday};
-use crate::faults::{ALWAYS, Away, FaultScenario, Handicap, Kind, Outage};
-use crate::machine::Cpu;
-use crate::net::{Address, Late};
-use crate::planted::Bug;
-use crate::server::{PLACEMENT_PORT, STORE_PORT};
-use crate::situations::{
-    flooded, handicapped, long_outage, long_work, partitioned_follower, reused_ids, scale_in, slow_move, small_disks,
-    unlucky,
+use crate::client::{AdmissibleLoad, FloodSetup};
+use crate::fault_trigger::TriggerEvent;
+use crate::faults::{ALWAYS, FaultScenario, MissingDataDir, Outage, PartialFailure, SimFaultKind};
+use crate::machine::CpuProfile;
+use crate::net::{ComputerId, DelayedTraffic};
+use crate::planted_bugs::PlantedBug;
+use crate::presets::{
+    flooded, long_outage, long_work, partitioned_follower, reused_ids, scale_in, slow_move, small_disks,
+    with_fault_scenario, with_partial_failure,
 };
+use crate::server::{PLACEMENT_PORT, STORE_PORT};
 
 /// Prefixes of the keys that clients use; the last third are accounts.
 const PREFIXES: [&str; 6] = ["a/", "b/", "c/", "d/", "x/", "y/"];
 
 /// A cluster, its clients and its faults.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Setup {
+pub struct SimSetup {
     pub seed: u64,
     /// The number of servers. Each region has three replicas.
     pub servers: u64,
@@ -43,9 +43,9 @@ pub struct Setup {
     /// Mean time between two faults; `None`: there are none at random times.
     pub faults: Option<Duration>,
     /// Further faults strike just when a server has applied such a change.
-    pub ambush: Option<Change>,
+    pub ambush: Option<TriggerEvent>,
     /// The only kind of fault; `None`: several.
-    pub only: Option<Kind>,
+    pub only: Option<SimFaultKind>,
     /// Mean time between two changes of the regions that an administrator orders; `None`: there are none.
     pub orders: Option<Duration>,
     /// Whether a client uses leases.
@@ -54,15 +54,15 @@ pub struct Setup {
     pub compactions: Option<Duration>,
     /// Whether the servers' clocks run at different speeds.
     pub drift: bool,
-    /// Whether servers sometimes start without their folder, and get it back later.
+    /// Whether servers sometimes start without their directory, and get it back later.
     pub lost_folders: bool,
-    /// Planned losses of folders, in addition to those.
-    pub away: Vec<Away>,
+    /// Planned losses of directories, in addition to those.
+    pub away: Vec<MissingDataDir>,
     /// Planned restarts: when, and which server.
-    pub restarts: Vec<(Duration, Address)>,
+    pub restarts: Vec<(Duration, ComputerId)>,
     /// Whether a planned restart gives the member another address.
     pub restarts_move: bool,
-    /// Whether copies of a server's folder are started beside it.
+    /// Whether copies of a server's directory are started beside it.
     pub copies: bool,
     /// Whether servers sometimes freeze.
     pub freezes: bool,
@@ -71,7 +71,7 @@ pub struct Setup {
     /// Most servers are down at once for a while.
     pub outage: Option<Outage>,
     /// One server is alive but cannot do all its work, for a long time.
-    pub handicap: Option<Handicap>,
+    pub handicap: Option<PartialFailure>,
     /// What the only client goes through.
     pub scenario: Option<FaultScenario>,
     /// Whether machines sometimes vanish and come back at another address, and DNS is stale, slow or dead.
@@ -83,7 +83,7 @@ pub struct Setup {
     /// Longest time that work waits for another thread.
     pub threads: Duration,
     /// What the servers report of their CPU, by which placement gathers leaders and spreads load; `None`: nothing.
-    pub cpu: Option<Cpu>,
+    pub cpu: Option<CpuProfile>,
     /// Whether limits that are in the thousands on real machines are small.
     pub small: bool,
     /// Whether a client has hundreds of keys, and reads a few of them at a time.
@@ -95,9 +95,9 @@ pub struct Setup {
     /// Whether a client reads at one server what it has just written at another.
     pub relays: bool,
     /// Traffic that is always slower than the rest.
-    pub late: Option<Late>,
+    pub late: Option<DelayedTraffic>,
     /// The server that most clients use, and that most faults hit; `None`: both are spread evenly.
-    pub favourite: Option<Address>,
+    pub favourite: Option<ComputerId>,
     /// The length of a minute in the timeouts after which something is given up or repaired.
     pub minute: Duration,
     /// Whether the only client changes a user's rights and checks that they apply.
@@ -105,13 +105,13 @@ pub struct Setup {
     /// Whether processes crash while they install a raft snapshot or destroy a peer.
     pub interrupts: bool,
     /// Servers whose stores have slow disks, and the longest time that a write of the raft log takes there.
-    pub slow_disks: Vec<(Address, Duration)>,
+    pub slow_disks: Vec<(ComputerId, Duration)>,
     /// The sizes of the servers' disks, which the only client fills. Empty: they never fill up.
     pub disks: Vec<u64>,
     /// The stores have a finite speed, and the only clients are a flood and a light one.
-    pub flood: Option<Flood>,
+    pub flood: Option<FloodSetup>,
     /// The only client sends load that admission control must not reject.
-    pub workday: Option<Workday>,
+    pub workday: Option<AdmissibleLoad>,
     /// Whether there are two more processes: one with only a store, and one with only a proxy.
     pub separate: bool,
     /// Whether the last server then has only its placement member.
@@ -121,7 +121,7 @@ pub struct Setup {
     /// Whether clients also compare ranges of keys in their transactions.
     pub range_compares: bool,
     /// The bug that is planted in the servers.
-    pub bug: Option<Bug>,
+    pub bug: Option<PlantedBug>,
     /// The rule of `docs/protocol.md` that they break, on purpose.
     pub broken: Option<&'static str>,
 }
@@ -130,12 +130,12 @@ pub struct Setup {
 pub const MINUTE: Duration = Duration::from_secs(60);
 /// A short minute, which is still longer than an election.
 pub const SHORT_MINUTE: Duration = Duration::from_secs(3);
-/// Tests depend on what happens with the seeds up to this one, so these keep the defaults of `Setup::draw_more`.
+/// Tests depend on what happens with the seeds up to this one, so these keep the defaults of `SimSetup::draw_more`.
 const PINNED_SEEDS: u64 = 60;
 /// Multiples of this have a [`long_outage`]. No seed that tests had recorded without one is among them.
 const LONG_OUTAGES: u64 = 11;
 
-impl Setup {
+impl SimSetup {
     /// What `seed` decides.
     pub fn of(seed: u64) -> Self {
         let mut random = Random::new(seed, 0);
@@ -218,10 +218,10 @@ impl Setup {
             let other = 1 + (to + random.below(setup.servers - 1)) % setup.servers;
             let from = (random.below(2) == 0).then_some(other);
             let port = [STORE_PORT, PLACEMENT_PORT][random.below(2) as usize];
-            setup.late = Some(Late { to, from, port, by: [100, 300][random.below(2) as usize] });
+            setup.late = Some(DelayedTraffic { to, from, port, by: [100, 300][random.below(2) as usize] });
         }
         setup.only = match random.below(24) {
-            0 => Some(Kind::Stop),
+            0 => Some(SimFaultKind::Stop),
             1..3 => Some(ALWAYS[random.below(ALWAYS.len() as u64) as usize]),
             _ => None,
         };
@@ -241,12 +241,12 @@ impl Setup {
         self.bare = random.below(2) == 0;
         self.file_crashes = random.below(5) == 0;
         self.range_compares = random.below(2) == 0;
-        self.ambush = Change::ALL.get(random.below(8) as usize).copied().filter(|_| self.orders.is_some());
+        self.ambush = TriggerEvent::ALL.get(random.below(8) as usize).copied().filter(|_| self.orders.is_some());
         self.pods = Random::new(self.seed, 28_000).below(4) == 0;
         if self.seed.is_multiple_of(LONG_OUTAGES) {
             *self = long_outage(self.clone());
-        } else if let Some(handicap) = Handicap::ALL.get(random.below(48) as usize) {
-            *self = handicapped(*handicap, self.clone());
+        } else if let Some(handicap) = PartialFailure::ALL.get(random.below(48) as usize) {
+            *self = with_partial_failure(*handicap, self.clone());
         } else if random.below(25) == 0 {
             *self = long_work(self.clone());
         } else if random.below(40) == 0 {
@@ -254,7 +254,7 @@ impl Setup {
         } else if random.below(30) == 0 {
             *self = flooded(self.clone());
         } else if let Some(scenario) = FaultScenario::ALL.get(random.below(120) as usize) {
-            *self = unlucky(*scenario, self.clone());
+            *self = with_fault_scenario(*scenario, self.clone());
         } else if random.below(30) == 0 {
             *self = reused_ids(self.clone());
         } else if random.below(60) == 0 {
@@ -267,7 +267,7 @@ impl Setup {
     }
 
     /// The server that has only its placement member, if there is one.
-    pub fn bare_server(&self) -> Option<Address> {
+    pub fn bare_server(&self) -> Option<ComputerId> {
         (self.separate && self.bare).then_some(self.servers)
     }
 
@@ -276,8 +276,8 @@ impl Setup {
     pub fn has_one_port(&self) -> bool {
         let needs_two = self.late.is_some()
             || self.restarts_move
-            || matches!(self.only, Some(Kind::Port | Kind::Deaf))
-            || matches!(self.handicap, Some(Handicap::NoPlacement | Handicap::NoStores));
+            || matches!(self.only, Some(SimFaultKind::Port | SimFaultKind::Deaf))
+            || matches!(self.handicap, Some(PartialFailure::NoPlacement | PartialFailure::NoStores));
         self.cpu.is_some() && !needs_two
     }
 
@@ -287,7 +287,7 @@ impl Setup {
     }
 
     /// A cluster with a planted bug, and no faults except an outage that the bug needs. `seed` decides the rest.
-    pub fn with(bug: Bug, seed: u64) -> Self {
+    pub fn with(bug: PlantedBug, seed: u64) -> Self {
         let calm = Self { clients: 4, requests: 60, watchers: 2, latency: Duration::from_millis(3), ..Self::of(seed) };
         let calm = Self { servers: 3, faults: None, orders: None, leases: false, compactions: None, ..calm };
         let calm = Self { outage: None, threads: Duration::ZERO, small: false, lists: false, rights: false, ..calm };
@@ -306,9 +306,9 @@ impl Setup {
 }
 
 /// Most servers have CPU to spare, as real ones do. At 80 %, leaders neither come nor go.
-fn draw_cpu(seed: u64) -> Option<Cpu> {
+fn draw_cpu(seed: u64) -> Option<CpuProfile> {
     let mut random = Random::new(seed, 24_000);
     let percent = [5, 30, 60, 80][random.below(4) as usize];
     let saturated_from = (random.below(3) == 0).then(|| Duration::from_millis(random.below(8_000)));
-    (random.below(4) > 0).then_some(Cpu { percent, saturated_from })
+    (random.below(4) > 0).then_some(CpuProfile { percent, saturated_from })
 }

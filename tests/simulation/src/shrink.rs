@@ -1,15 +1,15 @@
 //! Reduces a failing setup to as few clients, faults and orders as possible, which makes it easier to debug.
 
-use crate::run::{Report, run};
-use crate::setup::Setup;
+use crate::run::{SimReport, run};
+use crate::setup::SimSetup;
 
 /// The report of the smallest setup that still fails with the seed of `failing`.
-pub fn shrink(failing: Setup) -> Report {
+pub fn shrink(failing: SimSetup) -> SimReport {
     let mut least = run(failing);
     'smaller: loop {
         for candidate in smaller(&least.setup) {
             let report = run(candidate);
-            if !report.is_well() {
+            if !report.is_ok() {
                 least = report;
                 continue 'smaller;
             }
@@ -19,8 +19,8 @@ pub fn shrink(failing: Setup) -> Report {
 }
 
 /// Setups that are a little smaller, the largest reductions first.
-fn smaller(setup: &Setup) -> Vec<Setup> {
-    let with = |change: &dyn Fn(&mut Setup)| {
+fn smaller(setup: &SimSetup) -> Vec<SimSetup> {
+    let with = |change: &dyn Fn(&mut SimSetup)| {
         let mut changed = setup.clone();
         change(&mut changed);
         changed

@@ -17,7 +17,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
 
 /// Wraps `host`, whose rounds then take between half of `write` and all of it.
-pub fn before(host: Arc<dyn Inbound>, write: Duration) -> Arc<dyn Inbound> {
+pub fn wrap(host: Arc<dyn Inbound>, write: Duration) -> Arc<dyn Inbound> {
     let (waiting, mail) = unbounded_channel();
     tokio::spawn(deliver(mail, Arc::clone(&host), write));
     Arc::new(SlowDisk { host, waiting })
@@ -26,10 +26,10 @@ pub fn before(host: Arc<dyn Inbound>, write: Duration) -> Arc<dyn Inbound> {
 struct SlowDisk {
     host: Arc<dyn Inbound>,
     /// Holds what arrives during one round.
-    waiting: UnboundedSender<Mail>,
+    waiting: UnboundedSender<SlowDiskInput>,
 }
 
-enum Mail {
+enum SlowDiskInput {
     Messages(RaftFrame),
     Snapshot(RaftFrame, PathBuf),
 }
@@ -46,7 +46,7 @@ impl Inbound for SlowDisk {
         let messages = std::mem::take(&mut frame.messages);
         if !messages.is_empty() {
             // Sending fails only while the process is ending.
-            _ = self.waiting.send(Mail::Messages(RaftFrame { messages, support: None, ..frame.clone() }));
+            _ = self.waiting.send(SlowDiskInput::Messages(RaftFrame { messages, support: None, ..frame.clone() }));
         }
         // The transport answers requests for support itself, without the worker.
         self.host.receive(frame);
@@ -57,7 +57,7 @@ impl Inbound for SlowDisk {
     }
 
     fn receive_snapshot(&self, frame: RaftFrame, dir: PathBuf) {
-        _ = self.waiting.send(Mail::Snapshot(frame, dir));
+        _ = self.waiting.send(SlowDiskInput::Snapshot(frame, dir));
     }
 
     fn snapshot_dir(&self) -> &Path {
@@ -69,17 +69,17 @@ impl Inbound for SlowDisk {
     }
 }
 
-async fn deliver(mut mail: UnboundedReceiver<Mail>, host: Arc<dyn Inbound>, write: Duration) {
+async fn deliver(mut mail: UnboundedReceiver<SlowDiskInput>, host: Arc<dyn Inbound>, write: Duration) {
     let mut round = Vec::new();
     while mail.recv_many(&mut round, usize::MAX).await > 0 {
         let mut snapshots = BTreeSet::new();
         for mail in round.drain(..) {
             match mail {
-                Mail::Snapshot(frame, dir) => {
+                SlowDiskInput::Snapshot(frame, dir) => {
                     snapshots.extend(frame.messages.iter().map(|message| message.region_id));
                     host.receive_snapshot(frame, dir);
                 }
-                Mail::Messages(frame) => {
+                SlowDiskInput::Messages(frame) => {
                     if frame
                         .messages
                         .iter()

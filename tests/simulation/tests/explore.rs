@@ -1,9 +1,9 @@
 //! Runs seeds that draw every kind of setup, and checks that they reach a list of situations.
 
 use braid_judges::seeds;
-use braid_simulation::seen::Seen;
-use braid_simulation::situations::RARE;
-use braid_simulation::{Setup, apart, run};
+use braid_simulation::log_coverage::LogCoverage;
+use braid_simulation::presets::RARE;
+use braid_simulation::{SimSetup, run, subprocess};
 
 /// How many seeds are run.
 const SEEDS: u64 = 100;
@@ -30,19 +30,19 @@ const TRIES: u64 = 100;
 
 #[test]
 fn a_hundred_seeds_find_nothing_and_come_to_all_known_situations() {
-    let (seen, first) = (Seen::listen(), seeds::first());
+    let (seen, first) = (LogCoverage::listen(), seeds::first());
     println!("seeds {first} to {}", first + SEEDS - 1);
     let seeds: Vec<u64> = (first..first + SEEDS).collect();
-    let logged = apart::results(&seeds, |seed| {
-        let report = run(Setup::of(*seed));
-        assert!(report.is_well(), "{report}");
+    let logged = subprocess::results(&seeds, |seed| {
+        let report = run(SimSetup::of(*seed));
+        assert!(report.is_ok(), "{report}");
         seen.texts().into_keys().collect::<Vec<_>>().join("\n")
     });
     let is_seen = |text: &str| seen.has(text) || logged.iter().any(|texts| texts.lines().any(|line| line == text));
     for (situation, texts) in RARE {
         for seed in (1..=TRIES).take_while(|_| !texts.iter().all(|text| is_seen(text))) {
-            let report = run(situation(Setup::of(seed)));
-            assert!(report.is_well(), "{report}");
+            let report = run(situation(SimSetup::of(seed)));
+            assert!(report.is_ok(), "{report}");
         }
     }
     let all = SITUATIONS.into_iter().chain(RARE.into_iter().flat_map(|(_, texts)| texts.iter().copied()));

@@ -1,7 +1,7 @@
 //! Runs random programs on whole clusters.
 
-use braid_simulation::apart;
-use braid_simulation::programs::{Setup, run};
+use braid_simulation::programs::{ProgramsSetup, run};
+use braid_simulation::subprocess;
 
 /// These are clusters with one, three and sixteen regions, which change in half of them.
 const SEEDS: [u64; 6] = [1, 2, 3, 4, 5, 6];
@@ -9,8 +9,8 @@ const REQUESTS: u64 = 700;
 
 #[test]
 fn whole_clusters_answer_programs_as_etcd_does() {
-    apart::each(&SEEDS, |seed| {
-        let report = run(&Setup::of(seed, REQUESTS));
+    subprocess::each(&SEEDS, |seed| {
+        let report = run(&ProgramsSetup::of(seed, REQUESTS));
         assert!(report.outcome.is_ok(), "{report}");
     });
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use braid_simulation::apart;
 use braid_simulation::rules::RULES;
+use braid_simulation::subprocess;
 
 /// Seeds within which a broken rule is noticed. Most take one. But any change of the servers gives each seed another course, and only
 /// about one seed in fifty notices O4 or M8.
@@ -12,7 +12,7 @@ const SEEDS: u64 = 300;
 
 #[test]
 fn a_broken_rule_is_noticed() {
-    apart::each(&RULES.each_ref(), |rule| {
+    subprocess::each(&RULES.each_ref(), |rule| {
         let found = rule.search(SEEDS);
         assert!(found.is_some(), "nothing shows in {SEEDS} seeds that {} is broken", rule.name);
         let fault = found.and_then(|(seed, _)| rule.kept(seed));

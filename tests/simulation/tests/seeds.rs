@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use braid_judges::seeds;
-use braid_simulation::faults::{Away, FaultScenario, Handicap, Kind};
-use braid_simulation::planted::{Bug, found};
-use braid_simulation::seen::Seen;
-use braid_simulation::server::FREE_BYTES_MIN;
-use braid_simulation::situations::{
-    crashed_founders, flooded, handicapped, long_outage, long_work, moved_server, moving_pods, no_folders,
-    partitioned_follower, restarts, reused_ids, saturated, scale_in, slow_move, small_disks, unlucky,
+use braid_simulation::faults::{FaultScenario, MissingDataDir, PartialFailure, SimFaultKind};
+use braid_simulation::log_coverage::LogCoverage;
+use braid_simulation::planted_bugs::{PlantedBug, found};
+use braid_simulation::presets::{
+    crashed_founders, flooded, long_outage, long_work, moved_server, moving_pods, no_data_dirs, partitioned_follower,
+    restarts, reused_ids, saturated, scale_in, slow_move, small_disks, with_fault_scenario, with_partial_failure,
 };
-use braid_simulation::{Setup, apart, run};
+use braid_simulation::server::FREE_BYTES_MIN;
+use braid_simulation::{SimSetup, run, subprocess};
 
 /// Seeds within which a planted bug is found. Most take one or two.
 const SEEDS_FOR_A_BUG: u64 = 60;
@@ -19,45 +19,46 @@ const SEEDS_FOR_A_BUG: u64 = 60;
 #[test]
 fn no_seed_finds_anything() {
     let seeds: Vec<u64> = (1..=seeds::count(8, 60)).collect();
-    apart::each(&seeds, |seed| {
-        let report = run(Setup::of(seed));
-        assert!(report.is_well(), "{report}");
+    subprocess::each(&seeds, |seed| {
+        let report = run(SimSetup::of(seed));
+        assert!(report.is_ok(), "{report}");
     });
 }
 
-/// A calm cluster by `seed`, in which each of these servers (number, from, to in milliseconds) is without its folder.
-fn without_folders(seed: u64, away: &[(u64, u64, u64)]) -> Setup {
+/// A calm cluster by `seed`, in which each of these servers (number, from, to in milliseconds) is without its directory.
+fn without_data_dirs(seed: u64, away: &[(u64, u64, u64)]) -> SimSetup {
     let millis = Duration::from_millis;
-    let away = away.iter().map(|(server, from, to)| Away { server: *server, from: millis(*from), to: millis(*to) });
-    Setup { servers: 3, faults: None, orders: None, lost_folders: false, away: away.collect(), ..Setup::of(seed) }
+    let away =
+        away.iter().map(|(server, from, to)| MissingDataDir { server: *server, from: millis(*from), to: millis(*to) });
+    SimSetup { servers: 3, faults: None, orders: None, lost_folders: false, away: away.collect(), ..SimSetup::of(seed) }
 }
 
 #[test]
 fn three_folders_that_are_lost_one_after_the_other_begin_no_second_group() {
     let setups: Vec<(u64, u64)> = (1..=2).flat_map(|seed| [300, 900, 2_000].map(|pause| (seed, pause))).collect();
-    apart::each(&setups, |(seed, pause)| {
+    subprocess::each(&setups, |(seed, pause)| {
         let away = [1, 2, 3].map(|server| (server, server * pause, 7_000 + server * 300));
         // The first two servers look for the group again when no server has it any more.
         let restarts = [1, 2].map(|server| (Duration::from_millis(3 * pause + 100), server)).to_vec();
-        let report = run(Setup { restarts, ..without_folders(seed, &away) });
-        assert!(report.is_well(), "{report}");
+        let report = run(SimSetup { restarts, ..without_data_dirs(seed, &away) });
+        assert!(report.is_ok(), "{report}");
     });
 }
 
 #[test]
 fn empty_folders_that_know_only_the_id_of_their_cluster_begin_no_second_group() {
-    apart::each(&[1, 2], |seed| {
-        let report = run(no_folders(Setup::of(seed)));
-        assert!(report.faults == 3 && report.is_well(), "{report}");
+    subprocess::each(&[1, 2], |seed| {
+        let report = run(no_data_dirs(SimSetup::of(seed)));
+        assert!(report.faults == 3 && report.is_ok(), "{report}");
     });
 }
 
 #[test]
 fn copies_of_a_folder_are_refused_before_and_after_its_server_has_moved() {
-    apart::each(&[1, 2], |seed| {
-        let seen = Seen::listen();
-        let report = run(moved_server(Setup::of(seed)));
-        assert!(report.is_well(), "{report}");
+    subprocess::each(&[1, 2], |seed| {
+        let seen = LogCoverage::listen();
+        let report = run(moved_server(SimSetup::of(seed)));
+        assert!(report.is_ok(), "{report}");
         assert!(seen.has("a copy of a folder is refused"));
         assert!(seen.has("the folder that a moved server has left behind is refused"));
     });
@@ -66,9 +67,9 @@ fn copies_of_a_folder_are_refused_before_and_after_its_server_has_moved() {
 #[test]
 fn servers_that_crash_during_their_first_start_begin_one_cluster() {
     let seeds: Vec<u64> = (1..=seeds::count(4, 30)).collect();
-    let crashes = apart::results(&seeds, |seed| {
-        let report = run(crashed_founders(Setup::of(*seed)));
-        assert!(report.is_well(), "{report}");
+    let crashes = subprocess::results(&seeds, |seed| {
+        let report = run(crashed_founders(SimSetup::of(*seed)));
+        assert!(report.is_ok(), "{report}");
         report.faults.to_string()
     });
     assert!(crashes.iter().any(|count| count != "0"));
@@ -76,28 +77,28 @@ fn servers_that_crash_during_their_first_start_begin_one_cluster() {
 
 #[test]
 fn processes_of_every_role_come_back_with_their_ids_or_get_new_ones() {
-    apart::each(&[(1, Kind::Folder), (2, Kind::Sync), (3, Kind::Stop)], |(seed, kind)| {
-        let roles = Setup { separate: true, bare: true, requests: 15, ..crashed_founders(Setup::of(seed)) };
-        let report = run(Setup { faults: Some(Duration::from_millis(400)), only: Some(kind), ..roles });
-        assert!(report.faults > 0 && report.is_well(), "{report}");
+    subprocess::each(&[(1, SimFaultKind::Folder), (2, SimFaultKind::Sync), (3, SimFaultKind::Stop)], |(seed, kind)| {
+        let roles = SimSetup { separate: true, bare: true, requests: 15, ..crashed_founders(SimSetup::of(seed)) };
+        let report = run(SimSetup { faults: Some(Duration::from_millis(400)), only: Some(kind), ..roles });
+        assert!(report.faults > 0 && report.is_ok(), "{report}");
     });
 }
 
 #[test]
 fn an_old_folder_that_is_back_in_time_keeps_its_vote() {
     let setups: Vec<(u64, u64)> = (1..=2).flat_map(|seed| (1..=6).map(move |time| (seed, time * 500))).collect();
-    apart::each(&setups, |(seed, time)| {
-        let report = run(without_folders(seed, &[(1, 300, 300 + time), (2, 300 + time, 300 + 2 * time)]));
-        assert!(report.is_well(), "{report}");
+    subprocess::each(&setups, |(seed, time)| {
+        let report = run(without_data_dirs(seed, &[(1, 300, 300 + time), (2, 300 + time, 300 + 2 * time)]));
+        assert!(report.is_ok(), "{report}");
     });
 }
 
 /// All work in progress is finished or handed over: every revision belongs to a transaction, or a server counts it as skipped.
 #[test]
 fn servers_that_are_stopped_one_after_the_other_lose_nothing_and_leave_no_hole() {
-    apart::each(&[1, 2, 3, 4], |seed| {
-        let report = run(restarts(Setup::of(seed)));
-        assert!(report.faults > 0 && report.is_well(), "{report}");
+    subprocess::each(&[1, 2, 3, 4], |seed| {
+        let report = run(restarts(SimSetup::of(seed)));
+        assert!(report.faults > 0 && report.is_ok(), "{report}");
     });
 }
 
@@ -105,38 +106,42 @@ fn servers_that_are_stopped_one_after_the_other_lose_nothing_and_leave_no_hole()
 #[test]
 fn two_of_five_servers_that_are_away_hold_up_only_who_needs_them() {
     let seeds: Vec<u64> = (1..=6).collect();
-    apart::each(&seeds, |seed| {
-        let report = run(long_outage(Setup { clients: 4, ..Setup::of(seed) }));
-        assert!(report.is_well(), "{report}");
+    subprocess::each(&seeds, |seed| {
+        let report = run(long_outage(SimSetup { clients: 4, ..SimSetup::of(seed) }));
+        assert!(report.is_ok(), "{report}");
     });
 }
 
 #[test]
-fn a_server_that_is_alive_but_cannot_work_keeps_nobody_waiting() {
+fn partial_failure_blocks_no_request() {
     let seeds = 1..=seeds::count(1, 5);
-    let setups: Vec<_> = seeds.flat_map(|seed| Handicap::ALL.map(|handicap| (seed, handicap))).collect();
-    apart::each(&setups, |(seed, handicap)| {
-        let seen = Seen::listen();
-        let report = run(Setup { orders: None, ..handicapped(handicap, Setup::of(seed)) });
-        assert!(report.is_well(), "{report}");
+    let setups: Vec<_> = seeds.flat_map(|seed| PartialFailure::ALL.map(|handicap| (seed, handicap))).collect();
+    subprocess::each(&setups, |(seed, handicap)| {
+        let seen = LogCoverage::listen();
+        let report = run(SimSetup { orders: None, ..with_partial_failure(handicap, SimSetup::of(seed)) });
+        assert!(report.is_ok(), "{report}");
         let reaction = match handicap {
-            Handicap::BrokenLink => "relaying requests through a placement member",
-            Handicap::HangingDisk => "this store cannot finish requests; transferring leadership where possible",
-            Handicap::StuckRows | Handicap::NoPlacement => "transferred by a leader that cannot finish requests",
-            Handicap::NoStores | Handicap::Frozen => "store is unresponsive; routing requests to other stores",
+            PartialFailure::BrokenLink => "relaying requests through a placement member",
+            PartialFailure::HangingDisk => "this store cannot finish requests; transferring leadership where possible",
+            PartialFailure::StuckRows | PartialFailure::NoPlacement => {
+                "transferred by a leader that cannot finish requests"
+            }
+            PartialFailure::NoStores | PartialFailure::Frozen => {
+                "store is unresponsive; routing requests to other stores"
+            }
         };
         assert!(seen.has(reaction), "{handicap:?} with seed {seed} never came to: {reaction}");
     });
 }
 
 #[test]
-fn no_fault_scenario_leaves_anything_behind() {
+fn cluster_recovers_from_every_fault_scenario() {
     let seeds = 1..=seeds::count(1, 6);
     let setups: Vec<_> = seeds.flat_map(|seed| FaultScenario::ALL.map(|scenario| (seed, scenario))).collect();
-    apart::each(&setups, |(seed, scenario)| {
-        let seen = Seen::listen();
-        let report = run(unlucky(scenario, Setup::of(seed)));
-        assert!((report.faults == 0) == (scenario == FaultScenario::Handover) && report.is_well(), "{report}");
+    subprocess::each(&setups, |(seed, scenario)| {
+        let seen = LogCoverage::listen();
+        let report = run(with_fault_scenario(scenario, SimSetup::of(seed)));
+        assert!((report.faults == 0) == (scenario == FaultScenario::Handover) && report.is_ok(), "{report}");
         let situation = match scenario {
             FaultScenario::LateWrite => "a put has failed at a broken link",
             FaultScenario::LateRevocation => "a lease was revoked and granted again while a request was on its way",
@@ -150,10 +155,10 @@ fn no_fault_scenario_leaves_anything_behind() {
 #[test]
 fn a_move_that_takes_minutes_copies_once_although_the_placement_leader_changes() {
     let seeds: Vec<u64> = (1..=seeds::count(1, 6)).collect();
-    apart::each(&seeds, |seed| {
-        let seen = Seen::listen();
-        let report = run(slow_move(Setup::of(seed)));
-        assert!(report.is_well(), "{report}");
+    subprocess::each(&seeds, |seed| {
+        let seen = LogCoverage::listen();
+        let report = run(slow_move(SimSetup::of(seed)));
+        assert!(report.is_ok(), "{report}");
         assert!(seen.has("operator ended"));
     });
 }
@@ -161,18 +166,18 @@ fn a_move_that_takes_minutes_copies_once_although_the_placement_leader_changes()
 #[test]
 fn follower_catches_up_within_seconds_after_a_partition() {
     let seeds: Vec<u64> = (0..seeds::count(1, 6)).collect();
-    apart::each(&seeds, |seed| {
-        let report = run(partitioned_follower(Setup::of(seeds::first() + seed)));
-        assert!(report.faults > 0 && report.is_well(), "{report}");
+    subprocess::each(&seeds, |seed| {
+        let report = run(partitioned_follower(SimSetup::of(seeds::first() + seed)));
+        assert!(report.faults > 0 && report.is_ok(), "{report}");
     });
 }
 
 #[test]
 fn scale_in_never_depends_on_a_removed_server() {
     let seeds: Vec<u64> = (0..seeds::count(2, 12)).collect();
-    apart::each(&seeds, |seed| {
-        let report = run(scale_in(Setup::of(seeds::first() + seed)));
-        assert!(report.faults > 0 && report.is_well(), "{report}");
+    subprocess::each(&seeds, |seed| {
+        let report = run(scale_in(SimSetup::of(seeds::first() + seed)));
+        assert!(report.faults > 0 && report.is_ok(), "{report}");
     });
 }
 
@@ -187,39 +192,39 @@ fn is_found_without_its_rule(scenario: FaultScenario) {
         FaultScenario::Handover => ("K3", "false advice"),
         FaultScenario::SlowMove | FaultScenario::Partition | FaultScenario::ScaleIn => unreachable!("it tests no rule"),
     };
-    let report = run(Setup { broken: Some(rule), ..unlucky(scenario, Setup::of(1)) });
+    let report = run(SimSetup { broken: Some(rule), ..with_fault_scenario(scenario, SimSetup::of(1)) });
     assert!(report.findings().contains(symptom), "{scenario:?} without {rule}: {report}");
     assert_eq!(report.faults == 0, scenario == FaultScenario::Handover);
 }
 
 #[test]
-fn every_fault_scenario_is_found_without_its_rule() {
-    apart::each(&FaultScenario::ALL, is_found_without_its_rule);
+fn fault_scenarios_detect_disabled_rules() {
+    subprocess::each(&FaultScenario::ALL, is_found_without_its_rule);
 }
 
-/// With the rules kept, [`no_fault_scenario_leaves_anything_behind`] runs the same clusters.
+/// With the rules kept, [`cluster_recovers_from_every_fault_scenario`] runs the same clusters.
 #[test]
-fn health_that_misses_failing_calls_or_takes_unheard_stores_for_lost_is_noticed() {
-    apart::each(&[FaultScenario::FailingStore, FaultScenario::Handover], is_found_without_its_rule);
+fn wrong_health_reports_are_detected() {
+    subprocess::each(&[FaultScenario::FailingStore, FaultScenario::Handover], is_found_without_its_rule);
 }
 
 #[test]
 fn machines_vanish_and_ids_are_used_again_at_any_moment() {
     let seeds = 1..=seeds::count(1, 5);
     let setups: Vec<_> = seeds.flat_map(|seed| [moving_pods, reused_ids].map(|situation| (seed, situation))).collect();
-    apart::each(&setups, |(seed, situation)| {
-        let report = run(Setup { pods: true, ..situation(Setup::of(seed)) });
-        assert!(report.faults > 0 && report.is_well(), "{report}");
+    subprocess::each(&setups, |(seed, situation)| {
+        let report = run(SimSetup { pods: true, ..situation(SimSetup::of(seed)) });
+        assert!(report.faults > 0 && report.is_ok(), "{report}");
     });
 }
 
 #[test]
 fn deletes_and_revocations_that_take_seconds_end_and_confuse_nobody() {
     let seeds: Vec<u64> = (1..=seeds::count(3, 8)).collect();
-    let logged = apart::results(&seeds, |seed| {
-        let seen = Seen::listen();
-        let report = run(long_work(Setup::of(*seed)));
-        assert!(report.is_well(), "{report}");
+    let logged = subprocess::results(&seeds, |seed| {
+        let seen = LogCoverage::listen();
+        let report = run(long_work(SimSetup::of(*seed)));
+        assert!(report.is_ok(), "{report}");
         seen.texts().into_keys().collect()
     });
     for text in ["a delete has taken seconds", "a revocation has taken seconds"] {
@@ -230,19 +235,19 @@ fn deletes_and_revocations_that_take_seconds_end_and_confuse_nobody() {
 #[test]
 fn disks_of_different_sizes_fill_up_and_there_is_a_way_out() {
     let seeds: Vec<u64> = (1..=seeds::count(3, 12)).collect();
-    apart::each(&seeds, |seed| {
-        let report = run(small_disks(Setup::of(seed)));
-        assert!(report.is_well(), "{report}");
+    subprocess::each(&seeds, |seed| {
+        let report = run(small_disks(SimSetup::of(seed)));
+        assert!(report.is_ok(), "{report}");
     });
 }
 
 #[test]
 fn a_drain_names_the_store_that_was_full_and_ends_when_that_has_room() {
-    apart::each(&[1], |seed| {
-        let seen = Seen::listen();
+    subprocess::each(&[1], |seed| {
+        let seen = LogCoverage::listen();
         let disks = [13, 12, 14, 14].map(|eighths| FREE_BYTES_MIN / 8 * eighths).to_vec();
-        let report = run(Setup { servers: 4, disks, faults: None, ..small_disks(Setup::of(seed)) });
-        assert!(report.is_well(), "{report}");
+        let report = run(SimSetup { servers: 4, disks, faults: None, ..small_disks(SimSetup::of(seed)) });
+        assert!(report.is_ok(), "{report}");
         assert!(seen.has("a drain waits for a store that was full"));
     });
 }
@@ -250,10 +255,10 @@ fn a_drain_names_the_store_that_was_full_and_ends_when_that_has_room() {
 #[test]
 fn leaders_gather_while_there_is_cpu_to_spare_and_spread_when_there_is_none() {
     let seeds: Vec<u64> = (1..=seeds::count(2, 8)).collect();
-    let logged = apart::results(&seeds, |seed| {
-        let seen = Seen::listen();
-        let report = run(saturated(Setup::of(*seed)));
-        assert!(report.is_well(), "{report}");
+    let logged = subprocess::results(&seeds, |seed| {
+        let seen = LogCoverage::listen();
+        let report = run(saturated(SimSetup::of(*seed)));
+        assert!(report.is_ok(), "{report}");
         seen.texts().into_keys().collect()
     });
     for text in [
@@ -268,18 +273,18 @@ fn leaders_gather_while_there_is_cpu_to_spare_and_spread_when_there_is_none() {
 #[test]
 fn a_flood_leaves_most_of_the_goodput_and_a_light_client_alone() {
     let seeds: Vec<u64> = (1..=seeds::count(2, 12)).collect();
-    apart::each(&seeds, |seed| {
-        let seen = Seen::listen();
-        let report = run(flooded(Setup::of(seed)));
-        assert!(report.is_well(), "{report}");
+    subprocess::each(&seeds, |seed| {
+        let seen = LogCoverage::listen();
+        let report = run(flooded(SimSetup::of(seed)));
+        assert!(report.is_ok(), "{report}");
         assert!(seen.has("rejecting client requests: a limit was reached"));
     });
 }
 
 #[test]
 fn equal_seeds_have_equal_traces() {
-    let traces = apart::results(&[6, 11, 6, 11], |seed| {
-        let report = run(Setup::of(*seed));
+    let traces = subprocess::results(&[6, 11, 6, 11], |seed| {
+        let report = run(SimSetup::of(*seed));
         format!("{} {:?}", report.trace, report.lasted)
     });
     assert_eq!(traces[..2], traces[2..]);
@@ -288,11 +293,11 @@ fn equal_seeds_have_equal_traces() {
 
 #[test]
 fn planted_bugs_are_found_in_clusters_that_are_well_without_them() {
-    apart::each(&Bug::ALL, |bug| {
-        let is_found = |seed: &u64| found(&run(Setup::with(bug, *seed))).contains(bug.symptom());
+    subprocess::each(&PlantedBug::ALL, |bug| {
+        let is_found = |seed: &u64| found(&run(SimSetup::with(bug, *seed))).contains(bug.symptom());
         let seed = (1..=SEEDS_FOR_A_BUG).find(is_found);
         let seed = seed.unwrap_or_else(|| panic!("{SEEDS_FOR_A_BUG} seeds show no {:?} of {bug:?}", bug.symptom()));
-        let report = run(Setup { bug: None, ..Setup::with(bug, seed) });
-        assert!(report.is_well(), "{report}");
+        let report = run(SimSetup { bug: None, ..SimSetup::with(bug, seed) });
+        assert!(report.is_ok(), "{report}");
     });
 }

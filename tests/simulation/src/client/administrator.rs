@@ -14,32 +14,36 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::channel::Channel;
-use super::{ANSWER_TIMEOUT, Book};
-use crate::computers::Outcome;
+use super::channel::SimChannel;
+use super::{RESPONSE_TIMEOUT, SimClients};
+use crate::computers::ComputerExit;
 
 /// How often the administrator looks for servers with faults.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Book {
+impl SimClients {
     /// Gives an order about every `pause`, until the main clients have finished. Regions may be split at `keys`. `hurried`: replicas of
-    /// silent stores are to be replaced soon.
-    pub async fn order(self, seed: u64, pause: Duration, keys: Vec<String>, hurried: bool) -> Outcome {
+    /// unresponsive stores are to be replaced soon.
+    pub async fn order(self, seed: u64, pause: Duration, keys: Vec<String>, hurried: bool) -> ComputerExit {
         let mut random = Random::new(seed, 3_000);
-        self.begins().await;
+        self.wait_first_response().await;
         if hurried {
-            let set = AdminClient::new(self.connect(&mut random)).scheduler_set(hurry()).await;
+            let set = AdminClient::new(self.connect(&mut random)).scheduler_set(fast_repair_settings()).await;
             tracing::debug!(?set, "lost replicas are replaced within seconds");
         }
         while *self.busy.borrow() > 0 {
             let rest = pause.mul_f64(0.5 + random.below(1_000) as f64 / 1_000.0);
-            let behind =
-                || self.scene.behind().filter(|_| random.below(3) == 0).and_then(|server| self.scene.store_of(server));
-            let troubled = timeout(rest, self.trouble()).await.ok().or_else(behind);
+            let behind = || {
+                self.cluster_state
+                    .likely_lagging()
+                    .filter(|_| random.below(3) == 0)
+                    .and_then(|server| self.cluster_state.store_of(server))
+            };
+            let troubled = timeout(rest, self.wait_for_faulty_store()).await.ok().or_else(behind);
             let admin = AdminClient::new(self.connect(&mut random));
             let ordered = match troubled {
-                Some(store) => timeout(ANSWER_TIMEOUT, relieve(admin, store, &mut random, &keys)).await,
-                None => timeout(ANSWER_TIMEOUT, order(admin, &mut random, &keys)).await,
+                Some(store) => timeout(RESPONSE_TIMEOUT, split_or_transfer(admin, store, &mut random, &keys)).await,
+                None => timeout(RESPONSE_TIMEOUT, order(admin, &mut random, &keys)).await,
             };
             tracing::debug!(?ordered, ?troubled, "an order");
         }
@@ -47,9 +51,9 @@ impl Book {
     }
 
     /// Waits until a server has a fault. Returns its store.
-    async fn trouble(&self) -> u64 {
+    async fn wait_for_faulty_store(&self) -> u64 {
         loop {
-            if let Some(store) = self.scene.take_troubled() {
+            if let Some(store) = self.cluster_state.take_faulty_store() {
                 return store;
             }
             sleep(POLL_INTERVAL).await;
@@ -58,8 +62,8 @@ impl Book {
 }
 
 /// Splits a region that `store` leads, or transfers its leadership. If the store leads none, it is given one.
-async fn relieve(
-    mut admin: AdminClient<Channel>,
+async fn split_or_transfer(
+    mut admin: AdminClient<SimChannel>,
     store: u64,
     random: &mut Random,
     keys: &[String],
@@ -92,14 +96,14 @@ async fn relieve(
 }
 
 /// The settings with which replicas are rebuilt soonest.
-fn hurry() -> SchedulerSetRequest {
+fn fast_repair_settings() -> SchedulerSetRequest {
     let settings = [("store-down-seconds-max", "5"), ("store-proven-seconds-min", "3")];
     let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     SchedulerSetRequest { settings, ..SchedulerSetRequest::default() }
 }
 
-/// Gives one order. Many are refused, because the cluster is busy or its lists are out of date.
-async fn order(mut admin: AdminClient<Channel>, random: &mut Random, keys: &[String]) -> Result<(), Status> {
+/// Gives one order. Many are rejected, because the cluster is busy or its lists are out of date.
+async fn order(mut admin: AdminClient<SimChannel>, random: &mut Random, keys: &[String]) -> Result<(), Status> {
     let listed = admin.region_list(RegionListRequest::default()).await?.into_inner().regions;
     let regions: Vec<Region> = listed.into_iter().filter_map(|state| state.report?.region).collect();
     let listed = admin.store_list(StoreListRequest::default()).await?.into_inner().stores;

@@ -9,26 +9,26 @@ use braid_proto::pb::{OperatorListRequest, OperatorState, RegionListRequest, Sch
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::channel::Channel;
-use super::{ANSWER_TIMEOUT, Book};
-use crate::computers::Outcome;
-use crate::machine::Cpu;
+use super::channel::SimChannel;
+use super::{RESPONSE_TIMEOUT, SimClients};
+use crate::computers::ComputerExit;
+use crate::machine::CpuProfile;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Book {
+impl SimClients {
     /// Runs until the main clients have finished.
-    pub async fn follow_leaders(self, seed: u64, cpu: Cpu) -> Outcome {
+    pub async fn follow_leaders(self, seed: u64, cpu: CpuProfile) -> ComputerExit {
         let mut random = Random::new(seed, 24_001);
-        self.begins().await;
+        self.wait_first_response().await;
         if cpu.saturated_from.is_some() {
             let mut admin = AdminClient::new(self.connect(&mut random));
-            let set = timeout(ANSWER_TIMEOUT, admin.scheduler_set(low_thresholds())).await;
+            let set = timeout(RESPONSE_TIMEOUT, admin.scheduler_set(low_thresholds())).await;
             tracing::debug!(?set, "a few requests count as load");
         }
         while *self.busy.borrow() > 0 {
             sleep(POLL_INTERVAL).await;
-            let logged = timeout(ANSWER_TIMEOUT, log_moves(AdminClient::new(self.connect(&mut random)))).await;
+            let logged = timeout(RESPONSE_TIMEOUT, log_moves(AdminClient::new(self.connect(&mut random)))).await;
             tracing::debug!(?logged, "leaders were listed");
         }
         Ok(())
@@ -42,7 +42,7 @@ fn low_thresholds() -> SchedulerSetRequest {
     SchedulerSetRequest { settings, ..SchedulerSetRequest::default() }
 }
 
-async fn log_moves(mut admin: AdminClient<Channel>) -> Result<(), Status> {
+async fn log_moves(mut admin: AdminClient<SimChannel>) -> Result<(), Status> {
     let mut done = admin.operator_list(OperatorListRequest { ended: true, region_id: 0 }).await?.into_inner().operators;
     done.retain(|operator| operator.state == "done");
     let regions = admin.region_list(RegionListRequest::default()).await?.into_inner().regions;

@@ -8,20 +8,20 @@ use braid_proto::etcd::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, 
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::channel::Channel;
-use super::{ANSWER_TIMEOUT, Book, PAUSE, now};
-use crate::computers::Outcome;
+use super::channel::SimChannel;
+use super::{PAUSE, RESPONSE_TIMEOUT, SimClients, now};
+use crate::computers::ComputerExit;
 
 /// Keys under each prefix. Only this client uses the last one.
 const KEYS: u64 = 4;
 
-impl Book {
+impl SimClients {
     /// Uses one lease after another, until the main clients have finished.
-    pub async fn lease(self, seed: u64, client: u32, prefixes: Vec<String>) -> Outcome {
+    pub async fn lease(self, seed: u64, client: u32, prefixes: Vec<String>) -> ComputerExit {
         let mut random = Random::new(seed, 5_000);
         let mut channel = self.connect(&mut random);
         let mut puts = 0_u32;
-        self.begins().await;
+        self.wait_first_response().await;
         while *self.busy.borrow() > 0 {
             let seconds = 1 + random.below(4);
             // Either the client or the server chooses the id.
@@ -48,7 +48,7 @@ impl Book {
             if random.below(2) == 0 {
                 self.record.borrow_mut().on_revoke(id, now());
                 let revoked = LeaseClient::new(channel.clone());
-                let revoked = timeout(ANSWER_TIMEOUT, { revoked }.lease_revoke(LeaseRevokeRequest { id })).await;
+                let revoked = timeout(RESPONSE_TIMEOUT, { revoked }.lease_revoke(LeaseRevokeRequest { id })).await;
                 tracing::debug!(?revoked, id, "revoked");
                 if random.below(2) == 0 {
                     // A put with a revoked lease must fail.
@@ -63,7 +63,7 @@ impl Book {
     }
 
     /// Sends a keep-alive when the lease expires, or just after that.
-    async fn keep_too_late(&self, channel: Channel, id: i64, random: &mut Random) {
+    async fn keep_too_late(&self, channel: SimChannel, id: i64, random: &mut Random) {
         let over = self.record.borrow().history().leases.get(&id).map_or(Duration::ZERO, |term| term.over.after(now()));
         sleep(over + Duration::from_millis(random.below(20))).await;
         let kept = self.keep(channel, id).await;
@@ -73,7 +73,7 @@ impl Book {
     /// Puts a key under one of these prefixes with a lease. The number of puts makes its value unique.
     async fn put(
         &self,
-        channel: &mut Channel,
+        channel: &mut SimChannel,
         random: &mut Random,
         client: u32,
         (prefixes, puts): (&[String], &mut u32),
@@ -84,10 +84,10 @@ impl Book {
         *puts += 1;
         let value = format!("{client}.{puts}.0").into();
         let put = KvOpRequest::Put(PutRequest { key, value, lease, ..PutRequest::default() });
-        self.one(channel, random, client, put).await;
+        self.send_and_record(channel, random, client, put).await;
     }
 
-    pub(super) async fn grant(&self, channel: Channel, id: i64, seconds: u64) -> Result<i64, Status> {
+    pub(super) async fn grant(&self, channel: SimChannel, id: i64, seconds: u64) -> Result<i64, Status> {
         let (sent, ttl) = (now(), seconds.cast_signed());
         let granted = in_time(LeaseClient::new(channel).lease_grant(LeaseGrantRequest { ttl, id })).await?;
         let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
@@ -95,14 +95,14 @@ impl Book {
         Ok(granted.id)
     }
 
-    async fn keep(&self, channel: Channel, id: i64) -> Result<(), Status> {
+    async fn keep(&self, channel: SimChannel, id: i64) -> Result<(), Status> {
         let sent = now();
         let request = futures::stream::once(std::future::ready(LeaseKeepAliveRequest { id }));
-        let mut answers = in_time(LeaseClient::new(channel).lease_keep_alive(request)).await?;
-        let answer = timeout(ANSWER_TIMEOUT, answers.message()).await.map_err(|_| late())??;
+        let mut responses = in_time(LeaseClient::new(channel).lease_keep_alive(request)).await?;
+        let response = timeout(RESPONSE_TIMEOUT, responses.message()).await.map_err(|_| late())??;
         // A TTL of zero means that the lease has ended.
-        if let Some(answer) = answer.filter(|answer| answer.ttl > 0) {
-            let ttl = Duration::from_secs(answer.ttl.unsigned_abs());
+        if let Some(response) = response.filter(|response| response.ttl > 0) {
+            let ttl = Duration::from_secs(response.ttl.unsigned_abs());
             self.record.borrow_mut().leased(id, sent, now(), ttl);
         }
         Ok(())
@@ -110,7 +110,7 @@ impl Book {
 }
 
 async fn in_time<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, Status> {
-    timeout(ANSWER_TIMEOUT, call).await.map_err(|_| late())?.map(tonic::Response::into_inner)
+    timeout(RESPONSE_TIMEOUT, call).await.map_err(|_| late())?.map(tonic::Response::into_inner)
 }
 
 fn late() -> Status {

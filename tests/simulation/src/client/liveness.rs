@@ -9,10 +9,10 @@ use braid_proto::span::txn_spans;
 use braid_store_client::lost_region;
 use tonic::{Code, Status};
 
-use super::{Book, now};
+use super::{SimClients, now};
+use crate::cluster_state::SteadySince;
 use crate::computers;
-use crate::net::Address;
-use crate::scene::Steady;
+use crate::net::ComputerId;
 
 /// What a request touches.
 fn keys(request: &KvOpRequest) -> Vec<KeyRange> {
@@ -36,32 +36,32 @@ fn keys(request: &KvOpRequest) -> Vec<KeyRange> {
     }
 }
 
-impl Book {
+impl SimClients {
     /// Whether a request for `keys` at `server` has no reason to wait, now or at any time since the cluster became `steady`.
-    pub(super) fn must_answer(&self, server: Address, keys: &[KeyRange], steady: Option<Steady>) -> bool {
+    pub(super) fn must_respond(&self, server: ComputerId, keys: &[KeyRange], steady: Option<SteadySince>) -> bool {
         !self.meets_bulk_work(keys)
             && steady.is_some()
-            && self.scene.steady(computers::elapsed()) == steady
-            && self.scene.serves(server, keys)
+            && self.cluster_state.steady(computers::elapsed()) == steady
+            && self.cluster_state.serves(server, keys)
     }
 
     /// Judges a request that was answered or given up. `steady`: nothing had changed for a long time when it was sent.
     pub(super) fn judge_liveness(
         &self,
-        server: Address,
+        server: ComputerId,
         request: &KvOpRequest,
-        steady: Option<Steady>,
-        answer: &KvOpResponse,
+        steady: Option<SteadySince>,
+        response: &KvOpResponse,
     ) {
-        let KvOpResponse::Refused { code, message } = answer else { return };
+        let KvOpResponse::Refused { code, message } = response else { return };
         let is_given_up =
             lost_region::is_lost_region(&Status::new(*code, message)) || message == error::NO_LEADER.message;
         let is_late = *code == Code::DeadlineExceeded || message.contains("timed out") || is_given_up;
-        // A put with a lease that is ending is refused only when all its keys are gone, in whatever region.
+        // A put with a lease that is ending is rejected only when all its keys are gone, in whatever region.
         let keys = if self.has_ending_lease(request) { vec![KeyRange::default()] } else { keys(request) };
         let may_lock = matches!(request, KvOpRequest::Txn(_) | KvOpRequest::DeleteRange(_));
-        if is_late && !(may_lock && self.locks_are_scarce) && self.must_answer(server, &keys, steady) {
-            let (at, locks) = (computers::elapsed(), self.scene.describe_locks());
+        if is_late && !(may_lock && self.locks_are_scarce) && self.must_respond(server, &keys, steady) {
+            let (at, locks) = (computers::elapsed(), self.cluster_state.describe_locks());
             let text = format!(
                 "at {at:?}, {request:?} at n{server} has what it needs, and was not answered: {message}; locks: {locks:?}"
             );

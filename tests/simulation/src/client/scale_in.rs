@@ -13,11 +13,11 @@ use braid_proto::pb::SchedulerSetRequest;
 use braid_proto::pb::admin_client::AdminClient;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::victim::{Step, done, soon};
-use super::{ANSWER_TIMEOUT, Book, PAUSE};
-use crate::Setup;
-use crate::faults::Blow;
-use crate::net::Address;
+use super::fault_scenarios::{ScenarioResult, done, soon};
+use super::{PAUSE, RESPONSE_TIMEOUT, SimClients};
+use crate::SimSetup;
+use crate::faults::RequestedFault;
+use crate::net::ComputerId;
 
 /// The size of each region, and the bytes that a store copies per second.
 const REGION_BYTES: usize = 16 << 10;
@@ -25,18 +25,18 @@ const REGION_BYTES: usize = 16 << 10;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// The removed servers, each with the time at which it is powered off.
-type Removed = RefCell<BTreeMap<Address, Instant>>;
+type RemovedServers = RefCell<BTreeMap<ComputerId, Instant>>;
 
-impl Book {
+impl SimClients {
     /// Removes all servers but one or two, in random order. The rest must have every key.
-    pub(super) async fn scale_in(&self, seed: u64) -> Step {
-        let (mut random, removed) = (Random::new(seed, 35_000), Removed::default());
-        let mut servers: Vec<Address> = (1..=self.servers).collect();
+    pub(super) async fn scale_in(&self, seed: u64) -> ScenarioResult {
+        let (mut random, removed) = (Random::new(seed, 35_000), RemovedServers::default());
+        let mut servers: Vec<ComputerId> = (1..=self.servers).collect();
         servers.sort_by_cached_key(|_| random.below(1 << 32));
         let (survivor, leaving) = (servers[0], &servers[1 + random.below(2) as usize..]);
         let kv = || KvClient::new(self.connect_at(survivor));
         let value: Vec<u8> = (0..REGION_BYTES).map(|_| random.below(256) as u8).collect();
-        for key in Setup::prefixes() {
+        for key in SimSetup::prefixes() {
             let put = PutRequest { key: key.into(), value: value.clone().into(), ..PutRequest::default() };
             soon("a put", async || kv().put(put.clone()).await).await?;
         }
@@ -48,10 +48,10 @@ impl Book {
                 let delay = Duration::from_millis(random.below(delay_ms_max));
                 removed.borrow_mut().insert(*server, Instant::now() + delay);
             }
-            while leaving.iter().any(|server| self.scene.gone_since(*server).is_none()) {
+            while leaving.iter().any(|server| self.cluster_state.gone_since(*server).is_none()) {
                 sleep(PAUSE).await;
             }
-            for key in Setup::prefixes() {
+            for key in SimSetup::prefixes() {
                 let get = RangeRequest { key: key.into(), ..RangeRequest::default() };
                 let found = soon("a get", async || kv().range(get.clone()).await).await?;
                 if found.get_ref().kvs.first().is_none_or(|kv| kv.value != value) {
@@ -61,7 +61,7 @@ impl Book {
             self.put_at(survivor, "last").await
         };
         for server in leaving {
-            self.call_for(Blow::Retire(*server)).await;
+            self.request_fault(RequestedFault::Retire(*server)).await;
         }
         tokio::select! {
             biased;
@@ -71,7 +71,7 @@ impl Book {
         Ok(())
     }
 
-    async fn resume_with_slow_moves(&self, server: Address) -> Step {
+    async fn resume_with_slow_moves(&self, server: ComputerId) -> ScenarioResult {
         let settings = [("move-bytes-per-second", REGION_BYTES), ("snapshots-receiving-max", 2)];
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_string())).into();
         let set = SchedulerSetRequest { settings, resume: vec!["all".to_owned()], ..SchedulerSetRequest::default() };
@@ -80,11 +80,12 @@ impl Book {
     }
 
     /// Repeats `member remove` at the server `through` until the member of `server` has left.
-    async fn remove_member(&self, server: Address, through: Address) -> Step {
-        let (id, deadline) = (self.scene.machine(server).folder.lock().member_id, Instant::now() + REMOVAL_TIMEOUT);
+    async fn remove_member(&self, server: ComputerId, through: ComputerId) -> ScenarioResult {
+        let (id, deadline) =
+            (self.cluster_state.machine(server).dir.lock().member_id, Instant::now() + REMOVAL_TIMEOUT);
         let mut cluster = ClusterClient::new(self.connect_at(through));
         loop {
-            match timeout(2 * ANSWER_TIMEOUT, cluster.member_remove(MemberRemoveRequest { id })).await {
+            match timeout(2 * RESPONSE_TIMEOUT, cluster.member_remove(MemberRemoveRequest { id })).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(status)) if status.message() == MEMBER_NOT_FOUND.message => return Ok(()),
                 failed if Instant::now() > deadline => {
@@ -96,19 +97,19 @@ impl Book {
     }
 
     /// Powers off each removed server at its time. Returns only if a region has no quorum without them, and describes that region.
-    async fn power_off_until_needed(&self, removed: &Removed) -> String {
+    async fn power_off_until_needed(&self, removed: &RemovedServers) -> String {
         loop {
-            let (removed, servers) = (removed.borrow().clone(), self.scene.servers_by_store());
+            let (removed, servers) = (removed.borrow().clone(), self.cluster_state.servers_by_store());
             let is_removed = |store| servers.get(&store).is_some_and(|server| removed.contains_key(server));
-            if let Some(region) = self.scene.truth().without_quorum(is_removed).next() {
+            if let Some(region) = self.cluster_state.truth().without_quorum(is_removed).next() {
                 let stores: Vec<_> = servers.keys().filter(|store| is_removed(**store)).collect();
                 return format!("no quorum without the removed stores {stores:?}: {region:?}");
             }
             match removed
                 .iter()
-                .find(|(server, at)| **at <= Instant::now() && self.scene.gone_since(**server).is_none())
+                .find(|(server, at)| **at <= Instant::now() && self.cluster_state.gone_since(**server).is_none())
             {
-                Some((server, _)) => self.call_for(Blow::PowerOff(*server)).await,
+                Some((server, _)) => self.request_fault(RequestedFault::PowerOff(*server)).await,
                 None => sleep(PAUSE).await,
             }
         }

@@ -13,8 +13,8 @@ use futures::stream::{once, pending};
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::{Book, PAUSE, connect_to};
-use crate::computers::{self, Outcome};
+use super::{PAUSE, SimClients, connect_to};
+use crate::computers::{self, ComputerExit};
 use crate::server::name;
 
 /// Its client id in the record.
@@ -27,16 +27,16 @@ const SOON: Duration = Duration::from_secs(5);
 const WRITES: u64 = 8;
 
 /// The newest revision that a watch has received; `None`: it has not started.
-type Received = Cell<Option<i64>>;
+type ReceivedUpTo = Cell<Option<i64>>;
 
-impl Book {
+impl SimClients {
     /// Runs one watch after another, until the faults have ended.
-    pub async fn probe_watches(self, seed: u64) -> Outcome {
+    pub async fn probe_watches(self, seed: u64) -> ComputerExit {
         let mut random = Random::new(seed, 14_000);
-        self.begins().await;
+        self.wait_first_response().await;
         while !*self.healed.borrow() {
             let number = self.any_proxy(&mut random);
-            let (server, received) = (name(number), Received::default());
+            let (server, received) = (name(number), ReceivedUpTo::default());
             let key = KEYS[random.below(KEYS.len() as u64) as usize];
             tokio::select! {
                 biased;
@@ -50,7 +50,7 @@ impl Book {
     }
 
     /// Writes, and checks that the watch at `server` gets each write.
-    async fn expect(&self, server: u64, key: &'static str, received: &Received, random: &mut Random) {
+    async fn expect(&self, server: u64, key: &'static str, received: &ReceivedUpTo, random: &mut Random) {
         let mut channel = self.connect(random);
         let mut wanted = 0;
         for number in 0..=WRITES {
@@ -60,17 +60,17 @@ impl Book {
             // The time keeps the values of different watches apart.
             let now = computers::elapsed().as_millis() as u64;
             let put = KvOpRequest::put(key, format!("{CLIENT}.{}.{number}", random.below(1_000_000) + 1_000_000 * now));
-            wanted = self.one(&mut channel, random, CLIENT, put).await.revision().unwrap_or(wanted);
+            wanted = self.send_and_record(&mut channel, random, CLIENT, put).await.revision().unwrap_or(wanted);
             sleep(Duration::from_millis(random.below(500))).await;
         }
     }
 
     /// Waits until the watch has received revision `wanted`. Returns false if that takes too long.
-    async fn receives(&self, server: u64, key: &'static str, received: &Received, wanted: i64) -> bool {
-        let (begun, steady) = (computers::elapsed(), self.scene.steady(computers::elapsed()));
+    async fn receives(&self, server: u64, key: &'static str, received: &ReceivedUpTo, wanted: i64) -> bool {
+        let (begun, steady) = (computers::elapsed(), self.cluster_state.steady(computers::elapsed()));
         while received.get().is_none_or(|received| received < wanted) {
             if computers::elapsed() > begun + SOON {
-                if self.must_answer(server, &[KeyRange::user(key.as_bytes(), b"")], steady) {
+                if self.must_respond(server, &[KeyRange::user(key.as_bytes(), b"")], steady) {
                     let (server, received) = (name(server), received.get());
                     let text =
                         format!("a watch of {key} at {server} should have got @{wanted}, and has reached {received:?}");
@@ -85,7 +85,7 @@ impl Book {
 }
 
 /// Watches `key` at a server, until the watch ends.
-async fn watch_key(server: &str, key: &'static str, received: &Received) -> Result<(), Status> {
+async fn watch_key(server: &str, key: &'static str, received: &ReceivedUpTo) -> Result<(), Status> {
     let create = WatchCreateRequest { key: key.into(), ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests = once(std::future::ready(request)).chain(pending());

@@ -12,15 +12,15 @@ pub const AREAS: [char; 3] = ['a', 'b', 'c'];
 pub const QUEUE: char = 'q';
 
 /// A kind of request.
-pub struct Shape {
+pub struct RequestShape {
     pub name: String,
     /// The units in which its work may grow, because its response depends on every key of a range.
     pub may_grow: &'static [&'static str],
-    pub draw: Box<dyn Fn(&mut Draw) -> KvOpRequest>,
+    pub draw: Box<dyn Fn(&mut RequestSampler) -> KvOpRequest>,
 }
 
 /// Draws the parts of requests. A seed gives the same relative positions at every size.
-pub struct Draw {
+pub struct RequestSampler {
     pub random: Random,
     /// The keys of an area.
     pub keys: u64,
@@ -29,12 +29,12 @@ pub struct Draw {
 }
 
 /// The name of a shape, and how to draw it.
-type Named<T> = (&'static str, fn(&mut Draw) -> T);
+type NamedShape<T> = (&'static str, fn(&mut RequestSampler) -> T);
 
-const RANGES: [Named<RangeRequest>; 12] = [
+const RANGES: [NamedShape<RangeRequest>; 12] = [
     ("get", |draw| range(draw.key(), "")),
-    ("a few neighbours", Draw::few),
-    ("page", Draw::page),
+    ("a few neighbours", RequestSampler::few),
+    ("page", RequestSampler::page),
     ("page of keys", |draw| RangeRequest { keys_only: true, ..draw.page() }),
     ("page of the past", |draw| RangeRequest { revision: draw.past, ..draw.page() }),
     ("page without newer keys", |draw| RangeRequest { max_mod_revision: draw.past, ..draw.page() }),
@@ -46,12 +46,12 @@ const RANGES: [Named<RangeRequest>; 12] = [
     ("holder of a lock", |draw| sorted(range(QUEUE, "r"), draw)),
 ];
 
-const WHOLE_RANGES: [Named<RangeRequest>; 2] = [
+const WHOLE_RANGES: [NamedShape<RangeRequest>; 2] = [
     ("sort", |draw| sorted(draw.third(), draw)),
     ("filter that nothing passes", |draw| RangeRequest { max_create_revision: 1, ..draw.third() }),
 ];
 
-const OTHERS: [Named<KvOpRequest>; 8] = [
+const OTHERS: [NamedShape<KvOpRequest>; 8] = [
     ("gets", |draw| KvOpRequest::Txn(txn((0..20).map(|_| Op::RequestRange(range(draw.key(), "")))))),
     ("overwrite", |draw| KvOpRequest::Put(put(draw.key()))),
     ("create", |draw| KvOpRequest::Put(put(draw.key() + "+"))),
@@ -74,37 +74,37 @@ const OTHERS: [Named<KvOpRequest>; 8] = [
 ];
 
 /// A way to send a range.
-type Way = fn(RangeRequest, &mut Draw) -> KvOpRequest;
+type RangeVariant = fn(RangeRequest, &mut RequestSampler) -> KvOpRequest;
 
-const WAYS: [(&str, Way); 4] = [
+const WAYS: [(&str, RangeVariant); 4] = [
     ("", |range, _| KvOpRequest::Range(range)),
     (", serializable", |range, _| KvOpRequest::Range(RangeRequest { serializable: true, ..range })),
     (", in a transaction", |range, _| KvOpRequest::Txn(txn([Op::RequestRange(range)]))),
     (", after a put", |range, draw| KvOpRequest::Txn(txn([Op::RequestPut(put(draw.key())), Op::RequestRange(range)]))),
 ];
 
-pub fn all() -> Vec<Shape> {
+pub fn all() -> Vec<RequestShape> {
     let mut all = Vec::new();
     for (how, send) in WAYS {
         for (ranges, may_grow) in [(&RANGES[..], &[][..]), (&WHOLE_RANGES[..], &["rows"][..])] {
             for &(name, range) in ranges {
-                let draw = Box::new(move |draw: &mut Draw| send(range(draw), draw));
-                all.push(Shape { name: format!("{name}{how}"), may_grow, draw });
+                let draw = Box::new(move |draw: &mut RequestSampler| send(range(draw), draw));
+                all.push(RequestShape { name: format!("{name}{how}"), may_grow, draw });
             }
         }
     }
-    all.extend(OTHERS.map(|(name, draw)| Shape { name: name.to_owned(), may_grow: &[], draw: Box::new(draw) }));
+    all.extend(OTHERS.map(|(name, draw)| RequestShape { name: name.to_owned(), may_grow: &[], draw: Box::new(draw) }));
     for (name, writes) in [("compare of a whole range", 0), ("compare of a whole range, and a put", 1)] {
-        let draw = Box::new(move |draw: &mut Draw| {
+        let draw = Box::new(move |draw: &mut RequestSampler| {
             let compare = vec![version(range(key('a', draw.keys - 9), "c"), CompareResult::Less)];
             KvOpRequest::Txn(TxnRequest { compare, ..puts((0..writes).map(|_| draw.key())) })
         });
-        all.push(Shape { name: name.to_owned(), may_grow: &["rows", "messages", "bytes sent"], draw });
+        all.push(RequestShape { name: name.to_owned(), may_grow: &["rows", "messages", "bytes sent"], draw });
     }
     all
 }
 
-impl Draw {
+impl RequestSampler {
     /// A key that was loaded.
     pub fn key(&mut self) -> String {
         key(self.area(), self.position())
@@ -168,7 +168,7 @@ fn version(RangeRequest { key, range_end, .. }: RangeRequest, result: CompareRes
     Compare { key, range_end, result: result.into(), target_union, ..Default::default() }
 }
 
-fn sorted(range: RangeRequest, draw: &mut Draw) -> RangeRequest {
+fn sorted(range: RangeRequest, draw: &mut RequestSampler) -> RangeRequest {
     let targets = [SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];
     let order = [SortOrder::Ascend, SortOrder::Descend][draw.random.below(2) as usize];
     RangeRequest {

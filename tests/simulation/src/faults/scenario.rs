@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{Faults, Struck, Trouble};
+use super::{ActiveFault, FaultContext, SimFaultInjector};
 use crate::addresses::{self, Dns};
-use crate::net::{self, Address, Late, Way};
+use crate::net::{self, ComputerId, DelayedTraffic, NetPath};
 use crate::server::store_port;
 
 /// What happens to a cluster, which has three servers unless stated otherwise.
@@ -60,73 +60,73 @@ impl FaultScenario {
 
 /// A fault that a client calls for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Blow {
+pub enum RequestedFault {
     /// See [`FaultScenario::FailedNode`].
-    Vanish(Address),
+    Vanish(ComputerId),
     /// See [`FaultScenario::ReusedAddress`]. This server gets the address of the next one.
-    Reuse(Address),
+    Reuse(ComputerId),
     /// See [`FaultScenario::SlowDns`]. This server restarts.
-    SlowDns(Address),
+    SlowDns(ComputerId),
     /// See [`FaultScenario::DeadDns`].
     DeadDns,
     /// Nothing passes between two servers for this long.
-    Cut(Address, Address, Duration),
+    Cut(ComputerId, ComputerId, Duration),
     /// For this long, what the first sends to the store of the second takes as long. It has left its kernel, so nobody can call it back.
-    Delay(Address, Address, Duration),
+    Delay(ComputerId, ComputerId, Duration),
     /// See [`FaultScenario::FailingStore`]. The store of this server fails for this long.
-    FailPuts(Address, Duration),
-    /// This server is being removed, so it must not be restarted when its store is refused.
-    Retire(Address),
+    FailPuts(ComputerId, Duration),
+    /// This server is being removed, so it must not be restarted when its store is rejected.
+    Retire(ComputerId),
     /// This server loses power for the rest of the scenario.
-    PowerOff(Address),
+    PowerOff(ComputerId),
 }
 
 /// How long it takes until a pod is back.
 const AWAY: Duration = Duration::from_millis(500);
 
-impl Faults {
-    pub(super) fn deal_blow(&mut self, on: &mut Struck<'_, '_>, blow: Blow) {
-        tracing::info!(?blow, "a client has called for a fault");
+impl SimFaultInjector {
+    pub(super) fn inject_requested(&mut self, on: &mut FaultContext<'_, '_>, requested_fault: RequestedFault) {
+        tracing::info!(blow = ?requested_fault, "a client has called for a fault");
         let (now, servers) = (on.computers.elapsed(), on.machines.len() as u64);
-        match blow {
-            Blow::Vanish(server) => {
+        match requested_fault {
+            RequestedFault::Vanish(server) => {
                 let ip = addresses::unused()[0];
                 on.vanish(server);
-                self.comes_back(on, (server, ip), now + AWAY, Duration::ZERO);
+                self.schedule_return(on, (server, ip), now + AWAY, Duration::ZERO);
             }
-            Blow::Reuse(heir) => {
+            RequestedFault::Reuse(heir) => {
                 let mut ips = addresses::unused();
                 ips.insert(heir as usize - 1, addresses::of(1 + heir % servers).expect("all servers are there"));
                 for (server, ip) in (1..=servers).zip(ips) {
                     on.vanish(server);
-                    self.comes_back(on, (server, ip), now + AWAY, FaultScenario::STALE);
+                    self.schedule_return(on, (server, ip), now + AWAY, FaultScenario::STALE);
                 }
             }
-            Blow::SlowDns(server) => {
+            RequestedFault::SlowDns(server) => {
                 let slow = Dns::Slow(Duration::from_millis(1_100 + self.random.below(2_000)));
                 self.add(now + FaultScenario::LENGTH, on.disturb_dns(slow));
                 on.kill(server, None);
-                self.add(now + AWAY, Trouble::Down(server));
+                self.add(now + AWAY, ActiveFault::Down(server));
             }
-            Blow::DeadDns => {
+            RequestedFault::DeadDns => {
                 self.add(now + FaultScenario::LENGTH, on.disturb_dns(Dns::Dead));
                 (1..=servers).for_each(|one| (one..=servers).for_each(|other| net::reset(one, other)));
             }
-            Blow::Cut(one, other, length) => {
-                Way::around(one, [other].into_iter(), None).for_each(|way| self.add(now + length, on.cut(way)));
+            RequestedFault::Cut(one, other, length) => {
+                NetPath::around(one, [other].into_iter(), None).for_each(|way| self.add(now + length, on.cut(way)));
             }
-            Blow::Delay(from, to, length) => {
+            RequestedFault::Delay(from, to, length) => {
                 let port = store_port(on.machines[0].has_one_port);
                 on.disturb(from, to);
-                net::comes_late(Some(Late { to, from: Some(from), port, by: length.as_millis() as u64 }));
-                self.add(now + length, Trouble::Late);
+                net::comes_late(Some(DelayedTraffic { to, from: Some(from), port, by: length.as_millis() as u64 }));
+                self.add(now + length, ActiveFault::Late);
             }
-            Blow::Retire(server) => self.add(Duration::MAX, Trouble::Retired(server)),
-            Blow::PowerOff(server) => on.vanish(server),
-            Blow::FailPuts(server, length) => {
+            RequestedFault::Retire(server) => self.add(Duration::MAX, ActiveFault::Retired(server)),
+            RequestedFault::PowerOff(server) => on.vanish(server),
+            RequestedFault::FailPuts(server, length) => {
                 on.disturb(server, server);
                 on.machines[server as usize - 1].fails_puts.store(true, Ordering::Relaxed);
-                self.add(now + length, Trouble::Failing(server));
+                self.add(now + length, ActiveFault::Failing(server));
             }
         }
     }

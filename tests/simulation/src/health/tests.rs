@@ -12,42 +12,44 @@ fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn sound() -> Facts {
-    Facts {
+fn sound() -> HealthTruth {
+    HealthTruth {
         has_majority: true,
         is_steady: true,
         is_slow: false,
         has_new_leader: false,
         has_fault: false,
         harmed: BTreeSet::new(),
-        calls: Calls::Served,
+        calls: CallOutcomes::Served,
     }
 }
 
 /// The process n2, with the store s7, has a fault.
-fn harmed() -> Facts {
-    Facts { has_fault: true, harmed: ["n2", "s7"].map(str::to_owned).into(), ..sound() }
+fn harmed() -> HealthTruth {
+    HealthTruth { has_fault: true, harmed: ["n2", "s7"].map(str::to_owned).into(), ..sound() }
 }
 
 /// The properties that an answer violates. Each finding is its severity, kind and text.
-fn judged(facts: &Facts, said: &[(&str, &str, &str)]) -> Vec<&'static str> {
+fn judged(facts: &HealthTruth, said: &[(&str, &str, &str)]) -> Vec<&'static str> {
     let finding = |(severity, kind, text): &(&str, &str, &str)| HealthFinding {
         severity: (*severity).to_owned(),
         kind: (*kind).to_owned(),
         text: (*text).to_owned(),
     };
     let (notices, findings) = said.iter().map(finding).partition(|finding| finding.severity == "notice");
-    let answer = HealthResponse { findings, notices, ..HealthResponse::default() };
-    judge(facts, &answer).into_iter().map(|violation| violation.property).collect()
+    let response = HealthResponse { findings, notices, ..HealthResponse::default() };
+    judge(facts, &response).into_iter().map(|violation| violation.property).collect()
 }
 
 #[test]
 fn advice_to_recover_is_false_whenever_a_majority_works() {
-    for facts in [sound(), harmed(), Facts { is_steady: false, is_slow: true, calls: Calls::Mixed, ..harmed() }] {
+    for facts in
+        [sound(), harmed(), HealthTruth { is_steady: false, is_slow: true, calls: CallOutcomes::Mixed, ..harmed() }]
+    {
         assert_eq!(judged(&facts, &[NO_QUORUM]), ["false advice"], "{facts:?}");
     }
     assert_eq!(judged(&sound(), &[("warning", "store_damaged", NO_QUORUM.2)]), ["false advice"]);
-    assert_eq!(judged(&Facts { has_majority: false, ..harmed() }, &[NO_QUORUM]), NOTHING);
+    assert_eq!(judged(&HealthTruth { has_majority: false, ..harmed() }, &[NO_QUORUM]), NOTHING);
 }
 
 #[test]
@@ -63,16 +65,16 @@ fn a_cluster_that_serves_has_errors_only_about_what_was_harmed() {
 #[test]
 fn only_a_new_leader_of_placement_may_not_know_yet() {
     let unknown = [("error", "not_known_yet", "ask again")];
-    assert_eq!(judged(&Facts { has_new_leader: true, ..sound() }, &unknown), NOTHING);
+    assert_eq!(judged(&HealthTruth { has_new_leader: true, ..sound() }, &unknown), NOTHING);
     assert_eq!(judged(&sound(), &unknown), ["false alarm"]);
 }
 
 #[test]
 fn an_error_may_be_true_without_a_majority_after_a_change_and_in_a_slow_cluster() {
     let unsure = [
-        Facts { has_majority: false, ..harmed() },
-        Facts { is_steady: false, ..harmed() },
-        Facts { is_slow: true, ..sound() },
+        HealthTruth { has_majority: false, ..harmed() },
+        HealthTruth { is_steady: false, ..harmed() },
+        HealthTruth { is_slow: true, ..sound() },
     ];
     for facts in unsure {
         assert_eq!(judged(&facts, &[NO_LEADER]), NOTHING, "{facts:?}");
@@ -82,34 +84,34 @@ fn an_error_may_be_true_without_a_majority_after_a_change_and_in_a_slow_cluster(
 #[test]
 fn calls_are_said_to_fail_only_if_some_can_have_failed() {
     assert_eq!(judged(&sound(), &[FAILURES]), ["false alarm"]);
-    assert_eq!(judged(&Facts { calls: Calls::Mixed, ..sound() }, &[FAILURES]), NOTHING);
+    assert_eq!(judged(&HealthTruth { calls: CallOutcomes::Mixed, ..sound() }, &[FAILURES]), NOTHING);
     let mut history = calls(|second| u64::from(second == 10));
-    assert_eq!([57, 58].map(|now| history.calls(secs(now))), [Calls::Mixed, Calls::Served]);
-    history.harm(1, 2, secs(20));
-    assert_eq!(history.calls(secs(58)), Calls::Mixed);
+    assert_eq!([57, 58].map(|now| history.calls(secs(now))), [CallOutcomes::Mixed, CallOutcomes::Served]);
+    history.record_fault(1, 2, secs(20));
+    assert_eq!(history.calls(secs(58)), CallOutcomes::Mixed);
 }
 
 #[test]
 fn failing_calls_are_a_finding_that_names_a_harmed_process() {
-    let failing = Facts { calls: Calls::Failing, ..harmed() };
+    let failing = HealthTruth { calls: CallOutcomes::Failing, ..harmed() };
     assert_eq!(judged(&failing, &[]), ["missed outage"]);
     assert_eq!(judged(&failing, &[FAILURES]), ["missed outage"]);
     assert_eq!(judged(&failing, &[FAILURES, DOWN]), NOTHING);
     assert_eq!(judged(&failing, &[("error", "calls_fail", "calls fail, most at s7")]), NOTHING);
-    assert_eq!(judged(&Facts { is_steady: false, ..failing }, &[]), NOTHING, "it may just have been repaired");
-    assert_eq!(judged(&Facts { calls: Calls::Mixed, ..harmed() }, &[]), NOTHING);
+    assert_eq!(judged(&HealthTruth { is_steady: false, ..failing }, &[]), NOTHING, "it may just have been repaired");
+    assert_eq!(judged(&HealthTruth { calls: CallOutcomes::Mixed, ..harmed() }, &[]), NOTHING);
 }
 
 #[test]
 fn calls_that_fail_without_a_fault_need_no_name() {
-    let refused = Facts { calls: Calls::Failing, ..sound() };
-    assert_eq!(judged(&refused, &[]), ["missed outage"]);
-    assert_eq!(judged(&refused, &[("notice", "calls_refused", "all calls are refused")]), NOTHING);
+    let rejected = HealthTruth { calls: CallOutcomes::Failing, ..sound() };
+    assert_eq!(judged(&rejected, &[]), ["missed outage"]);
+    assert_eq!(judged(&rejected, &[("notice", "calls_refused", "all calls are refused")]), NOTHING);
 }
 
 /// Five calls in each second of a minute, of which so many `fail`.
-fn calls(fail: impl Fn(u64) -> u64) -> History {
-    let mut history = History::default();
+fn calls(fail: impl Fn(u64) -> u64) -> FaultHistory {
+    let mut history = FaultHistory::default();
     for second in 0..60 {
         (0..5).for_each(|call| history.end_call(secs(second), call >= fail(second)));
     }
@@ -118,22 +120,25 @@ fn calls(fail: impl Fn(u64) -> u64) -> History {
 
 #[test]
 fn calls_are_failing_once_most_have_failed_for_thirty_seconds_without_a_break() {
-    assert_eq!(calls(|_| 0).calls(secs(60)), Calls::Served);
-    assert_eq!(calls(|_| 2).calls(secs(60)), Calls::Mixed);
+    assert_eq!(calls(|_| 0).calls(secs(60)), CallOutcomes::Served);
+    assert_eq!(calls(|_| 2).calls(secs(60)), CallOutcomes::Mixed);
     let from_ten = calls(|second| if second >= 10 { 4 } else { 0 });
-    assert_eq!([20, 39, 40].map(|now| from_ten.calls(secs(now))), [Calls::Mixed, Calls::Mixed, Calls::Failing]);
-    assert_eq!(from_ten.calls(secs(65)), Calls::Mixed, "nobody has called lately");
+    assert_eq!(
+        [20, 39, 40].map(|now| from_ten.calls(secs(now))),
+        [CallOutcomes::Mixed, CallOutcomes::Mixed, CallOutcomes::Failing]
+    );
+    assert_eq!(from_ten.calls(secs(65)), CallOutcomes::Mixed, "nobody has called lately");
     let with_break = calls(|second| if (40..45).contains(&second) { 0 } else { 5 });
-    assert_eq!([40, 60].map(|now| with_break.calls(secs(now))), [Calls::Failing, Calls::Mixed]);
+    assert_eq!([40, 60].map(|now| with_break.calls(secs(now))), [CallOutcomes::Failing, CallOutcomes::Mixed]);
 }
 
 #[test]
 fn a_broken_link_spares_each_of_its_ends_but_not_both() {
-    let mut history = History::default();
-    history.harm(1, 2, secs(9));
-    history.harm(3, 3, secs(5));
-    history.harm(3, 3, secs(4));
-    let is_spared = |team: &[Address], since| history.has_spared(&team.iter().copied().collect(), secs(since));
+    let mut history = FaultHistory::default();
+    history.record_fault(1, 2, secs(9));
+    history.record_fault(3, 3, secs(5));
+    history.record_fault(3, 3, secs(4));
+    let is_spared = |copyset: &[ComputerId], since| history.has_spared(&copyset.iter().copied().collect(), secs(since));
     assert!(is_spared(&[1, 3], 6) && is_spared(&[2, 3], 6) && is_spared(&[1, 2, 3], 10));
     assert!(!is_spared(&[1, 2], 9) && !is_spared(&[1, 3], 5));
     assert_eq!([5, 6, 10].map(|since| history.harmed(secs(since)).len()), [3, 2, 0]);

@@ -7,9 +7,9 @@ use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use tokio::time::sleep;
 
-use super::Book;
-use super::channel::Channel;
-use crate::computers::Outcome;
+use super::SimClients;
+use super::channel::SimChannel;
+use crate::computers::ComputerExit;
 
 /// Its client id in the record.
 const CLIENT: u32 = 600;
@@ -18,28 +18,28 @@ const KEYS: [&str; 4] = ["a/told", "b/told", "c/told", "d/told"];
 /// A key after all of them.
 const END: &str = "d/told0";
 
-impl Book {
+impl SimClients {
     /// Writes and reads in turn, until the main clients have finished.
-    pub async fn relay(self, seed: u64) -> Outcome {
+    pub async fn read_after_write(self, seed: u64) -> ComputerExit {
         let mut random = Random::new(seed, 16_000);
-        let servers: Vec<Channel> = (1..=self.servers).map(|server| self.connect_at(server)).collect();
-        self.begins().await;
+        let servers: Vec<SimChannel> = (1..=self.servers).map(|server| self.connect_at(server)).collect();
+        self.wait_first_response().await;
         let mut round = 0;
         while *self.busy.borrow() > 0 {
             round += 1;
             let any = 1 + random.below(self.servers);
-            let reader = self.scene.behind().filter(|_| random.below(4) > 0).unwrap_or(any);
+            let reader = self.cluster_state.likely_lagging().filter(|_| random.below(4) > 0).unwrap_or(any);
             let writer = 1 + (reader + random.below(self.servers - 1)) % self.servers;
             let [written, read] = [0, 0].map(|_| KEYS[random.below(KEYS.len() as u64) as usize]);
             let put = KvOpRequest::put(written, format!("{CLIENT}.{round}.0"));
-            let put = self.one(&mut servers[writer as usize - 1].clone(), &mut random, CLIENT, put).await;
+            let put = self.send_and_record(&mut servers[writer as usize - 1].clone(), &mut random, CLIENT, put).await;
             if put.revision().is_some() {
                 let read = match random.below(3) {
                     0 => KvOpRequest::get(read),
                     1 => KvOpRequest::get(written),
                     _ => from(read),
                 };
-                self.one(&mut servers[reader as usize - 1].clone(), &mut random, CLIENT, read).await;
+                self.send_and_record(&mut servers[reader as usize - 1].clone(), &mut random, CLIENT, read).await;
             }
             sleep(Duration::from_millis(random.below(100))).await;
         }

@@ -5,11 +5,11 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use crate::computers;
-use crate::net::Address;
+use crate::net::ComputerId;
 
 /// A change of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum TriggerEvent {
     /// It absorbs its neighbour.
     Merge,
     Split,
@@ -17,7 +17,7 @@ pub enum Change {
     Peers,
 }
 
-impl Change {
+impl TriggerEvent {
     /// All kinds.
     pub const ALL: [Self; 3] = [Self::Merge, Self::Split, Self::Peers];
 
@@ -35,12 +35,12 @@ impl Change {
 const REST: Duration = Duration::from_secs(1);
 
 thread_local! {
-    static APPLIED: Cell<[Option<Address>; Change::ALL.len()]> = const { Cell::new([None; Change::ALL.len()]) };
+    static APPLIED: Cell<[Option<ComputerId>; TriggerEvent::ALL.len()]> = const { Cell::new([None; TriggerEvent::ALL.len()]) };
 }
 
 /// Notes that the current computer has incremented `counter`.
-pub fn cue(counter: &str) {
-    if let Some(change) = Change::ALL.into_iter().find(|change| change.counter() == counter) {
+pub fn on_counter(counter: &str) {
+    if let Some(change) = TriggerEvent::ALL.into_iter().find(|change| change.counter() == counter) {
         let mut applied = APPLIED.get();
         applied[change as usize] = computers::current();
         APPLIED.set(applied);
@@ -48,19 +48,19 @@ pub fn cue(counter: &str) {
 }
 
 /// Waits for changes of one kind.
-pub struct Ambush {
-    change: Change,
+pub struct FaultTrigger {
+    change: TriggerEvent,
     rests_until: Duration,
 }
 
-impl Ambush {
+impl FaultTrigger {
     /// Waits for `change`.
-    pub fn new(change: Change) -> Self {
+    pub fn new(change: TriggerEvent) -> Self {
         Self { change, rests_until: Duration::ZERO }
     }
 
     /// The server that has just applied such a change, if a fault is due.
-    pub fn springs(&mut self, now: Duration) -> Option<Address> {
+    pub fn take_due_server(&mut self, now: Duration) -> Option<ComputerId> {
         let ahead = APPLIED.take()[self.change as usize].filter(|_| now >= self.rests_until)?;
         self.rests_until = now + REST;
         Some(ahead)

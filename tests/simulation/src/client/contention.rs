@@ -9,9 +9,9 @@ use braid_proto::etcd::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, R
 use futures::future::join_all;
 use tokio::time::sleep;
 
-use super::Book;
-use super::channel::Channel;
-use crate::computers::Outcome;
+use super::SimClients;
+use super::channel::SimChannel;
+use crate::computers::ComputerExit;
 
 /// The first of their client ids in the record.
 const CLIENT: u32 = 500;
@@ -20,31 +20,31 @@ const KEYS: [&str; 4] = ["a/raced", "b/raced", "c/raced", "d/raced"];
 /// Clients.
 const RACERS: u32 = 4;
 
-impl Book {
+impl SimClients {
     /// Repeatedly sends several requests at once, until the main clients have finished.
-    pub async fn race(self, seed: u64) -> Outcome {
+    pub async fn race(self, seed: u64) -> ComputerExit {
         let mut random = Random::new(seed, 15_000);
-        let mut racers: Vec<(u32, Random, Channel)> = (0..RACERS)
+        let mut racers: Vec<(u32, Random, SimChannel)> = (0..RACERS)
             .map(|racer| {
                 let mut own = Random::new(seed, 15_001 + u64::from(racer));
                 let channel = self.connect(&mut own);
                 (CLIENT + racer, own, channel)
             })
             .collect();
-        self.begins().await;
+        self.wait_first_response().await;
         let mut round = 0;
         while *self.busy.borrow() > 0 {
             round += 1;
             let newest = self.record.borrow().newest();
             let [key, other] = [0, 0].map(|_| KEYS[random.below(KEYS.len() as u64) as usize]);
             if random.below(4) == 0 {
-                let behind = self.scene.behind().filter(|_| random.below(2) == 0);
+                let behind = self.cluster_state.likely_lagging().filter(|_| random.below(2) == 0);
                 let channel = behind.map_or_else(|| self.connect(&mut random), |server| self.connect_at(server));
                 racers.iter_mut().for_each(|racer| racer.2 = channel.clone());
             }
             let all = racers.iter_mut().map(|(client, random, channel)| {
                 let request = draw(random, (key, other), newest, &format!("{client}.{round}"));
-                self.one(channel, random, *client, request)
+                self.send_and_record(channel, random, *client, request)
             });
             join_all(all).await;
             sleep(Duration::from_millis(random.below(200))).await;

@@ -24,17 +24,17 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
-use crate::client::{Channel, connect_to};
-use crate::computers::{self, Computers, Outcome};
-use crate::net::Address;
-use crate::server::{Folder, Machine, name};
+use crate::client::{SimChannel, connect_to};
+use crate::computers::{self, ComputerExit, Computers};
+use crate::net::ComputerId;
+use crate::server::{SimDataDir, SimMachine, name};
 use crate::setup::MINUTE;
-use crate::{Report, Setup, chance, crash, machine, net, panics, work};
+use crate::{SimReport, SimSetup, crash, machine, net, panics, seeded_random, yield_budget};
 
 /// The user that is added while one member is off.
 const USER: &str = "added-while-one-was-off";
 /// How long the client waits for an answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);
 /// Pause between two of its requests, and between two checks of the operator.
 const PAUSE: Duration = Duration::from_millis(100);
 /// A cluster that can serve does so within this time, and a recovery ends.
@@ -46,35 +46,41 @@ const MET: Duration = Duration::from_secs(12);
 ///
 /// # Panics
 /// The machine has no room for small files.
-pub fn run(seed: u64, broken: Option<&'static str>) -> Report {
+pub fn run(seed: u64, broken: Option<&'static str>) -> SimReport {
     let servers = [1, 3, 3, 5][seed as usize % 4];
-    let setup = Setup { servers, broken, threads: Duration::ZERO, small: false, minute: MINUTE, ..Setup::of(seed) };
-    let setup = Setup { cpu: None, bulk: false, lists: false, ..setup };
+    let setup =
+        SimSetup { servers, broken, threads: Duration::ZERO, small: false, minute: MINUTE, ..SimSetup::of(seed) };
+    let setup = SimSetup { cpu: None, bulk: false, lists: false, ..setup };
     let dir = tempfile::tempdir().expect("a temporary folder");
-    chance::follows(seed);
+    seeded_random::set_seed(seed);
     let _machines = machine::enter(&setup);
     panics::listen();
-    work::begin();
+    yield_budget::begin();
     crash::begin();
     net::begin(seed, 3, 2);
     // Stores of their own outlive every member, so regions keep their majority.
     let stores = if seed % 4 == 1 || servers == 5 { 3 } else { 0 };
     let machine = |number| {
-        let folder = Mutex::new(Folder::new(dir.path().join(name(number))));
-        Arc::new(Machine { number, servers, stores, has_one_port: true, folder, ..Machine::default() })
+        let folder = Mutex::new(SimDataDir::new(dir.path().join(name(number))));
+        Arc::new(SimMachine { number, servers, stores, has_one_port: true, dir: folder, ..SimMachine::default() })
     };
     let count = if stores > 0 { servers + stores + 1 } else { servers };
-    let site = Rc::new(Site { machines: (1..=count).map(machine).collect(), servers, stores, ..Site::default() });
+    let site = Rc::new(RecoveryScenario {
+        machines: (1..=count).map(machine).collect(),
+        servers,
+        stores,
+        ..RecoveryScenario::default()
+    });
     let stuck = play(&site, seed).err();
     let lasted = computers::elapsed();
     unmount_all();
     let mut violations = site.violations.take();
     violations.extend(panics::messages().into_iter().map(|text| Violation { property: "panic", text }));
-    Report { setup, violations, stuck, lasted, faults: site.recoveries.get(), trace: site.newest.get() as u64 }
+    SimReport { setup, violations, stuck, lasted, faults: site.recoveries.get(), trace: site.newest.get() as u64 }
 }
 
 /// Runs the computers, and starts and kills them as the operator wants.
-fn play(site: &Rc<Site>, seed: u64) -> Result<(), String> {
+fn play(site: &Rc<RecoveryScenario>, seed: u64) -> Result<(), String> {
     let mut computers = Computers::new(seed);
     computers.add(|| Rc::clone(site).operate(seed));
     for machine in &site.machines {
@@ -91,11 +97,11 @@ fn play(site: &Rc<Site>, seed: u64) -> Result<(), String> {
         });
     }
     let (mut started, mut random) = (site.running.borrow().clone(), Random::new(seed, 30_000));
-    while !computers.turn()? && !panics::any() {
+    while !computers.step()? && !panics::any() {
         let wanted = site.running.borrow().clone();
         for server in started.difference(&wanted) {
             let mut kept = |writes: usize| random.below(writes as u64 + 1) as usize;
-            crash::end(*server, &site.machine(*server).folder.lock(), Some(&mut kept));
+            crash::end(*server, &site.machine(*server).dir.lock(), Some(&mut kept));
             computers.kill(*server);
         }
         wanted.difference(&started).for_each(|server| computers.start(*server));
@@ -106,15 +112,15 @@ fn play(site: &Rc<Site>, seed: u64) -> Result<(), String> {
 
 /// The machines, and what the operator and the client know.
 #[derive(Default)]
-struct Site {
-    machines: Vec<Arc<Machine>>,
+struct RecoveryScenario {
+    machines: Vec<Arc<SimMachine>>,
     servers: u64,
-    /// See [`Machine::stores`].
+    /// See [`SimMachine::stores`].
     stores: u64,
     /// The processes that should run.
-    running: RefCell<BTreeSet<Address>>,
+    running: RefCell<BTreeSet<ComputerId>>,
     /// Why processes have ended by themselves since they were last started.
-    ends: RefCell<BTreeMap<Address, String>>,
+    ends: RefCell<BTreeMap<ComputerId, String>>,
     /// What no recovery may lose, as it appears in placement's rows, until one has had to.
     guarded: RefCell<Vec<(&'static str, Vec<u8>)>>,
     recoveries: Cell<u32>,
@@ -124,42 +130,42 @@ struct Site {
     violations: RefCell<Vec<Violation>>,
 }
 
-impl Site {
-    async fn operate(self: Rc<Self>, seed: u64) -> Outcome {
+impl RecoveryScenario {
+    async fn operate(self: Rc<Self>, seed: u64) -> ComputerExit {
         let mut random = Random::new(seed, 31_000);
         let is_closed = self.servers > 1 && random.below(4) == 0;
         let steps = async {
             self.until("a first put", || self.newest.get() > 0).await?;
             if self.servers == 1 {
-                self.go_back().await?;
+                self.lose_log_tail().await?;
             } else {
                 let behind = self.guard(&mut random, is_closed).await?;
                 self.lose_and_recover(&mut random, behind).await?;
             }
-            self.settle(is_closed).await
+            self.start_all_and_check(is_closed).await
         };
         tokio::select! {
             biased;
             ended = steps => ended,
-            () = self.use_it(seed) => Ok(()),
+            () = self.put_and_read(seed) => Ok(()),
         }
     }
 
     /// The only member loses the end of its log, and gets the flag.
-    async fn go_back(&self) -> Outcome {
+    async fn lose_log_tail(&self) -> ComputerExit {
         self.kill(1).await;
-        let old = self.machine(1).folder.lock().disks[0].copy();
+        let old = self.machine(1).dir.lock().disks[0].copy();
         for _ in 0..3 {
             self.start(1).await;
             self.serves().await?;
             self.kill(1).await;
         }
-        self.machine(1).folder.lock().disks[0] = old;
-        self.force(1).await.map(drop)
+        self.machine(1).dir.lock().disks[0] = old;
+        self.force_new_cluster(1).await.map(drop)
     }
 
     /// Adds a user, and perhaps closes the cluster, while one member is off. Returns that member.
-    async fn guard(&self, random: &mut Random, closes: bool) -> Result<Address, String> {
+    async fn guard(&self, random: &mut Random, closes: bool) -> Result<ComputerId, String> {
         let behind = 1 + random.below(self.servers);
         let other = 1 + behind % self.servers;
         self.kill(behind).await;
@@ -171,11 +177,11 @@ impl Site {
         while self.known_by(other).len() < self.guarded.borrow().len() {
             let options = Some(UserAddOptions { no_password: true });
             let user = AuthUserAddRequest { name: USER.into(), options, ..Default::default() };
-            _ = timeout(ANSWER_TIMEOUT, AuthClient::new(connect_to(&name(other))).user_add(user)).await;
+            _ = timeout(RESPONSE_TIMEOUT, AuthClient::new(connect_to(&name(other))).user_add(user)).await;
             if closes {
                 let (member_id, alarm) = (UNFINISHED_MOVE.member_id, UNFINISHED_MOVE.kind);
                 let raise = AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm };
-                _ = timeout(ANSWER_TIMEOUT, MaintenanceClient::new(connect_to(&name(other))).alarm(raise)).await;
+                _ = timeout(RESPONSE_TIMEOUT, MaintenanceClient::new(connect_to(&name(other))).alarm(raise)).await;
             }
             if computers::elapsed() > began + SOON {
                 return Err("the user or the alarm is never added".to_owned());
@@ -185,11 +191,11 @@ impl Site {
         Ok(behind)
     }
 
-    async fn lose_and_recover(&self, random: &mut Random, behind: Address) -> Outcome {
+    async fn lose_and_recover(&self, random: &mut Random, behind: ComputerId) -> ComputerExit {
         for round in 0..=random.below(2) {
             let first = round == 0 && random.below(2) == 0;
             let mut chosen = if first { behind } else { 1 + random.below(self.servers) };
-            // With two more of five, the flag is refused.
+            // With two more of five, the flag is rejected.
             let mut beside = (self.servers - 1) / 2 - 1;
             for member in (0..self.servers).map(|place| 1 + (chosen + place) % self.servers) {
                 match member != chosen && beside > 0 {
@@ -200,14 +206,14 @@ impl Site {
                     false => self.kill(member).await,
                 }
             }
-            // Until then, a follower still counts on its leader, and the flag is refused.
+            // Until then, a follower still counts on its leader, and the flag is rejected.
             sleep(Duration::from_secs(2)).await;
             if random.below(3) == 0 {
                 self.start_with(chosen, true).await;
                 sleep(Duration::from_millis([random.below(6_000), 5_000 + random.below(200)][round as usize])).await;
                 self.kill(chosen).await;
             }
-            while let Some(newer) = self.force(chosen).await? {
+            while let Some(newer) = self.force_new_cluster(chosen).await? {
                 self.start(chosen).await;
                 chosen = newer;
             }
@@ -220,7 +226,7 @@ impl Site {
     }
 
     /// Restarts a process, or has lost members return while the `recovered` one is off.
-    async fn disturb(&self, random: &mut Random, recovered: Address) {
+    async fn disturb(&self, random: &mut Random, recovered: ComputerId) {
         let any = 1 + random.below(self.machines.len() as u64);
         if random.below(2) == 0 {
             self.kill(any).await;
@@ -234,8 +240,8 @@ impl Site {
         self.start(recovered).await;
     }
 
-    /// Restarts `member` with the flag. Returns the member with a newer log, if the start is refused for one.
-    async fn force(&self, member: Address) -> Result<Option<Address>, Box<dyn std::error::Error>> {
+    /// Restarts `member` with the flag. Returns the member with a newer log, if the start is rejected for one.
+    async fn force_new_cluster(&self, member: ComputerId) -> Result<Option<ComputerId>, Box<dyn std::error::Error>> {
         self.kill(member).await;
         if self.recoveries.get() > 0 {
             // Otherwise the flag may be ignored.
@@ -264,13 +270,13 @@ impl Site {
     }
 
     /// Starts everything. Then only one placement may be left, and it serves if the stores that it needs are.
-    async fn settle(&self, is_closed: bool) -> Outcome {
+    async fn start_all_and_check(&self, is_closed: bool) -> ComputerExit {
         for machine in &self.machines {
             self.start(machine.number).await;
         }
         sleep(MET).await;
-        let is_left = |machine: &&Arc<Machine>| self.runs(machine.number);
-        let leads = |machine: &&Arc<Machine>| machine.leads.load(Relaxed);
+        let is_left = |machine: &&Arc<SimMachine>| self.runs(machine.number);
+        let leads = |machine: &&Arc<SimMachine>| machine.leads.load(Relaxed);
         let leaders: Vec<_> = self.machines.iter().filter(is_left).filter(leads).map(|it| name(it.number)).collect();
         if leaders.len() > 1 {
             self.violated("two leaders", format!("{leaders:?} each lead a placement of their own"));
@@ -280,10 +286,10 @@ impl Site {
     }
 
     /// Puts a new key at one proxy, and reads the last one at another.
-    async fn use_it(&self, seed: u64) {
+    async fn put_and_read(&self, seed: u64) {
         let mut random = Random::new(seed, 32_000);
-        let proxies: Vec<Address> = self.machines.iter().filter(|it| it.has_proxy()).map(|it| it.number).collect();
-        let mut any = || -> Channel {
+        let proxies: Vec<ComputerId> = self.machines.iter().filter(|it| it.has_proxy()).map(|it| it.number).collect();
+        let mut any = || -> SimChannel {
             let up: Vec<_> = proxies.iter().filter(|proxy| self.runs(**proxy)).collect();
             connect_to(&name(up.get(random.below(up.len().max(1) as u64) as usize).map_or(1, |proxy| **proxy)))
         };
@@ -291,7 +297,7 @@ impl Site {
             sleep(PAUSE).await;
             let (channel, newest) = (any(), self.newest.get());
             let (at, put) = (channel.server, PutRequest { key: count.to_string().into(), ..Default::default() });
-            if let Ok(Ok(answer)) = timeout(ANSWER_TIMEOUT, KvClient::new(channel).put(put)).await {
+            if let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, KvClient::new(channel).put(put)).await {
                 let revision = answer.into_inner().header.unwrap_or_default().revision;
                 if revision <= newest {
                     self.violated("repeated revision", format!("a put at n{at} has got @{revision} after @{newest}"));
@@ -303,7 +309,7 @@ impl Site {
             let (channel, key) = (any(), self.puts.get().to_string());
             let at = channel.server;
             let get = RangeRequest { key: key.clone().into(), range_end: "\0".into(), limit: 1, ..Default::default() };
-            if let Ok(Ok(answer)) = timeout(ANSWER_TIMEOUT, KvClient::new(channel).range(get)).await
+            if let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, KvClient::new(channel).range(get)).await
                 && self.puts.get() > 0
                 && answer.get_ref().kvs.first().is_none_or(|found| found.key != key)
             {
@@ -312,12 +318,12 @@ impl Site {
         }
     }
 
-    async fn serves(&self) -> Outcome {
+    async fn serves(&self) -> ComputerExit {
         let before = self.puts.get();
         self.until("a put", || self.puts.get() > before + 1).await
     }
 
-    async fn until(&self, what: &str, is_done: impl Fn() -> bool) -> Outcome {
+    async fn until(&self, what: &str, is_done: impl Fn() -> bool) -> ComputerExit {
         let began = computers::elapsed();
         while !is_done() {
             if computers::elapsed() > began + SOON {
@@ -329,8 +335,8 @@ impl Site {
     }
 
     /// Which of the guarded things are in the rows of `member`.
-    fn known_by(&self, member: Address) -> Vec<&'static str> {
-        let rows = self.machine(member).folder.lock().disks[0].rows("placement");
+    fn known_by(&self, member: ComputerId) -> Vec<&'static str> {
+        let rows = self.machine(member).dir.lock().disks[0].rows("placement");
         let has = |bytes: &[u8]| {
             let is_in = |text: &[u8]| text.windows(bytes.len()).any(|part| part == bytes);
             rows.iter().any(|(key, value)| is_in(key) || is_in(value))
@@ -338,20 +344,20 @@ impl Site {
         self.guarded.borrow().iter().filter(|(_, bytes)| has(bytes)).map(|(thing, _)| *thing).collect()
     }
 
-    fn machine(&self, server: Address) -> &Machine {
+    fn machine(&self, server: ComputerId) -> &SimMachine {
         &self.machines[server as usize - 1]
     }
 
-    fn runs(&self, server: Address) -> bool {
+    fn runs(&self, server: ComputerId) -> bool {
         self.running.borrow().contains(&server)
     }
 
-    async fn start(&self, server: Address) {
+    async fn start(&self, server: ComputerId) {
         self.start_with(server, false).await;
     }
 
     /// Does nothing if it runs.
-    async fn start_with(&self, server: Address, is_forced: bool) {
+    async fn start_with(&self, server: ComputerId, is_forced: bool) {
         if !self.runs(server) {
             // One that has just ended by itself is not buried yet.
             sleep(PAUSE).await;
@@ -363,7 +369,7 @@ impl Site {
         }
     }
 
-    async fn kill(&self, server: Address) {
+    async fn kill(&self, server: ComputerId) {
         if self.running.borrow_mut().remove(&server) {
             tracing::info!(server, "the operator kills a process");
         }

@@ -3,9 +3,9 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use crate::ambush::Change;
-use crate::scene::Scene;
-use crate::truth::Truth;
+use crate::cluster_state::SimClusterState;
+use crate::disk_state::OnDiskRegions;
+use crate::fault_trigger::TriggerEvent;
 
 /// The counter that a store increments when it destroys a replica.
 pub const DESTROYED: &str = "braid_raft_peers_destroyed_total";
@@ -15,35 +15,35 @@ thread_local! {
 }
 
 /// Notes that a server has incremented `counter`.
-pub fn cue(counter: &str) {
-    if counter == DESTROYED || Change::ALL.into_iter().any(|change| change.counter() == counter) {
+pub fn on_counter(counter: &str) {
+    if counter == DESTROYED || TriggerEvent::ALL.into_iter().any(|change| change.counter() == counter) {
         HAS_NEWS.set(true);
     }
 }
 
 #[derive(Default)]
-pub struct Destructions {
+pub struct DestroyChecker {
     /// Everything that a disk has ever shown. The only store that has applied a removal may announce it, and then lose power.
-    truth: Truth,
+    truth: OnDiskRegions,
     found: BTreeSet<String>,
 }
 
-impl Destructions {
+impl DestroyChecker {
     /// Reads the disks if a region has changed or a replica was destroyed since the last call.
-    pub fn check(&mut self, scene: &Scene) {
+    pub fn check(&mut self, cluster_state: &SimClusterState) {
         if HAS_NEWS.take() {
-            self.read(scene);
+            self.read(cluster_state);
         }
     }
 
     /// Reads the disks a last time, and describes all that was wrong.
-    pub fn found(mut self, scene: &Scene) -> BTreeSet<String> {
-        self.read(scene);
+    pub fn found(mut self, cluster_state: &SimClusterState) -> BTreeSet<String> {
+        self.read(cluster_state);
         self.found
     }
 
-    fn read(&mut self, scene: &Scene) {
-        self.truth.learn(scene.replicas());
+    fn read(&mut self, cluster_state: &SimClusterState) {
+        self.truth.add_replicas(cluster_state.replicas());
         self.found.extend(self.truth.wrongly_destroyed());
     }
 }

@@ -12,10 +12,10 @@ use braid_proto::pb::{AdminTransferLeaderRequest, RegionListRequest, SchedulerSe
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::{Request, Status};
 
-use super::{ANSWER_TIMEOUT, Book, PAUSE};
-use crate::computers::Outcome;
-use crate::faults::{Blow, FaultScenario};
-use crate::net::Address;
+use super::{PAUSE, RESPONSE_TIMEOUT, SimClients};
+use crate::computers::ComputerExit;
+use crate::faults::{FaultScenario, RequestedFault};
+use crate::net::ComputerId;
 
 /// A key of the last region.
 pub(super) const KEY: &str = "z/key";
@@ -28,13 +28,13 @@ const BREAKS: [(Duration, Duration); 2] =
     [(Duration::from_millis(500), Duration::from_millis(2_500)), (Duration::from_secs(3), Duration::from_secs(8))];
 
 /// A step has failed again and again. The text says which.
-pub(super) type Step<T = ()> = Result<T, String>;
+pub(super) type ScenarioResult<T = ()> = Result<T, String>;
 
-impl Book {
+impl SimClients {
     /// Runs as the only client of three servers.
-    pub async fn meet(self, seed: u64, scenario: FaultScenario) -> Outcome {
+    pub async fn run_fault_scenario(self, seed: u64, scenario: FaultScenario) -> ComputerExit {
         let servers = [0, 1, 2].map(|place| 1 + (seed + place) % 3);
-        match self.go_through(seed, scenario, servers).await {
+        match self.run_scenario_steps(seed, scenario, servers).await {
             // Most servers are gone.
             Ok(()) if scenario == FaultScenario::ScaleIn => {}
             Ok(()) => self.see_health(&mut Random::new(seed, 26_000)).await,
@@ -44,7 +44,7 @@ impl Book {
         Ok(())
     }
 
-    async fn go_through(&self, seed: u64, scenario: FaultScenario, servers: [Address; 3]) -> Step {
+    async fn run_scenario_steps(&self, seed: u64, scenario: FaultScenario, servers: [ComputerId; 3]) -> ScenarioResult {
         let [first, second, third] = servers;
         self.put_at(first, "first").await?;
         *self.begun.borrow_mut() = true;
@@ -58,11 +58,11 @@ impl Book {
             self.lead_region(KEY, second).await?;
         }
         match scenario {
-            FaultScenario::FailedNode => self.call_for(Blow::Vanish(second)).await,
-            FaultScenario::SlowDns => self.call_for(Blow::SlowDns(second)).await,
-            FaultScenario::DeadDns => self.call_for(Blow::DeadDns).await,
+            FaultScenario::FailedNode => self.request_fault(RequestedFault::Vanish(second)).await,
+            FaultScenario::SlowDns => self.request_fault(RequestedFault::SlowDns(second)).await,
+            FaultScenario::DeadDns => self.request_fault(RequestedFault::DeadDns).await,
             FaultScenario::ReusedAddress => {
-                self.call_for(Blow::Reuse(second)).await;
+                self.request_fault(RequestedFault::Reuse(second)).await;
                 sleep(FaultScenario::STALE).await;
             }
             FaultScenario::LateWrite => {
@@ -87,7 +87,7 @@ impl Book {
     }
 
     /// Lets every store lead and take an order from placement, and every proxy send it a put.
-    async fn reach_all(&self, first: Address) -> Step {
+    async fn reach_all(&self, first: ComputerId) -> ScenarioResult {
         for store in (0..self.servers).map(|place| 1 + (first + place) % self.servers) {
             self.lead_region(KEY, store).await?;
             for proxy in 1..=self.servers {
@@ -101,12 +101,12 @@ impl Book {
     /// (rule P4).
     async fn fail_put(
         &self,
-        leader: Address,
-        (near, other): (Address, Address),
+        leader: ComputerId,
+        (near, other): (ComputerId, ComputerId),
         (deadline, broken): (Duration, Duration),
-    ) -> Step {
+    ) -> ScenarioResult {
         self.put_at(near, "before").await?;
-        self.call_for(Blow::Cut(near, leader, broken)).await;
+        self.request_fault(RequestedFault::Cut(near, leader, broken)).await;
         let (sent, mut request) = (Instant::now(), Request::new(put("old")));
         request.set_timeout(deadline);
         if KvClient::new(self.connect_at(near)).put(request).await.is_err() {
@@ -125,22 +125,22 @@ impl Book {
     }
 
     /// Returns when the fault has begun.
-    pub(super) async fn call_for(&self, blow: Blow) {
-        self.scene.call_for(blow);
+    pub(super) async fn request_fault(&self, requested_fault: RequestedFault) {
+        self.cluster_state.request_fault(requested_fault);
         sleep(PAUSE).await;
     }
 
-    pub(super) async fn put_at(&self, server: Address, value: &'static str) -> Step {
+    pub(super) async fn put_at(&self, server: ComputerId, value: &'static str) -> ScenarioResult {
         let send = async || KvClient::new(self.connect_at(server)).put(put(value)).await.map(drop);
         soon(&format!("a put at n{server}"), send).await
     }
 
     /// Makes the member of `server` lead placement.
-    pub(super) async fn lead_placement(&self, server: Address) -> Step {
-        let target_id = self.scene.machine(server).folder.lock().member_id;
+    pub(super) async fn lead_placement(&self, server: ComputerId) -> ScenarioResult {
+        let target_id = self.cluster_state.machine(server).dir.lock().member_id;
         soon(&format!("making n{server} placement's leader"), async || {
             let status = MaintenanceClient::new(self.connect_at(server)).status(StatusRequest {}).await?.into_inner();
-            let leads = |other: &Address| self.scene.machine(*other).folder.lock().member_id == status.leader;
+            let leads = |other: &ComputerId| self.cluster_state.machine(*other).dir.lock().member_id == status.leader;
             match (1..=self.servers).find(leads) {
                 Some(leader) if leader == server => return Ok(()),
                 Some(leader) => {
@@ -154,9 +154,9 @@ impl Book {
     }
 
     /// Makes the store of `server` lead the region of `key`.
-    pub(super) async fn lead_region(&self, key: &str, server: Address) -> Step {
+    pub(super) async fn lead_region(&self, key: &str, server: ComputerId) -> ScenarioResult {
         soon(&format!("making n{server} the leader of {key}"), async || {
-            let to_store = self.scene.store_of(server).ok_or_else(|| Status::unavailable("it has no store"))?;
+            let to_store = self.cluster_state.store_of(server).ok_or_else(|| Status::unavailable("it has no store"))?;
             let mut admin = AdminClient::new(self.connect_at(server));
             let listed = admin.region_list(RegionListRequest::default()).await?.into_inner().regions;
             let mut regions = listed.into_iter().filter_map(|state| Some((state.report?.region?, state.leader_store)));
@@ -183,10 +183,10 @@ pub(super) fn done(failed: String) -> Result<(), Status> {
 }
 
 /// Repeats `call` until it succeeds, for [`REACHED`] at most.
-pub(super) async fn soon<T>(what: &str, call: impl AsyncFn() -> Result<T, Status>) -> Step<T> {
+pub(super) async fn soon<T>(what: &str, call: impl AsyncFn() -> Result<T, Status>) -> ScenarioResult<T> {
     let until = Instant::now() + REACHED;
     loop {
-        let why = match timeout(ANSWER_TIMEOUT, call()).await {
+        let why = match timeout(RESPONSE_TIMEOUT, call()).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(status)) => status.message().to_owned(),
             Err(_) => "no answer in time".to_owned(),

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::channel::Channel;
-use super::{ANSWER_TIMEOUT, Book, PAUSE, now};
-use crate::computers::Outcome;
+use super::channel::SimChannel;
+use super::{PAUSE, RESPONSE_TIMEOUT, SimClients, now};
+use crate::computers::ComputerExit;
 
 /// Its client id in the record.
 const CLIENT: u32 = 100;
@@ -28,9 +28,9 @@ const REPLICAS_END: Duration = Duration::from_secs(30);
 /// If they are still incomplete by then, drains may be in the way.
 const DRAINS_END: Duration = Duration::from_secs(5);
 
-impl Book {
+impl SimClients {
     /// Waits until all other clients have finished and the faults have ended, and then reads.
-    pub async fn witness(self) -> Outcome {
+    pub async fn run_final_checks(self) -> ComputerExit {
         // A watch may be the first to report a write that was never acknowledged.
         while *self.busy.borrow() > 0 || *self.beside.borrow() > 0 || !*self.healed.borrow() {
             sleep(Duration::from_millis(20)).await;
@@ -40,7 +40,12 @@ impl Book {
         if !self.record.borrow().history().leases.is_empty() {
             self.see_leases_end(&mut channel, &mut random).await;
         }
-        while self.one(&mut channel, &mut random, CLIENT, KvOpRequest::everything(0)).await.revision().is_none() {}
+        while self
+            .send_and_record(&mut channel, &mut random, CLIENT, KvOpRequest::everything(0))
+            .await
+            .revision()
+            .is_none()
+        {}
         self.put_everywhere(&mut channel, &mut random).await;
         self.see_health(&mut random).await;
         self.compare_replicas(&mut random).await;
@@ -56,9 +61,9 @@ impl Book {
     }
 
     /// Checks that each region accepts a put.
-    async fn put_everywhere(&self, channel: &mut Channel, random: &mut Random) {
+    async fn put_everywhere(&self, channel: &mut SimChannel, random: &mut Random) {
         let starts = loop {
-            match timeout(ANSWER_TIMEOUT, starts(channel.clone())).await {
+            match timeout(RESPONSE_TIMEOUT, starts(channel.clone())).await {
                 Ok(Ok(starts)) if !starts.is_empty() => break starts,
                 failed => tracing::debug!(?failed, "the regions are not known yet"),
             }
@@ -69,7 +74,7 @@ impl Book {
             // Each attempt has its own value, because one without an answer may have been executed.
             for attempt in 0.. {
                 let put = KvOpRequest::put([&start[..], b"\0"].concat(), format!("{CLIENT}.{number}.{attempt}"));
-                if self.one(channel, random, CLIENT, put).await.revision().is_some() {
+                if self.send_and_record(channel, random, CLIENT, put).await.revision().is_some() {
                     break;
                 }
             }
@@ -86,7 +91,7 @@ impl Book {
                 failed => tracing::debug!(?failed, "replicas are not compared yet"),
             }
             if self.servers > 3 && now().after(begun) > DRAINS_END {
-                let ended = timeout(ANSWER_TIMEOUT, end_drains(self.connect(random))).await;
+                let ended = timeout(RESPONSE_TIMEOUT, end_drains(self.connect(random))).await;
                 tracing::debug!(?ended, "drains make way for the repair");
             }
             sleep(PAUSE).await;
@@ -104,11 +109,11 @@ impl Book {
         }
     }
 
-    async fn see_leases_end(&self, channel: &mut Channel, random: &mut Random) {
+    async fn see_leases_end(&self, channel: &mut SimChannel, random: &mut Random) {
         let begun = now();
         loop {
-            let answer = self.one(channel, random, CLIENT, KvOpRequest::everything(0)).await;
-            let over = answer.revision().is_some() && answer.records().iter().all(|record| record.lease == 0);
+            let response = self.send_and_record(channel, random, CLIENT, KvOpRequest::everything(0)).await;
+            let over = response.revision().is_some() && response.records().iter().all(|record| record.lease == 0);
             if over || now().after(begun) > LEASES_END {
                 break;
             }
@@ -118,11 +123,11 @@ impl Book {
     }
 
     /// Reads everything at an old revision, however long that takes.
-    pub(super) async fn read(&self, channel: &mut Channel, random: &mut Random, revision: i64) {
+    pub(super) async fn read(&self, channel: &mut SimChannel, random: &mut Random, revision: i64) {
         let KvOpRequest::Range(all) = KvOpRequest::everything(revision) else { unreachable!("it reads") };
         loop {
-            match timeout(ANSWER_TIMEOUT, KvClient::new(channel.clone()).range(all.clone())).await {
-                Ok(Ok(answer)) => return self.record.borrow_mut().read(revision, answer.into_inner().kvs),
+            match timeout(RESPONSE_TIMEOUT, KvClient::new(channel.clone()).range(all.clone())).await {
+                Ok(Ok(response)) => return self.record.borrow_mut().read(revision, response.into_inner().kvs),
                 failed => tracing::debug!(?failed, revision, "an old revision is not read yet"),
             }
             sleep(PAUSE).await;
@@ -138,7 +143,7 @@ fn is_final(checked: &RegionCheckResponse, after: Duration) -> bool {
 }
 
 /// Ends all drains if a store was removed. The administrator may have drained the only store that can take over its replicas.
-async fn end_drains(channel: Channel) -> Result<(), Status> {
+async fn end_drains(channel: SimChannel) -> Result<(), Status> {
     let mut admin = AdminClient::new(channel);
     let stores = admin.store_list(StoreListRequest::default()).await?.into_inner().stores;
     if stores.iter().any(|state| state.state == "removed") {
@@ -150,7 +155,7 @@ async fn end_drains(channel: Channel) -> Result<(), Status> {
 }
 
 /// The first key that clients may have in each region.
-async fn starts(channel: Channel) -> Result<Vec<Bytes>, Status> {
+async fn starts(channel: SimChannel) -> Result<Vec<Bytes>, Status> {
     let listed = AdminClient::new(channel).region_list(RegionListRequest::default()).await?.into_inner().regions;
     let regions = listed.into_iter().filter_map(|state| state.report?.region);
     Ok(regions.map(|region| strip_user(&region.start).unwrap_or_default()).collect())

@@ -1,4 +1,4 @@
-//! A person who starts copies of a server's folder beside it: a fresh one, or one from the cluster's first moments. A copy must be refused
+//! A person who starts copies of a server's directory beside it: a fresh one, or one from the cluster's first moments. A copy must be rejected
 //! before it opens any data, if the original answers. Otherwise nobody can tell it from a server that has moved.
 
 use std::sync::atomic::Ordering;
@@ -7,8 +7,8 @@ use std::time::Duration;
 use braid_judges::Random;
 use tokio::time::sleep;
 
-use super::Book;
-use crate::computers::{self, Outcome};
+use super::SimClients;
+use crate::computers::{self, ComputerExit};
 use crate::files;
 use crate::identities::ONE_ID_TWICE;
 use crate::server::name;
@@ -16,24 +16,25 @@ use crate::server::name;
 /// Pause between two copies.
 const PAUSE: Duration = Duration::from_millis(500);
 
-impl Book {
+impl SimClients {
     /// Starts copies until the main clients have finished.
-    pub async fn start_copies(self, seed: u64) -> Outcome {
+    pub async fn start_copies(self, seed: u64) -> ComputerExit {
         let mut random = Random::new(seed, 24_000);
         let server = self.favourite.filter(|server| *server <= self.servers).unwrap_or(1);
-        let machine = self.scene.machine(server);
-        let current = || machine.folder.lock().dir.clone();
+        let machine = self.cluster_state.machine(server);
+        let current = || machine.dir.lock().dir.clone();
         let [old, copy] = ["old", "copy"].map(|name| current().with_file_name(name));
-        self.begins().await;
+        self.wait_first_response().await;
         while *self.busy.borrow() > 0 {
-            if machine.is_member_open.load(Ordering::Relaxed) && machine.folder.lock().cluster.is_some() {
+            if machine.is_member_open.load(Ordering::Relaxed) && machine.dir.lock().cluster.is_some() {
                 if !old.exists() {
                     files::duplicate(&current(), &old);
                 }
                 let is_old = random.below(2) == 0;
                 files::duplicate(&if is_old { old.clone() } else { current() }, &copy);
                 let started = machine.start_copy(&copy).await;
-                let answers = self.scene.gone_since(server).is_none() && self.scene.is_calm(computers::elapsed());
+                let answers = self.cluster_state.gone_since(server).is_none()
+                    && self.cluster_state.all_responsive(computers::elapsed());
                 match started {
                     Err(error) if !error.to_string().contains("is a copy") => return Err(error.into()),
                     Err(_) if is_old && machine.has_moved.load(Ordering::Relaxed) => {

@@ -7,22 +7,22 @@ use braid_proto::id::RegionId;
 use braid_proto::pb::Region;
 
 use crate::computers::Computers;
-use crate::net::Address;
-use crate::server::{Machine, name};
+use crate::net::ComputerId;
+use crate::server::{SimMachine, name};
 
 /// Time between two checks.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Checks the leases of all stores from time to time, until two of them overlap.
 #[derive(Default)]
-pub struct Leases {
+pub struct LeaderLeaseChecker {
     next: Duration,
     found: Option<String>,
 }
 
-impl Leases {
+impl LeaderLeaseChecker {
     /// Checks, if a check is due.
-    pub fn check(&mut self, computers: &Computers<'_>, machines: &[Arc<Machine>]) {
+    pub fn check(&mut self, computers: &Computers<'_>, machines: &[Arc<SimMachine>]) {
         let now = computers.elapsed();
         if now < self.next || self.found.is_some() {
             return;
@@ -30,10 +30,10 @@ impl Leases {
         self.next = now + PAUSE;
         let mut held = Vec::new();
         for machine in machines {
-            let leases = computers.see(machine.number, || machine.leases.lock().as_ref().map(|leases| leases()));
+            let leases = computers.inspect(machine.number, || machine.leases.lock().as_ref().map(|leases| leases()));
             held.extend(leases.flatten().into_iter().flatten().map(|region| (machine.number, region)));
         }
-        self.found = twice(held).map(|text| format!("after {now:?} {text}"));
+        self.found = find_overlap(held).map(|text| format!("after {now:?} {text}"));
     }
 
     /// The violation, if there was one.
@@ -43,11 +43,11 @@ impl Leases {
 }
 
 /// Two leases for the same keys, if there are any.
-fn twice(mut held: Vec<(Address, Arc<Region>)>) -> Option<String> {
+fn find_overlap(mut held: Vec<(ComputerId, Arc<Region>)>) -> Option<String> {
     held.sort_by(|(_, one), (_, other)| one.start.cmp(&other.start));
     let (one, other) =
         held.iter().zip(held.iter().skip(1)).find(|(one, other)| one.1.range().overlaps(&other.1.range()))?;
-    let text = |(server, region): &(Address, Arc<Region>)| format!("{} for {}", name(*server), RegionId(region.id));
+    let text = |(server, region): &(ComputerId, Arc<Region>)| format!("{} for {}", name(*server), RegionId(region.id));
     Some(format!("two stores have leases for the same keys: {} and {}", text(one), text(other)))
 }
 
@@ -55,7 +55,7 @@ fn twice(mut held: Vec<(Address, Arc<Region>)>) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn held(server: Address, start: &str, end: &str) -> (Address, Arc<Region>) {
+    fn held(server: ComputerId, start: &str, end: &str) -> (ComputerId, Arc<Region>) {
         let region =
             Region { id: server, start: start.to_owned().into(), end: end.to_owned().into(), ..Region::default() };
         (server, Arc::new(region))
@@ -63,8 +63,8 @@ mod tests {
 
     #[test]
     fn leases_may_adjoin_and_not_overlap() {
-        assert_eq!(twice(vec![held(2, "m", ""), held(1, "", "m")]), None);
+        assert_eq!(find_overlap(vec![held(2, "m", ""), held(1, "", "m")]), None);
         let text = "two stores have leases for the same keys: n1 for r1 and n2 for r2";
-        assert_eq!(twice(vec![held(2, "m", ""), held(1, "", "")]).as_deref(), Some(text));
+        assert_eq!(find_overlap(vec![held(2, "m", ""), held(1, "", "")]).as_deref(), Some(text));
     }
 }

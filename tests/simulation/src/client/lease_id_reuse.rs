@@ -10,13 +10,13 @@ use braid_proto::etcd::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, Put
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
-use super::channel::Channel;
-use super::victim::{KEY, SETTLED, Step};
-use super::{ANSWER_TIMEOUT, Book, PAUSE};
-use crate::Setup;
-use crate::computers::Outcome;
-use crate::faults::Blow;
-use crate::net::Address;
+use super::channel::SimChannel;
+use super::fault_scenarios::{KEY, SETTLED, ScenarioResult};
+use super::{PAUSE, RESPONSE_TIMEOUT, SimClients};
+use crate::SimSetup;
+use crate::computers::ComputerExit;
+use crate::faults::RequestedFault;
+use crate::net::ComputerId;
 
 /// No lease expires during a run.
 const TTL: i64 = 3_600;
@@ -27,15 +27,15 @@ const BESIDE_RECORDS: &str = "a/key";
 /// For how long a link holds requests. This is long enough to find a way around it, and shorter than their time limit.
 const DELAY: Duration = Duration::from_millis(4_500);
 
-impl Book {
+impl SimClients {
     /// Runs as the only client, under whatever faults there are.
-    pub async fn reuse_lease_ids(self, seed: u64) -> Outcome {
+    pub async fn reuse_lease_ids(self, seed: u64) -> ComputerExit {
         let mut random = Random::new(seed, 27_000);
-        self.insist(&mut random, KvOpRequest::get(KEY)).await;
+        self.retry_until_ok(&mut random, KvOpRequest::get(KEY)).await;
         *self.begun.borrow_mut() = true;
         let mut id = 1;
         for _ in 0..LEASES {
-            let prefixes = Setup::prefixes();
+            let prefixes = SimSetup::prefixes();
             let mut key = || format!("{}key{id}", prefixes[random.below(prefixes.len() as u64) as usize]);
             let keys = [key(), key()];
             let keys = &keys[..=random.below(2) as usize];
@@ -50,11 +50,15 @@ impl Book {
     }
 
     /// Revokes a lease just when the link has become very slow between the leaders of its record and of its key.
-    pub(super) async fn revoke_at_slow_link(&self, seed: u64, [near, of_key, of_record]: [Address; 3]) -> Step {
+    pub(super) async fn revoke_at_slow_link(
+        &self,
+        seed: u64,
+        [near, of_key, of_record]: [ComputerId; 3],
+    ) -> ScenarioResult {
         let (mut random, id, keys) = (Random::new(seed, 27_000), 1, [KEY.to_owned()]);
         self.lead_region(BESIDE_RECORDS, of_record).await?;
         self.begin_lease(&mut random, Some(of_record), id, &keys).await;
-        self.call_for(Blow::Delay(of_record, of_key, DELAY)).await;
+        self.request_fault(RequestedFault::Delay(of_record, of_key, DELAY)).await;
         let arrives = Instant::now() + DELAY;
         if !revoke(self.connect_at(near), id).await {
             return Err("a revocation does not get around a slow link".to_owned());
@@ -69,7 +73,7 @@ impl Book {
     }
 
     /// Grants a lease and puts its keys, at `server` or at any.
-    async fn begin_lease(&self, random: &mut Random, server: Option<Address>, id: i64, keys: &[String]) {
+    async fn begin_lease(&self, random: &mut Random, server: Option<ComputerId>, id: i64, keys: &[String]) {
         let mut connect = || server.map_or_else(|| self.connect(random), |server| self.connect_at(server));
         until_done(async || {
             let granted = LeaseClient::new(connect()).lease_grant(LeaseGrantRequest { ttl: TTL, id }).await;
@@ -97,14 +101,14 @@ impl Book {
 }
 
 /// Revokes a lease, once. Returns whether that was acknowledged.
-async fn revoke(channel: Channel, id: i64) -> bool {
-    let revoked = timeout(ANSWER_TIMEOUT, LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id })).await;
+async fn revoke(channel: SimChannel, id: i64) -> bool {
+    let revoked = timeout(RESPONSE_TIMEOUT, LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id })).await;
     matches!(revoked, Ok(Ok(_)))
 }
 
 async fn until_done<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> T {
     loop {
-        if let Ok(Ok(answer)) = timeout(ANSWER_TIMEOUT, call()).await {
+        if let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, call()).await {
             return answer;
         }
         sleep(PAUSE).await;

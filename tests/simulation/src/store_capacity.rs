@@ -16,17 +16,21 @@ const MEASUREMENT: Duration = Duration::from_millis(100);
 
 /// Wraps `regions`, which then serve `rate` requests a second.
 pub fn limit(regions: Arc<dyn RegionService>, rate: u32) -> Arc<dyn RegionService> {
-    Arc::new(Finite { regions, cost: Duration::from_secs(1) / rate, busy: Mutex::new(Instant::now()..Instant::now()) })
+    Arc::new(RateLimitedRegions {
+        regions,
+        cost: Duration::from_secs(1) / rate,
+        busy: Mutex::new(Instant::now()..Instant::now()),
+    })
 }
 
-struct Finite {
+struct RateLimitedRegions {
     regions: Arc<dyn RegionService>,
     cost: Duration,
     /// From when it was last idle until it has served all requests.
     busy: Mutex<Range<Instant>>,
 }
 
-impl RegionService for Finite {
+impl RegionService for RateLimitedRegions {
     fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
         // A question for a sign of life needs no work.
         if request.op.is_none() {

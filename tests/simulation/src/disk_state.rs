@@ -10,7 +10,7 @@ use braid_proto::pb::Region;
 
 /// Each region as its most advanced peer has applied it. Regions that were merged into others are left out.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Truth {
+pub struct OnDiskRegions {
     /// By their ids.
     pub regions: BTreeMap<u64, Region>,
     /// The ids of the regions that were merged into others.
@@ -19,9 +19,9 @@ pub struct Truth {
     destroyed: BTreeMap<u64, Region>,
 }
 
-impl Truth {
+impl OnDiskRegions {
     /// Adds what these replicas know.
-    pub fn learn(&mut self, replicas: Vec<DiskReplica>) {
+    pub fn add_replicas(&mut self, replicas: Vec<DiskReplica>) {
         for DiskReplica { region, is_gone, destroyed, absorbed } in replicas {
             self.ended.extend(absorbed);
             if let Some(peer) = destroyed {
@@ -34,7 +34,7 @@ impl Truth {
     }
 
     /// The regions that have a peer on `store`.
-    pub fn count_on(&self, store: u64) -> impl Iterator<Item = &Region> {
+    pub fn regions_on(&self, store: u64) -> impl Iterator<Item = &Region> {
         self.regions.values().filter(move |region| region.peers.iter().any(|peer| peer.store_id == store))
     }
 
@@ -65,10 +65,10 @@ impl Truth {
     }
 }
 
-impl From<Vec<DiskReplica>> for Truth {
+impl From<Vec<DiskReplica>> for OnDiskRegions {
     fn from(replicas: Vec<DiskReplica>) -> Self {
         let mut truth = Self::default();
-        truth.learn(replicas);
+        truth.add_replicas(replicas);
         truth
     }
 }
@@ -98,13 +98,13 @@ mod tests {
     #[test]
     fn the_newest_configuration_says_who_counts() {
         let old = replica(7, 1, &[1, 2, 3]);
-        let truth = Truth::from(vec![old.clone(), replica(7, 3, &[2, 3, 4]), destroyed(old.clone(), 71)]);
+        let truth = OnDiskRegions::from(vec![old.clone(), replica(7, 3, &[2, 3, 4]), destroyed(old.clone(), 71)]);
         assert_eq!(truth.wrongly_destroyed(), Vec::<String>::new());
-        assert_eq!([1, 4].map(|store| truth.count_on(store).count()), [0, 1]);
+        assert_eq!([1, 4].map(|store| truth.regions_on(store).count()), [0, 1]);
         assert_eq!(truth.without_quorum(|store| store <= 2).count(), 0);
         assert_eq!(truth.without_quorum(|store| store <= 3).count(), 1);
 
-        let truth = Truth::from(vec![old.clone(), destroyed(old, 71)]);
+        let truth = OnDiskRegions::from(vec![old.clone(), destroyed(old, 71)]);
         assert_eq!(truth.wrongly_destroyed(), ["p71 on s1 was destroyed, and r7 at e1.1 counts on it"]);
     }
 
@@ -118,7 +118,8 @@ mod tests {
 
     #[test]
     fn only_a_learner_that_is_not_behind_may_be_the_first_to_know_of_its_removal() {
-        let is_wrong = |others, last| !Truth::from(vec![others, destroyed(last, 73)]).wrongly_destroyed().is_empty();
+        let is_wrong =
+            |others, last| !OnDiskRegions::from(vec![others, destroyed(last, 73)]).wrongly_destroyed().is_empty();
         assert!(!is_wrong(with_learner(4, false), with_learner(4, false)));
         assert!(!is_wrong(with_learner(3, true), with_learner(4, false)));
         assert!(is_wrong(with_learner(5, false), with_learner(4, false)));
@@ -127,21 +128,22 @@ mod tests {
 
     #[test]
     fn a_region_needs_its_old_voters_until_a_change_has_ended() {
-        let lost = |replica| Truth::from(vec![replica]).without_quorum(|store| [2, 3].contains(&store)).count();
+        let lost = |replica| OnDiskRegions::from(vec![replica]).without_quorum(|store| [2, 3].contains(&store)).count();
         assert_eq!([with_learner(3, true), with_learner(4, false)].map(lost), [1, 0]);
     }
 
     #[test]
     fn a_removal_counts_although_a_power_failure_has_undone_it_on_its_only_disk() {
-        let mut truth = Truth::from(vec![replica(7, 3, &[2, 3, 4])]);
-        truth.learn(vec![replica(7, 1, &[1, 2, 3]), destroyed(replica(7, 1, &[1, 2, 3]), 71)]);
+        let mut truth = OnDiskRegions::from(vec![replica(7, 3, &[2, 3, 4])]);
+        truth.add_replicas(vec![replica(7, 1, &[1, 2, 3]), destroyed(replica(7, 1, &[1, 2, 3]), 71)]);
         assert_eq!(truth.wrongly_destroyed(), Vec::<String>::new());
     }
 
     #[test]
     fn a_region_that_another_one_has_taken_in_counts_on_nobody() {
         let into = DiskReplica { absorbed: vec![7], ..replica(8, 2, &[1, 2, 3]) };
-        let truth = Truth::from(vec![into, replica(7, 1, &[1, 2, 3]), destroyed(replica(7, 1, &[1, 2, 3]), 71)]);
+        let truth =
+            OnDiskRegions::from(vec![into, replica(7, 1, &[1, 2, 3]), destroyed(replica(7, 1, &[1, 2, 3]), 71)]);
         assert_eq!(truth.regions.keys().collect::<Vec<_>>(), [&8]);
         assert_eq!(truth.wrongly_destroyed(), Vec::<String>::new());
     }

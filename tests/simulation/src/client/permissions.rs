@@ -16,9 +16,9 @@ use braid_proto::etcd::etcdserverpb::{
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Status};
 
-use super::channel::Channel;
-use super::{ANSWER_TIMEOUT, Book, PAUSE};
-use crate::computers::Outcome;
+use super::channel::SimChannel;
+use super::{PAUSE, RESPONSE_TIMEOUT, SimClients};
+use crate::computers::ComputerExit;
 
 /// The user that changes the rights.
 const ROOT: &str = "root";
@@ -31,20 +31,20 @@ const CHANGES: u32 = 12;
 
 /// What the user may do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Right {
+struct UserAccess {
     /// Whether she may write. `None`: that is being changed.
     may: Option<bool>,
     /// Changes that have begun.
     changes: u32,
 }
 
-impl Book {
+impl SimClients {
     /// Grants and revokes the user's role, while she writes at all servers.
-    pub async fn change_rights(self, seed: u64) -> Outcome {
+    pub async fn change_permissions(self, seed: u64) -> ComputerExit {
         let mut random = Random::new(seed, 13_000);
         let root = self.set_up(&mut random).await;
         *self.begun.borrow_mut() = true;
-        let right = Rc::new(RefCell::new(Right { may: Some(false), changes: 0 }));
+        let right = Rc::new(RefCell::new(UserAccess { may: Some(false), changes: 0 }));
         let changes = async {
             for change in 0..CHANGES {
                 sleep(Duration::from_millis(random.below(1_500))).await;
@@ -76,9 +76,9 @@ impl Book {
     }
 
     /// Repeats a call until it succeeds, or turns out to have succeeded before.
-    async fn until_done(&self, random: &mut Random, call: impl AsyncFn(AuthClient<Channel>) -> Result<(), Status>) {
+    async fn until_done(&self, random: &mut Random, call: impl AsyncFn(AuthClient<SimChannel>) -> Result<(), Status>) {
         loop {
-            match timeout(ANSWER_TIMEOUT, call(AuthClient::new(self.connect(random)))).await {
+            match timeout(RESPONSE_TIMEOUT, call(AuthClient::new(self.connect(random)))).await {
                 Ok(Ok(())) => return,
                 // If a call needs a user, authentication is on already.
                 Ok(Err(status)) if status.message().contains("already exists") || lacks_user(&status) => return,
@@ -94,7 +94,7 @@ impl Book {
             let request = AuthenticateRequest { name: name.into(), password: name.into() };
             let asked = { AuthClient::new(self.connect(random)) }.authenticate(request).await;
             match asked {
-                Ok(answer) => return answer.into_inner().token,
+                Ok(response) => return response.into_inner().token,
                 Err(status) => tracing::debug!(%status, "not signed in yet"),
             }
             sleep(PAUSE).await;
@@ -102,9 +102,9 @@ impl Book {
     }
 
     /// Grants or revokes the role. Without a response, the user's rights are unknown until the next change is answered.
-    async fn change(&self, random: &mut Random, token: &str, right: &RefCell<Right>, gives: bool) {
+    async fn change(&self, random: &mut Random, token: &str, right: &RefCell<UserAccess>, gives: bool) {
         let changes = right.borrow().changes + 1;
-        *right.borrow_mut() = Right { may: None, changes };
+        *right.borrow_mut() = UserAccess { may: None, changes };
         let mut auth = AuthClient::new(self.connect(random));
         let (user, role) = (USER.to_owned(), ROLE.to_owned());
         let changed = async {
@@ -115,22 +115,22 @@ impl Book {
                 }
             }
         };
-        match timeout(ANSWER_TIMEOUT, changed).await {
-            Ok(Ok(())) => *right.borrow_mut() = Right { may: Some(gives), changes },
+        match timeout(RESPONSE_TIMEOUT, changed).await {
+            Ok(Ok(())) => *right.borrow_mut() = UserAccess { may: Some(gives), changes },
             failed => tracing::debug!(?failed, gives, "nobody knows what the user may"),
         }
     }
 
     /// Writes at one server after another, and checks that each enforces the user's rights.
-    async fn write(&self, seed: u64, right: &RefCell<Right>) {
+    async fn write(&self, seed: u64, right: &RefCell<UserAccess>) {
         let mut random = Random::new(seed, 14_000);
         let mut token = self.sign_in(&mut random, USER).await;
         while *self.busy.borrow() > 0 {
             let before = *right.borrow();
             let put = PutRequest { key: "a/hers".into(), value: "1".into(), ..Default::default() };
             let mut kv = KvClient::new(self.connect(&mut random));
-            let answer = timeout(ANSWER_TIMEOUT, kv.put(signed(put, &token))).await;
-            let done = match answer {
+            let response = timeout(RESPONSE_TIMEOUT, kv.put(signed(put, &token))).await;
+            let done = match response {
                 Ok(Ok(_)) => Some(true),
                 Ok(Err(status)) if status.message() == error::PERMISSION_DENIED.message => Some(false),
                 Ok(Err(status)) if status.code() == Code::Unauthenticated || status.message().contains("auth") => {
@@ -154,7 +154,7 @@ impl Book {
     }
 }
 
-/// Whether a call was refused because it names no user.
+/// Whether a call was rejected because it names no user.
 fn lacks_user(status: &Status) -> bool {
     status.message() == error::USER_EMPTY.message
 }

@@ -42,7 +42,7 @@ pub fn found() -> Vec<String> {
 }
 
 /// Runs one uninterrupted step of a request, which may look at `most` rows.
-fn at_once<T>(most: usize, asked: &dyn Fn() -> String, work: impl FnOnce() -> T) -> T {
+fn run_step<T>(most: usize, asked: &dyn Fn() -> String, work: impl FnOnce() -> T) -> T {
     let before = rows_read();
     let done = work();
     let rows = rows_read() - before;
@@ -67,39 +67,39 @@ fn for_request(request: &RegionRequest) -> usize {
 }
 
 /// Wraps a store's regions, and measures each request.
-pub struct Regions(pub Arc<dyn RegionService>);
+pub struct MeasuredRegions(pub Arc<dyn RegionService>);
 
 /// A request under way.
-struct Watched {
+struct MeasuredRequest {
     request: RegionRequest,
     most: usize,
     serving: BoxFuture<RegionResponse>,
 }
 
-impl Watched {
+impl MeasuredRequest {
     fn begin(
         request: RegionRequest,
         most: usize,
         begin: impl FnOnce() -> BoxFuture<RegionResponse>,
     ) -> BoxFuture<RegionResponse> {
-        let serving = at_once(most, &|| format!("{request:?}"), begin);
+        let serving = run_step(most, &|| format!("{request:?}"), begin);
         Box::pin(Self { request, most, serving })
     }
 }
 
-impl Future for Watched {
+impl Future for MeasuredRequest {
     type Output = RegionResponse;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<RegionResponse> {
         let Self { request, most, serving } = &mut *self;
-        at_once(*most, &|| format!("{request:?}"), || serving.as_mut().poll(context))
+        run_step(*most, &|| format!("{request:?}"), || serving.as_mut().poll(context))
     }
 }
 
-impl RegionService for Regions {
+impl RegionService for MeasuredRegions {
     fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
         let most = for_request(&request);
-        Watched::begin(request.clone(), most, || self.0.call(request))
+        MeasuredRequest::begin(request.clone(), most, || self.0.call(request))
     }
 
     fn saturation(&self) -> braid_proto::pb::Saturation {
@@ -116,7 +116,7 @@ impl RegionService for Regions {
         let serving = self.0.follower_read(region, epoch, range, timeout)?;
         let read = ReadRequest { range: Some(range.clone()), ..ReadRequest::default() };
         let request = RegionRequest { region_id: region.0, op: Some(Op::Read(read)), ..RegionRequest::default() };
-        Some(Watched::begin(request, for_range(range), || serving))
+        Some(MeasuredRequest::begin(request, for_range(range), || serving))
     }
 
     fn can_be_followed(&self) -> bool {
@@ -126,7 +126,7 @@ impl RegionService for Regions {
     fn follow(&self, orders: BoxStream<'static, WatchOrder>) -> Option<BoxStream<'static, WatchFeed>> {
         let mut told = self.0.follow(orders)?;
         let next =
-            move |context: &mut Context<'_>| at_once(0, &|| "watches".to_owned(), || told.poll_next_unpin(context));
+            move |context: &mut Context<'_>| run_step(0, &|| "watches".to_owned(), || told.poll_next_unpin(context));
         Some(Box::pin(futures::stream::poll_fn(next)))
     }
 }
@@ -165,7 +165,7 @@ mod tests {
         let request = RegionRequest { op: Some(Op::Read(read)), ..RegionRequest::default() };
         for (rows, found) in [(most, 0), (most + 1, 2)] {
             begin();
-            Regions(Arc::new(RowReader(rows))).call(request.clone()).map(drop).await;
+            MeasuredRegions(Arc::new(RowReader(rows))).call(request.clone()).map(drop).await;
             assert_eq!(super::found().len(), found, "{rows} rows");
         }
     }

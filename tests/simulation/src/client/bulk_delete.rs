@@ -14,9 +14,9 @@ use braid_proto::key::KeyRange;
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::channel::Channel;
-use super::{ANSWER_TIMEOUT, Book, PAUSE, now};
-use crate::computers::{self, Outcome};
+use super::channel::SimChannel;
+use super::{PAUSE, RESPONSE_TIMEOUT, SimClients, now};
+use crate::computers::{self, ComputerExit};
 
 /// Its client id in the record.
 const CLIENT: u32 = 700;
@@ -32,12 +32,12 @@ const TTL_SECONDS: u64 = 3_600;
 /// Work that takes this long is logged, so that tests can tell that it was reached.
 const LONG: Duration = Duration::from_secs(2);
 
-impl Book {
+impl SimClients {
     /// Removes its keys once by ranges, and once by their lease.
-    pub async fn delete_in_bulk(self, seed: u64) -> Outcome {
+    pub async fn delete_in_bulk(self, seed: u64) -> ComputerExit {
         let mut random = Random::new(seed, 20_000);
         let mut channel = self.connect(&mut random);
-        self.begins().await;
+        self.wait_first_response().await;
         if self.fill_and_empty(&mut channel, &mut random, 0).await >= LONG {
             tracing::info!("a delete has taken seconds");
         }
@@ -53,15 +53,15 @@ impl Book {
     /// Whether a request for `keys` that ends now may have waited for this client's keys to be removed.
     pub(super) fn meets_bulk_work(&self, keys: &[KeyRange]) -> bool {
         self.bulk_work.borrow().as_ref().is_some_and(|(range, until)| {
-            computers::elapsed().saturating_sub(ANSWER_TIMEOUT) <= *until
+            computers::elapsed().saturating_sub(RESPONSE_TIMEOUT) <= *until
                 && keys.iter().any(|keys| keys.overlaps(range))
         })
     }
 
     /// Puts the keys with `lease`, or without one if it is 0, and removes them. Returns how long it took until they could be changed again.
-    async fn fill_and_empty(&self, channel: &mut Channel, random: &mut Random, lease: i64) -> Duration {
+    async fn fill_and_empty(&self, channel: &mut SimChannel, random: &mut Random, lease: i64) -> Duration {
         for first in (0..KEYS).step_by(AT_ONCE as usize) {
-            self.one(channel, random, CLIENT, puts(first, lease)).await;
+            self.send_and_record(channel, random, CLIENT, puts(first, lease)).await;
         }
         let (begun, range) = (computers::elapsed(), KeyRange::user(PREFIX.as_bytes(), END.as_bytes()));
         self.bulk_work.replace(Some((range.clone(), Duration::MAX)));
@@ -69,12 +69,12 @@ impl Book {
             KvOpRequest::DeleteRange(DeleteRangeRequest { key: PREFIX.into(), range_end: END.into(), prev_kv: false });
         if lease == 0 {
             let request = if random.below(4) == 0 { delete.clone() } else { guarded_deletes(random) };
-            self.one(channel, random, CLIENT, request).await;
+            self.send_and_record(channel, random, CLIENT, request).await;
             for number in 0..3 {
                 let (key, value) =
                     (format!("{PREFIX}{:03}", random.below(KEYS.into())), format!("{CLIENT}.{number}.2"));
                 let put = PutRequest { key: key.into(), value: value.into(), prev_kv: true, ..PutRequest::default() };
-                self.one(channel, random, CLIENT, KvOpRequest::Put(put)).await;
+                self.send_and_record(channel, random, CLIENT, KvOpRequest::Put(put)).await;
             }
         } else {
             self.record.borrow_mut().on_revoke(lease, now());
@@ -88,7 +88,7 @@ impl Book {
             }
         }
         // The answer comes before the rows are gone. Unlike the puts, this delete waits for that.
-        while self.one(channel, random, CLIENT, delete.clone()).await.revision().is_none() {}
+        while self.send_and_record(channel, random, CLIENT, delete.clone()).await.revision().is_none() {}
         self.bulk_work.replace(Some((range, computers::elapsed())));
         computers::elapsed() - begun
     }

@@ -10,15 +10,15 @@ use futures::future::{join, join_all};
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
-use super::{Book, Channel};
-use crate::computers::Outcome;
-use crate::faults::Blow;
+use super::{SimChannel, SimClients};
+use crate::computers::ComputerExit;
+use crate::faults::RequestedFault;
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// What makes calls wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Delay {
+pub enum DelayCause {
     SlowSyncs,
     LongRoundTrips,
     Contention,
@@ -29,13 +29,13 @@ pub enum Delay {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Workday {
-    pub delay: Delay,
+pub struct AdmissibleLoad {
+    pub delay: DelayCause,
     pub admission_control: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Call {
+enum LoadCall {
     Put,
     /// Of the same two keys in two regions.
     Txn,
@@ -43,7 +43,7 @@ enum Call {
     SerializableGet,
 }
 
-impl Delay {
+impl DelayCause {
     pub const ALL: [Self; 7] = [
         Self::SlowSyncs,
         Self::LongRoundTrips,
@@ -64,13 +64,13 @@ impl Delay {
     }
 }
 
-impl Book {
+impl SimClients {
     /// Sends the calls of a workday and unrelated gets on one connection. Every failure is a violation, unless it needs a lost quorum.
-    pub async fn work(self, seed: u64, delay: Delay) -> Outcome {
+    pub async fn work(self, seed: u64, delay: DelayCause) -> ComputerExit {
         let mut random = Random::new(seed, 26_001);
         let server = 1 + random.below(self.servers);
         let channel = self.connect_at(server);
-        if delay != Delay::ColdStart {
+        if delay != DelayCause::ColdStart {
             for key in ["a/", "b/", "c/"] {
                 while super::call(channel.clone(), KvOpRequest::get(key)).await.revision().is_none() {
                     sleep(super::PAUSE).await;
@@ -79,28 +79,28 @@ impl Book {
         }
         sleep(5 * SECOND).await;
         *self.begun.borrow_mut() = true;
-        if delay == Delay::LostQuorum {
+        if delay == DelayCause::LostQuorum {
             for server in 1..=self.servers {
-                self.call_for(Blow::Cut(server, 1 + server % self.servers, 10 * SECOND)).await;
+                self.request_fault(RequestedFault::Cut(server, 1 + server % self.servers, 10 * SECOND)).await;
             }
         }
         // How many calls, over how many seconds, with how many seconds for each.
         let (call, count, seconds, timeout) = match delay {
-            Delay::SlowSyncs => (Call::Put, 2_000, 4, 5),
-            Delay::LongRoundTrips => (Call::Put, 1_500, 0, 5),
-            Delay::Contention => (Call::Txn, 100, 0, 10),
-            Delay::Burst | Delay::ColdStart => (Call::Put, 900, 0, 5),
-            Delay::LongDeadlines => (Call::Page, 300, 0, 80),
-            Delay::LostQuorum => (Call::Page, 600, 8, 3),
+            DelayCause::SlowSyncs => (LoadCall::Put, 2_000, 4, 5),
+            DelayCause::LongRoundTrips => (LoadCall::Put, 1_500, 0, 5),
+            DelayCause::Contention => (LoadCall::Txn, 100, 0, 10),
+            DelayCause::Burst | DelayCause::ColdStart => (LoadCall::Put, 900, 0, 5),
+            DelayCause::LongDeadlines => (LoadCall::Page, 300, 0, 80),
+            DelayCause::LostQuorum => (LoadCall::Page, 600, 8, 3),
         };
         let count = count - random.below(count / 3);
         let main = send_all(&channel, call, count as u32, seconds * SECOND, timeout * SECOND);
         // A store of limited speed has one queue for all requests.
         let gets = if delay.speed().is_some() { 0 } else { 20 };
         let (mut failures, of_gets) =
-            join(main, send_all(&channel, Call::SerializableGet, gets, seconds.max(2) * SECOND, 2 * SECOND)).await;
-        failures.retain(|status| delay != Delay::LostQuorum || status.code() != Code::Unavailable);
-        for (call, failures) in [(call, failures), (Call::SerializableGet, of_gets)] {
+            join(main, send_all(&channel, LoadCall::SerializableGet, gets, seconds.max(2) * SECOND, 2 * SECOND)).await;
+        failures.retain(|status| delay != DelayCause::LostQuorum || status.code() != Code::Unavailable);
+        for (call, failures) in [(call, failures), (LoadCall::SerializableGet, of_gets)] {
             if let Some(first) = failures.first() {
                 self.violated(
                     "not served",
@@ -114,7 +114,7 @@ impl Book {
 }
 
 /// Sends `count` calls evenly over `span`, and returns their errors.
-async fn send_all(channel: &Channel, call: Call, count: u32, span: Duration, timeout: Duration) -> Vec<Status> {
+async fn send_all(channel: &SimChannel, call: LoadCall, count: u32, span: Duration, timeout: Duration) -> Vec<Status> {
     let send = async |number: u32| {
         sleep(span * number / count).await;
         let (mut kv, put) = (KvClient::new(channel.clone()), |key: &str| PutRequest {
@@ -123,15 +123,17 @@ async fn send_all(channel: &Channel, call: Call, count: u32, span: Duration, tim
         });
         let get = RangeRequest { key: "c/".into(), ..Default::default() };
         match call {
-            Call::Put => kv.put(within(timeout, put(&format!("a/{number}")))).await.err(),
-            Call::Txn => {
+            LoadCall::Put => kv.put(within(timeout, put(&format!("a/{number}")))).await.err(),
+            LoadCall::Txn => {
                 let success = ["a/", "b/"].map(|key| RequestOp { request: Some(Op::RequestPut(put(key))) }).to_vec();
                 kv.txn(within(timeout, TxnRequest { success, ..Default::default() })).await.err()
             }
-            Call::Page => {
+            LoadCall::Page => {
                 kv.range(within(timeout, RangeRequest { range_end: "c0".into(), limit: 10, ..get })).await.err()
             }
-            Call::SerializableGet => kv.range(within(timeout, RangeRequest { serializable: true, ..get })).await.err(),
+            LoadCall::SerializableGet => {
+                kv.range(within(timeout, RangeRequest { serializable: true, ..get })).await.err()
+            }
         }
     };
     join_all((0..count).map(send)).await.into_iter().flatten().collect()

@@ -14,7 +14,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::{Interest, Subscriber};
 use tracing::{Event, Metadata};
 
-/// Folders whose code the servers of a simulation run.
+/// Directories whose code the servers of a simulation run.
 const SIMULATED: [&str; 3] = ["placement", "proxy", "store"];
 /// How a log statement begins.
 const MACROS: [&str; 4] = ["error!(", "warn!(", "info!(", "debug!("];
@@ -22,20 +22,20 @@ const MACROS: [&str; 4] = ["error!(", "warn!(", "info!(", "debug!("];
 const TEXT_WITHIN: usize = 12;
 
 /// File and line.
-type Place = (String, u32);
+type SourceLocation = (String, u32);
 
 /// The message and the count of each statement that has run. Clones share them.
 #[derive(Clone, Default)]
-pub struct Seen(Arc<Mutex<BTreeMap<Place, (String, u64)>>>);
+pub struct LogCoverage(Arc<Mutex<BTreeMap<SourceLocation, (String, u64)>>>);
 
-impl Seen {
+impl LogCoverage {
     /// Records what all threads of this process log from now on. No other subscriber gets it.
     ///
     /// # Panics
     /// There is a global subscriber already.
     pub fn listen() -> Self {
         let seen = Self::default();
-        tracing::subscriber::set_global_default(Listener(seen.clone())).expect("nobody listens yet");
+        tracing::subscriber::set_global_default(CoverageListener(seen.clone())).expect("nobody listens yet");
         seen
     }
 
@@ -60,13 +60,15 @@ impl Seen {
     ///
     /// # Errors
     /// The code is not where this program was built.
-    pub fn missing(&self) -> std::io::Result<Vec<(Place, String)>> {
+    pub fn missing(&self) -> std::io::Result<Vec<(SourceLocation, String)>> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize()?;
         let mut places = Vec::new();
-        for folder in SIMULATED {
-            for file in sources(&root.join(folder))? {
+        for dir in SIMULATED {
+            for file in sources(&root.join(dir))? {
                 let name = file.strip_prefix(&root).unwrap_or(&file).display().to_string();
-                places.extend(said_in(&fs::read_to_string(&file)?).map(|(line, text)| ((name.clone(), line), text)));
+                places.extend(
+                    log_statements_in(&fs::read_to_string(&file)?).map(|(line, text)| ((name.clone(), line), text)),
+                );
             }
         }
         let said = self.0.lock();
@@ -75,10 +77,10 @@ impl Seen {
     }
 }
 
-/// Files of the servers' code below a folder.
-fn sources(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
+/// Files of the servers' code below a directory.
+fn sources(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let is_test = path.file_stem().is_some_and(|name| name == "tests");
         if path.is_dir() && !is_test {
@@ -92,7 +94,7 @@ fn sources(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 /// The log statements of a file: line and message.
-fn said_in(code: &str) -> impl Iterator<Item = (u32, String)> {
+fn log_statements_in(code: &str) -> impl Iterator<Item = (u32, String)> {
     let lines: Vec<&str> = code.lines().take_while(|line| !line.starts_with("mod tests {")).collect();
     let text = |from: &[&str]| {
         // Fields may be strings too; the message is the last literal.
@@ -106,15 +108,15 @@ fn said_in(code: &str) -> impl Iterator<Item = (u32, String)> {
     found.collect::<Vec<_>>().into_iter()
 }
 
-struct Listener(Seen);
+struct CoverageListener(LogCoverage);
 
-impl Listener {
+impl CoverageListener {
     fn wants(metadata: &Metadata<'_>) -> bool {
         metadata.is_event() && metadata.target().starts_with("braid")
     }
 }
 
-impl Subscriber for Listener {
+impl Subscriber for CoverageListener {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
         if Self::wants(metadata) { Interest::always() } else { Interest::never() }
     }
@@ -135,7 +137,7 @@ impl Subscriber for Listener {
         let (Some(file), Some(line)) = (event.metadata().file(), event.metadata().line()) else { return };
         let mut said = self.0.0.lock();
         let (_, count) = said.entry((file.to_owned(), line)).or_insert_with(|| {
-            let mut text = Text::default();
+            let mut text = MessageVisitor::default();
             event.record(&mut text);
             (text.0, 0)
         });
@@ -148,9 +150,9 @@ impl Subscriber for Listener {
 }
 
 #[derive(Default)]
-struct Text(String);
+struct MessageVisitor(String);
 
-impl Visit for Text {
+impl Visit for MessageVisitor {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         if field.name() == "message" {
             self.0 = format!("{value:?}");
@@ -165,7 +167,7 @@ mod tests {
     #[test]
     fn lines_of_the_log_are_found_in_the_code() {
         let code = "fn a() {\n    tracing::info!(store = \"x\", \"it begins\");\n    tracing::warn!(\n        %error,\n        \"it fails\"\n    );\n}\n\nmod tests {\n    tracing::info!(\"no\");\n";
-        let found: Vec<(u32, String)> = said_in(code).collect();
+        let found: Vec<(u32, String)> = log_statements_in(code).collect();
         assert_eq!(found, [(2, "it begins".to_owned()), (3, "it fails".to_owned())]);
     }
 }

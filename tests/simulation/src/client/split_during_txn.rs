@@ -13,9 +13,9 @@ use futures::future::join;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::channel::Channel;
-use super::{ANSWER_TIMEOUT, Book};
-use crate::computers::Outcome;
+use super::channel::SimChannel;
+use super::{RESPONSE_TIMEOUT, SimClients};
+use crate::computers::ComputerExit;
 
 /// Its id in the record.
 const CLIENT: u32 = 800;
@@ -23,20 +23,20 @@ const CLIENT: u32 = 800;
 const KEYS: [&str; 3] = ["a/split", "b/split", "c/split"];
 const SPLIT_KEY: &[u8] = b"c/";
 
-impl Book {
+impl SimClients {
     /// Repeats that until the main clients have finished.
-    pub async fn split_locks(self, seed: u64) -> Outcome {
+    pub async fn split_locks(self, seed: u64) -> ComputerExit {
         let mut random = Random::new(seed, 25_000);
         let mut channel = self.connect(&mut random);
-        self.begins().await;
+        self.wait_first_response().await;
         for round in (1..).take_while(|_| *self.busy.borrow() > 0) {
             let admin = AdminClient::new(self.connect(&mut random));
             let delay = Duration::from_millis(random.below(100));
             let writing = async {
                 sleep(delay).await;
-                self.one(&mut channel, &mut random, CLIENT, puts(round)).await
+                self.send_and_record(&mut channel, &mut random, CLIENT, puts(round)).await
             };
-            let (ordered, _) = join(timeout(ANSWER_TIMEOUT, split_or_merge(admin)), writing).await;
+            let (ordered, _) = join(timeout(RESPONSE_TIMEOUT, split_or_merge(admin)), writing).await;
             tracing::debug!(?ordered, "an order");
         }
         *self.beside.borrow_mut() -= 1;
@@ -52,7 +52,7 @@ fn puts(round: u64) -> KvOpRequest {
     KvOpRequest::Txn(TxnRequest { success: KEYS.map(put).into(), ..TxnRequest::default() })
 }
 
-async fn split_or_merge(mut admin: AdminClient<Channel>) -> Result<(), Status> {
+async fn split_or_merge(mut admin: AdminClient<SimChannel>) -> Result<(), Status> {
     let listed = admin.region_list(RegionListRequest::default()).await?.into_inner().regions;
     let regions: Vec<Region> = listed.into_iter().filter_map(|state| state.report?.region).collect();
     let key = user_key(SPLIT_KEY);

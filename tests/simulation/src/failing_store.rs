@@ -13,16 +13,16 @@ const SERVED: u64 = 5;
 
 /// Wraps `regions`, which then fail while `is_on` is set.
 pub fn wrap(regions: Arc<dyn RegionService>, is_on: Arc<AtomicBool>) -> Arc<dyn RegionService> {
-    Arc::new(Failing { regions, is_on, puts: AtomicU64::new(1) })
+    Arc::new(FailingRegions { regions, is_on, puts: AtomicU64::new(1) })
 }
 
-struct Failing {
+struct FailingRegions {
     regions: Arc<dyn RegionService>,
     is_on: Arc<AtomicBool>,
     puts: AtomicU64,
 }
 
-impl RegionService for Failing {
+impl RegionService for FailingRegions {
     fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
         let may_fail = self.is_on.load(Ordering::Relaxed) && matches!(request.op, Some(region_request::Op::Put(_)));
         if may_fail && !self.puts.fetch_add(1, Ordering::Relaxed).is_multiple_of(SERVED) {

@@ -11,7 +11,7 @@ thread_local! {
 }
 
 /// What this thread draws from now on follows from `seed`.
-pub fn follows(seed: u64) {
+pub fn set_seed(seed: u64) {
     DICE.set(Some(Random::new(seed, 8_000)));
 }
 
@@ -22,7 +22,7 @@ pub fn follows(seed: u64) {
 #[allow(unsafe_code, reason = "the standard library asks the C library, and has no other way to be given numbers")]
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(to: *mut c_void, length: usize, flags: c_uint) -> isize {
-    let drawn = DICE.with_borrow_mut(|dice| dice.as_mut().map(|dice| dice.bytes(length)));
+    let drawn = DICE.with_borrow_mut(|rng| rng.as_mut().map(|rng| rng.bytes(length)));
     let Some(drawn) = drawn else {
         // SAFETY: the same call with the same arguments.
         return unsafe { libc::syscall(libc::SYS_getrandom, to, length, c_long::from(flags)) as isize };
@@ -42,7 +42,7 @@ mod tests {
     fn equal_seeds_have_equal_hash_maps() {
         let order = |seed| {
             let keys = move || {
-                follows(seed);
+                set_seed(seed);
                 (0..100).collect::<HashSet<u32>>().into_iter().collect::<Vec<u32>>()
             };
             std::thread::spawn(keys).join().expect("it ends")

@@ -16,7 +16,7 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use prost::Message;
 
-use crate::Report;
+use crate::SimReport;
 
 /// A bug shows once in this many calls.
 const SELDOM: u64 = 6;
@@ -26,7 +26,7 @@ const HOARDED_BYTES: usize = 256 << 10;
 
 /// What is wrong with the servers of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
+pub enum PlantedBug {
     /// The sequencer answers with numbers above its counter.
     NumbersAhead,
     /// It reserves a number for each client's next write (rule R2).
@@ -37,7 +37,7 @@ pub enum Bug {
     OldRead,
     /// A put is acknowledged without being done.
     Unwritten,
-    /// A put is done, and refused as if it were not: it is done again (rule O1).
+    /// A put is done, and rejected as if it were not: it is done again (rule O1).
     DoneTwice,
     /// A transaction reports success without changing anything.
     HollowTxn,
@@ -53,7 +53,7 @@ pub enum Bug {
     Hoards,
     /// A put is never answered.
     Hangs,
-    /// A put is refused with "no leader", although its region has one.
+    /// A put is rejected with "no leader", although its region has one.
     Refuses,
     /// `health` reports nothing, while regions are lost.
     AlwaysHealthy,
@@ -63,7 +63,7 @@ pub enum Bug {
     AlwaysBalanced,
 }
 
-impl Bug {
+impl PlantedBug {
     /// All of them.
     pub const ALL: [Self; 17] = [
         Self::NumbersAhead,
@@ -111,7 +111,7 @@ impl Bug {
 }
 
 /// The symptoms in a report: the violated properties, and whether clients wait for ever.
-pub fn found(report: &Report) -> BTreeSet<&'static str> {
+pub fn found(report: &SimReport) -> BTreeSet<&'static str> {
     let broken = report.violations.iter().map(|violation| violation.property);
     broken.chain(report.stuck.is_some().then_some("no progress")).collect()
 }
@@ -121,117 +121,119 @@ fn shows() -> bool {
 }
 
 /// A response to an administrator.
-pub trait Words {
+pub trait FalsifiableResponse {
     /// What a server with `bug` says instead.
     #[must_use]
-    fn falsified(self, bug: Option<Bug>) -> Self;
+    fn falsified(self, bug: Option<PlantedBug>) -> Self;
 }
 
-impl Words for HealthResponse {
-    fn falsified(self, bug: Option<Bug>) -> Self {
-        if bug == Some(Bug::AlwaysHealthy) { Self { findings: Vec::new(), ..self } } else { self }
+impl FalsifiableResponse for HealthResponse {
+    fn falsified(self, bug: Option<PlantedBug>) -> Self {
+        if bug == Some(PlantedBug::AlwaysHealthy) { Self { findings: Vec::new(), ..self } } else { self }
     }
 }
 
-impl Words for StoreListResponse {
-    fn falsified(mut self, bug: Option<Bug>) -> Self {
-        if bug == Some(Bug::AlwaysEmpty) {
+impl FalsifiableResponse for StoreListResponse {
+    fn falsified(mut self, bug: Option<PlantedBug>) -> Self {
+        if bug == Some(PlantedBug::AlwaysEmpty) {
             self.stores.iter_mut().for_each(|store| store.drain.get_or_insert_default().replicas_left = 0);
         }
         self
     }
 }
 
-impl Words for BalanceResponse {
-    fn falsified(self, bug: Option<Bug>) -> Self {
-        Self { balanced: self.balanced || bug == Some(Bug::AlwaysBalanced), ..self }
+impl FalsifiableResponse for BalanceResponse {
+    fn falsified(self, bug: Option<PlantedBug>) -> Self {
+        Self { balanced: self.balanced || bug == Some(PlantedBug::AlwaysBalanced), ..self }
     }
 }
 
 /// A sequencer with a bug.
-pub struct Sequencer {
+pub struct BuggySequencer {
     /// The real one.
     pub real: Arc<dyn InProcessSequencer>,
     /// What is wrong with it.
-    pub bug: Bug,
+    pub bug: PlantedBug,
     /// What it answered last.
     pub last: Mutex<Option<NumberAnswer>>,
     /// Answers that were prepared in advance, by client.
     pub reserved: Mutex<HashMap<u64, NumberAnswer>>,
 }
 
-impl Sequencer {
+impl BuggySequencer {
     fn number_with_prefetch(&self, request: &NumberRequest) -> NumberAnswer {
         let reserved = self.reserved.lock().remove(&request.client_id);
         // A client ignores numbers that are not above what it has heard.
         if let Some(reserved) = reserved.filter(|reserved| reserved.base >= request.heard_revision) {
             return NumberAnswer { seq: request.seq, ..reserved };
         }
-        let mut answer = self.real.assign_revisions(&NumberRequest { count: 2, ..*request });
-        if answer.refusal.is_none() {
-            answer.count = 1;
-            self.reserved.lock().insert(request.client_id, NumberAnswer { base: answer.base + 1, ..answer.clone() });
+        let mut response = self.real.assign_revisions(&NumberRequest { count: 2, ..*request });
+        if response.refusal.is_none() {
+            response.count = 1;
+            self.reserved
+                .lock()
+                .insert(request.client_id, NumberAnswer { base: response.base + 1, ..response.clone() });
         }
-        answer
+        response
     }
 }
 
-impl InProcessSequencer for Sequencer {
+impl InProcessSequencer for BuggySequencer {
     fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
-        if self.bug == Bug::Prefetches && request.count == 1 {
+        if self.bug == PlantedBug::Prefetches && request.count == 1 {
             return self.number_with_prefetch(request);
         }
-        if self.bug == Bug::OldBound
+        if self.bug == PlantedBug::OldBound
             && request.count == 0
             && let Some(last) = self.last.lock().clone().filter(|_| shows())
         {
             return NumberAnswer { seq: request.seq, count: 0, ..last };
         }
-        let mut answer = self.real.assign_revisions(request);
-        if answer.refusal.is_none() {
-            *self.last.lock() = Some(answer.clone());
+        let mut response = self.real.assign_revisions(request);
+        if response.refusal.is_none() {
+            *self.last.lock() = Some(response.clone());
         }
-        if self.bug == Bug::NumbersAhead && answer.count > 0 && shows() {
-            answer.base += 2;
+        if self.bug == PlantedBug::NumbersAhead && response.count > 0 && shows() {
+            response.base += 2;
         }
-        answer
+        response
     }
 }
 
 /// The regions of a store with a bug.
-pub struct Regions {
+pub struct BuggyRegions {
     /// The real ones.
     pub real: Arc<dyn RegionService>,
     /// What is wrong with them.
-    pub bug: Bug,
+    pub bug: PlantedBug,
     /// Earlier responses, by their requests' labels.
     pub known: Arc<Mutex<HashMap<Vec<u8>, RegionResponse>>>,
 }
 
-impl Regions {
+impl BuggyRegions {
     /// The key under which the response to `op` is remembered; `None`: this bug does not affect it.
     fn label(&self, op: &region_request::Op) -> Option<Vec<u8>> {
         match (self.bug, op) {
-            (Bug::OldRead, region_request::Op::Read(read)) => Some(read.range.as_ref()?.encode_to_vec()),
-            (Bug::Unwritten, region_request::Op::Put(put)) => Some(vec![u8::from(put.prev_kv)]),
-            (Bug::HollowTxn, region_request::Op::Txn(txn)) => {
+            (PlantedBug::OldRead, region_request::Op::Read(read)) => Some(read.range.as_ref()?.encode_to_vec()),
+            (PlantedBug::Unwritten, region_request::Op::Put(put)) => Some(vec![u8::from(put.prev_kv)]),
+            (PlantedBug::HollowTxn, region_request::Op::Txn(txn)) => {
                 Some(vec![txn.success.len() as u8, txn.failure.len() as u8])
             }
-            (Bug::LockTwice, region_request::Op::Lock(lock)) => {
+            (PlantedBug::LockTwice, region_request::Op::Lock(lock)) => {
                 Some(lock.ranges.iter().flat_map(Message::encode_to_vec).collect())
             }
-            (Bug::DoneTwice, region_request::Op::Put(_)) => Some(Vec::new()),
-            (Bug::Hoards, _) => Some(world::random_u64().to_le_bytes().repeat(HOARDED_BYTES / 8)),
+            (PlantedBug::DoneTwice, region_request::Op::Put(_)) => Some(Vec::new()),
+            (PlantedBug::Hoards, _) => Some(world::random_u64().to_le_bytes().repeat(HOARDED_BYTES / 8)),
             _ => None,
         }
     }
 }
 
-impl RegionService for Regions {
+impl RegionService for BuggyRegions {
     fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
         match (self.bug, &request.op) {
-            (Bug::Hangs, Some(region_request::Op::Put(_))) if shows() => return Box::pin(std::future::pending()),
-            (Bug::Refuses, Some(region_request::Op::Put(_))) if shows() => {
+            (PlantedBug::Hangs, Some(region_request::Op::Put(_))) if shows() => return Box::pin(std::future::pending()),
+            (PlantedBug::Refuses, Some(region_request::Op::Put(_))) if shows() => {
                 let result = Some(region_response::Result::Error(error::NO_LEADER.into()));
                 return Box::pin(std::future::ready(RegionResponse { result, phases: None }));
             }
@@ -239,33 +241,33 @@ impl RegionService for Regions {
         }
         let label = request.op.as_ref().and_then(|op| self.label(op));
         let known = label.as_ref().and_then(|label| self.known.lock().get(label).cloned());
-        if let Some(known) = known.filter(|_| self.bug != Bug::DoneTwice && shows()) {
+        if let Some(known) = known.filter(|_| self.bug != PlantedBug::DoneTwice && shows()) {
             return Box::pin(std::future::ready(known));
         }
         let (real, remembered, bug) = (self.real.call(request), Arc::clone(&self.known), self.bug);
         Box::pin(async move {
-            let mut answer = real.await;
-            let refused = matches!(
-                answer.result,
+            let mut response = real.await;
+            let rejected = matches!(
+                response.result,
                 None | Some(region_response::Result::Refusal(_) | region_response::Result::Error(_))
             );
-            if bug == Bug::ShortRange
+            if bug == PlantedBug::ShortRange
                 && shows()
-                && let Some(region_response::Result::Range(range)) = &mut answer.result
+                && let Some(region_response::Result::Range(range)) = &mut response.result
                 && range.kvs.pop().is_some()
             {
                 range.count -= 1;
             }
-            let Some(label) = label.filter(|_| !refused) else { return answer };
-            if bug == Bug::DoneTwice && shows() {
+            let Some(label) = label.filter(|_| !rejected) else { return response };
+            if bug == PlantedBug::DoneTwice && shows() {
                 let reason = Some(refusal::Reason::NotLeader(NotLeader { leader: None }));
                 return RegionResponse {
                     result: Some(region_response::Result::Refusal(Refusal { reason })),
                     phases: None,
                 };
             }
-            remembered.lock().insert(label, answer.clone());
-            answer
+            remembered.lock().insert(label, response.clone());
+            response
         })
     }
 
@@ -281,9 +283,9 @@ impl RegionService for Regions {
             for next in feed.news {
                 let is_event = matches!(next.news, Some(watch_news::News::Events(_)));
                 match bug {
-                    Bug::LostEvent if is_event && shows() => {}
+                    PlantedBug::LostEvent if is_event && shows() => {}
                     // It comes after the promise that covers it.
-                    Bug::HastyPromise if is_event && shows() => late.push(next),
+                    PlantedBug::HastyPromise if is_event && shows() => late.push(next),
                     _ => news.push(next),
                 }
             }

@@ -13,11 +13,11 @@ use braid_proto::pb::region_plan_request::Plan;
 use braid_proto::pb::{MovePeer, Region, RegionPlanRequest, SchedulerSetRequest};
 use tokio::time::{Instant, sleep};
 
-use super::Book;
-use super::victim::{KEY, Step, done, soon};
+use super::SimClients;
+use super::fault_scenarios::{KEY, ScenarioResult, done, soon};
 use crate::counters::SNAPSHOT_BYTES;
 use crate::machine::INSTALL_DELAY;
-use crate::net::Address;
+use crate::net::ComputerId;
 
 /// The size of the region, in values that do not compress.
 const BYTES: u64 = 1 << 20;
@@ -27,9 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for everything in a move but its copy and its install.
 const STEPS_TIMEOUT: Duration = Duration::from_secs(40);
 
-impl Book {
+impl SimClients {
     /// Moves a replica. The first of the `servers` leads placement; the others take over during the copy and during the install.
-    pub(super) async fn move_slowly(&self, seed: u64, servers: [Address; 3]) -> Step {
+    pub(super) async fn move_slowly(&self, seed: u64, servers: [ComputerId; 3]) -> ScenarioResult {
         let mut random = Random::new(seed, 33_000);
         let [copy, install] = [0; 2].map(|_| Duration::from_secs(70 + random.below(110)));
         self.fill_region(servers[0], &mut random).await?;
@@ -63,7 +63,7 @@ impl Book {
         Ok(())
     }
 
-    async fn fill_region(&self, server: Address, random: &mut Random) -> Step {
+    async fn fill_region(&self, server: ComputerId, random: &mut Random) -> ScenarioResult {
         for number in 0..VALUES {
             let value: Vec<u8> = (0..BYTES / VALUES).map(|_| random.below(256) as u8).collect();
             let put = PutRequest { key: format!("{KEY}{number}").into(), value: value.into(), ..PutRequest::default() };
@@ -73,7 +73,12 @@ impl Book {
     }
 
     /// Returns the stores between which the replica moves. Repair runs, so it would remove a learner that has no operator.
-    async fn begin_move(&self, server: Address, rate: u64, random: &mut Random) -> Step<(StoreId, StoreId)> {
+    async fn begin_move(
+        &self,
+        server: ComputerId,
+        rate: u64,
+        random: &mut Random,
+    ) -> ScenarioResult<(StoreId, StoreId)> {
         let admin = || AdminClient::new(self.connect_at(server));
         let settings = [("move-bytes-per-second".to_owned(), rate.to_string())].into();
         let set = SchedulerSetRequest { settings, resume: vec!["repair".to_owned()], ..SchedulerSetRequest::default() };
@@ -82,7 +87,7 @@ impl Book {
         sleep(2 * POLL_INTERVAL).await;
         let region = self.moved_region();
         let from_store = region.peers[random.below(3) as usize].store_id;
-        let free = self.scene.servers_by_store().into_keys().find(|id| region.peer_on(StoreId(*id)).is_none());
+        let free = self.cluster_state.servers_by_store().into_keys().find(|id| region.peer_on(StoreId(*id)).is_none());
         let to_store = free.ok_or("the fourth store has not joined")?;
         let plan = Some(Plan::MovePeer(MovePeer { region_id: region.id, from_store, to_store }));
         let order = async || done(admin().region_plan(RegionPlanRequest { plan }).await?.into_inner().failed);
@@ -91,7 +96,7 @@ impl Book {
     }
 
     /// Keeps writing to the region. Returns whether `holds` became true within `timeout`.
-    async fn put_until(&self, server: Address, timeout: Duration, holds: impl Fn() -> bool) -> Step<bool> {
+    async fn put_until(&self, server: ComputerId, timeout: Duration, holds: impl Fn() -> bool) -> ScenarioResult<bool> {
         let deadline = Instant::now() + timeout;
         while !holds() && Instant::now() < deadline {
             self.put_at(server, "moving").await?;
@@ -102,7 +107,7 @@ impl Book {
 
     /// The region as the disks have it.
     fn moved_region(&self) -> Region {
-        let mut regions = self.scene.truth().regions.into_values();
+        let mut regions = self.cluster_state.truth().regions.into_values();
         regions.find(|region| region.range().contains(&user_key(KEY.as_bytes()))).expect("every key has a region")
     }
 }

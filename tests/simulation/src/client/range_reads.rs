@@ -13,8 +13,8 @@ use braid_proto::etcd::etcdserverpb::{
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
-use super::{ANSWER_TIMEOUT, Book};
-use crate::computers::Outcome;
+use super::{RESPONSE_TIMEOUT, SimClients};
+use crate::computers::ComputerExit;
 
 /// Its client id in the record.
 const CLIENT: u32 = 400;
@@ -28,17 +28,18 @@ const END: &str = "h0";
 /// A key that is put when others are deleted.
 const BESIDE: &str = "a/wiped";
 
-impl Book {
+impl SimClients {
     /// Puts its keys and reads some of them, until the main clients have finished.
-    pub async fn list(self, seed: u64) -> Outcome {
+    pub async fn list(self, seed: u64) -> ComputerExit {
         let mut random = Random::new(seed, 13_000);
         let mut channel = self.connect(&mut random);
-        self.begins().await;
+        self.wait_first_response().await;
         let before = self.record.borrow().newest();
         // No other client changes its keys, so all of them exist if each of its writes was answered.
         let (mut round, mut are_there) = (0, true);
         for first in (0..KEYS).step_by(AT_ONCE as usize) {
-            are_there &= self.one(&mut channel, &mut random, CLIENT, puts(first, round)).await.revision().is_some();
+            are_there &=
+                self.send_and_record(&mut channel, &mut random, CLIENT, puts(first, round)).await.revision().is_some();
         }
         while *self.busy.borrow() > 0 {
             sleep(Duration::from_millis(20 + random.below(200))).await;
@@ -46,14 +47,15 @@ impl Book {
                 0 => {
                     let from = format!("{PREFIX}{:03}", random.below(KEYS.into()));
                     let range = RangeRequest { key: from.into(), range_end: END.into(), ..RangeRequest::default() };
-                    self.one(&mut channel, &mut random, CLIENT, KvOpRequest::Range(range)).await;
+                    self.send_and_record(&mut channel, &mut random, CLIENT, KvOpRequest::Range(range)).await;
                     continue;
                 }
                 1 => {
                     round += 1;
                     let first = random.below((KEYS / AT_ONCE).into()) as u32 * AT_ONCE;
-                    for request in [wipe(first, round), puts(first, round)] {
-                        are_there &= self.one(&mut channel, &mut random, CLIENT, request).await.revision().is_some();
+                    for request in [delete_range(first, round), puts(first, round)] {
+                        are_there &=
+                            self.send_and_record(&mut channel, &mut random, CLIENT, request).await.revision().is_some();
                     }
                     continue;
                 }
@@ -61,9 +63,9 @@ impl Book {
             }
             let from = random.below(KEYS.into()) as u32 / 2;
             let range = draw(&mut random, from, before, self.record.borrow().newest());
-            match timeout(ANSWER_TIMEOUT, KvClient::new(channel.clone()).range(range.clone())).await {
-                Ok(Ok(answer)) if are_there && !is_right(&range, from, before, answer.get_ref()) => {
-                    let RangeResponse { count, more, kvs, .. } = answer.into_inner();
+            match timeout(RESPONSE_TIMEOUT, KvClient::new(channel.clone()).range(range.clone())).await {
+                Ok(Ok(response)) if are_there && !is_right(&range, from, before, response.get_ref()) => {
+                    let RangeResponse { count, more, kvs, .. } = response.into_inner();
                     let keys: Vec<Bytes> = kvs.into_iter().map(|kv| kv.key).collect();
                     self.violated("wrong list", format!("{range:?} got {keys:?} of {count}, more: {more}"));
                 }
@@ -84,7 +86,7 @@ fn puts(first: u32, round: u32) -> KvOpRequest {
 }
 
 /// Deletes a part of the keys, together with a put in what may be another region.
-fn wipe(first: u32, round: u32) -> KvOpRequest {
+fn delete_range(first: u32, round: u32) -> KvOpRequest {
     let [key, range_end] = [first, first + AT_ONCE].map(|number| key(number).into());
     let delete = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
     let delete = RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
@@ -118,9 +120,9 @@ fn draw(random: &mut Random, from: u32, before: i64, newest: i64) -> RangeReques
     }
 }
 
-/// Whether `answer` is right, given that all keys exist now and none did at `before`. Answers for other revisions, and from replicas that
+/// Whether `response` is right, given that all keys exist now and none did at `before`. Answers for other revisions, and from replicas that
 /// may be behind, are always accepted.
-fn is_right(range: &RangeRequest, from: u32, before: i64, answer: &RangeResponse) -> bool {
+fn is_right(range: &RangeRequest, from: u32, before: i64, response: &RangeResponse) -> bool {
     if range.serializable || range.revision > before {
         return true;
     }
@@ -131,9 +133,9 @@ fn is_right(range: &RangeRequest, from: u32, before: i64, answer: &RangeResponse
     let nth = |place| if is_descending { KEYS - 1 - place } else { from + place };
     let is_sorted_by_key = range.sort_target() == SortTarget::Key;
     let keys = (0..shown).map(|number| key(nth(number)));
-    answer.count == i64::from(count)
-        && answer.kvs.len() == shown as usize
-        && (!is_sorted_by_key || keys.zip(&answer.kvs).all(|(key, kv)| kv.key == key))
+    response.count == i64::from(count)
+        && response.kvs.len() == shown as usize
+        && (!is_sorted_by_key || keys.zip(&response.kvs).all(|(key, kv)| kv.key == key))
 }
 
 #[cfg(test)]

@@ -9,22 +9,22 @@ use braid_proto::pb::{HealthRequest, HealthResponse};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::channel::Channel;
-use super::{ANSWER_TIMEOUT, Book};
-use crate::computers::{self, Outcome};
+use super::channel::SimChannel;
+use super::{RESPONSE_TIMEOUT, SimClients};
+use crate::computers::{self, ComputerExit};
 use crate::faults::REMINDER;
-use crate::health::{self, AFTERMATH, Facts};
-use crate::planted::Words as _;
+use crate::health::{self, AFTERMATH, HealthTruth};
+use crate::planted_bugs::FalsifiableResponse as _;
 use crate::server::name;
 
 /// The longest time between two questions, in milliseconds.
 const PAUSE_MS_MAX: u64 = 2_000;
 
-impl Book {
+impl SimClients {
     /// Asks until the faults have ended.
-    pub async fn inspect(self, seed: u64) -> Outcome {
+    pub async fn inspect(self, seed: u64) -> ComputerExit {
         let mut random = Random::new(seed, 29_000);
-        self.begins().await;
+        self.wait_first_response().await;
         while !*self.healed.borrow() {
             self.check_health(self.connect(&mut random)).await;
             sleep(Duration::from_millis(random.below(PAUSE_MS_MAX))).await;
@@ -33,9 +33,9 @@ impl Book {
     }
 
     /// Asks once, and judges the answer.
-    pub(super) async fn ask_health(&self, channel: Channel) -> Result<HealthResponse, Status> {
+    pub(super) async fn request_health(&self, channel: SimChannel) -> Result<HealthResponse, Status> {
         let (asked, server) = (computers::elapsed(), channel.server);
-        let answer = timeout(ANSWER_TIMEOUT, { AdminClient::new(channel) }.health(HealthRequest::default())).await;
+        let answer = timeout(RESPONSE_TIMEOUT, { AdminClient::new(channel) }.health(HealthRequest::default())).await;
         let answer = answer.map_err(|_| Status::deadline_exceeded("no answer in time"))??;
         let (answer, facts) = (answer.into_inner().falsified(self.bug), self.facts(asked));
         tracing::debug!(?asked, server, ?facts, ?answer.notices, ?answer.findings, "`health` has answered");
@@ -46,17 +46,17 @@ impl Book {
     }
 
     /// The truth from `asked` until now.
-    fn facts(&self, asked: Duration) -> Facts {
-        let history = self.scene.history.borrow();
+    fn facts(&self, asked: Duration) -> HealthTruth {
+        let history = self.cluster_state.history.borrow();
         let harmed = history.harmed(Duration::ZERO);
-        let stores = harmed.iter().filter_map(|server| self.scene.store_of(*server));
+        let stores = harmed.iter().filter_map(|server| self.cluster_state.store_of(*server));
         let stores = stores.map(|store| StoreId(store).to_string());
-        Facts {
+        HealthTruth {
             // A cluster that crawls may take minutes for a split, so no process works as it should.
-            has_majority: !self.crawls && self.scene.has_majority_since(asked.saturating_sub(AFTERMATH)),
-            is_steady: harmed.is_empty() || self.scene.steady(asked).is_some(),
+            has_majority: !self.crawls && self.cluster_state.has_majority_since(asked.saturating_sub(AFTERMATH)),
+            is_steady: harmed.is_empty() || self.cluster_state.steady(asked).is_some(),
             is_slow: self.applies_late || self.locks_are_scarce,
-            has_new_leader: self.scene.led_since() + AFTERMATH >= asked,
+            has_new_leader: self.cluster_state.led_since() + AFTERMATH >= asked,
             has_fault: !history.harmed(asked.saturating_sub(REMINDER)).is_empty(),
             harmed: harmed.iter().map(|server| name(*server)).chain(stores).collect(),
             calls: history.calls(asked),
