@@ -24,7 +24,7 @@ fn main() {
     println!("cargo:rustc-env=BRAID_VERSION={version}{commit}");
 }
 
-/// What git says about this folder; `None` without git or a repository.
+/// What git says about this directory; `None` without git or a repository.
 fn git(args: &[&str]) -> Option<String> {
     let output = Command::new("git").args(args).output().ok().filter(|output| output.status.success())?;
     let text = String::from_utf8(output.stdout).ok()?.trim().to_owned();

@@ -17,7 +17,7 @@ done
 
 # The simulation runs its seeds in batches, so that the clock is checked often. The tests outside it run after every twentieth batch.
 batch=100
-others='test(/^(differential|pairs|backups_at_once)::/) & binary(=cluster) | test(what_a_command_has_promised)'
+others='test(/^(api::differential|operations::concurrent_admin|backups::concurrent)::/) & binary(=cluster) | test(what_a_command_has_promised)'
 end=$(($(date +%s) + 60 * minutes)) first=$seed
 
 found() {

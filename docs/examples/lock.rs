@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The lock is advisory: a process that was paused for longer than its lease may still believe that it holds it. So every
-//! write under the lock names the lock's key, and is refused when that key is gone.
+//! write under the lock names the lock's key, and is rejected when that key is gone.
 
 use anyhow::{Result, bail, ensure};
 use etcd_client::{Client, Compare, CompareOp, LockOptions, Txn, TxnOp};

@@ -176,7 +176,7 @@ fn the_manual_lists_the_metrics_of_the_program_and_no_others() {
     assert!(differing.is_empty(), "only one of the program and docs/operations/metrics.md has {differing:?}");
 }
 
-/// `tests/cluster/partial_folders.rs` also compares the page with the directory of a server.
+/// `tests/cluster/recovery/partial_data_dir.rs` also compares the page with the directory of a server.
 #[test]
 fn the_manual_lists_the_files_of_the_program_and_no_others() {
     let (code, page) = (product(), manual("files"));

@@ -14,10 +14,13 @@ use braid_world::invariant;
 use parking_lot::{Condvar, Mutex};
 use tempfile::TempDir;
 
-use crate::clients::output;
+use crate::harness::clients::output;
 
+pub mod aged_database;
+pub(crate) mod clients;
+pub(crate) mod delays;
 pub mod etcd;
-pub mod levels;
+pub(crate) mod mock_s3;
 mod settle;
 
 /// The flag for tests in which no leader fails, so that a busy machine causes no election. It also raises the minimum lease TTL to 8 s.
@@ -61,31 +64,31 @@ static ENDED: Condvar = Condvar::new();
 
 thread_local! {
     /// The turn of this thread's test, if it has one.
-    static OWN: RefCell<Weak<Place>> = const { RefCell::new(Weak::new()) };
+    static OWN: RefCell<Weak<ClusterSlot>> = const { RefCell::new(Weak::new()) };
 }
 
 /// The right to run clusters, until this is dropped.
-pub struct Turn {
-    _place: Arc<Place>,
+pub struct ClusterPermit {
+    _place: Arc<ClusterSlot>,
 }
 
 /// One of the [`TURNS`].
-struct Place;
+struct ClusterSlot;
 
 /// Waits for the right to run a cluster. All clusters of a test share one turn: two tests that each waited for a second one would hang.
-pub fn turn() -> Turn {
+pub fn acquire_permit() -> ClusterPermit {
     let place = OWN.with_borrow(Weak::upgrade).unwrap_or_else(|| {
         let mut running = RUNNING.lock();
         ENDED.wait_while(&mut running, |running| *running == TURNS);
         *running += 1;
-        let place = Arc::new(Place);
+        let place = Arc::new(ClusterSlot);
         OWN.set(Arc::downgrade(&place));
         place
     });
-    Turn { _place: place }
+    ClusterPermit { _place: place }
 }
 
-impl Drop for Place {
+impl Drop for ClusterSlot {
     fn drop(&mut self) {
         *RUNNING.lock() -= 1;
         ENDED.notify_one();
@@ -103,9 +106,9 @@ pub fn http_get(url: &str, path: &str) -> std::io::Result<(u16, String)> {
     let mut stream = TcpStream::connect(addr)?;
     stream.set_read_timeout(Some(Duration::from_secs(10)))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
     let body = if head.to_lowercase().contains("transfer-encoding: chunked") { unchunk(body) } else { body.to_owned() };
     Ok((status, body))
@@ -156,20 +159,20 @@ pub fn stop(process: &mut ChildProcess) -> ExitStatus {
     process.wait(WAIT_TIMEOUT).expect("it stops")
 }
 
-/// A running cluster. Processes are killed and the folder removed when it goes out of scope.
-pub struct Cluster {
+/// A running cluster. Processes are killed and the directory removed when it goes out of scope.
+pub struct TestCluster {
     /// Its processes, by the role and number they were started with: `n1`, `store-2`, `proxy-1`.
     pub processes: Vec<ChildProcess>,
     /// Client URLs of its proxies.
     pub endpoints: Vec<String>,
     dir: TempDir,
-    _turn: Turn,
+    _turn: ClusterPermit,
 }
 
-impl Cluster {
+impl TestCluster {
     /// One without processes.
     pub fn empty() -> Self {
-        let turn = turn();
+        let turn = acquire_permit();
         let dir = tempfile::Builder::new().prefix("braid-cluster-").tempdir().expect("a temporary folder");
         Self { processes: Vec::new(), endpoints: Vec::new(), dir, _turn: turn }
     }
@@ -284,7 +287,7 @@ impl Cluster {
         self.processes.push(process);
     }
 
-    /// A path in the cluster's folder.
+    /// A path in the cluster's directory.
     pub fn path(&self, name: &str) -> String {
         self.dir.path().join(name).display().to_string()
     }
@@ -335,8 +338,8 @@ impl Cluster {
         self.try_admin(args).unwrap_or_else(|said| panic!("braid admin {args:?}: {said}"))
     }
 
-    /// The one line with which `braid admin ARGS` refuses, without its `braid: `.
-    pub fn admin_refuses(&self, args: &[&str]) -> String {
+    /// The one line with which `braid admin ARGS` rejects, without its `braid: `.
+    pub fn admin_rejects(&self, args: &[&str]) -> String {
         let (progress, refusal) = self.admin_gives_up(args);
         assert!(progress.is_empty(), "braid admin {args:?}: {progress}");
         refusal
@@ -358,7 +361,7 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             return self.processes.iter().for_each(|process| eprintln!("---- {}", process.log_tail(40)));

@@ -3,18 +3,18 @@
 use braid_loadtest::process::{ChildProcess, ProcessSpec};
 
 use super::{free_url, http_get, texts, wait_for};
-use crate::clients;
-use crate::etcdctl::Etcdctl;
+use crate::api::etcdctl::Etcdctl;
+use crate::harness::clients;
 
 /// An etcd of one member, which ends when it goes out of scope.
-pub struct Etcd {
+pub struct EtcdProcess {
     /// Where it serves clients.
     pub url: String,
     pub process: ChildProcess,
     _folder: tempfile::TempDir,
 }
 
-impl Etcd {
+impl EtcdProcess {
     /// Starts it.
     pub fn start() -> Self {
         Self::with_flags(&[])
@@ -22,9 +22,9 @@ impl Etcd {
 
     pub fn with_flags(flags: &[&str]) -> Self {
         let program = clients::etcd().path;
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary folder");
         let (url, peer) = (free_url(), free_url());
-        let (data, member) = (folder.path().join("data").display().to_string(), format!("n1={peer}"));
+        let (data, member) = (dir.path().join("data").display().to_string(), format!("n1={peer}"));
         let args = texts(&[
             "--name",
             "n1",
@@ -43,7 +43,7 @@ impl Etcd {
             "--advertise-client-urls",
             &url,
         ]);
-        let (args, log) = ([args, texts(flags)].concat(), folder.path().join("log"));
+        let (args, log) = ([args, texts(flags)].concat(), dir.path().join("log"));
         let spec = ProcessSpec {
             name: "etcd".to_owned(),
             program,
@@ -54,7 +54,7 @@ impl Etcd {
         };
         let process = ChildProcess::start(spec).expect("etcd starts");
         wait_for("etcd to be healthy", || (http_get(&url, "/health").ok()?.0 == 200).then_some(()));
-        Self { url, process, _folder: folder }
+        Self { url, process, _folder: dir }
     }
 
     /// Kills it and starts it again, which makes it the leader of its own cluster once more.

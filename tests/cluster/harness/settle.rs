@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use super::{Cluster, POLL_INTERVAL, WAIT_TIMEOUT, must_run};
+use super::{POLL_INTERVAL, TestCluster, WAIT_TIMEOUT, must_run};
 
-impl Cluster {
+impl TestCluster {
     /// Waits until every replica has caught up, and no leader or replica has to move.
     pub(super) fn wait_settled(&mut self) {
         let started = Instant::now();

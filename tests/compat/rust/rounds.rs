@@ -22,7 +22,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const ATTEMPT: Duration = Duration::from_secs(5);
 
 /// What the watch has told, in its order: revision, key, value.
-type Seen = Arc<Mutex<Vec<(i64, String, String)>>>;
+type WatchedEvents = Arc<Mutex<Vec<(i64, String, String)>>>;
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -34,12 +34,12 @@ async fn main() -> Result<()> {
         _ = std::io::stdin().read_to_end(&mut Vec::new());
         ended.store(true, Ordering::Relaxed);
     });
-    let seen = Seen::default();
+    let seen = WatchedEvents::default();
     tokio::spawn(watch(client.clone(), seen.clone()));
-    let lease = insist(&client, async |mut client| Ok(client.lease_grant(TTL, None).await?.id())).await?;
+    let lease = retry_until_done(&client, async |mut client| Ok(client.lease_grant(TTL, None).await?.id())).await?;
     let leased =
         async |mut client: Client| client.put("rust/leased", "", Some(PutOptions::new().with_lease(lease))).await;
-    insist(&client, leased).await?;
+    retry_until_done(&client, leased).await?;
 
     let mut acked = BTreeMap::new();
     let mut round = 0_u64;
@@ -59,14 +59,14 @@ async fn main() -> Result<()> {
 }
 
 /// Asks until it is certain that it was done. Only what comes of servers that go away is tried again.
-async fn insist<T, F>(client: &Client, ask: impl Fn(Client) -> F) -> Result<T>
+async fn retry_until_done<T, F>(client: &Client, ask: impl Fn(Client) -> F) -> Result<T>
 where
     F: Future<Output = Result<T, Error>>,
 {
     let started = Instant::now();
     loop {
         match timeout(ATTEMPT, ask(client.clone())).await {
-            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Ok(response)) => return Ok(response),
             Ok(Err(why)) if !passing(&why) => return Err(why.into()),
             _ if started.elapsed() > WAIT_TIMEOUT => bail!("no answer within {WAIT_TIMEOUT:?}"),
             _ => sleep(Duration::from_millis(20)).await,
@@ -84,13 +84,13 @@ fn passing(why: &Error) -> bool {
 }
 
 async fn read(client: &Client, key: &str) -> Result<Option<String>> {
-    let answer = insist(client, async |mut client| client.get(key, None).await).await?;
-    Ok(answer.kvs().first().map(|kv| String::from_utf8_lossy(kv.value()).into_owned()))
+    let response = retry_until_done(client, async |mut client| client.get(key, None).await).await?;
+    Ok(response.kvs().first().map(|kv| String::from_utf8_lossy(kv.value()).into_owned()))
 }
 
 async fn write(client: &Client, key: &str, value: &str) -> Result<i64> {
-    let answer = insist(client, async |mut client| client.put(key, value, None).await).await?;
-    Ok(answer.header().map_or(0, etcd_client::ResponseHeader::revision))
+    let response = retry_until_done(client, async |mut client| client.put(key, value, None).await).await?;
+    Ok(response.header().map_or(0, etcd_client::ResponseHeader::revision))
 }
 
 async fn records(client: &Client, round: u64, acked: &mut BTreeMap<i64, (String, String)>) -> Result<()> {
@@ -105,10 +105,10 @@ async fn records(client: &Client, round: u64, acked: &mut BTreeMap<i64, (String,
 
 /// One keep-alive, on a stream of its own.
 async fn keep(client: &Client, lease: i64) -> Result<()> {
-    let ttl = insist(client, async |mut client| {
+    let ttl = retry_until_done(client, async |mut client| {
         let (mut keeper, mut answers) = client.lease_keep_alive(lease).await?;
         keeper.keep_alive().await?;
-        Ok(answers.message().await?.map_or(0, |answer| answer.ttl()))
+        Ok(answers.message().await?.map_or(0, |response| response.ttl()))
     });
     ensure!(ttl.await? > 0, "the lease is gone, though it was kept alive");
     Ok(())
@@ -117,21 +117,22 @@ async fn keep(client: &Client, lease: i64) -> Result<()> {
 /// Counts under the lock that etcd itself offers.
 async fn count(client: &Client, lease: i64) -> Result<()> {
     let options = LockOptions::new().with_lease(lease);
-    let lock = insist(client, async |mut client| client.lock("rust/lock", Some(options.clone())).await).await?;
+    let lock =
+        retry_until_done(client, async |mut client| client.lock("rust/lock", Some(options.clone())).await).await?;
     let before: u64 = read(client, "rust/counter").await?.map_or(Ok(0), |count| count.parse())?;
     write(client, "rust/counter", &(before + 1).to_string()).await?;
-    insist(client, async |mut client| client.unlock(lock.key()).await).await?;
+    retry_until_done(client, async |mut client| client.unlock(lock.key()).await).await?;
     Ok(())
 }
 
 /// Follows all records. This client's watch ends with its server, so the next one goes on where it was broken off.
-async fn watch(mut client: Client, seen: Seen) {
+async fn watch(mut client: Client, seen: WatchedEvents) {
     loop {
         let after = seen.lock().last().map_or(0, |&(revision, ..)| revision);
         let options = WatchOptions::new().with_prefix().with_start_revision(after + 1);
         if let Ok(mut events) = client.watch(RECORDS, Some(options)).await {
-            while let Ok(Some(answer)) = events.message().await {
-                let records = answer.events().iter().filter_map(etcd_client::Event::kv);
+            while let Ok(Some(response)) = events.message().await {
+                let records = response.events().iter().filter_map(etcd_client::Event::kv);
                 seen.lock().extend(records.map(|kv| {
                     let [key, value] = [kv.key(), kv.value()].map(|text| String::from_utf8_lossy(text).into_owned());
                     (kv.mod_revision(), key, value)
@@ -143,9 +144,13 @@ async fn watch(mut client: Client, seen: Seen) {
 }
 
 /// Every version of every record was one event, in order, and nothing acknowledged is missing.
-async fn watch_was_complete(client: &Client, seen: &Seen, mut acked: BTreeMap<i64, (String, String)>) -> Result<()> {
+async fn watch_was_complete(
+    client: &Client,
+    seen: &WatchedEvents,
+    mut acked: BTreeMap<i64, (String, String)>,
+) -> Result<()> {
     let prefix = GetOptions::new().with_prefix();
-    let all = insist(client, async |mut client| client.get(RECORDS, Some(prefix.clone())).await).await?;
+    let all = retry_until_done(client, async |mut client| client.get(RECORDS, Some(prefix.clone())).await).await?;
     let versions: i64 = all.kvs().iter().map(etcd_client::KeyValue::version).sum();
     let versions = usize::try_from(versions)?;
     let started = Instant::now();

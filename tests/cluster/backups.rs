@@ -1,0 +1,9 @@
+//! Backup, restore, import and migration.
+
+mod concurrent;
+mod disaster_recovery;
+mod etcd_snapshot;
+mod import;
+mod migrate;
+pub(crate) mod point_in_time;
+mod resume;

@@ -1,0 +1,865 @@
+//! A running etcd moves to a new cluster under load, with everything that clients know of it, and that can be taken back.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::sync::Arc;
+
+use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
+use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
+use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType};
+use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::pb::restoration_client::RestorationClient;
+use braid_proto::pb::{RestorePart, RestoreStep, RestoredChange, RestoredLease, RestoredTxn};
+use etcd_client::{Client, PutOptions, Txn, TxnOp};
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use crate::api::etcdctl::Etcdctl;
+use crate::faults::kill::counted;
+use crate::harness::clients::{self, RunningProgram};
+use crate::harness::etcd::EtcdProcess;
+use crate::harness::{TestCluster, braid, free_url, wait_for};
+use crate::operations::consistency::SAME_CRC;
+use crate::security::tls::CertificateDir;
+
+const PAGE: &str = include_str!("../../../docs/operations/migration.md");
+/// The lease with which a move claims its etcd.
+const CLAIM: &str = "0000006272616964";
+
+/// `braid migrate` from one cluster to another, with its notes in a directory of its own.
+struct MigrateRun {
+    from: String,
+    to: String,
+    notes: tempfile::TempDir,
+    /// Where it tells how far it is.
+    pages: String,
+}
+
+impl MigrateRun {
+    fn new(from: &str, to: &str) -> Self {
+        let notes = tempfile::tempdir().expect("a temporary folder");
+        Self { from: from.to_owned(), to: to.to_owned(), notes, pages: free_url() }
+    }
+
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = braid();
+        command.args(["migrate", args[0]]).arg(self.notes.path()).args(&args[1..]);
+        command.args(["--from", &self.from, "--to", &self.to]);
+        command
+    }
+
+    /// Whether it has done so, and what it said.
+    fn run(&self, args: &[&str]) -> (bool, String) {
+        let output = clients::output(&mut self.command(args), b"");
+        let said = [output.stdout, output.stderr].concat();
+        (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+    }
+
+    /// Runs a command that has to succeed. Returns what it said.
+    #[track_caller]
+    fn does(&self, args: &[&str]) -> String {
+        let (done, said) = self.run(args);
+        assert!(done, "{said}");
+        said
+    }
+
+    /// Runs a command that has to fail, and to say `why`.
+    #[track_caller]
+    fn rejects(&self, args: &[&str], why: &str) {
+        let (done, said) = self.run(args);
+        assert!(!done && said.contains(why), "{args:?}: {said}");
+    }
+
+    /// Copies everything, and moves the clients.
+    fn cuts_over(&self) {
+        _ = self.follow("behind").interrupt().remaining_output();
+        self.does(&["cut-over"]);
+    }
+
+    /// Follows until it says so.
+    fn follow(&self, until: &str) -> RunningProgram {
+        let running = RunningProgram::start(&mut self.command(&["follow", "--listen-metrics-urls", &self.pages]));
+        while !running.line().contains(until) {}
+        running
+    }
+
+    /// What is in the notes.
+    fn noted(&self) -> Value {
+        let notes = std::fs::read(self.notes.path().join("migration.json")).expect("notes");
+        serde_json::from_slice(&notes).expect("JSON")
+    }
+
+    /// Writes another stage into the notes, as if a command had been killed there.
+    fn is_at(&self, stage: &str) {
+        self.note("stage", stage.into());
+    }
+
+    fn note(&self, field: &str, value: Value) {
+        let mut notes = self.noted();
+        notes[field] = value;
+        std::fs::write(self.notes.path().join("migration.json"), notes.to_string()).expect("room");
+    }
+
+    /// Closes the new side, as if a command had done so and had been killed then.
+    fn closes_new_side(&self) {
+        let member_id = self.noted()["id"].as_u64().expect("a number");
+        let alarm = AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: AlarmType::Corrupt.into() };
+        let raised = async {
+            let mut client = MaintenanceClient::connect(self.to.clone()).await.expect("a connection");
+            client.alarm(alarm).await.expect("it is raised");
+        };
+        tokio::runtime::Runtime::new().expect("a runtime").block_on(raised);
+        wait_for("that side to be closed", || is_closed(&Etcdctl::at(&self.to), &[]).then_some(()));
+    }
+
+    /// Waits until the side that follows has all of `revision`, and says so.
+    fn reaches(&self, revision: i64) {
+        let says = |name: &str| counted(&self.pages, name);
+        wait_for("the metrics to say how far it is", || {
+            (says("braid_migrate_revision")? >= revision as f64 && says("braid_migrate_behind_seconds")? < 60.0)
+                .then_some(())
+        });
+    }
+}
+
+/// Whether an alarm blocks the writes of a client with these options.
+fn is_closed(server: &Etcdctl, options: &[&str]) -> bool {
+    let rejected = server.output(&[options, &["del", "nothing"]].concat(), b"").stderr;
+    String::from_utf8_lossy(&rejected).contains("corrupt cluster")
+}
+
+/// The revision that a read is answered at.
+fn newest_revision(server: &Etcdctl) -> i64 {
+    server.json(&["get", "a"])["header"]["revision"].as_i64().expect("a revision")
+}
+
+/// All keys with their revisions, versions, leases and values.
+fn keys(server: &Etcdctl, options: &[&str]) -> Value {
+    server.json(&[&["get", "", "--from-key"], options].concat())["kvs"].take()
+}
+
+/// The ids of all clients' leases.
+fn leases(server: &Etcdctl) -> Vec<String> {
+    let mut ids = server.lines(&["lease", "list"]);
+    ids.retain(|id| id != CLAIM && !id.starts_with("found"));
+    ids.sort_unstable();
+    ids
+}
+
+/// What a client was told: its keys, and the newest revision.
+#[derive(Default)]
+struct Acked {
+    keys: BTreeMap<String, String>,
+    revision: i64,
+}
+
+/// Puts and deletes keys until that is rejected. Returns why.
+async fn write(endpoint: String, number: usize, acked: Arc<Mutex<Acked>>) -> String {
+    let mut client = Client::connect([&endpoint], None).await.expect("a client");
+    let lease = client.lease_grant(3600, None).await.expect("a lease").id();
+    for round in 0.. {
+        let key = |of: &str| format!("{of}/{number}/{}", round % 50);
+        let value = format!("{round}").repeat(20);
+        let leased = PutOptions::new().with_lease(lease);
+        let txn = Txn::new().and_then([
+            TxnOp::put(key("a"), value.clone(), Some(leased)),
+            TxnOp::put(key("z"), value.clone(), None),
+            TxnOp::delete(key("m"), None),
+        ]);
+        let done = match client.txn(txn).await {
+            Ok(answer) => answer.header().expect("a header").revision(),
+            Err(why) => return why.to_string(),
+        };
+        {
+            let mut acked = acked.lock();
+            acked.keys.extend([(key("a"), value.clone()), (key("z"), value.clone())]);
+            acked.keys.remove(&key("m"));
+            acked.revision = acked.revision.max(done);
+        }
+        match client.put(key("m"), "once", None).await {
+            Ok(_) => _ = acked.lock().keys.insert(key("m"), "once".to_owned()),
+            Err(why) => return why.to_string(),
+        }
+    }
+    unreachable!("it goes on until it is refused")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
+    let etcd = EtcdProcess::start();
+    let old = Etcdctl::at(&etcd.url);
+    for round in 0..20 {
+        old.put("before", &round.to_string());
+    }
+    old.lines(&["compaction", "9"]);
+    let acked = Arc::new(Mutex::new(Acked::default()));
+    let writers: Vec<_> = (0..3).map(|n| tokio::spawn(write(etcd.url.clone(), n, Arc::clone(&acked)))).collect();
+    let acknowledged = || acked.lock().revision;
+    wait_for("the load to run", || (acknowledged() > 300).then_some(()));
+
+    let cluster = TestCluster::split(1, 3, 1, &["--initial-split-keys", "m,z/1"], &[]);
+    let (new, endpoint) = (Etcdctl::of(&cluster), cluster.endpoints[0].clone());
+    let this = MigrateRun::new(&etcd.url, &endpoint);
+    this.follow("follows from revision").kill();
+    let begun = acknowledged();
+    wait_for("the load to go on", || (acknowledged() > begun + 100).then_some(()));
+    let running = this.follow("behind");
+    assert!(this.run(&["cut-over"]).1.contains("stop that first"));
+    assert!(new.error(&["put", "early", "1"], b"").contains("corrupt cluster"), "clients are kept away");
+    cluster.admin(&["region", "split", "a/1"]);
+    let begun = acknowledged();
+    wait_for("the load to go on", || (acknowledged() > begun + 100).then_some(()));
+    this.reaches(begun);
+    // In the middle of something: whatever that was is done again.
+    running.kill();
+
+    let (done, said) = this.run(&["cut-over"]);
+    assert!(done, "{said}");
+    for writer in writers {
+        let why = writer.await.expect("it does not panic");
+        assert!(why.contains("corrupt cluster"), "{why}");
+    }
+    let moved = keys(&new, &[]);
+    assert_eq!(moved, keys(&old, &[]));
+    let found = moved.as_array().expect("keys").len();
+    let acked = std::mem::take(&mut *acked.lock());
+    assert!(found > 200 && found >= acked.keys.len(), "{found} keys, {} acknowledged", acked.keys.len());
+    for (key, value) in acked.keys.iter().step_by(17) {
+        assert_eq!(new.get(key), [key.clone(), value.clone()]);
+    }
+    let past = ["--rev", &(acked.revision - 150).to_string()];
+    assert_eq!(keys(&new, &past), keys(&old, &past));
+    assert_eq!(leases(&new), leases(&old));
+
+    // Watches go on with the revisions that clients know.
+    let from = (acked.revision - 100).to_string();
+    let watch = |server: &Etcdctl| {
+        let running = RunningProgram::start(server.command().args(["watch", "", "--prefix", "--rev", &from]));
+        (0..300).map(|_| running.line()).collect::<Vec<_>>()
+    };
+    assert_eq!(watch(&new), watch(&old));
+
+    // The old side is kept equal, and clients go back as they came.
+    let running = this.follow("behind");
+    assert!(old.error(&["get", "a"], b"").contains("user name is empty"), "it serves nobody else");
+    for round in 0..200 {
+        new.put(&format!("many/{round}"), "1");
+    }
+    let grant = |ttl: &str| new.lines(&["lease", "grant", ttl])[0].split(' ').nth(1).expect("its id").to_owned();
+    let [kept, ended] = ["600", "700"].map(grant);
+    new.lines(&["put", "later", "1", "--lease", &kept]);
+    new.lines(&["put", "sooner", "1", "--lease", &ended]);
+    new.lines(&["del", "many/", "--prefix"]);
+    new.lines_with(&["txn"], "\nput a/0/1 changed\ndel a/0/2\n\n\n");
+    running.kill();
+    new.put("while", "nobody follows");
+    new.lines(&["lease", "revoke", &ended]);
+    grant("800");
+    let (done, said) = this.run(&["undo", "--at-most", "1s"]);
+    assert!(!done && said.contains("clients stay"), "its servers hear of it later: {said}");
+    new.put("while", "it is given up");
+    let (done, said) = this.run(&["undo"]);
+    assert!(done, "{said}");
+    assert_eq!(keys(&old, &[]), keys(&new, &[]));
+    assert_eq!(leases(&old), leases(&new));
+    old.put("after", "1");
+    assert!(new.error(&["put", "after", "1"], b"").contains("corrupt cluster"));
+    assert!(this.run(&["follow"]).1.contains("this migration was undone"));
+}
+
+#[test]
+fn what_cannot_move_says_why_and_changes_nothing() {
+    let etcd = EtcdProcess::start();
+    let old = Etcdctl::at(&etcd.url);
+    old.put("a", "1");
+    let cluster = TestCluster::dev(&["--bcrypt-cost", "4"]);
+    let (new, endpoint) = (Etcdctl::of(&cluster), cluster.endpoints[0].clone());
+    let rejected = |from: &str, to: &str| {
+        let (done, said) = MigrateRun::new(from, to).run(&["follow"]);
+        assert!(!done, "{said}");
+        said
+    };
+    assert!(rejected(&free_url(), &endpoint).contains("the old side (--from)"));
+    assert!(rejected(&etcd.url, &free_url()).contains("the new side (--to)"));
+    assert!(rejected(&endpoint, &endpoint).contains("is a braid"));
+    assert!(rejected(&etcd.url, &etcd.url).contains("is not the client URL of a braid"));
+    new.put("somebody", "1");
+    assert!(rejected(&etcd.url, &endpoint).contains("this cluster is in use"));
+    new.put("still", "open");
+    drop(cluster);
+
+    let cluster = TestCluster::dev(&["--bcrypt-cost", "4"]);
+    let (new, endpoint) = (Etcdctl::of(&cluster), cluster.endpoints[0].clone());
+    let this = MigrateRun::new(&etcd.url, &endpoint);
+    assert!(this.run(&["cut-over"]).1.contains("braid migrate follow"));
+    assert!(this.follow("behind").interrupt().remaining_output().last().expect("a line").contains("stopped"));
+
+    // Users come along, and whoever moves has to say who he is.
+    for line in ["user add root:secret", "user grant-role root root", "user add ann:pass", "auth enable"] {
+        old.lines(&line.split(' ').collect::<Vec<_>>());
+    }
+    assert!(this.run(&["cut-over"]).1.contains("--user"));
+    // Killed where both sides are closed, or nearly: it is called again.
+    let running = RunningProgram::start(&mut this.command(&["cut-over", "--user", "root:secret"]));
+    let before: String =
+        (0..).map(|_| running.line()).take_while(|line| !line.contains("rejects writes from now on")).collect();
+    assert!(before.contains("has users, so it cannot be kept in sync"), "{before}");
+    running.kill();
+    assert!(this.run(&["follow", "--user", "root:secret"]).1.contains("a cut-over was interrupted"));
+    let (done, said) = this.run(&["cut-over", "--user", "root:secret"]);
+    assert!(done, "{said}");
+    assert_eq!(new.lines(&["--user=root:secret", "get", "a", "--print-value-only"]), ["1"]);
+    assert!(new.error(&["--user=ann:pass", "get", "a"], b"").contains("permission denied"));
+    new.lines(&["--user=root:secret", "put", "a", "2"]);
+    let (done, said) = this.run(&["undo", "--user", "root:secret"]);
+    assert!(!done && said.contains("clients have written"), "{said}");
+    new.lines(&["--user=root:secret", "put", "a", "3"]);
+    let (done, said) = this.run(&["undo", "--user", "root:secret", "--lose-writes"]);
+    assert!(done, "{said}");
+    old.lines(&["--user=root:secret", "put", "a", "4"]);
+    old.lines(&["--user=root:secret", "auth", "disable"]);
+    drop(cluster);
+
+    // Whoever is away for too long finds a part of the history gone.
+    let cluster = TestCluster::dev(&[]);
+    let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    _ = this.follow("behind").interrupt().remaining_output();
+    (0..3).for_each(|round| old.put("a", &round.to_string()));
+    old.lines(&["compaction", &old.revision_of("a").to_string()]);
+    let (done, said) = this.run(&["cut-over"]);
+    assert!(!done && said.contains("has been compacted"), "{said}");
+    old.put("a", "goes on");
+    this.does(&["undo"]);
+    let said = rejected(&etcd.url, &cluster.endpoints[0]);
+    assert!(said.contains("an alarm of another migration"), "{said}");
+}
+
+/// What Kubernetes does all day: leases with hundreds of keys end, and history is compacted. Then the new cluster is lost.
+#[test]
+fn etcd_is_kept_in_sync_and_goes_on_when_the_new_cluster_is_gone() {
+    let etcd = EtcdProcess::start();
+    let old = Etcdctl::at(&etcd.url);
+    old.put("a", "1");
+    let mut cluster = TestCluster::dev(&["--bcrypt-cost", "4"]);
+    let new = Etcdctl::of(&cluster);
+    let mut this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    _ = this.follow("behind").interrupt().remaining_output();
+    let (done, said) = this.run(&["cut-over"]);
+    assert!(done, "{said}");
+    // A user takes no revision.
+    new.lines(&["user", "add", "late:pass"]);
+    let (done, said) = this.run(&["undo"]);
+    assert!(!done && said.contains("users or roles have changed"), "{said}");
+    // An undo that is killed while it waits for late writes leaves both sides closed.
+    this.closes_new_side();
+    let (done, said) = this.run(&["cut-over"]);
+    assert!(done, "{said}");
+    new.put("clients", "stay");
+    let running = this.follow("behind");
+
+    // Every other key is on the lease.
+    let granted = new.lines(&["lease", "grant", "600"]);
+    let lease = granted[0].split(' ').nth(1).expect("its id");
+    for first in (0..400).step_by(100) {
+        let with = |key: usize| if key.is_multiple_of(2) { format!("--lease={lease}") } else { String::new() };
+        let puts: String = (first..first + 100).map(|key| format!("put events/{key:03} 1 {}\n", with(key))).collect();
+        new.lines_with(&["txn"], &format!("\n{puts}\n\n"));
+    }
+    new.lines(&["lease", "revoke", lease]);
+    new.lines_with(&["txn"], "\nput left nothing\ndel events/ --prefix\n\n\n");
+    let newest = new.revision_of("left");
+    this.reaches(newest);
+    new.lines(&["compaction", &newest.to_string()]);
+    drop(running);
+    let running = this.follow("behind");
+    wait_for("etcd to be compacted, too", || {
+        let user = format!("--user=root:{}", this.noted()["password"].as_str().expect("text"));
+        let past = old.output(&[&user, "get", "a", &format!("--rev={}", newest - 1)], b"");
+        String::from_utf8_lossy(&past.stderr).contains("has been compacted").then_some(())
+    });
+    new.put("last", "1");
+    this.reaches(new.revision_of("last"));
+    _ = running.interrupt().remaining_output();
+
+    let (done, said) = this.run(&["undo"]);
+    assert!(!done && said.contains("has users"), "etcd would serve everyone: {said}");
+    let seems_gone =
+        |this: &MigrateRun| !this.run(&["undo", "--new-side-is-gone"]).1.contains("still accepts connections");
+    assert!(!seems_gone(&this));
+    // A paused server is not gone, even if --to does not name it.
+    cluster.process("dev").pause().expect("it can be paused");
+    let to = std::mem::replace(&mut this.to, free_url());
+    assert!(!seems_gone(&this));
+    this.to = to;
+    cluster.process("dev").resume().expect("it goes on");
+    new.put("still", "open");
+    // It has not gone either if it wants to know who asks.
+    new.lines(&["user", "add", "root:secret"]);
+    new.lines(&["user", "grant-role", "root", "root"]);
+    new.lines(&["auth", "enable"]);
+    assert!(!seems_gone(&this));
+    drop(cluster);
+    assert!(!this.run(&["undo", "--lose-writes"]).0, "it may only be out of reach");
+    assert!(old.error(&["get", "a"], b"").contains("user name is empty"));
+    let (done, said) = this.run(&["undo", "--new-side-is-gone"]);
+    assert!(done && said.contains(&format!("everything up to revision {}", newest + 1)), "{said}");
+    assert_eq!([old.get("last"), old.get("still")].concat(), ["last", "1"]);
+    assert_eq!(old.lines(&["get", "events/", "--prefix"]), Vec::<String>::new());
+    old.put("goes", "on");
+}
+
+#[test]
+fn no_server_of_the_new_side_is_passed_over_and_leases_outlive_the_way_back() {
+    let mut etcd = EtcdProcess::start();
+    let old = Etcdctl::at(&etcd.url);
+    // Long enough for the time between two commands on a busy machine.
+    let lease = old.lines(&["lease", "grant", "30"])[0].split(' ').nth(1).expect("its id").to_owned();
+    let keep_alive = |server: &Etcdctl| RunningProgram::start(server.command().args(["lease", "keep-alive", &lease]));
+    old.lines(&["put", "svc/x", "up", "--lease", &lease]);
+    let alive = keep_alive(&old);
+    let mut cluster = TestCluster::servers(&[]);
+    let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    _ = this.follow("behind").interrupt().remaining_output();
+    let (done, said) = this.run(&["cut-over"]);
+    assert!(done, "{said}");
+    let new = Etcdctl::at(&cluster.endpoints[0]);
+    let _alive = keep_alive(&new);
+    alive.kill();
+
+    wait_for("the lease to run out at etcd", || {
+        let left = old.lines(&["lease", "timetolive", &lease]).concat();
+        (left.contains("already expired") || left.contains("remaining(-")).then_some(())
+    });
+    // The last stage is that of an undo that was killed before it had reopened etcd.
+    this.closes_new_side();
+    for stage in ["moved", "undoing"] {
+        this.is_at(stage);
+        let (done, said) = this.run(&["undo"]);
+        assert!(!done && said.contains("a lease has expired at the old side"), "{said}");
+    }
+    let (done, said) = this.run(&["undo", "--new-side-is-gone"]);
+    assert!(!done && said.contains("still accepts connections"), "{said}");
+    // That of a follow that was killed before it had changed anything at etcd.
+    this.is_at("returning");
+    etcd.restart();
+
+    cluster.process("n3").pause().expect("it can be paused");
+    let (done, said) = this.run(&["undo"]);
+    assert!(!done && said.contains("n3") && said.contains("does not respond"), "{said}");
+    // The new side is open again.
+    new.put("clients", "stay");
+    cluster.process("n3").resume().expect("it goes on");
+    let (done, said) = this.run(&["undo"]);
+    assert!(done, "{said}");
+    assert_eq!([old.get("svc/x"), old.get("clients")].concat(), ["svc/x", "up", "clients", "stay"]);
+    for endpoint in &cluster.endpoints {
+        assert!(Etcdctl::at(endpoint).error(&["put", "late", "1"], b"").contains("corrupt cluster"));
+    }
+}
+
+/// etcd may compact as often as it likes while its snapshot is copied. Later, one side after the other is given up.
+#[test]
+fn what_etcd_compacts_while_its_snapshot_is_copied_is_not_missed() {
+    let mut etcd = EtcdProcess::start();
+    let old = Etcdctl::at(&etcd.url);
+    let value = "x".repeat(1_000_000);
+    for key in 0..30 {
+        old.lines_with(&["put", &format!("large/{key}")], &value);
+    }
+    let mut cluster = TestCluster::dev(&[]);
+    let mut this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    let running = this.follow("the snapshot has");
+    cluster.process("dev").pause().expect("it can be paused");
+    (0..3).for_each(|round| old.put("small", &round.to_string()));
+    let newest = old.revision_of("small");
+    old.lines(&["compaction", &newest.to_string()]);
+    cluster.process("dev").resume().expect("it goes on");
+    assert!(running.line().contains("follows from revision"), "it was not copied yet");
+    this.reaches(newest);
+    _ = running.interrupt().remaining_output();
+    // The new side has never been open, so it is not needed to undo a cut-over that was killed.
+    this.is_at("moving");
+    let to = std::mem::replace(&mut this.to, free_url());
+    let (done, said) = this.run(&["cut-over"]);
+    assert!(!done && said.contains("the old side may still reject writes"), "{said}");
+    this.to = to;
+    cluster.process("dev").pause().expect("it can be paused");
+    let (done, said) = this.run(&["undo"]);
+    assert!(done && said.contains("continues with the same new cluster"), "{said}");
+    assert!(!old.lines(&["lease", "list"]).contains(&CLAIM.to_owned()), "the notes may be deleted now");
+    cluster.process("dev").resume().expect("it goes on");
+    let (done, said) = this.run(&["cut-over"]);
+    assert!(done, "{said}");
+    let new = Etcdctl::of(&cluster);
+    assert_eq!(new.get("small"), ["small", "2"]);
+    // A cut-over that was killed does not know which leases it has granted.
+    (0..2).for_each(|_| grant_as_a_cut_over_does(&cluster.endpoints[0]));
+    assert!(leases(&new).contains(&format!("{:016x}", 77)));
+
+    // The next sequencer skips the revisions that this one has reserved, which are always at least 500. etcd has to take each of them.
+    cluster.process("dev").kill().expect("it can be killed");
+    cluster.process("dev").restart().expect("it starts again");
+    cluster.wait_healthy();
+    new.put("small", "3");
+    let skipped = new.revision_of("small") - newest;
+    assert!(skipped > 100, "{skipped} revisions");
+    let running = this.follow("behind");
+    this.reaches(newest + skipped);
+    _ = running.interrupt().remaining_output();
+
+    // No other cluster than that of the move is touched.
+    let from = std::mem::replace(&mut this.from, this.to.clone());
+    let (done, said) = this.run(&["undo"]);
+    assert!(!done && said.contains("belongs to a migration"), "{said}");
+    this.from = from;
+
+    new.put("small", "lost");
+    let (done, said) = this.run(&["undo", "--lose-writes"]);
+    assert!(done && said.contains(&format!("everything up to revision {}", newest + skipped)), "{said}");
+    assert_eq!(old.get("small"), ["small", "3"]);
+    old.put("goes", "on");
+    assert!(new.error(&["put", "late", "1"], b"").contains("corrupt cluster"));
+
+    // As if an undo had been killed after closing the new side. Then etcd is lost.
+    this.is_at("returning");
+    etcd.process.kill().expect("it can be killed");
+    let (done, said) = this.run(&["cut-over"]);
+    assert!(done, "{said}");
+    new.put("clients", "stay");
+}
+
+/// The first cut-over is killed while it grants leases. During the second move, etcd is lost.
+#[test]
+fn a_cluster_that_may_have_leases_follows_no_more_and_one_that_has_lost_its_etcd_can_be_opened() {
+    let mut etcd = EtcdProcess::start();
+    let old = Etcdctl::at(&etcd.url);
+    old.put("a", "1");
+    let cluster = TestCluster::dev(&[]);
+    let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    _ = this.follow("behind").interrupt().remaining_output();
+    // This one has ended at etcd since.
+    grant_as_a_cut_over_does(&cluster.endpoints[0]);
+    this.is_at("granting");
+    let (done, said) = this.run(&["cut-over"]);
+    assert!(!done && said.contains("only the new side has the lease 4d"), "{said}");
+    assert!(said.contains("start again with empty directories"), "{said}");
+    assert!(this.run(&["follow"]).1.contains("this migration was undone"));
+    drop(cluster);
+
+    let lease = old.lines(&["lease", "grant", "600"])[0].split(' ').nth(1).expect("its id").to_owned();
+    old.lines(&["put", "leased", "1", "--lease", &lease]);
+    let newest = old.revision_of("leased");
+    let cluster = TestCluster::dev(&[]);
+    let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    let running = this.follow("behind");
+    this.reaches(newest);
+    _ = running.interrupt().remaining_output();
+    let without_etcd = ["cut-over", "--old-side-is-gone"];
+    let (done, said) = this.run(&without_etcd);
+    assert!(!done && said.contains("still accepts connections"), "{said}");
+    etcd.process.kill().expect("it can be killed");
+    assert!(this.run(&["cut-over"]).1.contains("--old-side-is-gone"));
+    let (done, said) = this.run(&without_etcd);
+    assert!(done && said.contains(&format!("everything up to revision {newest} ")), "{said}");
+    let new = Etcdctl::of(&cluster);
+    assert_eq!(new.get("a"), ["a", "1"]);
+    let left = new.lines(&["lease", "timetolive", &lease, "--keys"]);
+    assert!(left[0].contains("granted with TTL(60s)") && left[0].contains("leased"), "{left:?}");
+    new.put("clients", "go on");
+    assert!(new.revision_of("clients") > newest + 1_000_000_000, "clients may have seen revisions that are lost");
+    assert!(this.run(&without_etcd).1.contains("this migration is finished"));
+}
+
+/// Whichever command of the page is repeated, clients stay on the side that it names.
+#[test]
+fn the_commands_of_the_manual_can_each_be_given_twice_and_leave_etcd_as_it_was() {
+    let commands =
+        PAGE.lines().filter_map(|line| line.trim().strip_prefix("$ braid migrate ")?.strip_suffix(" $NOTES"));
+    let commands: Vec<&str> = commands.collect();
+    assert_eq!(commands, ["follow", "cut-over", "follow", "undo"]);
+    let (etcd, cluster) = (EtcdProcess::start(), TestCluster::dev(&[]));
+    let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
+    let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    let (mut open, mut closed, mut written) = (&old, &new, Vec::new());
+    for (step, command) in commands.into_iter().flat_map(|command| [command; 2]).enumerate() {
+        match (command, step % 2) {
+            ("follow", _) => {
+                _ = this.follow("behind").interrupt().remaining_output();
+                if step > 1 {
+                    this.rejects(&["cut-over"], "clients use the new side already");
+                }
+            }
+            ("cut-over", 0) => {
+                this.does(&[command]);
+                (open, closed) = (&new, &old);
+            }
+            ("cut-over", _) => this.rejects(&[command], "clients use the new side already"),
+            _ => {
+                assert!(this.does(&[command]).contains("the state directory can be deleted"));
+                (open, closed) = (&old, &new);
+            }
+        }
+        let key = format!("step/{step}");
+        open.put(&key, command);
+        written.extend([key, command.to_owned()]);
+        assert!(!closed.output(&["put", "late", "1"], b"").status.success(), "after {command}, step {step}");
+    }
+    drop((this, cluster));
+    assert_eq!(old.lines(&["get", "", "--prefix"]), written);
+    assert_eq!(old.lines(&["lease", "list"]), ["found 0 leases"]);
+    assert!([["user", "list"], ["role", "list"], ["alarm", "list"]].iter().all(|list| old.lines(list).is_empty()));
+}
+
+#[test]
+fn an_etcd_belongs_to_one_move_at_a_time() {
+    let etcd = EtcdProcess::start();
+    let old = Etcdctl::at(&etcd.url);
+    old.put("a", "1");
+    let clusters = [TestCluster::dev(&[]), TestCluster::dev(&[])];
+    let [first, second] = clusters.each_ref().map(|cluster| MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
+    _ = second.follow("behind").interrupt().remaining_output();
+    first.rejects(&["follow"], "belongs to another migration");
+    second.does(&["undo"]);
+    _ = first.follow("behind").interrupt().remaining_output();
+    second.does(&["undo"]);
+    second.rejects(&["cut-over"], "belongs to another migration");
+    first.does(&["cut-over"]);
+    assert_eq!(Etcdctl::at(&first.to).lines(&["lease", "list"]), ["found 0 leases"], "the claim is not copied");
+    // The later stages are those of a cut-over that was killed.
+    for stage in ["following", "moving", "granting"] {
+        second.is_at(stage);
+        second.rejects(&["cut-over"], "an alarm of another migration");
+    }
+    second.rejects(&["undo"], "still blocks writes");
+    assert!(is_closed(&old, &[]) && is_closed(&Etcdctl::at(&second.to), &[]));
+
+    _ = first.follow("behind").interrupt().remaining_output();
+    second.is_at("following");
+    let user = format!("--user=root:{}", first.noted()["password"].as_str().expect("text"));
+    second.rejects(&["cut-over", &user], "belongs to another migration");
+    first.does(&["undo", "--lose-writes"]);
+    old.put("a", "2");
+    assert_eq!(old.lines(&["lease", "list"]), ["found 0 leases"]);
+}
+
+#[test]
+fn of_two_moves_into_one_cluster_the_later_one_gives_way() {
+    let etcd = EtcdProcess::start();
+    Etcdctl::at(&etcd.url).put("a", "1");
+    let cluster = TestCluster::dev(&[]);
+    let [first, second] = [(); 2].map(|()| MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
+    _ = first.follow("behind").interrupt().remaining_output();
+    // The second one has found the cluster empty, too, and has raised its fence a moment later.
+    let mut notes = first.noted();
+    notes["id"] = 7.into();
+    std::fs::write(second.notes.path().join("migration.json"), notes.to_string()).expect("room");
+    second.is_at("begun");
+    second.closes_new_side();
+
+    first.rejects(&["cut-over"], "an alarm of another migration");
+    second.rejects(&["follow"], "another migration");
+    first.does(&["cut-over"]);
+    let new = Etcdctl::of(&cluster);
+    new.put("a", "2");
+
+    // Its fence arrives only after the first one has finished.
+    second.closes_new_side();
+    second.does(&["undo"]);
+    wait_for("the new side to accept writes", || (!is_closed(&new, &[])).then_some(()));
+}
+
+/// The new cluster crashes after the first move, and has a write after the second one.
+#[test]
+fn etcd_assigns_no_revision_that_clients_have_seen_and_can_move_again() {
+    let etcd = EtcdProcess::start();
+    let old = Etcdctl::at(&etcd.url);
+    old.put("a", "1");
+    let before = keys(&old, &[]);
+    let mut cluster = TestCluster::dev(&[]);
+    let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    this.cuts_over();
+    cluster.process("dev").kill().expect("it can be killed");
+    cluster.process("dev").restart().expect("it starts again");
+    cluster.wait_healthy();
+    let seen = newest_revision(&Etcdctl::of(&cluster));
+    assert!(seen > newest_revision(&old));
+    this.does(&["undo"]);
+    assert!(newest_revision(&old) >= seen);
+    assert_eq!([keys(&old, &[]), keys(&old, &["--rev=2"])], [before.clone(), before], "nothing is added or compacted");
+    drop(cluster);
+
+    // Version 0.1.0 left this key behind.
+    old.lines_with(&["txn"], "\nput \"\\x00braid migrate, void\" x\n\n\n");
+    assert!(keys(&old, &[])[0]["key"].as_str().is_some_and(|key| key.starts_with("AGJyYWlk")));
+    let cluster = TestCluster::dev(&[]);
+    let (new, this) = (Etcdctl::of(&cluster), MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
+    this.cuts_over();
+    new.put("a", "lost");
+    let next = format!("--rev={}", newest_revision(&new) + 1);
+    this.does(&["undo", "--lose-writes"]);
+    assert!(old.error(&["get", "a", &next], b"").contains("has been compacted"), "so a watch from there ends");
+}
+
+#[test]
+fn an_outdated_copy_of_the_notes_opens_no_second_side() {
+    let etcd = EtcdProcess::start();
+    let cluster = TestCluster::dev(&[]);
+    let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
+    old.put("a", "1");
+    let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    this.cuts_over();
+    for stage in ["moving", "granting", "undoing"] {
+        this.is_at(stage);
+        this.rejects(&["undo"], "outdated copy");
+        assert!(is_closed(&old, &[]), "{stage}");
+    }
+    this.is_at("moved");
+    this.does(&["undo", "--lose-writes"]);
+    for (stage, command) in [("moved", "cut-over"), ("returning", "undo"), ("returning", "cut-over")] {
+        this.is_at(stage);
+        this.rejects(&[command], "outdated copy");
+        assert!(is_closed(&new, &[]), "{command} at {stage}");
+        old.put("a", stage);
+    }
+}
+
+#[test]
+fn a_client_that_passes_the_lock_on_etcd_is_expected_and_stopped() {
+    let etcd = EtcdProcess::start();
+    let (old, cluster) = (Etcdctl::at(&etcd.url), TestCluster::dev(&[]));
+    old.put("a", "1");
+    let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    this.cuts_over();
+    let files = CertificateDir::new();
+    files.sign("mover", 1);
+    let (cert, key) = (files.path("mover"), files.path("mover-key"));
+    let follow = ["follow", "--from-cert", &cert, "--from-key", &key];
+    this.rejects(&follow, "common name root");
+    assert!(is_closed(&old, &[]));
+
+    let running = RunningProgram::start(this.command(&follow).arg("--no-root-certificate"));
+    while !running.line().contains("behind") {}
+    // etcd treats the password like such a certificate.
+    let root = format!("--user=root:{}", this.noted()["password"].as_str().expect("text"));
+    old.lines(&[&root, "put", "a", "foreign"]);
+    wait_for("the write to be noticed", || (this.noted()["has_diverged"] == true).then_some(()));
+    drop(running);
+    this.rejects(&["follow"], "can no longer be kept in sync");
+    assert!(is_closed(&old, &[&root]));
+    this.does(&["undo", "--lose-writes"]);
+    old.put("a", "2");
+}
+
+#[test]
+fn a_cluster_is_backed_up_only_once_it_has_been_opened() {
+    let etcd = EtcdProcess::start();
+    Etcdctl::at(&etcd.url).put("a", "1");
+    let cluster = TestCluster::dev(&[]);
+    let (new, this) = (Etcdctl::of(&cluster), MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
+    _ = this.follow("behind").interrupt().remaining_output();
+    let file = cluster.path("saved");
+    let save = ["snapshot", "save", &file];
+    assert!(new.error(&save, b"").contains("being filled by braid migrate"));
+    this.does(&["cut-over"]);
+    // What etcd lacks can still be saved.
+    this.does(&["undo", "--lose-writes"]);
+    assert!(new.output(&save, b"").status.success());
+}
+
+/// Gives the new side these keys, as created at `revision`, in place of what etcd has at that revision.
+fn replicate_wrongly(this: &MigrateRun, revision: i64, puts: &[(&'static str, &'static str)]) {
+    let change = |(sub, &(key, value)): (u32, &(&'static str, &'static str))| {
+        let (key, value) = (key.into(), value.into());
+        let kv = KeyValue { key, value, create_revision: revision, mod_revision: revision, version: 1, lease: 0 };
+        RestoredChange { kv: Some(kv), sub, deleted: false }
+    };
+    let txns = vec![RestoredTxn { revision, changes: (0..).zip(puts).map(change).collect() }];
+    send_step(&this.to, RestorePart { txns, ..RestorePart::default() });
+    this.note("revision", revision.into());
+}
+
+#[test]
+fn cut_over_finds_wrong_values_with_the_same_crc_and_extra_or_missing_keys() {
+    // Changed keys are read in transactions.
+    let (etcd, cluster) = (EtcdProcess::with_flags(&["--max-txn-ops=2"]), TestCluster::dev(&[]));
+    let (old, this) = (Etcdctl::at(&etcd.url), MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
+    old.put("a", "1");
+    _ = this.follow("behind").interrupt().remaining_output();
+    // Before the fence, the scan finds it. Behind the fence, all keys were compared up to the revision before.
+    let finds = |revision: i64, in_scan: &str, behind_fence: &str| {
+        this.rejects(&["cut-over"], in_scan);
+        this.note("compared", serde_json::json!({"next_key": null, "revision": revision - 1, "scanned": 1}));
+        this.is_at("moving");
+        this.rejects(&["cut-over"], behind_fence);
+        assert!(!is_closed(&old, &[]) && this.noted()["compared"].is_null());
+    };
+    let [right, wrong] = SAME_CRC;
+    old.put("record", right);
+    replicate_wrongly(&this, 3, &[("record", wrong)]);
+    ["b", "c", "d"].iter().for_each(|key| old.put(key, "1"));
+    let differs = "record has revision 3 on the old side, and 3 on the new side, and the values differ";
+    finds(3, differs, differs);
+
+    old.put("e", "1");
+    replicate_wrongly(&this, 7, &[("e", "1"), ("extra", "1")]);
+    finds(7, "only the new side has extra", "has 6 keys, and the new side (--to) has 7");
+
+    old.put("absent", "1");
+    this.note("revision", 8.into());
+    finds(8, "only the old side has absent", "only the old side has absent");
+}
+
+#[test]
+fn cut_over_survives_compactions_and_reads_only_changed_keys_behind_the_fence() {
+    const VALUE_BYTES: usize = 1_000;
+    const KEYS: usize = 5_000;
+    let (etcd, cluster) = (EtcdProcess::start(), TestCluster::dev(&["--regions", "4"]));
+    let (old, this) = (Etcdctl::at(&etcd.url), MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let mut client = runtime.block_on(Client::connect([&etcd.url], None)).expect("a client");
+    for first in (0..KEYS).step_by(100) {
+        let puts: Vec<_> =
+            (first..first + 100).map(|key| TxnOp::put(format!("k/{key}"), [b'v'; VALUE_BYTES], None)).collect();
+        runtime.block_on(client.txn(Txn::new().and_then(puts))).expect("written");
+    }
+    _ = this.follow("behind").interrupt().remaining_output();
+    let metric = |name| counted(&etcd.url, name).expect("a metric of etcd");
+    let watchers = || metric("etcd_debugging_mvcc_watcher_total");
+    wait_for("the watch to end", || (watchers() == 0.0).then_some(()));
+    let sent = || metric("etcd_network_client_grpc_sent_bytes_total");
+    let before = sent();
+
+    let running = RunningProgram::start(&mut this.command(&["cut-over"]));
+    wait_for("the comparison to begin", || (watchers() == 2.0 || this.noted()["stage"] != "following").then_some(()));
+    let changes = [
+        TxnOp::put("!new", "1", None),
+        TxnOp::put("k/0", "changed", None),
+        TxnOp::put("~new", "1", None),
+        TxnOp::delete("k/1", None),
+    ];
+    let disturbed = runtime.block_on(async {
+        let written = client.txn(Txn::new().and_then(changes)).await?;
+        client.compact(written.header().expect("a header").revision(), None).await
+    });
+    // The cut-over may have been faster.
+    assert!(disturbed.as_ref().err().is_none_or(|why| why.to_string().contains("corrupt cluster")), "{disturbed:?}");
+    let said = running.remaining_output();
+    let passes = (sent() - before) / (KEYS * VALUE_BYTES) as f64;
+    assert!((1.0..2.0).contains(&passes), "etcd's keys were read {passes} times: {said:?}");
+    assert!(keys(&Etcdctl::of(&cluster), &[]) == keys(&old, &[]));
+}
+
+fn grant_as_a_cut_over_does(url: &str) {
+    let lease = RestoredLease { id: 77, ttl: 600, keys: Vec::new() };
+    send_step(url, RestorePart { leases: vec![lease], ..RestorePart::default() });
+}
+
+fn send_step(url: &str, part: RestorePart) {
+    let granted = async {
+        let mut client = RestorationClient::connect(url.to_owned()).await.expect("a connection");
+        let step = futures::stream::iter([RestoreStep { part: Some(part), again: true }]);
+        let mut responses = client.restore_steps(step).await.expect("a stream").into_inner();
+        responses.message().await.expect("it is granted").expect("an answer")
+    };
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(granted);
+}

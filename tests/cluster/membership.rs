@@ -1,0 +1,7 @@
+//! Members, stores and proxies join, leave and change their addresses.
+
+pub(crate) mod addresses;
+mod discovery;
+mod join;
+pub(crate) mod members;
+mod readiness;

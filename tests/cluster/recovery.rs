@@ -1,0 +1,6 @@
+//! Recovery from quorum loss, and from lost or corrupted data.
+
+mod corruption;
+mod empty_data_dir;
+mod partial_data_dir;
+mod quorum_loss;

@@ -1,0 +1,8 @@
+//! TLS, authentication, access to ports and the audit log.
+
+mod access;
+mod audit;
+mod auth;
+mod inherited_guards;
+mod peer_tls_rollout;
+pub(crate) mod tls;
