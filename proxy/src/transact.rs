@@ -1,4 +1,4 @@
-//! Transactions over several regions: the coordinator's part. `docs/decisions/0004-transactions.md` describes the protocol step by step,
+//! Transactions over several regions: the coordinator's part. `docs/decisions/0004-two-phase-commit.md` describes the protocol step by step,
 //! with its crash points. The regions' part is in their pipeline.
 //!
 //! ```text

@@ -1,5 +1,5 @@
 //! JSON Web Tokens, signed with keys that administrators provide: `--auth-token jwt,sign-method=...`. The claims are the same as etcd's:
-//! username, revision, exp. `docs/decisions/0030-libraries.md` says why no JWT crate is used.
+//! username, revision, exp. `docs/decisions/0030-custom-json-and-jwt.md` says why no JWT crate is used.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Teams: the sets of stores on which a large cluster keeps its regions (`docs/decisions/0027-teams.md`).
+//! Teams: the sets of stores on which a large cluster keeps its regions (`docs/decisions/0027-copysets-and-scaling.md`).
 //!
 //! 1. Each store has a few points on a consistent-hash ring, by its data weight.
 //! 2. Each point begins a team. The further members are the next stores on the ring that are as far from the earlier ones as labels allow.
