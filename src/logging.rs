@@ -1,7 +1,7 @@
 //! The log, on stderr unless `--log-outputs` says otherwise: stdout is for the output of commands.
 //!
 //! ```text
-//! tracing ─► one line each ─► Outlet (bounded, never blocks) ─► its thread ─► Repeats ─► stderr, files
+//! tracing ─► one line each ─► LogLineQueue (bounded, never blocks) ─► its thread ─► RepeatSuppressor ─► stderr, files
 //! ```
 //!
 //! stderr may be a file on a full disk, a pipe that is no longer read, or one whose reader hangs. None of that is a reason to stop serving,

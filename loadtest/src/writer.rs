@@ -23,7 +23,7 @@ use crate::final_state;
 use crate::session::{RetrySession, SessionPool, SessionRetryPolicy};
 use crate::wait_times::{self, WaitRecorder};
 
-/// Pause after a failure, because endpoints that are down reject at once.
+/// Pause after a failure, because endpoints that are down refuse connections at once.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// What to write, and where.

@@ -2,7 +2,7 @@
 //! `planner`.
 //!
 //! ```text
-//!  heartbeats ──────────────► Dispatch ──► Planner ──► Queue ──► send ───► the region's leader
+//!  heartbeats ────► OperatorDispatcher ──► Planner ──► OrderQueue ──► send ───► the region's leader
 //!  replicated state ── sync ─────┘ one tick a second    one order per operator    │
 //!       stores, weights, labels, drains, settings, pauses                         │
 //!                                   ▲                                             │

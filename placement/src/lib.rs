@@ -1,26 +1,26 @@
 //! The placement driver: assigns regions to stores, and revisions to writes. One raft group of 1 to 7 members.
 //!
 //! ```text
-//!  pure                                            shell
-//!  sequencer    revisions, windows, handover  ◄──  local_sequencer  lease, windows through raft, NumberService
-//!  state        what all members agree on     ◄──  machine     the host's state machine: propose and get the result
-//!  bootstrap    the first regions             ◄──  founding    what the leader does in a new cluster
-//!  planner      where regions are and         ◄──  dispatch    passes reports to it, and sends its orders
-//!               where they should be               orders      how stores receive orders
-//!  presence     which processes are alive     ◄──  service     gRPC: Placement, Sequencer, Admin, Members
-//!  overview     what heartbeats need to know about all stores
-//!  readiness    whether a server has its data
-//!                                                  compaction  the boundary below which history may be discarded
-//!                                                  chronicler  records events in the `event_log`, and copies it to all members
-//!                                                  replica_check  compares replicas in the background
-//!                                                  leader      what the modules above share
-//!                                                  planning    the thread that uses the leader's memory
-//!                                                  last_hour   what proxies and stores report about calls, load and vitals
-//!                                                  proxies     the member list that clients see
-//!                                                  membership  who takes part, as which peer; adding and removing members; alarms
-//!  recovery     from which replicas to continue after a quorum is lost for good
-//!                                                  users       changes of users and roles, and which proxies have them
-//!                                                  placement   one member: open, follow changes of its raft role, stop
+//!  pure                                                shell
+//!  sequencer        revisions, windows, handover  ◄──  local_sequencer  lease, windows through raft, InProcessSequencer
+//!  state            what all members agree on     ◄──  state_machine    the host's state machine: propose and get the result
+//!  bootstrap        the first regions             ◄──  init_cluster     what the leader does in a new cluster
+//!  planner          where regions are and         ◄──  dispatch         passes reports to it, and sends its orders
+//!                   where they should be               orders           how stores receive orders
+//!  liveness         which processes are alive     ◄──  service          gRPC: Placement, Sequencer, Admin, Members
+//!  store_overview   what heartbeats need to know about all stores
+//!  readiness        whether a server has its data
+//!                                                      compaction       the boundary below which history may be discarded
+//!                                                      event_recorder   records events in the `event_log`, and copies it to all members
+//!                                                      replica_check    compares replicas in the background
+//!                                                      context          what the modules above share
+//!                                                      planning_thread  the thread that uses the leader's memory
+//!                                                      last_hour        what proxies and stores report about calls, load and vitals
+//!                                                      proxies          the member list that clients see
+//!                                                      membership       who takes part, as which peer; adding and removing members; alarms
+//!  unsafe_recovery  from which replicas to continue after a quorum is lost for good
+//!                                                      users            changes of users and roles, and which proxies have them
+//!                                                      placement        one member: open, follow changes of its raft role, stop
 //! ```
 //!
 //! Only what could not be learned from anyone else is replicated. Regions, the state of stores, and which processes are alive are in the

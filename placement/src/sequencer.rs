@@ -4,10 +4,10 @@
 //! ```text
 //!  in                                              out
 //!  begin(term, applied record)      ┐             ┌ Window{epoch, end}: to be committed by placement's group
-//!  on_window(window, committed)     │             │ Started{holes}: it serves from now on
+//!  on_window(window, committed)     │             │ SequencerStarted{holes}: it serves from now on
 //!  prepare(request) ──pause──┐      ├─ Sequencer ─┤
 //!  release(prepared, lease) ◄┘      │             │ NumberAnswer: numbers, or a refusal that says what to do
-//!  stop() / step_down(leader)       ┘             └ Handover{last}: to be committed before leadership is transferred
+//!  stop() / step_down(leader)       ┘             └ SequencerHandover{last}: to be committed before leadership is transferred
 //! ```
 //!
 //! From one change of leader to the next:

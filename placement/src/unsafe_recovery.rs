@@ -1,8 +1,8 @@
 //! The way back from a lost quorum: keys without a majority continue from the newest copy that is left.
 //!
 //! ```text
-//!  stores ──► census ──► plan ──► decision, one entry of placement's log ──► stores with a chosen replica, by their heartbeats
-//!                          ▲      the lost stores are refused from now on     1. continue from it alone (`braid_host`'s `force`)
+//!  stores ─► inventory ─► plan ─► decision, one entry of placement's log ──► stores with a chosen replica, by their heartbeats
+//!                          ▲      the lost stores are refused from now on     1. continue from it alone (`braid_host`'s `unsafe_recovery`)
 //!  administrator: what is lost                                                2. lead, once all others are ready
 //! ```
 //!

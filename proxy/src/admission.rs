@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!            ┌─ below the `limit` ─────────► in progress ─► it ends or waits for a lock ─► its slot is free
-//!   enter ───┴─ `fair_queue` ─┬─ its turn ───────────┘
-//!                        └─ its deadline nears: rejected
+//!   enter ───┴─ `fair_queue` ─┬─ its turn ──────┘
+//!                             └─ its deadline nears: rejected
 //! ```
 //!
 //! Each store has a *lane* for each [`CallClass`] of calls, so a flooded store or a slow class delays no other. Only measured [`Saturation`]

@@ -1,9 +1,9 @@
 //! Authentication and authorisation: users and roles as this proxy knows them, and the checks that all requests pass.
 //!
 //! ```text
-//!   placement ──► follow ──► book ◄── Caller::asks ◄── every service
-//!                             ▲
-//!   token, certificate ──► tokens ──► name
+//!   placement ──► long_poll ──► AuthStore ◄── Caller::authorize ◄── every service
+//!                                 ▲
+//!   token, certificate ──────► tokens ──► name
 //! ```
 //!
 //! 1. With authentication off, a request costs one load of an atomic.

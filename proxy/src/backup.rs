@@ -1,7 +1,7 @@
 //! Maintenance.Snapshot: a file with all data of the cluster at one revision, which etcd can read.
 //!
 //! ```text
-//!  bound R ─► regions: pages of versions up to R, by key ─► spool: sorted by revision, on disk ─► file ─► client
+//!  bound R ─► regions: pages of versions up to R, by key ─► spool: sorted by revision, on disk ─► snapshot_file ─► client
 //!               ▲                                              │ compacted so far                  ▲
 //!  hold R ──────┘ leases, users and roles ─────────────────────┴───────────────────────────────────┘
 //! ```

@@ -4,7 +4,7 @@
 //! any time without losing anything except its connections.
 //!
 //! ```text
-//! serve ─► front ─► kv ─► regions (braid_store_client) ─► a region's leader
+//! serve ─► dispatch ─► kv ─► regions (braid_store_client) ─► a region's leader
 //!            ├─► lease ─► the same
 //!            ├─► watch ─► stores, by region
 //!            ├─► recipe ─► kv, lease, watch

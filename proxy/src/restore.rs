@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  is it empty? ─► keys, at their own revisions ─► users ─► no foreign writes? ─► the sequencer goes beyond them ─► compaction
-//!                    │ regions in parallel ([`region_queues`])                                                                    │
+//!                    │ regions in parallel ([`region_queues`])                                                            │
 //!                    └ which regions have keys of which lease ───────────────────────► leases, with their full time ◄─────┘
 //! ```
 //!

@@ -1,7 +1,7 @@
 //! A store: regions of the key space, each a raft group, with etcd's multi-version data under them.
 //!
 //! ```text
-//! proxy ── RegionRequest ──► service ─► region ─► pipeline (pure, store/core) ─► numbers ─► sequencer
+//! proxy ── RegionRequest ──► service ─► region ─► pipeline (pure, store/core) ─► revisions ─► sequencer
 //!                                         │  ▲          │ Propose
 //!                                   read ─┤  │ outcome  ▼
 //!                                         ▼  │        host (raft, log, apply; store/host)

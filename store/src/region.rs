@@ -1,9 +1,9 @@
 //! One region peer: the shell around the pure write path. It carries out the pipeline's effects, and tells the pipeline what happens.
 //!
 //! ```text
-//!   requests, orders, merges ─┐                        ┌─► raft, numbers, answers
-//!   numbers, outcomes ────────┼─► with ─► pipeline ────┤
-//!   the host: `state_machine` ──────┘                        └─► other regions, and followers of this one: [`RegionHooks`]
+//!   requests, orders, merges ──┐                                 ┌─► raft, revisions, responses
+//!   revisions, outcomes ───────┼─► with_pipeline ─► pipeline ────┤
+//!   the host: `state_machine` ─┘                                 └─► other regions, and followers of this one: [`RegionHooks`]
 //! ```
 //!
 //! The modules that do something with regions, such as leases, merges, watches and transactions over several regions, depend on this one.

@@ -1,10 +1,10 @@
 //! The store's side of watches: sends proxies what happens in the regions that are led here (`docs/decisions/0005-watch.md`).
 //!
 //! ```text
-//!  proxy ── WatchOrder ──► Following ─► follow ─┬─► catch_up    past events, from disk, on threads that may block
-//!    ▲                                          ▼
-//!    │                                        live ◄── apply    new events, on the apply thread
-//!    └── WatchFeed ◄── feed ◄──────────────────┴────── flushes  frontiers, after the events that they cover
+//!  proxy ─ WatchOrder ─► FeedHandle ─► subscribe ┬─► catch_up          past events, from disk, on threads that may block
+//!    ▲                                           ▼
+//!    │                                     subscriptions ◄── apply     new events, on the apply thread
+//!    └── WatchFeed ◄── feed ◄────────────────────┴── advance_frontier  frontiers, after the events that they cover
 //! ```
 //!
 //! Deliberately absent: merging regions and holding events back, which the proxy does; and deadlines. A proxy that does not read is left

@@ -1,7 +1,7 @@
 //! Finds out what a cluster did wrong, from the requests and answers of its clients. Uses no network, no clock and no files: a history may
 //! come from real servers or from a simulation, and a few hundred requests are judged in a moment.
 //!
-//! A [`HistoryRecorder`] records puts, gets, transactions, deletes, compactions and watches, and then judges them. In this example, a
+//! A [`HistoryRecorder`] records puts, gets, transactions, deletes, compactions and watches, and then judges them. In this example, an
 //! [`EtcdModel`](model::EtcdModel) of etcd answers:
 //!
 //! ```

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  each write, before and after ───────────────►┐
-//!  each watch: its request, its responses, and  ┤  court: one `watch_checker` for each watch, judged by the `write_log`
+//!  each watch: its request, its responses, and  ┤  run_checker: one `watch_checker` for each watch, judged by the `write_log`
 //!              how it ended                     ┘
 //! ```
 //!

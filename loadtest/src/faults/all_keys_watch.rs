@@ -1,6 +1,6 @@
 //! A watch on all keys that survives all faults of the servers.
 //!
-//! It follows one stream. When that breaks, or is unresponsive for a while, it opens another one at the next endpoint, after the last revision
+//! It follows one stream. When that breaks, or is silent for a while, it opens another one at the next endpoint, after the last revision
 //! that it saw, like a client that must not miss anything. What it saw is judged by `braid_judges::watches::all_keys`.
 
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Watches of all types that are opened and closed all the time, beside some long-lived ones, and a judge that knows every write.
 //!
 //! ```text
-//!  writing ── each write, before and after ──►┐
-//!  clients ── each watch: its request, its ───┤  court: one `case` for each watch, judged by the `truth`
-//!    (line)   responses, how it ended         ┘
+//!  writers ────────── each write, before and after ──►┐
+//!  clients ────────── each watch: its request, its ───┤  run_checker: one `watch_checker` for each watch, judged by the `write_log`
+//!  (checked_stream)   responses, how it ended         ┘
 //! ```
 //!
 //! 1. Writers change keys of their own with transactions whose outcome can always be found out (`writer_keys`). So the truth knows every

@@ -50,6 +50,6 @@ impl KeepAliveClient {
 
 impl fmt::Debug for KeepAliveClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KeepAlives").finish_non_exhaustive()
+        f.debug_struct("KeepAliveClient").finish_non_exhaustive()
     }
 }

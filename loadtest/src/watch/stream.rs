@@ -139,6 +139,6 @@ impl RawWatchStream {
 
 impl fmt::Debug for RawWatchStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WatchStream").field("watches", &self.headers.len()).finish_non_exhaustive()
+        f.debug_struct("RawWatchStream").field("watches", &self.headers.len()).finish_non_exhaustive()
     }
 }

@@ -1,10 +1,10 @@
 //! `braid top`: a live view of the console's first two screens in a terminal.
 //!
 //! ```text
-//!  feed ──QueryResult──► LastState ─┐
-//!                                   ├─► picture (pure): lines ──► terminal
-//!  keys ──Key──────────► View ──────┘
-//!                         └──Query──► feed: what is on the screen is asked for, and nothing else
+//!  poll ──TopQueryResult──► LastState ─┐
+//!                                      ├─► layout (pure): lines ──► terminal
+//!  keys ──KeyPress────────► Viewport ──┘
+//!                            └──TopQuery──► poll: what is on the screen is asked for, and nothing else
 //! ```
 //!
 //! The terminal is not touched before the first response, so a wrong address or password is reported in one line, as by `braid admin`.

@@ -1,7 +1,7 @@
 //! How stores, proxies and the admin command reach placement.
 //!
 //! - [`PlacementClient`]: one method per call. It finds the leader, follows hints to a new one, and retries until the caller's deadline.
-//! - [`RevisionClient`]: gets revisions for this process. It batches, repeats and orders numbering requests (rules N2, N5, N6, Q1).
+//! - [`RevisionClient`]: gets revisions for this process. It batches, repeats and orders revision requests (rules N2, N5, N6, Q1).
 //! - [`RelayRoutes`]: reaches members and stores through another member while the link to them is broken.
 //! - [`report_steps`]: reports the last hour of a proxy, a store or a separate member, with the vitals of its process.
 //!

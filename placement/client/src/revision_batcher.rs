@@ -1,10 +1,10 @@
 //! The sequencer's client as a value: its input is requests and answers, its output one numbering request at a time.
 //!
 //! ```text
-//!  in                                     out
-//!  request(above, count, done)  ┐       ┌ a NumberRequest to send, from next(now), or to send again, from repeat()
-//!  answer(NumberAnswer)         ├─ Core ┤ Dealt: a block for each caller, in order of arrival
-//!  give_up()                    ┘       └ callers that get no number: expired, given up, or drained at the end
+//!  in                                                out
+//!  request(above, count, done)  ┐                  ┌ a NumberRequest to send, from next(now), or to send again, from repeat()
+//!  on_response(NumberAnswer)    ├─ RevisionBatcher ┤ Assigned: a block for each caller, in order of arrival
+//!  give_up()                    ┘                  └ callers that get no number: expired, given up, or drained at the end
 //! ```
 //!
 //! 1. Requests queue in order of arrival.

@@ -1,9 +1,9 @@
 //! The shell around [`crate::revision_batcher`]: local calls, one stream to the leader, deadlines.
 //!
 //! ```text
-//!  caller ── request ──► Core ──┬── no driver, and the local sequencer leads: the caller drives, on its own thread
-//!                               ├── no driver otherwise: the task drives, with the local sequencer or the stream to the leader
-//!                               └── there is a driver: it will find the request in the queue
+//!  caller ── request ──► RevisionBatcher ──┬── no driver, and the local sequencer leads: the caller drives, on its own thread
+//!                                          ├── no driver otherwise: the task drives, with the local sequencer or the stream to the leader
+//!                                          └── there is a driver: it will find the request in the queue
 //! ```
 //!
 //! There is one driver at a time. It sends the requests and runs their callbacks. So callbacks run in the order of the numbers, whichever

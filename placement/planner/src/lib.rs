@@ -2,12 +2,12 @@
 //! in milliseconds go in, orders come out. Placement's `dispatch` is the shell around it.
 //!
 //! ```text
-//!  reports ──► RegionMap ──► schedulers ───► Plan ────► Operators ──► Order ──► the region's leader
-//!              indexes,      propose, or     steps      one per region,            │
-//!              sums          say why not     and goal   limits, history            │
-//!                 ▲                            ▲                                   │
-//!                 │          administrators ───┘                                   │
-//!                 └───────── reports, and what the answer reveals ◄────────────────┘
+//!  reports ──► RegionMap ──► schedulers ───► OperatorPlan ──► OperatorController ──► OperatorOrder ──► the region's leader
+//!              indexes,      propose, or     steps            one operator per region,                    │
+//!              sums          say why not     and goal         limits, history                             │
+//!                 ▲                            ▲                                                          │
+//!                 │          administrators ───┘                                                          │
+//!                 └───────── reports, and what the answer reveals ◄───────────────────────────────────────┘
 //! ```
 //!
 //! 1. `Planner::on_region_report` processes the report of a region's leader and advances the region's operator. `Planner::on_order_response` does the same

@@ -4,7 +4,7 @@
 //!    flag withdraws it.
 //! 2. Nothing happens if this member and those that respond are a majority, if one of them knows a leader, has the same request, or has a
 //!    newer log (rule G1). A member reports its request before it asks the others, so of two members at least one learns of the other's.
-//! 3. The member notes in its directory that entries are lost, and takes its log as the truth (`braid_host`'s `force`). `ACCEPT-LOSS` leaves
+//! 3. The member notes in its directory that entries are lost, and takes its log as the truth (`braid_host`'s `unsafe_recovery`). `ACCEPT-LOSS` leaves
 //!    the same note.
 //! 4. A leader with that note answers nobody until it has made up for the lost entries (`compensate_loss`). A crash before that only repeats it.
 //!    A follower with that note has its leader do so (`report_loss`): it may have been elected without those entries.

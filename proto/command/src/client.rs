@@ -45,7 +45,7 @@ const NEXT_ENDPOINT_AFTER: Duration = Duration::from_millis(1_500);
 const PASSING: [EtcdStatus; 3] = [error::INVALID_AUTH_TOKEN, error::AUTH_OLD_REVISION, error::TOO_MANY_REQUESTS];
 /// The error of a member of etcd that is still a learner.
 const AT_LEARNER: &str = "etcdserver: rpc not supported for learner";
-/// How long a token is used. Servers forget the tokens of users who are unresponsive for five minutes.
+/// How long a token is used. Servers forget the tokens of users who are idle for five minutes.
 const TOKEN_LASTS: Duration = Duration::from_secs(60);
 
 type Token = AsciiMetadataValue;

@@ -99,7 +99,7 @@ impl LogLineTarget {
 
 impl fmt::Debug for LogLineTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lines").field("every", &self.every).finish_non_exhaustive()
+        f.debug_struct("LogLineTarget").field("every", &self.every).finish_non_exhaustive()
     }
 }
 

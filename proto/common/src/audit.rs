@@ -1,6 +1,6 @@
 //! Audit records: who did what, from where, and with which result (`docs/operations/audit.md`).
 //!
-//! A [`AuditRecord`] is filled in while its call runs, and written when it is dropped, so that abandoned calls are recorded too. Its [`AuditKind`] and
+//! An [`AuditRecord`] is filled in while its call runs, and written when it is dropped, so that abandoned calls are recorded too. Its [`AuditKind`] and
 //! result decide whether it goes to the process's log, to the audit file, or nowhere. Fields are copied from requests one by one
 //! ([`Audited`]), which keeps values and passwords out.
 

@@ -1,7 +1,7 @@
 //! Makes every connection between braid's processes, and knows whether each peer answers (rules P1 to P4).
 //!
 //! ```text
-//!   Peer: one for an address ─┬─ its name, which is looked up apart from connecting (`resolver`)
+//!   PoolPeer: one per address ┬─ its name, which is looked up apart from connecting (`resolver`)
 //!                             ├─ one connection that calls share, and one for each stream that carries much ([`PeerChannel`])
 //!                             └─ its state, and its clock
 //! ```
@@ -39,7 +39,7 @@ use tower::{Service, service_fn};
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A peer that owes an answer and sends none for this long is unresponsive.
 const SILENT_AFTER: Duration = Duration::from_millis(400);
-/// A stream that stays unresponsive for this long is broken, even if its peer answers otherwise.
+/// A stream that stays silent for this long is broken, even if its peer answers otherwise.
 pub const MUTE: Duration = Duration::from_secs(10);
 /// A connection on which nothing arrives for this long is pinged.
 const PING: Duration = Duration::from_secs(1);

@@ -1,9 +1,9 @@
 //! TLS on braid's ports and connections: certificates, and who may connect.
 //!
 //! ```text
-//!  files ── pem ──► settings ── build ──► server and client configuration ─┬─► accept: a port's handshakes
-//!     ▲                                        │ certificates               └─► dial: connections to others
-//!     └── Credentials reads them regularly     └─► expiry, for metrics and health
+//!  files ── pem ──► settings ── rustls_config ──► server and client configuration ─┬─► accept: a port's handshakes
+//!     ▲                                                │ certificates              └─► dial: connections to others
+//!     └── TlsCredentials reads them regularly          └─► expiry, for metrics and health
 //! ```
 //!
 //! - Files are accepted in all forms in which people save them ([`pem`]). An error names the flag of the file, and says what to do.

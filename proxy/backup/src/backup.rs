@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  create ─┬─ nothing there, or too old ─► full: all versions at one revision, by key range ─┐
-//!          └─ otherwise ─► changes: events of a watch since the last backup ─────────────────┼─► place: a folder, a bucket
+//!          └─ otherwise ─► incremental: events of a watch since the last backup ─────────────┼─► destination: a directory, a bucket
 //!  follow ─── the same repeatedly, while the watch stays open ───────────────────────────────┘
 //! ```
 //!

@@ -2,8 +2,8 @@
 //! from JSON.
 //!
 //! ```text
-//! bytes that come in ─► Scan: one JSON value ─► read: protobuf ─► the same service as for gRPC
-//!                      text in pieces ◄─ Writer ◄─ protobuf ◄──────────────┘
+//! bytes that come in ─► JsonScanner: one JSON value ─► from_json: protobuf ─► the same service as for gRPC
+//!                       text in pieces ◄─ JsonWriter ◄─ protobuf ◄──────────────┘
 //! ```
 //!
 //! - The mapping follows the descriptors of the proto files ([`Schema`]), and converts directly between text and protobuf.

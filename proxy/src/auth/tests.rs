@@ -263,7 +263,7 @@ async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_ena
     session.on_message(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }, 0);
     assert_eq!(session.take_effects().len(), 1, "it asks for a bound");
     session.on_bound(1, read_revision::ReadBound { revision: 1, compacted: 0 });
-    // `take_in` changes these one after the other.
+    // `on_response` changes these one after the other.
     auth.version.store(auth.version() + 1, Ordering::Release);
     session.recheck_permissions();
     assert_eq!(session.watches(), 1);

@@ -80,7 +80,7 @@ macro_rules! forward {
 
 braid_proto::admin_calls!(forward);
 
-/// The error for an administrator if placement has rejected or not responded.
+/// The error for an administrator if placement has rejected the request or not responded.
 pub fn admin_error(error: ClientError) -> Status {
     match error {
         ClientError::Refused(status) => status,

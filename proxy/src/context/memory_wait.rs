@@ -1,7 +1,7 @@
 //! How a call waits for memory after it has begun: its attempt fails with a [shortage](is_shortage) and releases what it has collected,
 //! and the proxy repeats it. Stores never wait for memory, because the other parts of a request would keep theirs meanwhile.
 //!
-//! Ranges and read-only transactions also take turns (`reread`). Writes do not: each would have to wait for the commit of the one before.
+//! Ranges and read-only transactions also take turns (`kv::read_retry`). Writes do not: each would have to wait for the commit of the one before.
 
 use braid_common::budget::{MemoryCharge, WRITE_COPIES, is_rejection, is_shortage, kv_bytes};
 use braid_proto::etcd::etcdserverpb::RangeResponse;

@@ -2,9 +2,9 @@
 //! followed.
 //!
 //! ```text
-//!  subscribe, want ─┐                        ┌─► upstream to a store ──► feed, lost ─┐
-//!                   ├─► Merge (one lock) ────┤                                       ├─► Merge
-//!  placer ──────────┘     effects            └─► placer: routes, lessons, pauses ────┘
+//!  subscribe, want ─┐                           ┌─► upstream to a store ──► feed, lost ─┐
+//!                   ├─► EventMerger (one lock) ─┤                                       ├─► EventMerger
+//!  placer ──────────┘     effects               └─► placer: routes, lessons, pauses ────┘
 //! ```
 //!
 //! Receivers are called while the lock is held, so [`EventReceiver::take`] must not call the hub, nor wait for code that does. The hub's methods

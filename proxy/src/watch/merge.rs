@@ -1,12 +1,12 @@
 //! The merge as a value: its input is what stores send, its output is what subscriptions receive. No clock, no connection, no thread.
 //!
 //! ```text
-//!  in                                          out
-//!  subscribe, unsubscribe, resume, want ┐      ┌ Place: find out where a piece is followed
-//!  placed, not_placed                   ├ Merge ┤ Follow, Unfollow, Nudge: to a store
-//!  joined, left, events, frontier, lost │      ├ Reached: a wait has ended
-//!  at: the time; check, hand_over       ┘      ├ Broken: a store has broken its promise
-//!                                              └ events, passed to receivers immediately
+//!  in                                                        out
+//!  subscribe, unsubscribe, resume, want      ┐             ┌ Place: find out where a piece is followed
+//!  placed, not_placed, on_connection_lost    ├ EventMerger ┤ Follow, Unfollow, RequestFrontier: to a store
+//!  on_joined, on_left, on_events, frontier   │             ├ Reached: a wait has ended
+//!  set_time, check, hand_over                ┘             ├ Broken: a store has broken its promise
+//!                                                          └ events, passed to receivers immediately
 //! ```
 //!
 //! 1. Subscriptions to the same range share a group, if it has not delivered anything that a new one still needs. Otherwise the new one

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!  in                                        out
-//!  message   from the client                 next_response   for the client, in order
-//!  bound     from the sequencer              take_orders     Bound, Subscribe, Unsubscribe, Resume, WaitFor, Pause
-//!  news, history_begins   from the source
+//!  on_message   from the client              next_response   for the client, in order
+//!  on_bound     from the sequencer           take_effects    Bound, Subscribe, Unsubscribe, Resume, WaitFor, Pause
+//!  on_events, history_begins   from the source
 //!  reached   the progress of subscriptions
 //!  notices_due   the timer of progress_notify
 //! ```
@@ -188,7 +188,7 @@ pub struct WatchSession {
     permissions: Option<WatchPermissions>,
     /// `None` if nothing is counted.
     memory: Option<SessionResources>,
-    /// Whether an [`SessionEffect::Pause`] is under way.
+    /// Whether a [`SessionEffect::Pause`] is under way.
     is_pausing: bool,
     /// How many there were since events were last accepted.
     pauses: u32,
@@ -277,7 +277,7 @@ impl WatchSession {
         self.handle_boundless();
     }
 
-    /// Processes the response to an [`SessionEffect::Bound`].
+    /// Processes the response to a [`SessionEffect::Bound`].
     pub fn on_bound(&mut self, question: u64, bound: ReadBound) {
         self.newest = self.newest.max(bound.revision);
         if let Some(asked) = self.pending_bounds.iter_mut().find(|asked| asked.number == question) {
@@ -401,7 +401,7 @@ impl WatchSession {
         }
     }
 
-    /// The time of an [`SessionEffect::Pause`] is over.
+    /// The time of a [`SessionEffect::Pause`] is over.
     pub fn paused(&mut self) {
         self.is_pausing = false;
         self.resume();

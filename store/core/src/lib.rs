@@ -1,7 +1,7 @@
-//! The pure half of a store: requests, numbers and outcomes go in; changes and effects come out.
+//! The pure half of a store: requests, revisions and outcomes go in; changes and effects come out.
 //!
 //! ```text
-//!   pipeline  write path of a region's leader: queue ─► eval ─► numbers ─► raft entry ─► responses
+//!   pipeline  write path of a region's leader: queue ─► eval ─► revisions ─► raft entry ─► responses
 //!      │
 //!    eval     etcd's transaction semantics on a `view::OverlayView`; knows nothing about the order of requests
 //!      │

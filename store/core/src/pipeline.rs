@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!  events                                         effects
-//!  submit(request) ──► queue ─ evaluate ─► unproposed            Number: request a block of numbers from the sequencer
-//!                                            │ pump
+//!  submit(request) ──► queue ─ evaluate ─► unproposed            RequestRevisions: request a block of revisions from the sequencer
+//!                                            │ drive
 //!                                          batch ───────────►   (one outstanding)
-//!  numbered(block) ────────────────────────► │                  Propose: one raft entry per batch
-//!                                          entries ─────────►   Judge: a response that needs a lease check
-//!  entry_ended(outcome) ───────────────────► │                  Reply: a response that needs none
+//!  on_revisions(block) ────────────────────► │                  Propose: one raft entry per batch
+//!                                          entries ─────────►   CheckLease: a response that needs a lease check
+//!  on_entry_outcome(outcome) ──────────────► │                  Reply: a response that needs none
 //!                                            ▼                  Wake: a reader whose writes are applied
 //!                                         overlay pruned        Drained: the work behind a barrier may start
 //! ```
@@ -29,7 +29,7 @@
 //!
 //! ```text
 //!      ┌────────── on_leader ────────►┐          ┌── freeze ──►┐
-//!  Following                    Leading(Reign)              Frozen          Destroyed: final, from any other state
+//!  Following                 Leading(LeaderState)           Frozen          Destroyed: final, from any other state
 //!      └◄─ on_follower, lost entry ───┘          └◄── thaw ────┘
 //! ```
 //!

@@ -1,8 +1,8 @@
 //! One member of a raft group: events go in, [`PeerEffects`] come out. It has no threads and no sockets, and from disk it only reads its log
-//! through [`PeerStorage`]. The time is passed in as `now`, and randomness comes from the dice in [`PeerContext`].
+//! through [`PeerStorage`]. The time is passed in as `now`, and randomness comes from the generator in [`PeerContext`].
 //!
 //! ```text
-//!  in                                         out (Effects)
+//!  in                                         out (PeerEffects)
 //!  step(message), step_snapshot               messages        sent before the log write (leader) or after it (others)
 //!  propose, command, tick                     log, sync       one write for all regions of the worker
 //!  on_applied, on_installed, on_generated     committed       entries for the apply thread
@@ -13,16 +13,16 @@
 //!
 //! Each part has its own state:
 //!
-//! | part       | contents                                                                                                   |
-//! |------------|------------------------------------------------------------------------------------------------------------|
-//! | `raw`      | raft's own state; its [`PeerStorage`] has the log, the last written state, and snapshots for other peers   |
-//! | `members`  | the peers of the region, other senders, and whether this peer still belongs to the region                  |
-//! | `leader_state`    | everything that a peer has only while it leads, for one term                                               |
-//! | `transfer_leader` | a handover and its requester; it outlasts the term, until another peer leads                               |
-//! | `snapshot_install`  | an incoming raft snapshot                                                                                  |
-//! | `guard`    | the leader for which this peer has promised not to elect another one                                       |
-//! | `election` | when the peer requests votes                                                                               |
-//! | `tick`    | how long the peer has been awake, and quiet                                                                |
+//! | part               | contents                                                                                                 |
+//! |--------------------|----------------------------------------------------------------------------------------------------------|
+//! | `raw`              | raft's own state; its [`PeerStorage`] has the log, the last written state, and snapshots for other peers |
+//! | `members`          | the peers of the region, other senders, and whether this peer still belongs to the region                |
+//! | `leader_state`     | everything that a peer has only while it leads, for one term                                             |
+//! | `transfer_leader`  | a handover and its requester; it outlasts the term, until another peer leads                             |
+//! | `snapshot_install` | an incoming raft snapshot                                                                                |
+//! | `guard`            | the leader for which this peer has promised not to elect another one                                     |
+//! | `election`         | when the peer requests votes                                                                             |
+//! | `tick`             | how long the peer has been awake, and quiet                                                              |
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

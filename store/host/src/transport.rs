@@ -1,8 +1,8 @@
 //! Frames and raft snapshots between hosts: over gRPC, or directly within one process.
 //!
 //! ```text
-//!  raft worker ── send ──► LocalRegistry: the target is in this process ──────────────────────► Inbound::receive
-//!                    └──► Lane (one per domain, sender, target): bounded queue ── Stream RPC ──► RaftService ──┘
+//!  raft worker ── send ──► LocalRegistry: the target is in this process ────────────────────────────────► Inbound::receive
+//!                    └──► RaftConnection (one per domain, sender, target): bounded queue ── Stream RPC ──► RaftService ──┘
 //!  raft worker ── send_snapshot ──► rate limit ── Snapshot RPC ──► files checked and synced ──► Inbound
 //! ```
 //!

@@ -1,7 +1,7 @@
 //! The raft worker: one thread that owns the raft groups of its regions.
 //!
 //! ```text
-//!  mail, notes, tick ──► step ──► collect ──► leaders' messages out, apply ──┐
+//!  mailbox, tick ──────► step ──► collect ──► leaders' messages out, apply ──┐
 //!        ▲                                                                   ▼
 //!        └── while something is ready ◄── acks out ◄── finish ◄── one log write, one fsync for all regions
 //! ```

@@ -1,8 +1,8 @@
 //! The write buffer. RocksDB searches for the place of each row that it is given; in one large, sorted batch that costs far less.
 //!
 //! ```text
-//!   write ──► open layer ── spill: seal ──► sealed layer ── one sorted batch ──► base
-//!   get:         1.                             2.      └─► 3. kept rows, 4. rows read ahead     5.
+//!   write ──► open layer ── spill: seal ──► sealed layer ── one sorted batch ──► backend
+//!   get:         1.                             2.      └─► 3. row cache, 4. rows read ahead     5.
 //! ```
 //!
 //! The base always has a prefix of the writes. The end of the process loses the others, as a power failure loses unsynced ones. Whatever

@@ -1,7 +1,7 @@
 //! The compaction boundary of a store: the revision below which history may be gone.
 //!
 //! ```text
-//!  announce(C) ──► value = C       let_go(C) ──► row in `events`, synced ──► floor = C ──► filters of compactions
+//!  raise_value(C) ─► value = C   raise_floor(C) ─► row in `events`, synced ──► floor = C ──► filters of compactions
 //!                    ▲                                                          ▲
 //!  reader:  read rows at R ... then, R < value? refused                         │
 //!  watch:   read events after F ... then ───────────────────────────────────────┘  F + 1 < floor? some may be gone

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!           join              answer             applied
-//!   Known ───────► Asked ───────────────► Behind ───────► Known, or Asked if more is wanted by then
+//!   Known ───────► Requested ───────────► Behind ───────► Known, or Requested if more is wanted by then
 //!                  │   ▲
 //!        no answer │   │ another leader, or it has not been tried for a while
 //!                  ▼   │
-//!                  Mute
+//!              Unresponsive
 //! ```
 //!
 //! The leader is asked one question at a time, which serves all reads that joined before. In `Unresponsive` reads do not wait for long: without a

@@ -1,9 +1,9 @@
 //! Replaces peers of this store that are no longer usable, through ordinary changes of their regions' peers.
 //!
-//! | Peer                       | Its region                                | Then                                   |
-//! |----------------------------|-------------------------------------------|----------------------------------------|
-//! | its data is damaged        | gets another leader, and removes it       | the store starts anew, without peers   |
-//! | given up with its directory   | removes it                                |                                        |
+//! | Peer                        | Its region                          | Then                                 |
+//! |-----------------------------|-------------------------------------|--------------------------------------|
+//! | its data is damaged         | gets another leader, and removes it | the store starts anew, without peers |
+//! | given up with its directory | removes it                          |                                      |
 //!
 //! After that, placement's repair gives the region another peer, here or elsewhere.
 //!

@@ -1,6 +1,6 @@
-//! What is sent to one proxy: a queue of news, which is limited, and the follows that it is about.
+//! What is sent to one proxy: a queue of news, which is limited, and the subscriptions that it is about.
 //!
-//! Lock order, outermost first: a region's [`super::subscriptions::RegionSubscriptions`]; a follow's `out`; a feed's `follows`; a feed's `queue`.
+//! Lock order, outermost first: a region's [`super::subscriptions::RegionSubscriptions`]; a subscription's `out`; a feed's `subscriptions`; a feed's `queue`.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Two administrators at once: pairs of commands that change something begin together. Each does what it says, or rejects and does it
+//! Two administrators at once: pairs of commands that change something begin together. Each does what it says, or refuses and does it
 //! once the other one has ended; and what it said is true afterwards.
 //!
 //! A recovery needs a cluster that has lost its quorum, so it has its own: [`recovery`]. `braid migrate` needs an empty cluster, and is not
@@ -19,7 +19,7 @@ mod recovery;
 
 /// Pairs of a run.
 const PAIRS: u64 = 4;
-/// Names a [`AdminAction`]: all pairs with it are tried, instead of those of the seed.
+/// Names an [`AdminAction`]: all pairs with it are tried, instead of those of the seed.
 const ONLY: &str = "BRAID_TEST_DEED";
 /// How placement rejects a store that is removed already.
 const REMOVED: &str = "has been removed";

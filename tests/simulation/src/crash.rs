@@ -1,6 +1,6 @@
 //! Crashes processes between two disk writes, in the middle of whatever they are doing.
 //!
-//! The disk triggers the crash. After the chosen write it ignores all further ones, the process's network becomes unresponsive, and the writing task
+//! The disk triggers the crash. After the chosen write it ignores all further ones, the process's network goes silent, and the writing task
 //! unwinds. What other tasks do until the computer's turn ends has no effect.
 
 use std::cell::RefCell;

@@ -2,8 +2,8 @@
 //! while, and the connections of a killed computer are closed.
 //!
 //! ```text
-//!   Connection ──bytes──► Wire ──sent, not there yet──► arrived ──► Connection of the other computer
-//!                           ▲ [`arrive`], when the simulation has come to that moment
+//!   SimConnection ──bytes──► HalfConnection ──sent, not there yet──► arrived ──► SimConnection of the other computer
+//!                                 ▲ [`arrive`], when the simulation has come to that moment
 //! ```
 //!
 //! Traffic that a cut holds up arrives when the cut ends, because TCP resends it; some connections do not live that long. A link can also

@@ -19,7 +19,7 @@ use crate::wait_times;
 
 /// How long to wait for the answer to an attempt. If there is none, the next attempt finds out whether it took effect.
 const ATTEMPT: Duration = Duration::from_secs(4);
-/// Pause after a failure, because endpoints that are down reject at once.
+/// Pause after a failure, because endpoints that are down refuse connections at once.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Writes after which a writer moves to another endpoint.
 const MOVE_EVERY: u64 = 16;

@@ -1,4 +1,4 @@
-//! What follows from who is met at the addresses of `--initial-cluster`. Pure; `meeting` does the asking.
+//! What follows from who is met at the addresses of `--initial-cluster`. Pure; `join` does the asking.
 //!
 //! A member with a new directory has no id yet, and cannot tell whether it is the first one of a new cluster, or has lost
 //! its directory and belongs to one that others know:

@@ -2,7 +2,7 @@
 //!
 //! This can always wait, so it uses only stores that receive nothing else, and only while few operators are in progress. Labels, space and
 //! load come first: no region becomes more crowded, every target keeps its reserve, and hot regions stay where they are. Balance
-//! comes first beyond a [`ImbalanceAllowance`].
+//! comes first beyond an [`ImbalanceAllowance`].
 
 use braid_proto::id::StoreId;
 

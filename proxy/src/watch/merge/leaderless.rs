@@ -32,7 +32,7 @@ impl EventMerger {
         let is_so = |id: &&SubscriptionId| match self.homes.get(*id) {
             Some(SubscriptionLocation::Group(name)) if self.unresponsive.contains(name) => {
                 self.groups.get(name).is_some_and(|group| {
-                    // A store that rejects because it has no lease is the leader.
+                    // A store that rejects a subscription because it has no lease is the leader.
                     let mut silent = group.tiling.unresponsive().map(|piece| piece.silence);
                     silent.any(|silence| {
                         u64::from(silence.checks) >= checks_min && silence.why != WatchDelayReason::NoLease

@@ -43,7 +43,7 @@ impl ProgressReportState {
 }
 
 impl WatchSession {
-    /// Processes the result of an [`SessionEffect::WaitFor`]: the subscriptions that have reached `revision` in time.
+    /// Processes the result of a [`SessionEffect::WaitFor`]: the subscriptions that have reached `revision` in time.
     pub fn reached(&mut self, purpose: WaitPurpose, revision: i64, subscriptions: &[SubscriptionId]) {
         for subscription in subscriptions {
             if let Some(watch) = self.watches.get_mut(subscription) {

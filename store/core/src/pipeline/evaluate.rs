@@ -212,7 +212,7 @@ impl<R, W> Evaluator<'_, R, W> {
         self.effects.extend(to.map(|to| reply_if_leader(to, self.leader_state.term(), response)));
     }
 
-    /// Rejects at once.
+    /// Rejects the request at once.
     pub fn reject(&mut self, to: Option<R>, refusal: Refusal) {
         self.effects.extend(to.map(|to| reject(to, refusal)));
     }

@@ -1,4 +1,4 @@
-//! Applies host entries that freeze, thaw, merge and bump regions. `merge` determines the resulting regions, and `absorb` what this host
+//! Applies host entries that freeze, thaw, merge and bump regions. `merge` determines the resulting regions, and `merge_source` what this host
 //! has to keep for a merge.
 
 use std::sync::Arc;

@@ -271,7 +271,7 @@ impl SupportTable {
         heard.unwrap_or_default().max(self.config.grace)
     }
 
-    /// When any other host was last heard; `MonotonicTime(0)`: never. Since then, this host cannot tell an unresponsive network from its own receiver being
+    /// When any other host was last heard; `MonotonicTime(0)`: never. Since then, this host cannot tell a silent network from its own receiver being
     /// stuck.
     pub fn last_contact(&self) -> MonotonicTime {
         self.hosts.read().values().map(|host| host.pair.lock().last_contact).max().unwrap_or_default()

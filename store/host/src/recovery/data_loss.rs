@@ -12,12 +12,12 @@
 //!                                       until no region counts on the old peers any more
 //! ```
 //!
-//! | step                                | after it, a crash finds       | redo                                 |
-//! |-------------------------------------|-------------------------------|--------------------------------------|
-//! | new database below `anew.new`       | the old directory                | everything: the damage is still there |
-//! | renamed to `anew`                   | `anew/kv`                     | [`finish`]                           |
-//! | old parts moved to `lost`           | `anew/kv`                     | [`finish`]                           |
-//! | new database moved to its place     | the new directory, an empty `anew` | [`finish`]                         |
+//! | step                            | after it, a crash finds            | redo                                  |
+//! |---------------------------------|------------------------------------|---------------------------------------|
+//! | new database below `anew.new`   | the old directory                  | everything: the damage is still there |
+//! | renamed to `anew`               | `anew/kv`                          | [`finish`]                            |
+//! | old parts moved to `lost`       | `anew/kv`                          | [`finish`]                            |
+//! | new database moved to its place | the new directory, an empty `anew` | [`finish`]                            |
 //!
 //! The directory is not replaced if that would not help: if a region does not have enough other replicas, the directory is rejected and stays
 //! unchanged. If all replicas are damaged, for example after a power failure with disks that report writes as synced too early, a person
