@@ -84,8 +84,9 @@ pub fn limit_allocator_caches() {
     }
 }
 
-/// Called by a thread of the pool after its work. mimalloc keeps pages of up to 4 MiB for each thread and size, and looks at them only after
-/// thousands of allocations. Reads from the disk keep dozens of threads alive, and work that allocates much comes to each of them in turn.
+/// Called by a thread of the pool after its work. mimalloc keeps pages of up to 4 MiB for each thread and size, and looks at them only
+/// after thousands of allocations. Reads from the disk keep dozens of threads alive, and work that allocates much comes to each of them in
+/// turn.
 fn release_thread_memory() {
     thread_local! {
         static COLLECTED: Cell<Option<Instant>> = const { Cell::new(None) };

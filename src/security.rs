@@ -11,8 +11,8 @@
 //! single one without TLS would bypass all certificates. Only while a running cluster is being switched do they accept both on the same
 //! address (`--peer-tls-optional`).
 //!
-//! Lists of allowed names and of revoked certificates are its [`access_lists`]. A process that joins without them takes those of the members
-//! ([`inheritance`]).
+//! Lists of allowed names and of revoked certificates are its [`access_lists`]. A process that joins without them takes those of the
+//! members ([`inheritance`]).
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};

@@ -33,7 +33,8 @@ pub fn store_streams(process: &ProcessArgs, cores: usize) -> usize {
     process.store_streams.map_or((cores / 4).clamp(1, 4), usize::from)
 }
 
-/// Whether the process should run at low priority. There may be servers on the machine, and their clients go first. A full restore has none.
+/// Whether the process should run at low priority. There may be servers on the machine, and their clients go first. A full restore has
+/// none.
 pub fn can_wait(command: &Command) -> bool {
     matches!(command, Command::Backup(_)) || matches!(command, Command::Restore(args) if args.keys().is_some())
 }

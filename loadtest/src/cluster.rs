@@ -320,7 +320,8 @@ impl ProcessCluster {
 }
 
 impl MemberProcess {
-    /// Starts it with an empty directory, as a new member of the running cluster. It must have exited, and have been removed and added again.
+    /// Starts it with an empty directory, as a new member of the running cluster. It must have exited, and have been removed and added
+    /// again.
     pub fn start_anew(&mut self) -> anyhow::Result<()> {
         ensure!(self.process.exit_status()?.is_some(), "{} still runs", self.name);
         fs::remove_dir_all(&self.data_dir).with_context(|| format!("cannot remove {}", self.data_dir.display()))?;
@@ -402,8 +403,8 @@ fn url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-/// A directory for clusters, in `parent` or in the system's temporary directory. Rejects a file system in memory: a sync costs nothing there, so
-/// every measurement would be wrong.
+/// A directory for clusters, in `parent` or in the system's temporary directory. Rejects a file system in memory: a sync costs nothing
+/// there, so every measurement would be wrong.
 pub fn disk_dir(parent: Option<&Path>) -> anyhow::Result<tempfile::TempDir> {
     const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
     let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);

@@ -129,8 +129,8 @@ impl MountedDisk {
     }
 
     fn resize(&self, bytes: u64) -> anyhow::Result<()> {
-        // If both source and directory are given, mount uses only these options. Otherwise it adds those from the mount table, including the
-        // owner's id, which has no meaning in a namespace.
+        // If both source and directory are given, mount uses only these options. Otherwise it adds those from the mount table, including
+        // the owner's id, which has no meaning in a namespace.
         run("mount", &["-o", &format!("remount,size={bytes}"), "loadtest"], &self.dir)
     }
 }

@@ -1,10 +1,10 @@
 //! Breaks a cluster while recording histories of it, and judges them: does it keep its guarantees when things go wrong?
 //!
 //! 1. A phase runs one type of load with its checkers: many clients that send all kinds of requests for a few keys, with a watch on all
-//!    keys (`linear`, `all_keys_watch`); watches of all types that are opened and closed all the time (`watch_churn`); or steady writers (`writer`,
-//!    `check`). Another phase measures how long regions take no put (`availability`).
-//! 2. Meanwhile `injector` injects one fault (`member_faults`) after the other, each type equally often, in an order that `schedule` draws. There are
-//!    never two at a time, and the next one only comes when the cluster has recovered from the last (`recovery`).
+//!    keys (`linear`, `all_keys_watch`); watches of all types that are opened and closed all the time (`watch_churn`); or steady writers
+//!    (`writer`, `check`). Another phase measures how long regions take no put (`availability`).
+//! 2. Meanwhile `injector` injects one fault (`member_faults`) after the other, each type equally often, in an order that `schedule` draws.
+//!    There are never two at a time, and the next one only comes when the cluster has recovered from the last (`recovery`).
 //! 3. After the last fault everything is repaired, and the load must continue. A cluster that does not respond fails.
 //! 4. The histories are checked. Every broken guarantee is a violation, and the report lists what could not be tried. If the log of a
 //!    server that was started here reports a broken invariant, that is a violation too (`logs`).

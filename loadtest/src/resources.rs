@@ -197,8 +197,8 @@ pub fn disk_bytes(dir: &Path) -> anyhow::Result<u64> {
     sum(dir, &|_, metadata| Ok(metadata.blocks() * 512))
 }
 
-/// Bytes in the files of a directory that have been written. Unlike `disk_bytes`, this leaves out space that a program has only reserved, as
-/// etcd does for its log.
+/// Bytes in the files of a directory that have been written. Unlike `disk_bytes`, this leaves out space that a program has only reserved,
+/// as etcd does for its log.
 pub fn written_bytes(dir: &Path) -> anyhow::Result<u64> {
     sum(dir, &|path, metadata| if metadata.is_file() { data_bytes(path) } else { Ok(0) })
 }

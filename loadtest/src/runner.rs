@@ -9,8 +9,8 @@
 //! 5. Then the workers check the data, and clean up. If the server has broken a guarantee, here or in an operation, the run fails: there is
 //!    no result for wrong answers.
 //!
-//! The workers run the closed loop (`closed_loop`), with a schedule if there is a `rate`. Scheduled operations that wait for a free worker are
-//! the backlog; the report contains its size at the end. `flood` is the open loop, which does not limit the requests in flight.
+//! The workers run the closed loop (`closed_loop`), with a schedule if there is a `rate`. Scheduled operations that wait for a free worker
+//! are the backlog; the report contains its size at the end. `flood` is the open loop, which does not limit the requests in flight.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};

@@ -1,7 +1,7 @@
 //! The operations that a worker repeats. There is one file for each workload; the runner, the histograms and the report are shared.
 //!
-//! A workload is a `WorkloadDriver`: it is created once for each worker, and then does one operation after the other. To add a workload, write its
-//! file, and add its name here and its line in `driver`.
+//! A workload is a `WorkloadDriver`: it is created once for each worker, and then does one operation after the other. To add a workload,
+//! write its file, and add its name here and its line in `driver`.
 
 use std::fmt;
 use std::str::FromStr;

@@ -105,7 +105,8 @@ impl LeaderCache {
         self.addresses.set(&stores);
     }
 
-    /// The stores whose addresses a process with the version `known` lacks, and its version afterwards. As of the last [`Self::refresh_overview`].
+    /// The stores whose addresses a process with the version `known` lacks, and its version afterwards. As of the last
+    /// [`Self::refresh_overview`].
     pub fn stores_since(&self, state: &PlacementState, known: u64) -> (Vec<Store>, u64) {
         let records = self.addresses.since(known).into_iter().filter_map(|id| state.store(id));
         (records.map(StoreRecord::as_seen).collect(), self.addresses.version())
@@ -228,7 +229,7 @@ impl PlacementContext {
         }
     }
 
-    /// All members that have been started at least once: from the roll, if there is one.
+    /// All members that have been started at least once: from the member list, if there is one.
     pub fn members(&self) -> Vec<MemberConfig> {
         self.replica.read(|state| member_list::members(state.member_list())).unwrap_or_else(|| self.founders.clone())
     }
@@ -448,8 +449,8 @@ impl PlacementContext {
         })
     }
 
-    /// Like [`Self::commit`]. `turn` comes from [`Self::lock_changes`], and is released when the group has decided, even if the caller has stopped
-    /// waiting. Otherwise the next change would be based on a state without this one, and undo it.
+    /// Like [`Self::commit`]. `turn` comes from [`Self::lock_changes`], and is released when the group has decided, even if the caller has
+    /// stopped waiting. Otherwise the next change would be based on a state without this one, and undo it.
     pub async fn commit_locked(
         &self,
         turn: OwnedMutexGuard<()>,

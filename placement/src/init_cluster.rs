@@ -6,8 +6,8 @@
 //!    so that it does not depend on later flags. Then the cluster does not wait for all these stores for ever: after a while, the default
 //!    is enough, and the schedulers add the other replicas when their stores join. Ids are allocated, and the first regions are committed.
 //!    Their stores are chosen by labels and weights from those that have joined; the schedulers move regions to stores that join later.
-//!    A store has joined when it sends heartbeats. If its process ends before that, it may not have saved the store's id. Then it comes back
-//!    as another store, and regions would wait for the first one for ever.
+//!    A store has joined when it sends heartbeats. If its process ends before that, it may not have saved the store's id. Then it comes
+//!    back as another store, and regions would wait for the first one for ever.
 //! 3. Every store is told to create its peers of the regions without a leader. The store that should lead a region is told last, because it
 //!    campaigns at once. Stores that are down are not waited for: a quorum elects leaders without them.
 //! 4. Every first region has had a leader, and this is committed. From then on they are never created again, because a region that has

@@ -6,7 +6,7 @@
 //!  state            what all members agree on     ◄──  state_machine    the host's state machine: propose and get the result
 //!  bootstrap        the first regions             ◄──  init_cluster     what the leader does in a new cluster
 //!  planner          where regions are and         ◄──  dispatch         passes reports to it, and sends its orders
-//!                   where they should be               orders           how stores receive orders
+//!                   where they should be               store_admin      how stores receive orders
 //!  liveness         which processes are alive     ◄──  service          gRPC: Placement, Sequencer, Admin, Members
 //!  store_overview   what heartbeats need to know about all stores
 //!  readiness        whether a server has its data

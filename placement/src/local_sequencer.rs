@@ -4,8 +4,8 @@
 //! first window; later windows are proposed by the threads that take numbers. If a window is not committed, [`LocalSequencer::tick`] or the
 //! next request proposes another one, whichever comes first.
 //!
-//! Before a planned transfer of leadership, the sequencer is stopped: [`LocalSequencer::transfer_leader`]. If no other member takes over, this one
-//! starts it again.
+//! Before a planned transfer of leadership, the sequencer is stopped: [`LocalSequencer::transfer_leader`]. If no other member takes over,
+//! this one starts it again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -127,9 +127,9 @@ impl LocalSequencer {
         }
     }
 
-    /// Transfers leadership from this member, which leads in `term`, to `successor`, and hands the sequencer over before. If the transfer cannot
-    /// start yet, it is retried for `wait_max`. The work continues if the caller drops the result: otherwise the sequencer could stay
-    /// stopped without a successor.
+    /// Transfers leadership from this member, which leads in `term`, to `successor`, and hands the sequencer over before. If the transfer
+    /// cannot start yet, it is retried for `wait_max`. The work continues if the caller drops the result: otherwise the sequencer could
+    /// stay stopped without a successor.
     pub fn transfer_leader(&self, term: Term, successor: PeerId, wait_max: Duration) -> JoinHandle<Result<(), String>> {
         self.transfer_leader_with_cause(LeaderCause::Ordered, term, successor, wait_max)
     }
@@ -198,8 +198,8 @@ impl LocalSequencer {
         }
     }
 
-    /// Transfers leadership to `successor`, which is in a better position to lead, unless an attempt has failed recently: each one interrupts
-    /// numbering for a moment.
+    /// Transfers leadership to `successor`, which is in a better position to lead, unless an attempt has failed recently: each one
+    /// interrupts numbering for a moment.
     pub fn offer_leadership(&self, term: Term, successor: PeerId) {
         let Some(this) = self.me.upgrade() else { return };
         let mut offers = self.offers.lock();

@@ -1,11 +1,11 @@
 //! Decides whether a member takes part in placement's group, and as which peer.
 //!
-//! A peer belongs to one directory, which contains its votes and its log. Nothing else ever speaks under the id of that peer. A directory that is
-//! missing, because it is lost or its disk is not mounted, is to the group just a peer that is down. Raft does the rest: whichever directories
-//! disappear and come back, no two majorities can decide differently.
+//! A peer belongs to one directory, which contains its votes and its log. Nothing else ever speaks under the id of that peer. A directory
+//! that is missing, because it is lost or its disk is not mounted, is to the group just a peer that is down. Raft does the rest: whichever
+//! directories disappear and come back, no two majorities can decide differently.
 //!
-//! An empty directory does not show whether it is the member's first. So a member without the group in its directory asks all others before it
-//! does anything:
+//! An empty directory does not show whether it is the member's first. So a member without the group in its directory asks all others before
+//! it does anything:
 //!
 //! | The others say | The member |
 //! |---|---|
@@ -14,19 +14,20 @@
 //! | one has the group or knows of it, but has not recorded this directory | asks the leader for a new peer that replaces its old one |
 //! | some do not respond, and none has the group | waits |
 //!
-//! A member that knows that the cluster exists, from `--initial-cluster-state existing` or its process's directory, does not create the group
-//! just because no other member has it. If it knows from the directory, it tells the others, so that they do not create it either.
+//! A member that knows that the cluster exists, from `--initial-cluster-state existing` or its process's directory, does not create the
+//! group just because no other member has it. If it knows from the directory, it tells the others, so that they do not create it either.
 //!
-//! 1. Each directory has a random token, created with it. Before a member creates the group, it records the directories of the other founders.
-//!    Before its peer sends anything, it records that the directory has been used. A used directory that has lost its peer gets a new token, and
-//!    so counts as a different directory.
-//! 2. Only messages for the directory's own peer reach the host ([`InboundFilter`]): a message for another peer would create that peer without its
-//!    past.
+//! 1. Each directory has a random token, created with it. Before a member creates the group, it records the directories of the other
+//!    founders.
+//!    Before its peer sends anything, it records that the directory has been used. A used directory that has lost its peer gets a new
+//!    token, and so counts as a different directory.
+//! 2. Only messages for the directory's own peer reach the host ([`InboundFilter`]): a message for another peer would create that peer
+//!    without its past.
 //! 3. The new peer is first a learner, then a voter. The old peer takes no part in these changes (`join`).
-//! 4. The old peer is removed only if a majority of the members would still have permanent directories (`dir_trust`): new ones may vanish together,
-//!    when the disks of the old ones are back.
-//! 5. An old directory that comes back continues as if it had been switched off, if its peer is still the member's. If its peer was replaced,
-//!    the first member that it writes to tells it so; the peer ends, and the member rejoins with that directory.
+//! 4. The old peer is removed only if a majority of the members would still have permanent directories (`dir_trust`): new ones may vanish
+//!    together, when the disks of the old ones are back.
+//! 5. An old directory that comes back continues as if it had been switched off, if its peer is still the member's. If its peer was
+//!    replaced, the first member that it writes to tells it so; the peer ends, and the member rejoins with that directory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -267,8 +268,8 @@ async fn rejoin(
     gate.open(peer_id);
 }
 
-/// Records what the directory is from now on, before any other member relies on it. Whether it is used need not be recorded yet: a directory in
-/// this state proves nothing to others until the new peer exists.
+/// Records what the directory is from now on, before any other member relies on it. Whether it is used need not be recorded yet: a
+/// directory in this state proves nothing to others until the new peer exists.
 async fn mark(shared: &Arc<PlacementContext>, peer_id: u64) -> std::io::Result<()> {
     let shared = Arc::clone(shared);
     let marked = world::off_thread(move || {

@@ -123,9 +123,9 @@ pub struct PlacementDriver {
 }
 
 impl PlacementDriver {
-    /// Opens the member's directory and takes part in its group: at once if the directory says that it does, otherwise in the background, as soon
-    /// as it is known how (`membership`). The member's services must be served meanwhile, because the other members ask it. `addresses` has
-    /// the other members' addresses, which may change, and `generations` what the process knows of recoveries.
+    /// Opens the member's directory and takes part in its group: at once if the directory says that it does, otherwise in the background,
+    /// as soon as it is known how (`membership`). The member's services must be served meanwhile, because the other members ask it.
+    /// `addresses` has the other members' addresses, which may change, and `generations` what the process knows of recoveries.
     ///
     /// # Errors
     /// The directory belongs to another cluster or member, is in use, or is damaged; or the configuration is wrong.
@@ -196,8 +196,9 @@ impl PlacementDriver {
         Ok(Self { host, shared, gate, planning, leader, keeping })
     }
 
-    /// Makes the member the only one of its group, if that was requested ([`force_new_cluster::record_request`]). Its services must be served meanwhile, so that
-    /// two members with such a request learn of each other. Breaks if `stop` has come in time to cancel the request.
+    /// Makes the member the only one of its group, if that was requested ([`force_new_cluster::record_request`]). Its services must be
+    /// served meanwhile, so that two members with such a request learn of each other. Breaks if `stop` has come in time to cancel the
+    /// request.
     ///
     /// # Errors
     /// The request is rejected; the text says why.
@@ -266,8 +267,8 @@ impl PlacementDriver {
         }
     }
 
-    /// Says that the group has existed, even if the member's directory is empty. Then no other member creates it again. Must be called before
-    /// the member's services are served.
+    /// Says that the group has existed, even if the member's directory is empty. Then no other member creates it again. Must be called
+    /// before the member's services are served.
     pub fn has_existed(&self) {
         self.shared.member_dir.hears_of_group();
     }
@@ -423,8 +424,8 @@ async fn open_host(
     host_config.memtable_bytes = MEMTABLE_BYTES;
     host_config.log_purge_bytes = LOG_PURGE_BYTES;
     host_config.log_keep_entries = tuning.log_keep_entries;
-    // A member that has lost its directory keeps its id, so its incarnation must be higher than before. If the clock was set back, the other
-    // members ignore it for some seconds, which does no other harm.
+    // A member that has lost its directory keeps its id, so its incarnation must be higher than before. If the clock was set back, the
+    // other members ignore it for some seconds, which does no other harm.
     host_config.first_incarnation = world::unix_ms().max(1);
     let opened = world::off_thread(move || Host::open_with(host_config, tuning.timing, Arc::new(machine), transport));
     match opened.await {

@@ -7,7 +7,8 @@
 //!    later leader starts with that record.
 //! 2. It leaves the list when it shuts down, is removed, or has been unresponsive for [`FORGOTTEN`]. Proxies of servers never leave it by
 //!    themselves, because placement's group depends on these servers.
-//! 3. Members that have been added but not started are in the list as well. They come from the roll (`crate::membership::member_list`).
+//! 3. Members that have been added but not started are in the list as well. They come from the member list
+//!    (`crate::membership::member_list`).
 //!
 //! If the group does not commit a change in time, the response also contains what this leader has in memory.
 
@@ -32,8 +33,8 @@ use crate::liveness::{LivenessTracker, PROXY_DOWN, member};
 use crate::readiness::{self, ProcessRef};
 use crate::state::{PROXIES_KEPT_MAX, PlacementState};
 
-/// A proxy that has been unresponsive for this long leaves the list, unless a member of placement's group is in the same process: it was stopped
-/// for good without being removed. If it does return, its first heartbeat lists it again.
+/// A proxy that has been unresponsive for this long leaves the list, unless a member of placement's group is in the same process: it was
+/// stopped for good without being removed. If it does return, its first heartbeat lists it again.
 pub const FORGOTTEN: Duration = Duration::from_secs(10 * 60);
 /// How many full stores a heartbeat's response contains: one alarm for each server of a small cluster, and enough of a large one.
 const FULL_MAX: usize = 64;
@@ -129,7 +130,7 @@ fn is_off_member_list(member_list: &Roll, proxy: &ProxyMember) -> bool {
     !member_list.members.is_empty() && !proxy.peer_urls.is_empty() && !is_on
 }
 
-/// The list as clients see it: the proxies' own reports, completed and corrected by the roll.
+/// The list as clients see it: the proxies' own reports, completed and corrected by the member list.
 fn with_member_list(
     member_list: &Roll,
     mut proxies: BTreeMap<u64, ProxyMember>,

@@ -4,8 +4,8 @@
 //!
 //! A server lacks something as long as
 //!
-//! 1. a region has a voter on a store that this server has lost: one that is unresponsive, while another store responds under its name or at its
-//!    address;
+//! 1. a region has a voter on a store that this server has lost: one that is unresponsive, while another store responds under its name or
+//!    at its address;
 //! 2. a replica on it has not caught up, or is a learner of a region that has too few voters without it;
 //! 3. a region has fewer voters than it should have, and the next one goes to this server;
 //! 4. it is the newest server, and replicas of removed or leaving stores are still being rebuilt, on any store. Tools take its readiness
@@ -127,7 +127,7 @@ fn is_its(record: &StoreRecord, process: &ProcessRef<'_>) -> bool {
     process.peer_urls.iter().any(|url| address(url) == record.store.peer_addr)
 }
 
-/// The member in a process. A new one has no name on the roll yet.
+/// The member in a process. A new one has no name on the member list yet.
 fn member_of<'a>(state: &'a PlacementState, process: &ProcessRef<'_>) -> Option<&'a RollMember> {
     let is_own = |url: &String| process.peer_urls.iter().any(|own| address(own) == address(url));
     state.member_list().members.iter().find(|member| member.peer_urls.iter().any(is_own))

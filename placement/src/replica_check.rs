@@ -1,6 +1,7 @@
 //! Compares the replicas of all regions in the background, while this member leads.
 //!
-//! 1. When a pass is due ([`crate::check_schedule`]), it goes through the keys in order. Its place is a key, so splits and merges make it miss nothing.
+//! 1. When a pass is due ([`crate::check_schedule`]), it goes through the keys in order. Its place is a key, so splits and merges make it
+//!    miss nothing.
 //!    The next leader continues from there ([`crate::event_log`]).
 //! 2. Regions are compared in small pieces ([`compare`]), at a limited rate that lets the pass end within its period ([`throttle`]).
 //! 3. Keys with a difference are compared again regularly, until all of their replicas agree.

@@ -410,8 +410,8 @@ impl Sequencer {
         PreparedAssignment { term: self.term, epoch: self.epoch, seq: 0, marks: self.marks, outcome }
     }
 
-    /// Answers a prepared request. `lease` says whether the leader lease of [`PreparedAssignment::term`] held at some moment after [`Self::prepare`]
-    /// had returned.
+    /// Answers a prepared request. `lease` says whether the leader lease of [`PreparedAssignment::term`] held at some moment after
+    /// [`Self::prepare`] had returned.
     pub fn release(&mut self, prepared: PreparedAssignment, lease: bool) -> NumberAnswer {
         let same_office = prepared.term == self.term && prepared.epoch == self.epoch;
         self.had_lease |= same_office && lease;

@@ -81,8 +81,8 @@ pub struct PlacementState {
     regions_started: bool,
     window: WindowRecord,
     marks: RevisionMarks,
-    /// The compacted revision before the last compaction; -1: there was none. `None`: nothing was compacted yet, or a build before 0.1.0 did
-    /// it.
+    /// The compacted revision before the last compaction; -1: there was none. `None`: nothing was compacted yet, or a build before 0.1.0
+    /// did it.
     compacted_before: Option<i64>,
     scheduling: SchedulingRecord,
     proxies: BTreeMap<u64, ProxyMember>,

@@ -1,5 +1,5 @@
-//! Placement's single region as a state machine of the host: [`PlacementState`] in memory, its rows in RocksDB, and a way to propose an operation
-//! and get its result.
+//! Placement's single region as a state machine of the host: [`PlacementState`] in memory, its rows in RocksDB, and a way to propose an
+//! operation and get its result.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -88,7 +88,7 @@ pub struct PlacementReplica {
     /// The peer that was opened last. If it is replaced, another one follows.
     handle: RwLock<Option<PeerHandle>>,
     role: watch::Sender<PlacementRole>,
-    /// A copy of the roll in the state.
+    /// A copy of the member list in the state.
     member_list: watch::Sender<Roll>,
     observer: OnceLock<RoleObserver>,
 }

@@ -8,8 +8,8 @@
 //!
 //! 1. The only evidence is the [`inventory`] of what the stores hold. The region map may have its entries from any old replica.
 //! 2. Only placement's log decides from which replica keys continue. So no two replicas do, even if placement's leader changes.
-//! 3. What was given up never votes again: its store is rejected before it can elect a leader, and its peers are in no configuration that is
-//!    as new.
+//! 3. What was given up never votes again: its store is rejected before it can elect a leader, and its peers are in no configuration that
+//!    is as new.
 //! 4. Nothing is decided while a store is unresponsive that is not given up, and no store is given up that responds.
 //! 5. Copies that are not chosen are set aside by their stores.
 //! 6. Keys without any copy get empty regions only if an administrator has agreed to just these ranges, and after all copies serve again.
@@ -26,8 +26,8 @@ pub mod plan;
 #[cfg(test)]
 mod tests;
 
-/// Whether placement's group has continued from one member's copy ([`crate::force_new_cluster`]) at some time before `term`, so that later changes may be
-/// lost. No group has as many elections.
+/// Whether placement's group has continued from one member's copy ([`crate::force_new_cluster`]) at some time before `term`, so that later
+/// changes may be lost. No group has as many elections.
 pub fn has_lost_changes(term: Term) -> bool {
     term.0 > RECOVERY_JUMP
 }

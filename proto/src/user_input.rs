@@ -1,8 +1,8 @@
 //! Settings as people type them, or as environment files pass them on: with spaces, Windows line endings or leftover quotes.
 //!
 //! - In lists they are stripped ([`trim_input`]).
-//! - A member or directory may really have such a name, and can only be found under it. So an existing one is accepted as given, and only the
-//!   creation of a new one is rejected ([`likely_mistake`]).
+//! - A member or directory may really have such a name, and can only be found under it. So an existing one is accepted as given, and only
+//!   the creation of a new one is rejected ([`likely_mistake`]).
 
 use std::convert::Infallible;
 

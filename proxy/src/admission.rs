@@ -7,8 +7,8 @@
 //!                             └─ its deadline nears: rejected
 //! ```
 //!
-//! Each store has a *lane* for each [`CallClass`] of calls, so a flooded store or a slow class delays no other. Only measured [`Saturation`]
-//! closes a lane; the latency of calls is no input (`docs/decisions/0009-admission-control.md`).
+//! Each store has a *lane* for each [`CallClass`] of calls, so a flooded store or a slow class delays no other. Only measured
+//! [`Saturation`] closes a lane; the latency of calls is no input (`docs/decisions/0009-admission-control.md`).
 
 mod fair_queue;
 mod limit;

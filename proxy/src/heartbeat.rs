@@ -192,8 +192,8 @@ impl Heartbeater {
         self.status.load().raft_term
     }
 
-    /// Whether placement has been unresponsive for longer than an election takes, although it was asked. Most likely this server does not reach
-    /// the others then.
+    /// Whether placement has been unresponsive for longer than an election takes, although it was asked. Most likely this server does not
+    /// reach the others then.
     pub fn is_cut_off(&self) -> bool {
         self.status.load().is_cut_off()
     }

@@ -1,7 +1,7 @@
 //! The proxy: speaks etcd's v3 API to unmodified clients, and braid's own protocol to stores and placement.
 //!
-//! It is the source of no data. It only has caches, which are corrected when a request is rejected, and requests in progress. It can fail at
-//! any time without losing anything except its connections.
+//! It is the source of no data. It only has caches, which are corrected when a request is rejected, and requests in progress. It can fail
+//! at any time without losing anything except its connections.
 //!
 //! ```text
 //! serve ─► dispatch ─► kv ─► regions (braid_store_client) ─► a region's leader

@@ -1,7 +1,8 @@
 //! Every path that a port serves, and who may use it.
 //!
-//! The guards decide by this table ([`crate::port::request_filter`], [`crate::port::dispatch`]), so nothing is served over HTTP without a row. Services check the
-//! rights of users themselves, because most rights depend on the keys in the request; tests compare each service with its row.
+//! The guards decide by this table ([`crate::port::request_filter`], [`crate::port::dispatch`]), so nothing is served over HTTP without a
+//! row. Services check the rights of users themselves, because most rights depend on the keys in the request; tests compare each service
+//! with its row.
 
 use BrowserAccess::{Allowed, Opened, Own, Read, Rejected};
 use PortKind::{Clients, Cluster, Metrics};

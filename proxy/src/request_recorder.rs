@@ -1,7 +1,7 @@
 //! Records which calls are slow or fail, and which clients cause the load.
 //!
-//! The client port begins a [`CallRecording`] with each call, and lends it to the thread while the call is polled. Services [`annotate`] in it what
-//! the call is about, and the regions' client where its time goes ([`trace`]). A call that is served, and neither slow nor
+//! The client port begins a [`CallRecording`] with each call, and lends it to the thread while the call is polled. Services [`annotate`] in
+//! it what the call is about, and the regions' client where its time goes ([`trace`]). A call that is served, and neither slow nor
 //! sampled ([`braid_insight::load`]), allocates nothing here, and takes no lock.
 
 pub mod annotate;

@@ -1,5 +1,5 @@
-//! Transactions over several regions: the coordinator's part. `docs/decisions/0004-two-phase-commit.md` describes the protocol step by step,
-//! with its crash points. The regions' part is in their pipeline.
+//! Transactions over several regions: the coordinator's part. `docs/decisions/0004-two-phase-commit.md` describes the protocol step by
+//! step, with its crash points. The regions' part is in their pipeline.
 //!
 //! ```text
 //!   1. read    guess from the nearest replicas; unless it  what changes nothing ends here (rule M1)

@@ -2,11 +2,11 @@
 //!
 //! 1. The queue is bounded. If it is full, new lines are dropped: stderr is stuck, and logging must neither block the process nor fill its
 //!    memory.
-//! 2. The thread takes all lines in the queue, removes repetitions ([`RepeatSuppressor`]), and writes the rest at once. Lines that stderr does not
-//!    accept are dropped.
+//! 2. The thread takes all lines in the queue, removes repetitions ([`RepeatSuppressor`]), and writes the rest at once. Lines that stderr
+//!    does not accept are dropped.
 //! 3. Dropped lines are counted, and reported as soon as stderr accepts lines again.
-//! 4. A caller that is about to end the process waits until the queue is empty ([`LogLineQueue::drain`]), but only for a moment, and not at all
-//!    if an earlier wait was in vain.
+//! 4. A caller that is about to end the process waits until the queue is empty ([`LogLineQueue::drain`]), but only for a moment, and not at
+//!    all if an earlier wait was in vain.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};

@@ -24,8 +24,8 @@ use crate::listen::WaitingPorts;
 
 /// When the process stops, how long running requests may take to finish.
 const GRACE: Duration = Duration::from_secs(5);
-/// The shortest time between two pings of a client, as in Go's gRPC. In etcd's config files, a number without a unit is in nanoseconds, and a
-/// server with `7200` would do nothing but ping.
+/// The shortest time between two pings of a client, as in Go's gRPC. In etcd's config files, a number without a unit is in nanoseconds, and
+/// a server with `7200` would do nothing but ping.
 const PROBE_EVERY_MIN: Duration = Duration::from_secs(1);
 
 pub struct ProxyIdentity {

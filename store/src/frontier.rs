@@ -2,7 +2,8 @@
 //!
 //! Each replica knows its own frontier from what it has applied: the newest revision of the region, or less if a transaction over several
 //! regions holds a lock. So a region without writes falls behind the rest of the cluster. A read brings a revision that its client knows of
-//! ([`wait_until_covered`]). The region's leader can tell by itself whether it covers that. Another replica asks its leader, once for all waiting reads.
+//! ([`wait_until_covered`]). The region's leader can tell by itself whether it covers that. Another replica asks its leader, once for all
+//! waiting reads.
 //! The leader's answer names a log index, and counts once that index is applied here. The result is kept, so nobody asks again until a
 //! newer revision is needed.
 //!

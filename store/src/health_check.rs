@@ -1,4 +1,5 @@
-//! A store's part of [`braid_host::liveness::stall_detector`]: it tells its host whether the sequencer answers, and turns callers away while its log hangs.
+//! A store's part of [`braid_host::liveness::stall_detector`]: it tells its host whether the sequencer answers, and turns callers away
+//! while its log hangs.
 //!
 //! A raft worker that hangs never learns that its leaders were replaced. So requests and watches are sent away from here (rule V2).
 

@@ -1,9 +1,9 @@
 //! What a store reports of the regions that it leads. Idle regions are not reported again, only looked at in turn.
 //!
-//! A heartbeat looks at the regions on the list of those with news (`region::ActiveRegions`), at those that were busy or unhealthy last time, and at
-//! a few of the others in turn. The last are needed because some changes are known only to raft, such as a follower that became unresponsive, and
-//! put no region on the list. Rates and sizes may be off by a few per cent, so that a region is not reported again as long as it
-//! stays about the same ([`braid_store_core::load`]).
+//! A heartbeat looks at the regions on the list of those with news (`region::ActiveRegions`), at those that were busy or unhealthy last
+//! time, and at a few of the others in turn. The last are needed because some changes are known only to raft, such as a follower that
+//! became unresponsive, and put no region on the list. Rates and sizes may be off by a few per cent, so that a region is not reported again
+//! as long as it stays about the same ([`braid_store_core::load`]).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -6,10 +6,10 @@
 //!
 //! 1. [`RegionPeer::admit`] rejects requests that came to the wrong peer.
 //! 2. The request waits for whatever it needs: a bound, writes in flight, a thread.
-//! 3. [`RegionPeer::with_read_view`] reads the data, and [`RegionPeer::with_leader_state`] the leader's state in memory. Both check again: the first
-//!    after reading, the second under the lock of what it reads. Neither can wait.
-//! 4. A leader's answer goes through [`RegionPeer::response_if_leader`]. It checks term and lease last (rule Q2), and whether the region was split
-//!    meanwhile.
+//! 3. [`RegionPeer::with_read_view`] reads the data, and [`RegionPeer::with_leader_state`] the leader's state in memory. Both check again:
+//!    the first after reading, the second under the lock of what it reads. Neither can wait.
+//! 4. A leader's answer goes through [`RegionPeer::response_if_leader`]. It checks term and lease last (rule Q2), and whether the region
+//!    was split meanwhile.
 
 use std::slice;
 
@@ -141,7 +141,8 @@ impl RegionPeer {
         self.pipeline().serving_term(asked.epoch, |range| asked.lie_in(range))
     }
 
-    /// Calls `see` with what the region's leader has in memory, and returns the term too. The answer must then be [judged](Self::response_if_leader).
+    /// Calls `see` with what the region's leader has in memory, and returns the term too. The answer must then be
+    /// [judged](Self::response_if_leader).
     ///
     /// # Errors
     /// This peer does not lead the region that the request describes.

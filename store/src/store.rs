@@ -125,8 +125,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the directory, and starts its regions and the heartbeat. `cluster` is how this process reaches all regions; the store's own are
-    /// added to it.
+    /// Opens the directory, and starts its regions and the heartbeat. `cluster` is how this process reaches all regions; the store's own
+    /// are added to it.
     ///
     /// # Errors
     /// The directory belongs to another store or cluster, is in use, damaged or full.
@@ -300,8 +300,8 @@ impl Store {
         move || host.upgrade().map(|host| crate::console_stats::take(id, &host, &mut meter))
     }
 
-    /// Returns a function that lists the regions of which the peer here has a leader lease, without keeping the store open. No other store may
-    /// have one for any of their keys.
+    /// Returns a function that lists the regions of which the peer here has a leader lease, without keeping the store open. No other store
+    /// may have one for any of their keys.
     pub fn leases(&self) -> impl Fn() -> Vec<Arc<Region>> + Send + Sync + use<> {
         let host = Arc::downgrade(&self.host);
         move || {

@@ -1,10 +1,10 @@
 //! The commit protocol of transactions over several regions survives the death of the coordinator, of any region's leader and of the
 //! sequencer, at every step. [`POINTS`] says where each of them dies. Every row of it runs on three real stores.
 //!
-//! What must be true after each row (`transactions/scenario.rs`, `transactions/atomicity_checker.rs`): all keys can be read and written again after
-//! no more than a lock's time to live and an election; the transaction has happened everywhere at one revision, or nowhere; no reader ever
-//! saw half of it, at any revision, at any time; what the coordinator was told is true; no revision is used twice; no lock and no record is
-//! left.
+//! What must be true after each row (`transactions/scenario.rs`, `transactions/atomicity_checker.rs`): all keys can be read and written
+//! again after no more than a lock's time to live and an election; the transaction has happened everywhere at one revision, or nowhere; no
+//! reader ever saw half of it, at any revision, at any time; what the coordinator was told is true; no revision is used twice; no lock and
+//! no record is left.
 
 mod atomicity_checker;
 pub mod cluster;

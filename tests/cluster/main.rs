@@ -44,7 +44,8 @@
 //! - `operations::http_endpoints`: `/health`, `/version`, `/metrics`.
 //! - `operations::last_hour`: calls, slow requests and load of the whole cluster, through failures and by rights.
 //! - `operations::top`: the same in a terminal.
-//! - `recovery::empty_data_dir`, `membership::addresses`, `operations::health`, `faults::paused_server`, `resources::os_limits`, `resources::disk_space`, `recovery::corruption`: what machines do to a cluster, and what it says.
+//! - `recovery::empty_data_dir`, `membership::addresses`, `operations::health`, `faults::paused_server`, `resources::os_limits`,
+//!   `resources::disk_space`, `recovery::corruption`: what machines do to a cluster, and what it says.
 //! - `recovery::quorum_loss`: a majority is lost for good, and what is left is brought back.
 //! - `resources::memory`: requests that would hold more memory than there is are rejected, and small ones go on.
 //! - `resources::overload`: a flood is rejected, and what was rejected has not happened.
@@ -55,7 +56,7 @@
 //! - `security::tls`: certificates on every port: good ones, bad ones, new ones.
 //!
 //! Clusters start on free loopback ports below the range of outgoing connections, so that a killed process finds its
-//! port free when it comes back. Two clusters run at a time: they share the machine's few cores.
+//! port free when it comes back. Few clusters run at a time: they share the machine's few cores.
 
 mod api;
 mod backups;

@@ -1,9 +1,9 @@
 //! Runs random programs against a server and a model, and compares the answers field by field, revisions included.
 //!
-//! [`programs`](crate::programs) creates and compares the programs; this module runs them. A [`DifferentialSession`] cleans its part of the store,
-//! takes the store's revision as the program's base, sends each request and asks the model for the expected answer. If a program fails, the
-//! session looks for a smaller one that fails too, by running candidates in the same way. The side under test is a [`ProgramTarget`]: a server, a
-//! simulated cluster, or a model.
+//! [`programs`](crate::programs) creates and compares the programs; this module runs them. A [`DifferentialSession`] cleans its part of the
+//! store, takes the store's revision as the program's base, sends each request and asks the model for the expected answer. If a program
+//! fails, the session looks for a smaller one that fails too, by running candidates in the same way. The side under test is a
+//! [`ProgramTarget`]: a server, a simulated cluster, or a model.
 //!
 //! No other client may write meanwhile, because the model has to know every revision. Requests are sent one at a time. What concurrent
 //! clients may see is checked by another judge.

@@ -8,17 +8,17 @@
 //! 1. Clients record their requests and answers, with times (`workload`, `history`). Values are unique, so each value identifies its write.
 //!    A mutating request without an answer is *unknown*: it took any one revision after it was sent, or none.
 //! 2. Revisions that no answer claims may be holes, or belong to unknown requests. What happened at them is read from the cluster's own
-//!    log, or from reads of the whole key space at old revisions (`missing_revisions` says which are needed). This makes the check exact without a
-//!    search: the change at each such revision must be what one unknown request would have done there, and each request may be used at most
-//!    once (`unknown_outcomes`).
+//!    log, or from reads of the whole key space at old revisions (`missing_revisions` says which are needed). This makes the check exact
+//!    without a search: the change at each such revision must be what one unknown request would have done there, and each request may be
+//!    used at most once (`unknown_outcomes`).
 //! 3. All changes are replayed in the order of their revisions (`replay`, `state`). Every answer is compared with the replayed state at its
 //!    revision (`diff`), and differences are named by their meaning (`anomalies`).
-//! 4. Revisions must follow real time (`real_time_order`): a request that was sent after an answer arrived takes a higher revision than that answer
-//!    showed, or sees at least that revision.
+//! 4. Revisions must follow real time (`real_time_order`): a request that was sent after an answer arrived takes a higher revision than
+//!    that answer showed, or sees at least that revision.
 //! 5. Reads below a compaction are rejected from then on, and no others (`compaction`).
 //! 6. Leases do end, but neither early nor in parts (`lease_ends`).
-//! 7. In addition, money that is moved between keys must add up in every answer that shows all of it (`bank_invariant`). This follows from the
-//!    rest. It is checked without the replay, so that a bug in the replay cannot hide a violation.
+//! 7. In addition, money that is moved between keys must add up in every answer that shows all of it (`bank_invariant`). This follows from
+//!    the rest. It is checked without the replay, so that a bug in the replay cannot hide a violation.
 //!
 //! Why not use an existing checker: the crates on the registry search for an order (Wing and Gong's algorithm, exponential in the number of
 //! concurrent or unknown operations), and cannot use the order that the revisions give. `stateright` has the best maintained one, with

@@ -6,8 +6,8 @@
 //!              how it ended                     ┘
 //! ```
 //!
-//! [`WatchRunChecker`] judges a run of any length while it runs, and forgets what is judged. Its writers must know the outcome of each of their
-//! writes. If the truth is only found out at the end, [`HistoryRecorder`](crate::HistoryRecorder) judges the same cases by it.
+//! [`WatchRunChecker`] judges a run of any length while it runs, and forgets what is judged. Its writers must know the outcome of each of
+//! their writes. If the truth is only found out at the end, [`HistoryRecorder`](crate::HistoryRecorder) judges the same cases by it.
 //!
 //! [`draw`] creates requests for every type of watch that etcd has.
 

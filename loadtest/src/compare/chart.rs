@@ -1,4 +1,5 @@
-//! A comparison as a chart: for each row a bar, from 1 (equal) to the ratio of the servers' CPU time, with its spread. A dot shows the speed.
+//! A comparison as a chart: for each row a bar, from 1 (equal) to the ratio of the servers' CPU time, with its spread. A dot shows the
+//! speed.
 //!
 //! ```text
 //!              0.5×        1×         2×        4×       less CPU            as fast

@@ -1,7 +1,7 @@
 //! The objects of a Kubernetes cluster, and the keys at which its API servers store them.
 //!
-//! A name contains the object's number, so that a list or an event tells which object it is about. The number is scrambled: objects that are
-//! written one after the other are not neighbours.
+//! A name contains the object's number, so that a list or an event tells which object it is about. The number is scrambled: objects that
+//! are written one after the other are not neighbours.
 
 use std::time::Duration;
 

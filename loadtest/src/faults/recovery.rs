@@ -65,8 +65,8 @@ async fn check(cluster: &ProcessCluster) -> anyhow::Result<()> {
     regions.iter().try_for_each(|region| is_fully_replicated(region, &there))
 }
 
-/// The stores that are up and whose directories are kept. Among stores with the same name, the first one has the right directory. The others had
-/// the empty ones, and may still count as up for a moment.
+/// The stores that are up and whose directories are kept. Among stores with the same name, the first one has the right directory. The
+/// others had the empty ones, and may still count as up for a moment.
 fn live_stores(stores: &[StoreState]) -> BTreeSet<u64> {
     let known = stores.iter().filter(|state| state.state != "removed");
     let mut known: Vec<(u64, &StoreState)> =

@@ -6,8 +6,8 @@ use super::FaultType;
 use super::member_faults::stall::StallFault;
 use crate::relay::RelayDirection;
 
-/// The longest time that members run with empty directories, as a multiple of the other faults. Some are back before the cluster has noticed,
-/// others when it has begun to replace them.
+/// The longest time that members run with empty directories, as a multiple of the other faults. Some are back before the cluster has
+/// noticed, others when it has begun to replace them.
 const EMPTY_MAX: u64 = 4;
 
 /// A fault with all its random choices. Members are identified by their numbers.

@@ -1,6 +1,7 @@
 //! One core for the servers and another for the clients, so that a flood takes no CPU time from the servers that it measures.
 //!
-//! Threads and processes inherit the cores of the thread that starts them. So a server sees one core from its start, and sizes its pools by it.
+//! Threads and processes inherit the cores of the thread that starts them. So a server sees one core from its start, and sizes its pools by
+//! it.
 
 use anyhow::{Context, bail};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};

@@ -1,8 +1,8 @@
 //! Calls placement's leader, whichever member that is.
 //!
-//! A member that is frozen or cut off does not answer, but its connections may stay open. So when a member is unresponsive, the client asks the
-//! others who leads ([`PlacementClient::successor`]). An address where no placement member answers, or one of another cluster, is skipped
-//! like a member that has failed, and the error names it.
+//! A member that is frozen or cut off does not answer, but its connections may stay open. So when a member is unresponsive, the client asks
+//! the others who leads ([`PlacementClient::successor`]). An address where no placement member answers, or one of another cluster, is
+//! skipped like a member that has failed, and the error names it.
 
 use std::error::Error;
 use std::sync::Arc;

@@ -382,7 +382,7 @@ impl Membership {
         Self { members, has_changed: true, update, me, ..self.clone() }
     }
 
-    /// A member that is on the roll, unless it has never been started: then nobody knows its name.
+    /// A member that is on the member list, unless it has never been started: then nobody knows its name.
     fn listed_member(&self, member: &RollMember) -> Option<MembershipEntry> {
         let known = self.members.iter().find(|known| known.id == member.id);
         let listed = member.peer_urls.first().and_then(|url| url.parse::<Url>().ok());

@@ -2,8 +2,8 @@
 //!
 //! 1. [`DataDir::open`] creates the directory if needed, rejects etcd's data, takes the lock and checks free space. It does not
 //!    create a directory whose name looks like a mistake.
-//! 2. [`DataDir::check_identity`] compares the process with the directory's identity. [`DataDir::claim`] also writes the identity, at the first start and
-//!    again once the process knows which cluster it belongs to.
+//! 2. [`DataDir::check_identity`] compares the process with the directory's identity. [`DataDir::claim`] also writes the identity, at the
+//!    first start and again once the process knows which cluster it belongs to.
 //!
 //! Nothing else in the directory is touched before both have succeeded, so a wrong flag never damages anything.
 //!
@@ -150,8 +150,8 @@ impl DataDir {
         self.registered().is_some() || founded_marker::is_marked(&self.path)
     }
 
-    /// The members of the directory's cluster. `None` in a new directory, whatever an interrupted start has left there, and in a directory from an
-    /// older braid.
+    /// The members of the directory's cluster. `None` in a new directory, whatever an interrupted start has left there, and in a directory
+    /// from an older braid.
     pub fn known_cluster(&self) -> Result<Option<KnownCluster>, DataDirError> {
         let Some(identity) = &self.identity else { return Ok(None) };
         let known_cluster = members::load(&self.path)?;
@@ -207,7 +207,8 @@ impl DataDir {
     }
 }
 
-/// Starting without an existing directory means a new store or a new cluster. If the name is a mistake, that would hide the right directory.
+/// Starting without an existing directory means a new store or a new cluster. If the name is a mistake, that would hide the right
+/// directory.
 fn reject_mistyped(path: &Path) -> Result<(), DataDirError> {
     match likely_mistake(&path.to_string_lossy()) {
         Some(oddity) if !path.exists() => Err(DataDirError::Mistyped { path: path.to_owned(), oddity }),

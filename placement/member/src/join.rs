@@ -1,12 +1,13 @@
 //! Determines which cluster a member's process belongs to, and under which ids, before the process opens anything. The answer is in its
-//! directory, or comes from the members at the addresses in `--initial-cluster` (`cluster::admission`). Until it is known, nothing is written.
+//! directory, or comes from the members at the addresses in `--initial-cluster` (`cluster::admission`). Until it is known, nothing is
+//! written.
 //!
 //! While the process waits for others, it answers their requests on the cluster port. After that, the port is served again with everything
 //! else. Members that were found by DNS, whose names are not known yet, exchange them first (`cluster::names`).
 //!
 //! Two cases need other processes to contact this one, or the other way round. If a member has a new directory, and its flags name no other
-//! member, it waits a moment for a cluster that expects it, before it starts a new one. And if the directory or the others have another address
-//! for the member than the flags, the process asks there. If the same member answers, the directory is a copy.
+//! member, it waits a moment for a cluster that expects it, before it starts a new one. And if the directory or the others have another
+//! address for the member than the flags, the process asks there. If the same member answers, the directory is a copy.
 
 use std::collections::BTreeSet;
 use std::path::Path;

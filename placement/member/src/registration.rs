@@ -45,8 +45,8 @@ pub fn known(data_dir: &DataDir) -> Option<StoreRegistration> {
     braid_host::is_used(&data_dir.path().join(STORE)).then_some(StoreRegistration { cluster_id, store_id })
 }
 
-/// The id of the store in `data_dir`. If it has none that is [`known`], gets one and saves it. Placement binds the id before it is saved, so
-/// no later empty directory gets it. After a crash in between, the next start gets another one.
+/// The id of the store in `data_dir`. If it has none that is [`known`], gets one and saves it. Placement binds the id before it is saved,
+/// so no later empty directory gets it. After a crash in between, the next start gets another one.
 pub async fn admit(
     placement: &PlacementClient,
     mut request: RegisterStoreRequest,

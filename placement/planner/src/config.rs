@@ -17,8 +17,8 @@ const MINUTE: u64 = 60_000;
 pub struct PlannerConfig {
     /// Voters of each region.
     pub replicas: usize,
-    /// How long a store may be unresponsive before its replicas are rebuilt elsewhere. If this is shorter than a restart, everything is copied
-    /// for nothing. If it is longer, regions run with one replica less for longer.
+    /// How long a store may be unresponsive before its replicas are rebuilt elsewhere. If this is shorter than a restart, everything is
+    /// copied for nothing. If it is longer, regions run with one replica less for longer.
     pub store_down_ms_max: u64,
     /// How long a store that replaces a silent one of the same name must have existed before a majority of a region may be on such stores.
     /// If this is shorter than it takes to notice that disks are not mounted, regions may lose their majority when the disks are back. If
@@ -131,7 +131,8 @@ impl Default for PlannerConfig {
 }
 
 impl PlannerConfig {
-    /// Whether the replicas of a store are rebuilt elsewhere: it has been unresponsive for too long, was removed, or another store has its name.
+    /// Whether the replicas of a store are rebuilt elsewhere: it has been unresponsive for too long, was removed, or another store has its
+    /// name.
     pub fn should_replace_store(&self, store: &StoreView, now_ms: u64) -> bool {
         let replaced = !store.is_up() && self.namesakes.replaced.contains_key(&store.id);
         replaced || store.is_lost(now_ms, self.store_down_ms_max)

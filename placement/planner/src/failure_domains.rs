@@ -1,4 +1,5 @@
-//! Whether regions survive the loss of a whole place, such as a zone. This is for warnings; `schedulers::labels` does what can be done about it.
+//! Whether regions survive the loss of a whole place, such as a zone. This is for warnings; `schedulers::labels` does what can be done
+//! about it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,12 +10,12 @@
 //!                 └───────── reports, and what the answer reveals ◄───────────────────────────────────────┘
 //! ```
 //!
-//! 1. `Planner::on_region_report` processes the report of a region's leader and advances the region's operator. `Planner::on_order_response` does the same
-//!    with a store's answer to an order.
+//! 1. `Planner::on_region_report` processes the report of a region's leader and advances the region's operator.
+//!    `Planner::on_order_response` does the same with a store's answer to an order.
 //! 2. `Planner::tick` advances all operators, even if nothing was reported, and then asks the schedulers, those that protect data first. A
 //!    plan changes at once where its region counts, so the next plan takes it into account.
-//! 3. A step of an operator is done when reports show it. A new placement leader resumes the moves in its predecessor's `handover_notes`, and
-//!    repairs whatever else was left half done.
+//! 3. A step of an operator is done when reports show it. A new placement leader resumes the moves in its predecessor's `handover_notes`,
+//!    and repairs whatever else was left half done.
 //!
 //! Balancing always comes to an end: bytes, leaders and load move only if that reduces a sum of squares over all stores, replicas never
 //! move closer together, and only `schedulers::load` moves hot regions. There are deliberately no clocks, randomness or I/O but logs.

@@ -15,8 +15,8 @@
 //!    Only the region that has absorbed it can say that it has ended (`merged`).
 //! 4. Regions without a leader are reported by their replicas, with range and peers, so that they do not disappear. Even so, the map has
 //!    gaps at times. Code that draws conclusions from something missing has to ask for the [`CompleteMap`].
-//! 5. When a region changes, its part of every index and sum is removed and added again (`accounting`). That takes a few tree operations, however
-//!    many regions there are.
+//! 5. When a region changes, its part of every index and sum is removed and added again (`accounting`). That takes a few tree operations,
+//!    however many regions there are.
 //! 6. An operator sets a goal for its region. From then on, the planned sums count the region where it will be.
 //!
 //! Schedulers, indexes and sums include only regions that have been reported by their leaders or replicas: it is not certain that the
@@ -252,8 +252,8 @@ impl RegionMap {
         }
     }
 
-    /// Processes the report of a replica that knows no leader. Returns the same as [`RegionMap::on_leader_report`], and also `None` if something at
-    /// least as new is known about the region.
+    /// Processes the report of a replica that knows no leader. Returns the same as [`RegionMap::on_leader_report`], and also `None` if
+    /// something at least as new is known about the region.
     pub fn on_leaderless_replica(&mut self, replica: UnledReplica, now_ms: u64) -> Option<Vec<RegionId>> {
         let region = replica.region?;
         let id = region.region_id();

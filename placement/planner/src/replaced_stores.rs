@@ -1,7 +1,7 @@
 //! Stores whose data directory is missing, for example because a disk is not mounted. Pure.
 //!
-//! Such a store finds an empty directory, and joins as a new store with the same name. Nobody can tell whether the old directory is lost or will
-//! come back. So both cases have to end well:
+//! Such a store finds an empty directory, and joins as a new store with the same name. Nobody can tell whether the old directory is lost or
+//! will come back. So both cases have to end well:
 //!
 //! | Old store | New store | What happens |
 //! |---|---|---|
@@ -10,8 +10,8 @@
 //! | responds | responds | nothing: both serve |
 //!
 //! A replacement store may disappear as suddenly as it came, and several of them may do so together. So it counts for less until it has
-//! existed for `PlannerConfig::store_proven_ms_min`: a change of voters must keep a majority on stores that are not such replacements. If a region
-//! has no such majority, a change must not reduce the number of these voters.
+//! existed for `PlannerConfig::store_proven_ms_min`: a change of voters must keep a majority on stores that are not such replacements. If a
+//! region has no such majority, a change must not reduce the number of these voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,8 +40,8 @@ pub struct NamedStore<'a> {
     pub name: &'a str,
     /// Whether it has responded recently.
     pub is_heartbeating: bool,
-    /// Whether it has been silent for so long that it counts as gone for now. If a store has only registered, both `is_heartbeating` and this are
-    /// false.
+    /// Whether it has been silent for so long that it counts as gone for now. If a store has only registered, both `is_heartbeating` and
+    /// this are false.
     pub unresponsive: bool,
     /// How long it has been known.
     pub lived_ms: u64,

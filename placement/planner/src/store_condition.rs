@@ -1,4 +1,5 @@
-//! What the map records about the condition of the stores. The modules `schedulers::slow_stores`, `schedulers::load` and `schedulers::leader_zones` determine it.
+//! What the map records about the condition of the stores. The modules `schedulers::slow_stores`, `schedulers::load` and
+//! `schedulers::leader_zones` determine it.
 
 use braid_proto::id::StoreId;
 

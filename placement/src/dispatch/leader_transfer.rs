@@ -40,8 +40,8 @@ pub fn colocated_store(shared: &PlacementContext, map: &RegionMap) -> Option<Sto
     at(&shared.addr_of(shared.member), &shared.stores(), map)
 }
 
-/// The store in the process that listens at `addr`, if there is one. A server that has lost its directory has a new store at the address of its
-/// old one. The store that was heard last is the one that runs, whichever directory that is.
+/// The store in the process that listens at `addr`, if there is one. A server that has lost its directory has a new store at the address of
+/// its old one. The store that was heard last is the one that runs, whichever directory that is.
 fn at(addr: &str, stores: &[Store], map: &RegionMap) -> Option<StoreId> {
     let there = stores.iter().filter(|store| store.peer_addr == addr).map(|store| StoreId(store.id));
     // Of several stores in one process, it is always the same one, or leaders would gather on each in turn.

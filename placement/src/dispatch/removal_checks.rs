@@ -106,8 +106,8 @@ impl OperatorDispatcher {
         }
     }
 
-    /// An unresponsive store that can be removed from the list: no region depends on it, and it has been unresponsive for so long that neither its
-    /// return nor the probation of the store that replaces it has to be waited for.
+    /// An unresponsive store that can be removed from the list: no region depends on it, and it has been unresponsive for so long that
+    /// neither its return nor the probation of the store that replaces it has to be waited for.
     pub fn removable_store(&self, liveness: &LivenessTracker, now: Instant) -> Option<RemoveStore> {
         let config = self.planner.config();
         let silence_max = Duration::from_millis(config.store_down_ms_max.max(config.store_proven_ms_min));

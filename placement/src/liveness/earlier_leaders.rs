@@ -1,7 +1,7 @@
 //! What earlier leaders knew about stores, as reported by the stores that they told. Pure.
 //!
-//! A leader starts without memory, and may lead for less time than an unresponsive store is waited for. So each leader tells every store how long
-//! the unresponsive ones have been silent, and the stores report that to the next leader:
+//! A leader starts without memory, and may lead for less time than an unresponsive store is waited for. So each leader tells every store
+//! how long the unresponsive ones have been silent, and the stores report that to the next leader:
 //!
 //! 1. A new leader receives such reports for [`LISTENS`]. The newest one counts: an older one comes from a store that was cut off, and does
 //!    not say which stores have responded since.

@@ -114,8 +114,8 @@ pub async fn change(
     Ok(0)
 }
 
-/// Changes the roll and commits it. Only one change at a time, so that none is lost. `change` has to check everything that it relies on:
-/// the roll may have changed since the caller last read it.
+/// Changes the member list and commits it. Only one change at a time, so that none is lost. `change` has to check everything that it relies
+/// on: the member list may have changed since the caller last read it.
 ///
 /// # Errors
 /// See [`MemberListChangeError`]. If `change` returns an error, nothing is committed.
@@ -145,7 +145,7 @@ pub async fn edit<T>(
     }
 }
 
-/// Creates the first roll of a cluster whose members have never changed.
+/// Creates the first member list of a cluster whose members have never changed.
 pub fn initial_member_list(shared: &PlacementContext, member_list: &mut Roll) {
     if !member_list.members.is_empty() {
         return;

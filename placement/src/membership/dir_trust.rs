@@ -1,9 +1,9 @@
 //! Which directories the group may depend on.
 //!
-//! A member that has rejoined votes like any other. But its new directory may vanish again: it may be on a path where a disk was not mounted,
-//! and then the disk is mounted. One such directory does no harm, but several may take the majority with them. So an old peer is removed only
-//! if a majority of the members have permanent directories: their original ones, old ones that came back, new ones that have been in use for
-//! long enough, and new ones whose predecessor is known to be lost.
+//! A member that has rejoined votes like any other. But its new directory may vanish again: it may be on a path where a disk was not
+//! mounted, and then the disk is mounted. One such directory does no harm, but several may take the majority with them. So an old peer is
+//! removed only if a majority of the members have permanent directories: their original ones, old ones that came back, new ones that have
+//! been in use for long enough, and new ones whose predecessor is known to be lost.
 
 use std::time::Duration;
 
@@ -60,8 +60,8 @@ pub async fn rejection_reason(
     weigh(voters, &folders, lasting)
 }
 
-/// Whether the old directory of a member is known to be lost, because the store in it was removed. A store that may still be needed is removed
-/// only by an administrator.
+/// Whether the old directory of a member is known to be lost, because the store in it was removed. A store that may still be needed is
+/// removed only by an administrator.
 fn is_given_up(shared: &PlacementContext, term: Term, name: &str) -> bool {
     let (leader_cache, now) = (shared.leader_cache(term), Instant::now());
     let speaks = |id: StoreId| leader_cache.liveness.is_heartbeating(id, now);

@@ -4,9 +4,10 @@
 //!    flag withdraws it.
 //! 2. Nothing happens if this member and those that respond are a majority, if one of them knows a leader, has the same request, or has a
 //!    newer log (rule G1). A member reports its request before it asks the others, so of two members at least one learns of the other's.
-//! 3. The member notes in its directory that entries are lost, and takes its log as the truth (`braid_host`'s `unsafe_recovery`). `ACCEPT-LOSS` leaves
-//!    the same note.
-//! 4. A leader with that note answers nobody until it has made up for the lost entries (`compensate_loss`). A crash before that only repeats it.
+//! 3. The member notes in its directory that entries are lost, and takes its log as the truth (`braid_host`'s `unsafe_recovery`).
+//!    `ACCEPT-LOSS` leaves the same note.
+//! 4. A leader with that note answers nobody until it has made up for the lost entries (`compensate_loss`). A crash before that only
+//!    repeats it.
 //!    A follower with that note has its leader do so (`report_loss`): it may have been elected without those entries.
 //! 5. Other servers rejoin as long as their stores are not given up (`membership::stale_member`, `membership::join`).
 
@@ -357,16 +358,16 @@ async fn commit_entries(shared: &PlacementContext, term: Term) -> Result<(), Com
     Ok(())
 }
 
-/// A generation after `known`. Members that are recovered without knowing of each other get different ones by `rank`, their peer id (rule G4). Any
-/// order of these is safe; the time of day only makes the later one count.
+/// A generation after `known`. Members that are recovered without knowing of each other get different ones by `rank`, their peer id (rule
+/// G4). Any order of these is safe; the time of day only makes the later one count.
 fn next_generation(known: Generation, unix_ms: u64, rank: u64) -> Generation {
     sabotage!(G4, return Generation(known.0 + 1));
     let second = (unix_ms / 1_000).saturating_sub(SECONDS_FROM).max(known.0 / RANKS + 1);
     Generation(second * RANKS + rank % RANKS)
 }
 
-/// After lost entries, lets the sequencer of `term` start once every store has reported its newest revision or is unresponsive (rule G2). It
-/// waits for one store at least: that of a server opens after its member, and nothing is served without any.
+/// After lost entries, lets the sequencer of `term` start once every store has reported its newest revision or is unresponsive (rule G2).
+/// It waits for one store at least: that of a server opens after its member, and nothing is served without any.
 async fn await_store_reports(shared: &PlacementContext, term: Term) {
     while shared.replica.read(|state| state.window().follows_a_loss()) {
         let (stores, now) = (shared.stores(), Instant::now());

@@ -123,7 +123,7 @@ pub async fn join(shared: &PlacementContext, term: Term, request: JoinRequest) -
     }
 }
 
-/// Looks a member up in the roll, and stores its name at its first start. Returns a response if the member may not join now.
+/// Looks a member up in the member list, and stores its name at its first start. Returns a response if the member may not join now.
 async fn check_in(shared: &PlacementContext, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
     let id = request.member_id;
     match shared.replica.read(|state| (state.member_list().members.is_empty(), state.listed_member(id).cloned())) {
@@ -147,8 +147,8 @@ async fn check_in(shared: &PlacementContext, term: Term, request: &JoinRequest) 
     }
 }
 
-/// Puts a server back on the roll that `--force-new-cluster` has taken off it, because regions may depend on its store. Returns a response
-/// if the member may not join now.
+/// Puts a server back on the member list that `--force-new-cluster` has taken off it, because regions may depend on its store. Returns a
+/// response if the member may not join now.
 async fn readmit(shared: &PlacementContext, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
     let is_recovered = shared.generation() > Generation::FIRST;
     let found = shared.replica.read(|state| survivor(state, request)).filter(|_| is_recovered);
@@ -166,7 +166,8 @@ async fn readmit(shared: &PlacementContext, term: Term, request: &JoinRequest) -
     None
 }
 
-/// The entry for a server that is not on the roll, although its store belongs to the cluster. `member remove` removes the store first.
+/// The entry for a server that is not on the member list, although its store belongs to the cluster. `member remove` removes the store
+/// first.
 fn survivor(state: &PlacementState, request: &JoinRequest) -> Option<RollMember> {
     let (members, name) = (&state.member_list().members, &request.name);
     // A `braid placement` may have the same name as a `braid store`. It holds nothing that is needed.

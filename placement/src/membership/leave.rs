@@ -1,11 +1,11 @@
 //! How a member leaves: first, data that only its store has is copied elsewhere. Then its peer loses its vote and ends, and the member is
-//! taken off the roll. Its process serves until no region depends on its store, and is rejected after that.
+//! taken off the member list. Its process serves until no region depends on its store, and is rejected after that.
 //!
 //! Each step depends only on replicated state, so the next leader continues where this one stopped. Until its peer has ended, the removal
 //! can be cancelled.
 //!
-//! As soon as a member is off the roll, it may be switched off. So by then every region must be able to continue without it, and also
-//! without all members that left earlier and still have replicas.
+//! As soon as a member is off the member list, it may be switched off. So by then every region must be able to continue without it, and
+//! also without all members that left earlier and still have replicas.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -74,7 +74,7 @@ async fn remove_member(shared: &PlacementContext, term: Term, member: &RollMembe
         Ok(())
     });
     edited.await.map_err(|failed: MemberListChangeError| format!("{failed:?}"))?;
-    // CRASH: the member is off the roll, but still among the proxies. Safe: lists omit servers that are not on the roll.
+    // CRASH: the member is off the member list, but still among the proxies. Safe: lists omit servers that are not on the member list.
     proxies::forget(shared, term, member.id).await;
     tracing::info!(name = member.name, member = format!("{:016x}", member.id), "a member has left the cluster");
     Ok(())

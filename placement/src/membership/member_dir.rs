@@ -1,5 +1,5 @@
-//! What a member's directory records about itself: its random token, the directories of the other founders of the group, and whether it replaced
-//! another directory.
+//! What a member's directory records about itself: its random token, the directories of the other founders of the group, and whether it
+//! replaced another directory.
 
 use std::fs;
 use std::io;
@@ -102,8 +102,8 @@ impl MemberDir {
         })
     }
 
-    /// Records that the member was added to a running cluster and never had another directory. So this one replaces no directory that could come
-    /// back.
+    /// Records that the member was added to a running cluster and never had another directory. So this one replaces no directory that could
+    /// come back.
     ///
     /// # Errors
     /// See [`Self::save_founders`].
@@ -111,7 +111,8 @@ impl MemberDir {
         self.change(|stored| stored.returned = true)
     }
 
-    /// The member is about to rejoin the group. If this directory never had a peer, it replaces one that may come back, so it is on probation.
+    /// The member is about to rejoin the group. If this directory never had a peer, it replaces one that may come back, so it is on
+    /// probation.
     ///
     /// # Errors
     /// See [`Self::save_founders`].

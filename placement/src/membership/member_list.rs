@@ -8,10 +8,11 @@
 //!                                               └──► the clients' member list, addresses, the number of replicas
 //! ```
 //!
-//! The roll is what administrators requested, and raft's configuration follows it, one change at a time. A new leader continues where the
-//! previous one stopped. A cluster whose members have never changed has no roll: its members are those of `--initial-cluster`.
+//! The member list is what administrators requested, and raft's configuration follows it, one change at a time. A new leader continues
+//! where the previous one stopped. A cluster whose members have never changed has no member list: its members are those of
+//! `--initial-cluster`.
 //!
-//! This file is the pure part: what the roll means, and which changes etcd would reject.
+//! This file is the pure part: what the member list means, and which changes etcd would reject.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +37,7 @@ pub struct MemberConfig {
     pub peer_addr: String,
 }
 
-/// The members on the roll that have been started; `None`: there is no roll.
+/// The members on the member list that have been started; `None`: there is no member list.
 pub fn members(member_list: &Roll) -> Option<Vec<MemberConfig>> {
     let started = member_list.members.iter().filter(|member| is_started(member));
     let config = |member: &RollMember| MemberConfig {
@@ -179,7 +180,7 @@ pub fn stores_of(state: &PlacementState, member: &RollMember) -> Vec<StoreId> {
     state.stores().filter(there).filter(is_its).map(|record| StoreId(record.store.id)).collect()
 }
 
-/// Whether any member on the roll has a store in its process.
+/// Whether any member on the member list has a store in its process.
 pub fn has_servers(state: &PlacementState) -> bool {
     state.member_list().members.iter().any(|member| !stores_of(state, member).is_empty())
 }
@@ -209,7 +210,7 @@ pub fn replicas_set(state: &PlacementState) -> Option<usize> {
     state.scheduling().settings.get("replicas").and_then(|set| set.parse().ok())
 }
 
-/// How many replicas regions should have if there are enough servers; 0 if there is no roll and no setting.
+/// How many replicas regions should have if there are enough servers; 0 if there is no member list and no setting.
 pub fn replicas_wanted(state: &PlacementState) -> usize {
     replicas_set(state).unwrap_or(state.member_list().replicas_max as usize)
 }
@@ -246,7 +247,7 @@ mod tests {
         RollMember { id, name: name.to_owned(), peer_urls: vec![format!("http://h{id}:1")], ..Default::default() }
     }
 
-    /// A roll with this many members that have been started, and this many that have not.
+    /// A member list with this many members that have been started, and this many that have not.
     fn roll(started: u64, added: u64) -> Roll {
         let started = (1..=started).map(|id| member(id, &format!("n{id}")));
         let added = (101..=100 + added).map(|id| member(id, ""));

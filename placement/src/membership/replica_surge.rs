@@ -2,7 +2,8 @@
 //!
 //! etcd's tools replace a server by adding one, waiting until it is ready, and then removing another and deleting its data. Placement
 //! cannot tell that from growth. So each added server first gets a replica of every region, also beyond the replication factor
-//! ([`member_list::replica_count`], [`member_list::learner_stores`]), and a removal then copies nothing. If none follows, the surge ends and repair drops the surplus.
+//! ([`member_list::replica_count`], [`member_list::learner_stores`]), and a removal then copies nothing. If none follows, the surge ends
+//! and repair drops the surplus.
 
 use std::time::Duration;
 

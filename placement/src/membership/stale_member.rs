@@ -1,7 +1,7 @@
 //! How a member learns that placement's group was recovered without its copy, and what it does then (rule G3).
 //!
-//! 1. It asks the members that it does not hear, and a leader also asks the stores that are unresponsive. A healthy cluster asks nobody. Its own
-//!    store and proxy tell it too. A heartbeat only prompts a question.
+//! 1. It asks the members that it does not hear, and a leader also asks the stores that are unresponsive. A healthy cluster asks nobody.
+//!    Its own store and proxy tell it too. A heartbeat only prompts a question.
 //! 2. From then on it neither votes nor leads, but keeps its copy: the recovered placement may be lost again.
 //! 3. If the leader of that placement takes it back, it ends its peer, and joins like any member without one. Otherwise its process ends.
 //!

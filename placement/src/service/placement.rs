@@ -239,8 +239,8 @@ impl PlacementService {
         }
     }
 
-    /// A store registers with the name of another one, `old`. It may replace an unresponsive store, but not one that responds. Whether the old
-    /// store is lost or comes back is decided later, and both are fine.
+    /// A store registers with the name of another one, `old`. It may replace an unresponsive store, but not one that responds. Whether the
+    /// old store is lost or comes back is decided later, and both are fine.
     async fn outlive(&self, term: Term, old: StoreId, request: &RegisterStoreRequest) -> Result<(), RegisterFailure> {
         let (came, name) = (Instant::now(), &request.name);
         if request.store_id != 0 {
@@ -403,8 +403,8 @@ impl Placement for PlacementService {
             answer.failed = format!("{id} of cluster {theirs} is not a store of this cluster, {ours}");
             return Ok(Response::new(answer));
         }
-        // A store has saved an unbound id if it, or the leader at that time, was of version 0.1.0 (508803b). If this fails, the next heartbeat
-        // repeats it.
+        // A store has saved an unbound id if it, or the leader at that time, was of version 0.1.0 (508803b). If this fails, the next
+        // heartbeat repeats it.
         if let Some(binding) = self.shared.binding(id).filter(|_| self.is_member(id)) {
             self.shared.replica.propose_then(term, binding, Box::new(drop));
         }

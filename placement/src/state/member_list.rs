@@ -8,7 +8,7 @@ use super::rows::StateRow;
 use super::{PlacementApplyResult, PlacementState};
 
 impl PlacementState {
-    /// The roll; see the module's documentation.
+    /// The member list; see the module's documentation.
     pub fn member_list(&self) -> &Roll {
         &self.member_list
     }

@@ -14,8 +14,8 @@ pub struct StoreRecord {
     pub store: Store,
     /// The administrator's name for the process.
     pub name: String,
-    /// It may have had peers: a directory has its id, or placement has given it one. Then no empty directory gets the id again, because other
-    /// peers may rely on what the lost ones had promised, and because the first directory may come back.
+    /// It may have had peers: a directory has its id, or placement has given it one. Then no empty directory gets the id again, because
+    /// other peers may rely on what the lost ones had promised, and because the first directory may come back.
     pub held_peers: bool,
     /// Labels set by an administrator. They override the store's own; an empty value hides one of those.
     pub set_labels: BTreeMap<String, String>,

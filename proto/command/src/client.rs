@@ -2,8 +2,8 @@
 //!
 //! The caller knows whether a call may be repeated, and chooses:
 //!
-//! - [`CommandClient::call_with_retry`] repeats a call at the next endpoint. It fails if none has answered for a minute (for a few seconds at first), or at
-//!   once if every endpoint would return the same error.
+//! - [`CommandClient::call_with_retry`] repeats a call at the next endpoint. It fails if none has answered for a minute (for a few seconds
+//!   at first), or at once if every endpoint would return the same error.
 //! - [`CommandClient::call_hedged`] is for a person who waits. It asks each endpoint at most once, and does not wait for one that hangs.
 //! - [`CommandClient::call_once`] never repeats a call.
 //! - [`CommandClient::session`] leaves the retries to the caller.
@@ -210,8 +210,8 @@ impl CommandClient {
         }
     }
 
-    /// Asks the endpoint that answered last, and also the next ones if it fails or is unresponsive for a moment. Returns the first answer, or the
-    /// errors of all. `is_diagnosis`: the call is about the cluster's state, so the user can log in for it without a leader.
+    /// Asks the endpoint that answered last, and also the next ones if it fails or is unresponsive for a moment. Returns the first answer,
+    /// or the errors of all. `is_diagnosis`: the call is about the cluster's state, so the user can log in for it without a leader.
     pub async fn call_hedged<T, E: From<Status>, F: Future<Output = Result<T, E>>>(
         &self,
         timeout: Duration,

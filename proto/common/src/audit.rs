@@ -1,8 +1,8 @@
 //! Audit records: who did what, from where, and with which result (`docs/operations/audit.md`).
 //!
-//! An [`AuditRecord`] is filled in while its call runs, and written when it is dropped, so that abandoned calls are recorded too. Its [`AuditKind`] and
-//! result decide whether it goes to the process's log, to the audit file, or nowhere. Fields are copied from requests one by one
-//! ([`Audited`]), which keeps values and passwords out.
+//! An [`AuditRecord`] is filled in while its call runs, and written when it is dropped, so that abandoned calls are recorded too. Its
+//! [`AuditKind`] and result decide whether it goes to the process's log, to the audit file, or nowhere. Fields are copied from requests one
+//! by one ([`Audited`]), which keeps values and passwords out.
 
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
@@ -269,7 +269,8 @@ impl Drop for AuditRecord {
     }
 }
 
-/// Appends `"name":"text"`. In the decoded string, backslashes and all bytes but printable ASCII read `\xNN`, and a cut text ends in `\...`.
+/// Appends `"name":"text"`. In the decoded string, backslashes and all bytes but printable ASCII read `\xNN`, and a cut text ends in
+/// `\...`.
 fn push_member(json: &mut String, name: &str, text: &[u8]) {
     let opening = if json.is_empty() { "\"" } else { ",\"" };
     json.extend([opening, name, "\":\""]);

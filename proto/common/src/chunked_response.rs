@@ -1,7 +1,7 @@
 //! Splits large answers into pieces, so that small answers can pass between them, and a large answer is never encoded as a whole.
 //!
-//! Protobuf does most of the work: encoded messages that follow each other are decoded as one, with their lists joined. So the lists of keys
-//! are taken out of an answer, and each key is encoded when it is sent. The rest is encoded first, and can then be split anywhere.
+//! Protobuf does most of the work: encoded messages that follow each other are decoded as one, with their lists joined. So the lists of
+//! keys are taken out of an answer, and each key is encoded when it is sent. The rest is encoded first, and can then be split anywhere.
 
 use std::collections::VecDeque;
 use std::vec;

@@ -68,8 +68,8 @@ impl GenerationTracker {
         *self.newest.borrow()
     }
 
-    /// The newest one that has accepted a report of this process's store, or that its directory remembered at the start. A store that returns
-    /// hears of a recovery before it reports, so [`Self::newest`] does not tell where its revisions come from.
+    /// The newest one that has accepted a report of this process's store, or that its directory remembered at the start. A store that
+    /// returns hears of a recovery before it reports, so [`Self::newest`] does not tell where its revisions come from.
     pub fn followed(&self) -> Generation {
         Generation(self.followed.load(Ordering::Relaxed)).max(Generation::FIRST)
     }

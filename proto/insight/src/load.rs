@@ -1,7 +1,7 @@
 //! The busiest clients, users, prefixes, keys and watches.
 //!
-//! 1. Each request has a [cost](RequestUsage::cost). It is sampled with a probability in proportion to that, and then counts for those that were
-//!    not ([`weight`]). So no large list is missed, and most small requests touch no shared state.
+//! 1. Each request has a [cost](RequestUsage::cost). It is sampled with a probability in proportion to that, and then counts for those that
+//!    were not ([`weight`]). So no large list is missed, and most small requests touch no shared state.
 //! 2. The first requests of a step are all sampled. The more samples it has, the rarer they become ([`LoadSketches::stride`]).
 //! 3. Each list is a Space-Saving sketch: when it is full, the lower half is dropped, and newcomers rank as if they had been the best of
 //!    those. So a source with a large share gets in, however late it begins.

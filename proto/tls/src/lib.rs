@@ -7,8 +7,8 @@
 //! ```
 //!
 //! - Files are accepted in all forms in which people save them ([`pem`]). An error names the flag of the file, and says what to do.
-//! - [`TlsCredentials`] reads them again while the process runs. New connections use the new certificates, existing ones continue. A file that
-//!   cannot be used keeps its previous contents.
+//! - [`TlsCredentials`] reads them again while the process runs. New connections use the new certificates, existing ones continue. A file
+//!   that cannot be used keeps its previous contents.
 //! - [`error_text`] turns TLS errors into messages that tell an administrator what to do.
 //!
 //! Callers' addresses are deliberately not compared with the names in their certificates.

@@ -1,4 +1,5 @@
-//! Files and directories that survive a power failure. A file's content does once the file is synced, and its name once its directory is synced.
+//! Files and directories that survive a power failure. A file's content does once the file is synced, and its name once its directory is
+//! synced.
 //! The same holds for the name of a directory.
 
 use std::borrow::Borrow;

@@ -1,6 +1,7 @@
 //! A limit of bytes a second: each caller is told when its bytes may pass. Copies that repair a region get most of it.
 //!
-//! Callers that know their bytes in advance wait before they send them ([`ByteRateLimiter::take`]). Readers wait afterwards ([`ByteRateLimiter::took`]).
+//! Callers that know their bytes in advance wait before they send them ([`ByteRateLimiter::take`]). Readers wait afterwards
+//! ([`ByteRateLimiter::took`]).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

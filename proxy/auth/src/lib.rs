@@ -5,8 +5,8 @@
 //!   a request  ──► RequiredPermissions ──► AuthStore::is_permitted: a binary search in the user's merged ranges
 //! ```
 //!
-//! The placement group applies changes. Proxies receive the changed rows and make the decisions. Both have the whole `AuthStore` in memory. The
-//! cost of a change depends only on its size, and the cost of a check does not depend on the number of users and roles.
+//! The placement group applies changes. Proxies receive the changed rows and make the decisions. Both have the whole `AuthStore` in memory.
+//! The cost of a change depends only on its size, and the cost of a check does not depend on the number of users and roles.
 //!
 //! Errors and results are the same as etcd's. Tokens and passwords are handled by the proxies.
 

@@ -1,5 +1,5 @@
-//! The files of bbolt, etcd's database. [`BoltWriter`] writes one from sorted rows, in one pass and with memory for a few pages. [`BoltDatabase`]
-//! reads one, and validates everything that it uses.
+//! The files of bbolt, etcd's database. [`BoltWriter`] writes one from sorted rows, in one pass and with memory for a few pages.
+//! [`BoltDatabase`] reads one, and validates everything that it uses.
 //!
 //! ```text
 //!  page 0, 1   meta      magic, page size, where the root bucket is, how many pages there are, checksum; the newer one counts

@@ -1,8 +1,8 @@
 //! Converts text to messages.
 //!
-//! [`JsonScanner`](crate::JsonScanner) has verified that the text is a single JSON value. So commas and colons are redundant here, and are skipped like
-//! spaces. What is accepted follows Go's protojson: fields by either of their names, unknown ones ignored, numbers also as strings, enums
-//! by name or number, both alphabets of base64.
+//! [`JsonScanner`](crate::JsonScanner) has verified that the text is a single JSON value. So commas and colons are redundant here, and are
+//! skipped like spaces. What is accepted follows Go's protojson: fields by either of their names, unknown ones ignored, numbers also as
+//! strings, enums by name or number, both alphabets of base64.
 
 use std::borrow::Cow;
 

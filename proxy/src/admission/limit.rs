@@ -10,8 +10,8 @@
 //! By Little's law, the queue at the resource then holds at most one window of work, whatever calls cost and however many proxies there
 //! are. If that is too little for a slow disk or a distant store, the saturation ends, and the limit grows.
 //!
-//! A slot *expires* after the period in which its call begins and the next one. Such calls may be stuck, and must not block the others. Or they
-//! are a backlog, which drains only if fewer calls begin than end. So together they occupy at most half of a closed lane.
+//! A slot *expires* after the period in which its call begins and the next one. Such calls may be stuck, and must not block the others. Or
+//! they are a backlog, which drains only if fewer calls begin than end. So together they occupy at most half of a closed lane.
 
 use std::time::Duration;
 

@@ -88,8 +88,8 @@ fn for_one_step(overall: Timeouts) -> Timeouts {
     Timeouts { deadline: overall.deadline.min(Timeouts::within(HASHING_MAX).deadline), ..overall }
 }
 
-/// The revision that was compacted before `compacted`, the newest compacted one. Builds before 0.1.0 did not record it; then it is `compacted`
-/// itself, as in an etcd that has been restarted since.
+/// The revision that was compacted before `compacted`, the newest compacted one. Builds before 0.1.0 did not record it; then it is
+/// `compacted` itself, as in an etcd that has been restarted since.
 async fn compacted_before(shared: &ProxyContext, compacted: i64, timeouts: Timeouts) -> Result<i64, Status> {
     let status = shared.placement.get_status(StatusRequest {}, timeouts.deadline).await;
     let status = status.map_err(|error| match error {

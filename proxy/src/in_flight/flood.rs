@@ -1,10 +1,11 @@
 //! Whether a connection floods: for some time, more than a third of its calls have been rejected. Pure.
 //!
-//! A burst may wait as long as its deadline allows, because it ends. A flood does not, so a long queue serves no more of it than a short one.
+//! A burst may wait as long as its deadline allows, because it ends. A flood does not, so a long queue serves no more of it than a short
+//! one.
 //! Its calls would only be nearly too late when they begin, and any hitch would waste what they have cost.
 //!
-//! But a closed loop that repeats what is rejected looks like a flood, although a longer queue would hold all of it. So the queue grows again
-//! until a call is really too late.
+//! But a closed loop that repeats what is rejected looks like a flood, although a longer queue would hold all of it. So the queue grows
+//! again until a call is really too late.
 
 use std::time::Duration;
 

@@ -54,7 +54,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor
 }
 
 impl ConnectionExecutor {
-    /// Whether all requests that were ready have been polled, at some time since the last call. Until then the connection must not read more.
+    /// Whether all requests that were ready have been polled, at some time since the last call. Until then the connection must not read
+    /// more.
     pub fn take_caught_up(&self) -> bool {
         self.has_caught_up.swap(false, Ordering::Relaxed)
     }

@@ -1,7 +1,7 @@
 //! Rejects the calls of a flood before our HTTP/2 library sees them.
 //!
-//! To receive a call and answer it costs the library a fifth of what a whole put costs, so a flood of five times the capacity would leave no
-//! time for anything else. Here it costs about a tenth of that. Whatever is passed on is judged again by [`crate::admission`].
+//! To receive a call and answer it costs the library a fifth of what a whole put costs, so a flood of five times the capacity would leave
+//! no time for anything else. Here it costs about a tenth of that. Whatever is passed on is judged again by [`crate::admission`].
 //!
 //! ```text
 //!   socket ─► `filter` ─► the library ─► its frames ─┬─► socket

@@ -1,8 +1,8 @@
 //! Pays for the messages of calls that tonic serves: for a request while it arrives, and for a response until the socket has taken it.
 //!
-//! A request is paid for from the [inbox](ProxyContext::inbox) when its length is known. If there is no room, it is rejected. It cannot wait here:
-//! what its client has sent would stay in the connection, uncounted, and block the other calls there. A message that stops arriving ends
-//! its call, and gives its memory back.
+//! A request is paid for from the [inbox](ProxyContext::inbox) when its length is known. If there is no room, it is rejected. It cannot
+//! wait here: what its client has sent would stay in the connection, uncounted, and block the other calls there. A message that stops
+//! arriving ends its call, and gives its memory back.
 
 use std::convert::Infallible;
 use std::pin::Pin;

@@ -1,7 +1,7 @@
 //! The data read from the regions, as the state on which a transaction is evaluated.
 //!
-//! It has only what the plan has asked for, and knows what that is: single keys, the [segments](super::delete_range) of deleted ranges, and results
-//! of compares on ranges. Reading anything else is an error, never an empty result.
+//! It has only what the plan has asked for, and knows what that is: single keys, the [segments](super::delete_range) of deleted ranges, and
+//! results of compares on ranges. Reading anything else is an error, never an empty result.
 
 use std::collections::{BTreeMap, HashMap};
 

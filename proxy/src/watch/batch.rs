@@ -1,8 +1,8 @@
 //! Events of several revisions that are sent together, encoded once for all receivers.
 //!
-//! A thousand clients that watch the same range receive the same bytes: they share an [`EventBatch`], whose events are encoded as fields of a
-//! `WatchResponse`. A view that leaves something out is derived when its first client needs it. A part of a batch, one revision or several,
-//! is a reference to the same bytes.
+//! A thousand clients that watch the same range receive the same bytes: they share an [`EventBatch`], whose events are encoded as fields of
+//! a `WatchResponse`. A view that leaves something out is derived when its first client needs it. A part of a batch, one revision or
+//! several, is a reference to the same bytes.
 
 use std::ops::Range;
 use std::sync::OnceLock;

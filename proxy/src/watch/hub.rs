@@ -7,8 +7,8 @@
 //!  placer ──────────┘     effects               └─► placer: routes, lessons, pauses ────┘
 //! ```
 //!
-//! Receivers are called while the lock is held, so [`EventReceiver::take`] must not call the hub, nor wait for code that does. The hub's methods
-//! never call receivers on the caller's thread, so callers may hold locks that `take` does not need.
+//! Receivers are called while the lock is held, so [`EventReceiver::take`] must not call the hub, nor wait for code that does. The hub's
+//! methods never call receivers on the caller's thread, so callers may hold locks that `take` does not need.
 
 use std::collections::VecDeque;
 use std::mem;

@@ -3,9 +3,9 @@
 //! 1. The first follow at a store starts a task. It connects and opens the stream. The first order names the cluster and the store. Until
 //!    then, orders wait.
 //! 2. After that, orders are sent as they arrive, and the hub receives everything that the store sends, in order.
-//! 3. When the connection ends, becomes unresponsive or cannot be made, the hub places every follow again. Until the pause before the next attempt
-//!    is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses grow until a
-//!    connection has lasted for a while.
+//! 3. When the connection ends, becomes unresponsive or cannot be made, the hub places every follow again. Until the pause before the next
+//!    attempt is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses grow
+//!    until a connection has lasted for a while.
 //! 4. While a store owes a response, the pool probes it, with growing pauses: a frozen process keeps its connections. The stream ends if
 //!    the store is unresponsive. Stores of 0.1.0 (508803b) do not answer everything, so for them only pings detect that.
 //! 5. When a [detour](RelayRoutes) to the store begins or ends, the hub replaces the connection without a pause.

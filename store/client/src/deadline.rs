@@ -3,7 +3,8 @@
 //! The timeout of a request is meant for waiting: for leaders, the sequencer and earlier writes. Reading can take longer than that. A sort
 //! walks all keys of its range, and a page of a busy API server has tens of megabytes. If that were cut off, the client would
 //! repeat it, and the store would never catch up. So a [page](is_page) may take as long as its client allows, as in etcd. Proxy and store
-//! still limit each wait for it to [`request_timeout`]. A write may wait as long for a large delete, [while that advances](Timeouts::prolonged).
+//! still limit each wait for it to [`request_timeout`]. A write may wait as long for a large delete, [while that
+//! advances](Timeouts::prolonged).
 
 use std::time::Duration;
 

@@ -3,12 +3,12 @@
 //! 1. Find the region of the request's first key. If the request needs other regions, too, return [`CallError::Spread`].
 //! 2. Ask the store that is believed to lead. A replica that is about to serve, or to know the leader, holds the request until then. A new
 //!    hint or route is followed at once. While no leader is known, requests queue to try one replica after the other.
-//! 3. An answer ends the request. After a refusal, [`crate::retry`] decides what to do. If a store becomes unresponsive, requests that may be
-//!    repeated are sent to another one at once, while the answer of the unresponsive store still counts. Writes wait for their answer, the end
-//!    of their connection, or their deadline.
-//! 4. A region's route records for how long the region has not answered anyone ([`crate::region_health`]). After a while, requests that need
-//!    several regions give up, and name the one that is lost. So do requests that could go to another region as well, such as grants of
-//!    leases with random ids.
+//! 3. An answer ends the request. After a refusal, [`crate::retry`] decides what to do. If a store becomes unresponsive, requests that may
+//!    be repeated are sent to another one at once, while the answer of the unresponsive store still counts. Writes wait for their answer,
+//!    the end of their connection, or their deadline.
+//! 4. A region's route records for how long the region has not answered anyone ([`crate::region_health`]). After a while, requests that
+//!    need several regions give up, and name the one that is lost. So do requests that could go to another region as well, such as grants
+//!    of leases with random ids.
 //!
 //! Requests that wait for regions in trouble have a limit of their own, so that they do not use up the one for all others.
 //!

@@ -2,8 +2,8 @@
 //!
 //! - A region replaces all regions that it overlaps, unless one of them is newer: it has a larger version, or if it is the same region, a
 //!   larger (version, conf_ver). So old information, from a slow store or from placement, is dropped.
-//! - Leaders are hints. [`Route::set_leader`] sets a store that has answered as the leader. Placement's information is older, and is used only
-//!   if there is no hint.
+//! - Leaders are hints. [`Route::set_leader`] sets a store that has answered as the leader. Placement's information is older, and is used
+//!   only if there is no hint.
 //! - Correctness does not depend on any of this: stores compare the epoch by equality, and reject a mismatch with the current regions.
 
 use std::collections::BTreeMap;

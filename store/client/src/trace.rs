@@ -1,7 +1,7 @@
 //! Where the time of a request goes, in a proxy or in a store.
 //!
-//! A request owns its [`RequestTrace`], and lends it to the thread while it is polled. Code that waits holds a [`TracedWait`], which does nothing outside
-//! of a traced request. So no function passes a trace on, and nothing is allocated or locked.
+//! A request owns its [`RequestTrace`], and lends it to the thread while it is polled. Code that waits holds a [`TracedWait`], which does
+//! nothing outside of a traced request. So no function passes a trace on, and nothing is allocated or locked.
 //!
 //! Waits may overlap, as when a request asks several regions. Each moment counts once, for the wait that ends first.
 
@@ -173,8 +173,8 @@ pub fn on_lock_wait() -> Option<Waker> {
     with(|trace| trace.on_lock_wait.clone()).flatten()
 }
 
-/// Runs a future with a trace of its own, which inherits [`RequestTrace::on_lock_wait`]. The future is made here, because one that was passed in
-/// would take its space twice.
+/// Runs a future with a trace of its own, which inherits [`RequestTrace::on_lock_wait`]. The future is made here, because one that was
+/// passed in would take its space twice.
 pub fn traced<F: Future>(make: impl FnOnce() -> F) -> impl Future<Output = (F::Output, RequestTrace)> {
     let on_lock_wait = on_lock_wait();
     async move {

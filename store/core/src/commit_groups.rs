@@ -4,8 +4,8 @@
 //! regions and requests it has. So while a commit group is under way, the next one waits until it has as many requests. Then commit groups
 //! grow with the load, and a lone request waits for nothing.
 //!
-//! Steps of transactions over several regions can be *deferrable*. They take part in the next commit group, but begin one themselves only when
-//! none is under way, and the first of them has waited for as long as the last commit group took. *Deferred* steps, for which no
+//! Steps of transactions over several regions can be *deferrable*. They take part in the next commit group, but begin one themselves only
+//! when none is under way, and the first of them has waited for as long as the last commit group took. *Deferred* steps, for which no
 //! client waits, do the same after a longer time, and for most of it take part only if their region has an entry anyway.
 //!
 //! This decides only about time. Each region numbers, proposes and commits its entries by itself.
@@ -22,8 +22,8 @@ const CPU_WAIT_MS_MAX: u64 = 300;
 /// A CPU wait that the granularity of timers does not explain.
 const SATURATED_MS: u64 = 10;
 
-/// How long a commit group keeps [eager](WaitingCounts::is_eager) requests waiting, unless CPU is short. One that takes longer is presumably
-/// waiting for disks or the network.
+/// How long a commit group keeps [eager](WaitingCounts::is_eager) requests waiting, unless CPU is short. One that takes longer is
+/// presumably waiting for disks or the network.
 const EAGER_WAIT_MS: u64 = 4;
 
 /// The least and the most milliseconds that deferrable requests wait for company, unless CPU is short.

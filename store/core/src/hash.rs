@@ -1,8 +1,8 @@
 //! A hash of everything that reads can see. It is the same for all replicas of a range, no matter which old versions each of them has
 //! already deleted from its disk.
 //!
-//! - It covers the versions that are visible at some revision of a [`HashWindow`]. It does not cover versions that were superseded at or below
-//!   the compaction boundary, because they may be deleted already, nor those that are newer than the window.
+//! - It covers the versions that are visible at some revision of a [`HashWindow`]. It does not cover versions that were superseded at or
+//!   below the compaction boundary, because they may be deleted already, nor those that are newer than the window.
 //! - Each version is hashed as its key, its head, the revision that superseded it (0 if that is after the window) and its value. Each part
 //!   has a fixed length, or its length comes before it, so different sequences of versions are never the same bytes.
 //! - Versions are hashed in key order, newest first. The CRC-32C of two neighbouring ranges can be combined into that of both

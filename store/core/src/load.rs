@@ -1,8 +1,8 @@
 //! How busy a region is, and which keys are: decaying rates, and a small sample of recently used keys.
 //!
-//! The shell counts operations and samples some of their keys ([`LoadRates::stride`], [`KeySample`]) while it serves them. About once a second
-//! it adds the counts to [`LoadRates`]. Reported rates lag on purpose ([`rate_to_report`]), so that a region whose load has not changed has
-//! nothing to report.
+//! The shell counts operations and samples some of their keys ([`LoadRates::stride`], [`KeySample`]) while it serves them. About once a
+//! second it adds the counts to [`LoadRates`]. Reported rates lag on purpose ([`rate_to_report`]), so that a region whose load has not
+//! changed has nothing to report.
 
 use std::collections::VecDeque;
 

@@ -60,7 +60,8 @@ pub struct Overlay {
 }
 
 impl Overlay {
-    /// Adds the changes of write `seq`. `max_seen_revision` is the newest revision that this process has heard of now, before it requests the number.
+    /// Adds the changes of write `seq`. `max_seen_revision` is the newest revision that this process has heard of now, before it requests
+    /// the number.
     /// A value from the time of a later comparison would be wrong, because the number may have been assigned before that.
     ///
     /// # Panics

@@ -34,7 +34,7 @@
 //! ```
 //!
 //! Work that was not proposed by then certainly did not happen, and is rejected. Proposed entries wait for their outcome outside of the
-//! reign (`CrossTermState`).
+//! leadership (`CrossTermState`).
 //!
 //! Deliberately absent: clocks (the shell passes the time, and the sequencer's client has the deadline), the leader's own lease (the shell
 //! checks it, last), retries.
@@ -132,7 +132,7 @@ pub struct WaitTimes {
     pub entries_ms: u64,
 }
 
-/// The state that outlives a reign.
+/// The state that outlives a leadership.
 struct CrossTermState<R> {
     /// The region as last applied, no matter who led. The shell has it too.
     region: Arc<Region>,
@@ -142,9 +142,9 @@ struct CrossTermState<R> {
     now: u64,
     /// The newest compacted revision in any answer of the sequencer; 0 if there is none. Never decreases.
     compacted: i64,
-    /// The newest id that was used. Never decreases, so that an answer to a question of an earlier reign matches none of this one.
+    /// The newest id that was used. Never decreases, so that an answer to a question of an earlier leadership matches none of this one.
     id: u64,
-    /// The newest seq that was used. Never decreases: entries of an earlier reign may be applied in this one, and a term that continues
+    /// The newest seq that was used. Never decreases: entries of an earlier leadership may be applied in this one, and a term that continues
     /// after a thaw must not give two locks the same token (rule M5).
     seq: u64,
     /// Proposed entries. Their outcome will arrive, no matter who leads then.

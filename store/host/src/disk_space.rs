@@ -1,5 +1,5 @@
-//! Disk space for what other hosts replicate to this one. Whoever measures the disk reports the free bytes ([`DiskSpace::set`]), which decide
-//! whether entries and raft snapshots are accepted.
+//! Disk space for what other hosts replicate to this one. Whoever measures the disk reports the free bytes ([`DiskSpace::set`]), which
+//! decide whether entries and raft snapshots are accepted.
 //!
 //! A raft snapshot claims its bytes before the first one is written. Otherwise several snapshots could together use up space that is enough
 //! for each of them alone.

@@ -99,8 +99,8 @@ struct HostReceivers {
 }
 
 impl Host {
-    /// Opens the directory, repairs what a crash left unfinished, and starts all regions in it. Blocks, so do not call it on a worker thread
-    /// of an async runtime.
+    /// Opens the directory, repairs what a crash left unfinished, and starts all regions in it. Blocks, so do not call it on a worker
+    /// thread of an async runtime.
     pub fn open(
         config: HostConfig,
         machine: Arc<dyn StateMachine>,
@@ -356,9 +356,9 @@ impl Host {
         self.core.table.lock().at(key).cloned()
     }
 
-    /// At most `limit` peers that have not known a leader for a long time ([`HostTiming::leader_missing`]), with the epoch that they have applied (0.0
-    /// if they have no region state). They may have been removed while this host was away. Frozen peers are not included while they wait
-    /// for their target. Peers that this host has given up ([`Self::lost_peers`]) come first.
+    /// At most `limit` peers that have not known a leader for a long time ([`HostTiming::leader_missing`]), with the epoch that they have
+    /// applied (0.0 if they have no region state). They may have been removed while this host was away. Frozen peers are not included while
+    /// they wait for their target. Peers that this host has given up ([`Self::lost_peers`]) come first.
     pub fn peers_missing_leader(&self, limit: usize) -> Vec<(RegionId, PeerId, RegionEpoch)> {
         let now = MonotonicTime::monotonic();
         let blanks: Vec<PeerHandle> = self.core.uninitialised_peers.lock().values().cloned().collect();

@@ -13,8 +13,8 @@
 //!     └── apply, on_leader, on_region, done ◄──  apply thread  ── RocksDB (data + apply state in one batch)
 //! ```
 //!
-//! Deliberately absent: clocks, threads or I/O in the pure parts ([`liveness::store_liveness`], `peer`); retries on behalf of clients; any knowledge of keys
-//! beyond their order.
+//! Deliberately absent: clocks, threads or I/O in the pure parts ([`liveness::store_liveness`], `peer`); retries on behalf of clients; any
+//! knowledge of keys beyond their order.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
@@ -192,8 +192,8 @@ pub trait StateMachine: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The peer `own` has lost a recovery, and its data is about to be deleted. Keeps what people may want of it in the directory [`ASIDE`],
-    /// durably. May be called again after it has succeeded, when a part of the data is already deleted.
+    /// The peer `own` has lost a recovery, and its data is about to be deleted. Keeps what people may want of it in the directory
+    /// [`ASIDE`], durably. May be called again after it has succeeded, when a part of the data is already deleted.
     ///
     /// # Errors
     /// It cannot be kept. The data stays then.

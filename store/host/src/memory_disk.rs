@@ -149,8 +149,8 @@ impl MemoryDisk {
     }
 }
 
-/// The process that has mounted disks in `directory` has ended, although some of its tasks still run. They cannot open these disks, as a new
-/// process would, until they are mounted again.
+/// The process that has mounted disks in `directory` has ended, although some of its tasks still run. They cannot open these disks, as a
+/// new process would, until they are mounted again.
 pub fn eject(directory: &Path) {
     DISKS.with_borrow_mut(|disks| {
         for (_, disk) in disks.iter_mut().filter(|(dir, _)| dir.starts_with(directory)) {

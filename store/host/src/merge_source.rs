@@ -116,8 +116,9 @@ impl HostContext {
         here.or_else(|| self.tombstone_state(id).and_then(|grave| grave.region))
     }
 
-    /// Whether a merge in the log of `target` was never committed, although the region continues from this log alone ([`crate::recovery::unsafe_recovery`]): the
-    /// source has been thawed since, and the proof for that was that the target had left the epoch without it.
+    /// Whether a merge in the log of `target` was never committed, although the region continues from this log alone
+    /// ([`crate::recovery::unsafe_recovery`]): the source has been thawed since, and the proof for that was that the target had left the
+    /// epoch without it.
     pub fn is_merge_void(&self, target: u64, source: &Region) -> bool {
         let here = self.local_region(&self.table.lock(), source.id);
         here.is_some_and(|here| is_past(here.region_epoch(), source.region_epoch()))

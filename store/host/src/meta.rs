@@ -13,7 +13,8 @@
 //! Formats grow by adding fields, which older directories lack: a region whose state has no `frozen` is not frozen.
 //!
 //! raft-engine, group = region id: the entries, and two keys. `s` has the [`RaftState`]. `r` has a copy of what the database says about the
-//! peer, as far as a host needs it that has lost its database ([`crate::recovery::data_loss::peer_records`]). Group 0 has such a note about the host itself.
+//! peer, as far as a host needs it that has lost its database ([`crate::recovery::data_loss::peer_records`]). Group 0 has such a note about
+//! the host itself.
 //! Single keys are never deleted there, because a deleted key may come back after a purge; groups are only cleaned as a whole.
 
 use braid_proto::id::RegionId;
@@ -152,11 +153,12 @@ pub struct RegionState {
     /// If `Normal`: what the region is frozen for. `None` if it is not frozen.
     #[prost(message, optional, tag = "7")]
     pub frozen: Option<FrozenFor>,
-    /// Ids of the regions that this one has absorbed, and of those that they had absorbed; see [`crate::admin::merge::absorbed`]. If a host has a
-    /// peer of one of them, it is left over, no matter what ranges the regions have now.
+    /// Ids of the regions that this one has absorbed, and of those that they had absorbed; see [`crate::admin::merge::absorbed`]. If a host
+    /// has a peer of one of them, it is left over, no matter what ranges the regions have now.
     #[prost(uint64, repeated, tag = "8")]
     pub absorbed: Vec<u64>,
-    /// For a `Tombstone`: the peer was given up together with its directory ([`crate::recovery::data_loss`]), and its region may still count on it.
+    /// For a `Tombstone`: the peer was given up together with its directory ([`crate::recovery::data_loss`]), and its region may still
+    /// count on it.
     #[prost(bool, tag = "9")]
     pub missed: bool,
     /// For a `Tombstone`: the peer has lost a recovery, so its data is set aside before it is deleted.

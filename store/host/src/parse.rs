@@ -1,8 +1,8 @@
 //! Parses raft's messages from bytes that another process has sent.
 //!
 //! `raft` and `raft-engine` need `protobuf` 2. The advisory RUSTSEC-2024-0437 lists it for a stack overflow on nested groups, but 2.28
-//! rejects a group inside a group without recursion, which a test here checks. Depth and announced lengths are bounded here, and the size by
-//! the transport.
+//! rejects a group inside a group without recursion, which a test here checks. Depth and announced lengths are bounded here, and the size
+//! by the transport.
 
 use bytes::Bytes;
 use protobuf::{CodedInputStream, ProtobufResult};

@@ -334,8 +334,8 @@ impl PeerHandle {
         self.propose_merge_step(term, MergeCommand::Freeze(target), done);
     }
 
-    /// Ends the freeze. Rejected with [`ChangeRejected::NotNow`](crate::ChangeRejected::NotNow) until the target's peer on this host, or its
-    /// remains, proves that the target has not absorbed this region and never will. No other host can prove that: the target may have
+    /// Ends the freeze. Rejected with [`ChangeRejected::NotNow`](crate::ChangeRejected::NotNow) until the target's peer on this host, or
+    /// its remains, proves that the target has not absorbed this region and never will. No other host can prove that: the target may have
     /// absorbed the region and split since, so that it looks as if it had not.
     pub fn propose_thaw(&self, term: Term, done: AdminCallback) {
         self.propose_merge_step(term, MergeCommand::Thaw(None), done);
@@ -366,8 +366,8 @@ impl PeerHandle {
         self.command(PeerCommand::UnsafeRecover { force, done });
     }
 
-    /// Like [`Self::unsafe_recover`], but this peer ends, and the new regions `pieces` continue with its data in their ranges. Each has a single
-    /// peer, on this host, which leads at once. Repeat it until the peer is gone.
+    /// Like [`Self::unsafe_recover`], but this peer ends, and the new regions `pieces` continue with its data in their ranges. Each has a
+    /// single peer, on this host, which leads at once. Repeat it until the peer is gone.
     pub fn unsafe_recover_ranges(&self, epoch: RegionEpoch, pieces: Vec<Region>) {
         let force = Box::new(Force { peer: self.0.peer.id, epoch: Some(epoch), pieces });
         self.command(PeerCommand::UnsafeRecover { force, done: Box::new(|_| {}) });

@@ -1,8 +1,8 @@
 //! Which regions are on a host, and where: one map under one lock.
 //!
 //! Invariant: no two initialised regions of a host ever overlap. They do not overlap the range that an incoming raft snapshot reserves
-//! either, except regions that end when it is installed (`merge_source`), nor the range of a destroyed peer whose data still exists. Everything
-//! that creates, splits or replaces a region goes through this table first.
+//! either, except regions that end when it is installed (`merge_source`), nor the range of a destroyed peer whose data still exists.
+//! Everything that creates, splits or replaces a region goes through this table first.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;

@@ -92,8 +92,8 @@ impl DB {
         made()
     }
 
-    /// Adds the rows in a file that [`Self::build_sst`] has made. They then survive a power failure, even if rows that were written before do
-    /// not.
+    /// Adds the rows in a file that [`Self::build_sst`] has made. They then survive a power failure, even if rows that were written before
+    /// do not.
     ///
     /// # Errors
     /// If it cannot be written, or is not such a file.

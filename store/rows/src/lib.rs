@@ -113,7 +113,8 @@ impl DB {
         Self::over(DbBackend::Memory { path: path.into(), rows: disk.open() })
     }
 
-    /// RocksDB itself, for everything that exists only for files. It lacks what is not [spilled](Self::spill). `None`: the database is in memory.
+    /// RocksDB itself, for everything that exists only for files. It lacks what is not [spilled](Self::spill). `None`: the database is in
+    /// memory.
     pub fn disk(&self) -> Option<&rocksdb::DB> {
         self.files().map(|files| &files.db)
     }

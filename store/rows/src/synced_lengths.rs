@@ -39,7 +39,8 @@ impl SyncedLengths {
         Ok(lengths)
     }
 
-    /// The valid lengths of the write-ahead logs that the newly opened RocksDB in `dir` has kept. A crash may have left anything after them.
+    /// The valid lengths of the write-ahead logs that the newly opened RocksDB in `dir` has kept. A crash may have left anything after
+    /// them.
     pub(crate) fn of_kept_logs(dir: &Path) -> io::Result<Self> {
         let mut logs = Self::measure(dir, |name| log_number(name).is_some())?;
         let newest = logs.0.keys().filter_map(|name| log_number(name)).max();

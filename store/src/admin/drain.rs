@@ -1,7 +1,7 @@
 //! Transfers all leaders away before a shutdown, so that no region needs an election.
 //!
-//! The set of leaders still changes meanwhile: a split adds one, and so does a transfer that began before the drain was announced. So passes
-//! repeat until no peer leads or campaigns. Each pass starts a small batch, because a region serves nothing during its transfer, and
+//! The set of leaders still changes meanwhile: a split adds one, and so does a transfer that began before the drain was announced. So
+//! passes repeat until no peer leads or campaigns. Each pass starts a small batch, because a region serves nothing during its transfer, and
 //! transfers that run together wait for each other.
 
 use std::collections::BTreeSet;

@@ -280,8 +280,8 @@ impl Reclaimer {
         })
     }
 
-    /// Whether all keys are due. That is much work for the disk, so it is repeated only if something has changed: at once after a compaction
-    /// of revisions, which may have been made for this purpose, otherwise after a rest.
+    /// Whether all keys are due. That is much work for the disk, so it is repeated only if something has changed: at once after a
+    /// compaction of revisions, which may have been made for this purpose, otherwise after a rest.
     fn takes_all_keys(&self, want: SpacePressure, floor_rose: bool, now: Instant) -> bool {
         let rest = match want {
             SpacePressure::Nothing | SpacePressure::Short => return false,

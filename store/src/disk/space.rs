@@ -1,4 +1,5 @@
-//! What a store has room for. Its quota and the disk's free space are checked once a second (`monitor`), and while entries are applied (`apply_throttle`).
+//! What a store has room for. Its quota and the disk's free space are checked once a second (`monitor`), and while entries are applied
+//! (`apply_throttle`).
 //! The result is one value, [`SpaceAdmission`], which says what the store accepts.
 //!
 //! A region rejects puts with etcd's no-space error unless its leader and a majority of its voters have room. Reads and deletes continue.
@@ -177,7 +178,8 @@ impl SpaceMonitor {
         }
     }
 
-    /// `(capacity, available, used)` in bytes, as placement counts them: a quota limits the first two. Available is what puts may still add.
+    /// `(capacity, available, used)` in bytes, as placement counts them: a quota limits the first two. Available is what puts may still
+    /// add.
     pub fn sizes(&self) -> (u64, u64, u64) {
         (
             self.capacity.load(Ordering::Relaxed),

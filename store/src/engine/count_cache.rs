@@ -4,8 +4,8 @@
 //! reading them all from disk or, after a split or a merge, scanning the range. With the previous page's count, only the keys between the
 //! two pages are scanned.
 //!
-//! The cache belongs to a `PublishedState`, and has only revisions below its `cached_below`. A late or restored change there replaces the cache
-//! instead of clearing it, so a reader with an older snapshot cannot add a stale count.
+//! The cache belongs to a `PublishedState`, and has only revisions below its `cached_below`. A late or restored change there replaces the
+//! cache instead of clearing it, so a reader with an older snapshot cannot add a stale count.
 
 use std::collections::VecDeque;
 

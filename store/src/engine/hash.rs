@@ -1,8 +1,8 @@
 //! Hashes what reads at a range of revisions return for a range of keys.
 //!
 //! 1. Walk live records and history of one snapshot side by side, in key order, newest version first.
-//! 2. Skip what no read in the window returns ([`HashWindow`]). Rows that one replica has dropped and another still has are all among those, so
-//!    they do not matter.
+//! 2. Skip what no read in the window returns ([`HashWindow`]). Rows that one replica has dropped and another still has are all among
+//!    those, so they do not matter.
 //! 3. Afterwards, compare with the store's floor. If it is above the window's boundary, needed rows may have been dropped meanwhile. A
 //!    compaction alone does no harm, so a hash of much data can outlast several while its caller holds the floor.
 //!

@@ -1,8 +1,8 @@
 //! Iterates over the rows of a column family, and never takes an error for the end.
 //!
-//! After an error, RocksDB's iterator is at no row, just as at the end; only its status tells the two apart. A walk over two column families
-//! would continue with the other one, and a walk that stops early would never look at the status: both would miss rows in silence. So here
-//! every access to the current row can fail, and there is no other way to learn that the rows have ended.
+//! After an error, RocksDB's iterator is at no row, just as at the end; only its status tells the two apart. A walk over two column
+//! families would continue with the other one, and a walk that stops early would never look at the status: both would miss rows in silence.
+//! So here every access to the current row can fail, and there is no other way to learn that the rows have ended.
 
 use braid_rows::{DiskWaits, RawRowIterator};
 use braid_store_core::view::Damaged;

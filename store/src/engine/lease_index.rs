@@ -9,8 +9,8 @@
 //! check the record anyway: an extra row does no harm, but a missing one would.
 //!
 //! The rows of one region are not next to each other. So a split moves none, and raft snapshots contain none: they are deleted before the
-//! records that they belong to ([`delete_lease_index`]), and created from the records that have arrived ([`build_lease_index`]). Both can be interrupted and
-//! repeated, like every step of installing a snapshot.
+//! records that they belong to ([`delete_lease_index`]), and created from the records that have arrived ([`build_lease_index`]). Both can
+//! be interrupted and repeated, like every step of installing a snapshot.
 
 use std::ops::ControlFlow;
 

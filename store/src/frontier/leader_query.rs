@@ -9,8 +9,8 @@
 //!              Unresponsive
 //! ```
 //!
-//! The leader is asked one question at a time, which serves all reads that joined before. In `Unresponsive` reads do not wait for long: without a
-//! quorum they should get what is here, at once. The same is true in `Behind` once there has been no leader for a while.
+//! The leader is asked one question at a time, which serves all reads that joined before. In `Unresponsive` reads do not wait for long:
+//! without a quorum they should get what is here, at once. The same is true in `Behind` once there has been no leader for a while.
 //! A leader that is there, but cannot confirm the revision yet, has answered too.
 
 use std::time::Duration;

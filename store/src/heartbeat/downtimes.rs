@@ -1,5 +1,5 @@
-//! How long other stores have been unresponsive, according to placement's leader. This is kept for the next leader, which starts without that
-//! knowledge.
+//! How long other stores have been unresponsive, according to placement's leader. This is kept for the next leader, which starts without
+//! that knowledge.
 
 use braid_proto::pb::{StoreTime, StoreTimes};
 use tokio::time::Instant;

@@ -1,7 +1,8 @@
 //! Short reads that have to wait for the disk. They run on other threads, many at a time, so that they delay neither the other requests of
 //! their connection nor the other writes of their region.
 //!
-//! This happens only while waits are expected ([`braid_rows::DiskWaits`]). As long as the kernel has the files, a request reads them itself.
+//! This happens only while waits are expected ([`braid_rows::DiskWaits`]). As long as the kernel has the files, a request reads them
+//! itself.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -2,7 +2,8 @@
 //! an answer in time. Only some of them run at the same time, because other work needs threads too, such as heartbeats and the reads of
 //! watches that catch up.
 //!
-//! Every read pays for what it collects ([`braid_common::budget`]). One that finds no room gives back what it has, and its proxy repeats it.
+//! Every read pays for what it collects ([`braid_common::budget`]). One that finds no room gives back what it has, and its proxy repeats
+//! it.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering};

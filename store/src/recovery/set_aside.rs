@@ -102,8 +102,8 @@ pub fn remove_expired(kv: &Path, now_ms: u64) -> Vec<CopyRevision> {
     copies
 }
 
-/// Writes the keys of every copy in the directory of a store that does not run: of those that were set aside, and then of its replicas. So a
-/// key may come more than once.
+/// Writes the keys of every copy in the directory of a store that does not run: of those that were set aside, and then of its replicas. So
+/// a key may come more than once.
 ///
 /// # Errors
 /// The directory is in use, `out` cannot be written, or keys may be missing. All that can be read has been written then.

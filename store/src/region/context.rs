@@ -83,8 +83,8 @@ pub struct ActiveRegions {
 }
 
 impl ActiveRegions {
-    /// Takes the regions that may have something to report since the last time. The caller calls [`RegionPeer::clear_report_due`] on each before it
-    /// looks at it.
+    /// Takes the regions that may have something to report since the last time. The caller calls [`RegionPeer::clear_report_due`] on each
+    /// before it looks at it.
     pub fn due_reports(&self) -> Vec<RegionId> {
         std::mem::take(&mut self.due_reports.lock())
     }

@@ -1,14 +1,14 @@
 //! The regions that have stirred. Regions add themselves, and flushes take them.
 //!
-//! Flushes do not look at calm regions (`watch`). A region stirs before anything can hold its frontier back, and the next flush looks at
-//! it. If a stir were lost, events would be lost, too. This is why none is lost:
+//! Flushes do not look at quiescent regions (`watch`). A region stirs before anything can hold its frontier back, and the next flush looks
+//! at it. If a stir were lost, events would be lost, too. This is why none is lost:
 //!
 //! - A region is on the list if and only if its mark is set. Both change together, under the list's lock.
-//! - [`DirtyRegions::mark_dirty`] takes that lock. If a flush takes the list after the stir, it finds the region there, and sees the change when it
-//!   looks. If it took the list before, the next flush finds the region.
-//! - [`DirtyRegions::mark_dirty_locked`] does not need the lock if the mark is set, because its caller holds the lock under which flushes look at the
-//!   region. If a flush has just cleared the mark, it either looks at the region after the caller's change, or the caller sees that the
-//!   mark is cleared.
+//! - [`DirtyRegions::mark_dirty`] takes that lock. If a flush takes the list after the stir, it finds the region there, and sees the change
+//!   when it looks. If it took the list before, the next flush finds the region.
+//! - [`DirtyRegions::mark_dirty_locked`] does not need the lock if the mark is set, because its caller holds the lock under which flushes
+//!   look at the region. If a flush has just cleared the mark, it either looks at the region after the caller's change, or the caller sees
+//!   that the mark is cleared.
 //!
 //! `tests/interleavings` runs through the interleavings.
 
@@ -45,8 +45,8 @@ impl<N> DirtyRegions<N> {
         }
     }
 
-    /// Like [`Self::mark_dirty`], but cheaper while the region is already on the list. The caller holds the lock under which flushes look at the
-    /// region, and has made the change under it.
+    /// Like [`Self::mark_dirty`], but cheaper while the region is already on the list. The caller holds the lock under which flushes look
+    /// at the region, and has made the change under it.
     pub fn mark_dirty_locked(&self, name: impl FnOnce() -> N, mark: &Arc<DirtyFlag>) {
         if !mark.0.load(Ordering::Relaxed) {
             self.mark_dirty(name(), mark);

@@ -6,7 +6,8 @@
 //! their numbers while a proxy waits, and at every tick.
 //! Events are only sent with the flush that follows them, so that a proxy gets them together with the frontier that releases them.
 //!
-//! Flushes only look at regions that may hold a frontier back. [`super::promised_frontiers`] says which these are, and what the others are promised.
+//! Flushes only look at regions that may hold a frontier back. [`super::promised_frontiers`] says which these are, and what the others are
+//! promised.
 //! A region stirs before it requests a number, takes a lock, begins a barrier or gives up its lease ([`RegionPeer::mark_dirty`]).
 //!
 //! [`super::feed_frontier`] computes what a proxy is sent. If a lock holds that back and the proxy has asked for more, or at the next tick,
@@ -230,7 +231,7 @@ impl WatchPublisher {
         max_seen_revision
     }
 
-    /// Takes in the regions that have stirred since the flush began. Those that it has already looked at stay restless.
+    /// Takes in the regions that have stirred since the flush began. Those that it has already looked at stay dirty.
     fn take_dirty(&self, flushes: &mut FrontierFlushState, found: &mut FxHashMap<RegionId, CheckedFrontier>) {
         let ids = self.dirty_regions.take();
         flushes.promises.mark_dirty(&ids);
@@ -241,7 +242,7 @@ impl WatchPublisher {
         }
     }
 
-    /// Checks that every followed region is restless or calm. Any other is promised nothing.
+    /// Checks that every followed region is dirty or quiescent. Any other is promised nothing.
     fn check_known(&self, subscriptions: &FeedSubscriptions, promises: &mut PromisedFrontiers<RegionId, SupportHeld>) {
         let unknown: Vec<RegionId> =
             subscriptions.regions.keys().copied().filter(|id| promises.is_unknown(*id)).collect();

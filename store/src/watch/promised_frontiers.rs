@@ -1,14 +1,14 @@
 //! What followers are promised, and for which regions that can increase without looking at them. Pure.
 //!
-//! Every followed region is restless, or calm, or has stirred since the last flush began:
+//! Every followed region is dirty, or quiescent, or has stirred since the last flush began:
 //!
 //! - *Restless*: flushes look at it, and promise what they find.
 //! - *Calm*: when a flush looked at it, nothing was in flight and its lease held. It stirs before it requests a number, so until it stirs,
 //!   all numbers that it may still get are above what was heard. And while the support that its lease rests on is uninterrupted, nobody
 //!   else leads it. So without another check, it is promised everything that was heard before both were checked.
 //!
-//! The promise to calm regions only increases in [`PromisedFrontiers::begin`], where the set of calm regions is updated first. A region that is in
-//! neither state is promised nothing.
+//! The promise to quiescent regions only increases in [`PromisedFrontiers::begin`], where the set of quiescent regions is updated first. A
+//! region that is in neither state is promised nothing.
 
 use braid_store_core::frontier::Frontier;
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -17,9 +17,9 @@ use rustc_hash::{FxHashMap, FxHashSet};
 pub struct PromisedFrontiers<R, S> {
     dirty: FxHashMap<R, DirtyRegion>,
     quiescent: FxHashSet<R>,
-    /// What the leases of calm regions rest on; `None` if no region can be calm.
+    /// What the leases of quiescent regions rest on; `None` if no region can be quiescent.
     support: Option<S>,
-    /// What every calm region is promised. Inclusive.
+    /// What every quiescent region is promised. Inclusive.
     promised: i64,
     /// Counts flushes over all feeds.
     turn: u64,
@@ -40,8 +40,8 @@ impl<R, S> Default for PromisedFrontiers<R, S> {
 }
 
 impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
-    /// A flush begins. `max_seen_revision` was sampled first, then `support`, and then the regions that have stirred were taken: whatever stirs later
-    /// also requests its numbers later. `whole`: the flush covers all feeds.
+    /// A flush begins. `max_seen_revision` was sampled first, then `support`, and then the regions that have stirred were taken: whatever
+    /// stirs later also requests its numbers later. `whole`: the flush covers all feeds.
     pub fn begin(&mut self, max_seen_revision: i64, support: Option<S>, newly_dirty: &[R], whole: bool) {
         if support.is_none() || support != self.support {
             for id in std::mem::take(&mut self.quiescent) {
@@ -63,7 +63,7 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
         }
     }
 
-    /// Whether flushes can skip a region that they have found calm.
+    /// Whether flushes can skip a region that they have found quiescent.
     pub fn may_skip_quiescent(&self) -> bool {
         self.support.is_some()
     }
@@ -88,13 +88,13 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
         !self.dirty.contains_key(&id) && !self.quiescent.contains(&id)
     }
 
-    /// What a restless region was already promised.
+    /// What a dirty region was already promised.
     pub fn promised_to_dirty(&self, id: R) -> Frontier {
         self.dirty.get(&id).map(|dirty| dirty.promised.clone()).unwrap_or_default()
     }
 
-    /// This flush has looked at a region and promised it `frontier`, which is no lower than before. `quiescent`: it has not stirred since, and
-    /// nothing is in flight.
+    /// This flush has looked at a region and promised it `frontier`, which is no lower than before. `quiescent`: it has not stirred since,
+    /// and nothing is in flight.
     pub fn on_checked(&mut self, id: R, frontier: Frontier, quiescent: bool) {
         if quiescent && self.may_skip_quiescent() {
             self.dirty.remove(&id);
@@ -104,7 +104,7 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
         }
     }
 
-    /// A flush over all feeds has ended. Forgets the restless regions that it did not reach: nobody follows them, and a new follow stirs
+    /// A flush over all feeds has ended. Forgets the dirty regions that it did not reach: nobody follows them, and a new follow stirs
     /// its region.
     pub fn forget_unsubscribed(&mut self) {
         let turn = self.turn;
@@ -116,7 +116,7 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
 mod tests {
     use super::*;
 
-    /// Makes region `id` calm.
+    /// Makes region `id` quiescent.
     fn rest(promises: &mut PromisedFrontiers<u8, u8>, id: u8, max_seen_revision: i64) {
         promises.begin(max_seen_revision, Some(1), &[id], true);
         assert!(promises.is_dirty(id));

@@ -21,8 +21,8 @@ pub struct RevisionPoll {
 }
 
 impl RevisionPoll {
-    /// Whether to ask now. `due` is the newest revision for which a frontier is wanted, and `max_seen_revision` the newest that was heard. `ticked`: a
-    /// tick has passed.
+    /// Whether to ask now. `due` is the newest revision for which a frontier is wanted, and `max_seen_revision` the newest that was heard.
+    /// `ticked`: a tick has passed.
     pub fn should_poll(&mut self, due: i64, max_seen_revision: i64, ticked: bool) -> bool {
         if due <= max_seen_revision {
             if self.requested <= max_seen_revision {

@@ -80,7 +80,7 @@ impl Store {
     }
 }
 
-/// Makes a first flush, which finds the region calm.
+/// Makes a first flush, which finds the region quiescent.
 fn followed(store: &Store) -> PromisedFrontiers<u8, ()> {
     let mut promises = PromisedFrontiers::default();
     store.unrest.mark_dirty(REGION, &store.mark);

@@ -1,7 +1,7 @@
 //! Few modules of a crate depend on each other in a circle, so that each can be read and changed without most of the others.
 //!
-//! A module is a file beside `lib.rs` or `main.rs`, with the directory of its name. It depends on those that its paths from the crate's root
-//! name, directly or through a `use` in the root. Comments and tests do not count, including the crates in `tests/`.
+//! A module is a file beside `lib.rs` or `main.rs`, with the directory of its name. It depends on those that its paths from the crate's
+//! root name, directly or through a `use` in the root. Comments and tests do not count, including the crates in `tests/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -29,8 +29,8 @@ const SETTLED: Duration = Duration::from_secs(10);
 pub struct SimClusterState {
     machines: RefCell<Vec<Arc<SimMachine>>>,
     gone: RefCell<BTreeMap<ComputerId, Duration>>,
-    /// Servers whose directory has ever changed. Their members need a leader to get their votes back, so they may have none while others are
-    /// gone.
+    /// Servers whose directory has ever changed. Their members need a leader to get their votes back, so they may have none while others
+    /// are gone.
     refitted: RefCell<BTreeSet<ComputerId>>,
     /// The number of disturbed links, stuck disks and frozen servers. Requests to them hang.
     silent: Cell<i64>,

@@ -9,8 +9,8 @@
 //! Traffic that a cut holds up arrives when the cut ends, because TCP resends it; some connections do not live that long. A link can also
 //! be slow for half of its connections, or lose all of them at once, with everything in transit.
 //!
-//! A kernel forgets a connection without a word if its machine vanishes, or if its [`SocketBehaviour`] gives up bytes that are held up. The other
-//! end learns of that only when it sends something, and some machine has that address.
+//! A kernel forgets a connection without a word if its machine vanishes, or if its [`SocketBehaviour`] gives up bytes that are held up. The
+//! other end learns of that only when it sends something, and some machine has that address.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

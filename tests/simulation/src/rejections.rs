@@ -1,7 +1,7 @@
 //! Checks in every run that no call gets "too many requests" unless a resource was exhausted.
 //!
-//! What is exhausted comes from the simulation, not from the servers' measurements: a store of finite [speed](crate::store_capacity) that has a
-//! backlog, or a CPU that the setup saturates.
+//! What is exhausted comes from the simulation, not from the servers' measurements: a store of finite [speed](crate::store_capacity) that
+//! has a backlog, or a CPU that the setup saturates.
 
 use std::cell::Cell;
 use std::time::Duration;

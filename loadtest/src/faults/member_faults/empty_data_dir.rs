@@ -1,8 +1,8 @@
 //! Members run with empty directories for a while, as if disks were not mounted, and then with the right ones again.
 //!
-//! Sometimes a second member follows while the first is still running without its directory, and both get their directories back together. This
-//! happens if an administrator restarts one machine after the other and only notices then. The cluster may be unavailable meanwhile, but
-//! must not lose any data.
+//! Sometimes a second member follows while the first is still running without its directory, and both get their directories back together.
+//! This happens if an administrator restarts one machine after the other and only notices then. The cluster may be unavailable meanwhile,
+//! but must not lose any data.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -1,7 +1,7 @@
 //! One HTTP/2 connection (RFC 9113) for gRPC calls of one method, without its socket: bytes come in and go out.
 //!
-//! 1. `call` queues a request. It is sent as soon as the server's limits allow: the number of streams, and the windows of the connection and
-//!    of the stream. A caller with a queue of its own uses `has_room` and `start` instead, and can `cancel` the call.
+//! 1. `call` queues a request. It is sent as soon as the server's limits allow: the number of streams, and the windows of the connection
+//!    and of the stream. A caller with a queue of its own uses `has_room` and `start` instead, and can `cancel` the call.
 //! 2. `receive` reads the server's frames, and returns the calls that have ended.
 //! 3. The server may send as much as it wants: the windows that it is given are larger than all responses that are under way.
 //!

@@ -1,4 +1,5 @@
-//! What clients notice while stores join: one `join_trial` at a share of what the first stores bear. A put counts in the second in which it ends.
+//! What clients notice while stores join: one `join_trial` at a share of what the first stores bear. A put counts in the second in which it
+//! ends.
 
 use anyhow::ensure;
 use tempfile::TempDir;

@@ -1,5 +1,5 @@
-//! Compaction, as API servers do it: every few minutes, at the revision of the previous time. A transaction on one key decides which of them
-//! compacts.
+//! Compaction, as API servers do it: every few minutes, at the revision of the previous time. A transaction on one key decides which of
+//! them compacts.
 
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::{CompactionRequest, PutRequest};

@@ -1,7 +1,7 @@
 //! Watches, and possible bugs of a server with them. Clients choose the ids, unless a stream has only one watch.
 //!
-//! Each stream has a task that reads the model's events from the position of each of its watches. This makes correct answers easy, and a bug
-//! is one line.
+//! Each stream has a task that reads the model's events from the position of each of its watches. This makes correct answers easy, and a
+//! bug is one line.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

@@ -1,7 +1,7 @@
 //! The part of a bundle about each process: version, settings, metrics and log.
 //!
-//! Administrators often reach only client ports, so a proxy asks the processes with a cluster port for them. Separate proxies have none, and
-//! are asked at their client address. If an endpoint is itself a cluster port, the others are dialled directly.
+//! Administrators often reach only client ports, so a proxy asks the processes with a cluster port for them. Separate proxies have none,
+//! and are asked at their client address. If an endpoint is itself a cluster port, the others are dialled directly.
 //!
 //! The password goes only to `--endpoints`. Another program may have taken the address that a proxy once advertised.
 

@@ -19,8 +19,8 @@ pub struct KnownCluster {
     pub has_changed: bool,
     /// This member has just been added, so that its directory is its first one. Not kept.
     pub is_first: bool,
-    /// Placement's group existed when this directory learned the cluster's id. Saved with the id, or new directories could pass that on to each
-    /// other and create a second group under it.
+    /// Placement's group existed when this directory learned the cluster's id. Saved with the id, or new directories could pass that on to
+    /// each other and create a second group under it.
     pub is_founded: bool,
     /// What `member update` has done to this member's address, as far as it knows.
     pub update: Option<AddressUpdate>,

@@ -11,7 +11,8 @@ use super::DataDir;
 pub const FILE: &str = "guards";
 const TEMPORARY_FILE: &str = "guards.new";
 
-/// The contents of the file; empty if there is none. In a new directory, it is left from a start that never joined a cluster, and is deleted.
+/// The contents of the file; empty if there is none. In a new directory, it is left from a start that never joined a cluster, and is
+/// deleted.
 pub fn load(data_dir: &DataDir) -> io::Result<Vec<u8>> {
     let path = data_dir.path().join(FILE);
     let read = match data_dir.identity() {

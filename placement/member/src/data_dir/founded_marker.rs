@@ -1,5 +1,5 @@
-//! `FOUNDED`: the directory's member has taken part in placement's group. The file is outside the member's subdirectory, so it remains if that
-//! is lost or its disk is not mounted.
+//! `FOUNDED`: the directory's member has taken part in placement's group. The file is outside the member's subdirectory, so it remains if
+//! that is lost or its disk is not mounted.
 
 use std::path::Path;
 use std::sync::Arc;

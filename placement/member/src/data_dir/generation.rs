@@ -1,5 +1,5 @@
-//! The file by which a process remembers the newest recovery of placement's group that it has heard of (rule G3). There is none in a cluster
-//! that was never recovered.
+//! The file by which a process remembers the newest recovery of placement's group that it has heard of (rule G3). There is none in a
+//! cluster that was never recovered.
 
 use std::path::Path;
 use std::sync::Arc;

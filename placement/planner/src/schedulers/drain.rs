@@ -1,7 +1,7 @@
 //! Drain: moves everything off a store. Leaders go first, so that clients notice one short interruption per region, then replicas.
 //!
-//! A replica does not move closer to the others while a better place may come back: a store that is unresponsive but not given up, or one without
-//! space. The replica is safe where it is, so the drain waits.
+//! A replica does not move closer to the others while a better place may come back: a store that is unresponsive but not given up, or one
+//! without space. The replica is safe where it is, so the drain waits.
 
 use braid_proto::id::StoreId;
 use braid_proto::text::counted;

@@ -6,8 +6,8 @@
 //! | `evict-full-store` | Those that are full. A full leader rejects puts, while a region can do without one full follower |
 //! | `place-leaders` | Those on which an administrator wants no leaders (`schedulers::leader_zones`) |
 //!
-//! A store reports that it is full shortly before it rejects puts, and for a while after it has space again; `schedulers::low_space` moves its replicas. If
-//! no other voter is in a better place, the leader stays. A drain begins in the same way.
+//! A store reports that it is full shortly before it rejects puts, and for a while after it has space again; `schedulers::low_space` moves
+//! its replicas. If no other voter is in a better place, the leader stays. A drain begins in the same way.
 
 use std::cmp::Reverse;
 

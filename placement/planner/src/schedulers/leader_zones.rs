@@ -1,4 +1,5 @@
-//! Where an administrator wants leaders: in the zones of the setting `leader-zones`, and off stores with [`EVICT_LABEL`]. `schedulers::evict_leaders` moves them.
+//! Where an administrator wants leaders: in the zones of the setting `leader-zones`, and off stores with [`EVICT_LABEL`].
+//! `schedulers::evict_leaders` moves them.
 //!
 //! These are preferences, and no data moves for them. Any voter may still be elected, and takes over from a store that is slow, full or
 //! being drained if no better one can.

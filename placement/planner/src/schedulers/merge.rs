@@ -3,8 +3,8 @@
 //! Merged regions stay far below every limit from which regions are split, including the lower one for hot regions. A region whose range
 //! has changed recently is not merged.
 //!
-//! Two schedulers share this. `schedulers::merge` takes all small regions, and starts out paused. `merge-empty` takes only regions that have had no
-//! keys during the whole rest, and keeps the borders that the cluster started with.
+//! Two schedulers share this. `schedulers::merge` takes all small regions, and starts out paused. `merge-empty` takes only regions that
+//! have had no keys during the whole rest, and keeps the borders that the cluster started with.
 
 use std::collections::BTreeSet;
 

@@ -1,11 +1,11 @@
 //! Repair: gives every region the configured number of voters, on stores that are available.
 //!
 //! It checks regions that are unhealthy according to their last report, regions with too few or too many voters, and regions on stores that
-//! are given up: unresponsive for longer than `store_down_ms_max`, unresponsive while another store has their name, or removed. A store that comes back
-//! before its replicas are rebuilt keeps them. The regions with the fewest healthy voters to spare come first.
+//! are given up: unresponsive for longer than `store_down_ms_max`, unresponsive while another store has their name, or removed. A store
+//! that comes back before its replicas are rebuilt keeps them. The regions with the fewest healthy voters to spare come first.
 //!
-//! A new replica waits for a store that labels prefer only while that has just become unresponsive. It does not wait for one that is down or
-//! full, because a copy in a worse place is safer than none.
+//! A new replica waits for a store that labels prefer only while that has just become unresponsive. It does not wait for one that is down
+//! or full, because a copy in a worse place is safer than none.
 //!
 //! Copies are not wasted: a learner is the first choice for a missing replica, and the finished copy of a failed move is kept.
 //!

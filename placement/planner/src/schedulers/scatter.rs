@@ -5,8 +5,8 @@
 //!
 //! The first regions are planned when the request is made, the others in later rounds. Each becomes one operator, and
 //! its goal is removed when that has started. A round checks only a part of the goals, and the next round the next part. So its duration
-//! does not grow with the request, which matters because heartbeats wait meanwhile. If the number of replicas changes, all goals are planned
-//! again.
+//! does not grow with the request, which matters because heartbeats wait meanwhile. If the number of replicas changes, all goals are
+//! planned again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -151,7 +151,8 @@ fn schedule_moves_no_writes_to_a_slow_store() {
     }
 }
 
-/// The region has a replica in each zone, and the idle store shares its zone with one of them. So it has to take that one, not the leader's.
+/// The region has a replica in each zone, and the idle store shares its zone with one of them. So it has to take that one, not the
+/// leader's.
 #[test]
 fn schedule_moves_a_hot_leader_to_a_cool_store_in_another_zone() {
     let mut sim = Sim::new(config(), 11);

@@ -7,7 +7,7 @@ use super::scheduling::{World, lively, paused};
 use super::*;
 use crate::membership::{change, member_list, replica_surge};
 
-/// The roll's entry for the server with the store `n{number}`.
+/// The member list's entry for the server with the store `n{number}`.
 fn server(number: usize) -> RollMember {
     let name = format!("n{number}");
     RollMember { id: member_id(&name), peer_urls: vec![format!("http://{name}:1")], name, ..RollMember::default() }
@@ -44,7 +44,7 @@ impl World {
         self.until(&format!("{name} is told {known:?}"), is_known).await
     }
 
-    /// Starts with paused schedulers, and a server on the roll for each store. The only real member has no store, and so can stay.
+    /// Starts with paused schedulers, and a server on the member list for each store. The only real member has no store, and so can stay.
     async fn of_servers(count: usize) -> Self {
         let world = Self::start(1, count, paused).await;
         world.until_ready().await;

@@ -1,5 +1,5 @@
-//! The replicated state after crashes: ids are never reused, lagging members catch up by snapshot, and wrong directories and damaged rows are
-//! rejected.
+//! The replicated state after crashes: ids are never reused, lagging members catch up by snapshot, and wrong directories and damaged rows
+//! are rejected.
 
 use std::collections::BTreeSet;
 use std::future::ready;

@@ -28,7 +28,7 @@ impl World {
         self.until("the store is refused", refused).await
     }
 
-    /// Puts the server of the second store on the roll, as a member that is leaving.
+    /// Puts the server of the second store on the member list, as a member that is leaving.
     async fn let_n2_leave(&self) {
         let shared = Arc::clone(&self.group.leader().await.shared);
         let term = shared.leader_term().expect("the only member leads");

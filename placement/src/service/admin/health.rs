@@ -1,12 +1,12 @@
 //! The problems of the cluster, for administrators: what is wrong, where, and what to do. The worst come first.
 //!
-//! Each kind of problem has a file with a function that checks the [`ClusterView`] and adds what it finds to [`HealthFindings`]. [`CHECKS`] lists these
-//! functions. Decisions that need judgement are in pure functions beside them, with a table of test cases.
+//! Each kind of problem has a file with a function that checks the [`ClusterView`] and adds what it finds to [`HealthFindings`]. [`CHECKS`]
+//! lists these functions. Decisions that need judgement are in pure functions beside them, with a table of test cases.
 //!
 //! What is not known is neither bad nor good (rules K2 and K3):
 //!
-//! 1. No finding rests on a report that could not have arrived yet. So checks ask [`ClusterView::is_unresponsive`] and [`ClusterView::responds`], not the
-//!    planner's map, for which a store is down until it has reported.
+//! 1. No finding rests on a report that could not have arrived yet. So checks ask [`ClusterView::is_unresponsive`] and
+//!    [`ClusterView::responds`], not the planner's map, for which a store is down until it has reported.
 //! 2. A report that is awaited is a finding of its own, [`Kind::NotKnownYet`]. The answer waits a moment for it ([`settled`]).
 //! 3. Advice that cannot be undone is given only when its evidence has lasted.
 

@@ -283,7 +283,8 @@ pub fn scatter(
     leader_cache.dispatch.scatter(&ids)
 }
 
-/// The regions that are planned last stay where they are. They must not all be neighbours, or a load in key order would use only their stores.
+/// The regions that are planned last stay where they are. They must not all be neighbours, or a load in key order would use only their
+/// stores.
 fn interleave(ids: &[RegionId]) -> Vec<RegionId> {
     const PASSES: usize = 16;
     (0..PASSES).flat_map(|pass| ids.iter().copied().skip(pass).step_by(PASSES)).collect()

@@ -1,5 +1,5 @@
-//! Corrects the last reports on a region by what follows from the silence of stores: an unresponsive store leads nothing, and without a quorum of
-//! voters that respond there is no leader, whichever peer was the last one.
+//! Corrects the last reports on a region by what follows from the silence of stores: an unresponsive store leads nothing, and without a
+//! quorum of voters that respond there is no leader, whichever peer was the last one.
 
 use braid_proto::id::StoreId;
 use braid_proto::pb::RegionState;

@@ -1,7 +1,7 @@
 //! Shows other runs that a full backup is in progress: the run that makes it keeps rewriting a small file next to its parts.
 //!
-//! The file has a different length each time, so a listing is enough to notice that it was rewritten, in a directory as in a bucket, without
-//! comparing clocks. Correctness does not depend on it; it only keeps two runs from doing the same work.
+//! The file has a different length each time, so a listing is enough to notice that it was rewritten, in a directory as in a bucket,
+//! without comparing clocks. Correctness does not depend on it; it only keeps two runs from doing the same work.
 
 use std::time::Duration;
 

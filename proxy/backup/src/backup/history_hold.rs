@@ -74,8 +74,8 @@ pub async fn cluster_at(session: &EndpointSession) -> Result<u64, Status> {
     Ok(request_hold(session, KeepHistoryRequest::default()).await?.0.cluster_id)
 }
 
-/// Fails if another cluster than `cluster` answers at `session` by now. Requests are repeated for so long that a lost cluster can be replaced
-/// in the meantime, and nothing of the new one belongs into the backup. Returns the newest revision.
+/// Fails if another cluster than `cluster` answers at `session` by now. Requests are repeated for so long that a lost cluster can be
+/// replaced in the meantime, and nothing of the new one belongs into the backup. Returns the newest revision.
 pub async fn must_be(cluster: u64, session: &EndpointSession) -> Result<i64, Status> {
     let (said, _) = request_hold(session, KeepHistoryRequest::default()).await?;
     match said.cluster_id {

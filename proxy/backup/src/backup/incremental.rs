@@ -4,8 +4,8 @@
 //! backup, and can still grow afterwards. If the watch breaks, a new one starts at the last change seen, and events that were received
 //! before are skipped.
 //!
-//! A revision does not identify a history: a cluster that continues from an older copy of its directories assigns revisions a second time, and
-//! a restore or a move can add keys below the newest revision. So the skipped events must be the same as before ([`Tail`]).
+//! A revision does not identify a history: a cluster that continues from an older copy of its directories assigns revisions a second time,
+//! and a restore or a move can add keys below the newest revision. So the skipped events must be the same as before ([`Tail`]).
 
 use std::fs::File;
 use std::io::{self, BufWriter};

@@ -17,8 +17,8 @@ use crate::args::backup::ConnectionArgs;
 /// Time limit for the response of one endpoint.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The name under which the cluster knows what `braid backup create` writes to `dest`. What `follow` writes there is another backup, and has
-/// the name `dest`.
+/// The name under which the cluster knows what `braid backup create` writes to `dest`. What `follow` writes there is another backup, and
+/// has the name `dest`.
 pub fn created(dest: &str) -> String {
     format!("{} (braid backup create)", bare(dest))
 }

@@ -33,7 +33,8 @@ const OPS_MAX: usize = 128;
 const OPS_EACH: usize = OPS_MAX / 3;
 /// Revisions that are used up in parallel.
 const VOIDS_AT_ONCE: usize = 32;
-/// Maximum size of a transaction whose deleted keys are listed one by one. etcd accepts requests of up to 1.5 MiB by default (`--max-request-bytes`).
+/// Maximum size of a transaction whose deleted keys are listed one by one. etcd accepts requests of up to 1.5 MiB by default
+/// (`--max-request-bytes`).
 const DELETED_BYTES: usize = 512 << 10;
 
 /// The old side is not at the revision to which the move has brought it.

@@ -46,7 +46,8 @@ pub async fn must_respond(sides: &Sides, state: &MoveState) -> Result<()> {
     }
 }
 
-/// Fails unless every server knows of the fence, and so rejects writes. Servers say so only once the writes that they had let in have ended.
+/// Fails unless every server knows of the fence, and so rejects writes. Servers say so only once the writes that they had let in have
+/// ended.
 pub async fn must_reject(sides: &Sides, state: &MoveState) -> Result<()> {
     match find_unconfirmed(sides, state, |word| word.fences.contains(&state.id)).await? {
         Some(server) => bail!("{server} does not confirm that it rejects writes. {ADVICE}"),

@@ -1,8 +1,8 @@
 //! `braid migrate undo`: moves clients back to the old side.
 //!
-//! An old side that `braid migrate follow` keeps in sync gets the last writes first ([`mod@reverse_sync`]). Otherwise it has the data from when it
-//! was fenced. What clients have written to the new side beyond that is lost, so that has to be confirmed. If the new side is gone for
-//! good, nothing is asked of it.
+//! An old side that `braid migrate follow` keeps in sync gets the last writes first ([`mod@reverse_sync`]). Otherwise it has the data from
+//! when it was fenced. What clients have written to the new side beyond that is lost, so that has to be confirmed. If the new side is gone
+//! for good, nothing is asked of it.
 
 use std::time::Duration;
 

@@ -40,8 +40,8 @@ pub fn divide(versions: VersionIter, start: &[u8], part_bytes: usize, take: Part
     if txns.is_empty() { Ok(()) } else { take(RestorePart { txns, by_key: true, ..RestorePart::default() }) }
 }
 
-/// Leaves only the newest change of each key in a part that [`divide`] has sorted by key. Deletes stay: an interrupted run with smaller parts
-/// may have replayed the start of that key's history.
+/// Leaves only the newest change of each key in a part that [`divide`] has sorted by key. Deletes stay: an interrupted run with smaller
+/// parts may have replayed the start of that key's history.
 pub fn drop_history(part: &mut RestorePart) {
     part.txns.dedup_by(|newer, kept| {
         let is_same_key = key_of(&newer.changes[0]) == key_of(&kept.changes[0]);

@@ -5,8 +5,8 @@
 //!    events above the cut are dropped too, and it pauses when it has reached the cut.
 //! 3. A paused piece is followed again, from the cut, when the group has reached it.
 //!
-//! At least one revision stays in each group. If that is still too much, all groups but the largest are given up, and their members ask again
-//! later. Watches end if a revision is too large by itself.
+//! At least one revision stays in each group. If that is still too much, all groups but the largest are given up, and their members ask
+//! again later. Watches end if a revision is too large by itself.
 //!
 //! What all groups store for members that are behind is limited as well.
 

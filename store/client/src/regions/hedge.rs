@@ -1,8 +1,8 @@
 //! Handles stores that become unresponsive before they have answered a request: they are frozen, cut off, or far too busy.
 //!
-//! A request that may be repeated is sent to another store at once, and the first answer counts: if the unresponsive store is only busy, it has
-//! already done most of the work. A write cannot be sent elsewhere, and only its store can tell what has become of it. So it waits, as in
-//! etcd, until shortly after that store is [replaced](super::stalled_leader).
+//! A request that may be repeated is sent to another store at once, and the first answer counts: if the unresponsive store is only busy, it
+//! has already done most of the work. A write cannot be sent elsewhere, and only its store can tell what has become of it. So it waits, as
+//! in etcd, until shortly after that store is [replaced](super::stalled_leader).
 
 use std::pin::pin;
 use std::time::Duration;
@@ -42,8 +42,8 @@ pub(super) struct PendingCall {
 }
 
 impl RegionClient {
-    /// Sends a request to the replica on `store`, and waits until it answers or becomes unresponsive. Returns the answer and who has sent it, which
-    /// may be the store that still had the request `pending_call`.
+    /// Sends a request to the replica on `store`, and waits until it answers or becomes unresponsive. Returns the answer and who has sent
+    /// it, which may be the store that still had the request `pending_call`.
     pub(super) async fn attempt(
         &self,
         route: &Route,

@@ -34,9 +34,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(200);
 const REPLACED_CHECKS_MAX: u32 = 3;
 
 impl RegionClient {
-    /// Waits on for an answer of `store` after `call_event`. Returns [`CallEvent::Unresponsive`] only for a request that can be made again elsewhere: one
-    /// that may be repeated, a part of a restore, or one for a lock, whose transaction has other locks and can start again. Other
-    /// writes end as with a lost connection if their store stays unresponsive after it was replaced.
+    /// Waits on for an answer of `store` after `call_event`. Returns [`CallEvent::Unresponsive`] only for a request that can be made again
+    /// elsewhere: one that may be repeated, a part of a restore, or one for a lock, whose transaction has other locks and can start again.
+    /// Other writes end as with a lost connection if their store stays unresponsive after it was replaced.
     ///
     /// # Errors
     /// The request is for a lock, and its region is lost.

@@ -12,12 +12,12 @@
 //! A large answer arrives in pieces, which are kept until the last one is here. If its caller no longer waits, the store is told not to
 //! send the rest. The store is also told of callers that leave before any answer, so that it does not work for nobody.
 //!
-//! Answers are paid for as they arrive ([`braid_common::budget`]). A client's read that finds no room ends with the refusal. It cannot wait,
-//! because it would hold up all others on the connection.
+//! Answers are paid for as they arrive ([`braid_common::budget`]). A client's read that finds no room ends with the refusal. It cannot
+//! wait, because it would hold up all others on the connection.
 //!
-//! While the store owes answers, it is monitored ([`super::remote`]). If it falls silent, waiting requests are rejected, and so are new ones
-//! until it sends something again. Callers whose requests were already sent are notified, and get a receiver for the answer, in case it
-//! still comes.
+//! While the store owes answers, it is monitored ([`super::remote`]). If it falls silent, waiting requests are rejected, and so are new
+//! ones until it sends something again. Callers whose requests were already sent are notified, and get a receiver for the answer, in case
+//! it still comes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -44,7 +44,8 @@ use crate::trace;
 const FRAME_REQUESTS_MAX: usize = 512;
 /// A frame that has reached this many bytes gets no more requests. A single request may exceed it.
 const FRAME_BYTES: usize = 1 << 20;
-/// Larger requests are rejected here. Stores accept frames of 64 MiB or more, and end the connection at a larger one, with all requests on it.
+/// Larger requests are rejected here. Stores accept frames of 64 MiB or more, and end the connection at a larger one, with all requests on
+/// it.
 /// A lock request has each key of its transaction several times, so it can be much larger than the client's request.
 const REQUEST_BYTES_MAX: usize = 62 << 20;
 
@@ -52,7 +53,8 @@ const REQUEST_BYTES_MAX: usize = 62 << 20;
 #[derive(Debug)]
 pub enum IncomingResponse {
     Whole(RegionResponse),
-    /// A large answer, which arrives in pieces ([`braid_common::chunked_response::join`]). All of them arrive here, once the last one has come.
+    /// A large answer, which arrives in pieces ([`braid_common::chunked_response::join`]). All of them arrive here, once the last one has
+    /// come.
     Pieces(oneshot::Receiver<ReassembledResponse>),
     /// There is no answer yet, and the store has become unresponsive. If it still answers, the answer arrives here.
     Late(oneshot::Receiver<IncomingResponse>),
@@ -348,8 +350,8 @@ impl RequestOutbox {
         self.set_gate(OutboxGate::Waiting);
     }
 
-    /// The store has become unresponsive, or the attempt to connect takes long: waiting requests are rejected, and so are new ones. Callers of
-    /// those that were sent are notified.
+    /// The store has become unresponsive, or the attempt to connect takes long: waiting requests are rejected, and so are new ones. Callers
+    /// of those that were sent are notified.
     pub fn reject(&self) {
         let mut state = self.state.lock();
         state.gate = OutboxGate::Shut;

@@ -4,8 +4,8 @@
 //! 1. A task connects, and opens the stream with an empty frame. The store's answer to that proves that it is the right store.
 //! 2. The connection's own task then writes frames from the [`RequestOutbox`], and this task passes the answers on. Large answers arrive in
 //!    pieces, so that small ones do not wait behind them.
-//! 3. If the store owes answers and sends nothing, it is asked for a sign of life. If the pool then finds it unresponsive, callers are notified
-//!    within half a second, and can send requests that may be repeated to other stores.
+//! 3. If the store owes answers and sends nothing, it is asked for a sign of life. If the pool then finds it unresponsive, callers are
+//!    notified within half a second, and can send requests that may be repeated to other stores.
 //! 4. If the connection ends, all requests in progress get an answer that says so. It also ends if HTTP/2 pings are not answered, or if the
 //!    store stays unresponsive although they are. New requests are rejected at once until the next attempt to connect. If that takes long,
 //!    requests that wait for it are rejected, too, because another store most likely leads by then.

@@ -1,8 +1,8 @@
 //! Ranges whose response depends on the transaction's own number, because a filter compares with it.
 //!
 //! The number is requested only after the evaluation. Until it arrives, a placeholder takes the place of the response: all keys that may
-//! pass the filters, preceded by a special key that contains the request and cannot exist in etcd. [`super::fill_revisions`] then makes the response
-//! from it. That is early enough, because nothing that a transaction does depends on the results of its ranges.
+//! pass the filters, preceded by a special key that contains the request and cannot exist in etcd. [`super::fill_revisions`] then makes the
+//! response from it. That is early enough, because nothing that a transaction does depends on the results of its ranges.
 
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;

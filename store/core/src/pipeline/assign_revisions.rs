@@ -73,8 +73,8 @@ impl<R, W> Pipeline<R, W> {
 }
 
 impl<R, W> LeaderState<R, W> {
-    /// Requests numbers for evaluated items, and proposes those that need none, as long as more entries may be in flight. `max_seen_revision` is the
-    /// newest revision that this process has heard of.
+    /// Requests numbers for evaluated items, and proposes those that need none, as long as more entries may be in flight.
+    /// `max_seen_revision` is the newest revision that this process has heard of.
     pub fn start_batches(
         &mut self,
         max_seen_revision: i64,

@@ -1,7 +1,7 @@
 //! Continues the pipeline after an event, and survives a panic in it.
 //!
-//! A panic leaves the reign in an inconsistent state: there may be a write without its number, or a number that nobody waits for. To
-//! continue from there could produce wrong responses, or wait forever. So the reign ends as if leadership had been lost, and the shell
+//! A panic leaves the leadership in an inconsistent state: there may be a write without its number, or a number that nobody waits for. To
+//! continue from there could produce wrong responses, or wait forever. So the leadership ends as if leadership had been lost, and the shell
 //! starts a new term. Effects from before the panic are carried out.
 
 use std::any::Any;
@@ -12,8 +12,8 @@ use super::{Effect, Pipeline};
 use crate::view::{BaseView, Damaged};
 
 impl<R, W> Pipeline<R, W> {
-    /// Evaluates and requests numbers as far as possible. Call this after every event. `max_seen_revision` is the newest revision that this process has
-    /// heard of.
+    /// Evaluates and requests numbers as far as possible. Call this after every event. `max_seen_revision` is the newest revision that this
+    /// process has heard of.
     ///
     /// # Errors
     /// Some data under `base` cannot be read. Requests that needed it are answered with etcd's corruption error, and the region repeats its

@@ -1,5 +1,5 @@
 //! Proposed entries that have not ended. They may still be committed, no matter who leads then, and their clients are answered only when
-//! the outcome is known. So they do not belong to a reign.
+//! the outcome is known. So they do not belong to a leadership.
 
 use std::collections::VecDeque;
 

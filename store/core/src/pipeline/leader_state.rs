@@ -1,7 +1,7 @@
 //! The time in which a peer evaluates as its region's leader: a term, or the part of a term before or after a freeze.
 //!
-//! Everything here depends on what only this leader knows to be in flight, so it all ends together. [`LeaderState::end`] answers the requests and
-//! readers that still wait.
+//! Everything here depends on what only this leader knows to be in flight, so it all ends together. [`LeaderState::end`] answers the
+//! requests and readers that still wait.
 
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
@@ -21,7 +21,7 @@ use super::{CrossTermState, Effect, Pipeline, WakeReason};
 use crate::frontier::{self, Frontier, FrontierLock};
 use crate::overlay::Overlay;
 
-/// Identifies a reign among all reigns of a peer.
+/// Identifies a leadership among all leaderships of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderStateId(u64);
 
@@ -37,7 +37,7 @@ pub struct LeaderTerm {
 pub struct LeaderState<R, W> {
     pub id: LeaderStateId,
     pub leader_term: LeaderTerm,
-    /// Everything up to this seq is applied, or was never part of this reign. Inclusive.
+    /// Everything up to this seq is applied, or was never part of this leadership. Inclusive.
     pub applied: u64,
     /// Writes that are not applied yet.
     pub overlay: Overlay,
@@ -74,8 +74,8 @@ pub struct LeaderState<R, W> {
 }
 
 impl<R, W> Pipeline<R, W> {
-    /// The revision up to which every event of this region is applied here (rule F1). `max_seen_revision` must have been read before. To promise the
-    /// result to others, check the lease afterwards.
+    /// The revision up to which every event of this region is applied here (rule F1). `max_seen_revision` must have been read before. To
+    /// promise the result to others, check the lease afterwards.
     pub fn frontiers(&self, max_seen_revision: i64) -> Frontier {
         Frontier::below(self.complete_up_to(max_seen_revision), self.holders())
     }
@@ -129,7 +129,7 @@ impl<R, W> LeaderState<R, W> {
         }
     }
 
-    /// Ends the reign. Work that was not proposed certainly did not happen, and is answered with `refusal` (rule O1).
+    /// Ends the leadership. Work that was not proposed certainly did not happen, and is answered with `refusal` (rule O1).
     pub fn end(mut self, refusal: &Refusal, effects: &mut Vec<Effect<R, W>>) {
         let refuse_it = |to| reject(to, refusal.clone());
         let lost = |reader| Effect::Wake { reader, woken: WakeReason::Lost };

@@ -190,7 +190,8 @@ impl<R, W> Pipeline<R, W> {
         leader_state.queue.push_internal(LeaseCommand::Remove(id, revision));
     }
 
-    /// Some keys still have the lease, because a region does not respond. This is an answer to [`Effect::RevokeLease`], which will be repeated.
+    /// Some keys still have the lease, because a region does not respond. This is an answer to [`Effect::RevokeLease`], which will be
+    /// repeated.
     pub fn on_revocation_failed(&mut self, id: i64) {
         let Some(leader_state) = self.state.leader_state_mut() else { return };
         leader_state.leases.stall(id, self.cross_term.now);

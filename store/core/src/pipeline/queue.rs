@@ -4,8 +4,8 @@
 //! everything else (rule N1). If others passed it, each of their writes could make it wait again.
 //!
 //! Two kinds of work delay nobody. Work is set aside while it needs a bound, which it needs only once, or while it waits for its turn
-//! to read the keys of a lease. Work that meets a lock is parked. When the lock is released, the work that waited for it is evaluated again,
-//! before everything that came later (rule M2). Of the transactions that wait to lock the same keys, only the first is woken.
+//! to read the keys of a lease. Work that meets a lock is parked. When the lock is released, the work that waited for it is evaluated
+//! again, before everything that came later (rule M2). Of the transactions that wait to lock the same keys, only the first is woken.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -339,7 +339,7 @@ impl<R> CommandQueue<R> {
         senders
     }
 
-    /// All work that is left when the reign ends.
+    /// All work that is left when the leadership ends.
     pub fn into_commands(self) -> impl Iterator<Item = QueuedCommand<R>> {
         let parked = self.parked.into_iter().map(|parked| parked.queued);
         parked.chain(self.suspended.into_values()).chain(self.ready)

@@ -41,7 +41,7 @@ impl<R, W> Pipeline<R, W> {
         self.state.leader_state().map(LeaderState::term)
     }
 
-    /// The id of the current reign, if this peer evaluates. It changes with the next term or thaw.
+    /// The id of the current leadership, if this peer evaluates. It changes with the next term or thaw.
     pub fn leader_state_id(&self) -> Option<LeaderStateId> {
         self.state.leader_state().map(|leader_state| leader_state.id)
     }
@@ -102,8 +102,8 @@ impl<R, W> Pipeline<R, W> {
         self.enter(PipelineRole::Destroyed(refusal), effects);
     }
 
-    /// Starts to evaluate in a term, or continues in it, from the rows that are applied now. There may still be a reign of an older term,
-    /// because raft does not always report that a peer has followed in between.
+    /// Starts to evaluate in a term, or continues in it, from the rows that are applied now. There may still be a leadership of an older
+    /// term, because raft does not always report that a peer has followed in between.
     pub(super) fn begin(
         &mut self,
         led: LeaderTerm,
@@ -120,7 +120,7 @@ impl<R, W> Pipeline<R, W> {
         self.state = PipelineRole::Leading(Box::new(leader_state));
     }
 
-    /// Enters `state`. This ends a reign, and answers everything that waits in it.
+    /// Enters `state`. This ends a leadership, and answers everything that waits in it.
     pub(super) fn enter(&mut self, state: PipelineRole<R, W>, effects: &mut Vec<Effect<R, W>>) {
         if let PipelineRole::Leading(leader_state) = std::mem::replace(&mut self.state, state) {
             leader_state.end(&self.not_leader(), effects);

@@ -326,7 +326,7 @@ impl<R, W> LeaderState<R, W> {
         self.waiters.wake_unlocked(&self.locks, effects);
     }
 
-    /// Continues everything that was decided before the reign began.
+    /// Continues everything that was decided before the leadership began.
     pub fn deliver_all(&mut self, effects: &mut Vec<Effect<R, W>>) {
         for lock in self.locks.iter().filter(|lock| lock.row.revision > 0) {
             deliver(lock, effects);

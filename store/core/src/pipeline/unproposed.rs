@@ -194,7 +194,8 @@ impl<R> UnproposedItems<R> {
         asked.map(|asked| asked.max_seen_revision)
     }
 
-    /// Takes out the next batch, unless another one waits for its numbers. `group_needs_sequencer`: its commit group asks the sequencer in any case.
+    /// Takes out the next batch, unless another one waits for its numbers. `group_needs_sequencer`: its commit group asks the sequencer in
+    /// any case.
     pub fn next_batch(&mut self, group_needs_sequencer: bool, bytes_max: usize) -> Option<ItemBatch<R>> {
         // Urgent items that need no number do not wait for one, unless they come after an item that does. Others wait with their commit
         // group, which would otherwise take two syncs.

@@ -78,7 +78,7 @@ impl<R, W> PipelineWaiters<R, W> {
         self.at_locks.retain(|(_, reader)| !reader_is_gone(reader));
     }
 
-    /// Clients without a response, and readers, when the reign ends.
+    /// Clients without a response, and readers, when the leadership ends.
     pub fn into_parts(self) -> (impl Iterator<Item = R>, impl Iterator<Item = W>) {
         let responses = self.responses.into_values().flatten().map(|(to, _)| to);
         let at_locks = self.at_locks.into_iter().map(|(_, reader)| reader);

@@ -1,5 +1,5 @@
-//! How regions change when they are frozen, thawed or merged. Pure; `apply` carries it out, and `merge_source` knows what this host has to keep
-//! for it.
+//! How regions change when they are frozen, thawed or merged. Pure; `apply` carries it out, and `merge_source` knows what this host has to
+//! keep for it.
 //!
 //! ```text
 //!  source   freeze(E) ─────────────────────────────► gone, or thaw (proof: the target has left E without it)

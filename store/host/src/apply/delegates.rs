@@ -1,8 +1,8 @@
 //! The regions of each apply thread, and how one thread reaches those of another.
 //!
 //! A thread keeps its share locked during a step, and reports all results before it lets go. Whatever adds, removes or reshapes regions
-//! also needs the host's one [`AdminLockGuard`]. Only the thread that has the turn locks a second share, and those that wait for it hold none. So
-//! these changes happen one after the other, as on a single thread, while data is applied to other regions.
+//! also needs the host's one [`AdminLockGuard`]. Only the thread that has the turn locks a second share, and those that wait for it hold
+//! none. So these changes happen one after the other, as on a single thread, while data is applied to other regions.
 
 use std::collections::HashSet;
 

@@ -1,5 +1,5 @@
-//! Applies host entries that freeze, thaw, merge and bump regions. `merge` determines the resulting regions, and `merge_source` what this host
-//! has to keep for a merge.
+//! Applies host entries that freeze, thaw, merge and bump regions. `merge` determines the resulting regions, and `merge_source` what this
+//! host has to keep for a merge.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -15,8 +15,8 @@ use crate::meta::AdminEntry;
 use crate::peer_handle::PeerHandle;
 
 impl Host {
-    /// Replicas on this host that have not known a leader for `leaderless_after`. Returns at most `limit` of them, ordered by region: first those
-    /// after `after`, then the others. Their sizes are left at 0, because only the state machine knows them.
+    /// Replicas on this host that have not known a leader for `leaderless_after`. Returns at most `limit` of them, ordered by region: first
+    /// those after `after`, then the others. Their sizes are left at 0, because only the state machine knows them.
     pub fn leaderless_replicas(&self, leaderless_after: Duration, after: RegionId, limit: usize) -> Vec<UnledReplica> {
         let now = MonotonicTime::monotonic();
         let is_unled = |handle: &PeerHandle| {

@@ -70,8 +70,8 @@ mod cycles {
     }
 }
 
-/// If an incarnation of a host has been unresponsive for this long, any other one that sends frames replaces it, even an earlier one, or one that
-/// seemed to use a copy.
+/// If an incarnation of a host has been unresponsive for this long, any other one that sends frames replaces it, even an earlier one, or
+/// one that seemed to use a copy.
 const GONE: Duration = Duration::from_secs(5);
 
 /// How long support lasts and how often it is asked for.
@@ -271,8 +271,8 @@ impl SupportTable {
         heard.unwrap_or_default().max(self.config.grace)
     }
 
-    /// When any other host was last heard; `MonotonicTime(0)`: never. Since then, this host cannot tell a silent network from its own receiver being
-    /// stuck.
+    /// When any other host was last heard; `MonotonicTime(0)`: never. Since then, this host cannot tell a silent network from its own
+    /// receiver being stuck.
     pub fn last_contact(&self) -> MonotonicTime {
         self.hosts.read().values().map(|host| host.pair.lock().last_contact).max().unwrap_or_default()
     }

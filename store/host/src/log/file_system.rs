@@ -1,7 +1,7 @@
 //! The files of the raft log, as raft-engine uses them. This module handles what disks may do to files.
 //!
-//! 1. *What was synced is known.* After each sync, and before its caller is told, a mark records how far the sync reached ([`SyncMarks`]). If a
-//!    start finds less than that, acknowledged data is lost. A torn end behind the mark was never acknowledged.
+//! 1. *What was synced is known.* After each sync, and before its caller is told, a mark records how far the sync reached ([`SyncMarks`]).
+//!    If a start finds less than that, acknowledged data is lost. A torn end behind the mark was never acknowledged.
 //! 2. *Nothing is changed before the host decides to continue.* raft-engine cuts off a broken end when it opens the log. Here this is only
 //!    remembered, and done once the host continues with the log ([`LogFileSystem::trust`]).
 //! 3. *A failed sync never counts as a sync.* After one, Linux marks the pages as clean nevertheless. The process ends, but the next one
@@ -10,8 +10,8 @@
 //! 4. *No file is deleted while something that replaces it is not synced.* For raft-engine, a write supersedes the older raft state or note
 //!    at once, synced or not. A power failure could then take the new one after a purge has taken the old one. So the newest file is synced
 //!    before any is deleted. raft-engine does that itself before it renames one for reuse.
-//! 5. *The lengths of full files are recorded* ([`SyncedLengths`]). If one is cut between two records, raft-engine goes on with the next file, and
-//!    misses entries or panics.
+//! 5. *The lengths of full files are recorded* ([`SyncedLengths`]). If one is cut between two records, raft-engine goes on with the next
+//!    file, and misses entries or panics.
 //!
 //! RocksDB needs nothing like step 3: when it opens, it writes the contents of its own log and its manifest to new files. The exception is
 //! a start on a disk that has no room for that.

@@ -1,5 +1,6 @@
 //! Followers whose disk runs short. Such a follower falls behind while its region can do without it, and so keeps its reserve for what
-//! frees space. It takes every entry that the region needs it for: otherwise one put could block the deletes and changes of peers behind it.
+//! frees space. It takes every entry that the region needs it for: otherwise one put could block the deletes and changes of peers behind
+//! it.
 
 use braid_proto::pb::Shortage;
 use raft::eraftpb::{Entry, Message};

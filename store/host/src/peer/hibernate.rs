@@ -24,8 +24,8 @@ use crate::log::peer_storage::SnapshotSlot;
 use crate::log::retention::TruncateReason;
 
 impl RaftPeer {
-    /// Whether nothing will happen to this peer unless something wakes it. `support_statuses` is what the worker will compare the stores with at
-    /// its next check; a change until then wakes the peer.
+    /// Whether nothing will happen to this peer unless something wakes it. `support_statuses` is what the worker will compare the stores
+    /// with at its next check; a change until then wakes the peer.
     pub fn may_hibernate(&mut self, now: MonotonicTime, env: &PeerContext, support_statuses: &[SupportStatus]) -> bool {
         if self.members.is_destroying() {
             return true;
@@ -102,8 +102,8 @@ impl RaftPeer {
     pub fn wake(&mut self, now: MonotonicTime) {
         self.handle.0.is_hibernating.store(false, Ordering::Release);
         if self.is_leader() {
-            // No peer has answered because none was asked. So neither the quorum check nor the report of unresponsive peers may count the time
-            // asleep. Peers that were unresponsive before still are.
+            // No peer has answered because none was asked. So neither the quorum check nor the report of unresponsive peers may count the
+            // time asleep. Peers that were unresponsive before still are.
             self.raw.raft.election_elapsed = 0;
             if let Some(leader_state) = &mut self.leader_state {
                 leader_state.reset_contact_times(&self.handle.0.down_peers.load(), now);

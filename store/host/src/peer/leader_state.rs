@@ -1,7 +1,7 @@
 //! The state that a peer has only while it leads. It begins and ends with the term. Dropping it rejects all proposals that did not get into
 //! the log, and answers all questions whether the peer leads.
 //!
-//! raft may have lost or gained leadership before the next pass notices it (`role`). In between, no reign can be used.
+//! raft may have lost or gained leadership before the next pass notices it (`role`). In between, no leadership can be used.
 
 use raft::eraftpb::Entry;
 

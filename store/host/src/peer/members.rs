@@ -75,7 +75,8 @@ impl PeerMembership {
         let is_forced = spans_recovery(std::mem::replace(&mut self.conf_ver, conf_ver), conf_ver);
         let gone = |known: &PeerMeta| !peers.iter().any(|peer| peer.id == known.id);
         self.unknown_senders.retain(gone);
-        // A recovery may be rehearsed on a copy, which must not remove the real peers. Lost peers ask the region or placement when they return.
+        // A recovery may be rehearsed on a copy, which must not remove the real peers. Lost peers ask the region or placement when they
+        // return.
         if is_forced {
             return;
         }

@@ -1,5 +1,5 @@
-//! The steps of a merge, as requested from a leader (see [`crate::admin::merge`]). The worker has already checked what they require of other peers
-//! on this host (`merge_source`).
+//! The steps of a merge, as requested from a leader (see [`crate::admin::merge`]). The worker has already checked what they require of
+//! other peers on this host (`merge_source`).
 
 use braid_proto::id::RegionId;
 

@@ -64,8 +64,8 @@ impl RaftPeer {
         }
     }
 
-    /// A proposal of `term` was rejected because there was no room. Nothing that was evaluated after it may be accepted, so the leader steps
-    /// down.
+    /// A proposal of `term` was rejected because there was no room. Nothing that was evaluated after it may be accepted, so the leader
+    /// steps down.
     pub fn step_down(&mut self, term: u64) {
         if !self.leads(term) {
             return;

@@ -167,7 +167,8 @@ impl RaftPeer {
         settled
     }
 
-    /// Writes the commit index if it has moved. A killed process loses its write buffer, and can apply only that far again without a leader.
+    /// Writes the commit index if it has moved. A killed process loses its write buffer, and can apply only that far again without a
+    /// leader.
     pub fn log_commit(&mut self, effects: &mut PeerEffects) {
         let commit = self.raw.store().state.commit;
         if commit > self.logged_commit && self.rewrite_raft_state(effects) {

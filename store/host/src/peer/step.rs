@@ -89,8 +89,8 @@ impl RaftPeer {
         }
     }
 
-    /// Ends the process if a heartbeat proves that the disk has fallen back to an earlier state: a leader commits by heartbeat only what this
-    /// peer has acknowledged. The next start rebuilds the directory's replicas.
+    /// Ends the process if a heartbeat proves that the disk has fallen back to an earlier state: a leader commits by heartbeat only what
+    /// this peer has acknowledged. The next start rebuilds the directory's replicas.
     fn must_have_acknowledged(&self, message: &Message, env: &PeerContext) {
         let raft = &self.raw.raft;
         let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= raft.term;

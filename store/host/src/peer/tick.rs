@@ -1,5 +1,5 @@
-//! The ticks of a peer that is awake. A follower counts them against its unresponsive leader; a leader sends heartbeats, less often when there is
-//! less to say.
+//! The ticks of a peer that is awake. A follower counts them against its unresponsive leader; a leader sends heartbeats, less often when
+//! there is less to say.
 
 use raft::eraftpb::{Message, MessageType};
 

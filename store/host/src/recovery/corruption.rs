@@ -30,8 +30,8 @@ pub(crate) fn is_corruption_of(kv: &Path, why: &str) -> bool {
     is_corruption(why) && !is_elsewhere
 }
 
-/// Records that the database in `kv` is damaged, if `what` means that. The next start then replaces the directory, if there are enough other
-/// replicas.
+/// Records that the database in `kv` is damaged, if `what` means that. The next start then replaces the directory, if there are enough
+/// other replicas.
 pub fn record_corruption(kv: &Path, what: &str) {
     if !is_corruption_of(kv, what) {
         return;

@@ -1,10 +1,12 @@
 //! Replaces a host's directory after it has lost or damaged data.
 //!
 //! If the log of a peer has lost votes or entries that the peer had acknowledged, it could help a second majority to decide differently
-//! from the first one. If its data cannot be read, the peer can neither serve nor apply. So such a directory is set aside unchanged, and none
-//! of its peers ever responds again: each leaves a tombstone in the new directory, and peer ids are never reused. Their regions are asked to
-//! continue without them ([`crate::Host::lost_peers`]), and create new replicas, here or elsewhere, which receive all data from the others.
-//! This host takes none while another region still misses its peer: the old directory can come back only over an unused one ([`restore_set_aside`]).
+//! from the first one. If its data cannot be read, the peer can neither serve nor apply. So such a directory is set aside unchanged, and
+//! none of its peers ever responds again: each leaves a tombstone in the new directory, and peer ids are never reused. Their regions are
+//! asked to continue without them ([`crate::Host::lost_peers`]), and create new replicas, here or elsewhere, which receive all data from
+//! the others.
+//! This host takes none while another region still misses its peer: the old directory can come back only over an unused one
+//! ([`restore_set_aside`]).
 //!
 //! ```text
 //!  store/                             store/
@@ -19,9 +21,9 @@
 //! | old parts moved to `lost`       | `anew/kv`                          | [`finish`]                            |
 //! | new database moved to its place | the new directory, an empty `anew` | [`finish`]                            |
 //!
-//! The directory is not replaced if that would not help: if a region does not have enough other replicas, the directory is rejected and stays
-//! unchanged. If all replicas are damaged, for example after a power failure with disks that report writes as synced too early, a person
-//! can decide to continue with what is left by creating the file `ACCEPT-LOSS`. It is removed when that is done. A store's
+//! The directory is not replaced if that would not help: if a region does not have enough other replicas, the directory is rejected and
+//! stays unchanged. If all replicas are damaged, for example after a power failure with disks that report writes as synced too early, a
+//! person can decide to continue with what is left by creating the file `ACCEPT-LOSS`. It is removed when that is done. A store's
 //! replicas are then copies for a recovery to choose from ([`fences`]).
 
 use std::fs;

@@ -14,8 +14,8 @@
 //! 2. It is a single write to the log. After a crash, either the entry is there and is applied, or it is not and is requested again.
 //! 3. Term and configuration jump ahead of everything that the lost peers may have reached without this one. So nothing that they assigned
 //!    in a term is assigned again, and if one of them comes back, it is told that it was removed.
-//! 4. The peer waits for a while ([`RECOVERY_CAMPAIGN_DELAY`]) until it is told to campaign, so that all recovered regions can start serving at the same
-//!    moment.
+//! 4. The peer waits for a while ([`RECOVERY_CAMPAIGN_DELAY`]) until it is told to campaign, so that all recovered regions can start
+//!    serving at the same moment.
 //!
 //! If the entry names pieces, the peer ends instead, and new regions take those of its keys (`host::recover_ranges`).
 //!

@@ -10,7 +10,8 @@ use crate::recovery::data_loss::peer_records;
 use crate::tasks::{ApplyTask, HelperTask};
 
 impl RaftWorker {
-    /// Condemns the peer here if `inbound_message` shows that it was removed: either it says so, or it is addressed to a later peer of the region.
+    /// Condemns the peer here if `inbound_message` shows that it was removed: either it says so, or it is addressed to a later peer of the
+    /// region.
     pub(super) fn destroy_if_removed(&mut self, inbound_message: &InboundMessage) {
         let Some(own) = self.peers.get(&inbound_message.region).map(|peer| peer.peer_id()) else { return };
         if (inbound_message.gone && inbound_message.to.id == own) || inbound_message.to.id > own {

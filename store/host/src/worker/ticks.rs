@@ -1,7 +1,7 @@
 //! Which peers are ticked, and what wakes the others.
 //!
-//! All loops cover only peers that are awake. A peer is woken by everything that happens to it (`RaftWorker::mark_dirty`), by a change between this
-//! store and another one that it depends on (`check_other_stores`), and by the patrol.
+//! All loops cover only peers that are awake. A peer is woken by everything that happens to it (`RaftWorker::mark_dirty`), by a change
+//! between this store and another one that it depends on (`check_other_stores`), and by the patrol.
 
 use super::{MonotonicTime, PeerEffects, RaftPeer, RaftWorker};
 use crate::config::PATROL_TICKS;

@@ -78,8 +78,8 @@ pub fn jobs(db: &DB, dead: &[DataRange], is_full: bool) -> Result<Vec<CompactRan
     Ok(jobs)
 }
 
-/// The job for the file of live records with the most deletes, if they hold up reads. RocksDB steps over each of them until a compaction has
-/// dropped it. It starts one only for those in files (`engine::options`), and a quiet store may never write a file by itself.
+/// The job for the file of live records with the most deletes, if they hold up reads. RocksDB steps over each of them until a compaction
+/// has dropped it. It starts one only for those in files (`engine::options`), and a quiet store may never write a file by itself.
 pub fn most_tombstones(db: &DB) -> Result<Option<CompactRangeJob>, Error> {
     db.spill()?;
     let latest = db.cf_handle(LATEST).expect("a family of the engine");

@@ -1,5 +1,5 @@
-//! A person who starts copies of a server's directory beside it: a fresh one, or one from the cluster's first moments. A copy must be rejected
-//! before it opens any data, if the original answers. Otherwise nobody can tell it from a server that has moved.
+//! A person who starts copies of a server's directory beside it: a fresh one, or one from the cluster's first moments. A copy must be
+//! rejected before it opens any data, if the original answers. Otherwise nobody can tell it from a server that has moved.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

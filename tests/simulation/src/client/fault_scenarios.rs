@@ -1,4 +1,5 @@
-//! A client that meets a [`FaultScenario`]. Afterwards every server must reach every other one, whoever leads, and no failed put may come back.
+//! A client that meets a [`FaultScenario`]. Afterwards every server must reach every other one, whoever leads, and no failed put may come
+//! back.
 
 use std::time::Duration;
 

@@ -71,8 +71,8 @@ impl AdminOperation for TransferLeaderOperation {
     }
 }
 
-/// The next step if `to` has last reported to lead the region; otherwise `None`. If it has been unresponsive since then, the others may have
-/// another leader by now, or none.
+/// The next step if `to` has last reported to lead the region; otherwise `None`. If it has been unresponsive since then, the others may
+/// have another leader by now, or none.
 fn led_by(map: &RegionMap, region: &RegionView, to: StoreId) -> Option<AdminOperationStep<()>> {
     let is_up = map.store(to).is_some_and(StoreView::is_up);
     (region.leader_store() == to).then(|| match is_up {

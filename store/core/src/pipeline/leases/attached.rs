@@ -1,5 +1,5 @@
 //! The leases that puts in this region may name. The leader of the lease's region knows whether the lease exists and has this region's
-//! range in its record. It is asked once for all waiting requests, and its answer is valid until the reign ends or the range changes.
+//! range in its record. It is asked once for all waiting requests, and its answer is valid until the leadership ends or the range changes.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -69,7 +69,7 @@ impl<R> AttachedLeases<R> {
 
     /// The question `name` about `id` has been answered. Returns the work that has waited for it.
     pub fn on_response(&mut self, id: i64, name: u64, registered: RegisterOutcome) -> Vec<QueuedCommand<R>> {
-        // The answer to a question of an earlier reign does not know which leases were closed since.
+        // The answer to a question of an earlier leadership does not know which leases were closed since.
         if self.pending.get(&id).is_none_or(|question| question.request_id != name) {
             return Vec::new();
         }
@@ -121,7 +121,7 @@ impl<R> AttachedLeases<R> {
         }
     }
 
-    /// The work that still waits for answers when the reign ends.
+    /// The work that still waits for answers when the leadership ends.
     pub fn into_commands(self) -> impl Iterator<Item = QueuedCommand<R>> {
         self.pending.into_values().flat_map(|question| question.earlier.into_iter().chain(question.later))
     }

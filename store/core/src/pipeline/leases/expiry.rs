@@ -36,8 +36,8 @@ impl<R, W> LeaderState<R, W> {
         self.leases.checkpoints(now).into_iter().for_each(|id| self.queue.push_internal(LeaseCommand::Checkpoint(id)));
     }
 
-    /// Continues all revocations that were in progress when the reign began, at `now`. It starts as many as leases may expire at once, and
-    /// treats the others as if they had failed.
+    /// Continues all revocations that were in progress when the leadership began, at `now`. It starts as many as leases may expire at once,
+    /// and treats the others as if they had failed.
     pub fn resume_revocations(&mut self, now: u64, effects: &mut Vec<Effect<R, W>>) {
         let going = self.leases.iter().filter(|(_, lease)| lease.row.revoking).map(|(id, _)| id);
         let mut going: Vec<i64> = going.collect();

@@ -110,7 +110,7 @@ impl<R, W> RevokeWaiters<R, W> {
         });
     }
 
-    /// What still waits when the reign ends: work and readers.
+    /// What still waits when the leadership ends: work and readers.
     pub fn into_parts(self) -> (impl Iterator<Item = QueuedCommand<R>>, impl Iterator<Item = W>) {
         let Self { commands: command, readers, .. } = self;
         (command.into_values().flatten(), readers.into_values().flatten())

@@ -78,7 +78,7 @@ impl<R, W> Evaluator<'_, R, W> {
 }
 
 impl<R, W> LeaderState<R, W> {
-    /// Starts the next turn, if this reign has requested it with the id `work`.
+    /// Starts the next turn, if this leadership has requested it with the id `work`.
     pub fn next_turn(&mut self, work: u64) {
         if self.lease_scan_budget.next == Some(work) {
             let LeaseScanBudget { waiting, interrupted, queries_first, .. } =

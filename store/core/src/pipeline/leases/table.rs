@@ -84,7 +84,7 @@ pub struct LeaseTable {
 }
 
 impl LeaseTable {
-    /// Loads the records that are applied when a reign begins at `now`.
+    /// Loads the records that are applied when a leadership begins at `now`.
     pub fn load(rows: Vec<(i64, StoredLease)>, now: u64) -> Self {
         let mut table = Self::default();
         table.absorb(rows, now);

@@ -139,8 +139,8 @@ impl TxnLock {
         self.is_overdue() || self.is_deleting_range()
     }
 
-    /// Whether its transaction is over without a decision. Only the primary ends it by itself, if the coordinator is unresponsive for too long
-    /// (rule M4).
+    /// Whether its transaction is over without a decision. Only the primary ends it by itself, if the coordinator is unresponsive for too
+    /// long (rule M4).
     pub fn is_over(&self) -> bool {
         let is_given_up = self.is_record() && self.unresponsive_ticks > UNRESPONSIVE_TICKS_MAX;
         self.is_undecided() && (self.over || is_given_up)

@@ -31,7 +31,7 @@ pub struct LockTable {
 }
 
 impl LockTable {
-    /// Loads the rows that are applied when a reign starts.
+    /// Loads the rows that are applied when a leadership starts.
     pub fn load(rows: Vec<StoredLock>) -> Self {
         let mut table = Self::default();
         rows.into_iter().for_each(|row| table.insert(TxnLock::new(row, 0)));

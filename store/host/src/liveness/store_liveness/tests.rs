@@ -303,8 +303,8 @@ impl Clock {
     }
 }
 
-/// Random delays, losses, duplicates, clock offsets and rates, grace, and restarts of both sides. At every step, in real time: if support is held,
-/// it is promised, and the promise has not lapsed between `since` and now.
+/// Random delays, losses, duplicates, clock offsets and rates, grace, and restarts of both sides. At every step, in real time: if support
+/// is held, it is promised, and the promise has not lapsed between `since` and now.
 #[test]
 fn support_expires_at_holder_before_granter() {
     let mut renewed = 0;

@@ -1,5 +1,5 @@
-//! Notes in the raft log about a host's peers, for a host whose database cannot be opened any more. Its directory can be replaced only if it
-//! is known which peers are given up, and which other ones make up for them.
+//! Notes in the raft log about a host's peers, for a host whose database cannot be opened any more. Its directory can be replaced only if
+//! it is known which peers are given up, and which other ones make up for them.
 //!
 //! The database is authoritative. Each change of a region, or of its peers, is noted in the log shortly after it is applied to the
 //! database. So a note may be older than the database, or newer after a crash, but it never describes something that did not happen. An

@@ -66,7 +66,8 @@ impl DeleteChunk {
         is_delete_chunk_full(self.deletes.len() / self.scale, self.bytes)
     }
 
-    /// Takes the keys of `range_delete` below `end` (empty: all), as far as they fit. Returns true if that completes it; it must then be removed.
+    /// Takes the keys of `range_delete` below `end` (empty: all), as far as they fit. Returns true if that completes it; it must then be
+    /// removed.
     fn add(&mut self, range_delete: &mut Wipe, end: &Bytes, view: &OverlayView<'_>) -> Result<bool, Damaged> {
         let range = range_of(range_delete).intersect(&KeyRange { start: Bytes::new(), end: end.clone() });
         let mut rest = (range.end != range_delete.end).then(|| range.end.clone());
