@@ -13,7 +13,7 @@ fn line(text: &str) -> Vec<OsString> {
 }
 
 fn read(text: &str) -> Result<Command, ParseExit> {
-    parse(line(text)).map(|cli| cli.command)
+    parse_with(line(text), &EnvVariables::of(std::iter::empty())).map(|cli| cli.command)
 }
 
 fn must_reject(text: &str) -> String {

@@ -163,7 +163,7 @@ async fn a_snapshot_without_quorum_fails_and_names_recovery() {
     let first = async { client.snapshot(SnapshotRequest {}).await?.into_inner().message().await };
     let status = first.await.expect_err("there is no quorum");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
-    assert!(status.message().contains("no leader") && status.message().contains("braid admin recover"), "{status}");
+    assert!(status.message().contains("a quorum") && status.message().contains("braid admin recover"), "{status}");
 }
 
 #[tokio::test]
