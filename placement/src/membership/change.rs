@@ -108,7 +108,9 @@ pub async fn change(
             .await?;
         }
         None => {
-            return Err(MemberListChangeError::NotDone("this version does not support the requested change".to_owned()));
+            return Err(MemberListChangeError::NotDone(
+                "this version does not support the requested change".to_owned(),
+            ));
         }
     }
     Ok(0)
