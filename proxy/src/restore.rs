@@ -16,7 +16,7 @@
 //! that ends it often causes that. So before the first key is sent, placement always stores that a restore is unfinished. Until it is
 //! complete, all proxies reject changes and backups, and `/health` rejects clients.
 //!
-//! `braid restore` does this in many calls, with a checkpoint in placement ([`resumable`]); before 0.5.0 it made a single one.
+//! `braid restore` does this in many calls, with a checkpoint in placement (`resumable`); before 0.5.0 it made a single one.
 //! `braid migrate` does the same step by step while the other cluster is in use ([`RestoreService::restore_steps`]).
 
 use std::collections::HashMap;

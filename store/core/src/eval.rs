@@ -6,7 +6,7 @@
 //! 3. The operations run in order. Each sees what earlier ones of the same transaction have written (`txn`).
 //! 4. If nothing changes, the response is that of a read, at the revision before. Otherwise all changes take one revision.
 //!
-//! Revisions that are not known yet are placeholders ([`crate::placeholder`]), in changes and in responses. [`fill_revisions`] and [`fill_changes`]
+//! Revisions that are not known yet are placeholders ([`crate::placeholder`]), in changes and in responses. [`fill`] and [`fill_changes`]
 //! replace them when the numbers have arrived. If the result depends on such a revision, the evaluation does not guess. It returns what to
 //! wait for (rule O5), and has no effect.
 //!
