@@ -39,6 +39,9 @@ use crate::in_flight::InFlightPermit;
 use crate::store_response::unexpected;
 use queues::{RenewalQuery, RenewalQueues};
 
+/// How long a stream still serves after the proxy has begun to stop: for keep-alives that were sent before the client saw GOAWAY.
+const STOP_GRACE: Duration = Duration::from_millis(100);
+
 pub type KeepAlives = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
 
 /// Answers `requests`. The stream counts as one request in progress while it exists, because it has only one query per region, however many
@@ -124,10 +127,14 @@ async fn wait_for_end(shared: Arc<ProxyContext>, require_leader: bool, mut stopp
             false => std::future::pending().await,
         }
     };
+    let drained = async {
+        // An error means that the proxy no longer exists.
+        _ = stopped.wait_for(|stopped| *stopped).await;
+        tokio::time::sleep(STOP_GRACE).await;
+    };
     tokio::select! {
         biased;
-        // An error means that the proxy no longer exists.
-        _ = stopped.wait_for(|stopped| *stopped) => error::STOPPED.into(),
+        () = drained => error::STOPPED.into(),
         () = leaderless => error::NO_LEADER.into(),
     }
 }

@@ -304,12 +304,14 @@ async fn a_stream_without_a_living_lease_ends_with_the_error() {
 }
 
 #[tokio::test]
-async fn stopping_the_proxy_ends_keep_alives() {
+async fn stopping_the_proxy_answers_keep_alives_in_flight_and_ends_their_stream() {
     let mut cluster = Cluster::local(&[]).await;
     let mut stream = KeepAlive::open(&cluster).await;
     stream.ask(1);
     assert_eq!(stream.kept().await, (1, 0));
+    stream.ask(2);
     cluster.proxy.stop();
+    assert_eq!(stream.kept().await, (2, 0));
     fails_as(stream.answer().await, error::STOPPED);
     (&mut cluster.serving).await.expect("serving ends");
 }
