@@ -1,4 +1,7 @@
 //! Tells placement once a second what this store has and leads, and learns the other stores' addresses.
+//!
+//! A new placement leader learns the regions from these reports, and until then a proxy without cached routes cannot serve them. So a
+//! request for all regions is answered at once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +38,8 @@ pub use cpu::CpuMeter;
 pub use downtimes::StoreDowntimes;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The interval after a full heartbeat that placement asked for. That one lacks the regions whose leaders were being transferred.
+const FOLLOW_UP: Duration = Duration::from_millis(200);
 /// How long one heartbeat looks for a placement leader.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -101,24 +106,51 @@ pub struct LeaderlessState {
     leases: unsafe_recovery::LeaseCheck,
 }
 
+/// Which regions a heartbeat reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HeartbeatKind {
+    Changes,
+    /// All, at the usual interval: after a start, or because the last full heartbeat was not accepted.
+    Full,
+    /// All, at once.
+    Resync,
+}
+
+impl HeartbeatKind {
+    /// Moves on to the next heartbeat. Returns its delay if that is shorter than usual.
+    fn advance(&mut self, needs_full: bool) -> Option<Duration> {
+        let (next, delay) = match (*self, needs_full) {
+            (Self::Changes, true) => (Self::Resync, Some(Duration::ZERO)),
+            (Self::Resync, false) => (Self::Changes, Some(FOLLOW_UP)),
+            (Self::Full | Self::Resync, true) => (Self::Full, None),
+            (Self::Full | Self::Changes, false) => (Self::Changes, None),
+        };
+        *self = next;
+        delay
+    }
+}
+
 impl HeartbeatWorker {
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut ticks = tokio::time::interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut full = true;
+        let (mut kind, mut early) = (HeartbeatKind::Full, None::<Duration>);
         loop {
             tokio::select! {
                 biased;
                 _ = stop.changed() => break,
                 _ = ticks.tick() => {}
                 () = self.trigger.notified() => {}
+                // The ticks keep their phase, so that the heartbeats of different stores stay spread out.
+                () = tokio::time::sleep(early.unwrap_or_default()), if early.is_some() => {}
             }
-            full = tokio::select! {
+            let needs_full = tokio::select! {
                 biased;
                 // Without a placement leader a heartbeat takes seconds; a stop does not wait for it.
                 _ = stop.changed() => break,
-                full = self.beat(full) => full,
+                needs_full = self.beat(kind != HeartbeatKind::Changes) => needs_full,
             };
+            early = kind.advance(needs_full);
         }
         // The directory can be opened again only when nobody reads it any more.
         if let Some(search) = self.leaderless.search.take() {
@@ -129,7 +161,7 @@ impl HeartbeatWorker {
     /// Sends one heartbeat. Returns whether the next one must be full.
     async fn beat(&mut self, full: bool) -> bool {
         self.check_space();
-        let leaderless = self.reports.leaderless(&self.regions);
+        let leaderless = self.reports.leaderless(&self.regions, self.context.now());
         // If this does not arrive, the next one is full.
         let leaders = self.reports.gather(&self.regions, &self.context, full);
         self.beats += 1;

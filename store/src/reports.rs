@@ -37,6 +37,8 @@ const MEASURE_SHARE: u64 = 64;
 const MEASURE_MS: u64 = 30_000;
 /// The same if anything was written.
 const MEASURE_WRITTEN_MS: u64 = 2_000;
+/// An ordinary change of leaders is over after this many milliseconds. Heartbeats may follow each other sooner.
+const LEADER_CHANGE_MS: u64 = 900;
 
 /// What placement has been told about the regions that are led here.
 #[derive(Default)]
@@ -46,8 +48,8 @@ pub struct RegionReporter {
     watched: BTreeSet<RegionId>,
     /// The others, looked at in turn.
     round_robin: VecDeque<RegionId>,
-    /// Regions that were led here until recently. The next heartbeat checks whether they have another leader.
-    lost: BTreeSet<RegionId>,
+    /// Regions that were led here until recently, and when that was noticed. A later heartbeat checks whether they have another leader.
+    lost: BTreeMap<RegionId, u64>,
     checked: usize,
     /// Whether any replica here has ever been written to.
     used: bool,
@@ -126,11 +128,13 @@ impl RegionReporter {
         due.into_iter().filter_map(|id| self.check_by_id(id, regions.get(id), context)).collect()
     }
 
-    /// Regions that were led here last time, and whose peers here know no leader now. An ordinary change of leaders is over by then. To be
-    /// called before [`Self::gather`].
-    pub fn leaderless(&mut self, regions: &RegionRegistry) -> Vec<u64> {
+    /// Regions that were led here until a while ago, and whose peers here know no leader now.
+    pub fn leaderless(&mut self, regions: &RegionRegistry, now: u64) -> Vec<u64> {
         let has_none = |id: &RegionId| regions.get(*id).is_some_and(|region| region.handle().leader().is_none());
-        std::mem::take(&mut self.lost).into_iter().filter(has_none).map(|id| id.0).collect()
+        let (due, recent) =
+            std::mem::take(&mut self.lost).into_iter().partition(|(_, at)| now >= at + LEADER_CHANGE_MS);
+        self.lost = recent;
+        due.into_keys().filter(has_none).map(|id| id.0).collect()
     }
 
     fn check_by_id(
@@ -156,7 +160,7 @@ impl RegionReporter {
         let id = region.id();
         let Some(mut report) = region.handle().report() else {
             if self.forget(id) {
-                self.lost.insert(id);
+                self.lost.insert(id, context.now());
             }
             return None;
         };

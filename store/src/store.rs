@@ -163,6 +163,7 @@ impl Store {
             Arc::clone(&host),
             Arc::clone(&context),
             Arc::clone(&placement),
+            Arc::clone(&news),
             stopped.clone(),
         ));
         let wait = tokio::spawn(crate::runtime_latency::run(Arc::clone(&host), Arc::clone(&context), stopped.clone()));

@@ -117,3 +117,14 @@ fn a_heartbeat_names_few_regions_with_very_long_boundaries() {
     assert_eq!(leaderless.len(), 2);
     assert!(!shorten(&mut leaderless));
 }
+
+#[test]
+fn a_request_for_all_regions_is_answered_at_once_but_not_repeatedly() {
+    let delays = |needs_full: [bool; 4]| {
+        let mut kind = HeartbeatKind::Full;
+        needs_full.map(|needs_full| kind.advance(needs_full))
+    };
+    assert_eq!(delays([false, true, false, false]), [None, Some(Duration::ZERO), Some(FOLLOW_UP), None]);
+    assert_eq!(delays([false, true, true, true]), [None, Some(Duration::ZERO), None, None]);
+    assert_eq!(delays([true, true, false, false]), [None; 4]);
+}

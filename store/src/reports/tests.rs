@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_proto::pb::region_response;
+use braid_proto::pb::{Peer, RegionEpoch, region_response};
 use tokio::time::Instant;
 
 use super::*;
@@ -74,4 +74,14 @@ async fn a_few_small_keys_are_reported_exactly() {
         assert!(report.approximate_keys == keys && report.approximate_bytes > 0, "{report:?}");
     }
     scene.close().await;
+}
+
+#[tokio::test]
+async fn an_early_heartbeat_does_not_take_a_transfer_for_a_lost_leader() {
+    let store = TestStore::open(0);
+    let (epoch, peers) = (RegionEpoch { conf_ver: 1, version: 1 }, vec![Peer::voter(1, 1), Peer::voter(2, 2)]);
+    store.host.create_regions(vec![Region { id: 2, epoch: Some(epoch), peers, ..Region::default() }]).expect("created");
+    let mut reports = RegionReporter { lost: [(RegionId(2), 0)].into(), ..RegionReporter::default() };
+    assert_eq!([200, 1_000, 2_000].map(|now| reports.leaderless(&store.regions, now)), [vec![], vec![2], vec![]]);
+    store.close().await;
 }
