@@ -207,7 +207,11 @@ async fn a_lost_cluster_comes_back_by_the_manual_while_its_backups_go_on() {
     let time =
         age.strip_prefix("braid_newest_backup_timestamp_seconds ").and_then(|time| time.trim().parse::<i64>().ok());
     assert!(time > Some(1_700_000_000), "{age}");
-    manual.commands("Verify backups", "sh\n").iter().for_each(|verify| _ = manual.says(verify));
+    // Backups are verified in the order of their random cluster ids, which could both precede that of the manual's --resume-from.
+    let first_cluster = manual.listed().into_iter().map(|backup| backup.cluster).min().expect("there are backups");
+    for verify in manual.commands("Verify backups", "sh\n") {
+        manual.says(&verify.replace("619ae9db3c334798", &first_cluster));
+    }
     branch(&[&manual.dest, "--cluster", &new], &[], |server| {
         assert_eq!(server.json(&["get", "", "--from-key"])["kvs"], keys);
     });
