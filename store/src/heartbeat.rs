@@ -134,7 +134,7 @@ impl HeartbeatWorker {
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut ticks = tokio::time::interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut kind, mut early) = (HeartbeatKind::Full, None::<Duration>);
+        let (mut kind, mut early) = (HeartbeatKind::Full, None::<Instant>);
         loop {
             tokio::select! {
                 biased;
@@ -142,15 +142,17 @@ impl HeartbeatWorker {
                 _ = ticks.tick() => {}
                 () = self.trigger.notified() => {}
                 // The ticks keep their phase, so that the heartbeats of different stores stay spread out.
-                () = tokio::time::sleep(early.unwrap_or_default()), if early.is_some() => {}
+                () = tokio::time::sleep_until(early.unwrap_or_else(Instant::now)), if early.is_some() => {}
             }
+            // A heartbeat before that time does not replace the follow-up.
+            early.take_if(|due| *due <= Instant::now());
             let needs_full = tokio::select! {
                 biased;
                 // Without a placement leader a heartbeat takes seconds; a stop does not wait for it.
                 _ = stop.changed() => break,
                 needs_full = self.beat(kind != HeartbeatKind::Changes) => needs_full,
             };
-            early = kind.advance(needs_full);
+            early = kind.advance(needs_full).map(|delay| Instant::now() + delay).or(early);
         }
         // The directory can be opened again only when nobody reads it any more.
         if let Some(search) = self.leaderless.search.take() {
