@@ -75,6 +75,9 @@ impl RaftSnapshotReceiver {
     pub(super) async fn push_chunk(&mut self, chunk: SnapshotChunk) -> bool {
         let discount = if self.is_streamed { 1 } else { self.pace.time_for(OLD_SENDER_RATE_MIN).as_secs().max(1) };
         self.pace.take(chunk.data.len() / discount as usize, self.is_repair).await;
+        // A busy runtime polls its sockets only every 61 tasks, and a snapshot's tasks each take megabytes. Without this, raft messages and
+        // requests would wait for most of a region whenever chunks arrive faster than this thread takes them.
+        tokio::task::yield_now().await;
         counter!("braid_snapshot_received_bytes_total").increment(chunk.data.len() as u64);
         self.chunks.send(Some(chunk)).await.is_ok()
     }

@@ -15,6 +15,7 @@ use crate::DiskAllowance;
 use crate::snapshot_stream::{
     CHUNK_BYTES, SnapshotCancelGuard, SnapshotSendContext, SnapshotSendPermit, SnapshotStream, channel,
 };
+use crate::transport::receive_snapshot::RaftSnapshotReceiver;
 
 /// Files of a snapshot.
 struct Files {
@@ -340,4 +341,15 @@ async fn an_older_receiver_gets_the_final_manifest_first() {
     }
     assert!(contents == files.contents);
     assert_eq!(fs::read_dir(files.dir.path()).unwrap().count(), 0);
+}
+
+#[tokio::test]
+async fn other_sockets_are_polled_between_chunks() {
+    let (socket, peer) = tokio::net::UnixStream::pair().unwrap();
+    peer.writable().await.unwrap();
+    let mut receiver = RaftSnapshotReceiver::start(estimate(), Received::new().mirror).unwrap();
+    peer.try_write(b"x").unwrap();
+    assert!(receiver.push_chunk(SnapshotChunk { data: "data".into(), ..SnapshotChunk::default() }).await);
+    // This fails until the runtime has seen that the socket is readable.
+    assert_eq!(socket.try_read(&mut [0]).unwrap(), 1);
 }
