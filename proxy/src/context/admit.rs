@@ -48,7 +48,7 @@ pub struct CallOrigin {
 /// applies only while the proxy lacks CPU.
 pub struct SocketBacklog {
     pub age: Duration,
-    /// Changes when the connection has caught up.
+    /// Changes when the connection has caught up, or its backlog counts as new again.
     pub end: watch::Receiver<Option<Instant>>,
 }
 

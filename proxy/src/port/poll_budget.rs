@@ -12,6 +12,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use metrics::{Counter, counter};
 use parking_lot::Mutex;
@@ -26,6 +27,10 @@ use crate::context::admit::SocketBacklog;
 const POLL_BYTES: usize = 64 << 10;
 /// A poll may read this many times as much of calls that are rejected at once.
 const DROPPED_FACTOR: usize = 8;
+/// But it drops calls only for this long. With little CPU, admitted calls would otherwise wait for seconds at each of their steps.
+const DROP_TIME_MAX: Duration = Duration::from_millis(20);
+/// The age at which a backlog counts as new again. Rejecting all its calls has not ended it, because the client retries them too fast.
+const BACKLOG_AGE_MAX: Duration = Duration::from_secs(4);
 /// Size of the smallest request with its cancellation: a HEADERS frame with three fields from HTTP/2's table, and a reset.
 const CANCELLED_BYTES: usize = 9 + 3 + 9 + 4;
 /// Maximum number of requests cancelled before they were accepted. That is more than one poll can bring, including what the library reads
@@ -40,6 +45,8 @@ pub struct PollBudget(Arc<PollBudgetState>);
 struct PollBudgetState {
     /// Bytes in the current poll.
     bytes: AtomicUsize,
+    /// When the current poll first dropped a call.
+    first_drop: Mutex<Option<Instant>>,
     /// See [`PollBudget::count_call`].
     calls: Mutex<Vec<((FlowKey, bool), usize)>>,
     /// See [`PollBudget::behind_since`].
@@ -47,7 +54,7 @@ struct PollBudgetState {
 }
 
 impl PollBudget {
-    /// Since when the connection has had more to read after each poll. What it reads now has arrived since then.
+    /// Since when the connection has had more to read after each poll. This starts again after `BACKLOG_AGE_MAX`.
     pub fn behind_since(&self) -> Option<Instant> {
         *self.0.behind.borrow()
     }
@@ -71,12 +78,17 @@ impl PollBudget {
 
     /// So many of the bytes of this poll were dropped, which is far less work than processing them.
     pub fn note_dropped(&self, bytes: usize) {
-        let left = self.0.bytes.load(Ordering::Relaxed).saturating_sub(bytes - bytes / DROPPED_FACTOR);
-        self.0.bytes.store(left, Ordering::Relaxed);
+        if bytes == 0 {
+            return;
+        }
+        let has_time = self.0.first_drop.lock().get_or_insert_with(Instant::now).elapsed() < DROP_TIME_MAX;
+        let used = self.0.bytes.load(Ordering::Relaxed).saturating_sub(bytes - bytes / DROPPED_FACTOR);
+        self.0.bytes.store(if has_time { used } else { POLL_BYTES }, Ordering::Relaxed);
     }
 
     fn set_behind(&self, is_behind: bool) {
-        if self.behind_since().is_some() != is_behind {
+        let since = self.behind_since();
+        if since.is_some() != is_behind || since.is_some_and(|since| since.elapsed() >= BACKLOG_AGE_MAX) {
             self.0.behind.send_replace(is_behind.then(Instant::now));
         }
     }
@@ -88,6 +100,7 @@ impl PollBudget {
             if is_processed() {
                 self.0.bytes.store(0, Ordering::Relaxed);
                 self.0.calls.lock().clear();
+                self.0.first_drop.lock().take();
             }
             connection.as_mut().poll(context)
         })
@@ -170,7 +183,39 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadLimited<S> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, repeat};
+    use tokio::time::advance;
+
     use super::*;
+
+    fn may_read(budget: &PollBudget) -> bool {
+        ReadLimited::new(repeat(0), budget.clone()).read(&mut [0; 1_000]).now_or_never().is_some()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_poll_drops_calls_for_a_limited_time() {
+        let budget = PollBudget::default();
+        for _ in 0..2 {
+            budget.clone().run(async {}, || true).await;
+            budget.note_dropped(100);
+            assert!(may_read(&budget));
+            advance(DROP_TIME_MAX).await;
+            budget.note_dropped(100);
+            assert!(!may_read(&budget));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_endless_backlog_does_not_stay_too_old_to_be_served() {
+        let budget = PollBudget::default();
+        while may_read(&budget) {}
+        for age in [BACKLOG_AGE_MAX / 2, Duration::ZERO] {
+            advance(BACKLOG_AGE_MAX / 2).await;
+            assert!(!may_read(&budget));
+            assert_eq!(budget.backlog().unwrap().age, age);
+        }
+    }
 
     #[tokio::test]
     async fn a_poll_reads_a_limited_amount_and_nothing_is_lost() {

@@ -59,8 +59,9 @@ async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
         .take_while(|_| ready(refusals.get() < REJECTIONS || goodput.get() < GOODPUT))
         .map(put)
         .buffer_unordered(AT_ONCE);
-    let told: Vec<_> =
-        tokio::time::timeout(DEADLINE, flood.filter_map(ready).collect()).await.expect("both refusals and goodput");
+    let told: Vec<_> = tokio::time::timeout(DEADLINE, flood.filter_map(ready).collect())
+        .await
+        .unwrap_or_else(|_| panic!("only {} puts were rejected, and {} served", refusals.get(), goodput.get()));
 
     let all = kv.range(RangeRequest { keys_only: true, ..range("k", "l") }).await.expect("served").into_inner();
     let stored: HashSet<_> = all.kvs.iter().map(|kv| &kv.key[..]).collect();
