@@ -198,7 +198,11 @@ fn choose(all: &[MetadataSample<'_>], revision: i64, time: Option<i64>) -> Optio
     let (first, last, preferred) = (possible.first()?, possible.last()?, &all[preferred]);
     let taken = [preferred].into_iter().chain(possible).find(|sample| sample.has_authentication()).unwrap_or(preferred);
     let users = taken.users();
-    let is_bounded = first.moment.revision <= revision && last.moment.revision >= revision;
+    // A reading that began at the revision may have seen later changes. Only one that was complete by then rules them out.
+    let is_complete = |sample: &MetadataSample<'_>| sample.moment.read_by.is_none_or(|read_by| read_by <= revision);
+    let is_bounded = first.moment.revision <= revision
+        && last.moment.revision >= revision
+        && (time.is_some() || possible.iter().any(is_complete));
     let why = if possible.iter().any(|sample| sample.users() != users) {
         Some(format!("users, roles or settings were changed between {} and {}", first.shown(), last.shown()))
     } else if !is_bounded || own.is_none() && (before.is_none() || time.is_some()) {
@@ -230,4 +234,21 @@ fn choose(all: &[MetadataSample<'_>], revision: i64, time: Option<i64>) -> Optio
     let mut others = RestoredMetadata { users, doubt, leases, ttls: BTreeMap::new() };
     others.ttls.extend(ttls);
     Some(others)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_reading_is_in_doubt_if_it_ended_after_the_revision() {
+        let (backup, file) = (BackupName { cluster: 1, time: 100, revision: 12, after: 0 }, RestorePart::default());
+        let is_in_doubt = |read_by, time| {
+            let moment = Moment { read_by: Some(read_by), ..backup.end() };
+            choose(&[MetadataSample { backup, moment, file: &file, position: 0 }], 12, time).unwrap().doubt.is_some()
+        };
+        assert!(is_in_doubt(13, None));
+        assert!(!is_in_doubt(12, None));
+        assert!(!is_in_doubt(13, Some(100)));
+    }
 }
