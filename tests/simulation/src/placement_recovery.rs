@@ -39,6 +39,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);
 const PAUSE: Duration = Duration::from_millis(100);
 /// A cluster that can serve does so within this time, and a recovery ends.
 const SOON: Duration = Duration::from_secs(40);
+/// For this long, the flag may still be rejected because a member knows a leader that has lost its majority.
+const LEADER_FORGOTTEN: Duration = Duration::from_secs(5);
 /// Placements that reach each other have found that out by then.
 const MET: Duration = Duration::from_secs(12);
 
@@ -206,16 +208,20 @@ impl RecoveryScenario {
                     false => self.kill(member).await,
                 }
             }
-            // Until then, a follower still counts on its leader, and the flag is rejected.
+            // Until then, most followers still count on their leader.
             sleep(Duration::from_secs(2)).await;
             if random.below(3) == 0 {
                 self.start_with(chosen, true).await;
                 sleep(Duration::from_millis([random.below(6_000), 5_000 + random.below(200)][round as usize])).await;
                 self.kill(chosen).await;
             }
-            while let Some(newer) = self.force_new_cluster(chosen).await? {
+            let began = computers::elapsed();
+            while let Some(next) = self.force_new_cluster(chosen).await? {
+                if next == chosen && computers::elapsed() > began + LEADER_FORGOTTEN {
+                    return Err(format!("a minority keeps its leader: {:?}", self.ends.borrow()).into());
+                }
                 self.start(chosen).await;
-                chosen = newer;
+                chosen = next;
             }
             for _ in 0..random.below(4) {
                 sleep(Duration::from_millis(random.below(8_000))).await;
@@ -240,7 +246,8 @@ impl RecoveryScenario {
         self.start(recovered).await;
     }
 
-    /// Restarts `member` with the flag. Returns the member with a newer log, if the start is rejected for one.
+    /// Restarts `member` with the flag. If that is rejected, returns the member to try next: one with a newer log, or the same one
+    /// while another still knows the lost leader.
     async fn force_new_cluster(&self, member: ComputerId) -> Result<Option<ComputerId>, Box<dyn std::error::Error>> {
         self.kill(member).await;
         if self.recoveries.get() > 0 {
@@ -256,6 +263,9 @@ impl RecoveryScenario {
         self.until("a recovery", || is_open() || !self.runs(member)).await?;
         if !is_open() {
             let why = self.ends.borrow()[&member].clone();
+            if self.recoveries.get() == 0 && why.contains("knows its leader") {
+                return Ok(Some(member));
+            }
             return Ok((1..=self.servers).find(|other| why.contains(&format!("{} has a newer log", name(*other)))));
         }
         self.recoveries.set(self.recoveries.get() + 1);
