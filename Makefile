@@ -76,7 +76,7 @@ test: setup fmt-check lint-scripts lint unit
 
 test-all: export BRAID_TEST_LONG := 1
 test-all: export NEXTEST_PROFILE := all
-test-all: TEST_BUILD := --config .config/optimised.toml
+test-all compat: TEST_BUILD := --config .config/optimised.toml
 test-all: test doc
 
 explore: setup setup-best
@@ -90,8 +90,8 @@ compat-tools:
 	@tests/compat/run.sh --tools
 
 compat: compat-tools setup-build
-	$(CARGO) build --locked --workspace --profile quick --bin braid --example compat
-	@tests/compat/run.sh $(TARGET_DIR)/quick/braid
+	$(CARGO) build --locked --workspace $(TEST_BUILD) --bin braid --example compat
+	@tests/compat/run.sh $(TARGET_DIR)/debug/braid
 
 setup:
 	@.ci/setup.sh
