@@ -87,24 +87,29 @@ impl DispatchConfig {
     }
 }
 
-/// Orders waiting to be sent, at most one for each operator. So their number is limited by that of operators.
+/// Orders waiting to be sent, one at a time for each operator. So their number is limited by that of operators.
 #[derive(Debug, Default)]
 pub struct OrderQueue {
     waiting: VecDeque<OperatorOrder>,
     /// Operators with an order that is waiting or being sent.
     busy: BTreeSet<OperatorId>,
+    /// The newest further order of each busy operator. A region's report can overtake the response, and start the next step.
+    deferred: BTreeMap<OperatorId, OperatorOrder>,
 }
 
 impl OrderQueue {
     fn push(&mut self, order: OperatorOrder) {
-        // If the order is dropped here, its operator repeats it later.
         if self.busy.insert(order.operator) {
             self.waiting.push_back(order);
+        } else {
+            self.deferred.insert(order.operator, order);
         }
     }
 
-    fn done(&mut self, operator: OperatorId) {
+    /// Returns the operator's deferred order.
+    fn done(&mut self, operator: OperatorId) -> Option<OperatorOrder> {
         self.busy.remove(&operator);
+        self.deferred.remove(&operator)
     }
 }
 
@@ -204,6 +209,16 @@ impl OperatorDispatcher {
         Ok(id)
     }
 
+    /// Starts the voter removals that are due on leaving stores, without waiting for the next tick. Returns whether any are due.
+    pub fn start_voter_removals(&mut self, stores: &[StoreId]) -> bool {
+        let are_due = self.ready && self.voter_removals_due(stores) > 0;
+        if are_due {
+            let now_ms = self.now_ms();
+            self.queue.extend(self.planner.repair_now(now_ms));
+        }
+        are_due
+    }
+
     /// Cancels a region's operator. Returns whether there was one.
     pub fn cancel(&mut self, region: RegionId, why: &str) -> bool {
         let now_ms = self.now_ms();
@@ -273,9 +288,13 @@ impl OperatorDispatcher {
     }
 
     fn on_order_response(&mut self, order: &OperatorOrder, answer: OrderResponse) {
-        self.queue.done(order.operator);
+        // The response decides when the same step is repeated.
+        let next_step = self.queue.done(order.operator).filter(|deferred| deferred.step != order.step);
         let now_ms = self.now_ms();
         self.queue.extend(self.planner.on_order_response(order, answer, now_ms));
+        if !self.queue.busy.contains(&order.operator) {
+            self.queue.extend(next_step);
+        }
     }
 
     /// Updates stores and settings from the replicated state, and which stores are up.

@@ -22,7 +22,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_proto::id::RegionId;
+use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{LonelyPeer, Region, UnledReplica};
 
 mod config;
@@ -250,9 +250,27 @@ impl Planner {
                 self.set_status(kind, "paused".to_owned(), 0, now_ms);
                 continue;
             }
-            orders.extend(self.run(kind, now_ms));
+            orders.extend(self.run(kind, self.config.plans_per_round, now_ms));
         }
         orders
+    }
+
+    /// The regions whose voter on a leaving store should be removed before the store is powered off: that copies nothing, and preserves
+    /// their fault tolerance. None while repair is paused.
+    pub fn voter_removals_due(&self, store: StoreId, now_ms: u64) -> Vec<RegionId> {
+        let kind = SchedulerKind::Repair;
+        if self.is_paused(kind) {
+            return Vec::new();
+        }
+        let pass = scheduler::SchedulerPass { map: &self.map, config: &self.config, now_ms, kind };
+        self.map.known_to_need(&[store], |region| {
+            schedulers::repair::is_voter_removal_due(&pass, region, store, self.operators.on(region.id()))
+        })
+    }
+
+    /// Runs repair between ticks, up to the limit of operators in progress.
+    pub fn repair_now(&mut self, now_ms: u64) -> Vec<OperatorOrder> {
+        self.run(SchedulerKind::Repair, self.config.operators_max, now_ms)
     }
 
     /// Finds out which stores are slow. While the scheduler that moves leaders off slow stores is paused, no store counts as slow.
@@ -309,13 +327,13 @@ impl Planner {
         schedulers::scatter::request(&mut self.map, &self.config, regions)
     }
 
-    /// Lets a scheduler start operators until none of its plans can start, or until it has reached its limit for one round.
-    fn run(&mut self, kind: SchedulerKind, now_ms: u64) -> Vec<OperatorOrder> {
+    /// Lets a scheduler start operators until none of its plans can start, or until it has reached `limit`.
+    fn run(&mut self, kind: SchedulerKind, limit: usize, now_ms: u64) -> Vec<OperatorOrder> {
         if kind == SchedulerKind::Scatter {
             schedulers::scatter::begin_round(&mut self.map, &self.config);
         }
         let (mut orders, mut started, mut text, mut waits) = (Vec::new(), 0, String::new(), None);
-        while started < self.config.plans_per_round {
+        while started < limit {
             let proposal = kind.propose(&self.map, &self.config, now_ms);
             if started == 0 {
                 text = proposal.message;

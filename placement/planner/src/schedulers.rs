@@ -10,7 +10,7 @@ pub(crate) mod load;
 pub mod low_space;
 mod merge;
 mod propose;
-mod repair;
+pub(crate) mod repair;
 pub mod scatter;
 pub mod slow_stores;
 mod split;

@@ -80,6 +80,11 @@ impl OperatorDispatcher {
         self.complete_map().map_err(RemovalBlocker::Unknown)?.none_needs(stores, needs).map_err(RemovalBlocker::By)
     }
 
+    /// How many voters on these leaving stores are about to be removed, see [`braid_planner::Planner::voter_removals_due`].
+    pub fn voter_removals_due(&self, stores: &[StoreId]) -> usize {
+        stores.iter().map(|store| self.planner.voter_removals_due(*store, self.now_ms()).len()).sum()
+    }
+
     /// Whether a region lacks a healthy quorum without `stores` and all that are `gone`: among its voters, the outgoing ones of a joint
     /// configuration, or those of a change that is already ordered. The planner checks later changes.
     fn depends_on(&self, region: &RegionView, stores: &[StoreId], gone: &BTreeSet<StoreId>) -> bool {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_planner::{OperatorOrder, OperatorStep, OrderResponse, SplitAt};
+use braid_planner::{OperatorOrder, OperatorStep, OrderResponse, RegionView, SplitAt};
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::split_region_request::By as SplitBy;
@@ -18,10 +18,16 @@ use crate::store_admin::OrderError;
 
 /// How long a store has to answer an order. Longer than the time after which it gives up itself.
 const ATTEMPT: Duration = Duration::from_secs(12);
+/// How often an unanswered order checks whether its recipient still leads the region.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sends an order, and passes the answer to the planner.
 pub async fn send(shared: &PlacementContext, term: Term, order: OperatorOrder) {
-    let answer = call_store(shared, term, &order).await;
+    let answer = tokio::select! {
+        biased;
+        answer = call_store(shared, term, &order) => answer,
+        why = leader_change(shared, term, &order) => OrderResponse::RetryNow(why),
+    };
     {
         let mut leader_cache = shared.leader_cache(term);
         leader_cache.dispatch.on_order_response(&order, answer);
@@ -29,6 +35,18 @@ pub async fn send(shared: &PlacementContext, term: Term, order: OperatorOrder) {
     }
     shared.work.notify_one();
     shared.auth_notifiers.notify_waiters();
+}
+
+/// Waits until another store leads the order's region. A hung leader would otherwise block the operator until its connection fails.
+async fn leader_change(shared: &PlacementContext, term: Term, order: &OperatorOrder) -> String {
+    let id = order.region.region_id();
+    loop {
+        tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+        let leader = shared.leader_cache(term).map().region(id).map(RegionView::leader_store);
+        if leader.is_some_and(|leader| leader.is_valid() && leader != order.leader) {
+            return format!("the leader of {id} has changed");
+        }
+    }
 }
 
 /// Logs the result of an order.

@@ -1,7 +1,8 @@
-//! What a leader takes from the replicated state, and which stores it can spare.
+//! What a leader takes from the replicated state, which stores it can spare, and when it sends orders.
 
 use std::collections::HashMap;
 
+use braid_planner::OperatorStep;
 use braid_proto::id::PeerId;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{FirstRegions, Peer, RegionEpoch, SetScheduling};
@@ -65,4 +66,20 @@ fn store_is_needed_by_the_outgoing_voters_of_a_joint_configuration() {
         let dispatch = with_region(vec![Peer::voter(11, 1), Peer::voter(12, 2), demoted, promoted]);
         assert_eq!(dispatch.can_spare(&[StoreId(2)], &[StoreId(3)].into()).is_err(), changing);
     }
+}
+
+#[test]
+fn next_step_is_sent_at_once_if_a_report_overtakes_the_response() {
+    let mut dispatch = with_region((1..=4).map(|store| Peer::voter(10 + store, store)).collect());
+    let region = dispatch.planner.map().region(RegionId(9)).unwrap().clone();
+    dispatch.start(OperatorPlan::towards(&region, &[1, 2, 3].map(StoreId), None).unwrap()).unwrap();
+    let demotion = dispatch.next_order().unwrap();
+
+    let (mut report, now_ms) = (region.reported, dispatch.now_ms());
+    report.region.peers[3].learner = true;
+    report.region.epoch = Some(RegionEpoch { conf_ver: 2, version: 1 });
+    dispatch.queue.extend(dispatch.planner.on_region_report(report.clone(), now_ms));
+    assert!(!dispatch.has_orders(), "an operator has one order in flight");
+    dispatch.on_order_response(&demotion, OrderResponse::Region(report.region));
+    assert_eq!(dispatch.next_order().map(|order| order.step), Some(OperatorStep::RemovePeer { store: StoreId(4) }));
 }

@@ -5,7 +5,8 @@
 //! can be cancelled.
 //!
 //! As soon as a member is off the member list, it may be switched off. So by then every region must be able to continue without it, and
-//! also without all members that left earlier and still have replicas.
+//! also without all members that left earlier and still have replicas. A voter that is switched off still raises its region's quorum,
+//! so regions that have all their replicas elsewhere remove it first.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use braid_host::{ChangeRejected, PeerChange};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{RemoveStore, RollMember};
+use braid_proto::text::counted;
 use tokio::time::{Instant, timeout};
 
 use super::change::{self, MemberListChangeError};
@@ -26,6 +28,8 @@ use crate::state_machine::propose_change;
 
 /// How often it is checked whether a member can leave.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The same while its voters are being removed, which takes two raft commits for each region.
+const VOTER_REMOVAL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the log repeats what members that are leaving wait for.
 const REPEAT: Duration = Duration::from_secs(10);
 
@@ -40,8 +44,11 @@ pub async fn run(shared: &PlacementContext, term: Term) {
             state.member_list().members.iter().filter(|member| member.leaves).cloned().collect()
         };
         let leaving: Vec<RollMember> = shared.replica.read(leave);
-        let mut waits = Vec::new();
+        let (mut waits, mut interval) = (Vec::new(), CHECK_INTERVAL);
         for member in &leaving {
+            if start_voter_removals(shared, term, member) {
+                interval = VOTER_REMOVAL_INTERVAL;
+            }
             if let Err(why) = remove_member(shared, term, member).await {
                 waits.push(format!("{}: {why}", member.name));
             }
@@ -51,7 +58,7 @@ pub async fn run(shared: &PlacementContext, term: Term) {
             logged_at = Instant::now();
         }
         match leaving.is_empty() {
-            false => _ = timeout(CHECK_INTERVAL, rolls.changed()).await,
+            false => _ = timeout(interval, rolls.changed()).await,
             true => _ = rolls.changed().await,
         }
     }
@@ -80,11 +87,21 @@ async fn remove_member(shared: &PlacementContext, term: Term, member: &RollMembe
     Ok(())
 }
 
+/// Returns whether any voter removals are due. At the schedulers' usual pace, a hundred would outlast etcdctl's default timeout.
+fn start_voter_removals(shared: &PlacementContext, term: Term, member: &RollMember) -> bool {
+    shared.resync(term);
+    let stores = shared.replica.read(|state| member_list::stores_of(state, member));
+    let are_due = shared.leader_cache(term).dispatch.start_voter_removals(&stores);
+    shared.work.notify_one();
+    are_due
+}
+
 fn text(error: CommitError) -> String {
     error.to_string()
 }
 
-/// Whether every region can continue without the stores of a member, and without all others that are leaving.
+/// Whether every region can continue without the stores of a member, and without all others that are leaving, and whether the
+/// voters that would only cost fault tolerance are removed.
 ///
 /// # Errors
 /// What the member is waiting for.
@@ -94,10 +111,15 @@ pub fn can_be_spared(shared: &PlacementContext, term: Term, member: &RollMember)
         return Ok(());
     }
     shared.resync(term);
-    shared.leader_cache(term).dispatch.can_spare(&stores, &gone).map_err(|needed| match needed {
+    let leader_cache = shared.leader_cache(term);
+    leader_cache.dispatch.can_spare(&stores, &gone).map_err(|needed| match needed {
         RemovalBlocker::By(regions) => format!("{} has too few replicas elsewhere", regions[0]),
         RemovalBlocker::Unknown(why) => why,
-    })
+    })?;
+    match leader_cache.dispatch.voter_removals_due(&stores) {
+        0 => Ok(()),
+        due => Err(format!("its store has yet to leave {}", counted(due, "region", "regions"))),
+    }
 }
 
 /// Stores that can be switched off at any time.

@@ -112,6 +112,26 @@ fn a_learner_is_promoted_with_its_data_and_carries_the_cluster_when_another_serv
 }
 
 #[test]
+fn another_server_can_fail_as_soon_as_a_replaced_one_is_removed() {
+    let mut cluster = TestCluster::servers(&["--initial-regions", "24"]);
+    wait_fully_replicated(&cluster, 24);
+    let etcdctl = Etcdctl::at(&cluster.endpoints[0]);
+    let keys = fill(&etcdctl);
+    crate::membership::members::add(&mut cluster, "n4");
+    let fourth = cluster.endpoints[3].clone();
+    until_ready(&mut cluster, "n4", &fourth);
+
+    etcdctl.lines(&["member", "remove", &id_of(&etcdctl, "n3"), "--command-timeout=60s"]);
+    for name in ["n3", "n2"] {
+        lose(&mut cluster, name);
+        cluster.processes.retain(|process| process.spec().name != name);
+    }
+    let list = ["get", "", "--from-key", "--keys-only"];
+    wait_for("every region to serve", || etcdctl.output(&list, b"").status.success().then_some(()));
+    all_there(&etcdctl, &keys);
+}
+
+#[test]
 fn a_server_that_does_not_reach_the_others_soon_says_so() {
     let mut cluster = TestCluster::servers(&[]);
     wait_fully_replicated(&cluster, 1);

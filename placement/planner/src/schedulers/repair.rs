@@ -14,9 +14,11 @@
 use std::collections::BTreeSet;
 
 use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::Peer;
 use braid_proto::text::counted;
 
 use crate::map::{RegionView, StoreAvailability, StoreRemovalState, StoreView, around};
+use crate::operator::Operator;
 use crate::plan::OperatorPlan;
 use crate::scheduler::{CHECKED_MAX, PlanCollector, SchedulerPass, SchedulerProposal};
 use crate::{select_store, store_removal};
@@ -251,6 +253,42 @@ fn shrink(
         Some(id) => Err(format!("{} keeps its extra voter until the peer on {id} has caught up", region.id())),
         None => towards(region, &stores, format!("more than {replicas} replicas")),
     }
+}
+
+/// Whether repair is about to remove the region's voter on a leaving `store` without copying data, and the region then tolerates more
+/// failures than if the store were powered off now. Three of four voters tolerate none, whereas three of three tolerate one.
+pub(crate) fn is_voter_removal_due(
+    pass: &SchedulerPass,
+    region: &RegionView,
+    store: StoreId,
+    operator: Option<&Operator>,
+) -> bool {
+    let (map, config) = (pass.map, pass.config);
+    let copies = operator.is_some_and(|operator| operator.plan.receivers().next().is_some());
+    if copies || region.backoff.remaining_ms(pass.kind.priority(), pass.now_ms).is_some() {
+        return false;
+    }
+    let store_of = |peer: &Peer| StoreId(peer.store_id);
+    let (staying, leaving): (Vec<&Peer>, Vec<&Peer>) =
+        region.peers().iter().partition(|peer| store_removal::of(map, store_of(peer)) == StoreRemovalState::None);
+    // Until a demoted peer is removed, the followers may not know that its demotion is committed.
+    let is_demoted = |id| operator.is_some_and(|operator| operator.plan.steps.iter().any(|step| step.demotes(id)));
+    let votes = |peer: &&Peer| !peer.learner || peer.changing || is_demoted(store_of(peer));
+    let leaving: Vec<StoreId> = leaving.into_iter().filter(votes).map(store_of).collect();
+    let voters = staying.iter().filter(|peer| !peer.learner && !peer.changing).count();
+    let tolerance = |up: usize, all: usize| up.saturating_sub(all / 2 + 1);
+    let can_promote = |id| {
+        usable_learners(pass, region).any(|usable| usable == id) && !config.namesakes.provisional.contains_key(&id)
+    };
+    let can_vote = |peer: &&Peer| {
+        let keeps_up = region.responds(map, peer) && !region.is_behind(peer, LAGS_MS, pass.now_ms);
+        keeps_up && (!peer.learner || can_promote(store_of(peer)))
+    };
+    let successors: Vec<StoreId> = staying.into_iter().filter(can_vote).map(store_of).collect();
+    leaving.contains(&store)
+        && tolerance(voters, voters + leaving.len()) < tolerance(config.replicas, config.replicas)
+        && successors.len() >= config.replicas
+        && config.namesakes.may_vote(region, &successors).is_ok()
 }
 
 fn is_healthy(pass: &SchedulerPass, region: &RegionView, store: StoreId) -> bool {

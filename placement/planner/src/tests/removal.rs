@@ -118,3 +118,68 @@ fn move_fails_if_its_target_is_removed_during_the_copy() {
         assert_eq!(sim.planner.operators().ended(id).unwrap().outcome, OperatorOutcome::Failed(why));
     }
 }
+
+fn is_awaited(sim: &Sim, store: u64) -> bool {
+    !sim.planner.voter_removals_due(StoreId(store), sim.now_ms).is_empty()
+}
+
+#[test]
+fn removal_waits_until_a_replaced_voter_is_gone() {
+    for (store, successor_is_learner) in [(1, false), (3, false), (1, true), (3, true)] {
+        let mut sim = cluster(&[1, 2, 3, 4], 3);
+        sim.change(REGION, |news| {
+            news.region.peers[3].learner = successor_is_learner;
+            news.region.epoch.as_mut().unwrap().conf_ver += 1;
+        });
+        drain(&mut sim, store, StoreRemovalState::Pending);
+        for _ in 0..60 {
+            let has_peer = sim.planner.map().region(REGION).unwrap().stores().any(|id| id.0 == store);
+            assert_eq!(is_awaited(&sim, store), has_peer);
+            sim.tick();
+        }
+        assert_eq!((is_awaited(&sim, store), voters(&sim).len(), sim.counts.copies), (false, 3, 0));
+    }
+}
+
+#[test]
+fn removal_does_not_wait_for_a_copy_or_for_a_change_that_gains_nothing() {
+    for (voters, replicas) in [(&[1, 2, 3][..], 3), (&[1, 2, 3], 2), (&[1, 2, 3, 4, 5], 4)] {
+        let mut sim = cluster(voters, replicas);
+        drain(&mut sim, 3, StoreRemovalState::Pending);
+        for _ in 0..60 {
+            assert!(!is_awaited(&sim, 3), "{voters:?} to {replicas} replicas");
+            sim.tick();
+        }
+    }
+}
+
+#[test]
+fn removal_does_not_wait_for_a_repair_that_cannot_run() {
+    let obstacles: [fn(&mut Sim); 3] = [
+        |sim| sim.planner.pause(SchedulerKind::Repair),
+        |sim| sim.kill(2),
+        |sim| {
+            sim.faults.order_lost = 100;
+            while sim.planner.operators().history().len() == 0 {
+                sim.tick();
+            }
+            assert_eq!(voters(sim), [1, 2, 3, 4]);
+        },
+    ];
+    for (index, obstruct) in obstacles.into_iter().enumerate() {
+        let mut sim = cluster(&[1, 2, 3, 4], 3);
+        drain(&mut sim, 3, StoreRemovalState::Pending);
+        assert!(is_awaited(&sim, 3));
+        obstruct(&mut sim);
+        assert!(!is_awaited(&sim, 3), "obstacle {index}");
+    }
+}
+
+#[test]
+fn voter_removals_use_all_operators_that_repair_may_have() {
+    let mut sim = Sim::new(PlannerConfig { plans_per_round: 2, operators_max: 64, ..config() }, 1);
+    sim.add_stores(1..=4);
+    sim.add_regions(100, |_, _| (vec![1, 2, 3, 4], 1 << 20, ReportedLoad::default()));
+    drain(&mut sim, 3, StoreRemovalState::Pending);
+    assert_eq!(sim.planner.repair_now(sim.now_ms).len(), 48);
+}

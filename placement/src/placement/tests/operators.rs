@@ -151,3 +151,19 @@ async fn stores_are_listed_with_what_they_say() {
     assert!(listed.iter().all(|state| state.state == "up" && state.seconds_since_heartbeat < 5), "{listed:?}");
     group.stop_all().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn order_to_a_hung_leader_is_resent_to_its_successor() {
+    let (mut group, admin, ids) = running().await;
+    let known = regions(&admin).await[1].clone();
+    group.stores.hang(known.leader_store);
+    let election = async {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        let successor = ids.into_iter().find(|store| *store != known.leader_store).expect("another store");
+        group.stores.transfer_unheard(region(&known).region_id(), successor);
+        report(&group, &ids).await;
+    };
+    let (answer, ()) = tokio::join!(split(&admin, b"\x20k"), election);
+    assert_eq!((&*answer.failed, group.stores.regions().len()), ("", 4));
+    group.stop_all().await;
+}

@@ -32,6 +32,8 @@ struct Inner {
     peers: BTreeMap<u64, BTreeSet<u64>>,
     regions: BTreeMap<u64, Led>,
     down: BTreeSet<u64>,
+    /// Stores that accept orders and never answer.
+    hung: BTreeSet<u64>,
     /// Every order to create regions: the store, and the ids of the regions.
     creations: Vec<(u64, Vec<u64>)>,
     /// Refusals for the next splits.
@@ -72,6 +74,10 @@ impl FakeStores {
         let mut inner = self.0.lock();
         inner.down.remove(&store);
         inner.elect();
+    }
+
+    pub fn hang(&self, store: u64) {
+        self.0.lock().hung.insert(store);
     }
 
     pub fn is_down(&self, store: u64) -> bool {
@@ -210,6 +216,9 @@ impl FakeStores {
 
     fn answer<T: Send + 'static>(&self, store: &Store, answer: impl FnOnce(&mut Inner) -> T) -> OrderResult<T> {
         let mut inner = self.0.lock();
+        if inner.hung.contains(&store.id) {
+            return Box::pin(std::future::pending());
+        }
         let answered = match inner.down.contains(&store.id) {
             true => Err(OrderError::new(StoreId(store.id), "down")),
             false => Ok(answer(&mut inner)),
