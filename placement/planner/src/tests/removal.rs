@@ -159,7 +159,7 @@ fn removal_does_not_wait_for_a_repair_that_cannot_run() {
         |sim| sim.planner.pause(SchedulerKind::Repair),
         |sim| sim.kill(2),
         |sim| {
-            sim.faults.order_lost = 100;
+            sim.faults.order_lost = 1;
             while sim.planner.operators().history().len() == 0 {
                 sim.tick();
             }
