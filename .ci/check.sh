@@ -1,5 +1,5 @@
 #!/bin/sh
-# For `make check`: tests the crates that have changed, without the tests that start stores or whole clusters.
+# For `make check`: lints and tests the crates that have changed, without the tests that start stores or whole clusters.
 #
 #   .ci/check.sh            crates with changes that are not committed yet
 #   .ci/check.sh COMMIT     also with those committed since this branch left COMMIT
@@ -13,6 +13,8 @@ crate_of() {
     case $1 in
     # A test of the proxy compares its paths with this page.
     docs/operations/ports.md) echo braid-proxy && return ;;
+    # The root package, whose tests all start clusters.
+    tests/cluster/* | tests/compat/rust/* | docs/examples/*.rs | build.rs) echo braid && return ;;
     esac
     folder=$(dirname "$1")
     while [ "$folder" != . ]; do
@@ -27,15 +29,24 @@ crate_of() {
 files=$(git diff --name-only --merge-base "$since" && git ls-files --others --exclude-standard)
 crates=$(printf '%s\n' "$files" | while read -r file; do crate_of "$file"; done | sort -u)
 
-# Comments anywhere cite rules of docs/protocol.md, which names tests anywhere.
-filter='binary_id(=braid-proto::rules)'
+# Test programs are selected before the build: one that is only filtered out is still compiled.
+changed='' whole='' unit='' status=0
 for crate in $crates; do
+    changed="$changed -p $crate"
     case $crate in
-    braid-store | braid-loadtest | braid-simulation) filter="$filter | (package(=$crate) & kind(lib))" ;;
-    braid-fuzz) ;; # It has no tests.
-    *) filter="$filter | package(=$crate)" ;;
+    braid-store | braid-loadtest | braid-simulation) unit="$unit -p $crate" ;;
+    braid | braid-features | braid-fuzz) ;; # They have no such tests.
+    *) whole="$whole -p $crate" ;;
     esac
 done
-# With -p instead of --workspace, cargo would resolve other features than for `make test`, and compile everything again.
-"$CARGO" nextest run --locked --workspace -E "$filter"
-echo "check: tested" ${crates:-"no crate, because none has changed since $since; see SINCE in the Makefile"}
+# shellcheck disable=SC2086 # lists of words
+{
+    [ -z "$changed" ] || "$CARGO" clippy --locked $changed --all-targets -- -D warnings
+    [ -z "$whole" ] || "$CARGO" nextest run --locked $whole || status=$?
+    [ -z "$unit" ] || "$CARGO" nextest run --locked $unit --lib || status=$?
+}
+# Comments anywhere cite rules of docs/protocol.md, which names tests anywhere.
+"$CARGO" nextest run --locked -p braid-proto --test rules || status=$?
+# shellcheck disable=SC2086 # one line for all
+echo "check: checked" ${crates:-"no crate, because none has changed since $since; see SINCE in the Makefile"}
+exit $status

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs the last commit of this checkout as `cargo install --git` does, starts the program outside the checkout, puts a key and gets
-# it. The options are cargo's, such as `--profile quick`, which compiles faster.
+# it. The options are cargo's, such as `--profile dev`, which compiles faster.
 #
 #   .ci/install-test.sh [OPTION...]
 set -eu

@@ -2,26 +2,24 @@
 # Keeps one compiled RocksDB for all builds: librocksdb.a in $BRAID_CACHE/rocksdb, which the Makefile hands to cargo as
 # ROCKSDB_LIB_DIR. The file `key` beside it names what it was made of; another version or compiler makes it anew.
 #
-#   .ci/rocksdb.sh [--dry-run]           for `make run` and the tests: compiled in minutes, a little slower
-#   .ci/rocksdb.sh --best [--dry-run]    for packages and figures: in $BRAID_CACHE/rocksdb-best
+#   .ci/rocksdb.sh [--dry-run]
 #
 # The sources are those of the crate librocksdb-sys, with its definitions. Most of the time that the crate's own build takes
 # goes into the same headers over and over, so some 43 sources are compiled as one; what braid never calls is left out. The
-# places have no version in their names, because cargo would compile everything above RocksDB again when that changed.
+# directory has no version in its name, because cargo would compile everything above RocksDB again when that changed.
 set -eu
 cd "$(dirname "$0")/.."
 
-dry_run= place=rocksdb optimise=-O1
+dry_run='' optimise=-O2
 for word in "$@"; do
     case $word in
     --dry-run) dry_run=yes ;;
-    --best) place=rocksdb-best optimise=-O2 ;;
     *) echo "setup: rocksdb.sh knows no '$word'" >&2 && exit 2 ;;
     esac
 done
 : "${CARGO:=cargo}"
 : "${BRAID_CACHE:=$HOME/.cache/braid}"
-place=$BRAID_CACHE/$place
+place=$BRAID_CACHE/rocksdb
 together=43
 # Parts of RocksDB that braid has no use for: its transactions, backups, tools and helpers of its tests. The functions of the
 # crate that need them are dropped by the linker. Whoever begins to call one finds a symbol "undefined", and takes it out here.

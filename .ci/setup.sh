@@ -5,7 +5,6 @@
 #
 #   .ci/setup.sh            do it
 #   .ci/setup.sh --build    only what it takes to build braid and to walk through it
-#   .ci/setup.sh --best     the same for a release, which has a RocksDB of its own; cargo without make is left as it is
 #   .ci/setup.sh --dry-run  only say what is missing
 set -eu
 cd "$(dirname "$0")/.."
@@ -15,12 +14,11 @@ fail() {
     exit 1
 }
 
-dry_run='' tests=yes best=''
+dry_run='' tests=yes
 for word in "$@"; do
     case $word in
     --dry-run) dry_run=yes ;;
     --build) tests='' ;;
-    --best) tests='' best=yes ;;
     *) fail "setup.sh knows no '$word'" ;;
     esac
 done
@@ -142,8 +140,8 @@ fi
 
 # ---- RocksDB
 
-.ci/rocksdb.sh ${best:+--best} ${dry_run:+--dry-run}
-[ -z "$dry_run$best" ] || exit 0
+.ci/rocksdb.sh ${dry_run:+--dry-run}
+[ -z "$dry_run" ] || exit 0
 
 # ---- cargo without make: this file tells it what the Makefile exports. The path of RocksDB is the same in both, so neither compiles
 # again what the other has compiled.

@@ -6,18 +6,13 @@
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr as UnixAddress, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use braid_judges::random::mix;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, kill_process, pidfd_open, waitid};
 
@@ -209,38 +204,9 @@ fn spawn(spec: &ProcessSpec) -> anyhow::Result<Child> {
     command.spawn().with_context(|| format!("cannot start {} ({})", spec.name, spec.program.display()))
 }
 
-/// Ports are taken from below the kernel's range for outgoing connections. Otherwise such a connection could take a port between our check
-/// and the server's start.
-const PORTS: std::ops::Range<u64> = 20_000..32_000;
-
-/// How many of its newest ports a process keeps others from choosing. Each takes an open file.
-const CLAIMS_MAX: usize = 256;
-
-/// Keeps other processes from choosing `port`, also before its server has started and while that is down. False if one has chosen it.
-fn claim(port: u16) -> bool {
-    static CLAIMS: Mutex<VecDeque<UnixDatagram>> = Mutex::new(VecDeque::new());
-    let name = UnixAddress::from_abstract_name(format!("braid-port-{port}"));
-    let Ok(claim) = name.and_then(|name| UnixDatagram::bind_addr(&name)) else { return false };
-    let mut claims = CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
-    claims.truncate(CLAIMS_MAX - 1);
-    claims.push_front(claim);
-    true
-}
-
-/// A free TCP port of 127.0.0.1. A process gets no port twice until it has had all others.
+/// A free TCP port of 127.0.0.1.
 pub fn free_port() -> anyhow::Result<u16> {
-    static GIVEN: AtomicU64 = AtomicU64::new(0);
-    let count = PORTS.end - PORTS.start;
-    // Processes start at different numbers, so that they rarely check the same port at the same time.
-    let first = mix(u64::from(std::process::id())) % count;
-    for _ in 0..count {
-        let port = PORTS.start + (first + GIVEN.fetch_add(1, Ordering::Relaxed)) % count;
-        let port = u16::try_from(port).expect("below 65536");
-        if claim(port) && TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return Ok(port);
-        }
-    }
-    bail!("no free port between {} and {}", PORTS.start, PORTS.end)
+    Ok(braid_scripts::ports::free_port()?)
 }
 
 #[cfg(test)]

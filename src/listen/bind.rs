@@ -161,7 +161,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_wildcard_of_ipv4_means_both_families_where_that_is_possible() {
-        let port = braid_loadtest::process::free_port().unwrap();
+        let port = braid_scripts::ports::free_port().unwrap();
         let at = |ip: &str| SocketAddr::new(ip.parse().unwrap(), port);
         let taken = TcpListener::bind(at("::1")).await;
         let has_ipv6 = taken.is_ok();

@@ -98,24 +98,3 @@ fn a_program_that_is_not_there_is_named() {
         ChildProcess::start(ProcessSpec { program: "/no/such/program".into(), ..shell(dir.path(), "") }).unwrap_err();
     assert!(error.to_string().contains("/no/such/program"), "{error}");
 }
-
-#[test]
-fn free_ports_differ_and_can_be_bound() {
-    let ports: Vec<_> = (0..20).map(|_| free_port().unwrap()).collect();
-    let begin = std::time::Instant::now();
-    // A child that another test starts meanwhile has a copy of the socket that checked the port, until it runs its program.
-    let bind = |port: u16| loop {
-        match TcpListener::bind(("127.0.0.1", port)) {
-            Ok(listener) => break listener,
-            Err(error) => assert!(begin.elapsed() < LONG, "port {port}: {error}"),
-        }
-        std::thread::yield_now();
-    };
-    let listeners: Vec<_> = ports.into_iter().map(bind).collect();
-    assert_eq!(listeners.len(), 20);
-}
-
-#[test]
-fn a_port_that_was_chosen_cannot_be_claimed_again() {
-    assert!(!claim(free_port().unwrap()));
-}

@@ -14,4 +14,6 @@ pub mod chunked_response;
 pub mod free_space;
 pub mod generation;
 pub mod pool;
+pub mod range_hash;
 pub mod readiness;
+pub mod record_head;

@@ -12,6 +12,7 @@
 //! Stores keep the history that a long hash needs, as they do for a backup, so it outlasts compactions. If one has dropped it all the same,
 //! because it is full or the compaction was physical, everything is repeated with a newer bound.
 
+use braid_common::range_hash::{RangeHash, never_zero};
 use braid_placement_client::ClientError;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{HashKvRequest, HashKvResponse, ResponseHeader};
@@ -20,7 +21,6 @@ use braid_proto::pb::{HashRequest, StatusRequest, region_request, region_respons
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
 use braid_store_client::regions::{CallError, RegionCall};
-use braid_store_core::hash::{RangeHash, never_zero};
 use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::range_hash::RangeHash;
+use braid_common::record_head::RecordHead;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::{
@@ -22,8 +24,6 @@ use braid_proto::pb::{
 };
 use braid_proto::range::{Fetch, fetch, finish};
 use braid_proto::service::{BoxFuture, RegionService};
-use braid_store_core::hash::RangeHash;
-use braid_store_core::record::RecordHead;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};

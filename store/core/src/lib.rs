@@ -9,7 +9,7 @@
 //!      │
 //!   record    a key's value;  placeholder  stands for a revision that is not known yet;  buckets  counts of live keys;
 //!   entry     encoding of raft entries;  frontier  the revision up to which a region is complete;
-//!   hash      for comparing replicas;  epoch  which requests a region serves;  load  how busy a region is
+//!   epoch     which requests a region serves;  load  how busy a region is
 //! ```
 //!
 //! Deliberately absent: clocks, threads, files, sockets, randomness, RocksDB. The engine is in `braid-store`.
@@ -22,7 +22,6 @@ pub mod entry;
 pub mod epoch;
 pub mod eval;
 pub mod frontier;
-pub mod hash;
 pub mod load;
 pub mod overlay;
 pub mod pipeline;

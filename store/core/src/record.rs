@@ -11,6 +11,7 @@
 //! value      the rest
 //! ```
 
+use braid_common::record_head::RecordHead;
 use bytes::Bytes;
 
 use crate::placeholder::PENDING;
@@ -61,7 +62,7 @@ impl Record {
     /// # Errors
     /// These bytes are not a record: the data is damaged, or has a later format.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damaged> {
-        let (head, value) = RecordHead::decode(bytes)?;
+        let (head, value) = Self::split(bytes)?;
         Ok(Self {
             create_revision: head.create_revision,
             mod_revision: head.mod_revision,
@@ -70,27 +71,12 @@ impl Record {
             value: Bytes::copy_from_slice(value),
         })
     }
-}
 
-/// A record without its value, for readers that do not need it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordHead {
-    /// See [`Record::create_revision`].
-    pub create_revision: i64,
-    /// See [`Record::mod_revision`].
-    pub mod_revision: i64,
-    /// See [`Record::version`].
-    pub version: i64,
-    /// See [`Record::lease`].
-    pub lease: i64,
-}
-
-impl RecordHead {
     /// Splits a stored record into its head and its value.
     ///
     /// # Errors
     /// See [`Record::decode`].
-    pub fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), Damaged> {
+    pub fn split(bytes: &[u8]) -> Result<(RecordHead, &[u8]), Damaged> {
         let mut rest = bytes;
         let head = decode_head(&mut rest).ok_or_else(|| {
             Damaged(format!("{} bytes that begin with {:02x?} are not a record", bytes.len(), start(bytes)))

@@ -11,7 +11,7 @@ use std::ffi::CStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use braid_store_core::record::RecordHead;
+use braid_store_core::record::Record;
 use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
@@ -39,7 +39,7 @@ fn filter_version(value: &[u8], floor: i64) -> FilterDecision<'_> {
     let mut record = value;
     match superseded_at(&mut record) {
         Some(ended) if ended < floor => FilterDecision::Remove,
-        Some(ended) if ended == floor => match RecordHead::decode(record) {
+        Some(ended) if ended == floor => match Record::split(record) {
             // A watch from the floor shows the value of a record that was written at the floor.
             Ok((head, kept)) if head.mod_revision < floor && !kept.is_empty() => {
                 FilterDecision::Shrink(&value[..value.len() - kept.len()])

@@ -364,7 +364,7 @@ impl EngineSnapshot {
                 found.add(owned_at(row.superseded, ChangeKind::Deleted, row.key));
             }
             if wanted(row.written_at) {
-                let head = braid_store_core::record::RecordHead::decode(row.record)?.0;
+                let head = braid_store_core::record::Record::split(row.record)?.0;
                 let kind = if head.version == 1 { ChangeKind::Created } else { ChangeKind::Updated };
                 found.add(owned_at(row.written_at, kind, row.key));
             }

@@ -10,10 +10,10 @@
 
 use std::ops::ControlFlow;
 
+use braid_common::range_hash::{HashWindow, RangeHash, version_header};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::HashedPiece;
-use braid_store_core::hash::{HashWindow, RangeHash, version_header};
-use braid_store_core::record::RecordHead;
+use braid_store_core::record::Record;
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
 use ring::digest;
@@ -91,7 +91,7 @@ impl EngineSnapshot {
             let VersionRow { key, written_at: made, superseded, record, .. } = version;
             read_bytes += (key.len() + record.len()) as u64;
             let Some(end) = window.end_of(made.0, superseded.0) else { return Ok(ControlFlow::Continue(())) };
-            let (head, value) = RecordHead::decode(record)?;
+            let (head, value) = Record::split(record)?;
             if hash.keys == 0 || newest_key != key {
                 if hash.bytes >= bytes_max {
                     next_key = Bytes::copy_from_slice(key);

@@ -10,7 +10,7 @@
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Audit, EventsBalance, HashRequest, HashedPiece};
 use braid_store_core::buckets::Buckets;
-use braid_store_core::record::RecordHead;
+use braid_store_core::record::Record;
 use braid_store_core::view::Damaged;
 use bytes::{Buf as _, Bytes};
 use crc32c::crc32c_append;
@@ -207,7 +207,7 @@ impl Recount {
 
 /// Whether a revocation would find the live `version`, if it has a lease. Extra rows in the index do no harm.
 fn has_index_row(snapshot: &EngineSnapshot, version: &VersionRow<'_>) -> Result<bool, Damaged> {
-    let lease = RecordHead::decode(version.record)?.0.lease;
+    let lease = Record::split(version.record)?.0.lease;
     if lease == 0 {
         return Ok(true);
     }

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use braid_common::record_head::RecordHead;
 use braid_proto::key::KeyRange;
 use braid_rows::{CfHandle, DB, PinnedValue, ReadOptions};
-use braid_store_core::record::{Record, RecordHead, take_varint};
+use braid_store_core::record::{Record, take_varint};
 use braid_store_core::view::{Damaged, Visit, VisitSkipped};
 use bytes::Bytes;
 
@@ -58,7 +59,7 @@ pub fn decode_live<'a>(key: &[u8], value: &'a [u8]) -> Result<LiveRow<'a>, Damag
     let mut rest = value;
     let sub = take_varint(&mut rest).and_then(|sub| u32::try_from(sub).ok());
     let sub = sub.ok_or_else(|| damaged_record(key, &Damaged("no sub-revision".to_owned())))?;
-    let (head, _) = RecordHead::decode(rest).map_err(|why| damaged_record(key, &why))?;
+    let (head, _) = Record::split(rest).map_err(|why| damaged_record(key, &why))?;
     Ok(LiveRow { sub, head, record: rest })
 }
 

@@ -15,6 +15,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+pub mod ports;
 pub mod rng;
 
 /// If this variable is set, scripts are updated.

@@ -1,9 +1,9 @@
 //! Computes the HashKV of a cluster with the keys of a backup, without restoring it.
 
+use braid_common::range_hash::RangeHash;
+use braid_common::record_head::RecordHead;
 use braid_proto::key::user_key;
 use braid_proto::pb::RestoredChange;
-use braid_store_core::hash::RangeHash;
-use braid_store_core::record::RecordHead;
 
 use crate::order::NewestFilter;
 

@@ -19,7 +19,7 @@ use braid_archive::name::BackupName;
 use braid_archive::tail::Tail;
 use braid_command::client::CommandClient;
 use braid_command::progress;
-use braid_store_core::hash::{RangeHash, never_zero};
+use braid_common::range_hash::{RangeHash, never_zero};
 use braid_world::rate_limiter::ByteRateLimiter;
 use braid_world::world;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};

@@ -16,8 +16,8 @@ use braid_archive::manifest::{Manifest, Part};
 use braid_archive::name::BackupName;
 use braid_archive::order::{ChangeOrder, RevisionedChange, key_of};
 use braid_command::progress;
+use braid_common::range_hash::{RangeHash, never_zero};
 use braid_proto::text::counted;
-use braid_store_core::hash::{RangeHash, never_zero};
 use parking_lot::Mutex;
 
 use super::destination::{BackupCompleteness, BackupListing, Destination};

@@ -2,8 +2,9 @@
 
 use std::cell::Cell;
 
-use braid_store_core::hash::RangeHash;
-use braid_store_core::record::{RecordHead, put_varint};
+use braid_common::range_hash::RangeHash;
+use braid_common::record_head::RecordHead;
+use braid_store_core::record::put_varint;
 
 use super::*;
 

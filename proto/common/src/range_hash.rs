@@ -11,7 +11,7 @@
 
 use braid_proto::pb::HashResponse;
 
-use crate::record::RecordHead;
+use crate::record_head::RecordHead;
 
 /// The bytes hashed for each version besides its key and value: their lengths, create revision, mod revision, version, lease, and the
 /// revision that superseded it.
