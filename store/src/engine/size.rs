@@ -13,7 +13,6 @@
 //! History is assumed to be flushed as often as live records.
 
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -22,6 +21,7 @@ use braid_rows::DB;
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
 
+use super::iterator::StoredRows;
 use super::key::{self, ATTACHED, EVENTS, HISTORY, LATEST};
 use super::region::RegionData;
 use super::scan::EngineReader;
@@ -35,6 +35,8 @@ const WALKED_FILE_BYTES_MAX: u64 = 4 << 20;
 /// A region's files are rewritten for this many deleted bytes, if they are one part in so many of them.
 const DELETED_BYTES_MIN: u64 = 1 << 20;
 const DELETED_SHARE_MIN: u64 = 8;
+/// What a lease weighs against the bytes of user data: the default `split-bytes` for each of `split-keys`.
+const LEASE_BYTES: u64 = 256;
 /// Keys that a walk keeps as candidates for the half. If there are more, every other one is dropped.
 const STEPS_MAX: usize = 2_048;
 /// A search between two keys looks at this many bytes after their common prefix.
@@ -153,7 +155,7 @@ impl MemtableSizes {
 
 #[derive(Debug)]
 pub enum SplitKeyError {
-    /// It has fewer than two keys of user data, or all of its bytes are at one of them.
+    /// It has fewer than two keys of user data, live or deleted.
     TooSmall,
     /// It cannot be read.
     Damaged(Damaged),
@@ -183,26 +185,17 @@ impl RegionData {
     }
 
     /// The first key of the right half, if the region were split into two of about the same size: a key of user data strictly inside the
-    /// region. If the region is small, or largely in memtables, this takes a walk over its data.
-    /// With more leases than keys, the cut is between two leases.
+    /// region, live or deleted. If the region is small, or largely in memtables, this takes a walk over its data.
+    /// With more leases than keys, the cut is between two leases, unless values and history outweigh them.
     pub fn middle_key(&self) -> Result<Bytes, SplitKeyError> {
         self.check_undamaged()?;
         let range = self.inner.read().published.range.clone();
-        let (leases, keys) = (self.leases_in(&range)?, self.approximate_size().1 as usize);
-        if leases.len() > keys.max(1) {
-            return Ok(lease_key(leases[leases.len().midpoint(keys)].0));
-        }
-        let user = KeyRange { start: Bytes::from_static(&[TAG_USER]), end: Bytes::from_static(&[TAG_USER + 1]) };
-        let range = range.intersect(&user);
-        if range.is_empty() {
-            return Err(SplitKeyError::TooSmall);
-        }
-        let files = self.bytes_of_files(&range);
-        let found = match files > WALKED_FILE_BYTES_MAX && files > 2 * self.bytes_in_memory() {
-            true => self.middle_key_from_files(&range, files)?,
-            false => self.middle_key_by_scan(&range)?,
-        };
-        found.ok_or(SplitKeyError::TooSmall)
+        let (leases, (bytes, keys)) = (self.leases_in(&range)?, self.approximate_size());
+        let (count, keys) = (leases.len(), keys as usize);
+        let lease = (count > keys.max(1)).then(|| lease_key(leases[count.midpoint(keys)].0));
+        let prefers_lease = lease.is_some() && bytes <= MARK_BYTES + count as u64 * LEASE_BYTES;
+        let key = if prefers_lease { None } else { self.middle_user_key(&range)? };
+        key.or(lease).ok_or(SplitKeyError::TooSmall)
     }
 
     /// Whether much of the region's files belongs to deletes that are compacted. If so, they are forgotten, and the caller rewrites them.
@@ -272,9 +265,22 @@ impl RegionData {
         self.db.property_int_value_cf(family, property).ok().flatten().unwrap_or(0)
     }
 
+    fn middle_user_key(&self, range: &KeyRange) -> Result<Option<Bytes>, Damaged> {
+        let user = KeyRange { start: Bytes::from_static(&[TAG_USER]), end: Bytes::from_static(&[TAG_USER + 1]) };
+        let range = range.intersect(&user);
+        if range.is_empty() {
+            return Ok(None);
+        }
+        let files = self.bytes_of_files(&range);
+        match files > WALKED_FILE_BYTES_MAX && files > 2 * self.bytes_in_memory() {
+            true => self.middle_key_from_files(&range, files),
+            false => self.middle_key_by_scan(&range),
+        }
+    }
+
     /// Finds the half by binary search between the first and the last key, reading only the indexes of files. It searches by the first
     /// bytes in which those keys differ. If much is left between two neighbouring numbers, it continues with the bytes after them. The
-    /// result is a live key.
+    /// result is a stored key other than the first. A mere bound could cut one empty range after the other off a key with many versions.
     fn middle_key_from_files(&self, range: &KeyRange, files: u64) -> Result<Option<Bytes>, Damaged> {
         let until = |end: &Bytes| self.bytes_of_files(&KeyRange { start: range.start.clone(), end: end.clone() });
         let mut cell = range.clone();
@@ -306,43 +312,53 @@ impl RegionData {
         let snapshot = self.snapshot()?;
         let reader = snapshot.reader();
         let mut steps: SizeSamples = SizeSamples::default();
-        let mut old = reader.rows_of_history(range, false);
-        let mut old_key = Vec::new();
-        let mut live = reader.rows_of_latest(range, false);
-        while let Some((key, value)) = live.item()? {
-            // History of this key, and of the keys between the previous one and this one, counts towards this key.
-            let mut weight = (key.len() + value.len()) as u64;
-            while let Some((row, old_value)) = old.item()? {
-                key::split_history_key(row, &mut old_key)?;
-                if old_key[..] > *key {
-                    break;
-                }
-                weight += (row.len() + old_value.len()) as u64;
+        let (mut live, mut old) = (reader.rows_of_latest(range, false), reader.rows_of_history(range, false));
+        let mut prefix = Vec::new();
+        while let Some(key) = current_keys(&live, &old)?.into_iter().flatten().min() {
+            let mut weight = 0;
+            if let Some((row, value)) = live.item()?.filter(|(row, _)| **row == *key) {
+                weight += row.len() + value.len();
+                live.next();
+            }
+            prefix.clear();
+            key::escape(&mut prefix, &key);
+            while let Some((row, value)) = old.item()?.filter(|(row, _)| key::history_prefix(row) == prefix) {
+                weight += row.len() + value.len();
                 old.next();
             }
-            steps.push(key, weight);
-            live.next();
+            steps.push(&key, weight as u64);
         }
         Ok(steps.half(&range.start))
     }
 
+    /// The first key of a range, live or in history.
     fn first_key(&self, range: &KeyRange) -> Result<Option<Bytes>, Damaged> {
-        let mut first = None;
-        EngineReader::now(&self.db).walk_keys(range, i64::MAX, &mut |key| {
-            first = Some(Bytes::copy_from_slice(key));
-            ControlFlow::Break(())
-        })?;
-        Ok(first)
+        let reader = EngineReader::now(&self.db);
+        let (live, old) = (reader.rows_of_latest(range, false), reader.rows_of_history(range, false));
+        Ok(current_keys(&live, &old)?.into_iter().flatten().min())
     }
 
-    /// The first and the last live key of a range; `None` if there are fewer than two.
+    /// The first and the last key of a range, live or in history; `None` if there are fewer than two.
     fn ends(&self, range: &KeyRange) -> Result<Option<(Bytes, Bytes)>, Damaged> {
-        let mut rows = EngineReader::now(&self.db).rows_of_latest(range, false);
-        let Some(first) = rows.key()?.map(Bytes::copy_from_slice) else { return Ok(None) };
-        rows.seek_to_last();
-        let last = rows.key()?.map(Bytes::copy_from_slice);
-        Ok(last.filter(|last| *last > first).map(|last| (first, last)))
+        let reader = EngineReader::now(&self.db);
+        let (mut live, mut old) = (reader.rows_of_latest(range, false), reader.rows_of_history(range, false));
+        let first = current_keys(&live, &old)?.into_iter().flatten().min();
+        for rows in [&mut live, &mut old] {
+            // Without a row in the range, the search would continue through the tombstones before it.
+            if rows.key()?.is_some() {
+                rows.seek_to_last();
+            }
+        }
+        let last = current_keys(&live, &old)?.into_iter().flatten().max();
+        Ok(first.zip(last).filter(|(first, last)| first < last))
     }
+}
+
+/// The internal keys at which iterators over live records and over history are.
+fn current_keys(live: &StoredRows<'_>, old: &StoredRows<'_>) -> Result<[Option<Bytes>; 2], Damaged> {
+    let mut old_key = Vec::new();
+    let version = old.key()?.map(|row| key::split_history_key(row, &mut old_key)).transpose()?;
+    Ok([live.key()?.map(Bytes::copy_from_slice), version.is_some().then(|| old_key.into())])
 }
 
 /// Keys of a walk, each with the number of bytes before it.

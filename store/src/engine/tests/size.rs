@@ -178,3 +178,67 @@ fn a_region_with_more_leases_than_keys_is_halved_between_leases() {
     data.build_counts().expect("readable");
     assert_eq!(data.middle_key().expect("a half"), braid_proto::key::lease_key(61));
 }
+
+/// Puts each key and deletes it at once, as the consumer of a queue does.
+fn pass_through(data: &RegionData, revision: &mut i64, keys: impl Iterator<Item = String>, bytes: usize) {
+    for key in keys {
+        let stored = user_key(key.as_bytes());
+        fill(data, revision, std::iter::once(key), bytes);
+        let change = pb::Change { key: stored, supersedes: *revision, delete: true, ..Default::default() };
+        *revision += 1;
+        let txn = TxnEffect { revision: *revision, changes: vec![change], subs: Vec::new() };
+        data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
+    }
+}
+
+fn job(number: u64) -> String {
+    format!("/queue/{number:012}")
+}
+
+#[test]
+fn deleted_keys_are_halved_in_memory_and_in_files_wherever_the_live_ones_are() {
+    for (live, deleted) in [(0..0, 0..200), (190..200, 0..190), (0..10, 10..200)] {
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let boundary = Arc::new(CompactionBoundary::default());
+        let db = open_large(&dir, &boundary);
+        let (data, mut revision) = (RegionData::open(Arc::clone(&db), &region(), boundary), 1);
+        pass_through(&data, &mut revision, deleted.map(job), 32 << 10);
+        fill(&data, &mut revision, live.clone().map(job), 32 << 10);
+        let in_memory = data.middle_key().expect("a half");
+        flush(&db);
+        let middle = user_key(job(80).as_bytes())..user_key(job(120).as_bytes());
+        for half in [in_memory, data.middle_key().expect("a half")] {
+            assert!(middle.contains(&half), "{half:?} with live keys at {live:?}");
+        }
+    }
+}
+
+#[test]
+fn the_versions_of_one_key_have_no_half_and_are_cut_from_their_neighbours() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let boundary = Arc::new(CompactionBoundary::default());
+    let db = open_large(&dir, &boundary);
+    let open = |region: &Region| RegionData::open(Arc::clone(&db), region, Arc::clone(&boundary));
+    let (data, mut revision) = (open(&named(7, b"a", b"z")), 1);
+    pass_through(&data, &mut revision, std::iter::repeat_n("lock".to_owned(), 200), 32 << 10);
+    assert!(matches!(data.middle_key(), Err(SplitKeyError::TooSmall)), "in memory");
+    flush(&db);
+    assert!(matches!(data.middle_key(), Err(SplitKeyError::TooSmall)), "in files");
+    pass_through(&data, &mut revision, std::iter::once("other".to_owned()), 10);
+    assert_eq!(data.middle_key().expect("a half"), user_key(b"other"));
+    assert!(matches!(open(&named(8, b"a", b"other")).middle_key(), Err(SplitKeyError::TooSmall)), "the left half");
+}
+
+#[test]
+fn a_few_leases_do_not_outweigh_many_deleted_keys() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let boundary = Arc::new(CompactionBoundary::default());
+    let db = open_large(&dir, &boundary);
+    let data = RegionData::open(Arc::clone(&db), &named(7, b"", b""), boundary);
+    let row = |id| pb::LeaseRow { id, lease: Some(pb::StoredLease { ttl: 60, ..Default::default() }) };
+    data.apply(&[], &[], &(1..=100).map(row).collect::<Vec<_>>(), WriteBatch::default()).expect("applied");
+    pass_through(&data, &mut 1, (0..60).map(job), 32 << 10);
+    flush(&db);
+    data.build_counts().expect("readable");
+    assert_eq!(data.middle_key().expect("a half"), user_key(job(30).as_bytes()));
+}
