@@ -215,7 +215,7 @@ impl Admin for AdminService {
         let (shared, asked) = (&*self.shared, Instant::now());
         let members = members::list_when_led(shared).await;
         let guards = health::access_lists::fetch(shared, &members).await;
-        let failing = health::calls::fetch(&self.shared).await?;
+        let recent = health::RecentReports::fetch(&self.shared).await?;
         let (header, term) = shared.header();
         let Some(term) = term else {
             let Some(leader) = members.iter().find(|member| member.leads) else {
@@ -230,7 +230,7 @@ impl Admin for AdminService {
         };
         let check = || {
             shared.resync(term);
-            health::findings(shared, term, &members, &guards, failing.as_ref())
+            health::findings(shared, term, &members, &guards, &recent)
         };
         let found = health::settled(asked, check).await;
         // Another member may lead by now.

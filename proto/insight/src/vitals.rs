@@ -35,6 +35,15 @@ pub struct SlowStore {
     pub stands_out: bool,
 }
 
+/// The separate proxies that report, by whether they use all the CPU that they may.
+#[derive(Debug, Default)]
+pub struct ProxySaturation {
+    /// The names of those that have done so in both of their last two steps, in order.
+    pub saturated: Vec<String>,
+    /// The number of the others.
+    pub others: usize,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct VitalsHistory {
     /// Empty for a store, like `name`.
@@ -89,6 +98,22 @@ impl VitalsTable {
         others.into_iter().map(report).collect()
     }
 
+    /// Late workers alone do not count: other processes on the machine cause them too.
+    pub fn proxy_saturation(&self, now_ms: u64) -> ProxySaturation {
+        let mut found = ProxySaturation::default();
+        for history in self.current(now_ms).filter(|history| history.role == "proxy") {
+            let is_saturated = |step: &&StoreFigures| {
+                step.throttled_percent >= THROTTLED_PERCENT || history.used_percent(step) >= SATURATED_PERCENT
+            };
+            match history.steps.iter().rev().take(2).filter(is_saturated).count() {
+                2 => found.saturated.push(history.name.clone()),
+                _ => found.others += 1,
+            }
+        }
+        found.saturated.sort();
+        found
+    }
+
     /// See `SlowRequest::short_of_cpu`. `reporters` are all proxies and stores. A server's proxy has the name of its store.
     pub fn short_of_cpu(&self, request: &SlowRequest, reporters: &[Reporter]) -> String {
         let was_short = |reporter: &&Reporter| {
@@ -131,10 +156,15 @@ impl VitalsHistory {
         }
     }
 
+    /// What the process used of its cores in `step`.
+    fn used_percent(&self, step: &StoreFigures) -> u32 {
+        step.cpu_percent.saturating_mul(100).checked_div(self.newest.cpu_percent_limit).unwrap_or(0)
+    }
+
     /// What shows that the process was short of CPU in `step`, if anything does.
     pub(crate) fn lack_of_cpu(&self, step: &StoreFigures) -> Option<String> {
         let (throttled, late_ms) = (step.throttled_percent, step.wake_micros / 1_000);
-        let used = step.cpu_percent.saturating_mul(100).checked_div(self.newest.cpu_percent_limit).unwrap_or(0);
+        let used = self.used_percent(step);
         if throttled >= THROTTLED_PERCENT {
             Some(format!(
                 "it exhausts its CPU quota in {throttled} % of the periods, and its workers wake up {late_ms} ms late"

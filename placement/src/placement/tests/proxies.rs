@@ -4,11 +4,13 @@
 use tokio::time::Instant;
 
 use braid_common::backup_status::announced;
+use braid_insight::STEP_MS;
 use braid_proto::error;
 use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::{
-    ClientBound, FollowingBackup, HealthRequest, HealthResponse, ProxyHeartbeatRequest, ProxyHeartbeatResponse,
-    ProxyMember, RunningDelete, StoreStats, StoresSize,
+    ClientBound, FollowingBackup, HealthRequest, HealthResponse, InsightReportRequest, InsightStep, ProcessVitals,
+    ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, Reporter, RunningDelete, StoreFigures, StoreStats,
+    StoreVitals, StoresSize,
 };
 
 use super::*;
@@ -49,6 +51,23 @@ impl Group {
         let term = leader.shared.leader_term().expect("it leads");
         let then = Instant::now().checked_sub(PROXY_DOWN).expect("the machine runs for longer");
         leader.shared.leader_cache(term).liveness.on_proxy_heartbeat(&proxy(member_id), then);
+    }
+
+    /// Reports the last two steps of a separate proxy with eight cores.
+    async fn report_vitals(&self, member_id: u64, figures: [StoreFigures; 2]) {
+        let leader = self.leader().await;
+        leader.shared.last_hour.with(leader.shared.leader_term().expect("it leads"), |view, now_ms| {
+            let step = |(number, figures): (u64, StoreFigures)| {
+                let vitals = Some(StoreVitals { figures: Some(figures), cpu_percent_limit: 800, ..Default::default() });
+                let process = Some(ProcessVitals { role: "proxy".to_owned(), name: String::new(), vitals });
+                InsightStep { number, end_ms: now_ms - (2 - number) * STEP_MS, process, ..Default::default() }
+            };
+            let reporter = Some(Reporter { store_id: 0, member_id, name: format!("x{member_id}") });
+            let mut report =
+                InsightReportRequest { reporter, steps: (1..).zip(figures).map(step).collect(), ..Default::default() };
+            report.view = view.add(&report, now_ms).view;
+            view.add(&report, now_ms);
+        });
     }
 
     async fn founded(&self) {
@@ -285,6 +304,27 @@ async fn health_names_a_running_delete_and_advises_no_restart() {
         let found = list.iter().find(|finding| finding.kind == kind).expect(kind);
         assert!(found.text.contains("large delete of revision 7 (up to 900 keys left)"), "{found:?}");
         assert!(found.severity != "error" && !found.text.contains("restart"), "{found:?}");
+    }
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn health_gives_notice_of_saturated_proxies_but_not_of_a_burst_or_a_busy_machine() {
+    let mut world = super::scheduling::World::start(1, 3, super::scheduling::paused).await;
+    world.until_ready().await;
+    let busy = StoreFigures { cpu_percent: 770, ..StoreFigures::default() };
+    let throttled = StoreFigures { cpu_percent: 400, throttled_percent: 60, ..StoreFigures::default() };
+    let late = StoreFigures { cpu_percent: 100, wake_micros: 80_000, ..StoreFigures::default() };
+    for (member_id, figures, named, advice) in [
+        (50, [busy, busy], "proxy x50 has", ": add proxies"),
+        (51, [throttled, busy], "proxies x50, x51 have", ": add proxies"),
+        (52, [late, late], "proxies x50, x51 have", ": spread clients over all proxies, or add proxies"),
+        (53, [late, busy], "proxies x50, x51 have", ": spread clients over all proxies, or add proxies"),
+    ] {
+        world.group.report_vitals(member_id, figures).await;
+        let health = world.group.health().await;
+        let text = &health.notices.iter().find(|notice| notice.kind == "proxies_saturated").expect("a notice").text;
+        assert!(text.starts_with(named) && text.ends_with(advice), "{text}");
     }
     world.group.stop_all().await;
 }

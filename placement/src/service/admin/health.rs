@@ -11,9 +11,11 @@
 //! 3. Advice that cannot be undone is given only when its evidence has lasted.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use braid_insight::calls::HighFailureRate;
+use braid_insight::vitals::ProxySaturation;
 use braid_planner::{RegionMap, RegionView, SchedulerSettings, StoreAvailability, StoreView};
 use braid_proto::election_timing;
 use braid_proto::id::{PeerId, StoreId, Term};
@@ -21,16 +23,18 @@ use braid_proto::pb::{HealthFinding, HealthResponse, MemberState, Peer};
 use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use tokio::time::{Instant, sleep_until};
+use tonic::Status;
 
 use crate::context::{LeaderCache, PlacementContext};
 use crate::dispatch::OperatorDispatcher;
 use crate::init_cluster;
+use crate::service::insight;
 use crate::state::StoreRecord;
 
 pub mod access_lists;
 mod alarms;
 mod backups;
-pub mod calls;
+mod calls;
 mod certificates;
 mod crashes;
 mod damage;
@@ -63,7 +67,7 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type HealthCheckFn = fn(&ClusterView<'_>, &mut HealthFindings);
 
 /// In the order in which problems of the same severity are listed.
-const CHECKS: [HealthCheckFn; 21] = [
+const CHECKS: [HealthCheckFn; 22] = [
     calls::check,
     sequencer::check,
     alarms::check,
@@ -85,6 +89,7 @@ const CHECKS: [HealthCheckFn; 21] = [
     backups::check,
     schedulers::check,
     proxies::check,
+    proxies::check_saturation,
 ];
 
 /// How urgent a problem is, the most urgent first.
@@ -137,6 +142,26 @@ impl HealthFindings {
     }
 }
 
+/// What the reports of the last half minute show.
+#[derive(Default)]
+pub struct RecentReports {
+    /// The calls that fail, if they are many.
+    failing: Option<HighFailureRate>,
+    proxies: ProxySaturation,
+}
+
+impl RecentReports {
+    /// Asks the last hour, if this member leads.
+    ///
+    /// # Errors
+    /// The process is stopping.
+    pub async fn fetch(shared: &Arc<PlacementContext>) -> Result<Self, Status> {
+        let (_, Some(term)) = shared.header() else { return Ok(Self::default()) };
+        insight::query_view(shared, term, |view| Self { failing: view.failing(), proxies: view.proxy_saturation() })
+            .await
+    }
+}
+
 /// The cluster at one moment, as placement's leader knows it.
 pub struct ClusterView<'a> {
     /// The state of this member, which leads.
@@ -147,8 +172,7 @@ pub struct ClusterView<'a> {
     members: &'a [MemberState],
     /// What processes have said about their guards.
     guards: &'a access_lists::GuardsByAddress,
-    /// The calls that fail, if they are many.
-    failing: Option<&'a HighFailureRate>,
+    recent: &'a RecentReports,
     /// What a new cluster is waiting for before it starts; empty: it has started.
     waiting_for: String,
     /// Every store that ever joined.
@@ -228,7 +252,7 @@ pub fn findings(
     term: Term,
     members: &[MemberState],
     guards: &access_lists::GuardsByAddress,
-    failing: Option<&HighFailureRate>,
+    recent: &RecentReports,
 ) -> HealthResponse {
     let waiting_for = init_cluster::waiting_for(shared, term);
     let record = |record: &StoreRecord| (StoreId(record.store.id), record.clone());
@@ -239,14 +263,17 @@ pub fn findings(
         leader_cache: &leader_cache,
         members,
         guards,
-        failing,
+        recent,
         waiting_for,
         records,
         now: Instant::now(),
     };
     let mut found = HealthFindings::default();
     CHECKS.iter().for_each(|check| check(&cluster_view, &mut found));
-    HealthResponse { failure: failing.map(|failing| failing.most_frequent.clone()), ..found.into_response() }
+    HealthResponse {
+        failure: recent.failing.as_ref().map(|failing| failing.most_frequent.clone()),
+        ..found.into_response()
+    }
 }
 
 #[cfg(test)]

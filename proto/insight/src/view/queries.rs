@@ -10,6 +10,7 @@ use braid_proto::pb::{
 };
 
 use super::{InsightView, hour_start, id_of, reported_until, step_start};
+use crate::vitals::ProxySaturation;
 use crate::{STEP_MS, STEPS, calls, events, load, slow_causes};
 
 const HOUR_MS: u64 = STEPS * STEP_MS;
@@ -56,6 +57,11 @@ impl InsightQueries<'_> {
         let back_ms = if is_late { STEP_MS } else { 0 };
         let steps = self.view.steps.range(start.saturating_sub(back_ms)..end.saturating_sub(back_ms));
         calls::failure_rate::find(&steps.map(|(_, step)| &step.calls).collect::<Vec<_>>())
+    }
+
+    /// The proxies that are saturated at present.
+    pub fn proxy_saturation(&self) -> ProxySaturation {
+        self.view.stores.proxy_saturation(self.now_ms)
     }
 
     pub fn slow_requests(&self, request: &SlowRequestsRequest) -> SlowRequestsResponse {

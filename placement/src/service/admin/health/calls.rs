@@ -3,30 +3,16 @@
 //! It is only a notice if clients are at fault, or until it has lasted. The text has no user and no key, because not every administrator
 //! may see those: they are in [`braid_proto::pb::HealthResponse::failure`].
 
-use std::sync::Arc;
-
 use braid_insight::calls::HighFailureRate;
 use braid_insight::slow_causes::WINDOW_MS;
 use braid_proto::error::NO_SPACE;
 use braid_proto::id::StoreId;
-use tonic::Status;
 
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
-use crate::context::PlacementContext;
-use crate::service::insight;
-
-/// Asks the last hour, if this member leads.
-///
-/// # Errors
-/// The process is stopping.
-pub async fn fetch(shared: &Arc<PlacementContext>) -> Result<Option<HighFailureRate>, Status> {
-    let (_, Some(term)) = shared.header() else { return Ok(None) };
-    insight::query_view(shared, term, |answers| answers.failing()).await
-}
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     braid_world::sabotage!(V4, return);
-    if let Some(failing) = cluster_view.failing {
+    if let Some(failing) = &cluster_view.recent.failing {
         let store = Some(failing.most_frequent.store_id).filter(|id| *id != 0).map(|id| cluster_view.name(StoreId(id)));
         let (kind, rank, text) = evaluate(failing, store);
         found.add(kind, rank, text);

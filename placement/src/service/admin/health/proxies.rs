@@ -1,14 +1,15 @@
-//! Separate proxies that have stopped, and proxies whose first report a new leader awaits.
+//! Separate proxies that have stopped or are saturated, and proxies whose first report a new leader awaits.
 //!
 //! A proxy that was killed may have been replaced. So it is reported only for a while after its event, which outlives placement's leader.
 
 use std::time::Duration;
 
+use braid_insight::vitals::ProxySaturation;
 use braid_proto::pb::ProxyMember;
 use braid_proto::pb::cluster_event::Kind as Event;
 use braid_world::world;
 
-use super::{ClusterView, HealthFindings, Kind};
+use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
 use crate::service::admin::texts::listed;
 
 /// How long a proxy that has become unresponsive is a warning.
@@ -50,6 +51,19 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
         );
         found.warning(Kind::ProxyStopped, text);
     }
+}
+
+/// A notice, because nothing is at risk. Requests that are rejected meanwhile have a finding of their own.
+pub fn check_saturation(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let ProxySaturation { saturated, others } = &cluster_view.recent.proxies;
+    if saturated.is_empty() {
+        return;
+    }
+    let names: Vec<&str> = saturated.iter().map(String::as_str).collect();
+    let advice = if *others == 0 { "add proxies" } else { "spread clients over all proxies, or add proxies" };
+    let text =
+        format!("{} run out of CPU, which limits throughput however many stores there are: {advice}", named(&names));
+    found.add(Kind::ProxiesSaturated, FindingSeverity::Notice, text);
 }
 
 /// `proxy a has` or `proxies a, b have`.
