@@ -13,7 +13,7 @@ use braid_placement_client::PlacementClient;
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId};
 use braid_proto::pb::{
     Domain, Holdings, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreLink,
-    StorePace, StoreStats, UnledReplica,
+    StoreStats, UnledReplica,
 };
 use braid_proto::{cert_expiry, election_timing};
 use braid_world::{invariant, world};
@@ -182,11 +182,7 @@ impl HeartbeatWorker {
             dropped_below: self.compaction.dropped_below(),
             lonely,
             leaderless,
-            pace: Some(StorePace {
-                busy_percent: self.cpu.busy_percent(),
-                machine_percent: self.cpu.machine_percent(),
-                ..self.host.pace()
-            }),
+            pace: Some(self.cpu.add_to(self.host.pace(), &self.context.busy_peak)),
             broken_invariants: invariant::count(),
             recent_crashes: braid_world::crashes::recent(),
             certificate: cert_expiry::first_to_expire(),

@@ -32,6 +32,7 @@
 mod active_requests;
 mod admin;
 mod backup;
+mod busy_time;
 mod console_stats;
 mod disk;
 pub mod engine;

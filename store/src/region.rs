@@ -28,7 +28,9 @@ use braid_store_core::view::Damaged;
 use braid_world::batch;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
+use crate::busy_time::BusyTime;
 use crate::engine::RegionData;
 use crate::load::LoadRecorder;
 use crate::request_scope::RequestScope;
@@ -72,6 +74,8 @@ pub struct RegionPeer {
     handle: PeerHandle,
     data: RegionData,
     pipeline: Mutex<Pipeline<Requester, WakeSender>>,
+    /// The time in which events hold the pipeline's lock, or wait for it. Written under that lock.
+    lock_time: Mutex<BusyTime>,
     /// Its state, for code that does not ask the pipeline.
     lifecycle: PeerLifecycle,
     context: Arc<StoreContext>,
@@ -120,6 +124,7 @@ impl RegionPeer {
                     .with_unparked(Requester::on_unparked)
                     .with_budget(context.cluster.budget().clone()),
             ),
+            lock_time: Mutex::new(BusyTime::new(Instant::now())),
             handle,
             lifecycle: PeerLifecycle::default(),
             context,
@@ -230,6 +235,7 @@ impl RegionPeer {
     ) -> T {
         let mut effects = Effects::new();
         let (result, joins, wait_times) = {
+            let arrived = Instant::now();
             let mut pipeline = self.pipeline.lock();
             pipeline.set_time(self.context.now());
             pipeline.set_lacks_space(self.context.space.shortage(&self.handle) == Shortage::Deletes);
@@ -247,6 +253,7 @@ impl RegionPeer {
                 // Before a number is requested, so that no later flush can miss it.
                 self.context.dirty_regions.mark_dirty_locked(|| self.id(), &self.dirty);
             }
+            self.lock_time.lock().add(arrived, Instant::now(), &self.context.busy_peak);
             (result, self.counted_held.raise(pipeline.waiting_for_group(self.is_watched())), pipeline.wait_times())
         };
         request_timing::add_phases(&mut effects, wait_times, self.handle.slow_log_us());
@@ -391,4 +398,26 @@ fn parent_of(peers: &RegionPeerMap, child: &Region) -> Option<Arc<RegionPeer>> {
     };
     let found = peers.iter().find(|peer| is_parent(&peer.handle().region()));
     found.map(|peer| Arc::clone(&peer))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::busy_time::WINDOW;
+    use crate::tests::{TestStore, until};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_event_publishes_how_busy_the_lock_of_its_region_was() {
+        let store = TestStore::open(1);
+        until("the region is open", async || store.regions.get(RegionId(1)).is_some()).await;
+        let (region, peak) = (store.regions.get(RegionId(1)).expect("the region"), &store.shared.busy_peak);
+        let start = Instant::now() - WINDOW;
+        let mut time = BusyTime::new(start);
+        time.add(start, start + WINDOW / 2, peak);
+        *region.lock_time.lock() = time;
+        region.with_pipeline(|_, _| ());
+        assert!(peak.take() > 0);
+        drop(region);
+        store.close().await;
+    }
 }

@@ -5,6 +5,7 @@ mod connection;
 mod coordinator;
 mod framing;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -531,7 +532,8 @@ impl RegionStore for RegionStoreService {
         let budget = self.regions.context().cluster.budget().clone();
         let regions = Arc::clone(&self.regions);
         tokio::spawn(async move {
-            connection::serve(local.clone(), budget, first, frames, answers, stopped).await;
+            let serving = connection::serve(local.clone(), budget, first, frames, answers, stopped);
+            regions.context().busy_peak.measure(pin!(serving)).await;
             local.abort_transactions(&regions);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))

@@ -22,6 +22,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 
 use crate::admin::AdminExecutor;
+use crate::busy_time::BusyPeak;
 use crate::disk::compaction::{self, CompactionWorker};
 use crate::disk::space::{self, SpaceLimits, SpaceMonitor};
 use crate::engine::{self, CompactionBoundary, EngineOptions};
@@ -380,6 +381,7 @@ fn store_context(
         dirty_regions,
         merged_regions: MergeRedirects::default(),
         flow: Arc::new(FlowController::default()),
+        busy_peak: BusyPeak::default(),
         log_hangs: false.into(),
         reads_hit_tombstones: false.into(),
         read_pool: ReadPool::default(),

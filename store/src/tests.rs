@@ -21,6 +21,7 @@ use tempfile::TempDir;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use crate::busy_time::BusyPeak;
 use crate::disk::space::{SpaceLimits, SpaceMonitor};
 use crate::engine::{CompactionBoundary, EngineOptions, buffer};
 use crate::flow_control::FlowController;
@@ -100,6 +101,7 @@ impl TestStore {
             dirty_regions,
             merged_regions: MergeRedirects::default(),
             flow: Arc::new(FlowController::default()),
+            busy_peak: BusyPeak::default(),
             log_hangs: false.into(),
             reads_hit_tombstones: false.into(),
             read_pool: ReadPool::default(),

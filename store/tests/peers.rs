@@ -206,14 +206,14 @@ async fn split(cluster: &Cluster, by: By, child_id: u64) -> SplitRegionResponse 
 async fn a_region_is_split_at_half_its_size() {
     let cluster = Cluster::start().await;
     let nothing = split(&cluster, By::Size, 2).await;
-    assert!(nothing.invalid.contains("too small"), "{nothing:?}");
+    assert!(nothing.invalid.contains("too small") && !nothing.load_is_indivisible, "{nothing:?}");
     let value = "v".repeat(1 << 10);
     for key in 0..300 {
         cluster.put(&format!("k{key:03}"), &value).await;
     }
     // The keys were written in order. Such a load cannot be spread.
     let moving = split(&cluster, By::Load, 2).await;
-    assert!(moving.invalid.contains("is sequential"), "{moving:?}");
+    assert!(moving.invalid.contains("is sequential") && moving.load_is_indivisible, "{moving:?}");
 
     let by_size = split(&cluster, By::Size, 2).await;
     let (left, right) = (by_size.left.expect("a left half"), by_size.right.expect("a right half"));

@@ -377,6 +377,13 @@ impl RegionMap {
         }
     }
 
+    /// No key divides a region's present load. It is not split by load for a short while. Everything else continues.
+    pub fn on_indivisible_load(&mut self, id: RegionId, priority: PlanPriority, rest_ms: u64, now_ms: u64) {
+        if let Some(region) = self.regions.get_mut(&id) {
+            region.load_split_backoff.fail_briefly(priority, rest_ms, now_ms);
+        }
+    }
+
     /// Checks news, and replaces what it makes outdated.
     fn place(&mut self, mut news: ReportedRegion, source: ReportSource, now_ms: u64) -> Option<Vec<RegionId>> {
         // A key of a decoded message keeps that message's whole buffer in memory.

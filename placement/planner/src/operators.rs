@@ -334,6 +334,11 @@ impl OperatorController {
         true
     }
 
+    /// Removes the operators of a region that had this outcome from the history.
+    pub(super) fn forget_ended(&mut self, region: RegionId, outcome: &OperatorOutcome) {
+        self.history.retain(|ended| ended.operator.plan.region != region || ended.outcome != *outcome);
+    }
+
     /// Tells the stores in the map which copies they still have to send and to receive.
     fn count_copies(&self, map: &mut RegionMap) {
         for store in map.stores_mut() {

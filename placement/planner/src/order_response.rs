@@ -32,6 +32,8 @@ pub enum OrderResponse {
     RetryNow(String),
     /// It cannot be done yet, or nobody knows whether it was done. The text says why.
     RetryLater(String),
+    /// No key divides the region's present load. The text says why.
+    IndivisibleLoad(String),
     /// It cannot be done. The text says why.
     Never(String),
 }
@@ -82,7 +84,11 @@ impl Planner {
                 }
             }
             (OrderResponse::RetryLater(why), Some(operator)) => operator.retry_later(&why, &self.config, now_ms),
-            (OrderResponse::Never(why), _) => {
+            (OrderResponse::IndivisibleLoad(why), Some(operator)) if operator.plan.priority != PlanPriority::Admin => {
+                let priority = operator.plan.priority;
+                self.end_load_split(id, priority, &why, now_ms);
+            }
+            (OrderResponse::Never(why) | OrderResponse::IndivisibleLoad(why), _) => {
                 self.operators.end(id, OperatorOutcome::Failed(why), &mut self.map, &self.config, now_ms);
             }
         }
@@ -97,6 +103,13 @@ impl Planner {
             self.cancel(id, &why, now_ms);
             self.map.on_operator_failed(id, priority, self.config.failed_rest_ms, now_ms);
         }
+    }
+
+    /// The load can change at any time, so the scheduler soon asks again. Its attempts must not displace the history of other operators.
+    fn end_load_split(&mut self, id: RegionId, priority: PlanPriority, why: &str, now_ms: u64) {
+        self.operators.forget_ended(id, &OperatorOutcome::Cancelled(why.to_owned()));
+        self.cancel(id, why, now_ms);
+        self.map.on_indivisible_load(id, priority, self.config.failed_rest_ms, now_ms);
     }
 
     /// Learns from the refusal of an order for `id`. Returns what it means for the order.

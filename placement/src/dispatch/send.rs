@@ -140,6 +140,7 @@ fn split_request(region: &Region, at: &SplitAt, child: RegionId, child_peers: &[
 
 fn halves(answer: SplitRegionResponse) -> OrderResponse {
     match answer {
+        SplitRegionResponse { invalid, load_is_indivisible: true, .. } => OrderResponse::IndivisibleLoad(invalid),
         SplitRegionResponse { invalid, .. } if !invalid.is_empty() => OrderResponse::Never(invalid),
         SplitRegionResponse { refusal: Some(refusal), .. } => OrderResponse::Rejected(refusal),
         SplitRegionResponse { left: Some(left), right: Some(right), .. } => {

@@ -84,12 +84,15 @@ impl AdminExecutor {
             Ok(By::Load) => {
                 let range = region.handle().region().range();
                 let found = region.load().split_key(&range, region.context().now());
-                found.map_err(|why| match why {
-                    LoadSplitError::Idle => invalid("there is too little load to choose a split key"),
-                    LoadSplitError::OneKey => invalid("all load is on one key: a split would not spread it"),
-                    LoadSplitError::Moving => {
-                        invalid("the access pattern is sequential: a split would leave all load on one side")
-                    }
+                found.map_err(|why| {
+                    let why = match why {
+                        LoadSplitError::Idle => "there is too little load to choose a split key",
+                        LoadSplitError::OneKey => "all load is on one key: a split would not spread it",
+                        LoadSplitError::Moving => {
+                            "the access pattern is sequential: a split would leave all load on one side"
+                        }
+                    };
+                    Box::new(SplitRegionResponse { load_is_indivisible: true, ..*invalid(why) })
                 })
             }
             Ok(By::Size) => {

@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::{DirtyRegions, MergeRedirects, RegionHooks, RegionPeer, StoreCommitGroups};
+use crate::busy_time::BusyPeak;
 use crate::disk::space::SpaceMonitor;
 use crate::engine::CompactionBoundary;
 use crate::flow_control::FlowController;
@@ -41,6 +42,8 @@ pub struct StoreContext {
     pub merged_regions: MergeRedirects,
     /// Slows puts down when compaction is behind.
     pub flow: Arc<FlowController>,
+    /// How busy the busiest region or connection is.
+    pub busy_peak: BusyPeak,
     /// Whether a raft worker hangs, so that what peers know about their leaders may be old.
     pub log_hangs: AtomicBool,
     /// Set by each request, and cleared by `wait`.

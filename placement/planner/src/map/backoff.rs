@@ -1,12 +1,16 @@
 //! How long a region is left alone after a failure, longer each time.
 //!
-//! A region has two of these. If it cannot be split because all its load is on one key, it can still be moved: its leader must not stay on
-//! a store that is slow, full or being drained.
+//! A region has three of these. If it cannot be split, it can still be moved: its leader must not stay on a store that is slow, full or
+//! being drained. If no key divides its load, it can still be split by size.
 
 use super::super::priority::PlanPriority;
 
 /// How often the rest is doubled at most.
 const DOUBLED_MAX: u32 = 6;
+/// A brief rest begins at one part in this many of the usual one, and is doubled at most this often. By default that is 7.5 s, which is
+/// less than the age of a leader's sample of keys.
+const BRIEF_PARTS: u64 = 16;
+const BRIEF_DOUBLED_MAX: u32 = 2;
 
 /// The failures of one region, and the rest after them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,11 +24,20 @@ pub struct RegionBackoff {
 
 impl RegionBackoff {
     pub(super) fn fail(&mut self, priority: PlanPriority, rest_ms: u64, now_ms: u64) {
+        self.rest(priority, rest_ms << self.failures.min(DOUBLED_MAX), now_ms);
+    }
+
+    /// The same for an attempt that is cheap, and whose obstacle may end at any time.
+    pub(super) fn fail_briefly(&mut self, priority: PlanPriority, rest_ms: u64, now_ms: u64) {
+        self.rest(priority, (rest_ms / BRIEF_PARTS) << self.failures.min(BRIEF_DOUBLED_MAX), now_ms);
+    }
+
+    fn rest(&mut self, priority: PlanPriority, rest_ms: u64, now_ms: u64) {
         if now_ms >= self.until_ms {
             self.from = None;
         }
         self.from = self.from.max(Some(priority));
-        self.until_ms = now_ms + (rest_ms << self.failures.min(DOUBLED_MAX));
+        self.until_ms = now_ms + rest_ms;
         self.failures += 1;
     }
 

@@ -4,6 +4,7 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::{Peer, RegionState, Route};
 
 use super::super::priority::PlanPriority;
+use super::super::step::SplitAt;
 use super::RegionMap;
 use super::backoff::RegionBackoff;
 use super::leader_churn::LeaderChurn;
@@ -57,6 +58,8 @@ pub struct RegionView {
     pub backoff: RegionBackoff,
     /// The rest after a failed split. Until it is over, no other split is tried.
     pub split_backoff: RegionBackoff,
+    /// The rest after no key has divided its load. It delays only splits by load.
+    pub load_split_backoff: RegionBackoff,
     /// How close together its voters are, see `RegionMap::crowding`.
     pub crowding: u64,
 }
@@ -78,6 +81,7 @@ impl RegionView {
             goal: None,
             backoff: RegionBackoff::default(),
             split_backoff: RegionBackoff::default(),
+            load_split_backoff: RegionBackoff::default(),
             crowding: 0,
         }
     }
@@ -117,6 +121,7 @@ impl RegionView {
     /// Its range has changed, and nobody has tried to split the new one.
     pub(super) fn on_range_changed(&mut self, now_ms: u64) {
         (self.range_since_ms, self.split_backoff) = (now_ms, RegionBackoff::default());
+        self.load_split_backoff = RegionBackoff::default();
     }
 
     /// Whether schedulers, sums and indexes include it: one of its replicas has reported it to this leader of placement.
@@ -238,9 +243,12 @@ impl RegionView {
         self.goal.is_none() && !rests && self.reported.leader.is_valid() && !self.reported.joint
     }
 
-    /// Whether an operator of this priority may split it.
-    pub fn may_be_split(&self, priority: PlanPriority, now_ms: u64) -> bool {
-        self.is_free(priority, now_ms) && self.split_backoff.remaining_ms(priority, now_ms).is_none()
+    /// Whether an operator of this priority may split it there.
+    pub fn may_be_split(&self, at: &SplitAt, priority: PlanPriority, now_ms: u64) -> bool {
+        let has_rested = |backoff: &RegionBackoff| backoff.remaining_ms(priority, now_ms).is_none();
+        self.is_free(priority, now_ms)
+            && has_rested(&self.split_backoff)
+            && (*at != SplitAt::Load || has_rested(&self.load_split_backoff))
     }
 
     /// Why an operator of this priority may not start on it now; `None` if it may, see [`RegionView::is_free`].

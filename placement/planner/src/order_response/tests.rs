@@ -167,3 +167,19 @@ fn who_does_not_take_over_is_asked_again_only_for_an_administrator() {
         assert_eq!(last_end(&planner), outcome);
     }
 }
+
+#[test]
+fn an_indivisible_load_delays_no_split_by_size_and_fails_only_an_administrator() {
+    let (mut planner, kind) = (planner(), SchedulerKind::Split);
+    let mut ask = |by, priority| {
+        let plan = OperatorPlan { by, priority, ..OperatorPlan::split(known(&planner), SplitAt::Load) };
+        let order = planner.start(plan, 0).unwrap().1.expect("nothing is in the way");
+        planner.on_order_response(&order, OrderResponse::IndivisibleLoad("sequential".to_owned()), 0);
+        planner.operators().history().next().map(|ended| ended.outcome.clone())
+    };
+    let why = || "sequential".to_owned();
+    assert_eq!(ask(PlanOrigin::Admin, PlanPriority::Admin), Some(OperatorOutcome::Failed(why())));
+    assert_eq!(ask(PlanOrigin::Scheduler(kind), kind.priority()), Some(OperatorOutcome::Cancelled(why())));
+    let allowed = [SplitAt::Size, SplitAt::Load].map(|at| known(&planner).may_be_split(&at, kind.priority(), 0));
+    assert_eq!(allowed, [true, false]);
+}

@@ -52,6 +52,19 @@ fn idle_stores_copy_nothing_for_warm_regions_even_soon_after_strain() {
 }
 
 #[test]
+fn a_saturated_spill_thread_spreads_load_only_if_replicas_can_move() {
+    for (stores, spreads) in [(3, false), (6, true)] {
+        let mut sim = few(PlannerConfig::default(), stores, 8, |_| ReportedLoad { ops: 3_000, written: 900_000 });
+        set_usage(&mut sim, 30);
+        sim.planner.map_mut().stores_mut().take(3).for_each(|store| store.pace.spill_percent = 100);
+        sim.planner.map_mut().set_colocated_with_leader(Some(StoreId(1)));
+        (0..40).for_each(|_| sim.tick());
+        let balance = sim.planner.map().balance;
+        assert_eq!((balance.spreads(), balance.copies, balance.gathers_on.is_none()), (spreads, spreads, spreads));
+    }
+}
+
+#[test]
 fn thin_load_can_strain_a_store() {
     for (thin_ops_per_second, spreads) in [(0, false), (3_000, true)] {
         let mut sim = few(config(), 4, 8, |_| ReportedLoad::default());

@@ -58,6 +58,8 @@ pub struct Sim {
     pub copy_ms_per_mib: u64,
     /// The load of each region is on a single key, so it cannot be split by load.
     pub one_key_each: bool,
+    /// Clients write ever higher keys, so no region can be split by load.
+    pub is_sequential: bool,
     /// By up to how many per cent the bytes of a half differ from an exact half.
     pub uneven_percent: usize,
     /// No store takes over leadership when it is asked to.
@@ -109,6 +111,7 @@ impl Sim {
             ids: DRIVER_IDS,
             copy_ms_per_mib: 1,
             one_key_each: false,
+            is_sequential: false,
             uneven_percent: 0,
             refuses_transfers: false,
             orders: None,
@@ -373,6 +376,10 @@ impl Sim {
                     OrderResponse::Never("all load is on one key".to_owned()),
                     self.now_ms,
                 );
+            }
+            OperatorStep::Split { at: SplitAt::Load, .. } if self.is_sequential => {
+                let response = OrderResponse::IndivisibleLoad("the access pattern is sequential".to_owned());
+                self.planner.on_order_response(&order, response, self.now_ms);
             }
             OperatorStep::Split { at, child, child_peers } => self.split(id, &at, child, &child_peers),
             OperatorStep::Merge { target } => self.merge(id, target, order.target.expect("a merge names its target")),

@@ -282,6 +282,19 @@ fn one_hot_key_is_not_passed_around() {
 }
 
 #[test]
+fn a_sorted_load_does_not_delay_the_split_of_a_later_random_one() {
+    for sorted_seconds in [15, 600] {
+        let mut model = Model::new(1, 6, 2.5);
+        model.sim.is_sequential = true;
+        model.run(sorted_seconds);
+        assert_eq!((model.sim.counts.splits, model.sim.planner.operators().history().count()), (0, 1));
+        model.sim.is_sequential = false;
+        model.run(12);
+        assert!(model.sim.counts.splits > 0, "{}", model.sim.status(SchedulerKind::Hot));
+    }
+}
+
+#[test]
 fn the_only_region_is_split_by_its_operations_if_there_are_stores_without_it() {
     let leading = |stores| {
         let mut sim = Sim::new(super::sim::config(), 1);

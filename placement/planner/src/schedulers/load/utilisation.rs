@@ -1,7 +1,8 @@
 //! Which stores are near the limit of what they can bear, by their own measurements, and whether leaders gather or load is spread.
 //!
-//! A store's *usage* is that of its busiest thread, of its CPU quota, or of its disk. Usage is not proportional to load, because batches
-//! grow with the load. So it only says when to spread, and slowly corrects the share of a store that stays much busier than the others.
+//! A store's *usage* is that of its busiest thread, region or connection, of its CPU quota, or of its disk. Usage is not proportional to
+//! load, because batches grow with the load. So it only says when to spread, and slowly corrects the share of a store that stays much
+//! busier than the others.
 //!
 //! Each store that leads has commit groups of its own, and each commit group costs every replica a sync. So if every store has every
 //! region, leaders gather beside the sequencer until a store is saturated. They return only when the load has long been so low that one
@@ -81,7 +82,7 @@ pub fn update(map: &mut RegionMap, config: &PlannerConfig, now_ms: u64) {
     let has_lasted = |since_ms: Option<u64>, ms: u64| since_ms.is_some_and(|since_ms| now_ms >= since_ms + ms);
     for store in map.stores_mut() {
         let mut strain = store.utilisation;
-        strain.usage = strain.usage.midpoint(f64::from(usage(store, config)));
+        strain.usage = strain.usage.midpoint(f64::from(usage(store, config, is_wide)));
         strain.lasting += (strain.usage - strain.lasting) / LASTING_TICKS;
         let is_loaded =
             store.is_up() && (store.work() >= work_min(config) || store.load().written >= config.hot_bytes_min);
@@ -139,9 +140,11 @@ pub(super) fn is_small(map: &RegionMap) -> bool {
     map.regions().len() <= SMALL_REGIONS_MAX
 }
 
-fn usage(store: &StoreView, config: &PlannerConfig) -> u32 {
+fn usage(store: &StoreView, config: &PlannerConfig, is_wide: bool) -> u32 {
     let disk = store.pace.sync_ms.min(SATURATED_SYNC_MS) * 100 / SATURATED_SYNC_MS;
-    store.pace.busy_percent.max(if store.load().written >= config.hot_bytes_min { disk } else { 0 })
+    // Followers spill as much as leaders, so only a store without the region can relieve that thread.
+    let spill = if is_wide { store.pace.spill_percent } else { 0 };
+    store.pace.busy_percent.max(spill).max(if store.load().written >= config.hot_bytes_min { disk } else { 0 })
 }
 
 /// A busy store with less work than this is busy for another reason.
