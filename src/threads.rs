@@ -28,7 +28,7 @@ pub fn for_store(storage: &StorageArgs, cores: usize) -> (usize, usize) {
     )
 }
 
-/// The number of connections for requests to each store.
+/// The number of a proxy's connections for requests to each store.
 pub fn store_streams(process: &ProcessArgs, cores: usize) -> usize {
     process.store_streams.map_or((cores / 4).clamp(1, 4), usize::from)
 }

@@ -67,7 +67,8 @@ pub struct ProcessArgs {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub worker_threads: Option<u16>,
 
-    /// Request connections to each remote store; each can saturate one core of that store [default: one for every 4 cores, 1 to 4]
+    /// Request connections of a proxy or server to each remote store; each can saturate one core of that store [default: one for every 4
+    /// cores, 1 to 4]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=16))]
     pub store_streams: Option<u16>,
 

@@ -43,7 +43,7 @@ const RULES: &[(&str, IgnoreCondition, &str)] = &[
     ("", Without("--user"), "password"),
     ("", Plaintext("--endpoints"), TLS),
     ("placement", Always, "audit-writes request-memory-bytes store-streams"),
-    ("store", Always, "audit-log audit-writes"),
+    ("store", Always, "audit-log audit-writes store-streams"),
     ("", Plaintext("--listen-client-urls --listen-client-http-urls"), "trusted-ca-file client-cert-auth"),
     ("", Plaintext("--listen-peer-urls --placement-endpoints"), PEER_TLS),
     ("", Plaintext(ALL_URLS), "tls-min-version tls-max-version cipher-suites"),

@@ -452,6 +452,7 @@ fn server_roles_warn_of_ignored_flags() {
     let from_file = format!("server --config-file {}", path.display());
     for (line, expected) in [
         ("store --audit-log a", "--audit-log has no effect on braid store"),
+        ("store --store-streams 2", "--store-streams has no effect on braid store"),
         ("placement --audit-log a --audit-writes", "--audit-writes has no effect on braid placement"),
         ("dev --client-cert-auth", "--client-cert-auth has no effect without an https:// URL in --listen-client-urls"),
         ("dev --client-cert-auth --listen-client-http-urls https://a:1", ""),

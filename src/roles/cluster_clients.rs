@@ -8,6 +8,7 @@ use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConf
 use braid_proto::id::ClusterId;
 use braid_proto::service::InProcessSequencer;
 use braid_store_client::RegionClient;
+use braid_store_client::stores::ConnectionPolicy;
 use braid_world::world;
 
 use crate::args::groups::ProcessArgs;
@@ -26,11 +27,28 @@ pub struct ClusterClients {
 }
 
 impl ClusterClients {
-    /// Connects to `cluster_id`. `member` is the sequencer of this process's placement member, if it has one.
+    /// Connects a process with a proxy to `cluster_id`. Its stores share the proxy's connections. `member` is the sequencer of this
+    /// process's placement member, if it has one.
     pub fn new(
         cluster_id: ClusterId,
         placement: Arc<PlacementClient>,
         member: Option<Arc<dyn InProcessSequencer>>,
+        args: &ProcessArgs,
+    ) -> Self {
+        let policy = ConnectionPolicy::Warm(threads::store_streams(args, threads::cores()));
+        Self::with_policy(cluster_id, placement, member, policy, args)
+    }
+
+    /// The same for a process that is only a store.
+    pub fn for_store(cluster_id: ClusterId, placement: Arc<PlacementClient>, args: &ProcessArgs) -> Self {
+        Self::with_policy(cluster_id, placement, None, ConnectionPolicy::OnDemand, args)
+    }
+
+    fn with_policy(
+        cluster_id: ClusterId,
+        placement: Arc<PlacementClient>,
+        member: Option<Arc<dyn InProcessSequencer>>,
+        policy: ConnectionPolicy,
         args: &ProcessArgs,
     ) -> Self {
         placement.set_cluster_id(cluster_id);
@@ -39,11 +57,10 @@ impl ClusterClients {
             Arc::clone(&placement),
             member,
         );
-        let streams = threads::store_streams(args, threads::cores());
         let bytes = args.request_memory_bytes.unwrap_or_else(budgets::request_memory);
         let budget = MemoryBudget::new(usize::try_from(bytes).unwrap_or(usize::MAX));
         tokio::spawn(show(budget.clone()));
-        let regions = RegionClient::with_streams(cluster_id, Arc::clone(&placement), streams, budget);
+        let regions = RegionClient::with_policy(cluster_id, Arc::clone(&placement), policy, budget);
         Self { placement, numbers, regions }
     }
 }

@@ -84,7 +84,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         tokio::spawn(store_addresses::persist_changes(Arc::from(folder.path()), fabric.addresses.clone()));
     let saving =
         tokio::spawn(saved_endpoints::persist_changes(Arc::from(folder.path()), chosen_port, Arc::clone(&placement)));
-    let links = ClusterClients::new(registered.cluster_id, Arc::clone(&placement), None, &args.process);
+    let links = ClusterClients::for_store(registered.cluster_id, Arc::clone(&placement), &args.process);
     let deferred = DeferredStore::default();
     let mut peers = PeerPort::serve(&fabric, ports, deferred.add_to(fabric.routes()), &process);
     let dir = folder.subdir(STORE)?;

@@ -1,7 +1,7 @@
 //! Makes every connection between braid's processes, and knows whether each peer answers (rules P1 to P4).
 //!
 //! ```text
-//!   PoolPeer: one per address ┬─ its name, which is looked up apart from connecting (`resolver`)
+//!   PoolPeer: one per address ┬─ its name, which is looked up apart from connecting ([`PeerName`])
 //!                             ├─ one connection that calls share, and one for each stream that carries much ([`PeerChannel`])
 //!                             └─ its state, and its clock
 //! ```
@@ -21,6 +21,7 @@ use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use braid_proto::election_timing::plus_round_trips;
+use braid_proto::service::BoxFuture;
 use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use hyper_util::rt::TokioIo;
@@ -63,9 +64,11 @@ pub const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// A runtime, the address of one of its peers, and that of the member through which the peer is called.
 type PoolKey = (runtime::Id, String, Option<String>);
+type NameKey = (runtime::Id, String);
 
 /// A process has one runtime, and so has each computer of a simulation.
 static PEERS: LazyLock<Mutex<HashMap<PoolKey, Weak<PoolPeerInner>>>> = LazyLock::new(Mutex::default);
+static NAMES: LazyLock<Mutex<HashMap<NameKey, Weak<NameResolver>>>> = LazyLock::new(Mutex::default);
 
 /// What is known of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +86,7 @@ pub enum PeerHealth {
 pub struct PoolPeer(Arc<PoolPeerInner>);
 
 struct PoolPeerInner {
-    name: Arc<NameResolver>,
+    name: PeerName,
     /// The placement member that passes calls on to it (rule V3).
     via: Option<PoolPeer>,
     channel: Mutex<Option<Channel>>,
@@ -114,7 +117,7 @@ impl PoolPeer {
             return Self(known);
         }
         let shared = Arc::new(PoolPeerInner {
-            name: Arc::new(NameResolver::new(address)),
+            name: PeerName::of(address),
             via,
             channel: Mutex::default(),
             state: watch::Sender::new(PeerHealth::Responsive),
@@ -134,18 +137,19 @@ impl PoolPeer {
     #[must_use]
     pub fn own(address: &str, listens: Vec<SocketAddr>) -> Self {
         let peer = Self::at(address);
-        peer.0.name.fix(listens);
+        peer.0.name.0.fix(listens);
         peer
     }
 
     pub fn address(&self) -> &str {
-        &self.0.name.address
+        &self.0.name.0.address
     }
 
     /// For calls on the shared connection, which is made when it is needed.
     pub fn link(&self) -> PeerChannel {
         let dialled = self.dialled();
-        let connect = || dialled.endpoint(CALL_WINDOW_BYTES).connect_with_connector_lazy(dialled.connector());
+        let name = &dialled.0.name;
+        let connect = || name.endpoint(CALL_WINDOW_BYTES).connect_with_connector_lazy(name.connector());
         let channel = dialled.0.channel.lock().get_or_insert_with(connect).clone();
         PeerChannel::new(self.clone(), channel, true)
     }
@@ -154,11 +158,9 @@ impl PoolPeer {
     ///
     /// # Errors
     /// If the peer cannot be reached in time.
-    pub fn connect(&self) -> braid_proto::service::BoxFuture<Result<PeerChannel, Error>> {
-        let (peer, dialled) = (self.clone(), self.dialled());
-        let (endpoint, connector) = (dialled.endpoint(STREAM_WINDOW_BYTES), dialled.connector());
-        // Boxed, so that HTTP/2 is compiled here and not in every crate that awaits it.
-        Box::pin(async move { Ok(PeerChannel::new(peer, endpoint.connect_with_connector(connector).await?, false)) })
+    pub fn connect(&self) -> BoxFuture<Result<PeerChannel, Error>> {
+        let (peer, connecting) = (self.clone(), self.dialled().0.name.connect());
+        Box::pin(async move { Ok(PeerChannel::new(peer, connecting.await?, false)) })
     }
 
     /// Somebody else has answered on the shared connection: later calls get a new one.
@@ -247,10 +249,44 @@ impl PoolPeer {
     fn dialled(&self) -> &Self {
         self.0.via.as_ref().unwrap_or(self)
     }
+}
+
+/// The name of another process. While it is held, the last answer about it is kept (rule P3). Unlike a [`PoolPeer`], it has no task and
+/// no shared connection, and is not probed.
+pub struct PeerName(Arc<NameResolver>);
+
+impl PeerName {
+    /// The name in `address` ("host:port").
+    pub fn of(address: &str) -> Self {
+        let key = (Handle::current().id(), address.to_owned());
+        let mut names = NAMES.lock();
+        if let Some(known) = names.get(&key).and_then(Weak::upgrade) {
+            return Self(known);
+        }
+        let name = Arc::new(NameResolver::new(address));
+        names.retain(|_, name| name.strong_count() > 0);
+        names.insert(key, Arc::downgrade(&name));
+        Self(name)
+    }
+
+    /// Looks it up in the background if it has no answer yet, so that it can be dialled while DNS is down.
+    pub fn prefetch(&self) {
+        self.0.prefetch();
+    }
+
+    /// Like [`PoolPeer::connect`], for a stream that needs neither the peer's state nor its clock.
+    ///
+    /// # Errors
+    /// If the peer cannot be reached in time.
+    pub fn connect(&self) -> BoxFuture<Result<Channel, Error>> {
+        let (endpoint, connector) = (self.endpoint(STREAM_WINDOW_BYTES), self.connector());
+        // Boxed, so that HTTP/2 is compiled here and not in every crate that awaits it.
+        Box::pin(async move { endpoint.connect_with_connector(connector).await })
+    }
 
     fn endpoint(&self, window_bytes: u32) -> Endpoint {
         // If it is not an address, the look-up says so.
-        let endpoint = Endpoint::from_shared(format!("http://{}", self.address()))
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.0.address))
             .unwrap_or_else(|_| Endpoint::from_static("http://invalid"))
             .max_frame_size(FRAME_BYTES_MAX)
             .initial_stream_window_size(window_bytes)
@@ -265,7 +301,7 @@ impl PoolPeer {
     fn connector(
         &self,
     ) -> impl Service<Uri, Response = resolver::BoxedConnection, Error = io::Error, Future: Send> + Send + use<> {
-        let name = Arc::clone(&self.0.name);
+        let name = Arc::clone(&self.0);
         service_fn(move |uri| {
             let dialling = Arc::clone(&name).dial(uri, PING + plus_round_trips(PING_TIMEOUT));
             async move { dialling.await.map(TokioIo::new) }

@@ -46,7 +46,7 @@ use crate::read_revision::no_leader;
 use crate::retry::{self, RetryClass, RetryDecision, RouteUpdate};
 use crate::route_table::{PROBE_INTERVAL, Route};
 use crate::router::{RouteError, Router};
-use crate::stores::{PendingStoreResponse, StoreClients};
+use crate::stores::{ConnectionPolicy, PendingStoreResponse, StoreClients};
 use crate::trace::{self, RequestPhase};
 
 mod hedge;
@@ -120,19 +120,19 @@ struct RetryPlan {
 }
 
 impl RegionClient {
-    /// The regions of `cluster_id`, found through `placement`, with two streams to each store and the default budget.
+    /// The regions of `cluster_id`, found through `placement`, with two warm streams to each store and the default budget.
     pub fn connect(cluster_id: ClusterId, placement: Arc<PlacementClient>) -> Arc<Self> {
-        Self::with_streams(cluster_id, placement, 2, MemoryBudget::default())
+        Self::with_policy(cluster_id, placement, ConnectionPolicy::Warm(2), MemoryBudget::default())
     }
 
-    /// The same with another number of streams, and the budget of the process.
-    pub fn with_streams(
+    /// The same with the policy and the budget of the process.
+    pub fn with_policy(
         cluster_id: ClusterId,
         placement: Arc<PlacementClient>,
-        streams: usize,
+        policy: ConnectionPolicy,
         budget: MemoryBudget,
     ) -> Arc<Self> {
-        let stores = Arc::new(StoreClients::new(cluster_id, Arc::clone(placement.relay_routes()), streams, budget));
+        let stores = Arc::new(StoreClients::new(cluster_id, Arc::clone(placement.relay_routes()), policy, budget));
         let router = Router::new(placement, Arc::clone(&stores));
         let stalled = Semaphore::new(STALLED_MAX);
         Arc::new_cyclic(|me| Self { me: Weak::clone(me), router, stores, stalled })

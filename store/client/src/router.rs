@@ -174,7 +174,7 @@ impl Router {
         }
         self.stores.learn(&answer.stores);
         let peers = answer.routes.iter().flat_map(|route| &route.region).flat_map(|region| &region.peers);
-        self.stores.connect(peers.map(|peer| StoreId(peer.store_id)));
+        self.stores.prepare(peers.map(|peer| StoreId(peer.store_id)));
         self.stores_version.store(answer.stores_version, Ordering::Relaxed);
         let mut regions = answer.routes.iter().filter_map(|route| route.region.as_ref());
         let first = regions.next().ok_or(RouteError::Gap)?;
@@ -210,13 +210,14 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+    use crate::stores::ConnectionPolicy;
 
     #[tokio::test]
     async fn a_region_that_a_store_sends_ends_the_wait_for_placement() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let placement = Arc::new(PlacementClient::new(vec![silent.local_addr().unwrap().to_string()]));
-        let router =
-            Router::new(placement, Arc::new(StoreClients::new(ClusterId(1), Arc::default(), 1, Default::default())));
+        let stores = StoreClients::new(ClusterId(1), Arc::default(), ConnectionPolicy::OnDemand, Default::default());
+        let router = Router::new(placement, Arc::new(stores));
         let mut finding = Box::pin(router.find(b"key", Instant::now() + Duration::from_secs(60)));
         assert!(finding.as_mut().now_or_never().is_none());
         router.learn(vec![Region { id: 7, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), ..Region::default() }]);

@@ -1,6 +1,7 @@
-//! Calls to the cluster's stores: directly if they run in this process, otherwise over a few connections for each.
+//! Calls to the cluster's stores: directly if they run in this process, otherwise as the [`ConnectionPolicy`] says.
 
 pub mod connection;
+mod demand;
 pub mod outbox;
 pub mod remote;
 
@@ -26,11 +27,20 @@ use tokio::time::Instant;
 use outbox::IncomingResponse;
 use remote::RemoteStore;
 
+/// How a process connects to stores in other processes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectionPolicy {
+    /// For a process with a proxy, whose clients must not wait for a handshake: this many connections to each store, made as soon as a
+    /// route names it, and kept.
+    Warm(usize),
+    /// For a store without a proxy, which has nothing to do with most others: one connection, made for a request and closed when idle.
+    OnDemand,
+}
+
 /// Every store that this process can reach.
 pub struct StoreClients {
     cluster_id: ClusterId,
-    /// Connections to each store in another process.
-    streams: usize,
+    policy: ConnectionPolicy,
     /// The ways around broken links.
     pub relays: Arc<RelayRoutes>,
     /// Pays for the answers of stores in other processes.
@@ -42,8 +52,13 @@ pub struct StoreClients {
 
 impl StoreClients {
     /// Starts without stores. Those of this process are added, the others are learned from placement.
-    pub fn new(cluster_id: ClusterId, detours: Arc<RelayRoutes>, streams: usize, budget: MemoryBudget) -> Self {
-        Self { cluster_id, streams, relays: detours, budget, local: RwLock::default(), remote: RwLock::default() }
+    pub fn new(
+        cluster_id: ClusterId,
+        detours: Arc<RelayRoutes>,
+        policy: ConnectionPolicy,
+        budget: MemoryBudget,
+    ) -> Self {
+        Self { cluster_id, policy, relays: detours, budget, local: RwLock::default(), remote: RwLock::default() }
     }
 
     /// From now on, `store` is called directly, because it runs in this process.
@@ -106,13 +121,13 @@ impl StoreClients {
         self.remote.read().get(&store).map(|remote| PendingStoreResponse::Remote(remote.call(request)))
     }
 
-    /// Connects to the stores of routes: by the first request, DNS may be down or a certificate may have expired.
-    pub fn connect(&self, stores: impl Iterator<Item = StoreId>) {
+    /// Prepares for requests to the stores of routes ([`RemoteStore::prepare`]).
+    pub fn prepare(&self, stores: impl Iterator<Item = StoreId>) {
         let remotes = self.remote.read();
         stores
             .filter(|store| !self.is_local(*store))
             .filter_map(|store| remotes.get(&store))
-            .for_each(RemoteStore::connect);
+            .for_each(RemoteStore::prepare);
     }
 
     /// Learns the addresses of stores. A store with a new address gets a new connection. Known stores that are not in the list are kept,
@@ -130,7 +145,7 @@ impl StoreClients {
                 tracing::debug!(store = %id, address, "resolved store address");
                 remotes.insert(
                     id,
-                    RemoteStore::new(self.cluster_id, id, address, &self.relays, self.streams, &self.budget),
+                    RemoteStore::new(self.cluster_id, id, address, &self.relays, self.policy, &self.budget),
                 );
             }
         }

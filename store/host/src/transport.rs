@@ -15,6 +15,7 @@
 //! 4. Snapshots have their own connections, so that they never delay heartbeats.
 //! 5. For each host that frames are sent to, it is recorded whether it is reached and heard (`reachability`). So both sides notice if the
 //!    connection between two hosts is broken.
+//! 6. A lane without frames for a minute is closed, because its hosts no longer share a region. The next frame opens another.
 //!
 //! Deliberately absent: retries of frames, knowledge of raft beyond "the data of a snapshot message is a manifest".
 

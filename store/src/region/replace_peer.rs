@@ -288,8 +288,15 @@ async fn route_of(cluster: &RegionClient, known: &Region, timeouts: Timeouts) ->
 
 async fn request_change(address: Option<String>, request: ChangePeersRequest) -> Result<ChangePeersResponse, String> {
     let address = address.ok_or("its address is not known")?;
-    let link = pool::PoolPeer::at(&address).link().until(Instant::now() + CHANGE_TIMEOUT);
-    let answer = timeout(CHANGE_TIMEOUT, RegionStoreClient::new(link).change_peers(request)).await;
+    let (peer, deadline) = (pool::PoolPeer::at(&address), Instant::now() + CHANGE_TIMEOUT);
+    let change = async {
+        // The deadline is stated on the leader's clock, which only an answer tells (rule P4).
+        if peer.clock().is_none() && !peer.link().responds().await {
+            return Err(tonic::Status::unavailable(format!("no response from {address}")));
+        }
+        RegionStoreClient::new(peer.link().until(deadline)).change_peers(request).await
+    };
+    let answer = timeout(CHANGE_TIMEOUT, change).await;
     let answer = answer.map_err(|_| "timed out waiting for a response".to_owned())?;
     answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
 }

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::Request;
+use braid_common::budget::MemoryBudget;
 use braid_common::pool::PoolPeer;
 use braid_host::memory_disk::MemoryDisk;
 use braid_member::cluster::{InitialCluster, Membership};
@@ -31,6 +32,7 @@ use braid_proxy::port::serve::{CANCELLED_MAX, STRAY_FRAMES_MAX};
 use braid_proxy::{Proxy, ProxyConfig};
 use braid_store::{SpaceLimits, Store, StoreConfig};
 use braid_store_client::RegionClient;
+use braid_store_client::stores::ConnectionPolicy;
 use braid_world::{durable, world};
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -207,7 +209,8 @@ impl SimMachine {
         let _generation = is_store.then(|| generation::follow(&folder, &fabric.generations)).transpose()?;
         let sequencer = member.as_ref().map(|member| self.sequencer(member.revision_service()));
         let numbers = RevisionClient::start(drawn, Arc::clone(&client), sequencer);
-        let regions = RegionClient::connect(cluster, Arc::clone(&client));
+        let policy = if self.has_proxy() { ConnectionPolicy::Warm(2) } else { ConnectionPolicy::OnDemand };
+        let regions = RegionClient::with_policy(cluster, Arc::clone(&client), policy, MemoryBudget::default());
         let mut store = None;
         if let Some(registered) = registered {
             if self.scenario == Some(FaultScenario::Handover) {

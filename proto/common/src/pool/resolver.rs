@@ -47,6 +47,16 @@ impl NameResolver {
         self.known.send_replace(ResolverCache { answer: Ok(addresses), asked: None, is_fixed: true });
     }
 
+    /// Starts a look-up if there has never been an answer.
+    pub(super) fn prefetch(self: &Arc<Self>) {
+        self.known.send_if_modified(|known| {
+            if known.answer.is_err() {
+                self.maybe_look_up(known, Instant::now());
+            }
+            false
+        });
+    }
+
     /// Connects. The connection breaks when bytes stay `undelivered` for so long.
     pub(super) async fn dial(
         self: Arc<Self>,
@@ -65,10 +75,7 @@ impl NameResolver {
     async fn addresses(self: &Arc<Self>) -> io::Result<Vec<SocketAddr>> {
         let mut until = Instant::now();
         self.known.send_if_modified(|known| {
-            if !known.is_fixed && known.asked.is_none() {
-                known.asked = Some(until);
-                tokio::spawn(Arc::clone(self).look_up());
-            }
+            self.maybe_look_up(known, until);
             until = known
                 .asked
                 .filter(|_| known.answer.is_ok())
@@ -77,6 +84,13 @@ impl NameResolver {
         });
         _ = timeout_at(until, self.known.subscribe().wait_for(|known| known.asked.is_none())).await;
         self.known.borrow().answer.clone().map_err(io::Error::other)
+    }
+
+    fn maybe_look_up(self: &Arc<Self>, known: &mut ResolverCache, now: Instant) {
+        if !known.is_fixed && known.asked.is_none() {
+            known.asked = Some(now);
+            tokio::spawn(Arc::clone(self).look_up());
+        }
     }
 
     /// A failure changes no answer: the resolver does not tell a name that is gone from a name server that is.

@@ -207,6 +207,21 @@ async fn a_peer_that_nobody_needs_is_forgotten() {
     assert_eq!((known.strong_count(), net.dialled.borrow().len()), (0, 0));
 }
 
+#[tokio::test(start_paused = true)]
+async fn held_name_needs_no_connection_and_outlasts_dns_outage() {
+    let (net, name) = (Net::begin(), PeerName::of("db:1"));
+    for _ in 0..2 {
+        name.prefetch();
+        sleep(SECOND).await;
+    }
+    assert_eq!((net.look_ups.get(), net.dialled.borrow().len()), (1, 0));
+    net.dns.set((None, Duration::ZERO));
+    let _stream = name.connect().await.expect("the last answer is dialled");
+    sleep(PROBE_EVERY * (UNUSED_MAX + 2)).await;
+    assert_eq!(*net.dialled.borrow(), [1], "a stream alone leads to no probes");
+    assert_eq!(call(PoolPeer::at("db:1").link()).await, Some(Code::Ok));
+}
+
 #[test]
 fn pauses_grow_until_a_connection_has_stood_for_a_while() {
     let mut pause = ReconnectBackoff::default();

@@ -384,6 +384,18 @@ impl RequestOutbox {
         self.end_connection(OutboxGate::Waiting, u64::MAX);
     }
 
+    /// Ends the connection, unless a request is in progress. Later requests wait for the next one. Returns whether it did.
+    pub fn end_if_idle(&self) -> bool {
+        let mut state = self.state.lock();
+        if !(state.waiting.is_empty() && state.sent.is_empty()) {
+            return false;
+        }
+        state.gate = OutboxGate::Waiting;
+        state.ended += 1;
+        wake_writer(state);
+        true
+    }
+
     fn end_connection(&self, gate: OutboxGate, last_begun_id: u64) {
         let mut state = self.state.lock();
         state.gate = gate;

@@ -13,6 +13,8 @@
 //! 6. A store that is unresponsive or cannot be reached may get a [detour](RelayRoutes). The connection follows when that begins or ends,
 //!    without a pause.
 //! 7. A store that shuts down says [which requests it has not begun](connection::drained), so that writes can go to another one.
+//! 8. The task ends when the connection is no longer needed, and the next request starts another. A connection with a request in progress
+//!    is never closed for that reason, and a request that comes later waits for the next connection.
 
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,7 +24,7 @@ use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
 use braid_common::chunked_response;
-use braid_common::pool::{Callee, MUTE, POLL_INTERVAL, PoolPeer, ReconnectBackoff};
+use braid_common::pool::{Callee, MUTE, POLL_INTERVAL, PeerName, PoolPeer, ReconnectBackoff};
 use braid_placement_client::RelayRoutes;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, RegionId, StoreId};
@@ -34,12 +36,14 @@ use braid_world::world;
 use futures::Stream;
 use parking_lot::Mutex;
 use tokio::sync::oneshot::{self, error::RecvError};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
 use super::connection::{self, StoreStreamError};
+use super::demand::Demand;
 use super::outbox::{FrameContents, IncomingResponse, RequestOutbox};
-use super::{error_of, lost, refusal_of};
+use super::{ConnectionPolicy, error_of, lost, refusal_of};
 use crate::region_health::OutageTracker;
 
 /// How long requests wait for an attempt to connect.
@@ -50,8 +54,14 @@ const RECONNECT_WAIT_MAX: Duration = Duration::from_millis(40);
 const DRAIN: Duration = Duration::from_millis(200);
 /// Pause between two attempts to leave a way that works.
 const DRAIN_BACKOFF: Backoff = Backoff::new(DRAIN.saturating_mul(10), Duration::from_secs(60));
-/// After a pause this long between two attempts to connect, only a request leads to the next: the store may have been removed.
+/// The longest pause between two attempts to connect while there is nothing to send.
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A connection that is made on demand is closed after this long without a request.
+pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
+/// A warm connection that cannot be made is given up after this long without a request: the store may have been removed.
+const REDIAL_MAX: Duration = Duration::from_secs(150);
+/// Pause between two checks of these limits.
+pub(super) const IDLE_CHECK: Duration = Duration::from_secs(5);
 /// So many reads in a row take the same connection, so that they still share frames.
 const READS_IN_A_ROW: usize = 32;
 /// How long a store's report of saturation holds if no further frame arrives.
@@ -63,12 +73,14 @@ pub struct RemoteStore {
     connections: Vec<StoreConnection>,
     health: Arc<OutageTracker>,
     reads: AtomicUsize,
+    /// Keeps the store's last DNS answer while there is no connection.
+    name: OnceLock<PeerName>,
 }
 
 struct StoreConnection {
     shared: Arc<StoreConnectionState>,
-    /// Set once the task is started. Dropping it stops the task.
-    alive: OnceLock<oneshot::Sender<()>>,
+    /// Dropping it stops the task.
+    alive: watch::Sender<()>,
 }
 
 struct StoreConnectionState {
@@ -76,6 +88,10 @@ struct StoreConnectionState {
     store_id: StoreId,
     address: String,
     outbox: RequestOutbox,
+    is_warm: bool,
+    demand: Demand,
+    /// Why the last attempt to connect has failed; empty: it has not. Each reason is logged once, because a store may be down for days.
+    failure: Mutex<String>,
     relays: Arc<RelayRoutes>,
     /// What the last frame on any connection reported, and when that expires.
     saturation: Arc<Mutex<Option<(Saturation, Instant)>>>,
@@ -88,10 +104,14 @@ impl RemoteStore {
         store_id: StoreId,
         address: &str,
         detours: &Arc<RelayRoutes>,
-        streams: usize,
+        policy: ConnectionPolicy,
         budget: &MemoryBudget,
     ) -> Self {
         let (health, saturation) = (Arc::new(OutageTracker::default()), Arc::default());
+        let (streams, is_warm) = match policy {
+            ConnectionPolicy::Warm(streams) => (streams.max(1), true),
+            ConnectionPolicy::OnDemand => (1, false),
+        };
         let connection = |_| {
             let (outbox, detours) = (RequestOutbox::new(Arc::clone(&health), budget.clone()), Arc::clone(detours));
             let shared = Arc::new(StoreConnectionState {
@@ -99,18 +119,22 @@ impl RemoteStore {
                 store_id,
                 address: address.to_owned(),
                 outbox,
+                is_warm,
+                demand: Demand::default(),
+                failure: Mutex::default(),
                 relays: detours,
                 saturation: Arc::clone(&saturation),
             });
-            StoreConnection { shared, alive: OnceLock::new() }
+            StoreConnection { shared, alive: watch::Sender::new(()) }
         };
-        let connections = (0..streams.max(1)).map(connection).collect();
-        Self { connections, health, reads: AtomicUsize::new(0) }
+        let connections = (0..streams).map(connection).collect();
+        Self { connections, health, reads: AtomicUsize::new(0), name: OnceLock::new() }
     }
 
-    /// Connects without waiting for a request.
-    pub fn connect(&self) {
-        self.connections.iter().for_each(StoreConnection::start_once);
+    /// Looks up its name and makes warm connections: by the first request, DNS may be down or a certificate may have expired.
+    pub fn prepare(&self) {
+        self.name().prefetch();
+        self.connections.iter().filter(|it| it.shared.is_warm).for_each(|it| self.record_use(it));
     }
 
     pub fn address(&self) -> &str {
@@ -137,8 +161,22 @@ impl RemoteStore {
     /// Sends a request. Its answer arrives at the receiver.
     pub fn call(&self, request: RegionRequest) -> oneshot::Receiver<IncomingResponse> {
         let connection = &self.connections[self.choose(&request)];
-        connection.start_once();
-        connection.shared.outbox.push(request)
+        // In this order, a task that stops either finds the request or has stopped before the use is recorded.
+        let answer = connection.shared.outbox.push(request);
+        self.record_use(connection);
+        answer
+    }
+
+    fn record_use(&self, connection: &StoreConnection) {
+        if connection.shared.demand.record_use() {
+            // The name outlives the task.
+            self.name();
+            connection.start();
+        }
+    }
+
+    fn name(&self) -> &PeerName {
+        self.name.get_or_init(|| PeerName::of(self.address()))
     }
 
     /// Reads take turns, because a region serves many at once. Its other requests need its lock, and stay in order on one connection.
@@ -165,21 +203,15 @@ impl RemoteStore {
 }
 
 impl StoreConnection {
-    fn start_once(&self) {
-        self.alive.get_or_init(|| self.start());
-    }
-
-    fn start(&self) -> oneshot::Sender<()> {
-        let (shared, (alive, dropped)) = (Arc::clone(&self.shared), oneshot::channel());
+    fn start(&self) {
+        let (shared, mut alive) = (Arc::clone(&self.shared), self.alive.subscribe());
         tokio::spawn(async move {
             tokio::select! {
                 biased;
-                () = shared.run() => {}
-                _ = dropped => {}
+                () = shared.run_while_needed() => {}
+                _ = alive.changed() => shared.outbox.close(),
             }
-            shared.outbox.close();
         });
-        alive
     }
 }
 
@@ -209,15 +241,41 @@ pub async fn complete_response(mut answer: Result<IncomingResponse, RecvError>) 
 }
 
 impl StoreConnectionState {
+    async fn run_while_needed(self: &Arc<Self>) {
+        loop {
+            tokio::select! {
+                biased;
+                () = self.run() => {}
+                () = self.end_when_idle() => {}
+            }
+            if self.demand.try_stop() {
+                tracing::debug!(store = %self.store_id, address = self.address, "closed an idle connection to a store");
+                return;
+            }
+        }
+    }
+
+    /// Ends the connection once it is no longer needed. A warm one is needed for as long as it can be made.
+    async fn end_when_idle(&self) {
+        let limit = if self.is_warm { REDIAL_MAX } else { IDLE_MAX };
+        let mut idle = Duration::ZERO;
+        while idle < limit || !self.outbox.end_if_idle() {
+            sleep(IDLE_CHECK).await;
+            let is_needed = self.demand.take_used() || (self.is_warm && self.failure.lock().is_empty());
+            idle = if is_needed { Duration::ZERO } else { idle + IDLE_CHECK };
+        }
+    }
+
+    /// Keeps a connection until this is dropped.
     async fn run(self: &Arc<Self>) {
-        let mut pause = ReconnectBackoff::default();
-        // Why it could not be reached. This is logged only once, because a store may be down for days.
-        let mut logged = String::new();
-        let (mut idle, mut wait_max) = (Duration::ZERO, CONNECT_WAIT_MAX);
+        let (mut pause, mut idle) = (ReconnectBackoff::default(), Duration::ZERO);
+        // Clients do not wait long for a store that was down. Requests of stores have time for a handshake, however long ago that was.
+        let was_down = self.is_warm && !self.failure.lock().is_empty();
+        let mut wait_max = if was_down { RECONNECT_WAIT_MAX } else { CONNECT_WAIT_MAX };
         loop {
             let mut is_needed =
                 timeout(idle, std::future::poll_fn(|context| self.outbox.poll_waiting(context))).await.is_ok();
-            idle = if idle < IDLE_PAUSE_MAX { (idle * 2).max(CONNECT_WAIT_MAX) } else { Duration::MAX };
+            idle = (idle * 2).clamp(CONNECT_WAIT_MAX, IDLE_PAUSE_MAX);
             let mut stood = Duration::ZERO;
             let via = self.relays.via(&self.address);
             let via = via.as_deref();
@@ -229,7 +287,7 @@ impl StoreConnectionState {
             };
             let end = match connected {
                 Ok(answers) => {
-                    logged.clear();
+                    self.failure.lock().clear();
                     let begun = Instant::now();
                     let end = tokio::select! {
                         // Answers that have arrived are read first. Only then can the store count as unresponsive.
@@ -245,9 +303,9 @@ impl StoreConnectionState {
                 Err(end) => {
                     self.relays.report_unreachable(&self.address);
                     let why = end.to_string();
-                    if why != logged {
+                    let before = std::mem::replace(&mut *self.failure.lock(), why.clone());
+                    if why != before {
                         tracing::info!(store = %self.store_id, address = self.address, why, "cannot reach a store");
-                        logged = why;
                     }
                     end
                 }
@@ -409,7 +467,8 @@ mod tests {
 
     #[test]
     fn requests_use_all_connections_until_one_finds_the_store_silent() {
-        let remote = RemoteStore::new(ClusterId(1), StoreId(1), "", &Arc::default(), 2, &MemoryBudget::default());
+        let policy = ConnectionPolicy::Warm(2);
+        let remote = RemoteStore::new(ClusterId(1), StoreId(1), "", &Arc::default(), policy, &MemoryBudget::default());
         let of_region = |region_id| remote.choose(&RegionRequest { region_id, ..RegionRequest::default() });
         assert_eq!([1, 2, 1, 2].map(of_region), [1, 0, 1, 0]);
         let read =
@@ -434,6 +493,9 @@ mod tests {
             store_id,
             address,
             outbox: RequestOutbox::default(),
+            is_warm: false,
+            demand: Demand::default(),
+            failure: Mutex::default(),
             relays: Arc::default(),
             saturation: Arc::default(),
         };
@@ -442,6 +504,25 @@ mod tests {
         let sent = shared.outbox.poll_frame(0, &mut Context::from_waker(Waker::noop()));
         assert!(matches!(sent, Poll::Ready(Some(_))));
         (shared, answer)
+    }
+
+    #[test]
+    fn idle_close_spares_requests_in_progress_and_keeps_later_ones() {
+        let (StoreConnectionState { outbox, .. }, _answer) = asked();
+        let frame = |connection| outbox.poll_frame(connection, &mut Context::from_waker(Waker::noop()));
+        let answer = |id| outbox.on_responses(vec![TaggedResponse { id, ..TaggedResponse::default() }]);
+        assert!(!outbox.end_if_idle(), "a request was sent");
+        answer(1);
+        let _waiting = outbox.push(RegionRequest::default());
+        assert!(!outbox.end_if_idle(), "a request waits");
+        assert!(frame(0).is_ready());
+        answer(2);
+        assert!(outbox.end_if_idle());
+        let mut later = outbox.push(RegionRequest::default());
+        assert_eq!(frame(0), Poll::Ready(None));
+        outbox.open();
+        assert!(matches!(frame(1), Poll::Ready(Some(frame)) if frame.requests.len() == 1));
+        assert!(matches!(later.try_recv(), Err(oneshot::error::TryRecvError::Empty)), "it was not rejected");
     }
 
     #[tokio::test(start_paused = true)]

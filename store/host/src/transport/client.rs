@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Domain, RaftFrame};
@@ -9,13 +10,21 @@ use metrics::counter;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::debug;
 
 use super::connection::{RaftConnection, RaftConnectionKey};
+use super::reachability::HostLink;
 use super::send_snapshot::{ReportOnce, SendSnapshot};
-use super::{AddressBook, LocalRegistry};
+use super::{AddressBook, LocalRegistry, name};
 use crate::low_priority::in_background;
 use crate::metrics::SendMetrics;
 use crate::{SnapshotStream, Transport};
+
+/// A lane is closed after this long without a frame. Hosts that share a region send each other several a second.
+pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
+
+type Lanes = RwLock<BTreeMap<RaftConnectionKey, Arc<RaftConnection>>>;
 
 /// The [`Transport`] of a process: directly to hosts of the same process, over gRPC to all others.
 ///
@@ -25,7 +34,7 @@ pub struct GrpcTransport {
     cluster: ClusterId,
     book: AddressBook,
     local: LocalRegistry,
-    connections: RwLock<BTreeMap<RaftConnectionKey, Arc<RaftConnection>>>,
+    connections: Arc<Lanes>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -33,21 +42,49 @@ impl GrpcTransport {
     /// A transport of cluster `cluster` whose tasks run on `runtime`. It looks for hosts in `local` first, then in `book`.
     pub fn new(runtime: Handle, cluster: ClusterId, book: AddressBook, local: LocalRegistry) -> Self {
         book.follow(local.links());
-        GrpcTransport { runtime, cluster, book, local, connections: RwLock::default(), tasks: Mutex::default() }
+        GrpcTransport { runtime, cluster, book, local, connections: Arc::default(), tasks: Mutex::default() }
     }
 
-    fn connection(&self, key: RaftConnectionKey) -> Option<Arc<RaftConnection>> {
+    /// Queues `frame` in its lane, which is opened if there is none. The lanes stay locked meanwhile, so that it is not closed as idle.
+    /// `None`: the host's address is unknown.
+    fn send_in_lane(&self, key: RaftConnectionKey, frame: RaftFrame) -> Option<bool> {
         if let Some(lane) = self.connections.read().get(&key) {
-            return Some(Arc::clone(lane));
+            return Some(lane.send(frame));
         }
         self.book.get(key.domain, key.to)?;
-        let mut lanes = self.connections.write();
-        let lane = lanes.entry(key).or_insert_with(|| {
-            let lane = Arc::new(RaftConnection::new(key, self.cluster, self.local.links().of(key)));
-            self.tasks.lock().spawn_on(Arc::clone(&lane).run(self.book.clone()), &self.runtime);
-            lane
-        });
-        Some(Arc::clone(lane))
+        Some(self.connections.write().entry(key).or_insert_with(|| self.open_lane(key)).send(frame))
+    }
+
+    fn open_lane(&self, key: RaftConnectionKey) -> Arc<RaftConnection> {
+        let link = self.local.links().of(key);
+        let lane = Arc::new(RaftConnection::new(key, self.cluster, Arc::clone(&link)));
+        let running = Arc::clone(&lane).run(self.book.clone());
+        let removed = remove_when_idle(Arc::clone(&self.connections), key, link);
+        let mut tasks = self.tasks.lock();
+        while tasks.try_join_next().is_some() {}
+        let task = async move {
+            tokio::select! {
+                biased;
+                () = running => {}
+                () = removed => {}
+            }
+        };
+        tasks.spawn_on(task, &self.runtime);
+        lane
+    }
+}
+
+/// Removes the lane of `key` once nothing has been sent for [`IDLE_MAX`].
+async fn remove_when_idle(lanes: Arc<Lanes>, key: RaftConnectionKey, link: Arc<HostLink>) {
+    loop {
+        sleep(IDLE_MAX.saturating_sub(link.idle_for())).await;
+        let mut lanes = lanes.write();
+        if link.idle_for() >= IDLE_MAX {
+            lanes.remove(&key);
+            link.end();
+            debug!(to = name(key.domain, key.to), "closed an idle connection");
+            return;
+        }
     }
 }
 
@@ -60,8 +97,8 @@ impl Transport for GrpcTransport {
             inbound.receive(frame);
             return true;
         }
-        let sent = match self.connection(key) {
-            Some(lane) => lane.send(frame),
+        let sent = match self.send_in_lane(key, frame) {
+            Some(is_queued) => is_queued,
             None => {
                 // The host's address is unknown, but the link is wanted all the same.
                 self.local.links().of(key).record_send_attempt();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use braid_common::pool::{PoolPeer, ReconnectBackoff, explain};
+use braid_common::pool::{PeerName, ReconnectBackoff, explain};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, RaftMessage, Support};
@@ -110,11 +110,14 @@ impl RaftConnection {
     pub(super) async fn run(self: Arc<Self>, book: AddressBook) {
         let RaftConnectionKey { domain, to, .. } = self.key;
         let (mut pause, mut has_failed) = (ReconnectBackoff::default(), false);
+        // Held between attempts, so that its last DNS answer is kept.
+        let mut held_name = None;
         while let Some(address) = book.get(domain, to) {
+            let peer = &*held_name.insert(PeerName::of(&address));
             let started = Instant::now();
             let failure = tokio::select! {
                 biased;
-                why = self.call(&address) => Some(why),
+                why = self.call(peer, &address) => Some(why),
                 () = book.moved(domain, to, &address) => None,
             };
             let has_stood = self.link.end();
@@ -136,8 +139,8 @@ impl RaftConnection {
     }
 
     /// Connects and serves one `Stream` call. Returns why it has ended.
-    async fn call(self: &Arc<Self>, address: &str) -> String {
-        let connected = PoolPeer::at(address).connect().await;
+    async fn call(self: &Arc<Self>, peer: &PeerName, address: &str) -> String {
+        let connected = peer.connect().await;
         self.is_unreachable.store(connected.is_err(), Ordering::Relaxed);
         let channel = match connected {
             Ok(channel) => channel,

@@ -85,6 +85,11 @@ impl HostLink {
         self.record_send_attempt_at(now());
     }
 
+    /// How long ago something was last to be sent.
+    pub(super) fn idle_for(&self) -> Duration {
+        Duration::from_millis(now().saturating_sub(self.wanted.load(Ordering::Relaxed)))
+    }
+
     pub(super) fn begin(&self) {
         self.open_since.store(now(), Ordering::Relaxed);
     }

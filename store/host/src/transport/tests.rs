@@ -1,6 +1,7 @@
 //! Transport between real servers on the loopback address.
 
 mod frames;
+mod idle;
 mod snapshots;
 
 use std::path::{Path, PathBuf};

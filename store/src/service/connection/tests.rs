@@ -15,6 +15,7 @@ use braid_proto::pb::{
 };
 use braid_proto::queue_limits::RESERVE_PER_REGION;
 use braid_proto::service::BoxFuture;
+use braid_store_client::stores::ConnectionPolicy::Warm;
 use braid_store_client::stores::connection::ACCEPTS_DRAIN_KEY;
 use braid_store_client::stores::remote::{RemoteStore, complete_response};
 use bytes::Bytes;
@@ -185,7 +186,7 @@ async fn a_large_answer_comes_and_small_ones_pass_it() {
         StoreId(1),
         &port().await,
         &Arc::default(),
-        1,
+        Warm(1),
         &MemoryBudget::default(),
     ));
     assert_eq!(count(call(&remote, values(0)).await), 0, "there is a connection");
@@ -208,7 +209,7 @@ async fn a_large_answer_comes_and_small_ones_pass_it() {
 #[tokio::test]
 async fn an_answer_that_nobody_waits_for_holds_up_nothing() {
     let remote =
-        RemoteStore::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &MemoryBudget::default());
+        RemoteStore::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), Warm(1), &MemoryBudget::default());
     for _ in 0..20 {
         // The small request follows the large one. Once it is answered, nobody waits for the large answer.
         let large = call(&remote, values(100));
@@ -230,7 +231,7 @@ async fn a_request_ends_at_the_store_when_its_caller_leaves() {
         StoreId(1),
         &port_of(Arc::new(Blocked(sender))).await,
         &Arc::default(),
-        1,
+        Warm(1),
         &MemoryBudget::default(),
     );
     let request = || RegionRequest { timeout_ms: u32::MAX, ..values(1) };
@@ -253,7 +254,7 @@ fn too_deep() -> RegionRequest {
 #[tokio::test]
 async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves() {
     let remote =
-        RemoteStore::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &MemoryBudget::default());
+        RemoteStore::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), Warm(1), &MemoryBudget::default());
     let response = timeout(LIMIT, call(&remote, too_deep())).await.expect("the connection ends");
     assert!(matches!(response.result, Some(region_response::Result::Refusal(_))), "{response:?}");
     let served = async {
@@ -329,9 +330,9 @@ async fn the_store_of_a_route_is_connected_before_its_first_request() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound").to_string();
     let stores =
-        braid_store_client::stores::StoreClients::new(ClusterId(1), Arc::default(), 1, MemoryBudget::default());
+        braid_store_client::stores::StoreClients::new(ClusterId(1), Arc::default(), Warm(1), MemoryBudget::default());
     stores.learn(&[braid_proto::pb::Store { id: 1, peer_addr: address, ..Default::default() }]);
-    stores.connect([braid_proto::id::StoreId(1)].into_iter());
+    stores.prepare([braid_proto::id::StoreId(1)].into_iter());
     timeout(LIMIT, listener.accept()).await.expect("it connects").expect("a connection");
 }
 
@@ -339,7 +340,8 @@ async fn the_store_of_a_route_is_connected_before_its_first_request() {
 async fn saturation_and_its_end_reach_the_proxy_with_responses() {
     let store = Arc::new(Contended::default());
     let address = port_of(Arc::<Contended>::clone(&store)).await;
-    let remote = RemoteStore::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &MemoryBudget::default());
+    let remote =
+        RemoteStore::new(ClusterId(1), StoreId(1), &address, &Arc::default(), Warm(1), &MemoryBudget::default());
     let saturated = Saturation { writes: true, ..Saturation::default() };
     *store.0.lock() = saturated;
     // A report expires, so a stalled test needs another one.
@@ -356,7 +358,8 @@ async fn saturation_and_its_end_reach_the_proxy_with_responses() {
 #[tokio::test]
 async fn lock_wait_reaches_only_its_caller_and_needs_no_response() {
     let address = port_of(Arc::new(Contended::default())).await;
-    let remote = RemoteStore::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &MemoryBudget::default());
+    let remote =
+        RemoteStore::new(ClusterId(1), StoreId(1), &address, &Arc::default(), Warm(1), &MemoryBudget::default());
     let send = |region| LockWait::observe(|| call(&remote, RegionRequest { timeout_ms: u32::MAX, ..values(region) }));
     let [(locked, _unanswered), (free, response)] = [LOCKED_REGION, 1].map(send);
     response.await;
@@ -371,7 +374,8 @@ fn not_leader() -> RegionResponse {
 #[tokio::test]
 async fn a_request_that_crosses_a_shutdown_can_be_sent_elsewhere() {
     let address = listen(Port(None)).await;
-    let remote = RemoteStore::new(ClusterId(1), StoreId(1), &address, &Arc::default(), 1, &MemoryBudget::default());
+    let remote =
+        RemoteStore::new(ClusterId(1), StoreId(1), &address, &Arc::default(), Warm(1), &MemoryBudget::default());
     assert_eq!(timeout(LIMIT, call(&remote, values(1))).await.expect("in time"), not_leader());
 }
 
