@@ -137,6 +137,8 @@ pub async fn run(publisher: Arc<WatchPublisher>, mut stop: watch::Receiver<bool>
                 () = sleep(pause) => {}
             }
         }
+        // A busy store always has another request, and the feeds that this flush has woken may wait for this thread.
+        tokio::task::consume_budget().await;
     }
 }
 

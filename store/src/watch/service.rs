@@ -5,13 +5,16 @@ use std::sync::Arc;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_watch_server::RegionWatch;
 use braid_proto::pb::{WatchFeed, WatchOrder};
-use futures::stream::BoxStream;
+use futures::stream::{BoxStream, Stream};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
 use super::{FeedHandle, WatchPublisher};
+
+/// After so many orders, their answers are sent and other tasks run. Reading from HTTP/2 never yields while there is a backlog.
+const ORDERS_PER_TURN: u64 = 256;
 
 pub struct RegionWatchService {
     cluster_id: ClusterId,
@@ -57,7 +60,7 @@ impl RegionWatch for RegionWatchService {
 async fn serve_stream(
     following: FeedHandle,
     first: WatchOrder,
-    mut orders: Streaming<WatchOrder>,
+    mut orders: impl Stream<Item = Result<WatchOrder, Status>> + Unpin,
     tell: mpsc::Sender<Result<WatchFeed, Status>>,
 ) {
     let obey = async {
@@ -66,10 +69,15 @@ async fn serve_stream(
             Some(_) => Some(first),
             None => orders.next().await.and_then(Result::ok),
         };
+        let mut count = 0_u64;
         while let Some(order) = next {
             if let Err(bad) = following.handle_request(order) {
                 _ = tell.send(Err(Status::invalid_argument(bad.to_string()))).await;
                 return;
+            }
+            count += 1;
+            if count.is_multiple_of(ORDERS_PER_TURN) {
+                tokio::task::yield_now().await;
             }
             next = match orders.next().await {
                 Some(Ok(order)) => Some(order),
@@ -89,5 +97,31 @@ async fn serve_stream(
         () = tell.closed() => {}
         () = obey => {}
         () = speak => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::pb::{Follow, watch_order};
+
+    use super::*;
+    use crate::tests::TestStore;
+
+    #[tokio::test]
+    async fn backlog_of_orders_does_not_hold_back_their_answers() {
+        let store = TestStore::open(1);
+        // There is no such region, so each is answered at once.
+        let follow = |id| watch_order::Order::Follow(Follow { id, region_id: 99, ..Follow::default() });
+        let orders =
+            (0..100 * ORDERS_PER_TURN).map(move |id| WatchOrder { order: Some(follow(id)), ..Default::default() });
+        let orders = futures::stream::iter(orders.map(Ok)).chain(futures::stream::pending());
+        let (sender, mut receiver) = mpsc::channel(2);
+        let following = store.shared.hooks.publisher.connect();
+        let serving = tokio::spawn(serve_stream(following, WatchOrder::default(), orders, sender));
+        let first = receiver.recv().await.expect("an answer").expect("no error");
+        assert_eq!(first.news.len() as u64, ORDERS_PER_TURN);
+        drop(receiver);
+        serving.await.expect("it ends with the stream");
+        store.close().await;
     }
 }
