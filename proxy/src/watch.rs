@@ -6,6 +6,7 @@
 
 pub mod batch;
 pub mod hub;
+mod inbox;
 pub mod merge;
 pub mod service;
 pub mod session;

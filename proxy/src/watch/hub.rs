@@ -1,8 +1,8 @@
-//! Connects [`super::merge`] with the outside: it has one upstream per followed store, and a task that finds out where pieces are to be
-//! followed.
+//! Connects [`super::merge`] with the outside: it has one upstream per followed store, a task that merges what they receive, and a task
+//! that finds out where pieces are to be followed.
 //!
 //! ```text
-//!  subscribe, want ─┐                           ┌─► upstream to a store ──► feed, lost ─┐
+//!  subscribe, want ─┐                           ┌─► upstream to a store ──► inbox, lost ┐
 //!                   ├─► EventMerger (one lock) ─┤                                       ├─► EventMerger
 //!  placer ──────────┘     effects               └─► placer: routes, lessons, pauses ────┘
 //! ```
@@ -20,7 +20,7 @@ use braid_common::pool::ReconnectBackoff;
 use braid_placement_client::RevisionClient;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Nudge, Unfollow, WatchFeed, WatchOrder, watch_news, watch_order};
+use braid_proto::pb::{Nudge, Unfollow, WatchNews, WatchOrder, watch_news, watch_order};
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
@@ -30,11 +30,12 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::inbox::FeedInbox;
 use super::merge::{EventMerger, MergerCounts, MergerEffect, MergerLimits, PieceRoute, RelocateReason};
-use super::upstream::{self, FeedListener, UpstreamRoute, UpstreamState};
+use super::upstream::{self, UpstreamRoute, UpstreamState};
 use super::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec, WatchDelay};
 
 /// Pieces that are placed in parallel; the others wait in a queue. After the loss of a store, most only need a lookup in the route table.
@@ -56,6 +57,9 @@ pub struct WatchHub {
     sequencer: Arc<RevisionClient>,
     cluster_id: ClusterId,
     state: Mutex<WatchHubState>,
+    inbox: FeedInbox,
+    /// Notified when a deferred nudge is due before [`WatchHubState::nudge_at`].
+    earlier_nudge: Notify,
     /// Its size is limited by what exists: each piece is in it at most once under its current id, and each subscription once for each time
     /// when its receiver was full.
     jobs: mpsc::UnboundedSender<PlacerJob>,
@@ -72,6 +76,8 @@ struct WatchHubState {
     reported: MergerCounts,
     /// Whether a task is delivering delayed events.
     hands_over: bool,
+    /// The time for which the timer of deferred nudges is set.
+    nudge_at: Option<Duration>,
     links: FxHashMap<StoreId, UpstreamState>,
     pauses: FxHashMap<StoreId, ReconnectBackoff>,
     waiters: FxHashMap<SubscriptionId, Vec<(i64, oneshot::Sender<()>)>>,
@@ -121,6 +127,7 @@ impl WatchHub {
             charge: MemoryCharge::default(),
             reported: MergerCounts::default(),
             hands_over: false,
+            nudge_at: None,
             links: FxHashMap::default(),
             pauses: FxHashMap::default(),
             waiters: FxHashMap::default(),
@@ -142,6 +149,8 @@ impl WatchHub {
             sequencer: numbers,
             cluster_id,
             state,
+            inbox: FeedInbox::default(),
+            earlier_nudge: Notify::new(),
             jobs,
             stop,
             gauges,
@@ -151,10 +160,19 @@ impl WatchHub {
         tokio::spawn(async move {
             tokio::select! {
                 biased;
+                () = placer.send_deferred_nudges() => {}
                 () = placer.run_jobs(line) => {}
                 () = placer.probe() => {}
                 // The sender lives as long as the hub, which this task references.
                 _ = stopped.wait_for(|stopped| *stopped) => {}
+            }
+        });
+        let (merger, mut stopped) = (Arc::clone(&hub), hub.stop.subscribe());
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = stopped.wait_for(|stopped| *stopped) => {}
+                () = merger.inbox.run(|store, news| merger.merge_news(store, news)) => {}
             }
         });
         hub
@@ -231,12 +249,35 @@ impl WatchHub {
             // If the connection is gone, the follows that need this are placed again, and request a frontier when they have joined.
             send_if_up(state, store, watch_order::Order::Nudge(Nudge { revision, heard_epoch, heard_revision }));
         }
+        if let Some(due) = state.merge.next_nudge_at()
+            && state.nudge_at.is_none_or(|set| due < set)
+        {
+            state.nudge_at = Some(due);
+            self.earlier_nudge.notify_one();
+        }
         if state.merge.hands_over() && !mem::replace(&mut state.hands_over, true) {
             self.hand_over();
         }
         self.regions.budget().resize_anyway(&mut state.charge, state.merge.bytes());
         let counts = state.merge.counts();
         self.gauges.change(mem::replace(&mut state.reported, counts), counts);
+    }
+
+    /// Sends deferred nudges when they are due, for ever.
+    async fn send_deferred_nudges(&self) {
+        loop {
+            let due = {
+                let mut state = self.lock();
+                state.merge.send_due_nudges();
+                state.nudge_at = state.merge.next_nudge_at();
+                self.follow_up(&mut state);
+                state.nudge_at
+            };
+            match due {
+                Some(due) => _ = tokio::time::timeout_at(self.begun + due, self.earlier_nudge.notified()).await,
+                None => self.earlier_nudge.notified().await,
+            }
+        }
     }
 
     /// Delivers delayed events, part by part, until there are none left.
@@ -315,7 +356,8 @@ impl WatchHub {
         tokio::spawn(async move {
             let connection = async {
                 let mut backoff = hub.state.lock().pauses.remove(&store).unwrap_or_default();
-                let pause = upstream::run(&*hub, cluster_id, store, &way, orders, &mut backoff).await;
+                let is_followed = || hub.state.lock().merge.follows_store(store);
+                let pause = upstream::run(&hub.inbox, is_followed, cluster_id, store, &way, orders, &mut backoff).await;
                 hub.state.lock().pauses.insert(store, backoff);
                 hub.on_connection_lost(store);
                 tokio::time::sleep(pause).await;
@@ -404,7 +446,8 @@ impl WatchHub {
         self.sequencer.max_seen_revision().1
     }
 
-    /// The connection to `store` takes another way. The store has not failed, so it is followed again at once.
+    /// The connection to `store` takes another way. The store has not failed, so it is followed again at once. What is left
+    /// in the inbox is about follows that have ended, and its frontiers come before any new one joins (F2).
     fn reroute(&self, store: StoreId) {
         let mut state = self.lock();
         state.links.remove(&store);
@@ -419,16 +462,10 @@ impl WatchHub {
         state.merge.on_connection_lost(store);
         self.follow_up(&mut state);
     }
-}
 
-impl FeedListener for WatchHub {
-    fn listens(&self, store: StoreId) -> bool {
-        self.state.lock().merge.follows_store(store)
-    }
-
-    fn feed(&self, store: StoreId, feed: WatchFeed) {
+    fn merge_news(&self, store: StoreId, run: Vec<WatchNews>) {
         let mut state = self.lock();
-        for news in feed.news {
+        for news in run {
             let merge = &mut state.merge;
             match news.news {
                 Some(watch_news::News::Joined(joined)) => merge.on_joined(store, joined.id, joined.frontier),
@@ -451,6 +488,8 @@ impl FeedListener for WatchHub {
                 None => tracing::warn!(%store, "a store sent a message of an unknown type"),
             }
         }
+        // On a busy proxy, the timer is late.
+        state.merge.send_due_nudges();
         self.follow_up(&mut state);
     }
 }

@@ -5,8 +5,8 @@
 //!  subscribe, unsubscribe, resume, want      ┐             ┌ Place: find out where a piece is followed
 //!  placed, not_placed, on_connection_lost    ├ EventMerger ┤ Follow, Unfollow, RequestFrontier: to a store
 //!  on_joined, on_left, on_events, frontier   │             ├ Reached: a wait has ended
-//!  set_time, check, hand_over                ┘             ├ Broken: a store has broken its promise
-//!                                                          └ events, passed to receivers immediately
+//!  set_time, check, hand_over                │             ├ Broken: a store has broken its promise
+//!  send_due_nudges                           ┘             └ events, passed to receivers immediately
 //! ```
 //!
 //! 1. Subscriptions to the same range share a group, if it has not delivered anything that a new one still needs. Otherwise the new one
@@ -14,7 +14,7 @@
 //! 2. A group tiles its range with pieces, one for each region. If following a piece ends because of a refusal, a split or a broken
 //!    connection, it keeps its frontier, is placed again, and continues from there.
 //! 3. Events wait in the group until the lowest frontier of all pieces has reached them. Then all events of a revision are delivered
-//!    together.
+//!    together. Stores are nudged for their frontiers, in a busy group only after a while (`deferred_nudges`).
 //! 4. The cost of a frontier depends on the number of groups that are waiting for it, not of those that exist.
 //! 5. If a receiver has no room, it is behind. The group stores what it misses, within limits. Beyond them, the receiver is parked, and
 //!    gets a private group when it has room. If all are behind, the group waits for them instead (`flow_control`).
@@ -25,6 +25,7 @@
 //! 9. The amount of waiting events is limited by [`MergerLimits`] (`buffer_limits`), and they are stored encoded (`pending_events`).
 
 mod buffer_limits;
+mod deferred_nudges;
 mod flow_control;
 mod lagging_regions;
 mod late_events;
@@ -75,6 +76,8 @@ pub struct MergerLimits {
     pub recent: i64,
     /// Delayed events up to this number are delivered at once.
     pub at_once: usize,
+    /// A group is busy if it has more events than this within the time by which its nudges would be deferred.
+    pub prompt_events: u32,
 }
 
 impl Default for MergerLimits {
@@ -99,6 +102,7 @@ impl MergerLimits {
             page_bytes: world::limit(2_048) << 10,
             recent: 1_000,
             at_once: 64,
+            prompt_events: world::limit(4) as u32,
         }
     }
 }
@@ -190,6 +194,7 @@ pub struct EventMerger {
     lags: lagging_regions::LaggingRegions,
     /// Groups that are delivering delayed events gradually.
     handovers: FxHashSet<u64>,
+    deferred_nudges: deferred_nudges::DeferredNudges,
     now: Duration,
     effects: Vec<MergerEffect>,
     next_id: u64,
@@ -226,6 +231,7 @@ impl EventMerger {
             catching_up: FxHashSet::default(),
             lags: lagging_regions::LaggingRegions::default(),
             handovers: FxHashSet::default(),
+            deferred_nudges: deferred_nudges::DeferredNudges::new(),
             now: Duration::ZERO,
             effects: Vec::new(),
             next_id: 1,
@@ -584,7 +590,7 @@ impl EventMerger {
             if self.deliver_late(name) {
                 continue;
             }
-            self.request_frontiers(name, txn.revision, Some(store), StoreStreamState::want);
+            self.nudge_for_event(name, index, store, txn.revision);
             self.shed(name);
             self.shed_groups();
         }

@@ -2,7 +2,7 @@
 //!
 //! 1. The first follow at a store starts a task. It connects and opens the stream. The first order names the cluster and the store. Until
 //!    then, orders wait.
-//! 2. After that, orders are sent as they arrive, and the hub receives everything that the store sends, in order.
+//! 2. After that, orders are sent as they arrive, and everything that the store sends goes into the hub's [`FeedInbox`], in order.
 //! 3. When the connection ends, becomes unresponsive or cannot be made, the hub places every follow again. Until the pause before the next
 //!    attempt is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses grow
 //!    until a connection has lasted for a while.
@@ -30,6 +30,8 @@ use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
+
+use super::inbox::FeedInbox;
 
 /// How long to pause after a store was unresponsive.
 const REST: Duration = Duration::from_secs(1);
@@ -60,16 +62,11 @@ impl UpstreamRoute {
     }
 }
 
-/// Receives what a store sends.
-pub trait FeedListener: Sync {
-    fn feed(&self, store: StoreId, feed: WatchFeed);
-    /// Whether anything is followed at the store. Only then does it answer every nudge.
-    fn listens(&self, store: StoreId) -> bool;
-}
-
-/// Runs one connection to `store`, from the first order to its end. Returns how long to pause after it.
+/// Runs one connection to `store`, from the first order until it has ended and its news is merged. Returns how long to pause after it.
+/// The store answers every nudge only while it `is_followed`.
 pub async fn run(
-    listener: &dyn FeedListener,
+    inbox: &FeedInbox,
+    is_followed: impl Fn() -> bool + Sync,
     cluster_id: ClusterId,
     store: StoreId,
     way: &UpstreamRoute,
@@ -91,10 +88,11 @@ pub async fn run(
     let (end, stood) = match opened {
         Ok((feeds, peer)) => {
             let begun = Instant::now();
-            (serve(listener, store, feeds, &owes, peer).await, begun.elapsed())
+            (serve(inbox, &is_followed, store, feeds, &owes, peer).await, begun.elapsed())
         }
         Err(why) => (why, Duration::ZERO),
     };
+    inbox.drain(store).await;
     let rest = if matches!(end, StoreStreamError::Mute) { REST } else { Duration::ZERO };
     tracing::info!(%store, why = %end, "watch stream to store is unavailable");
     if let UpstreamRoute::Remote(Some(address), detours) = way {
@@ -145,13 +143,14 @@ async fn connect_remote(
 
 /// Passes on the store's messages until the connection ends or becomes unresponsive. Returns the reason.
 async fn serve(
-    listener: &dyn FeedListener,
+    inbox: &FeedInbox,
+    is_followed: &(dyn Fn() -> bool + Sync),
     store: StoreId,
     mut feeds: UpstreamFeeds,
     owes: &AtomicBool,
     peer: Option<PoolPeer>,
 ) -> StoreStreamError {
-    let is_owed = || owes.load(Ordering::Relaxed) && listener.listens(store);
+    let is_owed = || owes.load(Ordering::Relaxed) && is_followed();
     let mut responses = false;
     loop {
         let next = tokio::select! {
@@ -164,7 +163,7 @@ async fn serve(
         match next {
             Some(Ok(feed)) => {
                 responses |= feed.news.iter().any(answers_nudges);
-                listener.feed(store, feed);
+                inbox.push(store, feed).await;
             }
             None => return StoreStreamError::Closed,
             Some(Err(status)) => return StoreStreamError::Refused(status),
@@ -204,7 +203,6 @@ mod tests {
     use braid_proto::pb::{RegionRequest, RegionResponse, StoreFrontier, WatchNews, watch_news, watch_order};
     use braid_proto::service::BoxFuture;
     use braid_world::world::{self, ByteStream, SimulatedEnv};
-    use parking_lot::Mutex;
 
     use super::*;
 
@@ -226,41 +224,28 @@ mod tests {
         }
     }
 
-    #[derive(Default)]
-    struct Heard(Mutex<Vec<String>>);
-
-    impl FeedListener for Heard {
-        fn feed(&self, store: StoreId, feed: WatchFeed) {
-            for news in feed.news {
-                let Some(watch_news::News::Frontier(frontier)) = news.news else { panic!("{news:?}") };
-                self.0.lock().push(format!("{store} is at {}", frontier.revision));
-            }
-        }
-
-        fn listens(&self, _: StoreId) -> bool {
-            true
-        }
-    }
-
     #[tokio::test]
     async fn a_store_of_this_process_is_called_until_its_stream_ends() {
-        let heard = Heard::default();
+        let (inbox, mut heard) = (FeedInbox::default(), Vec::new());
         let (say, orders) = mpsc::unbounded_channel();
         for revision in [7, 9] {
             let order = Some(watch_order::Order::Nudge(braid_proto::pb::Nudge { revision, ..Default::default() }));
             say.send(WatchOrder { order, ..WatchOrder::default() }).expect("somebody listens");
         }
         drop(say);
-        let pause = run(
-            &heard,
-            ClusterId(1),
-            StoreId(3),
-            &UpstreamRoute::Local(Arc::new(Echo)),
-            orders,
-            &mut ReconnectBackoff::default(),
-        )
-        .await;
-        assert_eq!(*heard.0.lock(), ["s3 is at 7", "s3 is at 9"]);
+        let merge = |store: StoreId, run: Vec<WatchNews>| {
+            for news in run {
+                let Some(watch_news::News::Frontier(frontier)) = news.news else { panic!("{news:?}") };
+                heard.push(format!("{store} is at {}", frontier.revision));
+            }
+        };
+        let (way, mut backoff) = (UpstreamRoute::Local(Arc::new(Echo)), ReconnectBackoff::default());
+        let pause = tokio::select! {
+            biased;
+            pause = run(&inbox, || true, ClusterId(1), StoreId(3), &way, orders, &mut backoff) => pause,
+            () = inbox.run(merge) => unreachable!("it runs for ever"),
+        };
+        assert_eq!(heard, ["s3 is at 9"], "the second frontier supersedes the first");
         assert_eq!(pause, ReconnectBackoff::default().linear_after(Duration::ZERO), "it was not silent");
     }
 
@@ -270,13 +255,7 @@ mod tests {
             let joined = Joined { answers_nudges, ..Joined::default() };
             WatchFeed { news: vec![WatchNews { news: Some(watch_news::News::Joined(joined)) }] }
         };
-        struct Deaf;
-        impl FeedListener for Deaf {
-            fn feed(&self, _: StoreId, _: WatchFeed) {}
-            fn listens(&self, _: StoreId) -> bool {
-                true
-            }
-        }
+        let inbox = FeedInbox::default();
         for (responses, owes_it, is_silent) in [(true, true, true), (true, false, false), (false, true, false)] {
             let owes = Arc::new(AtomicBool::new(false));
             let asks = Arc::clone(&owes);
@@ -289,7 +268,7 @@ mod tests {
             // Its machine still accepts connections.
             let port = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
             let peer = PoolPeer::at(&port.local_addr().expect("bound").to_string());
-            let serving = serve(&Deaf, StoreId(3), first.chain(frozen).boxed(), &owes, Some(peer));
+            let serving = serve(&inbox, &|| true, StoreId(3), first.chain(frozen).boxed(), &owes, Some(peer));
             let end = tokio::time::timeout(Duration::from_secs(1), serving).await;
             assert_eq!(matches!(end, Ok(StoreStreamError::Mute)), is_silent, "answers {responses}, owes {owes_it}");
         }
@@ -320,7 +299,8 @@ mod tests {
             (UpstreamRoute::Remote(Some("127.0.0.1:1".to_owned()), Arc::default()), ReconnectBackoff::default());
         for _ in 0..20 {
             let orders = mpsc::unbounded_channel().1;
-            assert!(run(&Heard::default(), ClusterId(1), StoreId(3), &way, orders, &mut pause).await < POLL_INTERVAL);
+            let inbox = FeedInbox::default();
+            assert!(run(&inbox, || true, ClusterId(1), StoreId(3), &way, orders, &mut pause).await < POLL_INTERVAL);
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
-use braid_proto::id::ClusterId;
+use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::region_watch_server::{RegionWatch, RegionWatchServer};
 use braid_proto::pb::{
@@ -294,6 +294,32 @@ async fn lost_connections_lose_nothing_and_repeat_nothing() {
     assert_eq!(*client.heard.lock(), cluster.expected(1));
     let counts = cluster.hub_of(1).state.lock().merge.counts();
     assert!(counts.refollows > 0 && counts.waiting_events == 0, "{counts:?}");
+    cluster.stop();
+}
+
+#[tokio::test]
+async fn timer_sends_deferred_nudges_without_further_news() {
+    let cluster = Cluster::start().await;
+    cluster.watch(1, everything(), 1);
+    cluster.put("a");
+    cluster.wait_for(1).await;
+    let (follow, _) = cluster.store(1).streams.lock()[0].follows[0];
+    let hub = cluster.hub_of(1);
+    // The stores can no longer answer, and nothing else sends nudges that are due.
+    let _links = (1..=2).map(|id| std::mem::take(&mut *cluster.store(id).streams.lock())).collect::<Vec<_>>();
+    hub.with(|merge| {
+        for revision in 2..=20 {
+            let watch_news::News::Events(txn) = events(vec![follow], revision, "b") else { unreachable!("events") };
+            merge.on_events(StoreId(1), &txn);
+        }
+        assert!(merge.next_nudge_at().is_some());
+    });
+    let sent = async {
+        while hub.state.lock().merge.next_nudge_at().is_some() {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(WAIT_TIMEOUT, sent).await.expect("the timer fires");
     cluster.stop();
 }
 

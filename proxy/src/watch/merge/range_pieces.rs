@@ -219,6 +219,10 @@ impl RangePieces {
         self.stores.iter().map(|(store, _)| *store)
     }
 
+    pub fn store_count(&self) -> usize {
+        self.stores.len()
+    }
+
     fn count_in(&mut self, store: StoreId) {
         match self.stores.iter_mut().find(|(known, _)| *known == store) {
             Some((_, count)) => *count += 1,

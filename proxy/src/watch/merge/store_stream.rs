@@ -112,7 +112,7 @@ impl StoreStreamState {
 
     /// Whether the store has to be asked for `revision`. Unless it is asked, it may report only at its next tick that a lagging region has
     /// got there.
-    fn lacks(&self, revision: i64) -> bool {
+    pub fn lacks(&self, revision: i64) -> bool {
         revision > self.nudged && revision > self.least
     }
 

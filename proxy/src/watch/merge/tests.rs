@@ -1,5 +1,6 @@
 //! Scripts for single rules. Random schedules are in [`random`].
 
+mod deferred_nudges;
 mod flow_control;
 mod lagging_regions;
 mod late_events;

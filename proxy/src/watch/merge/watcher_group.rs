@@ -14,6 +14,7 @@ use braid_proto::key::{KeyRange, TAG_USER};
 use braid_proto::pb::RegionEvent;
 use rustc_hash::FxHashMap;
 
+use super::deferred_nudges::EventRate;
 use super::paced_delivery::PacedDelivery;
 use super::pending_events::{self, PendingTxnEvents, REVISION_BYTES};
 use super::range_pieces::{PieceLocation, RangePieces};
@@ -95,6 +96,7 @@ pub struct WatcherGroup {
     pub idle_since: Duration,
     /// Set while delayed events are being delivered gradually.
     pub handover: Option<PacedDelivery>,
+    pub(super) event_rate: EventRate,
     /// Too many events are waiting, but all of them have the same revision. This many must wait before that is checked again.
     pub recheck_at: usize,
     pub waiting_events: usize,
@@ -122,6 +124,7 @@ impl WatcherGroup {
             paused: false,
             idle_since: Duration::ZERO,
             handover: None,
+            event_rate: EventRate::default(),
             recheck_at: 0,
             waiting_events: 0,
             waiting_bytes: 0,
@@ -170,10 +173,13 @@ impl WatcherGroup {
         self.waiting.first_key_value().map(|(revision, _)| *revision)
     }
 
+    pub fn last_waiting(&self) -> Option<i64> {
+        self.waiting.last_key_value().map(|(revision, _)| *revision)
+    }
+
     /// The highest revision that is waiting, or that a caller is waiting for; `None` if there is none.
     pub fn needed(&self) -> Option<i64> {
-        let event = self.waiting.last_key_value().map(|(revision, _)| *revision);
-        event.max(self.waits.iter().map(|(_, revision)| *revision).max())
+        self.last_waiting().max(self.waits.iter().map(|(_, revision)| *revision).max())
     }
 
     pub fn is_waiting(&self, revision: i64) -> bool {

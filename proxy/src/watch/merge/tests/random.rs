@@ -10,6 +10,7 @@ use braid_proto::pb::{Follow, RegionEpoch, RegionEvent, RegionEvents, RegionFron
 use braid_scripts::rng::TestRng;
 use parking_lot::Mutex;
 
+use super::super::deferred_nudges::DELAY_MAX;
 use super::super::{EventMerger, MergerEffect, MergerLimits, PieceRoute, RelocateReason};
 use super::{event, key_of};
 use crate::watch::batch::EventBatch;
@@ -151,6 +152,7 @@ impl World {
             page_bytes: 3,
             recent: 5,
             at_once: 1,
+            prompt_events: 0,
             ..MergerLimits::default()
         };
         let limits = if random.below(2) == 0 && !lies { small } else { MergerLimits::default() };
@@ -214,10 +216,11 @@ impl World {
         self.check_promise();
     }
 
-    /// Advances the time, and delivers delayed events.
+    /// Advances the time, sends deferred nudges, and delivers delayed events.
     fn pass_time(&mut self, ms_max: u64) {
         self.time += Duration::from_millis(self.random.below(ms_max));
         self.merge.set_time(self.time);
+        self.merge.send_due_nudges();
         if self.random.below(4) == 0 {
             self.merge.hand_over();
         }
@@ -572,6 +575,51 @@ impl World {
         }
     }
 
+    /// Commits many transactions at once, in a healed cluster whose stores send frontiers only after events and nudges. Everything must
+    /// arrive when the deferred nudges are answered. Returns whether anything had to wait for them.
+    fn burst(&mut self) -> bool {
+        while self.exchange() {}
+        (1..=STORES).for_each(|store| self.say_frontier(StoreId(store)));
+        for _ in 0..12 {
+            self.commit();
+            while self.regions.iter().any(|region| !region.in_flight.is_empty()) {
+                self.apply();
+            }
+            self.exchange();
+        }
+        while self.exchange() {}
+        let has_waited = !self.is_quiet();
+        self.time += DELAY_MAX;
+        self.merge.set_time(self.time);
+        self.merge.send_due_nudges();
+        while self.exchange() {}
+        assert!(self.is_quiet(), "a store was not nudged");
+        has_waited
+    }
+
+    /// Passes on the messages that are under way, but none of those that they cause. Returns false if there are none.
+    fn exchange(&mut self) -> bool {
+        self.follow_up();
+        let mut any = !self.placing.is_empty();
+        while !self.placing.is_empty() {
+            self.place();
+        }
+        for store in (1..=STORES).map(StoreId) {
+            while !self.stores[&store].orders.is_empty() {
+                any = true;
+                self.obey(store);
+            }
+            if !matches!(self.stores[&store].words.back(), None | Some(StoreFeedMsg::Frontier(_))) {
+                self.say_frontier(store);
+            }
+            while !self.stores[&store].words.is_empty() {
+                any = true;
+                self.hear(store);
+            }
+        }
+        any
+    }
+
     fn is_quiet(&self) -> bool {
         let done = |watch: &Watch| {
             let state = watch.client.state.lock();
@@ -598,6 +646,8 @@ struct Outcome {
     ended: usize,
     refollows: u64,
     found_out: u64,
+    /// Bursts that needed deferred nudges.
+    deferred: usize,
 }
 
 fn run(seeds: u64, lies: bool) -> Outcome {
@@ -609,8 +659,11 @@ fn run(seeds: u64, lies: bool) -> Outcome {
                 world.step();
             }
             world.heal();
+            // With small limits, a group drops events, and may need a store's tick to fetch them again.
+            let deferred = usize::from(!lies && world.merge.limits.prompt_events > 0 && world.burst());
             let counts = world.merge.counts();
-            let mut outcome = Outcome { refollows: counts.refollows, found_out: world.found_out, ..Outcome::default() };
+            let mut outcome =
+                Outcome { refollows: counts.refollows, found_out: world.found_out, deferred, ..Outcome::default() };
             for (id, watch) in &world.watches {
                 world.check(*id, true);
                 let state = watch.client.state.lock();
@@ -632,6 +685,7 @@ fn run(seeds: u64, lies: bool) -> Outcome {
                 all.ended += outcome.ended;
                 all.refollows += outcome.refollows;
                 all.found_out += outcome.found_out;
+                all.deferred += outcome.deferred;
             }
             Err(why) => {
                 eprintln!("seed {seed}");
@@ -644,7 +698,8 @@ fn run(seeds: u64, lies: bool) -> Outcome {
 
 #[test]
 fn subscriptions_receive_exact_history_under_random_faults() {
-    let Outcome { heard, refollows, ended, .. } = run(SEEDS, false);
+    let Outcome { heard, refollows, ended, deferred, .. } = run(SEEDS, false);
+    assert!(deferred > 10, "{deferred}: too tame");
     assert!(heard > 100_000 && refollows > 10_000 && ended > 100, "{heard} {refollows} {ended}: too tame");
 }
 

@@ -1,0 +1,87 @@
+//! When the events of a group cause nudges.
+//!
+//! An event waits for a frontier from every store of its group. Nudging them all costs two messages for each, so a busy group does not:
+//!
+//! 1. An event nudges at once if its group has few events, if no older one is waiting, or if its piece has only just joined.
+//! 2. Any other event waits for a time that grows with the number of stores. Meanwhile many of them send frontiers with their own events.
+//! 3. Then the stores that have neither reached its revision nor been asked for it are asked for the newest one that is waiting. So a store
+//!    is nudged at most once in that time, and less often the more events it has.
+//!
+//! Progress requests and follows that join do not wait.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use braid_proto::id::StoreId;
+
+use super::store_stream::StoreStreamState;
+use super::{EventMerger, MergerEffect};
+
+/// How long an event waits, for each store of its group. It limits a busy group to 2,000 nudges a second.
+const DELAY_PER_STORE: Duration = Duration::from_micros(500);
+/// The longest wait, which 24 stores reach.
+pub(super) const DELAY_MAX: Duration = Duration::from_millis(12);
+
+/// The highest revision that a group needs frontiers for, by the time at which its stores are asked and the group. Times are whole
+/// milliseconds, so there are only a few entries for each busy group. Those of removed groups stay until they are due.
+pub(super) type DeferredNudges = BTreeMap<(Duration, u64), i64>;
+
+impl EventMerger {
+    /// The time at which [`EventMerger::send_due_nudges`] has something to do.
+    pub fn next_nudge_at(&self) -> Option<Duration> {
+        self.deferred_nudges.first_key_value().map(|((due, _), _)| *due)
+    }
+
+    /// Asks for the frontiers that events have waited for long enough.
+    pub fn send_due_nudges(&mut self) {
+        while let Some(first) = self.deferred_nudges.first_entry()
+            && first.key().0 <= self.now
+        {
+            let ((_, name), overdue) = first.remove_entry();
+            let Some(group) = self.groups.get(&name) else { continue };
+            let Some(newest) = group.last_waiting() else { continue };
+            for store in group.tiling.stores() {
+                let stream = self.streams.entry(store).or_default();
+                if stream.lacks(overdue)
+                    && let Some(revision) = stream.want(newest)
+                {
+                    self.effects.push(MergerEffect::RequestFrontier { store, revision });
+                }
+            }
+        }
+    }
+
+    /// The piece at `index` has received events of `revision` from `store`. Asks the other stores for frontiers, now or later.
+    pub(super) fn nudge_for_event(&mut self, name: u64, index: usize, store: StoreId, revision: i64) {
+        let Some(group) = self.groups.get_mut(&name) else { return };
+        let stores = u32::try_from(group.tiling.store_count()).unwrap_or(u32::MAX);
+        if stores <= 1 {
+            return;
+        }
+        let delay = DELAY_PER_STORE.saturating_mul(stores).min(DELAY_MAX);
+        let is_deferred = group.event_rate.record(self.now, delay, self.limits.prompt_events)
+            && group.first_waiting().is_some_and(|first| first < revision)
+            && group.tiling.pieces()[index].is_settled(&self.streams);
+        if !is_deferred {
+            return self.request_frontiers(name, revision, Some(store), StoreStreamState::want);
+        }
+        let due = Duration::from_millis((self.now + delay).as_millis() as u64);
+        let overdue = self.deferred_nudges.entry((due, name)).or_default();
+        *overdue = revision.max(*overdue);
+    }
+}
+
+/// A leaky bucket for the events of a group.
+#[derive(Default)]
+pub struct EventRate {
+    empty_at: Duration,
+}
+
+impl EventRate {
+    /// Counts an event. Returns whether there are more than `events_max` in each `period`. It is empty two periods after the last.
+    fn record(&mut self, now: Duration, period: Duration, events_max: u32) -> bool {
+        let Some(step) = period.checked_div(events_max) else { return true };
+        self.empty_at = (self.empty_at.max(now) + step).min(now + 2 * period);
+        self.empty_at > now + period
+    }
+}
