@@ -32,7 +32,7 @@ use crate::workload::Workload;
 
 mod bursts;
 pub mod chart;
-mod layout;
+pub(crate) mod layout;
 mod restart;
 mod row;
 pub mod sizes;

@@ -128,6 +128,14 @@ fn thread_group(name: &str) -> String {
     }
 }
 
+/// The open sockets of a process.
+pub fn sockets(pid: u32) -> anyhow::Result<usize> {
+    let dir = format!("/proc/{pid}/fd");
+    let files = fs::read_dir(&dir).with_context(|| format!("cannot read {dir}: is process {pid} alive?"))?;
+    let targets = files.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
+    Ok(targets.filter(|target| target.to_string_lossy().starts_with("socket:")).count())
+}
+
 /// Resident memory of a process.
 pub fn resident_bytes(pid: u32) -> anyhow::Result<u64> {
     status_bytes(pid, "VmRSS")

@@ -35,9 +35,9 @@ pub mod flood;
 pub(crate) mod light_client;
 mod worker;
 
-pub(crate) use worker::PAUSE_AFTER_ERROR;
 use worker::ThreadPlan;
 pub use worker::ThreadResults;
+pub(crate) use worker::{PAUSE_AFTER_ERROR, named};
 
 /// What to run.
 #[derive(Debug, Clone)]

@@ -3,7 +3,8 @@
 //! | To | Module |
 //! |---|---|
 //! | start placement, proxies and stores, and add stores | `cluster` |
-//! | limit a process's memory, or the speed of its raft log | `cgroup`, `slow_log` |
+//! | limit a process's memory | `cgroup` |
+//! | give every thread a core of its own, in slow motion | `dilation` |
 //! | load a data set, distributed over all regions | `fill` |
 //! | run a steady load and measure any part of it | `foreground` |
 //! | measure how long puts in one region are interrupted | `probe` |
@@ -16,13 +17,13 @@
 pub mod balance;
 pub mod cgroup;
 pub mod cluster;
+pub mod dilation;
 pub mod fill;
 pub mod foreground;
 pub mod growth;
 pub mod moves;
 pub mod probe;
 mod simulated_stores;
-mod slow_log;
 mod sockets;
 pub mod usage;
 

@@ -98,6 +98,7 @@ mod tests {
             "serializability --kill-seconds 2 --dense",
             "differential --whole-store --operations 50000 --splits 2 --seed 7",
             "growth --stores 3,6,9 --store-cpu-percent 8 --workloads put",
+            "run growth --parts scaling,joining --capped-rate 50 --keys 50000 --proxies 2",
             "moves --gigabytes 5 --region-mebibytes 64",
             "overwrite --braid target/release/braid --retention 20s",
         ] {

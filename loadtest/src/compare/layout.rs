@@ -24,10 +24,15 @@ const MOVES_MAX: usize = 48;
 
 /// Arranges a cluster that is still empty, and has no users.
 pub(super) async fn arrange(cluster: &mut ProcessCluster) -> anyhow::Result<()> {
+    until_placed(async |placed| step(cluster, placed).await).await
+}
+
+/// Repeats a step until it succeeds, as long as it keeps raising its count of the regions that are done.
+pub(crate) async fn until_placed(mut step: impl AsyncFnMut(&mut usize) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let (mut placed, mut progressed) = (0, Instant::now());
     loop {
         let before = placed;
-        let Err(error) = step(cluster, &mut placed).await else { return Ok(()) };
+        let Err(error) = step(&mut placed).await else { return Ok(()) };
         if placed > before {
             progressed = Instant::now();
         }
@@ -36,7 +41,6 @@ pub(super) async fn arrange(cluster: &mut ProcessCluster) -> anyhow::Result<()> 
     }
 }
 
-/// Succeeds if everything is in place. Otherwise requests the next changes, and raises `placed` to the number of regions in place.
 async fn step(cluster: &mut ProcessCluster, placed: &mut usize) -> anyhow::Result<()> {
     if !cluster.has_separate_roles() {
         let leader = timeout(REQUEST_TIMEOUT, leader(cluster)).await??;
@@ -47,10 +51,24 @@ async fn step(cluster: &mut ProcessCluster, placed: &mut usize) -> anyhow::Resul
     }
     let mut admin = AdminEndpoint::connect(&cluster.members[0].client).await?;
     admin.pause_schedulers(true).await?;
+    let stores = cluster.members.iter().filter(|member| member.role.includes(ProcessRole::Store));
+    let names: Vec<_> = stores.map(|member| member.name.as_str()).collect();
+    let is_spread = cluster.has_separate_roles();
+    place(&mut admin, &names, |region| stores_of(if is_spread { region } else { 0 }, names.len()), placed).await
+}
+
+/// Succeeds if everything is in place. Otherwise requests the next changes, and raises `placed` to the number of regions in place.
+/// `stores_of` gives the stores of the n-th region as positions in `names`, its leader first.
+pub(crate) async fn place(
+    admin: &mut AdminEndpoint,
+    names: &[&str],
+    stores_of: impl Fn(usize) -> [usize; 3],
+    placed: &mut usize,
+) -> anyhow::Result<()> {
     let (stores, regions) = (admin.stores().await?, admin.regions().await?);
-    let ids = cluster.members.iter().filter(|member| member.role.includes(ProcessRole::Store)).map(|member| {
-        let store = stores.iter().find(|state| state.name == member.name).and_then(|state| state.store.as_ref());
-        store.map(|store| store.id).with_context(|| format!("{} has not registered", member.name))
+    let ids = names.iter().map(|name| {
+        let store = stores.iter().find(|state| state.name == *name).and_then(|state| state.store.as_ref());
+        store.map(|store| store.id).with_context(|| format!("{name} has not registered"))
     });
     let ids = ids.collect::<anyhow::Result<Vec<_>>>()?;
     let known = regions.iter().filter_map(region_of);
@@ -59,8 +77,7 @@ async fn step(cluster: &mut ProcessCluster, placed: &mut usize) -> anyhow::Resul
     ensure!(is_complete && !regions.is_empty(), "not all regions have reported");
     let mut changes = Vec::new();
     for (number, state) in regions.iter().enumerate() {
-        let wanted =
-            stores_of(if cluster.has_separate_roles() { number } else { 0 }, ids.len()).map(|store| ids[store]);
+        let wanted = stores_of(number).map(|store| ids[store]);
         let region = region_of(state).context("a region has not reported")?;
         let held: Vec<_> = region.peers.iter().map(|peer| peer.store_id).collect();
         let is_changing = state.operator.is_some() || held.len() != wanted.len();

@@ -105,7 +105,7 @@ impl ThreadResults {
     }
 }
 
-pub(super) fn named(status: &Status) -> String {
+pub(crate) fn named(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use tokio::time::{Instant, sleep};
 
-use super::slow_log;
 use crate::admin::AdminEndpoint;
 use crate::client::EndpointAddress;
 use crate::cluster::{self as local, Binary, MemberProcess, ProcessRole};
@@ -31,8 +30,8 @@ pub struct ScaleSetup {
     pub placement_flags: Vec<String>,
     /// Additional flags of every store.
     pub store_flags: Vec<String>,
-    /// The speed of each store's raft log; none: that of the disk.
-    pub log_bytes_per_second: Option<u64>,
+    /// Additional environment variables of every process.
+    pub env: Vec<(String, String)>,
     /// The directory for the processes' logs; none: the cluster's.
     pub logs: Option<PathBuf>,
 }
@@ -67,14 +66,14 @@ impl ScaleCluster {
             setup.stores,
             setup.replicas
         );
-        let preload = setup.log_bytes_per_second.map(|speed| slow_log::build(dir, speed)).transpose()?;
         let roles = local::ClusterSetup {
             separate_roles: true,
             role_counts: Some([setup.proxies, setup.placements, 0]),
             replicas: Some(setup.replicas),
             placement_flags: setup.placement_flags.clone(),
             store_flags: setup.store_flags.clone(),
-            store_env: preload.into_iter().collect(),
+            env: setup.env.clone(),
+            store_env: setup.env.clone(),
             logs: setup.logs.clone(),
             ..local::ClusterSetup::default()
         };
@@ -89,9 +88,6 @@ impl ScaleCluster {
         cluster.check()?;
         ready?;
         cluster.stores_up().await?;
-        if setup.log_bytes_per_second.is_some() {
-            cluster.local.stores.iter().try_for_each(|store| slow_log::check_loaded(store.process.pid()))?;
-        }
         Ok(cluster)
     }
 
@@ -194,7 +190,7 @@ mod tests {
             replicas: 3,
             placement_flags: Vec::new(),
             store_flags: Vec::new(),
-            log_bytes_per_second: None,
+            env: Vec::new(),
             logs: None,
         }
     }

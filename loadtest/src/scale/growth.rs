@@ -32,12 +32,10 @@ mod scaling;
 pub mod table;
 mod watch;
 
+pub use scaling::{ModelConditions, ScalingLoad, ScalingPlan};
+
 /// A cluster that grows begins with this many stores.
 const FIRST_STORES: usize = 3;
-/// Enough clients to keep a slow log busy.
-const SATURATING_CLIENTS_PER_STORE: usize = 12;
-/// With slow logs, values are so large that they are most of what is logged.
-const SLOW_LOG_VALUE_BYTES_MIN: usize = 2_000;
 /// Transactions in flight while the keys are written.
 const FILLERS: usize = 8;
 /// Regions for each store that are enough for an even balance.
@@ -54,11 +52,11 @@ const QUICK_MOVES: [(&str, &str); 4] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum GrowthPart {
-    /// Capacity with slow raft logs, and the busiest store's share of the work: 3,6,12,24 stores with 4 regions each
+    /// Capacity and cost in a model, under time dilation: 3,6,12,24 stores with 24 regions each
     Scaling,
-    /// Client impact of scaling from 3 to 6 stores with slow raft logs: at 50,70,120 % of their capacity
+    /// Client impact of scaling from 3 to 6 stores with 4 regions each: at 50,70,120 % of their capacity
     Joining,
-    /// The same with logs at full speed, from one region: at 70 %
+    /// The same from one region: at 70 %
     Uncapped,
     /// A former name of `Scaling`. Not an alias, because the JSON repeats the name.
     #[value(hide = true)]
@@ -81,12 +79,12 @@ pub enum GrowthPart {
 pub struct GrowthPlan {
     /// Numbers of stores, in ascending order.
     pub stores: Option<Vec<usize>>,
-    /// The workloads: puts, gets.
-    pub workloads: Option<Vec<Workload>>,
+    pub workloads: Option<Vec<ScalingLoad>>,
+    /// How often everything is measured.
+    pub rounds: usize,
+    pub scaling: ScalingPlan,
     /// Loads while stores join, in percent of what the first stores bear.
     pub shares: Option<Vec<f64>>,
-    /// Puts per second whose values a slow raft log can take.
-    pub capped_rate: f64,
     /// The capacity of three stores before others join; none: it is measured in each round.
     pub bears: Option<f64>,
     /// Members of placement's group.
@@ -131,12 +129,14 @@ pub struct GrowthRow {
     pub rebalanced: RebalanceReport,
     /// What a reader of the figures must know.
     pub notes: Vec<String>,
-    /// The results of each load, beginning with the plan's workloads.
+    /// The results of each load. Under time dilation, each load and round has a row of its own.
     pub measured: Vec<LoadResult>,
     /// What the summary shows.
     pub figures: Vec<SummaryFigure>,
     /// Seconds since the new stores were started, and the puts per second just before.
     pub timeline: Vec<(f64, f64)>,
+    /// Set if the figures come from a model.
+    pub model: Option<ModelConditions>,
 }
 
 /// The capacity of the first stores.
@@ -185,11 +185,11 @@ pub struct GrowthBench<'a> {
 impl GrowthPart {
     /// Whether [`chart`] can draw it.
     pub fn has_chart(self) -> bool {
-        self.has_slow_logs() || self == Self::Uncapped
+        self.is_dilated() || matches!(self, Self::Joining | Self::Uncapped)
     }
 
-    fn has_slow_logs(self) -> bool {
-        matches!(self, Self::Scaling | Self::Spreading | Self::Settled | Self::Joining)
+    fn is_dilated(self) -> bool {
+        matches!(self, Self::Scaling | Self::Spreading | Self::Settled)
     }
 
     fn name(self) -> String {
@@ -204,16 +204,22 @@ impl GrowthPlan {
         let is_positive = |number: &f64| number.is_finite() && *number > 0.0;
         ensure!(self.shares.iter().flatten().all(is_positive), "--shares: must be above 0, as in 50,70,120");
         ensure!(self.bears.iter().all(is_positive), "--bears: must be above 0");
-        ensure!(is_positive(&self.capped_rate), "--capped-rate: must be above 0");
         for &part in parts {
             let stores = self.stores(part);
             let most = *stores.last().context("--stores: give at least one number")?;
             ensure!(stores.is_sorted_by(|a, b| a < b), "--stores: the numbers must grow, as in 3,6,9");
             ensure!(stores[0] >= 3, "--stores: there are 3 replicas, so begin with at least 3 stores");
             ensure!(!self.cells(part).is_empty(), "--stores: {} needs a number above 3, as in 3,6", part.name());
+            ensure!(
+                part != GrowthPart::Cost || self.workloads.iter().flatten().all(|load| load.plain_workload().is_some()),
+                "--workloads: cost measures only put, get and create"
+            );
+            if part.is_dilated() {
+                stores.iter().try_for_each(|&stores| scaling::check(self, stores))?;
+            }
             let regions = self.regions(part, most);
             ensure!(
-                regions > 0 && (regions <= self.keys.count || part == GrowthPart::Placement),
+                regions > 0 && (regions <= self.keys.count || part == GrowthPart::Placement || part.is_dilated()),
                 "--regions: from 1 to the number of keys, but {} would have {regions}",
                 part.name()
             );
@@ -249,18 +255,14 @@ impl GrowthPlan {
         self.regions.unwrap_or(match part {
             GrowthPart::Uncapped => 1,
             GrowthPart::Cost => 64 * stores,
-            GrowthPart::Scaling
-            | GrowthPart::Spreading
-            | GrowthPart::Settled
-            | GrowthPart::Joining
-            | GrowthPart::Watch => 4 * stores,
+            GrowthPart::Scaling | GrowthPart::Spreading | GrowthPart::Settled => 24 * stores,
+            GrowthPart::Joining | GrowthPart::Watch => 4 * stores,
             GrowthPart::Idle => 8 * stores,
             GrowthPart::Placement => 100 * stores,
         })
     }
 
-    fn setup(&self, part: GrowthPart, stores: usize, regions: u64) -> ScaleSetup {
-        let log_speed = (self.capped_rate * self.keys.value_bytes as f64).ceil() as u64;
+    fn setup(&self, stores: usize, regions: u64) -> ScaleSetup {
         ScaleSetup {
             placements: self.placements,
             proxies: self.proxies,
@@ -268,7 +270,7 @@ impl GrowthPlan {
             replicas: 3,
             placement_flags: self.keys.split_flags(regions),
             store_flags: self.store_flags.clone(),
-            log_bytes_per_second: part.has_slow_logs().then_some(log_speed),
+            env: Vec::new(),
             logs: None,
         }
     }
@@ -323,6 +325,7 @@ impl GrowthRow {
             measured: Vec::new(),
             figures: Vec::new(),
             timeline: Vec::new(),
+            model: None,
         }
     }
 
@@ -377,13 +380,10 @@ impl GrowthBench<'_> {
             lost += row.measured.iter().map(LoadResult::lost).sum::<u64>();
             tell(row);
         };
-        for &part in parts {
-            let mut plan = self.plan.clone();
-            if part.has_slow_logs() {
-                plan.keys.value_bytes = plan.keys.value_bytes.max(SLOW_LOG_VALUE_BYTES_MIN);
-            }
-            let bench = GrowthBench { plan: &plan, binary: self.binary, dir: self.dir };
-            if let Err(error) = bench.run_part(part, &mut tell).await {
+        // A dilated cluster takes long to start, so it serves all rounds.
+        let repeated = parts.iter().filter(|part| !part.is_dilated());
+        for &part in parts.iter().chain((1..self.plan.rounds).flat_map(|_| repeated.clone())) {
+            if let Err(error) = self.run_part(part, &mut tell).await {
                 eprintln!("{} has failed: {error:#}", part.name());
                 failed.push(part.name());
             }
@@ -405,8 +405,11 @@ impl GrowthBench<'_> {
             let label = row.label();
             eprintln!("{}: starting {label}", part.name());
             let row = match part {
+                GrowthPart::Scaling | GrowthPart::Spreading | GrowthPart::Settled => {
+                    scaling::run(self, part, stores, tell).await.with_context(|| format!("with {label}"))?;
+                    continue;
+                }
                 GrowthPart::Joining | GrowthPart::Uncapped => joining::run(self, row).await,
-                GrowthPart::Scaling | GrowthPart::Spreading | GrowthPart::Settled => scaling::run(self, row).await,
                 GrowthPart::Cost => cost::run(self, stores).await,
                 GrowthPart::Watch => watch::run(self, stores).await,
                 GrowthPart::Idle => idle::run(self, stores).await,
@@ -441,7 +444,7 @@ impl GrowthBench<'_> {
         // The first regions are all on three stores. Moving thousands takes minutes, so fewer are moved, and split where they are then.
         let moved = REGIONS_MOVED * stores as u64;
         let pieces = if regions.is_multiple_of(moved) { regions / moved } else { 1 };
-        let (dir, mut cluster) = self.start(plan.setup(part, stores, regions / pieces)).await?;
+        let (dir, mut cluster) = self.start(plan.setup(stores, regions / pieces)).await?;
         let mut admin = cluster.admin().await?;
         admin.set(&QUICK_MOVES).await?;
         let (before, counted) = (ReplicaLayout::read(&mut admin).await?, admin.balance().await?);

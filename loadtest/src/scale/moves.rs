@@ -166,7 +166,7 @@ pub async fn run(
         replicas: 3,
         placement_flags: plan.data.space.split_flags(plan.regions()),
         store_flags: plan.store_flags.clone(),
-        log_bytes_per_second: None,
+        env: Vec::new(),
         logs: None,
     };
     let mut cluster = ScaleCluster::start(binary, &setup, dir).await?;

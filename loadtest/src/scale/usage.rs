@@ -39,7 +39,7 @@ pub struct ClusterActivity {
     pub applied_entries: BTreeMap<String, u64>,
     /// For each role, the name of its busiest thread and its percentage of one CPU.
     pub busiest_threads: BTreeMap<String, (String, f64)>,
-    /// [`COUNTERS`] and [`SEGMENTS`].
+    /// [`COUNTERS`] and [`SEGMENTS`]. Under time dilation: socket writes and syncs by role.
     pub counts: BTreeMap<&'static str, u64>,
 }
 
@@ -47,6 +47,12 @@ impl ClusterActivity {
     /// Cores used by the processes whose names begin with `role`.
     pub fn cores(&self, role: &str) -> f64 {
         self.cpu_percent.iter().filter(|(name, _)| name.starts_with(role)).map(|(_, percent)| percent / 100.0).sum()
+    }
+
+    /// Cores used by the busiest of these processes.
+    pub fn busiest_cores(&self, role: &str) -> f64 {
+        let processes = self.cpu_percent.iter().filter(|(name, _)| name.starts_with(role));
+        processes.map(|(_, percent)| percent / 100.0).fold(0.0, f64::max)
     }
 
     fn add_cpu(&mut self, process: &str, before: &ProcessCpuTime, now: &ProcessCpuTime) {

@@ -1,20 +1,29 @@
-//! The benchmark of growth at a tiny size: its counters exist, it follows a store that joins, and placement accepts its simulated stores.
+//! The benchmark of growth at a tiny size: its counters exist, time dilation works, it follows a store that joins, and
+//! placement accepts its simulated stores.
 
 use std::time::Duration;
 
 use braid_loadtest::cluster::{Binary, System};
 use braid_loadtest::keys::KeySpace;
-use braid_loadtest::scale::cluster::{ScaleCluster, ScaleSetup};
-use braid_loadtest::scale::growth::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow};
+use braid_loadtest::scale::growth::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow, ScalingPlan};
 
 use crate::harness::acquire_permit;
 
-fn measure(parts: &[GrowthPart], stores: usize) -> Vec<GrowthRow> {
-    let plan = GrowthPlan {
+fn plan(stores: usize) -> GrowthPlan {
+    GrowthPlan {
         stores: Some(vec![stores]),
         workloads: None,
         shares: Some(vec![70.0]),
-        capped_rate: 100.0,
+        rounds: 1,
+        scaling: ScalingPlan {
+            dilation_per_store: 1,
+            start_dilation: 1,
+            proxies: Some(2),
+            keys_per_store: None,
+            rate: 200.0,
+            idle: Duration::ZERO,
+            one_leader_per_copyset: false,
+        },
         bears: Some(50.0),
         placements: 1,
         proxies: 1,
@@ -30,18 +39,27 @@ fn measure(parts: &[GrowthPart], stores: usize) -> Vec<GrowthRow> {
         seed: 1,
         logs: None,
         traces: false,
-    };
+    }
+}
+
+fn run(parts: &[GrowthPart], plan: &GrowthPlan) -> Vec<GrowthRow> {
+    plan.check(parts).unwrap();
     let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
     let (_turn, dir, mut rows) = (acquire_permit(), tempfile::tempdir().unwrap(), Vec::new());
-    let bench = GrowthBench { binary: &binary, plan: &plan, dir: dir.path() };
+    let bench = GrowthBench { binary: &binary, plan, dir: dir.path() };
     tokio::runtime::Runtime::new().unwrap().block_on(bench.run(parts, &mut |row| rows.push(row))).unwrap();
+    rows
+}
+
+fn measure(parts: &[GrowthPart], stores: usize) -> Vec<GrowthRow> {
+    let rows = run(parts, &plan(stores));
     assert_eq!(rows.len(), parts.len());
     rows
 }
 
 #[test]
 fn puts_show_in_every_count() {
-    for row in measure(&[GrowthPart::Scaling, GrowthPart::Cost, GrowthPart::Watch], 3) {
+    for row in measure(&[GrowthPart::Cost, GrowthPart::Watch], 3) {
         let usage = &row.measured[0].usage;
         assert!(usage.counts.values().all(|count| *count > 0) && usage.busiest_threads.len() == 3, "{row:?}");
         assert_eq!(usage.applied_entries.len(), 3, "{row:?}");
@@ -61,22 +79,35 @@ fn simulated_stores_report_to_each_new_leader() {
 }
 
 #[test]
-fn a_cluster_whose_log_limit_has_no_effect_is_rejected() {
-    let setup = ScaleSetup {
-        placements: 1,
-        proxies: 1,
-        stores: 1,
-        replicas: 1,
-        placement_flags: Vec::new(),
-        store_flags: Vec::new(),
-        log_bytes_per_second: Some(100_000),
-        logs: None,
-    };
+#[cfg(target_arch = "x86_64")]
+fn a_dilated_cluster_serves_every_load_and_counts_its_costs() {
+    use braid_loadtest::scale::growth::ScalingLoad::{Create, Get, Idle, PacedPut, Put, SaturatedWatch, WatchedPut};
+    let workloads = Some(vec![Put, Get, Create, PacedPut, WatchedPut, SaturatedWatch, Idle]);
+    let rows = run(&[GrowthPart::Scaling], &GrowthPlan { workloads, duration: Duration::from_secs(1), ..plan(3) });
+    let dilations: Vec<_> = rows.iter().map(|row| row.model.as_ref().unwrap().dilation).collect();
+    assert_eq!(dilations, [1, 3, 3, 3, 3, 3, 3]);
+    let sockets = &rows[0].figures[0];
+    assert!(sockets.name == "sockets of an idle store" && sockets.value >= 3.0, "{sockets:?}");
+    let loads: Vec<_> = rows.iter().flat_map(|row| &row.measured).collect();
+    let names: Vec<_> = loads.iter().map(|load| load.report.workload.as_str()).collect();
+    assert_eq!(names, ["paced put", "watched put", "get", "put", "create", "saturating watched put"]);
+    assert!(loads.iter().flat_map(|load| load.report.kinds.values()).any(|events| events.count > 0), "{loads:?}");
+    for (load, name) in loads.into_iter().zip(names) {
+        let (report, usage) = (&load.report, &load.usage);
+        assert!(report.operations > 0 && report.failed() == 0 && report.unfinished == 0, "{load:?}");
+        assert!(usage.cpu_percent.len() == 6 && usage.cores("store") > 0.0 && usage.cores("proxy") > 0.0, "{load:?}");
+        assert!(usage.counts["store_socket_writes"] > 0 && usage.counts["proxy_socket_writes"] > 0, "{load:?}");
+        assert!(usage.counts["syncs"] > 0 || name == "get", "{load:?}");
+        assert_eq!(!report.kinds.is_empty(), name.contains("watched"), "{load:?}");
+    }
+}
+
+#[test]
+#[cfg(target_arch = "x86_64")]
+fn a_program_that_does_not_load_the_dilation_is_rejected() {
     let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
     // The dynamic loader splits LD_PRELOAD at spaces, and skips what it cannot find.
-    let (_turn, directory) = (acquire_permit(), tempfile::TempDir::with_prefix("two words").unwrap());
-    let started =
-        tokio::runtime::Runtime::new().unwrap().block_on(ScaleCluster::start(&binary, &setup, directory.path()));
-    let error = started.unwrap_err().to_string();
-    assert!(error.contains("did not load slow_log.so"), "{error}");
+    let directory = tempfile::TempDir::with_prefix("two words").unwrap();
+    let error = braid_loadtest::scale::dilation::Dilation::new(&binary, directory.path()).unwrap_err().to_string();
+    assert!(error.contains("did not load dilation.so"), "{error}");
 }

@@ -21,9 +21,9 @@ pub struct StartClusterArgs {
     /// Members of the placement group
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     placements: u8,
-    /// Number of proxies
-    #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
-    proxies: u8,
+    /// Number of proxies [default: 2; under time dilation, 2 for every 3 stores]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    pub proxies: Option<u8>,
     /// Additional flag of every store, as --store-flag=--memtable-bytes=8388608; may be repeated
     #[arg(long = "store-flag", value_name = "FLAG", allow_hyphen_values = true)]
     pub store_flags: Vec<String>,
@@ -55,7 +55,7 @@ impl StartClusterArgs {
     }
 
     pub fn proxies(&self) -> usize {
-        self.proxies.into()
+        self.proxies.map_or(2, usize::from)
     }
 }
 

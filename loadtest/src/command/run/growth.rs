@@ -3,21 +3,26 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
-use clap::{Args, ValueEnum};
+use clap::Args;
 
 use super::cluster_args::{StartClusterArgs, seconds};
 use super::threads;
 use crate::command::OutputFormatArgs;
 use crate::keys::KeySpace;
-use crate::scale::growth::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow, chart, table};
+use crate::scale::growth::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow, ScalingLoad, ScalingPlan, chart, table};
 use crate::scale::unless_interrupted;
-use crate::workload::Workload;
+
+/// Keys without `--keys`.
+const KEYS: u64 = 50_000;
+const DILATED_KEYS_PER_STORE: u64 = 2_400;
 
 /// Shown by `run growth --help`.
-const AFTER: &str = "Slow raft logs need a C compiler (`cc`). TCP segments are counted with `ss`.
+const AFTER: &str = "Time dilation needs x86-64, a C compiler (`cc`) and a dynamically linked braid.
+TCP segments are counted with `ss`.
 
 Examples:
   loadtest run growth --chart scaling.svg
+  loadtest run growth --stores 3,24 --workloads put,watched-put --rounds 3
   loadtest run growth --parts joining --shares 70 --trace
   loadtest run growth --parts cost,watch --stores 3,12 --rounds 3";
 
@@ -51,31 +56,46 @@ pub struct GrowthArgs {
     /// Accepted for older scripts; has no effect
     #[arg(long, value_name = "PERCENT", hide = true)]
     store_cpu_percent: Option<f64>,
-    /// Scaling, joining: limit each store's raft log to the values of this many puts per second
-    #[arg(long, value_name = "N", default_value_t = 50.0)]
-    capped_rate: f64,
+    /// Accepted for older scripts; has no effect
+    #[arg(long, value_name = "N", hide = true)]
+    capped_rate: Option<f64>,
+    /// Scaling: the servers' clocks run slower by this times the number of stores; less for puts at a fixed rate
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
+    dilation_per_store: u16,
+    /// Scaling: the dilation while a cluster is set up or idle; raise it if a large one fails to start on a busy machine
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    start_dilation: u16,
+    /// Scaling: puts per second of paced-put and watched-put
+    #[arg(long, value_name = "N", default_value_t = 2_000.0)]
+    rate: f64,
+    /// Scaling: how long the cluster is idle before its sockets are counted, on the servers' clocks
+    #[arg(long, value_name = "S", default_value_t = 150.0)]
+    idle_seconds: f64,
+    /// Scaling: one store leads all regions of a copyset [default: each of its stores leads a third]
+    #[arg(long)]
+    one_leader_per_copyset: bool,
     /// Joining: capacity of three stores, in puts per second [default: measured in each round]
     #[arg(long, value_name = "N")]
     bears: Option<f64>,
     /// Number of regions that each cluster starts with [default: see --parts]
     #[arg(long, value_name = "N")]
     regions: Option<u64>,
-    /// Number of keys
-    #[arg(long, value_name = "N", default_value_t = 50_000)]
-    keys: u64,
-    /// Value size in bytes; scaling and joining use at least 2000
+    /// Number of keys [default: 50000; for scaling, 2400 for each store]
+    #[arg(long, value_name = "N")]
+    keys: Option<u64>,
+    /// Value size in bytes
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: usize,
-    /// Cost: workloads to measure [default: put,get]
+    /// Scaling, cost: workloads to measure [default: all but idle for scaling, put,get for cost]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
-    workloads: Option<Vec<GrowthWorkload>>,
-    /// Clients for each store, each with one operation in flight [default: 64 for cost, 128 for uncapped, else 12]
+    workloads: Option<Vec<ScalingLoad>>,
+    /// Clients for each store, each with one operation in flight [default: 256 for scaling, but 128 creates; 64 for cost; else 128]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     clients_per_store: Option<u16>,
     /// Threads of the load generator [default: one for each CPU]
     #[arg(long, value_name = "N")]
     threads: Option<usize>,
-    /// Duration of each measurement, and of the load before stores join
+    /// Duration of each measurement in real time, and of the load before stores join
     #[arg(long, value_name = "S", default_value_t = 10.0)]
     seconds: f64,
     /// Warm-up time before each measurement, under the same load
@@ -89,32 +109,16 @@ pub struct GrowthArgs {
     settled_seconds: f64,
 }
 
-/// A workload whose clients grow with the stores.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum GrowthWorkload {
-    /// Uniform puts
-    Put,
-    /// Uniform linearizable gets
-    Get,
-}
-
-impl GrowthWorkload {
-    fn workload(self) -> Workload {
-        match self {
-            Self::Put => Workload::Put,
-            Self::Get => Workload::Get,
-        }
-    }
-}
-
 impl GrowthArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let (binary, dir, plan) = (self.started.binary()?, self.started.create_data_dir()?, self.plan()?);
         let (parts, output) = (self.parts(), self.started.output);
         plan.check(&parts)?;
         ensure!(self.chart.is_none() || parts.iter().any(|part| part.has_chart()), "--chart: add scaling to --parts");
-        if self.store_cpu_percent.is_some() {
-            eprintln!("--store-cpu-percent has no effect: --capped-rate limits the stores' raft logs instead");
+        for (flag, value) in [("--store-cpu-percent", self.store_cpu_percent), ("--capped-rate", self.capped_rate)] {
+            if value.is_some() {
+                eprintln!("{flag} has no effect: stores are not throttled, and scaling uses time dilation");
+            }
         }
         let mut rows: Vec<GrowthRow> = Vec::new();
         let mut tell = |row: GrowthRow| {
@@ -126,7 +130,7 @@ impl GrowthArgs {
             rows.push(row);
         };
         let bench = GrowthBench { binary: &binary, plan: &plan, dir: dir.path() };
-        let ended = unless_interrupted(bench.run(&parts.repeat(self.rounds.into()), &mut tell)).await;
+        let ended = unless_interrupted(bench.run(&parts, &mut tell)).await;
         output.print(&rows, |rows| println!("{}", table::summary(rows)))?;
         if let Some((path, svg)) = self.chart.as_ref().zip(chart::svg(&rows)) {
             std::fs::write(path, svg).with_context(|| format!("cannot write {}", path.display()))?;
@@ -146,13 +150,26 @@ impl GrowthArgs {
         Ok(GrowthPlan {
             stores: self.stores.clone(),
             shares: self.shares.clone(),
-            capped_rate: self.capped_rate,
+            rounds: self.rounds.into(),
+            scaling: ScalingPlan {
+                dilation_per_store: self.dilation_per_store.into(),
+                start_dilation: self.start_dilation.into(),
+                proxies: self.started.proxies.map(usize::from),
+                keys_per_store: self.keys.is_none().then_some(DILATED_KEYS_PER_STORE),
+                rate: self.rate,
+                idle: seconds("--idle-seconds", self.idle_seconds)?,
+                one_leader_per_copyset: self.one_leader_per_copyset,
+            },
             bears: self.bears,
             placements: self.started.placements(),
             proxies: self.started.proxies(),
             regions: self.regions,
-            keys: KeySpace { prefix: "bench/".to_owned(), count: self.keys, value_bytes: self.value_bytes },
-            workloads: self.workloads.as_ref().map(|all| all.iter().map(|measure| measure.workload()).collect()),
+            keys: KeySpace {
+                prefix: "bench/".to_owned(),
+                count: self.keys.unwrap_or(KEYS),
+                value_bytes: self.value_bytes,
+            },
+            workloads: self.workloads.clone(),
             clients_per_store: self.clients_per_store.map(usize::from),
             threads: self.threads.unwrap_or_else(threads),
             warmup: seconds("--warmup-seconds", self.warmup_seconds)?,
@@ -205,7 +222,10 @@ mod tests {
     #[test]
     fn wrong_flags_are_told_what_would_be_right() {
         for (flags, want) in [
-            (&["--capped-rate=0"][..], "--capped-rate"),
+            (&["--rate=0"][..], "--rate"),
+            (&["--proxies=1"], "saturated-watch needs at least 2"),
+            (&["--keys=100"], "only 100 keys"),
+            (&["--parts=cost", "--workloads=idle"], "only put, get and create"),
             (&["--store-cpu-percent", "0", "--seconds=-1"], "--seconds"),
             (&["--shares=70,0"], "--shares"),
             (&["--store-cpu-percent=3", "--bears=inf"], "--bears"),

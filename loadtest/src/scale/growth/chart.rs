@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::scaling::THROUGHPUT;
-use super::{FIRST_STORES, GrowthRow};
+use super::scaling::figures::throughput;
+use super::{FIRST_STORES, GrowthRow, ScalingLoad};
 use crate::compare::median;
 use crate::plot::{Panel, Plot, bar_chart};
+use crate::scale::dilation::CORES;
 
 /// Draws the first part that has a chart.
 pub fn svg(rows: &[GrowthRow]) -> Option<String> {
@@ -16,14 +17,22 @@ pub fn svg(rows: &[GrowthRow]) -> Option<String> {
 
 fn capacity(rows: &[&GrowthRow]) -> String {
     let (sizes, fewest) = (rows.iter().map(|row| row.stores).collect::<BTreeSet<_>>(), rows[0].stores);
-    let throughput = |stores: usize| {
-        let figures = rows.iter().filter(|row| row.stores == stores).flat_map(|row| &row.figures);
-        median(figures.filter(|figure| figure.name == THROUGHPUT).map(|figure| figure.value).collect::<Vec<_>>())
-    };
-    let bar = |stores: usize| (format!("{stores} stores"), throughput(stores) / throughput(fewest));
-    let bars: Vec<_> = sizes.into_iter().map(bar).collect();
-    let subtitle = "A model on one machine: each store's raft log is throttled, and skips fsync.";
-    bar_chart(&format!("Put throughput, relative to {fewest} stores"), subtitle, &bars)
+    let mut bars = Vec::new();
+    for load in [ScalingLoad::Put, ScalingLoad::Get, ScalingLoad::Create] {
+        let name = throughput(load);
+        let rate = |stores: usize| {
+            let figures = rows.iter().filter(|row| row.stores == stores).flat_map(|row| &row.figures);
+            median(figures.filter(|figure| figure.name == name).map(|figure| figure.value).collect())
+        };
+        let bar = |&stores: &usize| (format!("{}s, {stores}", load.operation()), rate(stores) / rate(fewest));
+        bars.extend(sizes.iter().map(bar).filter(|(_, factor)| factor.is_finite()));
+    }
+    let is_invalid = rows.iter().filter_map(|row| row.model.as_ref()).any(|model| model.invalid.is_some());
+    let subtitle = format!(
+        "A model on one machine, by time dilation: each store and proxy has {CORES} cores, and the network has no delay.{}",
+        if is_invalid { " SOME ROUNDS ARE INVALID." } else { "" }
+    );
+    bar_chart(&format!("Throughput by the number of stores, relative to {fewest}"), &subtitle, &bars)
 }
 
 fn goodput(rows: &[&GrowthRow]) -> Plot {
@@ -60,12 +69,13 @@ mod tests {
     fn capacity_is_relative_to_the_fewest_stores() {
         let rows = [(3, 40.0), (12, 120.0)].map(|(stores, puts)| {
             let mut row = GrowthRow::new(GrowthPart::Scaling, stores, RebalanceReport::default());
-            row.add_relative(THROUGHPUT, puts);
+            row.add_relative(&throughput(ScalingLoad::Put), puts);
             row
         });
         let drawn = capacity(&rows.each_ref());
-        for want in [">3 stores<", r#"width="269.3""#, ">1.0×<", ">12 stores<", r#"width="808.0""#, ">3.0×<"] {
+        for want in [">puts, 3<", r#"width="269.3""#, ">1.0×<", ">puts, 12<", r#"width="808.0""#, ">3.0×<"] {
             assert!(drawn.contains(want), "{want} is missing in {drawn}");
         }
+        assert!(drawn.contains("A model") && !drawn.contains("gets"), "{drawn}");
     }
 }

@@ -2,9 +2,8 @@
 
 use tokio::time::sleep;
 
-use super::{GrowthBench, GrowthPart, GrowthRow};
+use super::{GrowthBench, GrowthPart, GrowthRow, ScalingLoad};
 use crate::scale::usage::ActivityBaseline;
-use crate::workload::Workload;
 
 const CLIENTS_PER_STORE: usize = 64;
 
@@ -18,7 +17,8 @@ pub(super) async fn run(bench: GrowthBench<'_>, stores: usize) -> anyhow::Result
     let idle = meter.stop(&mut cluster).await?.cores("");
     row.notes.push(format!("idle: {idle:.2} cores"));
     plan.fill(&cluster).await?;
-    for workload in plan.workloads.clone().unwrap_or_else(|| vec![Workload::Put, Workload::Get]) {
+    let loads = plan.workloads.as_deref().unwrap_or(&[ScalingLoad::Put, ScalingLoad::Get]);
+    for workload in loads.iter().filter_map(|load| load.plain_workload()) {
         let load = plan.load(&cluster, workload, stores * plan.clients_per_store.unwrap_or(CLIENTS_PER_STORE));
         let measured = plan.measure(&mut cluster, load).await?;
         row.add_relative(&format!("µs of CPU for a {workload}"), measured.micros(measured.usage.cores("") - idle));

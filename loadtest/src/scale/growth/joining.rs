@@ -5,22 +5,20 @@ use anyhow::ensure;
 use tempfile::TempDir;
 
 use super::join_trial::{self, JoinTrial};
-use super::{FIRST_STORES, GrowthBench, GrowthPart, GrowthRow, SATURATING_CLIENTS_PER_STORE, generate};
+use super::{FIRST_STORES, GrowthBench, GrowthPart, GrowthRow, generate};
 use crate::runner::{self, flood::FloodCounts};
 use crate::scale::cluster::ScaleCluster;
 use crate::workload::Workload;
 
-const CLIENTS_PER_UNCAPPED_STORE: usize = 128;
+const CLIENTS_PER_STORE: usize = 128;
 /// Goodput is averaged over this many seconds.
 const WINDOW_SECONDS: usize = 10;
-/// Without a limit on the logs, the machine is full before any store is near its own limit, so nothing would move.
+/// The machine is full before any store is near its own limit, so nothing would move.
 const SPREAD_EARLY: [(&str, &str); 1] = [("spread-percent", "10")];
 
 pub(super) async fn run(bench: GrowthBench<'_>, mut row: GrowthRow) -> anyhow::Result<GrowthRow> {
     let (_folder, mut cluster) = start(bench, row.part, row.stores).await?;
-    if row.part == GrowthPart::Uncapped {
-        cluster.admin().await?.set(&SPREAD_EARLY).await?;
-    }
+    cluster.admin().await?.set(&SPREAD_EARLY).await?;
     let trial = join_trial::run(&mut cluster, bench.plan, &mut row).await?;
     add_figures(&mut row, &trial);
     Ok(row)
@@ -30,20 +28,17 @@ pub(super) async fn run(bench: GrowthBench<'_>, mut row: GrowthRow) -> anyhow::R
 pub(super) async fn capacity(bench: GrowthBench<'_>, part: GrowthPart) -> anyhow::Result<f64> {
     let plan = bench.plan;
     let (_folder, cluster) = start(bench, part, FIRST_STORES).await?;
-    let clients = if part.has_slow_logs() { SATURATING_CLIENTS_PER_STORE } else { CLIENTS_PER_UNCAPPED_STORE };
-    let load = plan.load(&cluster, Workload::Put, FIRST_STORES * plan.clients_per_store.unwrap_or(clients));
+    let load = plan.load(&cluster, Workload::Put, FIRST_STORES * plan.clients_per_store.unwrap_or(CLIENTS_PER_STORE));
     let capacity = generate(runner::RunPlan { warmup: plan.warmup, ..load }).await?.operations_per_second;
-    ensure!(capacity > 0.0, "the stores served no put: raise --capped-rate or --seconds");
+    ensure!(capacity > 0.0, "the stores served no put: raise --seconds");
     Ok(capacity)
 }
 
-/// The first stores of a cluster that will have `stores`. With slow logs it starts empty, because filling it would take too long.
+/// The first stores of a cluster that will have `stores`.
 async fn start(bench: GrowthBench<'_>, part: GrowthPart, stores: usize) -> anyhow::Result<(TempDir, ScaleCluster)> {
     let plan = bench.plan;
-    let (folder, cluster) = bench.start(plan.setup(part, FIRST_STORES, plan.regions(part, stores))).await?;
-    if !part.has_slow_logs() {
-        plan.fill(&cluster).await?;
-    }
+    let (folder, cluster) = bench.start(plan.setup(FIRST_STORES, plan.regions(part, stores))).await?;
+    plan.fill(&cluster).await?;
     Ok((folder, cluster))
 }
 

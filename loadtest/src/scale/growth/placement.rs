@@ -32,8 +32,7 @@ enum LeaderExit {
 pub(super) async fn run(bench: GrowthBench<'_>, stores: usize) -> anyhow::Result<GrowthRow> {
     let (plan, regions) = (bench.plan, bench.plan.regions(GrowthPart::Placement, stores));
     let placement_flags = vec![format!("--initial-split-keys={FIRST_KEY}")];
-    let setup =
-        ScaleSetup { placements: plan.placements.max(3), placement_flags, ..plan.setup(GrowthPart::Placement, 3, 1) };
+    let setup = ScaleSetup { placements: plan.placements.max(3), placement_flags, ..plan.setup(3, 1) };
     let (_folder, mut cluster) = bench.start(setup).await?;
     cluster.admin().await?.pause_schedulers(true).await?;
     let mut simulated =

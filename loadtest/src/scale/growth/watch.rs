@@ -6,6 +6,7 @@ use anyhow::{Context, ensure};
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use braid_proto::etcd::mvccpb::Event;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, timeout};
@@ -15,7 +16,7 @@ use super::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow, LoadResult};
 use crate::admin::REQUEST_TIMEOUT;
 use crate::client::{EndpointAddress, KvConnection, prefix_end};
 use crate::histogram::Latencies;
-use crate::keys::{Distribution, KeyPicker};
+use crate::keys::{Distribution, KeyPicker, KeySpace};
 use crate::report::RunReport;
 use crate::scale::usage::{ActivityBaseline, SEQUENCER};
 
@@ -43,6 +44,32 @@ pub(super) async fn run(bench: GrowthBench<'_>, stores: usize) -> anyhow::Result
     Ok(row)
 }
 
+/// Creates a watch of all keys.
+pub(super) async fn watch_all(
+    endpoint: &EndpointAddress,
+    keys: &KeySpace,
+    prev_kv: bool,
+) -> anyhow::Result<Streaming<WatchResponse>> {
+    let key = Bytes::from(keys.prefix.clone());
+    let create = WatchCreateRequest { range_end: prefix_end(&key), key, prev_kv, ..WatchCreateRequest::default() };
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut client = WatchClient::new(endpoint.channel().await?).max_decoding_message_size(usize::MAX);
+    let mut events = client.watch(stream::iter([create]).chain(stream::pending())).await?.into_inner();
+    ensure!(events.message().await?.is_some_and(|first| first.created && !first.canceled), "the watch was refused");
+    Ok(events)
+}
+
+/// Waits for a response that has events.
+pub(super) async fn next_events(watch: &mut Streaming<WatchResponse>) -> anyhow::Result<Vec<Event>> {
+    loop {
+        let response = watch.message().await?.context("the watch has ended")?;
+        ensure!(!response.canceled, "the watch was cancelled: {}", response.cancel_reason);
+        if !response.events.is_empty() {
+            return Ok(response.events);
+        }
+    }
+}
+
 struct WatchedPutClient {
     kv: KvConnection,
     events: Streaming<WatchResponse>,
@@ -51,12 +78,7 @@ struct WatchedPutClient {
 
 impl WatchedPutClient {
     async fn open(endpoint: &EndpointAddress, plan: &GrowthPlan) -> anyhow::Result<Self> {
-        let key = Bytes::from(plan.keys.prefix.clone());
-        let create = WatchCreateRequest { range_end: prefix_end(&key), key, ..WatchCreateRequest::default() };
-        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let requests = stream::iter([create]).chain(stream::pending());
-        let mut events = WatchClient::new(endpoint.channel().await?).watch(requests).await?.into_inner();
-        ensure!(events.message().await?.is_some_and(|first| first.created && !first.canceled), "the watch was refused");
+        let events = watch_all(endpoint, &plan.keys, false).await?;
         let picker = KeyPicker::new(&plan.keys, Distribution::Uniform, plan.seed, 0, 1);
         Ok(Self { kv: endpoint.connect().await?, events, picker })
     }
@@ -74,7 +96,6 @@ impl WatchedPutClient {
 
     async fn put(&mut self) -> anyhow::Result<()> {
         self.kv.put(PutRequest { key: self.picker.key(), value: self.picker.value(), ..PutRequest::default() }).await?;
-        while self.events.message().await?.context("the watch has ended")?.events.is_empty() {}
-        Ok(())
+        next_events(&mut self.events).await.map(drop)
     }
 }
