@@ -56,6 +56,28 @@ pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     }
 }
 
+/// Runs calls that share a cluster, in this order. A failure names its call.
+macro_rules! cases {
+    ($($case:expr),+ $(,)?) => {
+        $({
+            let _case = $crate::harness::RunningCase(stringify!($case));
+            $case;
+        })+
+    };
+}
+pub(crate) use cases;
+
+/// Prints the name of a case if that panics.
+pub struct RunningCase(pub &'static str);
+
+impl Drop for RunningCase {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("failed case: {}", self.0);
+        }
+    }
+}
+
 /// How many tests may run clusters at the same time. They mostly wait, but each starts up to eight processes.
 const TURNS: usize = 2;
 /// How many do.
@@ -203,6 +225,9 @@ impl TestCluster {
         let all: Vec<String> = peers.iter().enumerate().map(|(i, url)| format!("n{}={url}", i + 1)).collect();
         for (i, peer) in peers.iter().enumerate() {
             cluster.server(&format!("n{}", i + 1), peer, &all.join(","), flags);
+            if i + 1 < count {
+                cluster.wait_peer_port(peer);
+            }
         }
         cluster.wait_healthy();
         cluster.wait_stores(count);
@@ -250,6 +275,9 @@ impl TestCluster {
         let placement = [&["--initial-cluster", all.as_str()], placement].concat();
         for (i, peer) in peers.iter().enumerate() {
             cluster.start_role(ProcessRole::Placement, &format!("placement-{}", i + 1), peer, &peers, &placement);
+            if i + 1 < members {
+                cluster.wait_peer_port(peer);
+            }
         }
         for i in 1..=stores {
             cluster.start_role(
@@ -267,6 +295,15 @@ impl TestCluster {
         cluster.wait_stores(stores);
         cluster.wait_settled();
         cluster
+    }
+
+    /// Waits until a new member answers at `peer`. It binds that port first, but serves it only after it has asked the other members. So
+    /// members that start at the same moment wait for each other until their requests time out.
+    fn wait_peer_port(&mut self, peer: &str) {
+        wait_for(&format!("{peer} to answer"), || {
+            self.processes.iter_mut().for_each(must_run);
+            http_get(peer, "/health").ok()
+        });
     }
 
     /// Waits until `count` stores have reported their figures, which they do only after their ids are saved. Proxies can

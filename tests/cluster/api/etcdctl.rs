@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 use crate::harness::clients;
-use crate::harness::{NO_FAILOVER, TestCluster, wait_for};
+use crate::harness::{NO_FAILOVER, TestCluster, cases, wait_for};
 
 /// etcd's command line client: `$ETCDCTL`, else the package's, else the first one on the PATH.
 pub fn program() -> PathBuf {
@@ -102,15 +102,16 @@ fn puts_gets_deletes_transactions_and_errors_over_eight_regions() {
     let regions = cluster.admin(&["region", "list"])["regions"].as_array().unwrap().clone();
     assert!(regions.len() == 8 && regions.iter().all(|region| region["peers"].as_array().unwrap().len() == 3));
     let etcdctl = Etcdctl::of(&cluster);
-    for case in [
-        put_and_get_with_every_flag_over_eight_regions,
-        deletes_and_transactions_inside_a_region,
-        one_delete_takes_the_keys_of_every_region,
-        wrong_requests_get_etcds_own_errors,
-    ] {
+    let then_empty = |case: fn(&Etcdctl)| {
         case(&etcdctl);
         etcdctl.lines(&["del", "", "--from-key"]);
-    }
+    };
+    cases!(
+        then_empty(put_and_get_with_every_flag_over_eight_regions),
+        then_empty(deletes_and_transactions_inside_a_region),
+        then_empty(one_delete_takes_the_keys_of_every_region),
+        then_empty(wrong_requests_get_etcds_own_errors),
+    );
 }
 
 /// One key for each of the eight regions, in key order.

@@ -14,7 +14,7 @@ mod lock_and_election;
 mod with_etcdctl;
 
 use crate::faults::kill::wait_fully_replicated;
-use crate::harness::TestCluster;
+use crate::harness::{TestCluster, cases};
 
 /// One key in each of eight regions that are cut evenly over printable ASCII. The records of leases are in the first one.
 const SPREAD: [&str; 8] = ["!a", "/b", ":c", "Fd", "Qe", "^f", "ig", "~h"];
@@ -24,12 +24,14 @@ const SPREAD: [&str; 8] = ["!a", "/b", ":c", "Fd", "Qe", "^f", "ig", "~h"];
 async fn leases_locks_and_elections_over_eight_regions() {
     let cluster = TestCluster::split(1, 3, 2, &["--initial-regions", "8"], &[]);
     wait_fully_replicated(&cluster, 8);
-    with_etcdctl::leases_are_told_in_etcds_words(&cluster).await;
-    atomic_revoke::a_revocation_is_one_revision_and_one_response(&cluster).await;
-    atomic_revoke::an_expiry_is_one_revision_and_one_response(&cluster).await;
-    atomic_revoke::a_put_that_races_a_revocation_is_refused_or_goes_with_it(&cluster).await;
-    lock_and_election::a_lock_has_one_holder(&cluster).await;
-    lock_and_election::an_election_has_one_leader(&cluster).await;
-    with_etcdctl::a_lock_excludes_and_outlives_its_dead_holder(&cluster).await;
-    with_etcdctl::an_election_passes_on(&cluster).await;
+    cases!(
+        with_etcdctl::leases_are_told_in_etcds_words(&cluster).await,
+        atomic_revoke::a_revocation_is_one_revision_and_one_response(&cluster).await,
+        atomic_revoke::an_expiry_is_one_revision_and_one_response(&cluster).await,
+        atomic_revoke::a_put_that_races_a_revocation_is_refused_or_goes_with_it(&cluster).await,
+        lock_and_election::a_lock_has_one_holder(&cluster).await,
+        lock_and_election::an_election_has_one_leader(&cluster).await,
+        with_etcdctl::a_lock_excludes_and_outlives_its_dead_holder(&cluster).await,
+        with_etcdctl::an_election_passes_on(&cluster).await,
+    );
 }

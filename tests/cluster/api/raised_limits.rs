@@ -1,4 +1,4 @@
-//! What programs that have outgrown etcd rely on: raised limits, large leases, and terms in headers.
+//! What programs that have outgrown etcd rely on: raised limits and large leases.
 
 use braid_loadtest::client::range;
 use braid_proto::error;
@@ -7,7 +7,7 @@ use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::validate::REQUEST_BYTES_MAX;
 use etcd_client::{Client, ConnectOptions, Permission, PutOptions};
 
-use crate::harness::{NO_FAILOVER, TestCluster};
+use crate::harness::TestCluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_largest_put_is_served() {
@@ -51,28 +51,5 @@ async fn a_users_own_keys_are_not_listed_to_check_its_right_to_a_lease() {
         root.put(foreign, "", leased()).await.unwrap();
         assert!(app.put("app/k", "", leased()).await.unwrap_err().to_string().contains("permission denied"));
         root.delete(foreign, None).await.unwrap();
-    }
-}
-
-/// Patroni takes a server with an older term for stale.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gets_have_the_new_term_at_every_server_once_the_leader_has_moved() {
-    let cluster = TestCluster::servers(&[NO_FAILOVER]);
-    let mut servers = Vec::new();
-    for url in &cluster.endpoints {
-        let mut client = Client::connect([url], None).await.unwrap();
-        servers.push((client.status().await.unwrap().header().unwrap().member_id(), client));
-    }
-    // On a busy machine an election may get in the way.
-    let term = loop {
-        let status = servers[0].1.status().await.unwrap();
-        let leader = servers.iter().position(|(id, _)| *id == status.leader()).unwrap_or(0);
-        let heir = servers[(leader + 1) % 3].0;
-        if servers[leader].1.move_leader(heir).await.is_ok() {
-            break status.raft_term();
-        }
-    };
-    for (_, client) in &mut servers {
-        assert!(client.get("k", None).await.unwrap().header().unwrap().raft_term() > term);
     }
 }

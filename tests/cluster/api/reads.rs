@@ -1,5 +1,5 @@
 //! Reads on real processes: answers of any size at every server, serializable ones that miss nothing which the server has
-//! acknowledged, and answers without a quorum.
+//! acknowledged, terms in headers, and answers without a quorum.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -10,10 +10,11 @@ use braid_proto::etcd::etcdserverpb::{
     CompactionRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, watch_request,
 };
 use bytes::Bytes;
+use etcd_client::Client;
 use tokio_stream::StreamExt as _;
 
 use crate::faults::kill::wait_fully_replicated;
-use crate::harness::{NO_FAILOVER, TestCluster, WAIT_TIMEOUT};
+use crate::harness::{NO_FAILOVER, TestCluster, WAIT_TIMEOUT, cases};
 
 /// Larger than one message between processes was allowed to be: 80 MiB in few values.
 const VALUES: usize = 8;
@@ -126,15 +127,43 @@ async fn serializable_reads_see_own_servers_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_serializable_page_up_to_a_revision_from_another_server_has_that_revision() {
+async fn reads_see_revisions_and_terms_from_other_servers() {
     let cluster = TestCluster::servers(&["--initial-regions", "1", NO_FAILOVER]);
     wait_fully_replicated(&cluster, 1);
-    let mut clients = connect(&cluster).await;
+    cases!(
+        a_serializable_page_up_to_a_revision_from_another_server_has_that_revision(&cluster).await,
+        gets_have_the_new_term_at_every_server_once_the_leader_has_moved(&cluster).await
+    );
+}
+
+async fn a_serializable_page_up_to_a_revision_from_another_server_has_that_revision(cluster: &TestCluster) {
+    let mut clients = connect(cluster).await;
     for reader in (0..60).map(|number| number / 20) {
         let max_mod_revision = put(&mut clients[(reader + 1) % 3], "k", "").await;
         let page = RangeRequest { serializable: true, max_mod_revision, ..range("a", "z") };
         let found = clients[reader].range(page).await.expect("served").into_inner().kvs;
         assert_eq!(found.first().map(|kv| kv.mod_revision), Some(max_mod_revision), "at server {reader}");
+    }
+}
+
+/// Patroni takes a server with an older term for stale.
+async fn gets_have_the_new_term_at_every_server_once_the_leader_has_moved(cluster: &TestCluster) {
+    let mut servers = Vec::new();
+    for url in &cluster.endpoints {
+        let mut client = Client::connect([url], None).await.unwrap();
+        servers.push((client.status().await.unwrap().header().unwrap().member_id(), client));
+    }
+    // On a busy machine an election may get in the way.
+    let term = loop {
+        let status = servers[0].1.status().await.unwrap();
+        let leader = servers.iter().position(|(id, _)| *id == status.leader()).unwrap_or(0);
+        let heir = servers[(leader + 1) % 3].0;
+        if servers[leader].1.move_leader(heir).await.is_ok() {
+            break status.raft_term();
+        }
+    };
+    for (_, client) in &mut servers {
+        assert!(client.get("k", None).await.unwrap().header().unwrap().raft_term() > term);
     }
 }
 

@@ -21,7 +21,7 @@ use crate::api::etcdctl::Etcdctl;
 use crate::faults::kill::counted;
 use crate::harness::clients;
 use crate::harness::mock_s3::{BucketFaults, Encryption, KEY_ID, MockBucket};
-use crate::harness::{TestCluster, acquire_permit, braid, free_url, http_get, spec, stop, texts, wait_for};
+use crate::harness::{TestCluster, acquire_permit, braid, cases, free_url, http_get, spec, stop, texts, wait_for};
 
 /// What was acknowledged: revision, and the number of the round that both keys of a pair were put with.
 pub type Acked = Arc<Mutex<BTreeMap<i64, (usize, String)>>>;
@@ -274,11 +274,18 @@ async fn backups_use_server_side_encryption() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn prefix_restore_tells_values_with_the_same_crc_apart() {
+async fn prefixes_are_restored_into_a_cluster_in_use() {
+    let cluster = TestCluster::dev(&[]);
+    cases!(
+        keys_that_somebody_holds_now_stay_when_a_prefix_comes_back(&cluster),
+        prefix_restore_tells_values_with_the_same_crc_apart(&cluster).await
+    );
+}
+
+async fn prefix_restore_tells_values_with_the_same_crc_apart(cluster: &TestCluster) {
     // Each ends with its own CRC-32C.
     let (old, new) = (b"a\x30\x43\xd0\xc1", b"b\xc4\xb0\x80\xd2");
-    let cluster = TestCluster::dev(&[]);
-    let (url, dest) = (&cluster.endpoints[0], cluster.path("backups"));
+    let (url, dest) = (&cluster.endpoints[0], cluster.path("same-crc"));
     let mut client = Client::connect([url], None).await.expect("a connection");
     client.put("k", old, None).await.expect("a put");
     says(&mut command(&["backup", "create", &dest, "--endpoints", url]));
@@ -510,10 +517,8 @@ fn an_empty_cluster_does_not_take_the_place_of_the_lost_one() {
     assert!(!done && refused.contains("is empty, and the backups here belong to another cluster"), "{refused}");
 }
 
-#[test]
-fn keys_that_somebody_holds_now_stay_when_a_prefix_comes_back() {
-    let cluster = TestCluster::dev(&[]);
-    let (server, url, dest) = (Etcdctl::of(&cluster), cluster.endpoints[0].clone(), cluster.path("backups"));
+fn keys_that_somebody_holds_now_stay_when_a_prefix_comes_back(cluster: &TestCluster) {
+    let (server, url, dest) = (Etcdctl::of(cluster), cluster.endpoints[0].clone(), cluster.path("backups"));
     server.put("svc/config", "old");
     server.put("svc/leader", "none");
     says(&mut command(&["backup", "create", &dest, "--endpoints", &url]));

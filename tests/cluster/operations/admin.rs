@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::api::etcdctl::Etcdctl;
-use crate::harness::{NO_FAILOVER, TestCluster, wait_for};
+use crate::harness::{NO_FAILOVER, TestCluster, cases, wait_for};
 
 mod bundle;
 mod commands;
@@ -72,8 +72,7 @@ fn stores_and_regions_are_listed() {
 #[test]
 fn transfer_leader_and_split_take_effect_where_asked() {
     let cluster = TestCluster::dev(&["--stores", "3", NO_FAILOVER]);
-    a_leader_moves_where_asked(&cluster);
-    a_region_is_split_where_asked_and_serves_on(&cluster);
+    cases!(a_leader_moves_where_asked(&cluster), a_region_is_split_where_asked_and_serves_on(&cluster));
 }
 
 fn a_region_is_split_where_asked_and_serves_on(cluster: &TestCluster) {

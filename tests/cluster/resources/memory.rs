@@ -21,7 +21,7 @@ use futures::stream::{self, StreamExt as _};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::harness::{TestCluster, free_url, http_get, run, texts, wait_for};
+use crate::harness::{TestCluster, cases, free_url, http_get, run, texts, wait_for};
 
 /// The smallest budget. Large requests can have 14 MiB of it.
 const BUDGET: [&str; 2] = ["--request-memory-bytes", "16MiB"];
@@ -109,10 +109,18 @@ async fn watch(url: &str, start_revision: i64, prev_kv: bool) -> Streaming<Watch
     responses
 }
 
+/// The first case counts all rejections since the start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_collects_too_much_is_refused_and_changes_nothing() {
+async fn requests_and_revisions_that_exceed_the_budget_fail_alone() {
     let cluster = TestCluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
     let url = &cluster.endpoints[0];
+    cases!(
+        a_request_that_collects_too_much_is_refused_and_changes_nothing(url).await,
+        a_revision_that_is_too_large_ends_only_the_watches_that_need_all_of_it(url).await,
+    );
+}
+
+async fn a_request_that_collects_too_much_is_refused_and_changes_nothing(url: &str) {
     let mut kv = client(url).await;
     fill(&mut kv).await;
 
@@ -176,10 +184,19 @@ async fn a_proxy_refuses_parts_of_a_range_that_each_fit_into_their_store() {
     wait_until_nothing_is_held(&url);
 }
 
+/// The last case does not give its memory back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_response_that_is_not_read_stays_counted_and_small_requests_go_on() {
+async fn watches_and_unread_responses_count_against_the_budget() {
     let cluster = TestCluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
     let url = &cluster.endpoints[0];
+    cases!(
+        watches_with_long_keys_are_paid_for(url).await,
+        a_response_that_is_not_read_stays_counted_and_small_requests_go_on(url).await,
+        a_client_that_does_not_read_leaves_memory_for_others(url).await,
+    );
+}
+
+async fn a_response_that_is_not_read_stays_counted_and_small_requests_go_on(url: &str) {
     let mut kv = client(url).await;
     fill(&mut kv).await;
     let asked = serde_json::json!({ "key": STANDARD.encode(key(0)), "range_end": STANDARD.encode(key(54)) });
@@ -237,10 +254,7 @@ async fn watches_that_are_not_read_give_their_memory_to_others() {
     assert!(matches!(end.code(), Code::Unavailable | Code::Internal), "etcd's clients watch again: {end}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_revision_that_is_too_large_ends_only_the_watches_that_need_all_of_it() {
-    let cluster = TestCluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
-    let url = &cluster.endpoints[0];
+async fn a_revision_that_is_too_large_ends_only_the_watches_that_need_all_of_it(url: &str) {
     let mut kv = client(url).await;
     fill(&mut kv).await;
     let (live, mut keys) = (watch(url, 0, true).await, watch(url, 0, false).await);
@@ -282,10 +296,7 @@ async fn a_revision_that_is_too_large_costs_one_full_backup() {
     assert!(!falls_back(), "the changes after it can be watched");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_with_long_keys_are_paid_for() {
-    let cluster = TestCluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
-    let url = &cluster.endpoints[0];
+async fn watches_with_long_keys_are_paid_for(url: &str) {
     let (creates, sent) = futures::channel::mpsc::unbounded();
     let mut responses = WatchClient::new(channel(url).await).watch(sent).await.expect("opened").into_inner();
     let mut created = 0;
@@ -327,13 +338,10 @@ async fn large_requests_that_fit_one_after_the_other_are_all_served() {
     assert_eq!(metric(&url, REJECTED), None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_does_not_read_leaves_memory_for_others() {
-    let cluster = TestCluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
-    let url = &cluster.endpoints[0];
+async fn a_client_that_does_not_read_leaves_memory_for_others(url: &str) {
     let mut kv = client(url).await;
     fill(&mut kv).await;
-    let endpoint = Channel::from_shared(url.clone()).expect("a URL").initial_stream_window_size(0);
+    let endpoint = Channel::from_shared(url.to_owned()).expect("a URL").initial_stream_window_size(0);
     let stopped = KvClient::new(endpoint.connect().await.expect("it listens"));
     for _ in 0..KEYS {
         let mut stopped = stopped.clone();

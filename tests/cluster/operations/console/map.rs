@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::browser::Browser;
 use crate::api::gateway::GatewayClient;
 use crate::faults::kill::wait_fully_replicated;
-use crate::harness::{NO_FAILOVER, TestCluster, wait_for};
+use crate::harness::{NO_FAILOVER, TestCluster, cases, wait_for};
 
 const MOCK: &str = include_str!("mock.js");
 
@@ -73,23 +73,30 @@ fn the_map_shows_replicas_leaders_and_moves_of_eight_regions() {
 }
 
 #[test]
-fn region_without_quorum_is_marked_and_counted() {
+fn the_map_shows_mocked_regions() {
     let cluster = TestCluster::dev(&[]);
     let dir = tempfile::tempdir().expect("a temporary directory");
     let browser = Browser::start(dir.path());
-    browser.open(&format!("{}/console/#/stores", cluster.endpoints[0]));
+    let on_new_page = |case: fn(&Browser)| {
+        // A URL that differs only in its fragment would keep the page, and the mocks in it.
+        browser.open("about:blank");
+        browser.open(&format!("{}/console/#/stores", cluster.endpoints[0]));
+        case(&browser);
+    };
+    cases!(
+        on_new_page(region_without_quorum_is_marked_and_counted),
+        on_new_page(ten_thousand_regions_are_grouped_totalled_and_sorted)
+    );
+}
+
+fn region_without_quorum_is_marked_and_counted(browser: &Browser) {
     browser.run(&format!("{MOCK} mockRegions(42);"));
     browser.click("//nav/a[.='Regions']");
     browser.reads("1 region without quorum");
     browser.shows("//div[@class='columns'][count(.//b[.='×'])=1]/a[1][span='×']");
 }
 
-#[test]
-fn ten_thousand_regions_are_grouped_totalled_and_sorted() {
-    let cluster = TestCluster::dev(&[]);
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let browser = Browser::start(dir.path());
-    browser.open(&format!("{}/console/#/stores", cluster.endpoints[0]));
+fn ten_thousand_regions_are_grouped_totalled_and_sorted(browser: &Browser) {
     browser.run(&format!("{MOCK} mockRegions();"));
     browser.click("//nav/a[.='Regions']");
     browser.reads("10,000 regions, ~9.8 GiB, 30,000 keys, 120,000 operations/s");
