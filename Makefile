@@ -4,7 +4,8 @@
 #               start servers. With SINCE=main, also of those that have changed since you left that branch
 # make test     what CI runs: formatting, lints and tests, with the same seeds every time
 # make test-all the same with the slowest tests, the long forms of the others, and the documentation, on the same build
-# make explore  random tests with new seeds, for MINUTES=60; from SEED=N on, or from a random one
+# make explore  checks that the checkers find planted bugs and broken rules; then random tests with new seeds, for MINUTES=60;
+#               from SEED=N on, or from a random one
 # make fuzz     fuzzes braid's own parsers, for MINUTES=60; all, or TARGETS='bolt yaml'
 # make measure  builds target/measure/braid and loadtest: a release without LTO, which is ready sooner after a change
 # make compat   runs programs written for etcd against braid: clients in Go, Java and Node, Patroni, JuiceFS, SeaweedFS, Kubernetes'
@@ -112,9 +113,13 @@ lint: setup-build
 lint-scripts: setup
 	@.ci/lint-scripts.sh
 
-# The simulation uses all cores, so it runs after the tests that start real servers, even if one of those fails.
+# The simulation uses all cores, so it runs after the tests that start real servers, even if one of those fails. Each run's
+# JUnit report gets a name of its own. nextest ignores CARGO_TARGET_DIR for them.
+unit: REPORTS = target/nextest/$(or $(NEXTEST_PROFILE),default)
 unit: setup
-	$(NEXTEST) -E 'not binary(=simulation)'; status=$$?; $(NEXTEST) -E 'binary(=simulation)' && exit $$status
+	@rm -f $(REPORTS)/*.xml
+	status=0; run() { $(NEXTEST) -E "$$2" || status=$$?; [ ! -e $(REPORTS)/junit.xml ] || mv $(REPORTS)/junit.xml "$(REPORTS)/$$1"; }; \
+	run junit-main.xml 'not binary(=simulation)'; run junit-simulation.xml 'binary(=simulation)'; exit $$status
 
 doc: setup-build
 	$(CARGO) test --locked --workspace --doc

@@ -1,5 +1,6 @@
 #!/bin/sh
-# For `make explore`: runs random tests with new seeds, until the time is up or one finds something.
+# For `make explore`: runs the tests that `make test-all` leaves out, which check the checkers. Then runs random tests with new seeds, until
+# the time is up or one finds something.
 #
 #   .ci/explore.sh SIMULATION MINUTES [FIRST_SEED]
 set -eu
@@ -14,6 +15,10 @@ for number in "$minutes" "$seed"; do
         ;;
     esac
 done
+
+# New seeds are worth trying even if a checker misses one kind of fault, so this failure is reported at the end.
+checkers=0
+"$CARGO" nextest run --locked --workspace --profile explore || checkers=$?
 
 # The simulation runs its seeds in batches, so that the clock is checked often. The tests outside it run after every twentieth batch.
 batch=100
@@ -34,3 +39,7 @@ while [ "$(date +%s)" -lt "$end" ]; do
     seed=$((seed + batch))
 done
 echo "explore: seeds $first to $((seed - 1)) have found nothing"
+if [ "$checkers" != 0 ]; then
+    echo "explore: a test of the checkers has failed, see the first run above: docs/testing.md#testing-the-checkers" >&2
+    exit 1
+fi

@@ -8,12 +8,16 @@ on:
 permissions:
   contents: read
 
+env:
+  # Nothing is built twice.
+  CARGO_INCREMENTAL: 0
+
 jobs:
   long:
     strategy:
       fail-fast: false
       matrix:
-        command: [make test-all, make explore MINUTES=60]
+        target: [test-all, explore]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
@@ -25,7 +29,19 @@ jobs:
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: ${{ matrix.command }}
+      - run: make ${{ matrix.target }} MINUTES=60
+      - name: Keep each test's duration
+        if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: junit-${{ matrix.target }}
+          path: target/nextest/*/*.xml
+      - name: Keep the renewed seeds of broken rules
+        if: ${{ !cancelled() && matrix.target == 'explore' }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: rule-seeds
+          path: tests/simulation/tests/rule_seeds.txt
 
   compat:
     runs-on: ubuntu-24.04

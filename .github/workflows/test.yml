@@ -8,6 +8,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # The cache is too small for incremental state.
+  CARGO_INCREMENTAL: 0
+
 concurrency:
   group: test-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
@@ -30,4 +34,14 @@ jobs:
         with:
           path: ~/.cache/braid
           key: test-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/*.sh', '.github/workflows/test.yml') }}
+      # The cache has those of an earlier run.
+      - run: rm -rf ~/.cache/braid/ci/target/nextest
       - run: .ci/run
+      - name: Keep each test's duration
+        if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: junit
+          path: ~/.cache/braid/ci/target/nextest/*/*.xml
+          # Because of .cache.
+          include-hidden-files: true

@@ -42,8 +42,6 @@ pub struct ProtocolRule {
     situation: Option<fn(SimSetup) -> SimSetup>,
     /// What shows that it is broken.
     symptoms: Symptoms,
-    /// The seed with which the search for it begins.
-    first: u64,
 }
 
 /// How a rule is broken.
@@ -58,90 +56,90 @@ pub enum Breach {
 }
 
 const fn line(name: &'static str, symptoms: Symptoms) -> ProtocolRule {
-    ProtocolRule { name, breach: Breach::Line, situation: None, symptoms, first: 1 }
+    ProtocolRule { name, breach: Breach::Line, situation: None, symptoms }
 }
 
 const fn part(name: &'static str, bug: PlantedBug, symptoms: Symptoms) -> ProtocolRule {
-    ProtocolRule { name, breach: Breach::Part(bug), situation: None, symptoms, first: 1 }
+    ProtocolRule { name, breach: Breach::Part(bug), situation: None, symptoms }
 }
 
 const fn recovery(name: &'static str, symptoms: Symptoms) -> ProtocolRule {
-    ProtocolRule { name, breach: Breach::Recovery, situation: None, symptoms, first: 1 }
+    ProtocolRule { name, breach: Breach::Recovery, situation: None, symptoms }
 }
 
 /// A rule that only matters in a situation that is rare.
 const fn rare(name: &'static str, situation: fn(SimSetup) -> SimSetup, symptoms: Symptoms) -> ProtocolRule {
-    ProtocolRule { name, breach: Breach::Line, situation: Some(situation), symptoms, first: 1 }
+    ProtocolRule { name, breach: Breach::Line, situation: Some(situation), symptoms }
 }
 
-/// All rules, each with its symptoms, and the first seed that has noticed its breach.
+/// All rules, each with its symptoms.
 pub const RULES: [ProtocolRule; 72] = [
     line("R1", &["repeated write", "repeated revision"]),
     part("R2", PlantedBug::Prefetches, &["real time"]),
     rare("R3", restarts, HOLES),
     line("R4", &["snapshot:", UNLIKE_ETCD]),
-    part("R5", PlantedBug::OldRead, &["real time"]).since(2),
+    part("R5", PlantedBug::OldRead, &["real time"]),
     line("R6", &["frontier_heard"]),
     line("N1", &["real time"]),
     rare("N2", late_revisions, &["frontier_said"]),
-    part("N3", PlantedBug::OldBound, &["real time"]).since(6),
-    line("N4", WAITS).since(5),
+    part("N3", PlantedBug::OldBound, &["real time"]),
+    line("N4", WAITS),
     rare("N5", broken_connections, HOLES),
     line("N6", &["uncounted holes", UNLIKE_ETCD]),
-    line("N7", &["which nobody has reached"]).since(3),
+    line("N7", &["which nobody has reached"]),
     part("O1", PlantedBug::DoneTwice, &["repeated write"]),
-    line("O2", &["lost write", "cannot be merged"]).since(4),
+    line("O2", &["lost write", "cannot be merged"]),
     rare("O3", raft_backpressure, SUPERSEDES),
-    rare("O4", partitioned_leaders, WRONG).since(58),
-    line("O5", &["wrong answer"]).since(4),
+    rare("O4", partitioned_leaders, WRONG),
+    line("O5", &["wrong answer"]),
     line("O6", SUPERSEDES),
     rare("O7", deposed, TWO_LEADERS),
     rare("O8", cut_off, TWO_LEADERS),
     rare("Q1", late_revisions, &["real time"]),
-    rare("Q2", cut_off, WRONG).since(3),
+    rare("Q2", cut_off, WRONG),
     rare("Q3", late_rows, &["frontier_read"]),
-    rare("Q4", stuck, &["is missing at the same server"]).since(2),
-    rare("Q5", compaction_during_reads, &["is told that it is compacted"]).since(4),
-    rare("Q6", long_reads, WRONG).since(64),
+    rare("Q4", stuck, &["is missing at the same server"]),
+    rare("Q5", compaction_during_reads, &["is told that it is compacted"]),
+    rare("Q6", long_reads, WRONG),
     rare("M1", contended_keys, WRONG),
     line("M2", SUPERSEDES),
-    rare("M3", one_way, WRONG).since(2),
+    rare("M3", one_way, WRONG),
     line("M4", &["split transaction"]),
-    part("M5", PlantedBug::LockTwice, WRONG).since(2),
-    rare("M6", crashes_during_txns, WAITS).since(13),
+    part("M5", PlantedBug::LockTwice, WRONG),
+    rare("M6", crashes_during_txns, WAITS),
     line("M7", &["split transaction", "frontier_said"]),
     rare("M8", long_work, WRONG),
     line("M9", &["wrong answer", UNLIKE_ETCD]),
     line("M10", SUPERSEDES),
     part("F1", PlantedBug::HastyPromise, &["frontier_heard"]),
     line("F2", &["frontier_said"]),
-    line("F3", &["frontier_heard", "lost event"]).since(12),
+    line("F3", &["frontier_heard", "lost event"]),
     rare("F4", late_shares, &["lost event"]),
     part("F5", PlantedBug::LostEvent, &["lost event"]),
-    rare("F6", late_revisions, &["lost event"]).since(3),
-    line("F7", &["header ahead"]).since(4),
-    rare("S1", cut_locks, &["lost event", "in the middle of it", NO_SUCH_KEY]).since(5),
+    rare("F6", late_revisions, &["lost event"]),
+    line("F7", &["header ahead"]),
+    rare("S1", cut_locks, &["lost event", "in the middle of it", NO_SUCH_KEY]),
     rare("S2", stuck, TWO_LEADERS),
-    rare("S3", split_locks, &["lost event", "split transaction", NO_SUCH_KEY]).since(4),
-    line("S4", &["cannot be merged"]).since(4),
-    line("K1", &["destroyed replica"]).since(5),
+    rare("S3", split_locks, &["lost event", "split transaction", NO_SUCH_KEY]),
+    line("S4", &["cannot be merged"]),
+    line("K1", &["destroyed replica"]),
     rare("K2", outage, &["has no quorum without it"]),
     rare("K3", |setup| with_fault_scenario(FaultScenario::Handover, setup), &["false advice"]),
-    recovery("G1", &["lost guard"]).since(7),
-    recovery("G2", &["repeated revision", "older placement", "a put takes for ever"]).since(4),
+    recovery("G1", &["lost guard"]),
+    recovery("G2", &["repeated revision", "older placement", "a put takes for ever"]),
     recovery("G3", &["older placement", "repeated revision", "two leaders"]),
-    recovery("G4", &["two leaders"]).since(6),
+    recovery("G4", &["two leaders"]),
     rare("L1", leases, &["only some keys of lease"]),
     rare("L2", late_leases, &["had ended at"]),
-    rare("L3", leases, &["before its time"]).since(2),
-    rare("L4", inherited_leases, &["before its time"]).since(3),
+    rare("L3", leases, &["before its time"]),
+    rare("L4", inherited_leases, &["before its time"]),
     rare("L5", |setup| with_fault_scenario(FaultScenario::LateRevocation, setup), &["living lease"]),
     rare("C1", power_cuts, &["forgotten boundary"]),
     line("C2", &["compaction:", UNLIKE_ETCD]),
     line("C3", &[UNLIKE_ETCD]),
-    rare("A1", changing_permissions, &["rights:"]).since(5),
+    rare("A1", changing_permissions, &["rights:"]),
     rare("V1", no_placement, KEPT_WAITING),
-    rare("V2", hanging_disk, KEPT_WAITING).since(2),
+    rare("V2", hanging_disk, KEPT_WAITING),
     rare("V3", broken_link, KEPT_WAITING),
     rare("V4", |setup| with_fault_scenario(FaultScenario::FailingStore, setup), &["missed outage"]),
     rare("P1", |setup| with_fault_scenario(FaultScenario::FailedNode, setup), OUT_OF_REACH),
@@ -151,15 +149,6 @@ pub const RULES: [ProtocolRule; 72] = [
 ];
 
 impl ProtocolRule {
-    const fn since(self, first: u64) -> Self {
-        Self { first, ..self }
-    }
-
-    /// The first of so many seeds that notices the breach, and what it finds.
-    pub fn search(&self, seeds: u64) -> Option<(u64, String)> {
-        (self.first..self.first + seeds).find_map(|seed| Some((seed, self.noticed(seed)?)))
-    }
-
     /// What `seed` finds in the same clusters if the rule is kept: nothing, or a fault of the product.
     pub fn kept(&self, seed: u64) -> Option<String> {
         self.find(seed, false, |findings| !findings.is_empty())

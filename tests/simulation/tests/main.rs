@@ -1,6 +1,7 @@
 //! The tests of the simulation, in one program because each program links the whole server.
 
 mod admission;
+mod checkers;
 mod costs;
 mod explore;
 mod programs;

@@ -1,4 +1,4 @@
-//! Rules of the protocol that the servers break on purpose: the judges notice each.
+//! What the search for broken rules in `checkers` relies on.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,18 +6,14 @@ use std::fs;
 use braid_simulation::rules::RULES;
 use braid_simulation::subprocess;
 
-/// Seeds within which a broken rule is noticed. Most take one. But any change of the servers gives each seed another course, and only
-/// about one seed in fifty notices O4 or M8.
-const SEEDS: u64 = 300;
-
 #[test]
-fn a_broken_rule_is_noticed() {
-    subprocess::each(&RULES.each_ref(), |rule| {
-        let found = rule.search(SEEDS);
-        assert!(found.is_some(), "nothing shows in {SEEDS} seeds that {} is broken", rule.name);
-        let fault = found.and_then(|(seed, _)| rule.kept(seed));
-        assert_eq!(fault, None, "found even if {} is kept", rule.name);
+fn a_search_ends_at_the_first_match_of_each_list() {
+    let lists = [vec![1, 2, 0], vec![], vec![3, 5], vec![4, 0]];
+    let found = subprocess::first_matches(&lists, |number| {
+        assert_ne!(*number, 0, "the search went on after a match");
+        number % 2 == 0
     });
+    assert_eq!(found, [Some(&2), None, None, Some(&4)]);
 }
 
 #[test]

@@ -5,16 +5,12 @@ use std::time::Duration;
 use braid_judges::seeds;
 use braid_simulation::faults::{FaultScenario, MissingDataDir, PartialFailure, SimFaultKind};
 use braid_simulation::log_coverage::LogCoverage;
-use braid_simulation::planted_bugs::{PlantedBug, found};
 use braid_simulation::presets::{
     crashed_founders, flooded, long_outage, long_work, moved_server, moving_pods, no_data_dirs, partitioned_follower,
     restarts, reused_ids, saturated, scale_in, slow_move, small_disks, with_fault_scenario, with_partial_failure,
 };
 use braid_simulation::server::FREE_BYTES_MIN;
 use braid_simulation::{SimSetup, run, subprocess};
-
-/// Seeds within which a planted bug is found. Most take one or two.
-const SEEDS_FOR_A_BUG: u64 = 60;
 
 #[test]
 fn no_seed_finds_anything() {
@@ -181,7 +177,7 @@ fn scale_in_never_depends_on_a_removed_server() {
     });
 }
 
-fn is_found_without_its_rule(scenario: FaultScenario) {
+pub fn is_found_without_its_rule(scenario: FaultScenario) {
     let (rule, symptom) = match scenario {
         FaultScenario::FailedNode => ("P1", "out of reach"),
         FaultScenario::ReusedAddress => ("P2", "out of reach"),
@@ -195,11 +191,6 @@ fn is_found_without_its_rule(scenario: FaultScenario) {
     let report = run(SimSetup { broken: Some(rule), ..with_fault_scenario(scenario, SimSetup::of(1)) });
     assert!(report.findings().contains(symptom), "{scenario:?} without {rule}: {report}");
     assert_eq!(report.faults == 0, scenario == FaultScenario::Handover);
-}
-
-#[test]
-fn fault_scenarios_detect_disabled_rules() {
-    subprocess::each(&FaultScenario::ALL, is_found_without_its_rule);
 }
 
 /// With the rules kept, [`cluster_recovers_from_every_fault_scenario`] runs the same clusters.
@@ -289,15 +280,4 @@ fn equal_seeds_have_equal_traces() {
     });
     assert_eq!(traces[..2], traces[2..]);
     assert_ne!(traces[0], traces[1]);
-}
-
-#[test]
-fn planted_bugs_are_found_in_clusters_that_are_well_without_them() {
-    subprocess::each(&PlantedBug::ALL, |bug| {
-        let is_found = |seed: &u64| found(&run(SimSetup::with(bug, *seed))).contains(bug.symptom());
-        let seed = (1..=SEEDS_FOR_A_BUG).find(is_found);
-        let seed = seed.unwrap_or_else(|| panic!("{SEEDS_FOR_A_BUG} seeds show no {:?} of {bug:?}", bug.symptom()));
-        let report = run(SimSetup { bug: None, ..SimSetup::with(bug, seed) });
-        assert!(report.is_ok(), "{report}");
-    });
 }

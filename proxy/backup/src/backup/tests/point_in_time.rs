@@ -317,20 +317,25 @@ fn a_restore_equals_the_model_or_says_why_not() {
     assert!(failed.is_empty(), "{}", failed.join("\n"));
 }
 
-#[test]
-fn the_model_finds_planted_bugs() {
-    // Each search begins at a seed that is likely to end it.
-    for (bug, first, finding) in [
-        (InjectedBug::LaterUsers, 1, "wrong users"),
-        (InjectedBug::ShortLeases, 1, "wrong TTL"),
-        (InjectedBug::NextBackupOnly, 102, "too early"),
-        (InjectedBug::GapOverlooked, 15, "overlooks"),
-        (InjectedBug::BaseOverlooked, 42, "after follow: the newest backup cannot be restored"),
-        (InjectedBug::FullContinues, 4, "after create --full: wrong keys"),
-    ] {
-        PLANTED.set(Some(bug));
-        let seed = (first..400).find(|seed| try_seed(*seed).is_err_and(|why| why.contains(finding)));
-        PLANTED.set(None);
-        println!("{bug:?} is found by seed {}", seed.unwrap_or_else(|| panic!("{bug:?} is not found")));
+/// Only `make explore` runs a module of this name.
+mod checkers {
+    use super::*;
+
+    #[test]
+    fn the_model_finds_planted_bugs() {
+        // Each search begins at a seed that is likely to end it.
+        for (bug, first, finding) in [
+            (InjectedBug::LaterUsers, 1, "wrong users"),
+            (InjectedBug::ShortLeases, 1, "wrong TTL"),
+            (InjectedBug::NextBackupOnly, 102, "too early"),
+            (InjectedBug::GapOverlooked, 15, "overlooks"),
+            (InjectedBug::BaseOverlooked, 42, "after follow: the newest backup cannot be restored"),
+            (InjectedBug::FullContinues, 4, "after create --full: wrong keys"),
+        ] {
+            PLANTED.set(Some(bug));
+            let seed = (first..400).find(|seed| try_seed(*seed).is_err_and(|why| why.contains(finding)));
+            PLANTED.set(None);
+            println!("{bug:?} is found by seed {}", seed.unwrap_or_else(|| panic!("{bug:?} is not found")));
+        }
     }
 }
