@@ -17,3 +17,4 @@ pub mod resource_limits;
 pub mod rules;
 pub mod usage;
 pub mod world;
+pub mod write_turns;

@@ -6,6 +6,9 @@
 //!
 //! The same threads carry raft's messages, the sequencer's answers and keep-alives. So connections that always have more to do take turns,
 //! and between two such turns everything else runs. Otherwise each step of those would wait for all busy connections.
+//!
+//! Responses from many stores wake a connection one by one. So in a saturated process, a connection with several requests waits for a
+//! [write turn](write_turns) after a wake-up, and then finds more of them.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
@@ -15,6 +18,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use braid_world::batch;
+use braid_world::write_turns::{self, WriteTurn};
 use futures::stream::FuturesUnordered;
 use futures::task::AtomicWaker;
 use futures::{FutureExt as _, StreamExt as _};
@@ -32,6 +36,8 @@ const POLL_TIME_MAX: Duration = Duration::from_millis(2);
 const REQUESTS_TIME_MAX: Duration = Duration::from_millis(5);
 /// It reads the clock after every so many of them.
 const REQUESTS_PER_CHECK: usize = 4;
+/// A connection with fewer requests in progress has too little to gain from a write turn.
+const SHARING_REQUESTS_MIN: usize = 4;
 
 type SpawnedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -69,7 +75,16 @@ impl ConnectionExecutor {
         let wake_flags = Arc::new(WakeFlags::default());
         let [works_waker, connection_waker] = [WORKS, CONNECTION]
             .map(|whose| Waker::from(Arc::new(FlagWaker { wake_flags: Arc::clone(&wake_flags), whose })));
+        let mut was_waiting = false;
+        let mut write_turn: Option<WriteTurn> = None;
         let mut turn = |outer: &mut Context<'_>| {
+            if std::mem::take(&mut was_waiting) && works.len() >= SHARING_REQUESTS_MIN {
+                write_turn = write_turns::turn();
+            }
+            if let Some(pending) = &mut write_turn {
+                _ = std::task::ready!(pending.poll_unpin(outer));
+                write_turn = None;
+            }
             wake_flags.begin(outer.waker());
             let (begun, mut fresh) = (Instant::now(), false);
             for _ in 0..ROUNDS_MAX {
@@ -105,6 +120,7 @@ impl ConnectionExecutor {
                 works.extend(spawned.drain(..));
                 drop(spawned);
                 if !fresh && wake_flags.end() {
+                    was_waiting = true;
                     return Poll::Pending;
                 }
                 if begun.elapsed() >= POLL_TIME_MAX {
@@ -222,6 +238,23 @@ mod tests {
         };
         assert_eq!(executor.clone().run(&TURNS, connection).await, [0, 1, 2]);
         assert!(ended.await.is_err(), "dropped with the connection");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn saturated_process_delays_only_connections_with_several_requests() {
+        let turns = Arc::new(write_turns::WriteTurns::default());
+        turns.on_park();
+        turns.on_unpark();
+        for (others, expected) in [(0, Duration::ZERO), (SHARING_REQUESTS_MIN, write_turns::WAIT_MAX)] {
+            let executor = ConnectionExecutor::default();
+            let connection = async {
+                (0..others).for_each(|_| executor.execute(std::future::pending()));
+                let due = Instant::now() + Duration::from_secs(1);
+                tokio::time::sleep_until(due).await;
+                due.elapsed()
+            };
+            assert_eq!(executor.clone().run(&TURNS, connection).await, expected);
+        }
     }
 
     /// Threads wake the task while it runs, while it waits, and right before that. No wake-up is lost.

@@ -42,6 +42,8 @@ use crate::region_health::OutageTracker;
 use crate::trace;
 
 const FRAME_REQUESTS_MAX: usize = 512;
+/// A frame with this many requests gains too little from more.
+const FRAME_REQUESTS_ENOUGH: usize = 32;
 /// A frame that has reached this many bytes gets no more requests. A single request may exceed it.
 const FRAME_BYTES: usize = 1 << 20;
 /// Larger requests are rejected here. Stores accept frames of 64 MiB or more, and end the connection at a larger one, with all requests on
@@ -236,6 +238,12 @@ impl RequestOutbox {
     /// How many connections have ended. The next connection passes this number when it asks for frames.
     pub fn ended(&self) -> u64 {
         self.state.lock().ended
+    }
+
+    /// Whether the next frame is worth delaying: it is small, and other requests are in progress, so more are likely to come.
+    pub fn may_grow(&self) -> bool {
+        let state = self.state.lock();
+        (1..FRAME_REQUESTS_ENOUGH).contains(&state.waiting.len()) && !state.sent.is_empty() && !state.needs_ping
     }
 
     /// Returns the contents of the next frame, which is never empty. `None`: the connection that asks has ended.

@@ -44,6 +44,22 @@ fn reason(answer: IncomingResponse) -> refusal::Reason {
 }
 
 #[test]
+fn only_a_small_frame_behind_requests_in_progress_may_wait() {
+    let outbox = RequestOutbox::default();
+    outbox.open();
+    let mut answers = vec![outbox.push(request(1))];
+    assert!(!outbox.may_grow(), "a lone request");
+    assert!(frame(&outbox).is_some() && !outbox.may_grow(), "nothing waits");
+    answers.push(outbox.push(request(2)));
+    assert!(outbox.may_grow());
+    outbox.request_ping();
+    assert!(!outbox.may_grow(), "the store may be unresponsive");
+    assert!(frame(&outbox).is_some());
+    answers.extend((0..FRAME_REQUESTS_ENOUGH).map(|_| outbox.push(request(3))));
+    assert!(!outbox.may_grow(), "the frame is large enough");
+}
+
+#[test]
 fn one_frame_carries_all_that_waits_and_answers_find_their_requests() {
     let outbox = RequestOutbox::default();
     outbox.open();
