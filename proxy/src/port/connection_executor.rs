@@ -7,7 +7,7 @@
 //! The same threads carry raft's messages, the sequencer's answers and keep-alives. So connections that always have more to do take turns,
 //! and between two such turns everything else runs. Otherwise each step of those would wait for all busy connections.
 //!
-//! Responses from many stores wake a connection one by one. So in a saturated process, a connection with several requests waits for a
+//! Responses from many stores wake a connection one by one. So in a saturated process, a connection whose requests overlap waits for a
 //! [write turn](write_turns) after a wake-up, and then finds more of them.
 
 use std::panic::AssertUnwindSafe;
@@ -36,10 +36,24 @@ const POLL_TIME_MAX: Duration = Duration::from_millis(2);
 const REQUESTS_TIME_MAX: Duration = Duration::from_millis(5);
 /// It reads the clock after every so many of them.
 const REQUESTS_PER_CHECK: usize = 4;
-/// A connection with fewer requests in progress has too little to gain from a write turn.
-const SHARING_REQUESTS_MIN: usize = 4;
+/// A connection waits for write turns only if this many of its requests overlap. Idle watches and keep-alive streams do not count.
+const OVERLAP_MIN: usize = 4;
+/// For how long it does, after such a request has ended.
+const OVERLAP_LASTS: Duration = Duration::from_millis(50);
 
 type SpawnedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// A future that ends with its number, which shows how many others were spawned while it ran.
+struct NumberedFuture(SpawnedFuture, usize);
+
+impl Future for NumberedFuture {
+    type Output = usize;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<usize> {
+        let number = self.1;
+        self.0.as_mut().poll(context).map(|()| number)
+    }
+}
 
 /// Runs the futures that a connection spawns. It is passed to the connection as its executor. Futures are spawned while the connection is
 /// polled, and run as part of [`Self::run`].
@@ -70,7 +84,8 @@ impl ConnectionExecutor {
     /// connections.
     pub async fn run<T>(self, turns: &Semaphore, connection: impl Future<Output = T>) -> T {
         let mut connection = pin!(connection);
-        let mut works = FuturesUnordered::<SpawnedFuture>::new();
+        let mut works = FuturesUnordered::<NumberedFuture>::new();
+        let (mut last_number, mut overlaps_until) = (0, Instant::now());
         let mut marker = Weak::new();
         let wake_flags = Arc::new(WakeFlags::default());
         let [works_waker, connection_waker] = [WORKS, CONNECTION]
@@ -78,7 +93,7 @@ impl ConnectionExecutor {
         let mut was_waiting = false;
         let mut write_turn: Option<WriteTurn> = None;
         let mut turn = |outer: &mut Context<'_>| {
-            if std::mem::take(&mut was_waiting) && works.len() >= SHARING_REQUESTS_MIN {
+            if std::mem::take(&mut was_waiting) && works.len() >= OVERLAP_MIN && Instant::now() < overlaps_until {
                 write_turn = write_turns::turn();
             }
             if let Some(pending) = &mut write_turn {
@@ -93,7 +108,10 @@ impl ConnectionExecutor {
                     let context = &mut Context::from_waker(&works_waker);
                     batch::run(|| {
                         let mut ended = 0;
-                        while let Poll::Ready(Some(())) = works.poll_next_unpin(context) {
+                        while let Poll::Ready(Some(number)) = works.poll_next_unpin(context) {
+                            if last_number >= number + (OVERLAP_MIN - 1) {
+                                overlaps_until = begun + OVERLAP_LASTS;
+                            }
                             ended += 1;
                             if ended % REQUESTS_PER_CHECK == 0 && begun.elapsed() >= REQUESTS_TIME_MAX {
                                 is_cut_short = true;
@@ -108,7 +126,10 @@ impl ConnectionExecutor {
                     // Requests are polled in the order of their wake-ups, so this runs after all that are ready now.
                     let has_caught_up = Arc::new(Arc::clone(&self.has_caught_up));
                     marker = Arc::downgrade(&has_caught_up);
-                    works.push(Box::pin(async move { has_caught_up.store(true, Ordering::Relaxed) }));
+                    works.push(NumberedFuture(
+                        Box::pin(async move { has_caught_up.store(true, Ordering::Relaxed) }),
+                        last_number,
+                    ));
                 }
                 if wake_flags.was_raised(CONNECTION)
                     && let Poll::Ready(ended) = connection.as_mut().poll(&mut Context::from_waker(&connection_waker))
@@ -117,7 +138,10 @@ impl ConnectionExecutor {
                 }
                 let mut spawned = self.spawned.lock();
                 fresh = !spawned.is_empty();
-                works.extend(spawned.drain(..));
+                for work in spawned.drain(..) {
+                    last_number += 1;
+                    works.push(NumberedFuture(work, last_number));
+                }
                 drop(spawned);
                 if !fresh && wake_flags.end() {
                     was_waiting = true;
@@ -241,15 +265,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn saturated_process_delays_only_connections_with_several_requests() {
+    async fn saturated_process_delays_only_connections_whose_requests_overlap() {
         let turns = Arc::new(write_turns::WriteTurns::default());
         turns.on_park();
         turns.on_unpark();
-        for (others, expected) in [(0, Duration::ZERO), (SHARING_REQUESTS_MIN, write_turns::WAIT_MAX)] {
+        for (at_once, expected) in [(1, Duration::ZERO), (OVERLAP_MIN, write_turns::WAIT_MAX)] {
             let executor = ConnectionExecutor::default();
             let connection = async {
-                (0..others).for_each(|_| executor.execute(std::future::pending()));
-                let due = Instant::now() + Duration::from_secs(1);
+                // Idle watches.
+                (0..2 * OVERLAP_MIN).for_each(|_| executor.execute(std::future::pending()));
+                (0..at_once).for_each(|_| executor.execute(async {}));
+                let due = Instant::now() + OVERLAP_LASTS / 2;
                 tokio::time::sleep_until(due).await;
                 due.elapsed()
             };

@@ -258,7 +258,7 @@ impl WatchHub {
         if state.merge.hands_over() && !mem::replace(&mut state.hands_over, true) {
             self.hand_over();
         }
-        self.regions.budget().resize_anyway(&mut state.charge, state.merge.bytes());
+        self.regions.budget().resize_anyway(&mut state.charge, state.merge.bytes() + self.inbox.queued_bytes());
         let counts = state.merge.counts();
         self.gauges.change(mem::replace(&mut state.reported, counts), counts);
     }

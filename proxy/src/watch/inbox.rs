@@ -66,6 +66,11 @@ impl FeedInbox {
         consume_budget().await;
     }
 
+    /// The size of the news that waits. The hub charges it to the memory budget after each run.
+    pub fn queued_bytes(&self) -> usize {
+        self.state.lock().queues.queued_bytes()
+    }
+
     /// Waits until all news of `store` is merged.
     pub async fn drain(&self, store: StoreId) {
         self.wait_until_at_most(store, 0).await;

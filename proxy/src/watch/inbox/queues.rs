@@ -39,6 +39,8 @@ pub struct FeedQueues {
     /// The stores that have news, with their frontiers. The first has waited longest.
     waiting: VecDeque<(StoreId, i64)>,
     runs: u64,
+    /// The size of all news that no run has taken yet.
+    queued_bytes: usize,
 }
 
 #[derive(Default)]
@@ -58,12 +60,16 @@ impl From<WatchNews> for SizedNews {
 
 impl FeedQueues {
     pub fn new(run_bytes: usize) -> Self {
-        Self { run_bytes, stores: FxHashMap::default(), waiting: VecDeque::new(), runs: 0 }
+        Self { run_bytes, stores: FxHashMap::default(), waiting: VecDeque::new(), runs: 0, queued_bytes: 0 }
     }
 
     /// The size of the news of `store` that is not merged yet.
     pub fn bytes(&self, store: StoreId) -> usize {
         self.stores.get(&store).map_or(0, |queue| queue.bytes)
+    }
+
+    pub fn queued_bytes(&self) -> usize {
+        self.queued_bytes
     }
 
     /// Appends news. Returns the new [`Self::bytes`].
@@ -72,7 +78,9 @@ impl FeedQueues {
         if queue.news.is_empty() && !news.is_empty() {
             self.waiting.push_back((store, queue.frontier));
         }
-        queue.bytes += news.iter().map(|news| news.bytes).sum::<usize>();
+        let bytes = news.iter().map(|news| news.bytes).sum::<usize>();
+        queue.bytes += bytes;
+        self.queued_bytes += bytes;
         queue.news.extend(news);
         queue.bytes
     }
@@ -84,6 +92,7 @@ impl FeedQueues {
         let (store, _) = self.waiting.remove(if self.runs.is_multiple_of(FAIR_RUNS) { 0 } else { lowest })?;
         let queue = self.stores.get_mut(&store)?;
         let (news, bytes) = queue.take(self.run_bytes);
+        self.queued_bytes -= bytes;
         if !queue.news.is_empty() {
             self.waiting.push_back((store, queue.frontier));
         }

@@ -76,13 +76,14 @@ async fn upstream_waits_while_its_own_queue_is_full() {
     let mut full = Box::pin(inbox.push(StoreId(1), feed(0..300)));
     assert_eq!((&mut full).now_or_never(), None);
     assert_eq!(inbox.push(StoreId(2), feed(0..1)).now_or_never(), Some(()));
+    assert!(inbox.queued_bytes() > 256 << 10, "what waits is counted");
     let mut merged = 0;
     tokio::select! {
         biased;
         () = inbox.run(|_, news| merged += count_events(&news)) => unreachable!("it runs for ever"),
         () = async { full.await; inbox.drain(StoreId(1)).await } => {}
     }
-    assert_eq!(merged, 301);
+    assert_eq!((merged, inbox.queued_bytes()), (301, 0));
 }
 
 /// Store 1 has a hundred times the events of each other store. Taking equal turns, the others would be read to their ends first.

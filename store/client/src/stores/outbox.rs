@@ -168,6 +168,8 @@ struct RequestOutboxState {
     writer: Option<Waker>,
     /// The store has sent something since [`RequestOutbox::is_quiet`] was last called.
     has_received: bool,
+    /// The last frame was full, and left requests waiting.
+    has_backlog: bool,
     /// The next frame asks for a sign of life.
     needs_ping: bool,
     /// The task that monitors the store, if it is waiting because the store owes nothing.
@@ -243,7 +245,10 @@ impl RequestOutbox {
     /// Whether the next frame is worth delaying: it is small, and other requests are in progress, so more are likely to come.
     pub fn may_grow(&self) -> bool {
         let state = self.state.lock();
-        (1..FRAME_REQUESTS_ENOUGH).contains(&state.waiting.len()) && !state.sent.is_empty() && !state.needs_ping
+        (1..FRAME_REQUESTS_ENOUGH).contains(&state.waiting.len())
+            && !state.sent.is_empty()
+            && !state.needs_ping
+            && !state.has_backlog
     }
 
     /// Returns the contents of the next frame, which is never empty. `None`: the connection that asks has ended.
@@ -487,6 +492,7 @@ impl RequestOutboxState {
             self.places.extend(place.map(|place| (self.last_id, place)));
             requests.push(TaggedRequest { id: self.last_id, request: Some(request) });
         }
+        self.has_backlog = !self.waiting.is_empty();
         FrameContents {
             requests,
             unwanted: std::mem::take(&mut self.unwanted),

@@ -57,6 +57,11 @@ fn only_a_small_frame_behind_requests_in_progress_may_wait() {
     assert!(frame(&outbox).is_some());
     answers.extend((0..FRAME_REQUESTS_ENOUGH).map(|_| outbox.push(request(3))));
     assert!(!outbox.may_grow(), "the frame is large enough");
+    assert!(frame(&outbox).is_some());
+    let put = PutRequest { value: vec![0; FRAME_BYTES].into(), ..PutRequest::default() };
+    let large = RegionRequest { op: Some(region_request::Op::Put(put)), ..request(4) };
+    answers.extend((0..2).map(|_| outbox.push(large.clone())));
+    assert!(frame(&outbox).is_some() && !outbox.may_grow(), "the rest of a full frame follows at once");
 }
 
 #[test]
