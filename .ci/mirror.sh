@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes DIRECTORY a copy of this checkout's files, except those that git ignores. Files that are already equal keep their times, so that
+# Makes DIRECTORY a copy of this checkout's files, except untracked ones that git ignores. Files that are already equal keep their times, so that
 # cargo compiles only what has changed. Everything else in DIRECTORY is deleted, apart from target/.
 #
 #   .ci/mirror.sh DIRECTORY
@@ -20,8 +20,10 @@ mirror=$(cd "$mirror" && pwd)
 
 # A new index has no times to trust, so git reads every file.
 index=$mirror/.git/submitted
-rm -f "$index"
-GIT_INDEX_FILE=$index git --git-dir="$mirror/.git" --work-tree=. add --all
+# A run that was killed may have left locks.
+rm -f "$index" "$index.lock" "$mirror/.git/index.lock"
+git ls-files -z --cached --others --exclude-standard >"$index.files"
+GIT_INDEX_FILE=$index git --git-dir="$mirror/.git" --work-tree=. update-index --add --remove --replace -z --stdin <"$index.files"
 tree=$(GIT_INDEX_FILE=$index git --git-dir="$mirror/.git" write-tree)
 
 cd "$mirror"

@@ -38,6 +38,9 @@ pub use cpu::CpuMeter;
 pub use downtimes::StoreDowntimes;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// From this long before a certificate expires, the store stays connected to all others. Afterwards it could not connect on demand, while
+/// proxies and raft would keep their connections: transactions would lock keys that it cannot release.
+const EXPIRY_MARGIN_SECONDS: i64 = 300;
 /// The interval after a full heartbeat that placement asked for. That one lacks the regions whose leaders were being transferred.
 const FOLLOW_UP: Duration = Duration::from_millis(200);
 /// How long one heartbeat looks for a placement leader.
@@ -163,6 +166,10 @@ impl HeartbeatWorker {
     /// Sends one heartbeat. Returns whether the next one must be full.
     async fn beat(&mut self, full: bool) -> bool {
         self.check_space();
+        let certificate = cert_expiry::first_to_expire();
+        if certificate.as_ref().is_some_and(|it| it.ends <= (world::unix_ms() / 1_000) as i64 + EXPIRY_MARGIN_SECONDS) {
+            self.context.cluster.keep_connected();
+        }
         let leaderless = self.reports.leaderless(&self.regions, self.context.now());
         // If this does not arrive, the next one is full.
         let leaders = self.reports.gather(&self.regions, &self.context, full);
@@ -185,7 +192,7 @@ impl HeartbeatWorker {
             pace: Some(self.cpu.add_to(self.host.pace(), &self.context.busy_peak)),
             broken_invariants: invariant::count(),
             recent_crashes: braid_world::crashes::recent(),
-            certificate: cert_expiry::first_to_expire(),
+            certificate,
             links: self.links(),
             unled,
             absorbed,

@@ -445,6 +445,11 @@ impl RegionClient {
         self.stores.unresponsive_stores(silence_min)
     }
 
+    /// Connects to all known stores, or keeps those connections for another minute. For a process that may soon be unable to connect.
+    pub fn keep_connected(&self) {
+        self.stores.keep_connected();
+    }
+
     /// Learns addresses of stores that do not come with placement's routes.
     pub fn learn_stores(&self, stores: &[Store]) {
         self.stores.learn(stores);

@@ -130,6 +130,15 @@ impl StoreClients {
             .for_each(RemoteStore::prepare);
     }
 
+    /// [`RemoteStore::keep_connected`] for all stores in other processes.
+    pub fn keep_connected(&self) {
+        self.remote
+            .read()
+            .iter()
+            .filter(|(id, _)| !self.is_local(**id))
+            .for_each(|(_, remote)| remote.keep_connected());
+    }
+
     /// Learns the addresses of stores. A store with a new address gets a new connection. Known stores that are not in the list are kept,
     /// because another answer of placement may have been newer.
     pub fn learn(&self, stores: &[Store]) {

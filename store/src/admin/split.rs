@@ -85,6 +85,8 @@ impl AdminExecutor {
                 let range = region.handle().region().range();
                 let found = region.load().split_key(&range, region.context().now());
                 found.map_err(|why| {
+                    // A hot key usually stays hot, so asking again soon would only fill the log.
+                    let load_is_indivisible = !matches!(why, LoadSplitError::OneKey);
                     let why = match why {
                         LoadSplitError::Idle => "there is too little load to choose a split key",
                         LoadSplitError::OneKey => "all load is on one key: a split would not spread it",
@@ -92,7 +94,7 @@ impl AdminExecutor {
                             "the access pattern is sequential: a split would leave all load on one side"
                         }
                     };
-                    Box::new(SplitRegionResponse { load_is_indivisible: true, ..*invalid(why) })
+                    Box::new(SplitRegionResponse { load_is_indivisible, ..*invalid(why) })
                 })
             }
             Ok(By::Size) => {

@@ -138,6 +138,11 @@ impl RemoteStore {
         self.connections.iter().filter(|it| it.shared.is_warm).for_each(|it| self.record_use(it));
     }
 
+    /// Connects, or keeps the connections for as long as after a request.
+    pub fn keep_connected(&self) {
+        self.connections.iter().for_each(|it| self.record_use(it));
+    }
+
     pub fn address(&self) -> &str {
         &self.connections[0].shared.address
     }

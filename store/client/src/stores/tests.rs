@@ -222,6 +222,19 @@ async fn store_connects_on_demand_and_closes_idle_connections() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn store_that_may_soon_be_unable_to_connect_keeps_its_connections() {
+    let (net, stores) = routed(OnDemand).await;
+    net.stores_are_up.set(true);
+    for _ in 0..10 {
+        stores.keep_connected();
+        sleep(IDLE_MAX / 2).await;
+    }
+    assert!(net.dialled.take().contains(&1));
+    assert!(is_served(&stores).await);
+    assert!(!net.dialled.take().contains(&1), "the request found a connection");
+}
+
+#[tokio::test(start_paused = true)]
 async fn proxy_keeps_idle_connections() {
     let (net, stores) = routed(Warm(2)).await;
     net.stores_are_up.set(true);
