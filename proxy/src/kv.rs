@@ -119,7 +119,9 @@ impl KvService {
         let _changing = self.shared.may_change(|| true, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
         audit::write(|record| record.key("put", &put.key, b""));
-        let attempt = |timeouts| put::put(&self.shared, put.clone(), timeouts);
+        // Frees the headers before the wait, so that the next call reuses their memory.
+        let put = put::PreparedPut::new(&self.shared, request.into_inner(), size)?;
+        let attempt = |timeouts| put.send(&self.shared, timeouts);
         let mut answer = admitted.memory.write(&self.shared, timeouts, attempt).await?;
         admitted.finish();
         audit::written(answer.header.as_ref());
