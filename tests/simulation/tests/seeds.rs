@@ -188,12 +188,15 @@ pub fn is_found_without_its_rule(scenario: FaultScenario) {
         FaultScenario::Handover => ("K3", "false advice"),
         FaultScenario::SlowMove | FaultScenario::Partition | FaultScenario::ScaleIn => unreachable!("it tests no rule"),
     };
-    let report = run(SimSetup { broken: Some(rule), ..with_fault_scenario(scenario, SimSetup::of(1)) });
+    // As for every broken rule, leaders must not gather: a breach then shows only by chance.
+    let setup = || SimSetup { cpu: None, ..with_fault_scenario(scenario, SimSetup::of(1)) };
+    let report = run(SimSetup { broken: Some(rule), ..setup() });
     assert!(report.findings().contains(symptom), "{scenario:?} without {rule}: {report}");
     assert_eq!(report.faults == 0, scenario == FaultScenario::Handover);
+    let control = run(setup());
+    assert!(control.is_ok(), "{scenario:?} with {rule}: {control}");
 }
 
-/// With the rules kept, [`cluster_recovers_from_every_fault_scenario`] runs the same clusters.
 #[test]
 fn wrong_health_reports_are_detected() {
     subprocess::each(&[FaultScenario::FailingStore, FaultScenario::Handover], is_found_without_its_rule);
