@@ -8,7 +8,7 @@ use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
 use braid_proto::etcd::mvccpb::Event;
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::stream;
 use tokio::time::{Instant, timeout};
 use tonic::Streaming;
 
@@ -54,7 +54,8 @@ pub(super) async fn watch_all(
     let create = WatchCreateRequest { range_end: prefix_end(&key), key, prev_kv, ..WatchCreateRequest::default() };
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let mut client = WatchClient::new(endpoint.channel().await?).max_decoding_message_size(usize::MAX);
-    let mut events = client.watch(stream::iter([create]).chain(stream::pending())).await?.into_inner();
+    // With requests that never end, the watch would outlive its responses, and load the next measurement.
+    let mut events = client.watch(stream::iter([create])).await?.into_inner();
     ensure!(events.message().await?.is_some_and(|first| first.created && !first.canceled), "the watch was refused");
     Ok(events)
 }
