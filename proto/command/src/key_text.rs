@@ -25,6 +25,18 @@ impl FromStr for KeyArg {
     }
 }
 
+/// A prefix of keys, as the value of a flag. The empty one selects all keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PrefixArg(pub Bytes);
+
+impl FromStr for PrefixArg {
+    type Err = KeyTextError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text.is_empty() { Ok(Self(Bytes::new())) } else { parse(text).map(Self) }
+    }
+}
+
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum KeyTextError {
     #[error("a key cannot be empty")]

@@ -52,6 +52,10 @@ pub trait FakeKv: Send + Sync + 'static {
     fn range(&self, _: RangeRequest) -> Result<RangeResponse, Status> {
         Err(Status::unimplemented("range"))
     }
+
+    fn put(&self, _: PutRequest) -> Result<PutResponse, Status> {
+        Err(Status::unimplemented("put"))
+    }
 }
 
 pub fn serve_kv(fake: impl FakeKv) -> CommandClient {
@@ -76,8 +80,8 @@ impl<T: FakeKv> Kv for Service<T> {
         Err(Status::unimplemented("range_stream"))
     }
 
-    async fn put(&self, _: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        Err(Status::unimplemented("put"))
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        self.0.put(request.into_inner()).map(Response::new)
     }
 
     async fn delete_range(&self, _: Request<DeleteRangeRequest>) -> Result<Response<DeleteRangeResponse>, Status> {

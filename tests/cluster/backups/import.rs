@@ -85,6 +85,45 @@ fn import_raises_the_revision_keeps_leases_and_shows_in_usage() {
 }
 
 #[test]
+fn empty_prefixes_select_all_keys_but_delete_none_and_a_value_may_be_at_the_request_limit() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dest = dir.path().display().to_string();
+    let cluster = TestCluster::dev(&["--max-request-bytes", "1000"]);
+    let (server, url) = (Etcdctl::of(&cluster), cluster.endpoints[0].as_str());
+    let braid = |args: &[&str], succeeds: bool, expected: &str| {
+        let (done, output) = command_outcome(command(args).args(["--endpoints", url]));
+        assert!(done == succeeds && output.contains(expected), "{args:?}: {output}");
+    };
+    let restore = |flags: &str, succeeds: bool, expected: &str| {
+        braid(&["restore", &dest].into_iter().chain(flags.split(' ')).collect::<Vec<_>>(), succeeds, expected);
+    };
+    // Tags and lengths take 5 bytes, so this value fits exactly under the key /t/b.
+    let largest = "v".repeat(1_000 - 5 - "/t/b".len());
+    server.put("/a/k", "v");
+    server.put("b", &largest);
+    braid(&["backup", "create", &dest], true, "");
+    server.put("b", "changed");
+
+    for flags in ["--prefix=", "--prefix= --as=/t/", "--prefix=/a/ --as="] {
+        restore(&format!("{flags} --delete --yes"), false, "unset shell variable");
+    }
+    for flags in ["--prefix=", "--prefix=/a/ --as="] {
+        restore(flags, false, "needs --yes");
+        restore(&format!("{flags} --yes"), true, "1 key restored");
+    }
+    restore("--prefix= --as=/t/", true, "2 keys restored");
+    restore("--prefix=b --as=/t/bb", false, "--max-request-bytes");
+    let all = ["/a/k", "v", "/t//a/k", "v", "/t/b", &largest, "b", &largest, "k", "v"];
+    assert_eq!(server.lines(&["get", "", "--prefix"]), all);
+    assert_eq!(cluster.admin(&["usage", ""])["total"]["keys"], 5);
+
+    // A transaction would have this key three times.
+    server.put(&"z".repeat(900), "v");
+    restore("--prefix=z --delete", true, "1 key restored");
+    assert_eq!(server.lines(&["get", "", "--prefix"]), all);
+}
+
+#[test]
 fn import_is_refused_during_an_unfinished_restore() {
     let cluster = TestCluster::dev(&[]);
     let url = cluster.endpoints[0].as_str();

@@ -1,15 +1,14 @@
 //! The flags of `braid admin usage`.
 
+use braid_command::key_text::PrefixArg;
 use clap::Args;
-
-use super::types::KeyArg;
 
 /// `braid admin usage`.
 #[derive(Args, Clone, Debug)]
 pub struct UsageArgs {
     /// Only keys with this prefix; \xNN for non-printable bytes [default: all keys]
     #[arg(value_name = "PREFIX")]
-    pub prefix: Option<KeyArg>,
+    pub prefix: Option<PrefixArg>,
     /// Levels below PREFIX to list separately; each level ends with a slash, and 0 gives only the total
     #[arg(long, value_name = "LEVELS", default_value_t = 1)]
     pub depth: u8,

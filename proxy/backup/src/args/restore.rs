@@ -1,6 +1,6 @@
 //! The flags of `braid restore`.
 
-use braid_command::key_text::KeyArg;
+use braid_command::key_text::{KeyArg, PrefixArg};
 use braid_proto::key::prefix_end;
 use braid_proto::url::Url;
 use bytes::Bytes;
@@ -35,9 +35,9 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "ID", value_parser = cluster)]
     pub cluster: Option<u64>,
 
-    /// Overwrite keys with this prefix in a live cluster with their backed-up values; see --with-leases and --bump-revision
+    /// Overwrite keys with this prefix in a live cluster with their backed-up values; '' selects all keys. See --with-leases and --bump-revision
     #[arg(long, value_name = "KEY", group = "keys", conflicts_with_all = ["from", "to"])]
-    pub prefix: Option<KeyArg>,
+    pub prefix: Option<PrefixArg>,
 
     /// Like --prefix, for the range that starts at this key (inclusive)
     #[arg(long, value_name = "KEY", group = "keys")]
@@ -47,15 +47,15 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "KEY", group = "keys")]
     pub to: Option<KeyArg>,
 
-    /// With --prefix: replace that prefix with this one
+    /// With --prefix: replace that prefix with this one; '' removes it
     #[arg(long = "as", value_name = "KEY", requires = "prefix", conflicts_with_all = ["from", "to", "branch", "mark_compacted"])]
-    pub new_prefix: Option<KeyArg>,
+    pub new_prefix: Option<PrefixArg>,
 
     /// With --prefix: also restore keys with a lease, and grant those leases with their ids and full TTLs
     #[arg(long, requires = "keys")]
     pub with_leases: bool,
 
-    /// With --prefix: delete keys that did not exist at the restored revision
+    /// With --prefix: delete keys that did not exist at the restored revision; rejected with an empty --prefix or --as
     #[arg(long, requires = "keys")]
     pub delete: bool,
 
@@ -63,7 +63,7 @@ pub struct RestoreArgs {
     #[arg(long, requires = "keys")]
     pub dry_run: bool,
 
-    /// With --prefix, --from or --to: do not ask for confirmation. Without a terminal, the restore proceeds either way
+    /// With --prefix, --from or --to: do not ask for confirmation. Without a terminal, only an empty target prefix requires it
     #[arg(long, requires = "keys")]
     pub yes: bool,
 
@@ -89,7 +89,7 @@ impl RestoreArgs {
     /// The first key to restore and the first one not to, if only some are restored. An empty one is no bound.
     pub fn keys(&self) -> Option<(Bytes, Bytes)> {
         let key = |key: &Option<KeyArg>| key.as_ref().map(|key| key.0.clone());
-        match (key(&self.prefix), key(&self.from), key(&self.to)) {
+        match (self.prefix.as_ref().map(|prefix| prefix.0.clone()), key(&self.from), key(&self.to)) {
             (None, None, None) => None,
             (None, from, to) => Some((from.unwrap_or_default(), to.unwrap_or_default())),
             (Some(prefix), ..) => Some(prefix_range(prefix)),

@@ -10,6 +10,8 @@
 //! By default, keys that had a lease are skipped: their clients have new leases by now, and without a lease the keys would stay for ever.
 //! Keys that have another lease now are always skipped, because a live client uses them for a lock, a registration or an election.
 //!
+//! An empty prefix may be an unset shell variable. So it never deletes keys, and a script must confirm an empty target prefix.
+//!
 //! Temporary files are read and written on the command's own thread. Connections run on others.
 
 use std::sync::Arc;
@@ -18,8 +20,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use braid_archive::order::key_of;
 use braid_command::client::CommandClient;
-use braid_command::confirm::confirm_or_warn;
-use braid_command::key_text::escape;
+use braid_command::confirm::{confirm, confirm_or_warn};
+use braid_command::key_text::{PrefixArg, escape};
 use braid_proto::pb::ReportRestoreRequest;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::text::counted;
@@ -43,6 +45,7 @@ use write::KeyWriter;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const UNFINISHED: &str = "not all keys were written; the same command continues with the rest";
 const IN_USE: &str = "This cluster is in use, and its clients will see the restored values immediately.";
+const ANY_KEY: &str = "The target prefix is empty, so any key may be overwritten.";
 const BUMP_RISK: &str = "A raised revision is permanent: --auto-compaction-mode revision then discards all history, \
                          and braid migrate can no longer keep an etcd in sync.";
 
@@ -50,6 +53,13 @@ const BUMP_RISK: &str = "A raised revision is permanent: --auto-compaction-mode 
 pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, end: Bytes) -> Result<()> {
     if !end.is_empty() && (end <= *start || end[..] == [0]) {
         bail!("there are no keys between --from and --to: --to must be greater than --from");
+    }
+    let is_empty = |prefix: Option<&PrefixArg>| prefix.is_some_and(|prefix| prefix.0.is_empty());
+    if args.delete && (is_empty(args.prefix.as_ref()) || is_empty(args.new_prefix.as_ref())) {
+        bail!(
+            "--delete cannot be combined with an empty --prefix or --as: check for an unset shell variable; to roll \
+             back all keys, specify --from '\\x00' instead"
+        );
     }
     let (client, bump) = (args.connection.client()?, args.bump_revision.filter(|bump| *bump > 0));
     if bump.is_some() {
@@ -99,11 +109,15 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, e
     say(summary);
     let (puts, deletes) = (plan.missing + plan.different, if args.delete { plan.extra } else { 0 });
     let what = format!("put {} and delete {deletes}", counted(puts, "key", "keys"));
-    if let Some(raised) = raised {
-        let what = format!("raise the revision to {raised}, {what}");
-        confirm_or_warn(args.yes, &what, &format!("{IN_USE} {BUMP_RISK}"))?;
-    } else if puts + deletes > 0 {
-        confirm_or_warn(args.yes, &what, IN_USE)?;
+    let (what, risk) = match raised {
+        Some(raised) => (format!("raise the revision to {raised}, {what}"), format!("{IN_USE} {BUMP_RISK}")),
+        None => (what, IN_USE.to_owned()),
+    };
+    if raised.is_some() || puts + deletes > 0 {
+        match is_empty(args.new_prefix.as_ref().or(args.prefix.as_ref())) {
+            true => confirm(args.yes, &what, &format!("{ANY_KEY} {risk}"))?,
+            false => confirm_or_warn(args.yes, &what, &risk)?,
+        }
     }
 
     let (key, range_end) = (options.first_key(), plan::bound(&options.end));

@@ -8,7 +8,9 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
-use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, ResponseOp, TxnRequest, TxnResponse};
+use braid_proto::etcd::etcdserverpb::{
+    PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::RestoredChange;
 use parking_lot::Mutex;
@@ -26,10 +28,15 @@ struct Contents {
     kvs: BTreeMap<Bytes, KeyValue>,
     revision: i64,
     ops_max: Option<usize>,
+    has_no_room_for_guards: bool,
     /// It is full from this revision on.
     full_at: Option<i64>,
     /// The next response is lost.
     forgets: bool,
+    /// Another client puts the same key just before the next plain put.
+    races: bool,
+    /// The keys before the last plain put.
+    before_put: BTreeMap<Bytes, KeyValue>,
 }
 
 impl FakeKv for Cluster {
@@ -37,6 +44,9 @@ impl FakeKv for Cluster {
         let mut held = self.0.lock();
         if held.ops_max.is_some_and(|max| request.success.len() > max) {
             return Err(error::TOO_MANY_OPS.into());
+        }
+        if held.has_no_room_for_guards {
+            return Err(error::REQUEST_TOO_LARGE.into());
         }
         if held.full_at == Some(held.revision) {
             return Err(error::NO_SPACE.into());
@@ -70,10 +80,31 @@ impl FakeKv for Cluster {
 
     fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let held = self.0.lock();
+        if request.range_end.is_empty() {
+            let kvs = if request.revision == 0 { &held.kvs } else { &held.before_put };
+            let kvs = kvs.get(&request.key).into_iter().cloned().collect();
+            return Ok(RangeResponse { kvs, ..RangeResponse::default() });
+        }
         let mut rest = held.kvs.values().filter(|kv| kv.key >= request.key).cloned();
         let kvs = rest.by_ref().take(request.limit as usize).collect();
         let more = rest.next().is_some();
         Ok(RangeResponse { kvs, more, ..RangeResponse::default() })
+    }
+
+    fn put(&self, PutRequest { key, value, .. }: PutRequest) -> Result<PutResponse, Status> {
+        let mut held = self.0.lock();
+        let other = std::mem::take(&mut held.races).then(|| Bytes::from("a client's"));
+        for value in other.into_iter().chain([value]) {
+            held.before_put = held.kvs.clone();
+            held.revision += 1;
+            let kv = KeyValue { key: key.clone(), value, mod_revision: held.revision, ..KeyValue::default() };
+            held.kvs.insert(key.clone(), kv);
+        }
+        if std::mem::take(&mut held.forgets) {
+            return Err(Status::unavailable("the connection is lost"));
+        }
+        let header = Some(ResponseHeader { revision: held.revision, ..ResponseHeader::default() });
+        Ok(PutResponse { header, prev_kv: None })
     }
 }
 
@@ -125,6 +156,21 @@ async fn a_change_whose_answer_is_lost_does_not_count_as_somebody_elses() {
     import(&client, &options, &[put(1, "k0001", "a client's", 0)]).await.unwrap();
     assert_eq!(apply(&client, plan).await.unwrap(), (2, 1));
     assert_eq!(cluster.0.lock().kvs[&b"k0001"[..]].value, "a client's");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_without_room_for_its_guard_is_written_once_and_notices_other_clients() {
+    let ((cluster, client), options) = (start(), PlanOptions::default());
+    let (old, new) = ([put(1, "k", "old", 0)], [put(1, "k", "new", 0)]);
+    *cluster.0.lock() = Contents { has_no_room_for_guards: true, forgets: true, ..Contents::default() };
+    let overtaken = compare(&client, &options, &old).await.unwrap();
+    assert_eq!(import(&client, &options, &new).await.unwrap(), (1, 0));
+    assert_eq!(apply(&client, overtaken).await.unwrap(), (0, 1));
+    assert_eq!(cluster.0.lock().revision, 1);
+
+    cluster.0.lock().races = true;
+    let error = import(&client, &options, &old).await.unwrap_err();
+    assert!(format!("{error:#}").contains("--rev 2 shows"), "{error:#}");
 }
 
 #[tokio::test(start_paused = true)]

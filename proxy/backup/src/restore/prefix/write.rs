@@ -1,11 +1,11 @@
 //! Writes planned changes with ordinary transactions, each only if its key still has the `mod_revision` of the change.
 //!
 //! Few bytes are in flight, so that requests of other clients never queue behind many. A batch that conflicts, or exceeds the server's
-//! limits, is repeated key by key.
+//! limits, is repeated key by key. A change near the request limit leaves no room for its guard, so it is checked before and afterwards.
 
 use std::cell::Cell;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail, ensure};
 use braid_archive::order::{RevisionedChange, key_of};
 use braid_command::client::{CommandClient, EndpointSession};
 use braid_command::key_text::escape;
@@ -23,13 +23,17 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::RestoredChange;
 use futures::stream::{self, TryStreamExt as _};
 use indicatif::ProgressBar;
-use tonic::Status;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use crate::sort::{VersionIter, memory_of};
 
 /// How the values of Kubernetes begin.
 pub const KUBERNETES_ENCRYPTED: &[u8] = b"k8s:enc:";
 const KUBERNETES_PROTOBUF: &[u8] = b"k8s\0";
+
+/// How grpc-go, and so braid, rejects a message for its size.
+const GRPC_TOO_LARGE: &str = "grpc: received message larger than max";
 
 /// The default of `--max-txn-ops`.
 const BATCH_KEYS_MAX: usize = 128;
@@ -106,9 +110,8 @@ impl<'c> KeyWriter<'c> {
 
     async fn try_together(&self, batch: &[RestoredChange]) -> Result<bool> {
         let txn = guarded(batch);
-        let too_large = [error::TOO_MANY_OPS.message, error::REQUEST_TOO_LARGE.message];
         let succeeded = self.client.call_with_retry(async |session| match send(&session, &txn).await {
-            Err(status) if too_large.contains(&status.message()) || budget::is_rejection(&status) => {
+            Err(status) if is_too_large(&status) || budget::is_rejection(&status) => {
                 self.batch_keys.set(self.batch_keys.get().min(batch.len() / 2));
                 Ok(false)
             }
@@ -122,10 +125,54 @@ impl<'c> KeyWriter<'c> {
         let get = Request::RequestRange(RangeRequest { key: key_of(change).clone(), ..RangeRequest::default() });
         let failure = vec![RequestOp { request: Some(get) }];
         let txn = TxnRequest { failure, ..guarded(std::slice::from_ref(change)) };
-        let response = self.client.call_with_retry(async |session| send(&session, &txn).await).await?;
+        let response = self.client.call_with_retry(async |session| match send(&session, &txn).await {
+            Err(status) if is_too_large(&status) => Ok(None),
+            response => response.map(Some),
+        });
+        let Some(response) = response.await? else { return self.write_unguarded(change).await };
         // The response to an earlier attempt may have been lost.
-        Ok(response.succeeded || is_applied(&response, change))
+        Ok(response.succeeded
+            || matches!(
+                response.responses.first().and_then(|first| first.response.as_ref()),
+                Some(Response::ResponseRange(range)) if is_applied(range.kvs.first(), change)
+            ))
     }
+
+    /// Like [`Self::write_one`], with a plain put or delete. Fails if that has overwritten another client's change.
+    async fn write_unguarded(&self, change: &RestoredChange) -> Result<bool> {
+        let planned = change.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        let is_unchanged = |now: Option<&KeyValue>| now.map_or(0, |kv| kv.mod_revision) == planned;
+        let outcome = self.client.call_with_retry(async |session| {
+            let now = get(&session, change, 0).await?;
+            if !is_unchanged(now.as_ref()) {
+                return Ok(UnguardedOutcome::Changed(now));
+            }
+            match send_unguarded(&session, change).await {
+                Err(status) if is_too_large(&status) => Ok(UnguardedOutcome::TooLarge),
+                revision => revision.map(UnguardedOutcome::Written),
+            }
+        });
+        let before = match outcome.await? {
+            UnguardedOutcome::Changed(now) => return Ok(is_applied(now.as_ref(), change)),
+            UnguardedOutcome::TooLarge => bail!("it exceeds this cluster's --max-request-bytes: raise that limit"),
+            UnguardedOutcome::Written(revision) => revision - 1,
+        };
+        let replaced = self.client.call_with_retry(async |session| get(&session, change, before).await).await?;
+        ensure!(
+            is_unchanged(replaced.as_ref()) || is_applied(replaced.as_ref(), change),
+            "it is too large for a transaction, and another client changed it just before it was overwritten; \
+             etcdctl get --rev {before} shows that client's version"
+        );
+        Ok(true)
+    }
+}
+
+enum UnguardedOutcome {
+    /// The key is no longer as the plan has seen it, so nothing was sent.
+    Changed(Option<KeyValue>),
+    TooLarge,
+    /// At this revision.
+    Written(i64),
 }
 
 /// Whether `next` can be added to a batch of this size.
@@ -155,20 +202,48 @@ fn guarded(changes: &[RestoredChange]) -> TxnRequest {
 }
 
 async fn send(session: &EndpointSession, txn: &TxnRequest) -> Result<TxnResponse, Status> {
-    let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-    match kv.txn(session.request(txn.clone())).await {
-        // Other requests hold the server's memory, so this one is retried after a pause.
+    retry_shortage(kv_client(session).txn(session.request(txn.clone())).await)
+}
+
+/// Returns the revision of the change.
+async fn send_unguarded(session: &EndpointSession, change: &RestoredChange) -> Result<i64, Status> {
+    let (KeyValue { key, value, lease, .. }, mut kv) = (change.kv.clone().unwrap_or_default(), kv_client(session));
+    let header = if change.deleted {
+        let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+        retry_shortage(kv.delete_range(session.request(delete)).await)?.header
+    } else {
+        let put = PutRequest { key, value, lease, ..PutRequest::default() };
+        retry_shortage(kv.put(session.request(put)).await)?.header
+    };
+    Ok(header.unwrap_or_default().revision)
+}
+
+/// Reads the key of `change` at a revision; 0 is the newest.
+async fn get(session: &EndpointSession, change: &RestoredChange, revision: i64) -> Result<Option<KeyValue>, Status> {
+    let request = RangeRequest { key: key_of(change).clone(), revision, ..RangeRequest::default() };
+    Ok(retry_shortage(kv_client(session).range(session.request(request)).await)?.kvs.pop())
+}
+
+fn kv_client(session: &EndpointSession) -> KvClient<Channel> {
+    KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX)
+}
+
+/// If other requests hold the server's memory, has this one retried after a pause.
+fn retry_shortage<T>(response: Result<tonic::Response<T>, Status>) -> Result<T, Status> {
+    match response {
         Err(status) if budget::is_shortage(&status) => Err(Status::unavailable(status.message())),
         response => response.map(tonic::Response::into_inner),
     }
 }
 
-/// Whether the key that a transaction has read is as `change` would leave it.
-fn is_applied(response: &TxnResponse, change: &RestoredChange) -> bool {
-    let Some(Response::ResponseRange(range)) = response.responses.first().and_then(|first| first.response.as_ref())
-    else {
-        return false;
-    };
+/// Whether a request exceeds the limits of the server, or those of its gRPC transport.
+fn is_too_large(status: &Status) -> bool {
+    [error::TOO_MANY_OPS.message, error::REQUEST_TOO_LARGE.message].contains(&status.message())
+        || status.code() == Code::ResourceExhausted && status.message().starts_with(GRPC_TOO_LARGE)
+}
+
+/// Whether a key is as `change` would leave it.
+fn is_applied(now: Option<&KeyValue>, change: &RestoredChange) -> bool {
     let wanted = change.kv.as_ref().filter(|_| !change.deleted);
-    range.kvs.first().map(|kv| (&kv.value, kv.lease)) == wanted.map(|kv| (&kv.value, kv.lease))
+    now.map(|kv| (&kv.value, kv.lease)) == wanted.map(|kv| (&kv.value, kv.lease))
 }
