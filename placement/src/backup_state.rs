@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::frozen_text::BACKUP_STATE_PREFIX;
 use braid_proto::pb::{
-    HeldRevisions, HistoryHold, HoldHistoryRequest, RestoreCheckpoint, SetScheduling, StoredBackupState,
+    HeldRevisions, HistoryHold, HoldHistoryRequest, RestoreCheckpoint, SetScheduling, Standby, StoredBackupState,
 };
 use prost::Message as _;
 
-use crate::state::SchedulingRecord;
+use crate::state::{PlacementState, SchedulingRecord};
 
 /// How long a hold counts as in use after a renewal. Proxies renew it several times meanwhile.
 const ACTIVE: Duration = Duration::from_secs(60);
@@ -80,6 +81,17 @@ pub fn held_revisions(holds: &[HistoryHold], now_ms: u64) -> HeldRevisions {
         holds.iter().filter(counts).map(|hold| hold.revision).min()
     };
     HeldRevisions { active: oldest(true), interrupted: oldest(false) }
+}
+
+/// The state of this cluster as a standby; `None` if it is not one, or was promoted.
+pub fn standby(state: &PlacementState) -> Option<Standby> {
+    let is_unfinished = state.member_list().alarms.contains(&UNFINISHED_RESTORE);
+    is_unfinished.then(|| load(state.scheduling()).restore?.standby).flatten()
+}
+
+/// How far a standby lags behind its backups; `None` until it has caught up for the first time.
+pub fn standby_lag(standby: &Standby, now_ms: u64) -> Option<Duration> {
+    (standby.synced_ms > 0).then(|| Duration::from_millis(now_ms.saturating_sub(standby.synced_ms)))
 }
 
 /// Adds the progress in `reported` if it is of the same source. Reports may arrive in any order.

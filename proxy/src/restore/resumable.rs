@@ -35,7 +35,12 @@ pub async fn begin(shared: &Arc<ProxyContext>, request: BeginRestoreRequest) -> 
     } else {
         let (begun_epoch, begun_revision) = must_be_empty(shared).await?;
         if !dry_run {
-            let checkpoint = RestoreCheckpoint { source: source.clone(), progress: None, begun_epoch, begun_revision };
+            let checkpoint = RestoreCheckpoint {
+                source: source.clone(),
+                begun_epoch,
+                begun_revision,
+                ..RestoreCheckpoint::default()
+            };
             unfinished(ask_placement(shared, Some(Change::Begin(checkpoint))).await?, &source)?;
             // This proxy rejects writes from now on, the others after their next heartbeats.
             shared.heartbeater.fresh_or_last_status().await;
