@@ -98,9 +98,11 @@ function verdict(health, suspects) {
       { name: "findings", length: 5 }),
   ] : [];
   if (!findings.length) {
+    const standby = notices.find((one) => one.kind === "standby");
     return [el("section", { class: `verdict ${suspects ? "warning" : "good"}` },
-      el("h1", {}, suspects ? "Possible performance problem" : "Cluster is healthy"), el("p", {}, "All stores, regions and members are healthy.")), suspects,
-      ...list(notices, "notice")];
+      el("h1", {}, suspects ? "Possible performance problem" : standby ? "Standby is healthy" : "Cluster is healthy"),
+      el("p", {}, standby ? visible(standby.text) : "All stores, regions and members are healthy.")), suspects,
+      ...list(notices.filter((one) => one !== standby), "notice")];
   }
   const [first, ...others] = findings;
   const isWrong = findings.some((one) => one.severity === "error");

@@ -195,6 +195,21 @@ tests:
   - expr: *firing
     eval_time: 35m
     exp_samples: [{labels: '{alertname="BraidBackupLate"}', value: 1}]
+# A standby loads, follows, and then falls behind.
+- interval: 1m
+  input_series:
+  - {series: 'braid_placement_standby{job="braid",instance="n1",state="loading"}', values: '1x10 0x40'}
+  - {series: 'braid_placement_standby{job="braid",instance="n1",state="following"}', values: '0x10 1x40'}
+  - {series: 'braid_placement_standby_lag_seconds{job="braid",instance="n1"}', values: '0x10 300x20 301x19'}
+  - {series: 'braid_placement_standby_lag_seconds{job="braid",instance="n2"}', values: '0x51'}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 10m
+    exp_samples: [{labels: '{alertname="BraidStandbyBehind"}', value: 1}]
+  - {expr: *firing, eval_time: 31m}
+  - expr: *firing
+    eval_time: 40m
+    exp_samples: [{labels: '{alertname="BraidStandbyBehind"}', value: 1}]
 # Replicas differ.
 - interval: 1m
   input_series:

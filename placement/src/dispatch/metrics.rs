@@ -1,12 +1,14 @@
-//! Metrics of placement's leader about regions, stores, moves and backups. Gauges are set to 0 when it stops leading.
+//! Metrics of placement's leader about regions, stores, moves, backups and the standby. Gauges are set to 0 when it stops leading.
 
 use braid_common::backup_status::BackupTracker;
 use braid_planner::{OperatorStats, PlanOrigin, SchedulerKind, StoreAvailability, StoreView};
+use braid_proto::pb::Standby;
 use braid_world::world;
 use metrics::{counter, gauge};
 use tokio::time::Instant;
 
 use super::OperatorDispatcher;
+use crate::backup_state::standby_lag;
 
 /// `replaced`: the store is unresponsive, and another one has its name.
 const STORE_STATES: [&str; 5] = ["up", "disconnected", "down", "replaced", "removed"];
@@ -59,10 +61,23 @@ impl SchedulingMetrics {
         count(&dispatch.counted, &tally);
         dispatch.counted = tally;
     }
+
+    /// All are 0 unless this cluster is a standby.
+    pub fn set_standby(&self, standby: Option<&Standby>) {
+        let lag = standby.map(|standby| standby_lag(standby, world::unix_ms()));
+        for (state, is_in_it) in [("loading", matches!(lag, Some(None))), ("following", matches!(lag, Some(Some(_))))] {
+            gauge!("braid_placement_standby", "state" => state).set(f64::from(is_in_it));
+        }
+        gauge!("braid_placement_standby_lag_seconds").set(lag.flatten().unwrap_or_default().as_secs_f64());
+        gauge!("braid_placement_standby_revision").set(standby.map_or(0, |standby| standby.revision) as f64);
+        gauge!("braid_placement_standby_backup_timestamp_seconds")
+            .set(standby.map_or(0, |standby| standby.backup_time) as f64);
+    }
 }
 
 impl Drop for SchedulingMetrics {
     fn drop(&mut self) {
+        self.set_standby(None);
         [LATE, NEWEST, KEYS].into_iter().for_each(|name| gauge!(name).set(0.0));
         wanting().for_each(|(_, name)| gauge!("braid_placement_operators", "by" => name).set(0.0));
         STORE_STATES.into_iter().for_each(|state| gauge!("braid_placement_stores", "state" => state).set(0.0));

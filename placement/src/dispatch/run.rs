@@ -13,6 +13,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use super::metrics::SchedulingMetrics;
 use super::send::send;
 use super::{handover_notes, id_pool};
+use crate::backup_state;
 use crate::context::PlacementContext;
 use crate::liveness::DISCONNECTED;
 use crate::state::PlacementState;
@@ -72,6 +73,7 @@ fn schedule(shared: &PlacementContext, term: Term, metrics: &SchedulingMetrics) 
     leader_cache.heat.maybe_sample(leader_cache.dispatch.planner().map(), leader_cache.dispatch.now_ms());
     let now = Instant::now();
     metrics.set(&mut leader_cache.dispatch, &leader_cache.liveness.backups, now);
+    metrics.set_standby(shared.replica.read(backup_state::standby).as_ref());
     leader_cache.dispatch.removable_store(&leader_cache.liveness, now)
 }
 

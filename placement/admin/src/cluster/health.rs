@@ -74,9 +74,13 @@ impl FindingView {
         self.severity == ERROR
     }
 
-    /// Whether it may be the first line. Of the notices, only rejected calls may.
+    /// Whether it may be the first line. Of the notices, only rejected calls and the state of a standby may.
     pub fn is_headline(&self) -> bool {
-        self.severity != "notice" || self.kind == "calls_refused"
+        self.severity != "notice" || self.kind == "calls_refused" || self.is_healthy_standby()
+    }
+
+    pub fn is_healthy_standby(&self) -> bool {
+        self.kind == "standby"
     }
 }
 
@@ -95,7 +99,8 @@ impl HealthView {
     /// Notices and findings, in the order in which they are shown.
     pub fn shown(&self) -> Vec<&FindingView> {
         let (first, last): (Vec<_>, Vec<_>) = self.notices.iter().partition(|notice| notice.is_headline());
-        first.into_iter().chain(&self.findings).chain(last).collect()
+        let (standby, first): (Vec<_>, Vec<_>) = first.into_iter().partition(|notice| notice.is_healthy_standby());
+        first.into_iter().chain(&self.findings).chain(standby).chain(last).collect()
     }
 
     pub fn code(&self) -> u8 {
@@ -175,6 +180,16 @@ mod tests {
         let table = "\n\nSEVERITY  FINDING\nnotice    rejected\n";
         assert_eq!(text(vec![]), format!("healthy: nothing is wrong{table}"));
         assert_eq!(text(vec![finding("warning", "member_down", "n1 is down")]), format!("n1 is down{table}"));
+    }
+
+    #[test]
+    fn a_standby_is_the_headline_unless_something_is_wrong() {
+        let view = |findings| {
+            let notices = vec![finding("notice", "large_delete", "deleting"), finding("notice", "standby", "lags 1 s")];
+            HealthView::from(HealthResponse { findings, notices, ..HealthResponse::default() })
+        };
+        assert_eq!(view(vec![]).text(), "lags 1 s\n\nSEVERITY  FINDING\nnotice    deleting\n");
+        assert!(view(vec![finding("warning", "member_down", "n1 is down")]).text().starts_with("n1 is down\n"));
     }
 
     #[test]

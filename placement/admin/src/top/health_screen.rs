@@ -55,10 +55,12 @@ fn verdict(findings: &[&FindingView], room: usize) -> Vec<ScreenSection> {
     let title = match first.kind.as_str() {
         "calls_fail" => "Calls are failing",
         "calls_refused" => "Calls are rejected",
+        "standby" => "Healthy standby",
         _ if worst.is_error() => "Something is wrong",
         _ => "Something needs attention",
     };
-    let mut sections = vec![ScreenSection::new(tone(worst), title).with(LineStyle::Plain, &first.text, room)];
+    let style = if first.is_healthy_standby() { LineStyle::Good } else { tone(worst) };
+    let mut sections = vec![ScreenSection::new(style, title).with(LineStyle::Plain, &first.text, room)];
     if !others.is_empty() {
         let more = ScreenSection::new(LineStyle::Title, &format!("And {} more", others.len()));
         let text = |finding: &FindingView| format!("{}: {}", finding.severity, finding.text);

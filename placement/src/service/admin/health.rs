@@ -53,6 +53,7 @@ mod replicas;
 mod schedulers;
 mod sequencer;
 mod space;
+mod standby;
 mod stores;
 mod zones;
 
@@ -67,7 +68,7 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type HealthCheckFn = fn(&ClusterView<'_>, &mut HealthFindings);
 
 /// In the order in which problems of the same severity are listed.
-const CHECKS: [HealthCheckFn; 22] = [
+const CHECKS: [HealthCheckFn; 23] = [
     calls::check,
     sequencer::check,
     alarms::check,
@@ -86,6 +87,7 @@ const CHECKS: [HealthCheckFn; 22] = [
     deletes::check,
     certificates::check,
     access_lists::check,
+    standby::check,
     backups::check,
     schedulers::check,
     proxies::check,

@@ -114,6 +114,13 @@ groups:
     annotations:
       summary: "Overdue backups of {{ $labels.job }}: {{ $value }}"
       runbook_url: docs/operations/alerts.md#braidbackuplate
+  - alert: BraidStandbyBehind
+    expr: "max by (job) (braid_placement_standby_lag_seconds{job=~\".*braid.*\"}) > 300 or max by (job) (braid_placement_standby{job=~\".*braid.*\", state=\"loading\"}) > 0"
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "The standby {{ $labels.job }} lags over five minutes behind the backups, or has not finished its first load"
+      runbook_url: docs/operations/alerts.md#braidstandbybehind
   - alert: BraidReplicasDiffer
     expr: "max by (job) (braid_placement_regions_differing{job=~\".*braid.*\"}) > 0"
     for: 2m

@@ -14,7 +14,9 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
         (backup_state::load(state.scheduling()), is_unfinished, state.marks().boundary())
     });
     let is_recent = cluster_view.leader_cache.liveness.may_be_restoring(cluster_view.now);
-    if cluster_view.leader_cache.liveness.is_restoring(cluster_view.now)
+    if is_unfinished && stored.restore.as_ref().is_some_and(|restore| restore.standby.is_some()) {
+        // This is no fault, and has findings of its own.
+    } else if cluster_view.leader_cache.liveness.is_restoring(cluster_view.now)
         || is_unfinished && is_recent && stored.restore.is_some()
     {
         found.warning(

@@ -71,6 +71,8 @@ kinds! {
     HandshakeRefused = "handshake_refused",
     TlsOptional = "tls_optional",
     Restore = "restore",
+    Standby = "standby",
+    StandbyLate = "standby_late",
     HistoryHeld = "history_held",
     BackupLate = "backup_late",
     SchedulersPaused = "schedulers_paused",
