@@ -112,6 +112,12 @@ for unit in braid braid-store braid-proxy; do
     install -Dm644 "docs/deploy/systemd/$unit.toml" "$root/etc/$unit.toml"
     echo "/etc/$unit.toml" >>"$root/DEBIAN/conffiles"
 done
+for unit in braid-backup braid-standby; do
+    install -Dm644 "docs/deploy/systemd/$unit.service" "$root/usr/lib/systemd/system/$unit.service"
+    # It takes passwords. systemd reads it as root.
+    install -Dm600 "docs/deploy/systemd/$unit.env" "$root/etc/$unit.env"
+    echo "/etc/$unit.env" >>"$root/DEBIAN/conffiles"
+done
 cat >"$root/DEBIAN/control" <<END
 Package: braid
 Version: $version

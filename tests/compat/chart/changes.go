@@ -5,6 +5,9 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
+
+	appsv1 "k8s.io/api/apps/v1"
+	batchv1 "k8s.io/api/batch/v1"
 )
 
 // What people change in their first year, as the manual says. These are no dry runs, because only a real upgrade shows whether the API
@@ -13,7 +16,33 @@ func firstYear(helm *helm, server *apiServer) error {
 	if err := changeServers(&release{helm, server, "year"}); err != nil {
 		return err
 	}
+	if err := promoteStandby(&release{helm, server, "spare"}); err != nil {
+		return err
+	}
 	return changeParts(&release{helm, server, "grown"})
+}
+
+// A standby follows backups until its promotion, and makes its own afterwards.
+func promoteStandby(r *release) error {
+	manifest, err := r.helm.install(r.name, "standby.from=s3://bucket/braid", "backup.secret=backup")
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(has[appsv1.Deployment](manifest, "Deployment", 1), has[batchv1.CronJob](manifest, "CronJob", 1)); err != nil {
+		return err
+	}
+	const backups = "backup.to=s3://bucket/braid-2,backup.follow=true"
+	if err := refused(r.change(backups), "a standby cannot be backed up"); err != nil {
+		return err
+	}
+	if err := r.change("standby.from=," + backups); err != nil {
+		return err
+	}
+	manifest, err = r.helm.run("get", "manifest", r.name)
+	if err == nil && (strings.Contains(manifest, "- restore\n") || !strings.Contains(manifest, "- follow\n")) {
+		err = fmt.Errorf("a promoted standby should back up, and no longer restore: %s", manifest)
+	}
+	return err
 }
 
 func changeServers(r *release) error {

@@ -290,6 +290,9 @@ func (h *helm) refuses() error {
 		"tls.clients.verify=perhaps":        "/tls/clients/verify",
 		"backup.schedule=hourly":            "/backup/schedule",
 		"backup.nextWithin=soon":            "/backup/nextWithin",
+		"backup.follow=true":                "backup.follow needs backup.to",
+		"standby.from=/backup":              "backup.claim must name",
+		"standby.cluster=old":               "/standby/cluster",
 	} {
 		_, err := h.run("template", "x", h.chart, "--set", values)
 		if err == nil || !strings.Contains(err.Error(), because) {

@@ -80,8 +80,14 @@ backup:
   secret: ""                 # environment variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, BRAID_USER, BRAID_PASSWORD
   schedule: 0 * * * *
   fullSchedule: 30 3 * * 0
-  nextWithin: ""             # warn after this long without a backup; empty: 2h if `schedule` is hourly, else never
+  nextWithin: ""             # hold history this long for the next backup, then warn; empty: 2h if `schedule` is hourly, else neither
   keep: 30d
+  follow: false              # also back up every five seconds
+
+# Makes this release a standby of another cluster, with backup.secret and backup.claim; see docs/operations/standby.md.
+standby:
+  from: ""                   # the other cluster's backup.to
+  cluster: ""                # its id, if there are backups of several clusters
 
 # For the Prometheus operator, and for Grafana's sidecar.
 monitoring:

@@ -7,8 +7,9 @@ metadata:
     # No instance label, so that no service selects this pod.
     app.kubernetes.io/name: braid
     app.kubernetes.io/component: {{ .component }}
+    app.kubernetes.io/part-of: {{ include "braid.name" $root }}
 spec:
-  restartPolicy: Never
+  restartPolicy: {{ .restart | default "Never" }}
   enableServiceLinks: false
   automountServiceAccountToken: false
   securityContext: {{- include "braid.user" $root | nindent 4 }}
@@ -66,4 +67,24 @@ spec:
   - name: backup
     persistentVolumeClaim: {claimName: {{ . }}}
   {{- end }}
+{{- end }}
+
+{{- /* One such pod that runs `args` until it is stopped, with the volume for backups. */}}
+{{- define "braid.follower" -}}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ include "braid.part" . }}
+  labels:
+    {{- include "braid.labels" .root | nindent 4 }}
+    app.kubernetes.io/component: {{ .role }}
+spec:
+  replicas: 1
+  strategy: {type: Recreate}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: braid
+      app.kubernetes.io/component: {{ .role }}
+      app.kubernetes.io/part-of: {{ include "braid.name" .root }}
+  template: {{- include "braid.errand" (dict "root" .root "component" .role "claim" .root.Values.backup.claim "steps" (list .args) "restart" "Always") | nindent 4 }}
 {{- end }}

@@ -4,7 +4,8 @@
 {{- fail "backup.to is a directory: backup.claim must name the PersistentVolumeClaim that is mounted at /backup" }}
 {{- end }}
 {{- $create := list "backup" "create" .to }}
-{{- with .nextWithin | default (ternary "2h" "" (regexMatch "^[^ ]+( [*]){4}$" .schedule)) }}
+{{- /* The cluster holds history for this long, so that the next backup is incremental. More than two hours' worth is left to the user. */}}
+{{- with .nextWithin | default (ternary "2h" "" (regexMatch "^(@hourly|[^ ]+ [*](/1)?( [*]){3})$" .schedule)) }}
 {{- $create = append $create (printf "--next-within=%s" .) }}
 {{- end }}
 {{- $prune := list "backup" "prune" .to (printf "--older-than=%s" .keep) }}
@@ -25,11 +26,17 @@ spec:
   successfulJobsHistoryLimit: 1
   jobTemplate:
     spec:
-      # A retry resumes the interrupted backup.
+      # A retry resumes the interrupted backup, except with --full, which starts again.
       backoffLimit: 3
       # A pod that cannot start, for example because its image is missing, would otherwise block all later runs.
       activeDeadlineSeconds: 86400
       template: {{- include "braid.errand" (dict "root" $ "component" "backup" "claim" $.Values.backup.claim "steps" $it.steps) | nindent 8 }}
 {{- end }}
+{{- if .follow }}
+---
+{{ include "braid.follower" (dict "root" $ "role" "backup-follow" "args" (list "backup" "follow" .to)) }}
+{{- end }}
+{{- else if .follow }}
+{{- fail "backup.follow needs backup.to" }}
 {{- end }}
 {{- end }}
