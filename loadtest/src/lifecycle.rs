@@ -5,7 +5,8 @@
 //! 3. `traffic` runs while `phase` performs each [`LifecyclePhase`]. A failed phase does not stop the run. The same traffic goes to a
 //!    control cluster, which shares only the machine.
 //! 4. `ledger` compares the watch's events with the writes, and `objects` reads every key back.
-//! 5. `backup` restores a new cluster in place of the old one, and every key is read back again.
+//! 5. `standby`, if that phase is named, takes over from the cluster, which is killed and then restarted.
+//! 6. `backup` restores a new cluster in place of the old one, and every key is read back again.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,15 +24,17 @@ mod report;
 pub mod restarts;
 mod servers;
 mod small_cluster;
+mod standby;
 mod traffic;
 
 use ledger::WriteLedger;
 pub use objects::DataShape;
 use objects::ObjectGenerator;
 pub use phase::LifecyclePhase;
-pub use report::{LifecycleReport, PhaseResult};
+pub use report::{LifecycleReport, PhaseResult, StandbyResult};
 use servers::{CounterSample, INITIAL_STORES, LifecycleCluster};
 use small_cluster::SmallCluster;
+use standby::StandbySite;
 use traffic::LifecycleTraffic;
 
 /// Enough for most transactions to span two regions, as in the measured cluster.
@@ -54,6 +57,8 @@ pub struct LifecyclePlan {
     pub stall_timeout: Duration,
     /// History older than this is compacted, at this interval.
     pub compaction_interval: Option<Duration>,
+    /// The phase `standby` writes this many times the live data.
+    pub overwrite_times: u32,
     /// Kill `backup create` and `restore` once each, and run them again.
     pub interrupt: bool,
     /// Run a control cluster beside the measured one.
@@ -71,6 +76,7 @@ pub async fn run(
     report: &mut LifecycleReport,
     on_row: &dyn Fn(&PhaseResult),
 ) -> anyhow::Result<()> {
+    let standby_directory = &directory.join("standby");
     let servers = LifecycleCluster::start(binary, plan, directory).await?;
     (report.version, report.shape) = (binary.version()?, servers.manifest.shape);
     let phases = LifecyclePhase::select(plan.phases.as_deref(), report.shape.replicas)?;
@@ -81,7 +87,8 @@ pub async fn run(
     );
     let has_backup = phases.contains(&LifecyclePhase::Backup) || servers.manifest.backed_up.is_some();
     ensure!(has_backup || !restores, "--phases: restore needs backup");
-    let mut run = LifecycleRun { plan, servers, objects: ObjectGenerator::new(report.shape), report, on_row };
+    let mut run =
+        LifecycleRun { plan, servers, standby_directory, objects: ObjectGenerator::new(report.shape), report, on_row };
     let must_load = (run.servers.manifest.loaded_regions.len() as u64) < run.report.shape.regions;
     if must_load {
         run.load().await?;
@@ -106,6 +113,7 @@ pub async fn run(
 struct LifecycleRun<'a> {
     plan: &'a LifecyclePlan,
     servers: LifecycleCluster<'a>,
+    standby_directory: &'a Path,
     objects: ObjectGenerator,
     report: &'a mut LifecycleReport,
     on_row: &'a dyn Fn(&PhaseResult),
@@ -152,12 +160,18 @@ impl LifecycleRun<'_> {
         self.servers.idle(self.plan.steady / 6).await?;
         self.servers.wait_for_compactions(self.plan.stall_timeout).await?;
         let mut backup_revision = None;
+        let mut standby = None;
         for &phase in phases.iter().filter(|phase| phase.has_traffic()) {
-            let row = self.measure(phase, &mut traffic, control.as_mut().map(|(traffic, _)| traffic)).await;
+            if phase == LifecyclePhase::Standby {
+                let started = StandbySite::start(&mut self.servers, self.standby_directory).await;
+                standby = Some(started.context("cannot start the standby")?);
+            }
+            let control = control.as_mut().map(|(traffic, _)| traffic);
+            let row = self.measure(phase, &mut traffic, control, standby.as_mut()).await;
             let has_succeeded = row.error.is_none();
             self.add(row);
             if phase == LifecyclePhase::Backup && phases.contains(&LifecyclePhase::Restore) {
-                backup_revision = has_succeeded.then(|| backup::revision(&self.servers)).transpose()?;
+                backup_revision = has_succeeded.then(|| backup::revision(&backup::path(&self.servers))).transpose()?;
             } else if phase == LifecyclePhase::Backup {
                 backup::delete(&mut self.servers)?;
             }
@@ -168,6 +182,12 @@ impl LifecycleRun<'_> {
         if let Some(revision) = backup_revision {
             self.servers.manifest.backed_up = Some(ledger.contents_at(revision));
             self.servers.save()?;
+        }
+        if let Some(standby) = standby {
+            self.report.standby = Some(standby.take_over(&mut self.servers, &self.objects, &mut ledger).await);
+            self.servers.restart_exited().await?;
+            // The restart skips revisions, so the last write's can be compacted. The newest one has the same keys.
+            ledger.last_revision = 0;
         }
         self.report.events_checked = ledger.check_events();
         if phases.contains(&LifecyclePhase::Verify) {
@@ -211,12 +231,14 @@ impl LifecycleRun<'_> {
         phase: LifecyclePhase,
         traffic: &mut LifecycleTraffic,
         control: Option<&mut LifecycleTraffic>,
+        standby: Option<&mut StandbySite<'_>>,
     ) -> PhaseResult {
         let prepared = phase.prepare(&mut self.servers).await;
         let before = self.begin(phase).await;
-        let outcome = match prepared {
-            Ok(()) => phase.perform(&mut self.servers).await,
-            Err(error) => Err(error),
+        let outcome = match (prepared, standby) {
+            (Ok(()), Some(standby)) => standby.follow(&mut self.servers, traffic).await.map(|()| Instant::now()),
+            (Ok(()), None) => phase.perform(&mut self.servers).await,
+            (Err(error), _) => Err(error),
         };
         let mut row = self.end(phase, &before, outcome).await;
         let span = before.at..before.at + Duration::from_secs_f64(row.seconds);
@@ -255,7 +277,11 @@ impl LifecycleRun<'_> {
         let mut error = outcome.err();
         if !matches!(
             phase,
-            LifecyclePhase::Steady | LifecyclePhase::Backup | LifecyclePhase::Check | LifecyclePhase::Verify
+            LifecyclePhase::Steady
+                | LifecyclePhase::Backup
+                | LifecyclePhase::Check
+                | LifecyclePhase::Standby
+                | LifecyclePhase::Verify
         ) {
             error = error.or(self.servers.wait_for_compactions(length.max(self.plan.steady)).await.err());
         }

@@ -16,7 +16,8 @@ const AFTER: &str = "Examples:
   loadtest lifecycle --size 4GB --chart lifecycle.svg
   loadtest lifecycle --size 100GB --replicas 1 --data-dir large --phases load
   loadtest lifecycle --keys 1000000 --value-bytes 100 --compact-seconds 300 --interrupt --phases backup,restore
-  loadtest lifecycle --data-dir large --phases steady,join,verify --output json";
+  loadtest lifecycle --data-dir large --phases steady,join,verify --output json
+  loadtest lifecycle --size 2GB --value-bytes 64KB --replicas 1 --phases standby";
 const NEW_CLUSTER: &str = "Data (ignored if --data-dir holds a cluster)";
 
 /// Flags of `lifecycle`.
@@ -29,7 +30,7 @@ pub struct LifecycleArgs {
     /// Keep the cluster and its logs here, or reuse the one that is here [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Phases, in order [default: all; with one replica, all but lost, restart and check]
+    /// Phases, in order [default: all but standby; with one replica, all but lost, restart and check]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     phases: Option<Vec<LifecyclePhase>>,
     /// Memory limit of each process, including its page cache; needs root. 0: no limit
@@ -44,9 +45,12 @@ pub struct LifecycleArgs {
     /// A wait fails after this long without progress
     #[arg(long, value_name = "S", default_value_t = 300, value_parser = value_parser!(u32).range(1..))]
     stall_seconds: u32,
-    /// At this interval, compact the history that is older than it, as Kubernetes does [default: never]
+    /// At this interval, compact the history that is older than it, as Kubernetes does [default: 300 with the phase standby, else never]
     #[arg(long, value_name = "S", value_parser = value_parser!(u64).range(1..=3_600))]
     compact_seconds: Option<u64>,
+    /// The phase standby ends when this many times the live data has been written, at --rate keys per second
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = value_parser!(u32).range(1..=100_000))]
+    overwrite_times: u32,
     /// Kill `braid backup create` and `braid restore` once each, midway, and run the same command again
     #[arg(long)]
     interrupt: bool,
@@ -113,6 +117,7 @@ impl LifecycleArgs {
                 "checked {} keys, {} events and {} restored keys",
                 report.keys_checked, report.events_checked, report.restored_keys_checked
             );
+            report.standby.iter().for_each(|standby| println!("{standby}"));
         })?;
         if let Some(path) = &self.chart {
             std::fs::write(path, report.svg()).with_context(|| format!("cannot write {}", path.display()))?;
@@ -128,6 +133,7 @@ impl LifecycleArgs {
             regions: 0,
             replicas: self.replicas,
         };
+        let has_standby = self.phases.iter().flatten().any(|phase| *phase == LifecyclePhase::Standby);
         LifecyclePlan {
             shape: DataShape { regions: self.regions.unwrap_or_else(|| shape.default_regions()), ..shape },
             phases: self.phases.clone(),
@@ -135,7 +141,8 @@ impl LifecycleArgs {
             rate: self.rate,
             steady: Duration::from_secs(self.steady_seconds.into()),
             stall_timeout: Duration::from_secs(self.stall_seconds.into()),
-            compaction_interval: self.compact_seconds.map(Duration::from_secs),
+            compaction_interval: self.compact_seconds.or(has_standby.then_some(300)).map(Duration::from_secs),
+            overwrite_times: self.overwrite_times,
             interrupt: self.interrupt,
             control: !self.no_control,
             settings: self.settings.clone(),

@@ -30,15 +30,20 @@ pub(super) fn delete(servers: &mut LifecycleCluster<'_>) -> anyhow::Result<()> {
 }
 
 /// The revision that a restore yields.
-pub(super) fn revision(servers: &LifecycleCluster<'_>) -> anyhow::Result<i64> {
-    let (path, mut newest) = (path(servers), None);
-    for cluster in fs::read_dir(&path)?.flatten().filter(|entry| entry.path().is_dir()) {
+pub(super) fn revision(path: &Path) -> anyhow::Result<i64> {
+    let newest = complete(path)?.into_iter().map(|name| name.revision).max();
+    newest.with_context(|| format!("{} has no complete backup", path.display()))
+}
+
+pub(super) fn complete(path: &Path) -> anyhow::Result<Vec<BackupName>> {
+    let mut names = Vec::new();
+    for cluster in fs::read_dir(path)?.flatten().filter(|entry| entry.path().is_dir()) {
         for backup in fs::read_dir(cluster.path())?.flatten().filter(|entry| entry.path().join(MANIFEST).exists()) {
             let name = BackupName::parse(&cluster.file_name().to_string_lossy(), &backup.file_name().to_string_lossy());
-            newest = newest.max(name.map(|name| name.revision));
+            names.extend(name);
         }
     }
-    newest.with_context(|| format!("{} has no complete backup", path.display()))
+    Ok(names)
 }
 
 /// Deletes a directory, if it exists.
@@ -49,7 +54,7 @@ pub(super) fn remove_directory(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn path(servers: &LifecycleCluster<'_>) -> PathBuf {
+pub(super) fn path(servers: &LifecycleCluster<'_>) -> PathBuf {
     servers.directory.join("backup")
 }
 

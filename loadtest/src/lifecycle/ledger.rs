@@ -28,6 +28,8 @@ pub(super) struct WriteLedger {
     pub violations: Vec<String>,
     /// Of the newest event, or the revision before the run.
     pub last_revision: i64,
+    /// The number of keys in acknowledged writes, and the highest revision of those.
+    pub acknowledged_total: (u64, i64),
     /// The revision before the run. Keys that the run has not written must not be newer.
     base_revision: i64,
     /// By id.
@@ -80,6 +82,8 @@ impl WriteLedger {
     pub fn acknowledge(&mut self, id: u64, revision: i64) {
         let write = self.writes.get_mut(&id).expect("the write has begun");
         write.revision = Some(revision);
+        let (keys, newest) = self.acknowledged_total;
+        self.acknowledged_total = (keys + write.keys.len() as u64, newest.max(revision));
         for &key in &write.keys {
             let highest = self.acknowledged.entry(key).or_default();
             *highest = revision.max(*highest);

@@ -31,6 +31,9 @@ pub enum LifecyclePhase {
     Check,
     /// One replica of the largest region moves while the schedulers are paused
     Move,
+    /// Keys are overwritten under `braid backup follow` and a standby. Then the cluster is killed, the standby is promoted, and its keys
+    /// are read back. Runs only if it is named
+    Standby,
     /// Read every key back. Runs after the traffic has stopped
     Verify,
     /// The cluster is deleted, `braid restore` fills a new one from the backup, and every key is read back. Runs last
@@ -49,7 +52,12 @@ impl LifecyclePhase {
     /// The phases that follow the load.
     pub(super) fn select(given: Option<&[Self]>, replicas: u8) -> anyhow::Result<Vec<Self>> {
         let mut phases = given.unwrap_or(Self::value_variants()).to_vec();
-        phases.retain(|phase| *phase != Self::Load);
+        phases.retain(|phase| *phase != Self::Load && (*phase != Self::Standby || given.is_some()));
+        let mut after_standby = phases.iter().skip_while(|phase| **phase != Self::Standby).skip(1);
+        ensure!(
+            !after_standby.any(|phase| phase.has_traffic()),
+            "--phases: only verify and restore can follow standby"
+        );
         if replicas == 1 && given.is_none() {
             eprintln!("with one replica, the phases lost, restart and check are left out");
             phases.retain(|phase| !matches!(phase, Self::Lost | Self::Restart | Self::Check));
@@ -83,6 +91,7 @@ impl LifecyclePhase {
     pub(super) async fn perform(self, servers: &mut LifecycleCluster<'_>) -> anyhow::Result<Instant> {
         match self {
             Self::Load | Self::Verify | Self::Restore => unreachable!("{self:?} runs without traffic"),
+            Self::Standby => unreachable!("it needs a second cluster"),
             Self::Join => return join(servers).await,
             Self::Lost => return lose_store(servers).await,
             Self::Drain => return drain(servers).await,

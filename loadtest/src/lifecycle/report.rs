@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use serde::Serialize;
 
 use super::{DataShape, LifecyclePhase};
@@ -21,6 +21,8 @@ pub struct LifecycleReport {
     pub keys_checked: u64,
     pub restored_keys_checked: u64,
     pub events_checked: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standby: Option<StandbyResult>,
     /// The first few wrong keys, gets and events.
     pub violations: Vec<String>,
     /// Seconds, and the p99 around then.
@@ -63,6 +65,27 @@ pub struct PhaseResult {
     /// The runs of `backup create` or `restore`: two if it was interrupted.
     pub commands: Vec<CommandRun>,
     /// Why the phase failed.
+    pub error: Option<String>,
+}
+
+/// What the phase `standby` has measured, and the failover after it.
+#[derive(Debug, Default, Serialize)]
+pub struct StandbyResult {
+    /// Values that were written after the standby's first load.
+    pub written_bytes: u64,
+    /// The age of the oldest acknowledged write that the standby lacks, sampled every second.
+    pub lag_median_seconds: f64,
+    pub lag_max_seconds: f64,
+    /// Of all stores, including raft logs and preallocated space.
+    pub source_peak_disk_bytes: u64,
+    pub standby_peak_disk_bytes: u64,
+    pub backup_bytes: u64,
+    /// More than one means that the chain of backups had a gap.
+    pub full_backups: usize,
+    /// From the kill of the source until the standby has acknowledged a put.
+    pub failover_seconds: Option<f64>,
+    pub keys_checked: u64,
+    /// Why the promotion or the verification failed.
     pub error: Option<String>,
 }
 
@@ -126,6 +149,9 @@ impl LifecycleReport {
         ensure!(self.violations.is_empty(), "keys or events are wrong:\n  {}", self.violations.join("\n  "));
         let failed: Vec<_> = self.rows.iter().filter(|row| row.error.is_some()).map(|row| &row.phase[..]).collect();
         ensure!(failed.is_empty(), "these phases failed: {}", failed.join(", "));
+        if let Some(error) = self.standby.as_ref().and_then(|standby| standby.error.as_ref()) {
+            bail!("the standby could not take over: {error}");
+        }
         Ok(())
     }
 
@@ -209,8 +235,28 @@ impl fmt::Display for PhaseResult {
             let (disk, memory) = (footprint.disk_bytes_per_key, footprint.memory_bytes_per_key);
             write!(f, "\n  per key and replica, the stores use {disk:.0} bytes of disk and {memory:.1} of memory")?;
         }
+        if let Some(footprint) = self.footprint.as_ref().filter(|_| self.phase == LifecyclePhase::Standby.name()) {
+            write!(f, "\n  history is compacted up to revision {}", footprint.compacted_revision)?;
+        }
         for (error, count) in self.request_errors.iter().take(5) {
             write!(f, "\n  {count} failed with: {error}")?;
+        }
+        self.error.iter().try_for_each(|error| write!(f, "\n  FAILED: {error}"))
+    }
+}
+
+impl fmt::Display for StandbyResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [written, source, standby, backups] =
+            [self.written_bytes, self.source_peak_disk_bytes, self.standby_peak_disk_bytes, self.backup_bytes]
+                .map(|bytes| bytes as f64 / MIB);
+        let (median, max) = (self.lag_median_seconds, self.lag_max_seconds);
+        writeln!(f, "standby lag while {written:.0} MiB were written: median {median:.1} s, maximum {max:.1} s")?;
+        write!(f, "  peak disk use: source {source:.0} MiB, standby {standby:.0} MiB")?;
+        if let Some(seconds) = self.failover_seconds {
+            write!(f, "; backups: {backups:.0} MiB, {} full", self.full_backups)?;
+            let keys = self.keys_checked;
+            write!(f, "\n  clients were served {seconds:.1} s after the source's loss; checked {keys} keys")?;
         }
         self.error.iter().try_for_each(|error| write!(f, "\n  FAILED: {error}"))
     }

@@ -72,6 +72,8 @@ pub(super) struct LifecycleCluster<'a> {
     /// Of the current phase's backup or restore.
     pub command_runs: Vec<CommandRun>,
     binary: &'a Binary,
+    /// Keeps the control groups of two clusters apart.
+    site: &'static str,
     endpoint: EndpointAddress,
     running: BTreeMap<String, LifecycleServer>,
     /// The last counters of every process, by process id. Those of exited processes stay.
@@ -87,6 +89,12 @@ pub(super) struct CounterSample {
     threads: CpuTimes,
 }
 
+/// A command of braid. It is killed when this is dropped.
+pub(super) struct RunningCommand {
+    pub process: ChildProcess,
+    _limit: Option<MemoryCgroup>,
+}
+
 struct LifecycleServer {
     role: ProcessRole,
     address: EndpointAddress,
@@ -97,7 +105,26 @@ struct LifecycleServer {
 
 impl<'a> LifecycleCluster<'a> {
     pub async fn start(binary: &'a Binary, plan: &'a LifecyclePlan, directory: &'a Path) -> anyhow::Result<Self> {
-        let (manifest, proxy_port) = (ClusterManifest::open(directory, plan.shape)?, free_port()?);
+        Self::open(binary, plan, directory, ClusterManifest::open(directory, plan.shape)?).await
+    }
+
+    /// Starts an empty cluster that is to be restored from this one's backups.
+    pub async fn start_standby(&self, directory: &'a Path) -> anyhow::Result<Self> {
+        let manifest =
+            ClusterManifest { shape: self.manifest.shape, needs_restore: true, ..ClusterManifest::default() };
+        let mut standby = Self::open(self.binary, self.plan, directory, manifest).await?;
+        (standby.site, standby.activity, standby.started) = ("standby-", "second cluster".to_owned(), self.started);
+        standby.replace_cluster().await?;
+        Ok(standby)
+    }
+
+    async fn open(
+        binary: &'a Binary,
+        plan: &'a LifecyclePlan,
+        directory: &'a Path,
+        manifest: ClusterManifest,
+    ) -> anyhow::Result<Self> {
+        let proxy_port = free_port()?;
         // Pages that are cached already would not count against the memory limits.
         resources::evict(directory)?;
         let (endpoint, now) = (address(proxy_port), Instant::now());
@@ -111,6 +138,7 @@ impl<'a> LifecycleCluster<'a> {
             store_mib: BTreeMap::new(),
             command_runs: Vec::new(),
             binary,
+            site: "",
             endpoint,
             running: BTreeMap::new(),
             counters: BTreeMap::new(),
@@ -206,6 +234,11 @@ impl<'a> LifecycleCluster<'a> {
         self.save()
     }
 
+    /// Kills all servers. [`Self::restart_exited`] starts them again.
+    pub fn kill_all(&mut self) -> anyhow::Result<()> {
+        self.running.values_mut().try_for_each(|server| server.process.kill())
+    }
+
     /// Shuts a server down cleanly. [`Self::restart_exited`] starts it again.
     pub async fn stop(&mut self, name: &str) -> anyhow::Result<()> {
         let server = self.running.get_mut(name).with_context(|| format!("{name} is not running"))?;
@@ -244,6 +277,15 @@ impl<'a> LifecycleCluster<'a> {
         self.retry(async |servers| servers.admin.resume_default_schedulers().await).await
     }
 
+    /// Starts a command of braid with the endpoints of all proxies. `name` is that of its log.
+    pub fn start_command(&self, name: &str, args: &[&str]) -> anyhow::Result<RunningCommand> {
+        let proxies = self.running.values().filter(|server| server.role == ProcessRole::Proxy);
+        let endpoints = proxies.map(|server| server.address.url()).collect::<Vec<_>>().join(",");
+        let line = args.iter().copied().chain(["--endpoints", &endpoints]).map(str::to_owned);
+        let (_limit, process) = self.spawn(name, line.collect())?;
+        Ok(RunningCommand { process, _limit })
+    }
+
     /// Runs a command of braid for as long as it takes.
     pub async fn command(&mut self, args: &[&str]) -> anyhow::Result<()> {
         self.command_until(args, &|_| Ok(false)).await.map(drop)
@@ -255,10 +297,8 @@ impl<'a> LifecycleCluster<'a> {
         args: &[&str],
         must_kill: &dyn Fn(&Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<CommandRun> {
-        let proxies = self.running.values().filter(|server| server.role == ProcessRole::Proxy);
-        let endpoints = proxies.map(|server| server.address.url()).collect::<Vec<_>>().join(",");
-        let line = args.iter().copied().chain(["--endpoints", &endpoints]).map(str::to_owned);
-        let (_limit, mut process) = self.spawn(&format!("command-{}", self.activity), line.collect())?;
+        let mut command = self.start_command(&format!("command-{}", self.activity), args)?;
+        let process = &mut command.process;
         let (began, mut checked, mut run) = (Instant::now(), Instant::now(), CommandRun::default());
         loop {
             // An exited process keeps its CPU time until it is reaped, but not its other counters.
@@ -291,15 +331,22 @@ impl<'a> LifecycleCluster<'a> {
         self.manifest.store_ports.keys().map(bytes).sum()
     }
 
+    /// Disk space of all stores, including raft logs and preallocated space.
+    pub fn disk_bytes(&self) -> anyhow::Result<u64> {
+        self.manifest.store_ports.keys().map(|name| resources::disk_bytes(&self.directory.join(name))).sum()
+    }
+
+    pub async fn placement_metrics(&self) -> anyhow::Result<ScrapedMetrics> {
+        ScrapedMetrics::read(&address(self.manifest.placement_port)).await
+    }
+
     pub async fn footprint(&self) -> anyhow::Result<StoreFootprint> {
-        let mut total = StoreFootprint { database_bytes: self.database_bytes()?, ..StoreFootprint::default() };
+        let (disk_bytes, database_bytes) = (self.disk_bytes()?, self.database_bytes()?);
+        let mut total = StoreFootprint { disk_bytes, database_bytes, ..StoreFootprint::default() };
         for (name, LifecycleServer { role, address, process, .. }) in &self.running {
             total.peak_memory_bytes.insert(name.clone(), resources::peak_resident_bytes(process.pid())?);
             match role {
-                ProcessRole::Store | ProcessRole::Server => {
-                    total.disk_bytes += resources::disk_bytes(&self.directory.join(name))?;
-                    total.memory_bytes += resources::heap_bytes(process.pid())?;
-                }
+                ProcessRole::Store | ProcessRole::Server => total.memory_bytes += resources::heap_bytes(process.pid())?,
                 ProcessRole::Placement => {
                     total.compacted_revision = ScrapedMetrics::read(address).await?.sum("braid_compacted_revision")
                 }
@@ -455,7 +502,8 @@ impl<'a> LifecycleCluster<'a> {
     }
 
     fn spawn(&self, name: &str, args: Vec<String>) -> anyhow::Result<(Option<MemoryCgroup>, ChildProcess)> {
-        let limit = self.plan.memory_bytes.map(|bytes| MemoryCgroup::new(Path::new(ROOT), name, bytes)).transpose();
+        let group = format!("{}{name}", self.site);
+        let limit = self.plan.memory_bytes.map(|bytes| MemoryCgroup::new(Path::new(ROOT), &group, bytes)).transpose();
         let limit = limit.context("cannot limit memory (--memory-mib 0 runs without a limit)")?;
         let spec = ProcessSpec {
             name: name.to_owned(),

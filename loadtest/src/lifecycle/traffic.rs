@@ -101,6 +101,11 @@ impl LifecycleTraffic {
         Ok(Self { client, started, samples: Vec::new(), generator, watcher, stall_timeout })
     }
 
+    /// How many keys were written so far, and the newest revision.
+    pub fn acknowledged(&self) -> (u64, i64) {
+        self.client.ledger().acknowledged_total
+    }
+
     /// The requests that started in a past span. Waits until they have ended.
     pub async fn window(&mut self, span: Range<Instant>) -> TrafficWindow {
         let mut window = TrafficWindow::default();

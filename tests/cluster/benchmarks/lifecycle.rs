@@ -19,6 +19,7 @@ fn plan(shape: DataShape, phases: Option<&[LifecyclePhase]>) -> LifecyclePlan {
         steady: Duration::from_secs(1),
         stall_timeout: Duration::from_secs(180),
         compaction_interval: None,
+        overwrite_times: 3,
         interrupt: false,
         control: false,
         settings: Vec::new(),
@@ -71,6 +72,22 @@ fn a_backup_under_traffic_is_restored_into_a_new_cluster_and_the_restore_can_be_
     }
     let report = run(&plan(shape, Some(&[LifecyclePhase::Restore])), directory.path()).unwrap();
     assert_eq!((phases(&report), report.restored_keys_checked), (vec!["restore", "verify"], shape.keys));
+}
+
+#[test]
+fn a_standby_follows_overwritten_keys_under_compactions_and_takes_over() {
+    let shape = DataShape { keys: 50, replicas: 1, regions: 2, ..TINY };
+    let plan = LifecyclePlan {
+        compaction_interval: Some(Duration::from_secs(5)),
+        ..plan(shape, Some(&[LifecyclePhase::Standby, LifecyclePhase::Verify]))
+    };
+    let report = run(&plan, tempfile::tempdir().unwrap().path()).unwrap();
+    assert_eq!((phases(&report), report.keys_checked), (vec!["load", "standby", "verify"], shape.keys));
+    assert!(report.rows[1].footprint.as_ref().is_some_and(|it| it.compacted_revision > 0), "{report:?}");
+    let standby = report.standby.expect("a standby");
+    println!("{standby}");
+    assert!(standby.keys_checked == shape.keys && standby.written_bytes >= 3 * 50 * 1_000, "{standby:?}");
+    assert!(standby.standby_peak_disk_bytes > 0 && standby.failover_seconds.is_some(), "{standby:?}");
 }
 
 #[test]
