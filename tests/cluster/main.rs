@@ -31,6 +31,7 @@
 //! - `faults::serializability`: processes are killed under transactions; what clients were told is strictly serializable.
 //! - `faults::watch_churn`: watches of all kinds come and go under failures, and each is told exactly what it asked for.
 //! - `manual::examples`: the programs of `docs/examples`.
+//! - `manual::standby`: a standby is set up, rehearsed and promoted by the manual, and the first site takes over again.
 //! - `manual::tour`: the guided tour of the README, word for word.
 //! - `membership::discovery`: members of a new cluster meet in a running etcd.
 //! - `membership::join`: stores and proxies join three servers with one command each.

@@ -1,4 +1,5 @@
-//! The manual's tour and example programs, run unchanged.
+//! The manual's tour, example programs and page on standbys, run unchanged.
 
 mod examples;
+mod standby;
 mod tour;

@@ -1,10 +1,10 @@
 //! Tools for administrators: `braid admin`, the console, health, metrics and alerts.
 
 mod admin;
-mod alerts;
+pub(crate) mod alerts;
 mod concurrent_admin;
 pub(crate) mod consistency;
-mod console;
+pub(crate) mod console;
 mod health;
 mod http_endpoints;
 mod last_hour;

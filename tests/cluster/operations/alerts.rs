@@ -16,13 +16,13 @@ use crate::harness::delays::slow_library;
 use crate::harness::{TestCluster, acquire_permit, free_url, http_get, must_run, spec, texts, wait_for};
 use recording::MetricsRecording;
 
-mod recording;
+pub(crate) mod recording;
 mod rule_files;
 
 /// Longer than any rule waits before it fires, in minutes.
-const LONG: usize = 25;
+pub const LONG: usize = 25;
 /// What rules may say of any cluster here: tests run unoptimised on busy cores, where everything takes long at times.
-const SLOW_MACHINE: [&str; 6] = [
+pub const SLOW_MACHINE: [&str; 6] = [
     "BraidDiskSlow",
     "BraidRequestsSlow",
     "etcdGRPCRequestsSlow",

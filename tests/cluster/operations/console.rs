@@ -12,7 +12,7 @@ use crate::harness::clients::output;
 use crate::harness::{NO_FAILOVER, TestCluster, http_get, wait_for};
 use browser::Browser;
 
-mod browser;
+pub(crate) mod browser;
 mod drill_down;
 mod map;
 mod planted_problems;
