@@ -5,7 +5,7 @@ use std::sync::Once;
 use std::time::Duration;
 use std::{fs, io};
 
-use braid_rows::{ColumnFamilyDescriptor, DB, Error, Options, SyncedLengths};
+use braid_rows::{ColumnFamilyDescriptor, DB, Error, Options, SyncedLengths, WalCheck};
 use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode, Env};
 
 use crate::StateMachine;
@@ -18,6 +18,9 @@ use crate::recovery::corruption::{may_restart, restart_process};
 
 /// Bytes of a file of RocksDB's messages (`LOG`), after which the next one begins.
 const MESSAGES_BYTES_MAX: usize = 16 << 20;
+/// Bytes of the manifest, after which RocksDB starts a new one. Every flush and compaction adds to it, and a start reads all of it. RocksDB
+/// raises the limit to a multiple of what its live files need.
+const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// How long an idle RocksDB may reject writes after space was freed. If it can resume, it tries every five seconds.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(12);
 
@@ -27,8 +30,8 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
         return Ok(DB::open_memory(&disk.rows, dir).with_buffer(config.buffer).with_lanes(config.appliers));
     }
     start_compaction_threads();
-    DB::check_lengths(dir).map_err(|why| OpenError::engine(dir, why))?;
-    if DB::discard_failed_write(dir).map_err(|error| OpenError::engine(dir, error))? {
+    let logs = WalCheck::run(dir).map_err(|why| OpenError::engine(dir, why))?;
+    if logs.truncate().map_err(|error| OpenError::engine(dir, error))? {
         tracing::warn!(dir = %dir.display(), "discarded an incomplete write at the end of the write-ahead log");
     }
     if !config.dir.join(IDENT).exists() {
@@ -75,6 +78,7 @@ fn open_rocksdb(config: &HostConfig, dir: &Path, machine: &dyn StateMachine) -> 
     // Its own messages: some megabytes a day, even if nothing happens.
     options.set_keep_log_file_num(4);
     options.set_max_log_file_size(MESSAGES_BYTES_MAX);
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     options.set_max_background_jobs(background_jobs());
     options.set_max_open_files(open_files_max(config.more_open_files));
     let mut host = Options::default();

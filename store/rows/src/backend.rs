@@ -21,7 +21,6 @@ pub(crate) struct RocksBackend {
     pub names: Vec<String>,
     /// The lengths that were last recorded since it was opened. Locked during a sync.
     pub recorded: Mutex<SyncedLengths>,
-    pub kept_logs: SyncedLengths,
     pub on_stuck: Option<StuckHandler>,
 }
 
@@ -32,7 +31,7 @@ pub(crate) struct StuckHandler {
 
 impl RocksBackend {
     pub fn sync(&self) -> Result<(), Error> {
-        crate::synced_lengths::sync(&self.db, &self.recorded, &self.kept_logs)
+        crate::synced_lengths::sync(&self.db, &self.recorded)
     }
 
     pub fn family(&self, family: usize) -> &rocksdb::ColumnFamily {

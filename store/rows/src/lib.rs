@@ -26,6 +26,7 @@ mod synced_lengths;
 #[cfg(test)]
 mod tests;
 mod wal;
+mod wal_check;
 mod write_batch;
 mod write_buffer;
 
@@ -47,6 +48,7 @@ pub use read::{DbSnapshot, OwnedSnapshot, PinnedValue, ReadOptions};
 pub use rocksdb::{ColumnFamilyDescriptor, Error, LiveFile, Options};
 pub use scratch_buffer::ScratchBuffer;
 pub use synced_lengths::SyncedLengths;
+pub use wal_check::WalCheck;
 pub use write_batch::{WriteBatch, WriteOptions};
 use write_buffer::DbWriteBuffer;
 pub use write_buffer::{BufferOptions, WriteBufferStats};
@@ -88,9 +90,7 @@ impl DB {
         let db = rocksdb::DB::open_cf_descriptors(options, &path, families)?;
         // Files that an earlier process has left there. If they cannot be deleted, they do no harm.
         _ = std::fs::remove_dir_all(path.as_ref().join(TEMP_SST_DIR));
-        // If they cannot be read, their whole lengths count, which only makes the next check stricter.
-        let kept_logs = SyncedLengths::of_kept_logs(path.as_ref()).unwrap_or_default();
-        let files = RocksBackend { db, names, recorded: parking_lot::Mutex::default(), kept_logs, on_stuck: None };
+        let files = RocksBackend { db, names, recorded: parking_lot::Mutex::default(), on_stuck: None };
         // A full disk must not keep the database from opening. The first ingestion repeats this, and reports a failure.
         _ = salvage::journal::tidy(&files);
         Ok(Self::over(DbBackend::Disk(files)))

@@ -12,8 +12,8 @@ use std::path::Path;
 use crc32c::crc32c;
 use parking_lot::Mutex;
 
-use crate::wal::{ValidPrefix, log_number};
-use crate::{DB, Error, Options};
+use crate::wal::log_number;
+use crate::{DB, Error};
 
 const FILE: &str = "LENGTHS";
 
@@ -37,18 +37,6 @@ impl SyncedLengths {
             }
         }
         Ok(lengths)
-    }
-
-    /// The valid lengths of the write-ahead logs that the newly opened RocksDB in `dir` has kept. A crash may have left anything after
-    /// them.
-    pub(crate) fn of_kept_logs(dir: &Path) -> io::Result<Self> {
-        let mut logs = Self::measure(dir, |name| log_number(name).is_some())?;
-        let newest = logs.0.keys().filter_map(|name| log_number(name)).max();
-        logs.0.retain(|name, _| log_number(name) != newest);
-        for (name, bytes) in &mut logs.0 {
-            *bytes = unless_missing(ValidPrefix::read(&dir.join(name)))?.map_or(0, |valid| valid.bytes);
-        }
-        Ok(logs)
     }
 
     /// The lengths that were recorded in `dir`; none if the list is missing or torn.
@@ -105,42 +93,7 @@ impl SyncedLengths {
 }
 
 impl DB {
-    /// Checks that the closed RocksDB in `dir` has all that was synced of its manifest and its write-ahead logs. RocksDB checks only its
-    /// table files, and would open without the rows of the others. Changes nothing.
-    ///
-    /// # Errors
-    /// If something is lost, which is reported as RocksDB reports corruption, or cannot be read.
-    pub fn check_lengths(dir: &Path) -> Result<(), String> {
-        let unread = |error: io::Error| format!("{}: {error}", dir.display());
-        let lost =
-            |what: Option<String>| what.map_or(Ok(()), |what| Err(format!("Corruption: {}/{what}", dir.display())));
-        let synced = SyncedLengths::recorded(dir).map_err(unread)?;
-        if synced.0.is_empty() {
-            return Ok(());
-        }
-        let mut now = SyncedLengths::measure(dir, is_appended).map_err(unread)?;
-        // RocksDB skips zeroed blocks silently, so a file ends with its last valid record.
-        let mut files: Vec<_> = now.0.iter_mut().filter(|(name, _)| synced.0.contains_key(*name)).collect();
-        files.sort_by_key(|(name, _)| log_number(name));
-        let mut is_of_last_process = true;
-        for (name, bytes) in files.into_iter().rev() {
-            let valid = ValidPrefix::read(&dir.join(name)).map_err(unread)?;
-            // The recorded length of the manifest, or of a log that 0.4.0 has kept, may include an incomplete write.
-            if valid.precedes_corruption || is_of_last_process && log_number(name).is_some() {
-                *bytes = valid.bytes;
-            }
-            is_of_last_process &= valid.predecessor.is_some();
-        }
-        lost(synced.loss(&now, &manifest(dir).map_err(unread)?))?;
-        let logs = synced.0.keys().filter_map(|name| log_number(name).zip(synced.loss(&now, name)));
-        let Some((number, what)) = logs.max() else { return Ok(()) };
-        // RocksDB may have flushed its rows and deleted it since.
-        let db = rocksdb::DB::open_for_read_only(&Options::default(), dir, false)?;
-        let first_needed = db.property_int_value("rocksdb.min-log-number-to-keep")?;
-        lost((Some(number) >= first_needed).then_some(what))
-    }
-
-    /// Whether RocksDB has flushed or compacted since the last sync. Until the next one, [`Self::check_lengths`] does not cover that.
+    /// Whether RocksDB has flushed or compacted since the last sync. Until the next one, [`crate::WalCheck`] does not cover that.
     pub fn has_unrecorded_files(&self) -> bool {
         // A sync that is in progress holds the lock.
         let Some(recorded) = self.files().and_then(|files| files.recorded.try_lock()) else { return false };
@@ -150,7 +103,7 @@ impl DB {
 }
 
 /// Syncs the write-ahead logs, and records their lengths and that of the manifest.
-pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<SyncedLengths>, kept: &SyncedLengths) -> Result<(), Error> {
+pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<SyncedLengths>) -> Result<(), Error> {
     let (dir, mut recorded) = (db.path(), recorded.lock());
     let lengths = SyncedLengths::measure(dir, is_appended);
     // Waits for writes and changes of the log that are in progress, so that the sync covers all that was measured. And if the log has
@@ -158,13 +111,13 @@ pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<SyncedLengths>, kept: &Syn
     db.write(rocksdb::WriteBatch::default())?;
     db.flush_wal(true)?;
     // If this fails, the rows are durable all the same, and the next sync tries again.
-    _ = lengths.and_then(|mut lengths| {
-        for (name, bytes) in &mut lengths.0 {
-            *bytes = kept.0.get(name).copied().unwrap_or(*bytes);
+    _ = lengths.and_then(|lengths| {
+        for (name, bytes) in &lengths.0 {
             // RocksDB does not sync logs that it has kept from before the start.
             let is_synced = log_number(name).is_some() && !recorded.0.is_empty();
             if !is_synced && recorded.0.get(name) != Some(bytes) {
-                File::open(dir.join(name))?.sync_data()?;
+                // An old manifest may have been deleted since.
+                unless_missing(File::open(dir.join(name)))?.map_or(Ok(()), |file| file.sync_data())?;
             }
         }
         lengths.record(dir).map(|()| *recorded = lengths)
@@ -173,11 +126,11 @@ pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<SyncedLengths>, kept: &Syn
 }
 
 /// The name of the manifest in use.
-fn manifest(dir: &Path) -> io::Result<String> {
+pub(crate) fn manifest(dir: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&fs::read(dir.join("CURRENT"))?).trim_end().to_owned())
 }
 
-fn is_appended(name: &str) -> bool {
+pub(crate) fn is_appended(name: &str) -> bool {
     name.starts_with("MANIFEST-") || log_number(name).is_some()
 }
 
@@ -191,51 +144,6 @@ fn unless_missing<T>(read: io::Result<T>) -> io::Result<Option<T>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn open_without_flush(dir: &Path) -> DB {
-        let settings = "create_if_missing=true;track_and_verify_wals=true;avoid_flush_during_recovery=true";
-        let options = Options::default().get_options_from_string(settings).unwrap();
-        DB::open_cf_descriptors(&options, dir, [crate::ColumnFamilyDescriptor::new("default", Options::default())])
-            .unwrap()
-    }
-
-    #[test]
-    fn zeros_in_a_kept_log_or_the_manifest_are_a_loss_only_where_they_were_synced() {
-        let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path();
-        let put = || {
-            let db = open_without_flush(dir);
-            db.put_cf(db.cf_handle("default").unwrap(), "k", "v").unwrap();
-            db.flush_wal(true).unwrap();
-        };
-        put();
-        let (log, bytes) = SyncedLengths::measure(dir, is_appended).unwrap().0.pop_first().unwrap();
-        // A power failure has kept the length of an unsynced write, but not its data.
-        OpenOptions::new().write(true).open(dir.join(&log)).unwrap().set_len(bytes + 100).unwrap();
-        put();
-        DB::check_lengths(dir).unwrap();
-        for name in [log, manifest(dir).unwrap()] {
-            let whole = fs::read(dir.join(&name)).unwrap();
-            fs::write(dir.join(&name), vec![0; whole.len()]).unwrap();
-            let error = DB::check_lengths(dir).unwrap_err();
-            assert!(error.contains(&format!("{name} ends at byte 0")), "{error}");
-            fs::write(dir.join(&name), whole).unwrap();
-        }
-    }
-
-    #[test]
-    fn a_corrupt_record_length_is_not_taken_for_an_incomplete_write() {
-        let dir = tempfile::tempdir().unwrap();
-        let db = open_without_flush(dir.path());
-        db.put_cf(db.cf_handle("default").unwrap(), "k", "v").unwrap();
-        db.flush_wal(true).unwrap();
-        drop(db);
-        let log = dir.path().join(SyncedLengths::measure(dir.path(), is_appended).unwrap().0.pop_first().unwrap().0);
-        let mut bytes = fs::read(&log).unwrap();
-        bytes[5] ^= 0x10;
-        fs::write(log, bytes).unwrap();
-        assert!(DB::check_lengths(dir.path()).unwrap_err().contains("ends at byte 0"));
-    }
 
     #[test]
     fn a_torn_list_is_the_old_one_the_new_one_or_none() {

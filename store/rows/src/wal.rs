@@ -1,20 +1,21 @@
-//! RocksDB's write-ahead log format, and the removal of a write that a full disk has interrupted.
+//! The format of RocksDB's write-ahead logs and manifest.
 //!
-//! A log is a series of blocks. A record is one write batch, in fragments that do not cross blocks. Every log but the first of a process
-//! begins with a [`PredecessorWal`]. The manifest has the same blocks and fragments.
+//! A file is a series of blocks. A record is one write batch or one edit of the manifest, in fragments that do not cross blocks. Every log
+//! but the first of a process begins with a [`PredecessorWal`].
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read as _, Write as _};
 use std::path::Path;
 
-use crc32c::crc32c;
-
-use crate::{DB, SyncedLengths};
+use crc32c::{crc32c, crc32c_append};
 
 pub const BLOCK_BYTES: usize = 32 << 10;
 /// Before each fragment: checksum, length and kind.
 const HEADER_BYTES: usize = 7;
-const PREDECESSOR_BYTES: u64 = HEADER_BYTES as u64 + 24;
+/// The length of a log that has only its [`PredecessorWal`].
+pub const PREDECESSOR_BYTES: u64 = HEADER_BYTES as u64 + 24;
+/// Enough for a batch's header, and for the numbers at the start of an edit.
+const HEAD_BYTES: usize = 64;
 
 /// Kinds of fragments.
 const FULL: u8 = 1;
@@ -23,55 +24,66 @@ const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 const PREDECESSOR: u8 = 130;
 
+/// Tags in an edit of the manifest, in the order in which RocksDB writes them. Each is followed by a number.
+const LOG_NUMBER: u64 = 2;
+const PREV_LOG_NUMBER: u64 = 9;
+const NEXT_FILE_NUMBER: u64 = 3;
+const MAX_COLUMN_FAMILY: u64 = 203;
+const MIN_LOG_NUMBER_TO_KEEP: u64 = 10;
+
 /// How the previous log ended.
+#[derive(Clone, Copy)]
 pub struct PredecessorWal {
-    number: u64,
+    pub number: u64,
     /// May include a failed write.
-    bytes: u64,
+    pub bytes: u64,
     /// The sequence number of the last successful write; 0: there was none.
-    last_sequence: u64,
+    pub last_sequence: u64,
 }
 
-/// A log up to its first incomplete or corrupt record.
+/// A file up to its first incomplete or corrupt record.
 #[derive(Default)]
 pub struct ValidPrefix {
     pub predecessor: Option<PredecessorWal>,
     pub bytes: u64,
-    last_sequence: u64,
     /// Whether what follows is anything but the beginning of a record.
     pub precedes_corruption: bool,
 }
 
 impl ValidPrefix {
-    pub fn read(log: &Path) -> io::Result<Self> {
-        let (file, mut prefix, mut block) = (File::open(log)?, Self::default(), Vec::with_capacity(BLOCK_BYTES));
-        // A batch begins with its sequence number, which may span two fragments.
-        let (mut block_end, mut sequence) = (0, Vec::new());
+    /// Calls `visit` with the first bytes of each valid batch or edit.
+    pub fn read(path: &Path, mut visit: impl FnMut(&[u8])) -> io::Result<Self> {
+        let (file, mut prefix, mut block) = (File::open(path)?, Self::default(), Vec::with_capacity(BLOCK_BYTES));
+        let (mut block_end, mut head, mut is_in_record) = (0, Vec::with_capacity(HEAD_BYTES), false);
         while (&file).take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
             block_end += block.len() as u64;
             let mut rest = &block[..];
             while let [_, _, _, _, low, high, kind, ..] = *rest {
                 let length = HEADER_BYTES + usize::from(u16::from_le_bytes([low, high]));
-                let Some((fragment, after)) = rest.split_at_checked(length) else {
-                    return Ok(Self { precedes_corruption: block.len() == BLOCK_BYTES, ..prefix });
-                };
-                if fragment[..4] != checksum(&fragment[HEADER_BYTES - 1..]) {
+                let expected: &[u8] = if is_in_record { &[MIDDLE, LAST] } else { &[FULL, FIRST, PREDECESSOR] };
+                if !expected.contains(&kind) || block.len() - rest.len() + length > BLOCK_BYTES {
                     return Ok(Self { precedes_corruption: true, ..prefix });
                 }
-                let payload = &fragment[HEADER_BYTES..];
+                let Some((fragment, after)) = rest.split_at_checked(length) else {
+                    return Ok(Self { precedes_corruption: has_only_wrong_length(rest), ..prefix });
+                };
+                if fragment[..4] != masked(crc32c(&fragment[HEADER_BYTES - 1..])) {
+                    return Ok(Self { precedes_corruption: true, ..prefix });
+                }
                 rest = after;
-                sequence.extend(payload.iter().take(8 - sequence.len()));
-                match kind {
-                    FIRST | MIDDLE => continue,
-                    FULL | LAST => prefix.last_sequence = word(&sequence, 0),
-                    PREDECESSOR => {
-                        let [number, bytes, last_sequence] = [0, 1, 2].map(|index| word(payload, index));
-                        prefix.predecessor = Some(PredecessorWal { number, bytes, last_sequence });
-                    }
-                    _ => {}
+                head.extend(fragment[HEADER_BYTES..].iter().take(HEAD_BYTES - head.len()));
+                is_in_record = matches!(kind, FIRST | MIDDLE);
+                if is_in_record {
+                    continue;
+                }
+                if kind == PREDECESSOR {
+                    let [number, bytes, last_sequence] = [0, 1, 2].map(|index| word(&head, index));
+                    prefix.predecessor = Some(PredecessorWal { number, bytes, last_sequence });
+                } else {
+                    visit(&head);
                 }
                 prefix.bytes = block_end - rest.len() as u64;
-                sequence.clear();
+                head.clear();
             }
             block.clear();
         }
@@ -79,36 +91,37 @@ impl ValidPrefix {
     }
 }
 
-impl DB {
-    /// Removes the traces of a failed write from the closed RocksDB in `dir`, which has passed [`Self::check_lengths`]. Returns whether
-    /// there were any. Needs no free space, and removes no complete write.
-    ///
-    /// To resume after a full disk, RocksDB starts a new log and flushes one column family after the other. If the process ends in between,
-    /// RocksDB would take the failed write for a lost one. But the new log has no writes yet, and names the last successful one.
-    ///
-    /// # Errors
-    /// If a log cannot be read or truncated.
-    pub fn discard_failed_write(dir: &Path) -> io::Result<bool> {
-        if !dir.try_exists()? {
-            return Ok(false);
+/// Whether a fragment that seems to exceed the file is complete, because its checksum matches at an earlier byte.
+fn has_only_wrong_length(fragment: &[u8]) -> bool {
+    let mut crc = 0;
+    fragment[HEADER_BYTES - 1..].iter().any(|byte| {
+        crc = crc32c_append(crc, &[*byte]);
+        fragment[..4] == masked(crc)
+    })
+}
+
+/// The sequence numbers of a write batch. An empty batch has none, and starts where the next one does.
+pub fn sequences(batch: &[u8]) -> std::ops::Range<u64> {
+    let count = batch.as_chunks().0.get(2).map_or(0, |count| u32::from_le_bytes(*count));
+    let first = word(batch, 0);
+    first..first.saturating_add(count.into())
+}
+
+/// The number of the oldest log that RocksDB still needs, if this edit of the manifest has it.
+pub fn first_needed_log(mut edit: &[u8]) -> Option<u64> {
+    loop {
+        match (take_varint(&mut edit)?, take_varint(&mut edit)?) {
+            (MIN_LOG_NUMBER_TO_KEEP, number) => return Some(number),
+            (LOG_NUMBER | PREV_LOG_NUMBER | NEXT_FILE_NUMBER | MAX_COLUMN_FAMILY, _) => {}
+            _ => return None,
         }
-        let (logs, mut has_discarded) = (SyncedLengths::measure(dir, |name| log_number(name).is_some())?.0, false);
-        for (next, _) in logs.iter().filter(|(_, bytes)| **bytes == PREDECESSOR_BYTES) {
-            let Some(expected) = ValidPrefix::read(&dir.join(next))?.predecessor else { continue };
-            let Some((name, bytes)) = logs.iter().find(|(name, _)| log_number(name) == Some(expected.number)) else {
-                continue;
-            };
-            let valid = ValidPrefix::read(&dir.join(name))?;
-            let has_all_writes = valid.last_sequence == expected.last_sequence && !valid.precedes_corruption;
-            if has_all_writes && valid.bytes < expected.bytes.max(*bytes) {
-                SyncedLengths::truncate(dir, name, valid.bytes)?;
-                // CRASH: the next log still counts the failed write. Safe: the next start repeats both steps.
-                SyncedLengths::truncate(dir, next, 0)?;
-                has_discarded = true;
-            }
-        }
-        Ok(has_discarded)
     }
+}
+
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let (number, rest) = bytes.split_at(bytes.iter().position(|byte| *byte < 0x80)? + 1);
+    *bytes = rest;
+    Some(number.iter().rev().fold(0, |high, byte| (high << 7) | u64::from(byte & 0x7f)))
 }
 
 pub struct WalWriter {
@@ -137,7 +150,7 @@ impl WalWriter {
                 (false, true) => LAST,
             };
             let checked = [&[kind][..], fragment].concat();
-            self.out.write_all(&checksum(&checked))?;
+            self.out.write_all(&masked(crc32c(&checked)))?;
             self.out.write_all(&(fragment.len() as u16).to_le_bytes())?;
             self.out.write_all(&checked)?;
             self.left -= HEADER_BYTES + fragment.len();
@@ -155,8 +168,9 @@ pub fn log_number(name: &str) -> Option<u64> {
     name.strip_suffix(".log")?.parse().ok()
 }
 
-fn checksum(kind_and_payload: &[u8]) -> [u8; 4] {
-    crc32c(kind_and_payload).rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes()
+/// The checksum in a header, from the CRC of the fragment's kind and payload.
+fn masked(crc: u32) -> [u8; 4] {
+    crc.rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes()
 }
 
 /// The 64-bit number at this position; 0 beyond the end.
@@ -167,6 +181,7 @@ fn word(bytes: &[u8], index: usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::SyncedLengths;
 
     #[test]
     fn records_of_rocksdb_are_read_wherever_a_block_splits_them() {
@@ -179,8 +194,10 @@ mod tests {
             db.put("k", vec![0; BLOCK_BYTES - log().1 as usize % BLOCK_BYTES - 25 - left]).unwrap();
             assert_eq!((log().1 as usize + left) % BLOCK_BYTES, 0);
             db.put("k", vec![0; 2 * BLOCK_BYTES]).unwrap();
-            let valid = ValidPrefix::read(&dir.path().join(log().0)).unwrap();
-            assert_eq!((valid.bytes, valid.last_sequence), (log().1, db.latest_sequence_number()));
+            let mut last = 0..0;
+            let valid = ValidPrefix::read(&dir.path().join(log().0), |batch| last = sequences(batch)).unwrap();
+            let newest = db.latest_sequence_number();
+            assert_eq!((valid.bytes, last), (log().1, newest..newest + 1));
         }
     }
 }

@@ -6,6 +6,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use braid_proto::id::Term;
+use braid_rows::WalCheck;
 use prost::Message as _;
 use raft::eraftpb::EntryType;
 use rocksdb::{DB, IteratorMode, Options};
@@ -63,7 +64,7 @@ impl OfflineHostDir {
             rows.next();
         }
         rows.status()?;
-        braid_rows::DB::check_lengths(self.db.path())
+        WalCheck::run(self.db.path())?.require_no_gap()
     }
 
     /// Visits the data entries that are in the log and not in the rows, in order for each region. The last ones may not be committed.

@@ -167,8 +167,30 @@ fn corruption_that_only_rocksdb_detects_is_reported() {
         put_back(&kv, &whole);
         cut(&log, valid);
         cut(&log, length);
+        for _ in 0..2 {
+            let error = open().err().expect("a write is lost").to_string();
+            assert!(error.contains("Column family inconsistency"), "{valid} of {length} bytes: {error}");
+        }
+    }
+}
+
+/// The first start truncates the log. The second one must not take the rest for a write that has found the disk full.
+#[test]
+fn a_zeroed_write_before_a_flush_is_reported_by_every_start() {
+    let (kv, open) = fallible_database();
+    let db = open().unwrap();
+    put(&db, CF_HOST, "flushed");
+    db.flush_wal(true).unwrap();
+    let (log, before) = newest_log(&kv);
+    put(&db, CF, "lost");
+    let (_, after) = newest_log(&kv);
+    flush(&db, CF_HOST);
+    drop(db);
+    cut(&log, before);
+    cut(&log, after);
+    for _ in 0..2 {
         let error = open().err().expect("a write is lost").to_string();
-        assert!(error.contains("Column family inconsistency"), "{valid} of {length} bytes: {error}");
+        assert!(error.contains("Column family inconsistency"), "{error}");
     }
 }
 
@@ -193,6 +215,46 @@ fn a_zeroed_write_in_a_synced_wal_is_reported() {
         let error = open().err().expect("a write is lost").to_string();
         assert!(error.contains(&format!("ends at byte {before}")), "{error}");
     }
+}
+
+/// RocksDB itself would continue at the next block, which begins with a record.
+#[test]
+fn replay_ends_at_a_zeroed_write_in_an_unsynced_wal() {
+    let (kv, open) = database();
+    let db = open();
+    put(&db, CF, "synced");
+    db.flush_wal(true).unwrap();
+    let put_sized = |key: &str, bytes: u64| {
+        db.put_cf(db.cf_handle(CF).unwrap(), key, vec![b'v'; bytes as usize]).unwrap();
+        db.spill().unwrap();
+        newest_log(&kv).1
+    };
+    let (log, synced) = newest_log(&kv);
+    let start = put_sized("kept", 20_000);
+    let overhead = start - synced - 20_000;
+    let end = put_sized("lost", (32 << 10) - start - overhead);
+    assert!(end.next_multiple_of(32 << 10) - end < 7, "the next record begins a block, after byte {end}");
+    put(&db, CF, "later");
+    drop(db);
+    let mut bytes = fs::read(&log).unwrap();
+    bytes[start as usize..][..100].fill(0);
+    fs::write(log, bytes).unwrap();
+    let offline = open::OfflineHostDir::open(kv.parent().unwrap(), CF).unwrap();
+    assert!(offline.rows(|_, _| Ok(())).unwrap_err().contains(&format!("corrupt record after byte {start}")));
+    drop(offline);
+    for _ in 0..2 {
+        let db = open();
+        assert_eq!(["synced", "kept", "lost", "later"].map(|key| get(&db, key).is_some()), [true, true, false, false]);
+    }
+}
+
+#[test]
+fn manifest_size_is_limited() {
+    let (kv, _open) = database();
+    let options = files(&kv).into_iter().rfind(|path| path.to_string_lossy().contains("OPTIONS-")).unwrap();
+    let options = fs::read_to_string(options).unwrap();
+    let limit = options.lines().find_map(|line| line.trim().strip_prefix("max_manifest_file_size=")).unwrap();
+    assert!(limit.parse::<u64>().unwrap() <= 16 << 20, "{limit}");
 }
 
 #[test]
