@@ -81,7 +81,7 @@ impl ProcessContext {
         security.begin();
         let stop = stop::on_signals().context("cannot install signal handlers")?;
         // The flags, the environment and the data directory have everything that a restart needs.
-        braid_host::allow_restart();
+        braid_host::allow_restart().context("cannot start threads")?;
         let describe = bundle::describer(&args.effective, metrics.clone(), log);
         Ok(Self {
             metrics,
