@@ -6,6 +6,7 @@
 //! sync would do nothing either, and is rejected. [`file_system`] handles what the disk may do to the log.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +18,7 @@ use raft_engine::{Command, Config, Engine, Error as EngineError, LogBatch, Messa
 use thiserror::Error;
 
 use crate::error::OpenError;
-use crate::meta::{NOTE_KEY, RAFT_STATE_KEY, RaftState};
+use crate::meta::{HOST_GROUP, NOTE_KEY, RAFT_STATE_KEY, RaftState, TOMBSTONE_PREFIX};
 use crate::recovery::corruption::is_corruption;
 
 mod file_system;
@@ -31,7 +32,7 @@ use file_system::LogFileSystem;
 /// One step of a batch.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogOp {
-    /// Deletes everything of the region, including its raft state.
+    /// Deletes everything of the region, including its raft state, but not its tombstone.
     Clean,
     /// Appends entries. They replace any that they overlap, and everything after those.
     Append(Vec<Entry>),
@@ -39,6 +40,9 @@ pub enum LogOp {
     State(RaftState),
     /// Replaces the note about the region, see [`crate::recovery::data_loss::peer_records`].
     PeerRecord(Vec<u8>),
+    /// Replaces the note about the region's last destroyed peer. It is a key of [`HOST_GROUP`], because the engine needs kilobytes of
+    /// memory for each group.
+    Tombstone(Vec<u8>),
     /// Removes entries below this index.
     Compact(u64),
 }
@@ -77,6 +81,9 @@ pub trait LogStore: Send + Sync + 'static {
     fn raft_state(&self, region: u64) -> Result<Option<RaftState>, LogError>;
 
     fn peer_record(&self, region: u64) -> Option<Vec<u8>>;
+
+    /// Every [`LogOp::Tombstone`], by region.
+    fn tombstones(&self) -> Result<BTreeMap<u64, Vec<u8>>, LogError>;
 
     /// Lowest and highest index in the log; `None` if it has no entries.
     fn span(&self, region: u64) -> Option<(u64, u64)>;
@@ -247,6 +254,9 @@ impl LogStore for EngineLog {
                     batch.put(region, RAFT_STATE_KEY.to_vec(), state.encode().to_vec()).map_err(refuse)?;
                 }
                 LogOp::PeerRecord(note) => batch.put(region, NOTE_KEY.to_vec(), note).map_err(refuse)?,
+                LogOp::Tombstone(note) => {
+                    batch.put(HOST_GROUP, [TOMBSTONE_PREFIX, &region.to_be_bytes()].concat(), note).map_err(refuse)?;
+                }
                 LogOp::Compact(index) => batch.add_command(region, Command::Compact { index }),
             }
         }
@@ -279,6 +289,17 @@ impl LogStore for EngineLog {
 
     fn peer_record(&self, region: u64) -> Option<Vec<u8>> {
         self.engine.get(region, NOTE_KEY)
+    }
+
+    fn tombstones(&self) -> Result<BTreeMap<u64, Vec<u8>>, LogError> {
+        let mut notes = BTreeMap::new();
+        let scanned = self.engine.scan_raw_messages(HOST_GROUP, None, None, false, |key, note| {
+            if let Some(region) = key.strip_prefix(TOMBSTONE_PREFIX).and_then(|id| id.try_into().ok()) {
+                notes.insert(u64::from_be_bytes(region), note.to_vec());
+            }
+            true
+        });
+        scanned.map(|()| notes).map_err(|error| LogError(error.to_string()))
     }
 
     fn span(&self, region: u64) -> Option<(u64, u64)> {

@@ -14,7 +14,9 @@
 //!
 //! raft-engine, group = region id: the entries, and two keys. `s` has the [`RaftState`]. `r` has a copy of what the database says about the
 //! peer, as far as a host needs it that has lost its database ([`crate::recovery::data_loss::peer_records`]). Group 0 has such a note about
-//! the host itself.
+//! the host itself, and under `t` region id (u64 BE) the note about each region's last destroyed peer. Versions up to 0.5.0 ignore those,
+//! and keep them under the region's `r`. Each start copies them from the database to where its version expects them.
+//!
 //! Single keys are never deleted there, because a deleted key may come back after a purge; groups are only cleaned as a whole.
 
 use braid_proto::id::RegionId;
@@ -42,6 +44,9 @@ pub const INITIAL_INDEX: u64 = 5;
 pub const INITIAL_TERM: u64 = 5;
 pub const RAFT_STATE_KEY: &[u8] = b"s";
 pub const NOTE_KEY: &[u8] = b"r";
+pub const TOMBSTONE_PREFIX: &[u8] = b"t";
+/// The group of the raft log that belongs to no region.
+pub const HOST_GROUP: u64 = 0;
 
 /// A key of column family `host`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -449,8 +449,9 @@ impl CrashRecovery<'_> {
             regions.push(StoredRegion { region, apply, frozen: state.frozen.map(Frozen::from), absorbed });
         }
         let live: Vec<KeyRange> = regions.iter().map(|found| found.region.range()).collect();
+        let mut notes = self.log.tombstones().map_err(|error| OpenError::engine(self.dir, error))?;
         for (id, state) in graves {
-            self.finish_destruction(id, &state, &live)?;
+            self.finish_destruction(id, &state, notes.remove(&id), &live)?;
         }
         Ok(regions)
     }
@@ -532,22 +533,30 @@ impl CrashRecovery<'_> {
         Ok(())
     }
 
-    /// Steps 2 to 4 of a destruction that a crash interrupted.
-    fn finish_destruction(&self, id: u64, state: &RegionState, live: &[KeyRange]) -> Result<(), OpenError> {
+    /// Steps 2 to 4 of a destruction that a crash interrupted. `noted` is the log's copy of the tombstone.
+    fn finish_destruction(
+        &self,
+        id: u64,
+        state: &RegionState,
+        noted: Option<Vec<u8>>,
+        live: &[KeyRange],
+    ) -> Result<(), OpenError> {
         let own = state.own.ok_or_else(|| self.damaged(format!("the tombstone of r{id} names no peer")))?;
         let stored = self.log.raft_state(id).map_err(|error| self.damaged(error.to_string()))?;
         // A later peer of the region may have voted already; its vote is kept.
         let later = stored.is_some_and(|stored| stored.peer_id > own.id);
-        let cleans = !later && (stored.is_some() || self.log.span(id).is_some());
-        let is_noted =
-            peer_records::read(self.log, id).is_some_and(|note| (note.own, note.missed) == (state.own, state.missed));
+        let has_log = !later && (stored.is_some() || self.log.span(id).is_some());
         let mut write = LogWrite::default();
-        if cleans {
+        // Versions up to 0.5.0 have left their copy of the tombstone in the region's group.
+        if has_log || (!later && self.log.peer_record(id).is_some()) {
             write.push(id, LogOp::Clean);
         }
-        if cleans || !is_noted {
-            write.push(id, peer_records::of_tombstone(state));
-            self.log.write(write, cleans).map_err(|error| OpenError::engine(self.dir, error))?;
+        let note = peer_records::of_tombstone(state);
+        if noted.as_ref() != Some(&note) {
+            write.push(id, LogOp::Tombstone(note));
+        }
+        if !write.is_empty() {
+            self.log.write(write, has_log).map_err(|error| OpenError::engine(self.dir, error))?;
         }
         if let Some(region) = &state.replaced {
             if state.aside {

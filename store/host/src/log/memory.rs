@@ -35,6 +35,7 @@ type MemoryRegionLogs = BTreeMap<u64, MemoryRegionLog>;
 struct MemoryRegionLog {
     state: Option<RaftState>,
     note: Option<Vec<u8>>,
+    tombstone: Option<Vec<u8>>,
     entries: BTreeMap<u64, Entry>,
 }
 
@@ -79,9 +80,12 @@ fn change(regions: &mut MemoryRegionLogs, write: LogWrite) {
     for (region, op) in write.ops {
         let group = regions.entry(region).or_default();
         match op {
-            LogOp::Clean => *group = MemoryRegionLog::default(),
+            LogOp::Clean => {
+                *group = MemoryRegionLog { tombstone: group.tombstone.take(), ..MemoryRegionLog::default() }
+            }
             LogOp::State(state) => group.state = Some(state),
             LogOp::PeerRecord(note) => group.note = Some(note),
+            LogOp::Tombstone(note) => group.tombstone = Some(note),
             LogOp::Compact(index) => group.entries = group.entries.split_off(&index),
             LogOp::Append(entries) => {
                 let first = entries[0].index;
@@ -139,6 +143,11 @@ impl LogStore for MemoryLog {
 
     fn peer_record(&self, region: u64) -> Option<Vec<u8>> {
         self.content.lock().regions.get(&region)?.note.clone()
+    }
+
+    fn tombstones(&self) -> Result<BTreeMap<u64, Vec<u8>>, LogError> {
+        let content = self.content.lock();
+        Ok(content.regions.iter().filter_map(|(region, group)| Some((*region, group.tombstone.clone()?))).collect())
     }
 
     fn span(&self, region: u64) -> Option<(u64, u64)> {

@@ -18,8 +18,8 @@ use super::net::{dismisses, is};
 use super::splits::{spec, split};
 use crate::admin::merge::raised;
 use crate::destroy::{clear_data, clear_destroyed_peer, put_cleared, put_tombstone};
-use crate::log::{LogOp, LogWrite};
-use crate::meta::{HostKey, RaftState, RegionState};
+use crate::log::{EngineLog, LogOp, LogStore as _, LogWrite};
+use crate::meta::{CF_HOST, HOST_GROUP, HostKey, RaftState, RegionState};
 use crate::region_table::RangeReservation;
 use crate::tasks::ApplyTask;
 use crate::{PeerChange, ProposalOutcome, open};
@@ -81,6 +81,30 @@ fn the_leader_tells_a_peer_that_it_removed_it() {
     cluster.change(1, &PeerChange::Remove(StoreId(4)));
     assert_destroyed(&cluster, 4);
     cluster.put(1, "after", "v");
+}
+
+#[test]
+fn destroyed_peer_has_no_log_group_and_its_tombstone_outlives_the_database() {
+    let mut cluster = with_learner(NEVER);
+    cluster.change(1, &PeerChange::Remove(StoreId(4)));
+    assert_destroyed(&cluster, 4);
+    cluster.stop(4);
+    let (config, kv) = (cluster.config(4), Kv::default());
+    {
+        let log = EngineLog::open(&config.dir.join("log"), config.log_purge_bytes, false).unwrap();
+        assert_eq!(log.regions(), [HOST_GROUP]);
+        // As 0.5.0 leaves it.
+        let mut write = LogWrite::default();
+        write.push(HOST_GROUP, LogOp::Clean);
+        write.push(1, LogOp::PeerRecord(log.tombstones().unwrap().remove(&1).unwrap()));
+        log.trust().unwrap();
+        log.write(write, true).unwrap();
+    }
+    assert_eq!(open::open(&config, &kv).unwrap().log.regions(), [HOST_GROUP]);
+    fs::remove_dir_all(config.dir.join("kv")).unwrap();
+    let rebuilt = open::open(&config, &kv).unwrap().db;
+    let state = rebuilt.get_cf(rebuilt.cf_handle(CF_HOST).unwrap(), HostKey::RegionState(1).encode()).unwrap();
+    assert_eq!(RegionState::decode(&*state.unwrap()).unwrap().own.map(|own| own.id), Some(24));
 }
 
 #[test]

@@ -56,7 +56,7 @@ impl RaftWorker {
         let mut write = LogWrite::default();
         write.push(region, LogOp::Clean);
         let grave = Region { id: region, ..Region::default() };
-        write.push(region, peer_records::of_tombstone(&RegionState::tombstone(grave, own, false)));
+        write.push(region, LogOp::Tombstone(peer_records::of_tombstone(&RegionState::tombstone(grave, own, false))));
         if let Err(error) = self.core.log.write(write, true) {
             fatal(format_args!("the raft log cannot be written: {error}"));
         }

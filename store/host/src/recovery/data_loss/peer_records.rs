@@ -15,10 +15,7 @@ use prost::Message as _;
 
 use super::LostDataDir;
 use crate::log::{LogError, LogOp, LogStore, LogWrite};
-use crate::meta::{PeerState, RegionState};
-
-/// Group of the note about the host itself.
-const HOST: u64 = 0;
+use crate::meta::{HOST_GROUP, PeerState, RegionState};
 
 /// The note about a region that has a peer here.
 pub(crate) fn of_region(region: &Region) -> LogOp {
@@ -26,21 +23,21 @@ pub(crate) fn of_region(region: &Region) -> LogOp {
 }
 
 /// The note about a peer that was destroyed or given up.
-pub(crate) fn of_tombstone(state: &RegionState) -> LogOp {
+pub(crate) fn of_tombstone(state: &RegionState) -> Vec<u8> {
     let region = Region { id: state.region.as_ref().map_or(0, |region| region.id), ..Region::default() };
     let region = if state.missed { state.region.clone() } else { Some(region) };
     let grave = RegionState { region, own: state.own, missed: state.missed, ..RegionState::default() };
-    LogOp::PeerRecord(RegionState { state: PeerState::Tombstone as i32, ..grave }.encode_to_vec())
+    RegionState { state: PeerState::Tombstone as i32, ..grave }.encode_to_vec()
 }
 
 /// Writes the note about this start of the host.
 pub(crate) fn incarnation(log: &dyn LogStore, incarnation: u64) -> Result<(), LogError> {
     let mut write = LogWrite::default();
-    write.push(HOST, LogOp::PeerRecord(incarnation.to_be_bytes().to_vec()));
+    write.push(HOST_GROUP, LogOp::PeerRecord(incarnation.to_be_bytes().to_vec()));
     log.write(write, false)
 }
 
-/// The note about a region.
+/// The note in a region's own group. It is not older than the region's tombstone, because destroying a peer cleans the group.
 pub(crate) fn read(log: &dyn LogStore, region: u64) -> Option<RegionState> {
     RegionState::decode(&*log.peer_record(region)?).ok()
 }
@@ -50,11 +47,13 @@ pub(crate) fn read(log: &dyn LogStore, region: u64) -> Option<RegionState> {
 /// # Errors
 /// A region has no note, so it is unknown which peers it counts on. Or the host has none: this is not its log.
 pub(crate) fn loss(log: &dyn LogStore, what: String) -> Result<LostDataDir, String> {
-    let Some(last) = log.peer_record(HOST).and_then(|note| note.try_into().ok()).map(u64::from_be_bytes) else {
+    let Some(last) = log.peer_record(HOST_GROUP).and_then(|note| note.try_into().ok()).map(u64::from_be_bytes) else {
         return Err(format!("{what}, and this host's regions cannot be determined from the raft log"));
     };
-    let mut states = BTreeMap::new();
-    for region in log.regions().into_iter().filter(|region| *region != HOST) {
+    let tombstones = log.tombstones().map_err(|error| error.to_string())?.into_iter();
+    let decode = |(region, note): (u64, Vec<u8>)| Some((region, RegionState::decode(&*note).ok()?));
+    let mut states: BTreeMap<u64, RegionState> = tombstones.filter_map(decode).collect();
+    for region in log.regions().into_iter().filter(|region| *region != HOST_GROUP) {
         let state = log.raft_state(region).map_err(|error| error.to_string())?;
         match read(log, region) {
             Some(note) => _ = states.insert(region, note),
