@@ -26,8 +26,8 @@ use crate::pem::{self, PemError};
 use crate::rustls_config::{RustlsConfigs, build};
 use crate::settings::{CertAccessLists, TlsFile, TlsIdentity, TlsSettings};
 
-/// A certificate that braid has made itself is replaced this long before it expires.
-const RENEWED_BEFORE_SECONDS: i64 = 86_400;
+/// A certificate that braid has made itself is replaced this long before it expires: a day before `braid admin health` would warn.
+const RENEWED_BEFORE_SECONDS: i64 = 31 * 86_400;
 /// How long a rejected handshake is reported. gRPC clients wait up to two minutes before they try again.
 const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(180);
 /// How long a handshake waits for the check of the files. Their disk may hang.
@@ -527,13 +527,13 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_of_ones_own_is_kept_while_it_counts() {
+    fn generated_certificate_is_renewed_before_health_warns() {
         let own = |days| TlsSettings {
             identity: TlsIdentity::Own { hosts: vec!["127.0.0.1".to_owned()], days },
             trusts_anybody: true,
             ..TlsSettings::default()
         };
-        for (days, stays) in [(10, true), (1, false)] {
+        for (days, stays) in [(32, true), (31, false)] {
             let credentials = TlsCredentials::load(own(days)).unwrap();
             let first = credentials.server().unwrap();
             credentials.reload_changed();

@@ -5,7 +5,7 @@ use braid_world::world;
 
 use super::{ClusterView, HealthFindings, Kind, processes};
 
-/// A certificate that expires within this many seconds is reported.
+/// A certificate that expires within this many seconds is reported. `braid_tls` renews generated ones earlier.
 const SOON_SECONDS: i64 = 30 * DAY_SECONDS;
 const DAY_SECONDS: i64 = 86_400;
 
