@@ -4,7 +4,7 @@
 //! values (`data-dir:`, `null`), and durations written as a bare number, which means nanoseconds in etcd. Letter case in keys does not
 //! matter, as in etcd.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, StrInput};
 
@@ -144,10 +144,10 @@ impl<'a> Reader<'a> {
                 }
             }
             Event::MappingStart(..) => {
-                let mut entries = Vec::new();
+                let (mut entries, mut merged_keys) = (Vec::new(), HashSet::new());
                 loop {
                     let key = match self.next()? {
-                        (Event::MappingEnd, _) => return Ok(Value::Section(entries)),
+                        (Event::MappingEnd, _) => return Ok(Value::Section(without_overridden(entries, &merged_keys))),
                         (Event::Scalar(key, ..), _) => key.into_owned(),
                         _ => return fault("a key must be a string"),
                     };
@@ -164,6 +164,7 @@ impl<'a> Reader<'a> {
                     };
                     for section in sections.into_iter().rev() {
                         let Value::Section(merged) = section else { return fault("<< can merge only mappings") };
+                        merged_keys.extend(merged.iter().map(|(key, _)| key.to_ascii_lowercase()));
                         entries.extend(merged);
                     }
                 }
@@ -181,6 +182,18 @@ impl<'a> Reader<'a> {
             _ => fault("a value is missing"),
         }
     }
+}
+
+/// Keeps only the last entry of each merged key. It replaces the others even if it is empty, or a section with fewer keys.
+fn without_overridden(entries: Vec<(String, Value)>, merged_keys: &HashSet<String>) -> Vec<(String, Value)> {
+    let mut seen = HashSet::new();
+    let counts = |(key, _): &(String, Value)| {
+        let key = key.to_ascii_lowercase();
+        !merged_keys.contains(&key) || seen.insert(key)
+    };
+    let mut kept: Vec<_> = entries.into_iter().rev().filter(counts).collect();
+    kept.reverse();
+    kept
 }
 
 /// YAML's spellings of null.
@@ -320,6 +333,15 @@ mod tests {
         let levels: Vec<String> = (0..40).map(|n| format!("k: &a{} [*a{n}, *a{n}]", n + 1)).collect();
         let fault = read(&format!("k: &a0 x\n{}", levels.join("\n"))).expect_err("too large");
         assert!(fault.what.contains("aliases expand"), "{fault:?}");
+    }
+
+    #[test]
+    fn empty_value_or_other_section_overrides_a_merge_key() {
+        check("<<: {a: [x], b: y, c: z}\na: []\nB: ''\n", &[("c", "z"), ("a", ""), ("b", "")]);
+        check("a: x\n<<: [{a: }, {a: y}]\n", &[("a", "")]);
+        let merged = "<<: {peer-transport-security: {cert-file: a}}\npeer-transport-security:";
+        check(merged, &[]);
+        check(&format!("{merged} {{key-file: b}}"), &[("peer-key-file", "b")]);
     }
 
     #[test]
