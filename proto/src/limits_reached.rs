@@ -30,7 +30,7 @@ static REACHED: [AtomicU64; ALL.len()] = [const { AtomicU64::new(0) }; ALL.len()
 static LEAKING: Mutex<Option<LeakingClient>> = Mutex::new(None);
 
 struct LeakingClient {
-    name: String,
+    address: String,
     open: usize,
     /// In milliseconds since 1970.
     rejected_at: u64,
@@ -62,19 +62,19 @@ pub fn reached_lately() -> Vec<ClientBound> {
     ALL.into_iter().filter(|bound| is_news(REACHED[*bound as usize].load(Ordering::Relaxed), now)).collect()
 }
 
-/// Records that the connection from `address` was rejected because it has `open` watches or idle streams.
-pub fn note_leaking_client(address: &str, user: Option<&str>, open: usize) {
+/// Records that the connection from `address` was rejected because it has `open` watches or idle streams. Its user is left out,
+/// because the role `braid-admin` may see `health`, but not the names of users.
+pub fn note_leaking_client(address: &str, open: usize) {
     let (mut worst, now) = (LEAKING.lock().unwrap_or_else(PoisonError::into_inner), world::unix_ms());
     if worst.as_ref().is_none_or(|worst| open >= worst.open || !is_news(worst.rejected_at, now)) {
-        let name = user.map_or_else(|| address.to_owned(), |user| format!("user {user:?} at {address}"));
-        *worst = Some(LeakingClient { name, open, rejected_at: now });
+        *worst = Some(LeakingClient { address: address.to_owned(), open, rejected_at: now });
     }
 }
 
-/// Of those connections in the last minute, the one with the most.
+/// Of those connections in the last minute, the address of the one with the most.
 pub fn leaking_client() -> Option<String> {
     let worst = LEAKING.lock().unwrap_or_else(PoisonError::into_inner);
-    worst.as_ref().filter(|worst| is_news(worst.rejected_at, world::unix_ms())).map(|worst| worst.name.clone())
+    worst.as_ref().filter(|worst| is_news(worst.rejected_at, world::unix_ms())).map(|worst| worst.address.clone())
 }
 
 /// Whether `then` is in the last minute. A time far ahead of `now` is an old one: the clock was set back since.
@@ -97,10 +97,10 @@ mod tests {
 
     #[test]
     fn the_client_with_the_most_watches_is_named() {
-        note_leaking_client("10.0.0.1:1", None, 10);
-        note_leaking_client("10.0.0.2:2", Some("a"), 900);
-        note_leaking_client("10.0.0.3:3", None, 20);
-        assert_eq!(leaking_client().as_deref(), Some("user \"a\" at 10.0.0.2:2"));
+        note_leaking_client("10.0.0.1:1", 10);
+        note_leaking_client("10.0.0.2:2", 900);
+        note_leaking_client("10.0.0.3:3", 20);
+        assert_eq!(leaking_client().as_deref(), Some("10.0.0.2:2"));
     }
 
     #[test]

@@ -194,7 +194,7 @@ impl ClientInFlight {
             limits_reached::record_rejection(bound);
             return false;
         }
-        limits_reached::note_leaking_client(&self.from, user, own);
+        limits_reached::note_leaking_client(&self.from, own);
         if limits_reached::reached(ClientBound::RestingOfOne) {
             tracing::warn!(from = self.from, user, open = own, "a connection has too many watches or streams open");
         }
@@ -205,7 +205,7 @@ impl ClientInFlight {
         if bound == ClientBound::RequestsOfOne {
             self.score().note_rejected(Instant::now());
         } else {
-            limits_reached::note_leaking_client(&self.from, None, max);
+            limits_reached::note_leaking_client(&self.from, max);
         }
         let has = match bound {
             ClientBound::RestingOfOne => "watches, keep-alives and lock waits: cancel those that are no longer needed",
