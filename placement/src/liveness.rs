@@ -80,6 +80,8 @@ pub struct LastProxyHeartbeat {
     pub bounds_reached: Vec<ClientBound>,
     /// The client that has too many watches or idle streams; empty if unknown.
     pub leaking_client: String,
+    /// Whether its process has recently dropped audit records.
+    pub drops_audit_records: bool,
     /// Whether a backup is being restored through it.
     pub restoring: bool,
     /// Stores that do not answer its requests.
@@ -363,6 +365,7 @@ impl LivenessTracker {
             held_back: (beat.held_back_ms > 0).then_some(held_back),
             bounds_reached: beat.bounds_reached().collect(),
             leaking_client: beat.leaking_client.clone(),
+            drops_audit_records: beat.drops_audit_records,
             restoring: beat.restoring,
             unanswering: beat.unanswering_stores.iter().copied().map(StoreId).collect(),
             has_stopped: beat.has_stopped,

@@ -44,6 +44,8 @@ pub enum AuthChangeError {
     Judged(EtcdStatus),
     /// An administrator has to do something first.
     NotYet(String),
+    /// It has been done, but a proxy may not know of it.
+    Unconfirmed(String),
     /// It has certainly not been done. Try again later.
     NotDone(String),
     /// It may have been done.
@@ -75,7 +77,7 @@ pub async fn change(shared: &Arc<PlacementContext>, term: Term, change: Change) 
     }
     committed?;
     match enables.then(|| unconfirmed_proxy(shared, term, version)).flatten() {
-        Some(name) => Err(AuthChangeError::NotYet(format!(
+        Some(name) => Err(AuthChangeError::Unconfirmed(format!(
             "authentication is enabled, but {name} has not confirmed it and serves unauthenticated clients until it reaches placement: \
              stop it, or repeat this command as root to check again"
         ))),

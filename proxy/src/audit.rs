@@ -65,6 +65,17 @@ pub fn login(user: Option<&str>) {
     with(|record| (record.kind, record.remote.user) = (AuditKind::Access, user.map(Arc::from)));
 }
 
+/// A check of its caller's identity or rights has failed with `error`, which ends the call.
+pub fn deny(error: impl Into<Status>) -> Status {
+    with(AuditRecord::mark_denied);
+    error.into()
+}
+
+/// It is a step of a restore, and has taken the cluster's revision from `before` to `after`.
+pub fn revision_raised(before: i64, after: i64) {
+    with(|record| _ = record.clear_object().display("revision_before", before).display("revision_after", after));
+}
+
 /// It lacks the permission for at least one of `ranges`.
 pub fn denied(ranges: &[(Access, RequestedKeys)]) {
     with(|record| {
@@ -168,10 +179,15 @@ impl AuditContext {
 pub struct AuditedTxn(Option<Box<(AuditRecord, TxnRequest)>>);
 
 impl AuditedTxn {
-    pub fn end(mut self, result: &Result<TxnResponse, Status>) {
-        if let Some((record, txn)) = self.0.as_deref_mut() {
-            describe_txn(record, txn, result.as_ref().ok());
-            record.end(result.as_ref().err());
+    /// `rejection` is the call's error if the compares fail.
+    pub fn end(mut self, result: &Result<TxnResponse, Status>, rejection: Option<&str>) {
+        let Some((record, txn)) = self.0.as_deref_mut() else { return };
+        match (result, rejection) {
+            (Ok(response), Some(why)) if !response.succeeded => record.end_order(why),
+            _ => {
+                describe_txn(record, txn, result.as_ref().ok());
+                record.end(result.as_ref().err());
+            }
         }
     }
 }

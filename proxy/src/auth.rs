@@ -235,9 +235,9 @@ impl Auth {
             auth_store.user(name).map(|user| (user.no_password, user.password.clone(), auth_store.revision()))
         });
         audit::login(known.is_some().then_some(name));
-        let (no_password, hash, revision) = known.ok_or(error::AUTH_FAILED)?;
+        let (no_password, hash, revision) = known.ok_or_else(|| audit::deny(error::AUTH_FAILED))?;
         if no_password {
-            return Err(error::NO_PASSWORD_USER.into());
+            return Err(audit::deny(error::NO_PASSWORD_USER));
         }
         self.passwords().check(name, password, &hash).await.inspect_err(|why| {
             tracing::info!(target: LOG_TARGET, user = name, why = why.message(), "authentication failed");
@@ -253,9 +253,9 @@ impl Auth {
     }
 
     fn named(self: &Arc<Self>, name: Result<Option<Arc<str>>, IdentifyError>) -> Result<Caller, Status> {
-        let name = name.map_err(EtcdStatus::from)?;
-        audit::with(|record| record.remote.user.clone_from(&name));
-        Ok(Caller(name.map(|name| AuthenticatedUser { auth: Arc::clone(self), name })))
+        let Some(name) = name.map_err(|why| audit::deny(EtcdStatus::from(why)))? else { return Ok(Caller::ANYBODY) };
+        audit::with(|record| record.remote.user = Some(Arc::clone(&name)));
+        Ok(Caller(Some(AuthenticatedUser { auth: Arc::clone(self), name })))
     }
 
     /// Like [`Self::name`], after waiting for the key with which the token was signed.
@@ -428,7 +428,7 @@ impl Caller {
     /// Permission is denied.
     pub fn require_admin(&self) -> Result<(), Status> {
         let Some(known) = &self.0 else { return Ok(()) };
-        known.auth.state.read().store.require_admin(&known.name).map_err(Status::from)
+        known.auth.state.read().store.require_admin(&known.name).map_err(audit::deny)
     }
 
     /// Fails unless the caller has all rights.
@@ -437,7 +437,12 @@ impl Caller {
     /// Permission is denied.
     pub fn require_root(&self) -> Result<(), Status> {
         let Some(known) = &self.0 else { return Ok(()) };
-        known.auth.state.read().store.require_root(&known.name).map_err(Status::from)
+        known.auth.state.read().store.require_root(&known.name).map_err(audit::deny)
+    }
+
+    /// The same for calls that continue either way, and so are not audited as denied.
+    pub fn is_root(&self) -> bool {
+        self.0.as_ref().is_none_or(|known| known.auth.state.read().store.require_root(&known.name).is_ok())
     }
 
     /// Fails unless the caller has this access to all of `keys`.

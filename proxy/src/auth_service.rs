@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_auth::AuthStore;
 use braid_placement_client::ClientError;
-use braid_proto::admin::DIAGNOSIS_LOGIN;
+use braid_proto::admin::{DIAGNOSIS_LOGIN, TOOK_EFFECT};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::auth_server::Auth as EtcdAuth;
 use braid_proto::etcd::etcdserverpb::*;
@@ -20,6 +20,7 @@ use braid_store_client::read_revision;
 use futures::future::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 
+use crate::audit;
 use crate::auth::{Caller, LOG_TARGET, RightsAge};
 use crate::context::ProxyContext;
 
@@ -41,7 +42,12 @@ impl AuthService {
         let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
         let answer = self.shared.placement.change_users(request, timeouts.deadline).await;
         let answer = answer.map_err(|error| match error {
-            ClientError::Refused(status) if status.code() == Code::FailedPrecondition => status,
+            ClientError::Refused(status) if status.code() == Code::FailedPrecondition => {
+                if status.metadata().contains_key(TOOK_EFFECT) {
+                    audit::with(|record| record.display("confirmed", false).end(None));
+                }
+                status
+            }
             error => {
                 tracing::debug!(target: LOG_TARGET, %error, "cannot change users and roles");
                 read_revision::unconfirmed(&error, timeouts).into()
@@ -72,10 +78,8 @@ impl AuthService {
     ) -> Result<Timeouts, Status> {
         let timeouts = self.shared.timeouts(request.metadata());
         let caller: Caller = self.shared.caller(request, RightsAge::Newest, timeouts).await?;
-        match caller.require_root() {
-            Err(_)
-                if caller.name().is_some_and(|name| self.shared.auth.read(|auth_store| is_own(auth_store, name))) => {}
-            may => may?,
+        if !caller.name().is_some_and(|name| self.shared.auth.read(|auth_store| is_own(auth_store, name))) {
+            caller.require_root()?;
         }
         Ok(timeouts)
     }

@@ -273,6 +273,7 @@ impl Heartbeater {
             backups: self.backups.lock().to_reports(Instant::now()),
             bounds_reached: limits_reached::reached_lately().into_iter().map(Into::into).collect(),
             leaking_client: limits_reached::leaking_client().unwrap_or_default(),
+            drops_audit_records: braid_common::audit::has_dropped_recently(),
             restoring: self.restores.load(Ordering::Relaxed) > 0,
             unanswering_stores: self
                 .regions

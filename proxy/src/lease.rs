@@ -155,7 +155,7 @@ impl Lease for LeaseService {
         let timeouts = admitted.timeouts.reporting_lost_regions();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let list = list::list(&self.shared, timeouts).await?;
-        if caller.require_root().is_err() {
+        if !caller.is_root() {
             let ids: Vec<i64> = list.leases.iter().map(|lease| lease.id).collect();
             permissions::may_all(&self.shared, &caller, Access::Read, &ids, timeouts.reading(request.metadata()))
                 .await?;

@@ -116,7 +116,13 @@ impl RecipeContext {
         Ok(asked)
     }
 
-    async fn txn(&self, request: TxnRequest, by: &RecipeCaller) -> Result<TxnResponse, Status> {
+    /// `rejection` is the error that the call ends with if the compares fail, for the audit record.
+    async fn txn(
+        &self,
+        request: TxnRequest,
+        rejection: Option<&str>,
+        by: &RecipeCaller,
+    ) -> Result<TxnResponse, Status> {
         let size = request.encoded_len();
         let received = self.shared.receive(size)?;
         let _charge = self.shared.budget().take_for_write(size, self.timeouts(by).deadline).await?;
@@ -126,7 +132,7 @@ impl RecipeContext {
         let _changing = self.shared.may_change(|| eval::EvalRequest::Txn(request.clone()).has_puts(), timeouts).await?;
         let audited = by.audit.begin_txn(&request);
         let result = txn::txn(&self.shared, request, timeouts).await;
-        audited.end(&result);
+        audited.end(&result, rejection);
         result
     }
 

@@ -189,7 +189,7 @@ impl Restoration for RestoreService {
             record.text("key", key).text("range_end", range_end);
             record.display("revision", revision).display("puts", puts).display("deletes", deletes);
         });
-        if caller.require_root().is_err() {
+        if !caller.is_root() {
             let _turn = self.report_turn.lock().await;
             sleep(REPORT_INTERVAL).await;
         }
@@ -204,6 +204,8 @@ impl Restoration for RestoreService {
         self.shared.require_root(&request).await?;
         let (shared, mut steps) = (Arc::clone(&self.shared), request.into_inner());
         let (responses, sent) = mpsc::channel(ANSWERS_READY);
+        let before = shared.sequencer.max_seen_revision().1;
+        audit::with(|record| _ = record.display("revision_before", before));
         tokio::spawn(async move {
             let taken = async {
                 let mut restoring = None;
@@ -224,7 +226,12 @@ impl Restoration for RestoreService {
                 _ = responses.send(Err(why)).await;
             }
         });
-        Ok(Response::new(ReceiverStream::new(sent).boxed()))
+        let audited = move |done: &Result<RestoreDone, Status>| {
+            if let Ok(done) = done {
+                audit::revision_raised(before, done.revision);
+            }
+        };
+        Ok(Response::new(ReceiverStream::new(sent).inspect(audited).boxed()))
     }
 }
 

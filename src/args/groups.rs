@@ -40,7 +40,7 @@ pub struct ProcessArgs {
     #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "stderr")]
     pub log_outputs: Vec<LogOutput>,
 
-    /// File to append audit records to, as JSON lines: administrative requests, logins and denied requests
+    /// File to append audit records to as JSON lines, or - for stdout: administrative requests, logins and denied requests
     #[arg(long, value_name = "FILE")]
     pub audit_log: Option<PathBuf>,
 

@@ -1,4 +1,4 @@
-//! The file of `--audit-log`.
+//! The file or standard stream of `--audit-log`.
 //!
 //! 1. Requests append their lines to a bounded buffer. They wake no thread, and never wait for the disk.
 //! 2. A thread writes the buffer at a fixed interval. It reopens the path if the file was renamed or deleted.
@@ -6,6 +6,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -13,8 +14,9 @@ use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 use std::{mem, thread};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use braid_common::audit::{self, AuditKind};
+use braid_proto::user_input::likely_mistake;
 use braid_world::world;
 use metrics::Counter;
 use parking_lot::Mutex;
@@ -47,8 +49,7 @@ pub fn start(path: Option<&Path>, has_writes: bool) -> Result<()> {
         ensure!(!has_writes, "--audit-writes requires --audit-log");
         return Ok(());
     };
-    let mut output =
-        AuditFileWriter::open(path).with_context(|| format!("--audit-log: cannot write to {}", path.display()))?;
+    let mut output = AuditFileWriter::open(path)?;
     // Rotation scripts commonly send SIGHUP, which would end the process. The handler outlives its stream.
     drop(signal(SignalKind::hangup()).context("cannot install signal handlers")?);
     let queue = Mutex::new(AuditQueue::new(metrics::counter!("braid_audit_records_dropped_total")));
@@ -103,6 +104,9 @@ impl AuditQueue {
 
     fn count_dropped(&mut self, records: u64) {
         self.dropped += records;
+        if records > 0 {
+            audit::note_dropped();
+        }
         self.dropped_total.increment(records);
     }
 }
@@ -126,17 +130,50 @@ impl TimestampCache {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StandardStream {
+    Stdout,
+    Stderr,
+}
+
+impl StandardStream {
+    /// By kube-apiserver's name for it, or that of `--log-outputs`.
+    fn named(path: &Path) -> Option<Self> {
+        match path.to_str()? {
+            "-" | "stdout" | "/dev/stdout" => Some(Self::Stdout),
+            "stderr" | "/dev/stderr" => Some(Self::Stderr),
+            _ => None,
+        }
+    }
+
+    /// Unbuffered, so that a failed write tells which lines are lost.
+    fn file(self) -> io::Result<File> {
+        let duplicate = |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map(File::from);
+        match self {
+            Self::Stdout => duplicate(io::stdout().as_fd()),
+            Self::Stderr => duplicate(io::stderr().as_fd()),
+        }
+    }
+}
+
 struct AuditFileWriter {
     path: PathBuf,
+    /// Set if `path` only names that.
+    stream: Option<StandardStream>,
     file: File,
     /// Whether the last write failed. Only the first failure is logged.
     has_failed: bool,
 }
 
 impl AuditFileWriter {
-    fn open(path: &Path) -> io::Result<Self> {
-        let file = File::options().create(true).append(true).mode(0o600).open(path)?;
-        Ok(Self { path: path.to_owned(), file, has_failed: false })
+    fn open(path: &Path) -> Result<Self> {
+        if let Some(mistake) = path.to_str().and_then(likely_mistake).filter(|_| !path.exists()) {
+            bail!("--audit-log: {path:?} {mistake}; correct it, or create the file first");
+        }
+        let stream = StandardStream::named(path);
+        let file = stream.map_or_else(|| open_for_append(path), StandardStream::file);
+        let file = file.with_context(|| format!("--audit-log: cannot write to {}", path.display()))?;
+        Ok(Self { path: path.to_owned(), stream, file, has_failed: false })
     }
 
     /// Writes what is queued. `batch` is an empty buffer, which is exchanged with the queue's.
@@ -167,10 +204,12 @@ impl AuditFileWriter {
 
     /// Writes `lines`, and then reports `dropped`. Leaves in `lines` what the file has not accepted.
     fn write(&mut self, lines: &mut &[u8], dropped: u64) -> io::Result<()> {
-        let open = self.file.metadata()?;
-        if !fs::metadata(&self.path).is_ok_and(|named| (named.dev(), named.ino()) == (open.dev(), open.ino())) {
+        // The process's log may use the same stream, and its lines must not end up inside a record.
+        let _stdout = (self.stream == Some(StandardStream::Stdout)).then(|| io::stdout().lock());
+        let _stderr = (self.stream == Some(StandardStream::Stderr)).then(|| io::stderr().lock());
+        if self.stream.is_none() && self.is_rotated()? {
             thread::sleep(ROTATION_PAUSE);
-            self.file = Self::open(&self.path)?.file;
+            self.file = open_for_append(&self.path)?;
         }
         if self.ends_in_partial_line() {
             self.file.write_all(b"\n")?;
@@ -190,14 +229,26 @@ impl AuditFileWriter {
         Ok(())
     }
 
-    /// A full disk or a crash can leave one. Asks the file, because it may have been truncated since.
+    fn is_rotated(&self) -> io::Result<bool> {
+        let open = self.file.metadata()?;
+        Ok(!fs::metadata(&self.path).is_ok_and(|named| (named.dev(), named.ino()) == (open.dev(), open.ino())))
+    }
+
+    /// A full disk or a crash can leave one. Asks the file, because it may have been truncated since. A stream cannot be asked.
     fn ends_in_partial_line(&self) -> bool {
+        if self.stream.is_some() {
+            return self.has_failed;
+        }
         let length = self.file.metadata().ok().filter(fs::Metadata::is_file).map_or(0, |file| file.len());
         let mut last = [0];
         length > 0
             && File::open(&self.path).and_then(|file| file.read_exact_at(&mut last, length - 1)).is_ok()
             && last[0] != b'\n'
     }
+}
+
+fn open_for_append(path: &Path) -> io::Result<File> {
+    File::options().create(true).append(true).mode(0o600).open(path)
 }
 
 #[cfg(test)]
@@ -241,6 +292,23 @@ mod tests {
     }
 
     #[test]
+    fn audit_log_creates_no_file_for_a_stream_or_a_misquoted_path() {
+        let identity = |file: &File| file.metadata().map(|file| (file.dev(), file.ino())).unwrap();
+        let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().unwrap());
+        for name in ["-", "stdout"].map(Path::new) {
+            assert_eq!(identity(&AuditFileWriter::open(name).unwrap().file), identity(&stdout));
+            assert!(!name.exists());
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit\"");
+        let error = AuditFileWriter::open(&path).err().expect("it is refused").to_string();
+        assert!(error.contains("ends with a quote") && !path.exists(), "{error}");
+        // An earlier version may have created it.
+        fs::write(&path, "").unwrap();
+        AuditFileWriter::open(&path).unwrap();
+    }
+
+    #[test]
     fn dropped_audit_records_are_counted_in_metric_and_file() {
         let (dir, total) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
         let path = dir.path().join("audit");
@@ -251,6 +319,7 @@ mod tests {
         queue.lock().push(AuditKind::Access, "dropped");
         queue.lock().push(AuditKind::Admin, "in the reserve");
         assert_eq!(total.load(Ordering::Relaxed), 1);
+        assert!(audit::has_dropped_recently());
 
         let writable = mem::replace(&mut output.file, File::open(&path).unwrap());
         write(&mut output, &queue, "rejected");

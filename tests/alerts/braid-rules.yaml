@@ -346,6 +346,16 @@ tests:
   - expr: *firing
     eval_time: 21m
     exp_samples: [{labels: '{alertname="BraidDiskDamaged"}', value: 1}]
+# Audit records are dropped once.
+- interval: 1m
+  input_series:
+  - {series: 'braid_audit_records_dropped_total{job="braid",instance="n1"}', values: '0x20 9x40'}
+  promql_expr_test:
+  - {expr: *firing, eval_time: 20m}
+  - expr: *firing
+    eval_time: 22m
+    exp_samples: [{labels: '{alertname="BraidAuditRecordsDropped"}', value: 1}]
+  - {expr: *firing, eval_time: 40m}
 # Log lines are lost, here for the first time, there anew after a day.
 - interval: 1m
   input_series:

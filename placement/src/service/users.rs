@@ -1,8 +1,10 @@
 //! Lets proxies change users and roles, and follow the changes.
 
+use braid_proto::admin::TOOK_EFFECT;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::users_server::Users;
 use braid_proto::pb::{ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse};
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use super::PlacementService;
@@ -24,6 +26,11 @@ impl Users for PlacementService {
             Ok(()) => {}
             Err(AuthChangeError::Judged(error)) => answer.error = Some(error.into()),
             Err(AuthChangeError::NotYet(why)) => return Err(Status::failed_precondition(format!("braid: {why}"))),
+            Err(AuthChangeError::Unconfirmed(why)) => {
+                let mut status = Status::failed_precondition(format!("braid: {why}"));
+                status.metadata_mut().insert(TOOK_EFFECT, MetadataValue::from_static("true"));
+                return Err(status);
+            }
             Err(AuthChangeError::NotDone(why)) => return Err(Status::unavailable(why)),
             Err(AuthChangeError::Unknown(why)) => return Err(Status::deadline_exceeded(why)),
         }

@@ -6,9 +6,10 @@
 
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use braid_proto::error;
+use braid_world::world;
 use tonic::{Code, Status};
 
 mod requests;
@@ -21,8 +22,12 @@ pub const LOG_TARGET: &str = "braid::audit";
 const TEXT_BYTES_MAX: usize = 1_024;
 /// A record whose list of keys has reached this size takes no more of them.
 const KEYS_BYTES_MAX: usize = 256 << 10;
+/// How long `braid admin health` reports a dropped record.
+const DROP_REPORTED_MS: u64 = 10 * 60_000;
 
 static FILE: OnceLock<AuditSink> = OnceLock::new();
+/// When the file last dropped a record, in milliseconds since 1970; 0: never.
+static DROPPED_AT_MS: AtomicU64 = AtomicU64::new(0);
 
 /// The audit file of the process.
 pub struct AuditSink {
@@ -49,6 +54,17 @@ pub fn has_writes() -> bool {
     FILE.get().is_some_and(|file| file.has_writes)
 }
 
+/// Notes that the file has dropped a record.
+pub fn note_dropped() {
+    DROPPED_AT_MS.store(world::unix_ms(), Ordering::Relaxed);
+}
+
+/// Whether it has done so recently.
+pub fn has_dropped_recently() -> bool {
+    let at_ms = DROPPED_AT_MS.load(Ordering::Relaxed);
+    at_ms > 0 && world::unix_ms().abs_diff(at_ms) <= DROP_REPORTED_MS
+}
+
 /// Where a call is recorded. A denied call of any kind goes only to the file, because anyone can cause those.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AuditKind {
@@ -65,7 +81,7 @@ pub enum AuditKind {
 #[derive(Clone, Debug, Default)]
 pub struct RemoteCaller {
     pub address: Arc<str>,
-    /// On the peer port, the common name of the certificate.
+    /// The authenticated user, or else the common name of the certificate.
     pub user: Option<Arc<str>>,
 }
 
@@ -105,6 +121,8 @@ pub struct AuditRecord {
     keys: String,
     keys_omitted: usize,
     outcome: AuditOutcome,
+    /// Whether a check of the caller's identity or rights has failed.
+    is_denied: bool,
     error: String,
 }
 
@@ -121,6 +139,7 @@ impl AuditRecord {
             keys: String::new(),
             keys_omitted: 0,
             outcome: AuditOutcome::Unknown,
+            is_denied: false,
             error: String::new(),
         }
     }
@@ -161,6 +180,11 @@ impl AuditRecord {
         self.keys.push('}');
     }
 
+    pub fn clear_object(&mut self) -> &mut Self {
+        self.object.clear();
+        self
+    }
+
     pub fn clear_keys(&mut self) {
         self.keys.clear();
         self.keys_omitted = 0;
@@ -171,7 +195,7 @@ impl AuditRecord {
         self.write(AuditOutcome::Started);
     }
 
-    /// Sets the result from the field `failed` of an admin response, which is empty after a success.
+    /// Sets the result from the reason of a failure, such as the field `failed` of an admin response. It is empty after a success.
     pub fn end_order(&mut self, failed: &str) {
         self.outcome = if failed.is_empty() { AuditOutcome::Ok } else { AuditOutcome::Failed };
         failed.clone_into(&mut self.error);
@@ -187,6 +211,11 @@ impl AuditRecord {
         };
     }
 
+    /// Makes the call's error count as a denial. etcd's codes do not tell that: a caller without a name is an invalid argument.
+    pub fn mark_denied(&mut self) {
+        self.is_denied = true;
+    }
+
     /// Sets the result from the call's error, if it has none yet.
     pub fn end(&mut self, error: Option<&Status>) {
         if self.outcome != AuditOutcome::Unknown {
@@ -197,12 +226,9 @@ impl AuditRecord {
             return;
         };
         let message = status.message();
-        let denials = [error::USER_EMPTY, error::AUTH_FAILED, error::AUTH_OLD_REVISION, error::NO_PASSWORD_USER];
-        // Except in calls about users, the user that is not found is the one in the caller's certificate.
-        let is_stranger = message == error::USER_NOT_FOUND.message && !self.method.starts_with("User");
         self.outcome = match status.code() {
             Code::PermissionDenied | Code::Unauthenticated => AuditOutcome::Denied,
-            _ if is_stranger || denials.iter().any(|denial| denial.message == message) => AuditOutcome::Denied,
+            _ if self.is_denied => AuditOutcome::Denied,
             Code::Cancelled | Code::DeadlineExceeded | Code::Unavailable | Code::Unknown | Code::Internal => {
                 AuditOutcome::Unknown
             }

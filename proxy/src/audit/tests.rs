@@ -1,7 +1,8 @@
 //! The contents of audit records.
 
-use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp, ResponseOp};
+use braid_proto::key::user_key;
+use braid_proto::{error, pb};
 use braid_scripts::rng::TestRng;
 use serde_json::{Value, json};
 
@@ -75,12 +76,29 @@ fn polls_are_logged_once_per_connection_and_user() {
 }
 
 #[test]
-fn timeout_is_audited_as_unknown() {
-    for (error, result) in [(error::TIMEOUT, "unknown"), (error::NO_SPACE, "failed"), (error::USER_EMPTY, "denied")] {
-        let mut record = new_record();
-        record.end(Some(&Status::from(error)));
-        assert_eq!(parsed(&record)["result"], result);
-    }
+fn only_a_failed_check_is_audited_as_denied_and_a_timeout_as_unknown() {
+    let result = |call: fn() -> Status| {
+        let mut record = Some(Box::new(new_record()));
+        let status = enter(&mut record, call);
+        let mut record = record.expect("it is given back");
+        record.end(Some(&status));
+        parsed(&record)["result"].clone()
+    };
+    assert_eq!(result(|| error::TIMEOUT.into()), "unknown");
+    // As when root adds a user without a name.
+    assert_eq!(result(|| error::USER_EMPTY.into()), "failed");
+    assert_eq!(result(|| deny(error::USER_EMPTY)), "denied");
+}
+
+#[test]
+fn split_and_scatter_are_audited_with_etcd_keys() {
+    let (mut record, key) = (new_record(), user_key(b"/a"));
+    pb::AdminSplitRequest { key: key.clone(), ..Default::default() }.describe(&mut record);
+    pb::ScatterRequest { start: key, ..Default::default() }.describe(&mut record);
+    assert_eq!(
+        parsed(&record)["object"],
+        json!({"region": "0", "key": "/a", "start": "/a", "end": "", "regions": "[]"})
+    );
 }
 
 #[test]

@@ -98,7 +98,7 @@ impl Passwords {
         };
         match comparison.await {
             Some(true) => Ok(()),
-            Some(false) => Err(error::AUTH_FAILED.into()),
+            Some(false) => Err(crate::audit::deny(error::AUTH_FAILED)),
             None => Err(overloaded()),
         }
     }

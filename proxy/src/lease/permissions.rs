@@ -25,7 +25,7 @@ pub async fn may_all(
     leases: &[i64],
     timeouts: Timeouts,
 ) -> Result<(), Status> {
-    if leases.is_empty() || caller.require_root().is_ok() {
+    if leases.is_empty() || caller.is_root() {
         return Ok(());
     }
     let asked: Vec<_> = leases.iter().map(|id| may(shared, caller, access, *id, timeouts)).collect();

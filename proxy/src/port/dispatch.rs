@@ -69,8 +69,8 @@ pub struct ClientService {
     turns: Arc<Semaphore>,
     /// The client's requests in progress. This and all further fields are about one connection.
     client: Arc<ClientInFlight>,
-    /// The client's address, for audit records.
-    address: Arc<str>,
+    /// The client's address and the name in its certificate, for audit records.
+    remote: RemoteCaller,
     /// `None` if calls are not recorded.
     meter: Option<Arc<ClientLoadRecorder>>,
     /// The user named in the client's certificate, if that is used for authentication.
@@ -119,7 +119,7 @@ impl ClientService {
             call_metrics,
             turns,
             client,
-            address: Arc::default(),
+            remote: RemoteCaller::default(),
             meter: None,
             caller: None,
             is_secure: false,
@@ -147,16 +147,17 @@ impl ClientService {
     pub fn for_client(&self, from: String) -> Self {
         let meter = self.services.shared.requests.meter(&from);
         Self {
-            address: from.as_str().into(),
+            remote: RemoteCaller { address: from.as_str().into(), user: None },
             client: ClientInFlight::new(&self.services.shared.config, self.services.shared.budget(), from),
             meter,
             ..self.clone()
         }
     }
 
-    /// A copy for a connection with TLS. `caller` is the name in the client's certificate, and is ignored unless certificates identify
-    /// users.
-    pub fn with_tls_caller(self, caller: Option<CommonName>) -> Self {
+    /// A copy for a connection with TLS. `caller` is the name in the client's certificate, which is only audited unless certificates
+    /// identify users.
+    pub fn with_tls_caller(mut self, caller: Option<CommonName>) -> Self {
+        self.remote.user = caller.as_ref().map(|name| Arc::clone(&name.0));
         let caller = caller.filter(|_| self.services.shared.config.auth.by_certificate);
         Self { caller, is_secure: true, ..self }
     }
@@ -173,7 +174,7 @@ impl ClientService {
         *next.0.lock() = Some(Box::pin(work(self)));
     }
 
-    /// A copy for a request that must not be attributed to the user in the certificate.
+    /// A copy for a request that must not have the rights of the user in the certificate.
     pub fn without_caller(self) -> Self {
         Self { caller: None, ..self }
     }
@@ -221,11 +222,8 @@ impl ClientService {
         // Long-lived streams identify their user only after the response has begun.
         let user = (has_file() && call.is_mostly_idle())
             .then(|| self.services.shared.auth.known_user(headers, self.caller.as_ref()));
-        Box::new(AuditRecord::new(
-            "client",
-            method,
-            RemoteCaller { address: Arc::clone(&self.address), user: user.flatten() },
-        ))
+        let user = user.flatten().or_else(|| self.remote.user.clone());
+        Box::new(AuditRecord::new("client", method, RemoteCaller { address: Arc::clone(&self.remote.address), user }))
     }
 
     fn note_rejected(&self, call: &call_metrics::MeasuredCall, message: &str) {

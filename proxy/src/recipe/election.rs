@@ -24,6 +24,8 @@ use super::{RecipeCaller, RecipeContext, created_at, op, prefix};
 use crate::in_flight::{InFlightPermit, too_many};
 use crate::request_recorder::annotate;
 
+const NOT_LEADER: &str = "election: not leader";
+
 pub struct ElectionService(Arc<RecipeContext>);
 
 impl ElectionService {
@@ -87,17 +89,13 @@ impl Election for ElectionService {
         let compare = vec![created_at(&key, rev)];
         let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
         let success = vec![op(request_op::Request::RequestDeleteRange(delete))];
-        let response = self.0.txn(TxnRequest { compare, success, failure: Vec::new() }, by).await?;
+        let response = self.0.txn(TxnRequest { compare, success, failure: Vec::new() }, None, by).await?;
         Ok(Response::new(ResignResponse { header: self.0.shared.complete_header(response.header) }))
     }
 }
 
 fn no_key() -> Status {
     Status::unknown("\"leader\" field must be provided")
-}
-
-fn not_leader() -> Status {
-    Status::unknown("election: not leader")
 }
 
 async fn campaign(
@@ -136,8 +134,8 @@ async fn proclaim(
         success: vec![op(request_op::Request::RequestPut(put))],
         failure: Vec::new(),
     };
-    let response = recipes.txn(request, by).await?;
-    if response.succeeded { Ok(response.header.unwrap_or_default().revision) } else { Err(not_leader()) }
+    let response = recipes.txn(request, Some(NOT_LEADER), by).await?;
+    if response.succeeded { Ok(response.header.unwrap_or_default().revision) } else { Err(Status::unknown(NOT_LEADER)) }
 }
 
 /// Reports every leader and every value, in order.

@@ -84,7 +84,7 @@ impl QueueWaiter {
             op(request_op::Request::RequestRange(get(&key))),
             op(request_op::Request::RequestRange(first(&prefix))),
         ];
-        let joined = recipes.txn(TxnRequest { success, ..TxnRequest::default() }, by).await?;
+        let joined = recipes.txn(TxnRequest { success, ..TxnRequest::default() }, None, by).await?;
         let (own, first) = (found(joined.responses.get(1)), found(joined.responses.get(2)));
         let own = own.ok_or_else(|| Status::internal("braid: a key that was just put does not exist"))?;
         let place = Self {
@@ -119,7 +119,7 @@ impl QueueWaiter {
             success: vec![op(request_op::Request::RequestPut(put))],
             failure: Vec::new(),
         };
-        let response = self.recipes.txn(request, by).await?;
+        let response = self.recipes.txn(request, Some("session is expired"), by).await?;
         Ok(response.header.filter(|_| response.succeeded))
     }
 
@@ -178,7 +178,7 @@ async fn take_back(recipes: &RecipeContext, request: TxnRequest, audit: &AuditCo
         let _changing = recipes.shared.may_change(|| false, timeouts).await?;
         let audited = audit.begin_txn(&request);
         let result = txn::txn(&recipes.shared, request, timeouts).await;
-        audited.end(&result);
+        audited.end(&result, None);
         result
     };
     if let Err(why) = taken.await {

@@ -2,8 +2,11 @@
 
 use std::fs;
 
-use etcd_client::{Client, ConnectOptions, Error, PutOptions, Txn, TxnOp};
+use braid_proto::pb::restoration_client::RestorationClient;
+use braid_proto::pb::{RestoreEnd, RestorePart, RestoreStep};
+use etcd_client::{Client, ConnectOptions, Error, ProclaimOptions, PutOptions, Txn, TxnOp};
 use serde_json::{Value, json};
+use tonic::transport::Endpoint;
 
 use crate::api::etcdctl::Etcdctl;
 use crate::harness::{TestCluster, free_url, run, stop};
@@ -17,6 +20,8 @@ async fn write_and_be_denied(endpoints: &[String]) -> Result<i64, Error> {
     root.txn(Txn::new().and_then([TxnOp::put("b", "secret", None), TxnOp::delete("c", None)])).await?;
     let lock = root.lock("lock", None).await?;
     root.unlock(lock.key()).await?;
+    let leader = root.campaign("election", "secret", lease).await?.leader().expect("it leads").clone().with_rev(1);
+    assert!(root.proclaim("secret", Some(ProclaimOptions::new().with_leader(leader))).await.is_err());
 
     assert!(Client::connect(endpoints, login("root:secret")).await.is_err());
     let mut ann = Client::connect(endpoints, login("ann")).await?;
@@ -26,6 +31,16 @@ async fn write_and_be_denied(endpoints: &[String]) -> Result<i64, Error> {
     assert!(watch.message().await?.is_some_and(|response| response.canceled()));
     root.lease_revoke(lease).await?;
     Ok(put.header().expect("a header").revision())
+}
+
+/// As `braid restore --bump-revision` does.
+async fn raise_revision(endpoint: &str, revision: i64) {
+    let part = RestorePart { end: Some(RestoreEnd { revision, ..Default::default() }), ..Default::default() };
+    let step = RestoreStep { part: Some(part), again: true };
+    let channel = Endpoint::from_shared(endpoint.to_owned()).expect("a URL").connect().await.expect("it listens");
+    let steps = RestorationClient::new(channel).restore_steps(futures::stream::iter([step])).await;
+    let mut steps = steps.expect("it is allowed").into_inner();
+    while steps.message().await.expect("it is done").is_some() {}
 }
 
 #[test]
@@ -39,12 +54,15 @@ fn audit_log_records_changes_logins_denials_and_writes() {
     let etcdctl = Etcdctl::at(&cluster.endpoints[0]);
     etcdctl.lines(&["snapshot", "save", &snapshot]);
     assert!(!run(&["admin", "--endpoints", &peer, "scheduler", "pause", "nonsense"]).status.success());
+    let runtime = tokio::runtime::Runtime::new().expect("threads");
+    runtime.block_on(raise_revision(&cluster.endpoints[0], 500));
     etcdctl.lines(&["user", "add", "root:secret"]);
     etcdctl.lines(&["user", "add", "ann:secret"]);
     etcdctl.lines(&["user", "grant-role", "root", "root"]);
     etcdctl.lines(&["auth", "enable"]);
     cluster.admin_rejects(&["--user", "root:secret", "scheduler", "pause", "nonsense"]);
-    let runtime = tokio::runtime::Runtime::new().expect("threads");
+    assert!(etcdctl.error(&["get", "anonymous"], b"").contains("user name is empty"));
+    assert!(etcdctl.error(&["--user", "ann:wrong", "get", "a"], b"").contains("authentication failed"));
     let revision = runtime.block_on(write_and_be_denied(&cluster.endpoints)).expect("it is served");
     drop(runtime);
     assert!(stop(cluster.process("n1")).success());
@@ -61,10 +79,14 @@ fn audit_log_records_changes_logins_denials_and_writes() {
         json!({"method": "UserGrantRole", "result": "ok", "object": {"user": "root", "role": "root"}}),
         json!({"method": "Authenticate", "user": "ann", "result": "ok"}),
         json!({"method": "Authenticate", "user": "", "result": "denied"}),
+        json!({"method": "Authenticate", "user": "ann", "result": "denied"}),
+        json!({"method": "Range", "user": "", "result": "denied"}),
+        json!({"method": "RestoreSteps", "result": "ok", "object": {"revision_before": "1", "revision_after": "500"}}),
         json!({"method": "Put", "user": "root", "revision": revision, "keys": [{"op": "put", "key": "a"}]}),
         json!({"method": "Txn", "keys": [{"op": "put", "key": "b"}, {"op": "delete", "key": "c"}]}),
         json!({"method": "Lock", "user": "root", "result": "ok"}),
         json!({"method": "Unlock", "user": "root", "result": "ok"}),
+        json!({"method": "Proclaim", "result": "failed", "error": "election: not leader"}),
         json!({"method": "LeaseRevoke", "user": "root", "result": "ok"}),
         json!({"method": "Range", "user": "ann", "result": "denied", "keys": [{"op": "read", "key": "a"}]}),
         json!({"method": "Watch", "user": "ann", "result": "denied", "keys": [{"op": "read", "key": "a"}]}),

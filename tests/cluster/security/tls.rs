@@ -111,6 +111,7 @@ impl TlsCluster {
             args.extend(files.flags("", &name));
             args.extend(files.flags("peer-", &format!("peer-{name}")));
             args.push(format!("--client-crl-file={}", files.path("revoked")));
+            args.push("--audit-log=-".to_owned());
             args.push("--peer-cert-allowed-cn=peer-n1,peer-n2,peer-n3".to_owned());
             ChildProcess::start(spec(files.dir.path(), &name, args)).expect("the program starts")
         };
@@ -244,7 +245,16 @@ async fn only_good_certificates_are_served_and_new_ones_are_taken_at_once() {
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("permission denied"), "{rejected:?}");
     assert_eq!(ask("--user root:secret put a 3").stdout, b"OK\n");
 
-    // So it does in JSON, but not for a web page that the client happens to look at.
+    // Audit records have that name also before `auth enable`, and if it is no user's.
+    files.sign("nobody", 100);
+    assert!(!output(&mut etcdctl(url, &files.client("nobody"), &["user", "list"]), b"").status.success());
+    for (user, method, result) in [("alice", "RoleAdd", "ok"), ("nobody", "UserList", "denied")] {
+        let parts = [format!(r#""user":"{user}""#), format!(r#""method":"{method}","result":"{result}""#)];
+        let is_record = |line: &str| parts.iter().all(|part| line.contains(part));
+        wait_for("the record on standard output", || cluster.log(0).lines().any(is_record).then_some(()));
+    }
+
+    // The name counts in JSON too, but not for a web page that the client happens to look at.
     let post = |path: &str, header: &str| {
         let url = format!("{url}/v3/kv/{path}");
         let shown = ["--cacert", &shown[0], "--cert", &shown[1], "--key", &shown[2], "--header", header];

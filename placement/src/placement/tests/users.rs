@@ -128,7 +128,7 @@ async fn proxy_that_misses_auth_enable_is_reported() {
     follow(leader, None).await;
     let named = enable().await.expect_err("it does not know the change");
     assert!(named.message().contains("authentication is enabled, but x1 has not confirmed it"), "{named}");
-    assert!(enabled());
+    assert!(enabled() && named.metadata().contains_key(braid_proto::admin::TOOK_EFFECT));
     let known = leader.shared.replica.read(|state| state.users().version());
     let (again, _) = tokio::join!(enable(), follow(leader, Some(known)));
     assert_eq!(again.expect("it knows the change").error, None);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use braid_proto::etcd::etcdserverpb as etcd;
+use braid_proto::key::TAG_USER;
 use braid_proto::pb;
 use tonic::Streaming;
 
@@ -111,7 +112,7 @@ recorded! {
         }
     };
     pb::StoreRemoveRequest => |it, record| record.display("store", it.store_id).display("force", it.force);
-    pb::AdminSplitRequest => |it, record| record.display("region", it.region_id).text("key", &it.key);
+    pb::AdminSplitRequest => |it, record| record.display("region", it.region_id).text("key", etcd_key(&it.key));
     pb::AdminTransferLeaderRequest => |it, record| record.display("region", it.region_id).display("store", it.to_store);
     pb::RegionPlanRequest => |it, record| {
         if let Some(plan) = &it.plan {
@@ -119,7 +120,8 @@ recorded! {
         }
     };
     pb::ScatterRequest => |it, record| {
-        record.text("start", &it.start).text("end", &it.end).text("regions", format!("{:?}", it.region_ids));
+        record.text("start", etcd_key(&it.start)).text("end", etcd_key(&it.end));
+        record.text("regions", format!("{:?}", it.region_ids));
     };
     pb::SchedulerSetRequest => |it, record| {
         record.text("pause", it.pause.join(",")).text("resume", it.resume.join(","));
@@ -140,6 +142,11 @@ impl Audited for pb::RecoverRequest {
 /// Adds a member's id as etcdctl prints it.
 fn member(record: &mut AuditRecord, id: u64) -> &mut AuditRecord {
     record.text("member", format!("{id:x}"))
+}
+
+/// The key that clients use for an internal one. Other internal keys keep their tag.
+fn etcd_key(internal: &[u8]) -> &[u8] {
+    internal.strip_prefix(&[TAG_USER]).unwrap_or(internal)
 }
 
 /// `a=1,b=2`, sorted.

@@ -109,5 +109,5 @@ fn may_see_range(caller: &Caller, key: &[u8], range_end: &[u8]) -> bool {
 }
 
 fn may_see_user(caller: &Caller, user: &[u8]) -> bool {
-    user.is_empty() || caller.name().is_some_and(|name| name.as_bytes() == user) || caller.require_root().is_ok()
+    user.is_empty() || caller.name().is_some_and(|name| name.as_bytes() == user) || caller.is_root()
 }

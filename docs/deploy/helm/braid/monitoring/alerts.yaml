@@ -205,3 +205,10 @@ groups:
     annotations:
       summary: "{{ $labels.instance }} cannot write its log"
       runbook_url: docs/operations/alerts.md#braidloglineslost
+  - alert: BraidAuditRecordsDropped
+    expr: "increase(braid_audit_records_dropped_total{job=~\".*braid.*\"}[15m]) > 0 or braid_audit_records_dropped_total{job=~\".*braid.*\"} > 0 unless braid_audit_records_dropped_total{job=~\".*braid.*\"} offset 15m"
+    for: 0m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} has dropped audit records"
+      runbook_url: docs/operations/alerts.md#braidauditrecordsdropped

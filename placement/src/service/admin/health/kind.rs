@@ -61,6 +61,7 @@ kinds! {
     LargeDelete = "large_delete",
     LimitReached = "limit_reached",
     BrokenInvariant = "broken_invariant",
+    AuditDropped = "audit_dropped",
     CertificateExpiry = "certificate_expiry",
     CertificateName = "certificate_name",
     CertificateReload = "certificate_reload",

@@ -1,8 +1,10 @@
 //! Problems that stores, proxies and placement's leader report about their own processes: broken invariants, delayed watches, requests that
-//! a store does not answer, and rejected clients. `certificates` checks the certificates that they report.
+//! a store does not answer, rejected clients and dropped audit records. `certificates` checks the certificates that they report.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_common::audit;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{CertificateEnd, ClientBound};
 use braid_proto::{cert_expiry, election_timing};
@@ -85,6 +87,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
             report_rejected_clients(&proxy.member.name, *bound, &proxy.leaking_client, found);
         }
     }
+    report_dropped_audit_records(cluster_view, found);
     for ReportingProcess { who, broken: times, .. } in
         all(cluster_view).into_iter().filter(|process| process.broken > 0)
     {
@@ -97,6 +100,20 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
                 invariant::MARK
             ),
         );
+    }
+}
+
+/// Only proxies and placement's leader make records. A server's proxy has the name of its member.
+fn report_dropped_audit_records(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let shared = cluster_view.shared;
+    let proxies = cluster_view.leader_cache.liveness.proxies(cluster_view.now).into_iter();
+    let proxies = proxies.filter(|proxy| proxy.drops_audit_records).map(|proxy| proxy.member.name.clone());
+    let leader =
+        shared.members().into_iter().find(|member| member.id == shared.member && audit::has_dropped_recently());
+    for who in proxies.chain(leader.map(|member| member.name)).collect::<BTreeSet<_>>() {
+        found.warning(Kind::AuditDropped, format!(
+            "{who} has dropped audit records in the last ten minutes: check whether the destination of its --audit-log is full or stalled"
+        ));
     }
 }
 
