@@ -24,7 +24,8 @@ const SUSPECTS = {
 export function suspectList(suspects, stores) {
   return suspects.length > 0 && el("div", { class: "suspects" }, suspects.map((suspect) => {
     const [name, href] = culprit(suspect, stores);
-    return el("a", { class: "suspect", href }, el("b", {}, SUSPECTS[suspect.kind] || "Suspect"), " ", el("span", { class: "key" }, name),
+    const title = suspect.may_be_cpu ? "Slow network or CPU" : SUSPECTS[suspect.kind] || "Suspect";
+    return el("a", { class: "suspect", href }, el("b", {}, title), " ", el("span", { class: "key" }, name),
       el("span", { class: "evidence" }, suspect.evidence));
   }));
 }

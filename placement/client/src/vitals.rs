@@ -56,6 +56,7 @@ pub fn take_vitals(meter: &mut UsageSampler, figures: StoreFigures) -> StoreVita
     let figures = StoreFigures {
         cpu_percent: usage.cpu_percent.unwrap_or_default().round() as u32,
         throttled_percent: usage.throttled_percent,
+        machine_percent: usage.machine_percent,
         memory_bytes,
         disk_read_bytes_per_second: usage.disk_bytes_per_second[0],
         disk_written_bytes_per_second: usage.disk_bytes_per_second[1],

@@ -21,6 +21,8 @@ pub struct Slowness {
     pub measure: LatencyKind,
     /// What is to blame. Everything that is measured also waits for a CPU, and the raft thread for the disk.
     pub cause: LatencyKind,
+    /// Whether the network is blamed although the CPUs at either end are saturated. Not every wait for them is measured.
+    pub may_be_cpu: bool,
     /// How many milliseconds that takes.
     pub ms: u32,
     /// Half of the stores take at most this many milliseconds.

@@ -61,7 +61,14 @@ fn slow_stores(map: &RegionMap) -> Vec<SlowStore> {
             (LatencyKind::Network, _) => Kind::SlowNetwork,
         };
         let (evidence, stands_out) = (slowness.figure(), slowness.stands_out());
-        Some(SlowStore { store_id: store.0, kind, evidence, ms: slowness.ms, stands_out })
+        Some(SlowStore {
+            store_id: store.0,
+            kind,
+            may_be_cpu: slowness.may_be_cpu,
+            evidence,
+            ms: slowness.ms,
+            stands_out,
+        })
     };
     slow_stores::suspects(map).into_iter().filter_map(shown).collect()
 }

@@ -27,6 +27,8 @@ pub struct SlowStore {
     pub store_id: u64,
     /// What is to blame.
     pub kind: Kind,
+    /// See `Suspect::may_be_cpu`.
+    pub may_be_cpu: bool,
     /// What takes how long, for people.
     pub evidence: String,
     /// That time.
@@ -119,7 +121,9 @@ impl VitalsTable {
         let was_short = |reporter: &&Reporter| {
             self.histories.get(&(reporter.store_id, reporter.member_id)).is_some_and(|history| {
                 let step = history.steps.iter().rev().find(|step| step.unix_ms <= request.unix_ms);
-                step.is_some_and(|step| request.unix_ms < step.unix_ms + STEP_MS && history.lack_of_cpu(step).is_some())
+                step.filter(|step| request.unix_ms < step.unix_ms + STEP_MS).is_some_and(|step| {
+                    step.machine_percent >= SATURATED_PERCENT || history.lack_of_cpu(step).is_some()
+                })
             })
         };
         let is_an_end = |reporter: &&Reporter| {
@@ -215,9 +219,16 @@ mod tests {
         let proxy = ProcessVitals { role: "proxy".to_owned(), name: String::new(), vitals: Some(late(0)) };
         stores.add_process(0, &reporters[0], proxy);
         stores.add(STEP_MS, late(1));
-        for (proxy, store_id, step, named) in
-            [("x1", 2, 0, "x1"), ("x1", 2, 1, ""), ("x1", 1, 1, "n1"), ("n1", 2, 1, "n1"), ("n1", 0, 0, "")]
-        {
+        let figures = Some(StoreFigures { machine_percent: 100, ..StoreFigures::default() });
+        stores.add(2 * STEP_MS, StoreVitals { store_id: 2, figures, ..StoreVitals::default() });
+        for (proxy, store_id, step, named) in [
+            ("x1", 2, 0, "x1"),
+            ("x1", 2, 1, ""),
+            ("x1", 1, 1, "n1"),
+            ("n1", 2, 1, "n1"),
+            ("n1", 0, 0, ""),
+            ("x1", 2, 2, "n2"),
+        ] {
             let (unix_ms, reporter) = (step * STEP_MS + 5, proxy.to_owned());
             let request = SlowRequest { unix_ms, reporter, store_id, ..SlowRequest::default() };
             assert_eq!(stores.short_of_cpu(&request, &reporters), named, "{request:?}");

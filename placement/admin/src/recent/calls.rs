@@ -189,6 +189,7 @@ impl SuspectView {
         let client = client_name(&suspect.user, &suspect.client);
         let what = match kind {
             Kind::SlowDisk => format!("Store {store} has a slow disk"),
+            Kind::SlowNetwork if suspect.may_be_cpu => format!("Store {store} has a slow network or lacks CPU"),
             Kind::SlowNetwork => format!("Store {store} has a slow network"),
             Kind::ShortOfCpu => format!("{process} is short of CPU"),
             Kind::ShortOfMemory => format!("{process} is short of memory"),

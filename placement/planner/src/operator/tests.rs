@@ -267,7 +267,13 @@ fn a_slow_leader_finishes_its_copy_but_a_full_one_does_not() {
     for (copying, full, expected) in [(false, false, transfer), (true, false, "wait"), (true, true, transfer)] {
         let mut bench = Bench::new();
         let store = bench.map.store_mut(StoreId(1));
-        store.slow = Some(Slowness { measure: LatencyKind::Disk, cause: LatencyKind::Disk, ms: 200, usual_ms: 2 });
+        store.slow = Some(Slowness {
+            measure: LatencyKind::Disk,
+            cause: LatencyKind::Disk,
+            may_be_cpu: false,
+            ms: 200,
+            usual_ms: 2,
+        });
         store.full = full;
         let added = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 1);
         assert_eq!(

@@ -22,7 +22,9 @@ use std::fmt;
 
 use braid_proto::id::StoreId;
 use braid_proto::pb::StorePace;
-use braid_proto::slow_thresholds::{BUSY_PERCENT, DEGRADED_SYNC_MS, OCCUPIED_PERCENT, SLOW_MS, SLOW_ROUND_TRIP_MS};
+use braid_proto::slow_thresholds::{
+    BUSY_PERCENT, DEGRADED_SYNC_MS, OCCUPIED_PERCENT, SATURATED_PERCENT, SLOW_MS, SLOW_ROUND_TRIP_MS,
+};
 
 use crate::map::{RegionMap, StoreAvailability, StoreView};
 pub use crate::store_condition::{LatencyKind, Slowness};
@@ -103,6 +105,7 @@ impl Slowness {
             LatencyKind::Network => "round trips to other stores take",
         };
         let why = match self.cause {
+            _ if self.may_be_cpu => " while CPUs are saturated",
             cause if cause == self.measure => "",
             LatencyKind::Disk => " including disk wait",
             LatencyKind::Processor | LatencyKind::Network => " including CPU wait",
@@ -121,6 +124,7 @@ impl fmt::Display for Slowness {
         let cause = match self.cause {
             LatencyKind::Disk => "its disk",
             LatencyKind::Processor => "for CPU contention",
+            LatencyKind::Network if self.may_be_cpu => "for CPU contention, then its network",
             LatencyKind::Network => "its network",
         };
         let figure = self.figure();
@@ -137,22 +141,24 @@ struct MedianLatencies {
     /// In the order of [`LatencyKind::ALL`].
     ms: [u32; 3],
     cpu_wait_ms: u32,
+    machine_percent: u32,
 }
 
 impl MedianLatencies {
     fn of(map: &RegionMap) -> Self {
         let paces = || map.stores().filter(|store| store.is_fresh()).map(|store| store.pace);
         let ms = LatencyKind::ALL.map(|measure| median(paces().map(|pace| measure.of(pace)).collect()));
-        Self { ms, cpu_wait_ms: median(paces().map(|pace| pace.cpu_wait_ms()).collect()) }
+        let cpu_wait_ms = median(paces().map(|pace| pace.cpu_wait_ms()).collect());
+        Self { ms, cpu_wait_ms, machine_percent: median(paces().map(|pace| pace.machine_percent).collect()) }
     }
 
     /// How `pace` compares, in each measure.
     fn compare(self, pace: StorePace) -> impl Iterator<Item = Slowness> {
-        LatencyKind::ALL.into_iter().zip(self.ms).map(move |(measure, usual_ms)| Slowness {
-            measure,
-            cause: measure.cause(pace, self),
-            ms: measure.of(pace),
-            usual_ms,
+        let is_saturated = pace.machine_percent.max(self.machine_percent) >= SATURATED_PERCENT;
+        LatencyKind::ALL.into_iter().zip(self.ms).map(move |(measure, usual_ms)| {
+            let cause = measure.cause(pace, self);
+            let may_be_cpu = cause == LatencyKind::Network && is_saturated;
+            Slowness { measure, cause, may_be_cpu, ms: measure.of(pace), usual_ms }
         })
     }
 

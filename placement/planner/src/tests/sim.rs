@@ -184,7 +184,8 @@ impl Sim {
 
     /// Lets only this store count as slow, until the next tick.
     pub fn count_as_slow(&mut self, store: u64) {
-        let slowness = Slowness { measure: LatencyKind::Disk, cause: LatencyKind::Disk, ms: 200, usual_ms: 2 };
+        let slowness =
+            Slowness { measure: LatencyKind::Disk, cause: LatencyKind::Disk, may_be_cpu: false, ms: 200, usual_ms: 2 };
         self.planner.map_mut().set_slow(&BTreeMap::from([(StoreId(store), slowness)]));
     }
 

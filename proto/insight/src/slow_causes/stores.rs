@@ -21,7 +21,12 @@ pub(super) fn find(stores: &VitalsTable, now_ms: u64) -> Vec<Suspect> {
         suspects.extend(worst(judged().filter_map(|history| {
             let (figure, evidence) = lack(history, kind).or_else(|| verdict(&stores.slow, history, kind))?;
             let (store_id, role, process) = (history.newest.store_id, history.role.clone(), history.name.clone());
-            Some((figure, Suspect { kind: kind.into(), store_id, role, process, evidence, ..Suspect::default() }))
+            let may_be_cpu =
+                stores.slow.iter().any(|slow| (slow.store_id, slow.kind, slow.may_be_cpu) == (store_id, kind, true));
+            Some((
+                figure,
+                Suspect { kind: kind.into(), may_be_cpu, store_id, role, process, evidence, ..Suspect::default() },
+            ))
         })));
     }
     suspects

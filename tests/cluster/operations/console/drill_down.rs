@@ -24,7 +24,7 @@ pub fn follow(browser: &Browser, endpoint: &str, cause: Cause<'_>) {
         Cause::ContendedKey(key) => ("Contended key", key.to_owned()),
     };
     let name = kind.to_lowercase().replace(' ', "-");
-    let suspect = format!("//a[@class='suspect'][b='{kind}'][contains(., '{culprit}')]");
+    let suspect = format!("//a[@class='suspect'][starts-with(b, '{kind}')][contains(., '{culprit}')]");
     browser.open(&format!("{endpoint}/console/#/"));
     browser.shows(&suspect);
     browser.shows(&chart("Latency"));

@@ -361,6 +361,22 @@ fn the_wait_for_a_cpu_is_ruled_out_before_a_disk_or_a_network_is_blamed() {
 }
 
 #[test]
+fn slow_round_trips_between_saturated_machines_may_be_cpu() {
+    for (own, others, advice) in [
+        (50, 50, "check its network"),
+        (100, 50, "check for CPU contention, then its network"),
+        (50, 100, "check for CPU contention, then its network"),
+    ] {
+        let mut watch = Watch::new(3);
+        [1, 3].into_iter().for_each(|id| watch.says(id, StorePace { machine_percent: others, ..WELL }));
+        watch.says(2, StorePace { round_trip_ms: 238, machine_percent: own, ..WELL });
+        let (_, slowness) = suspects(&watch.map)[0];
+        assert!(slowness.to_string().ends_with(advice), "{slowness}");
+        assert_eq!(slowness.figure().contains("238 ms while CPUs are saturated"), own != others, "{slowness}");
+    }
+}
+
+#[test]
 fn the_only_store_is_a_suspect_while_it_is_slow_and_heard() {
     let mut watch = Watch::new(1);
     watch.says(1, disk(300));

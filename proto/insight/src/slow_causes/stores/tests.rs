@@ -22,7 +22,7 @@ fn vitals(store_id: u64, figures: StoreFigures) -> StoreVitals {
 fn add_slow(stores: &mut VitalsTable, store_id: u64, trip_ms: u32, kind: Kind, ms: u32, stands_out: bool) {
     let figures = StoreFigures { round_trip_micros: 1_000 * trip_ms, ..StoreFigures::default() };
     (0..3).for_each(|step| stores.add(step * STEP_MS, vitals(store_id, figures)));
-    stores.slow.push(SlowStore { store_id, kind, evidence: format!("{ms} ms"), ms, stands_out });
+    stores.slow.push(SlowStore { store_id, kind, may_be_cpu: false, evidence: format!("{ms} ms"), ms, stands_out });
 }
 
 pub(in crate::slow_causes) fn with_slow_disk(store_id: u64) -> VitalsTable {
@@ -48,6 +48,14 @@ fn every_verdict_is_shown_except_for_distance() {
         add_slow(&mut stores, 2, earlier_ms, kind, 300, stands_out);
         assert_eq!(named(&stores, NOW_MS), Vec::from_iter(is_named.then_some((kind, 2))), "{case}");
     }
+}
+
+#[test]
+fn slow_network_suspect_says_that_it_may_be_cpu() {
+    let mut stores = VitalsTable::default();
+    (1..=2).for_each(|id| add_slow(&mut stores, id, 1, Kind::SlowNetwork, 300, true));
+    stores.slow[1].may_be_cpu = true;
+    assert_eq!(find(&stores, NOW_MS).iter().map(|suspect| suspect.may_be_cpu).collect::<Vec<_>>(), [false, true]);
 }
 
 #[test]
