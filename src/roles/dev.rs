@@ -182,7 +182,7 @@ impl DevCluster {
 
     /// Prints the cluster's address as soon as it answers; then waits for ever.
     async fn announce_ready(&self, urls: &[Url]) {
-        self.process.healthy().await;
+        self.process.serving().await;
         let (url, stores, dir) = (&urls[0], self.stores, self.args.data_dir.display());
         // The cluster can be used even if this line cannot be printed.
         _ = writeln!(

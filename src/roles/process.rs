@@ -140,7 +140,12 @@ impl ProcessContext {
     /// Resolves once `/health` reports success.
     pub fn healthy(&self) -> impl Future<Output = ()> + Send + use<> {
         let health = Arc::clone(&self.health);
-        async move { healthy(&health).await }
+        async move { wait_until(|| passes(&health, "/health")).await }
+    }
+
+    /// Resolves once the process serves, even if an alarm is raised or a restore has closed the cluster.
+    pub async fn serving(&self) {
+        wait_until(|| serves(&self.health)).await;
     }
 
     /// `/metrics` and the health pages, which are served from the start.
@@ -179,20 +184,27 @@ async fn starting() -> (StatusCode, &'static str) {
     (StatusCode::SERVICE_UNAVAILABLE, "braid: this process is still starting; its log says what it is waiting for\n")
 }
 
-async fn healthy(health: &OnceLock<HealthHandlers>) {
+async fn wait_until<F: Future<Output = bool>>(holds: impl Fn() -> F) {
     let mut pause = tokio::time::interval(HEALTH_PAUSE);
     loop {
         pause.tick().await;
-        if passes(health, "/health").await {
+        if holds().await {
             return;
         }
     }
 }
 
-/// Reports readiness once the process is healthy and has its data. `/readyz` would also wait for a learner's promotion, which tools
+/// Whether the process serves. A proxy's `/health` also fails for alarms and restores, which are states of the whole cluster, and may need
+/// this very start to end.
+async fn serves(health: &OnceLock<HealthHandlers>) -> bool {
+    let has_proxy = matches!(health.get(), Some(HealthHandlers::Proxy(_)));
+    passes(health, if has_proxy { "/readyz/linearizable_read" } else { "/health" }).await
+}
+
+/// Reports readiness once the process serves and has its data. `/readyz` would also wait for a learner's promotion, which tools
 /// request only after the start.
 async fn notify_when_ready(health: &OnceLock<HealthHandlers>, mut tell: impl FnMut(sd_notify::NotifyState)) {
-    healthy(health).await;
+    wait_until(|| serves(health)).await;
     let mut pause = HEALTH_PAUSE;
     while !passes(health, "/readyz/caught_up").await {
         tell(sd_notify::NotifyState::CatchingUp);
@@ -245,15 +257,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn start_timeout_is_extended_until_the_server_has_its_data() {
+    async fn start_timeout_is_extended_until_the_server_has_its_data_and_an_alarm_does_not_delay_readiness() {
         static HAS_DATA: AtomicBool = AtomicBool::new(false);
         let caught_up = || match HAS_DATA.swap(true, Ordering::Relaxed) {
             true => ready(StatusCode::OK),
             false => ready(StatusCode::SERVICE_UNAVAILABLE),
         };
-        let pages = Router::new().route("/health", get(|| ready("ok"))).route("/readyz/caught_up", get(caught_up));
+        let pages = Router::new()
+            .route("/health", get(|| ready((StatusCode::SERVICE_UNAVAILABLE, "ALARM NOSPACE"))))
+            .route("/readyz/linearizable_read", get(|| ready("ok")))
+            .route("/readyz/caught_up", get(caught_up));
         let mut sent = Vec::new();
-        notify_when_ready(&OnceLock::from(HealthHandlers::Proxy(pages)), |state| sent.push(state)).await;
+        let health = OnceLock::from(HealthHandlers::Proxy(pages));
+        let notified = notify_when_ready(&health, |state| sent.push(state));
+        tokio::time::timeout(Duration::from_secs(30), notified).await.expect("it reports readiness");
         assert_eq!(sent, [sd_notify::NotifyState::CatchingUp, sd_notify::NotifyState::Ready]);
     }
 }
