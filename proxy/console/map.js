@@ -6,7 +6,7 @@ import { address, link } from "./address.js";
 import { storeLink } from "./insight.js";
 import { el, styled } from "./page.js";
 import { stateOf } from "./store.js";
-import { bound, count, counted, size } from "./text.js";
+import { bound, byName, count, counted, size } from "./text.js";
 
 /** @typedef {RegionState & RegionReport} Row */
 /** @typedef {keyof typeof MARKS} Mark */
@@ -43,7 +43,7 @@ export function regionMap(rows, stores) {
   const isGrouped = length < rows.length;
   // A removed store has a row until its replicas are replaced.
   const shown = stores.filter(({ state, store }) => state !== "removed" || columns.some(({ cells }) => cells.has(store.id)))
-    .sort((a, b) => (a.name || "").localeCompare(b.name || "", "en", { numeric: true }));
+    .sort(byName);
   // Per region, because one column may have twice as many as the next.
   const opsMax = Math.max(...columns.map((column) => column.ops / column.rows.length)) || 1;
   // Bars are relative to the fullest cell: among many stores, each has only a small share of a column.

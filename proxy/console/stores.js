@@ -6,7 +6,7 @@ import { admin } from "./api.js";
 import { gaps, storeLink } from "./insight.js";
 import { bar, el, section, table } from "./page.js";
 import { labelsOf, showStore, stateOf } from "./store.js";
-import { count, duration, percent, size, visible } from "./text.js";
+import { byName, count, duration, percent, size, visible } from "./text.js";
 
 export const live = true;
 
@@ -34,7 +34,7 @@ export async function show(_, page) {
   const order = FIGURES.find(([name]) => name === sort)?.[1] || ((/** @type {Row} */ row) => row.state !== "up" || Boolean(row.drain || row.stats?.full));
   const rows = stores.filter((store) => store.state !== "removed" && matches(store, search))
     .map((store) => ({ ...store, figures: figures.get(store.store.id) }))
-    .sort((a, b) => Number(order(b) || 0) - Number(order(a) || 0));
+    .sort((a, b) => Number(order(b) || 0) - Number(order(a) || 0) || byName(a, b));
   return [
     el("h1", {}, "Stores"),
     searchForm(search),

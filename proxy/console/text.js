@@ -118,3 +118,6 @@ export function duration(micros) {
 
 /** The time of day in the browser's zone. @param {number | string} ms Since 1970. */
 export const clock = (ms) => new Date(Number(ms)).toTimeString().slice(0, 8);
+
+/** Orders stores by name, and numbers in names by value. @param {StoreState} a @param {StoreState} b */
+export const byName = (a, b) => (a.name || "").localeCompare(b.name || "", "en", { numeric: true });

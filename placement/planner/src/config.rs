@@ -85,7 +85,7 @@ pub struct PlannerConfig {
     pub plans_per_round: usize,
     /// Which stores replace which. This is not a setting: it follows from the stores' names and from which of them respond.
     pub namesakes: ReplacedStores,
-    /// Stores that get a learner of every region. This is not a setting: their servers are about to be promoted.
+    /// Stores that get a learner of every region. This is not a setting: their servers await their promotion.
     pub learning: BTreeSet<StoreId>,
 }
 
@@ -136,6 +136,11 @@ impl PlannerConfig {
     pub fn should_replace_store(&self, store: &StoreView, now_ms: u64) -> bool {
         let replaced = !store.is_up() && self.namesakes.replaced.contains_key(&store.id);
         replaced || store.is_lost(now_ms, self.store_down_ms_max)
+    }
+
+    /// Whether a store is being emptied. That of a learner gets no votes either, but keeps its replicas.
+    pub fn is_drained(&self, store: &StoreView) -> bool {
+        store.draining && !self.learning.contains(&store.id)
     }
 
     /// Whether the configuration can be used.

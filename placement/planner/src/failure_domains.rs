@@ -1,14 +1,19 @@
 //! Whether regions survive the loss of a whole place, such as a zone. This is for warnings; `schedulers::labels` does what can be done
 //! about it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 pub type Labels = BTreeMap<String, String>;
 
 /// The widest location label by which these stores differ. A cluster in a single zone is not meant to survive its loss.
 pub fn widest<'a>(location_labels: &'a [String], stores: &[&Labels]) -> Option<&'a String> {
-    let places = |label: &str| stores.iter().filter_map(|store| store.get(label)).collect::<BTreeSet<_>>().len();
-    location_labels.iter().find(|label| places(label) > 1)
+    location_labels.iter().find(|label| distinguishes(label, stores.iter().copied()))
+}
+
+/// Whether these stores have several values of a label. A single value does not set its stores apart from those without the label.
+pub fn distinguishes<'a>(label: &str, stores: impl Iterator<Item = &'a Labels>) -> bool {
+    let mut places = stores.filter_map(|store| store.get(label));
+    places.next().is_some_and(|first| places.any(|place| place != first))
 }
 
 /// The place without which these voters have no majority, if it has several of them. It is empty for stores without the label.

@@ -63,7 +63,7 @@ use removed_peers::RemovedPeers;
 pub use reports::{ReportSource, ReportedLoad, ReportedRegion};
 pub use space_trend::{SpaceForecast, SpaceTrend};
 pub use store::{StoreAvailability, StoreRemovalState, StoreTotals, StoreView};
-pub use stores::{LOCATION_LABELS_MAX, WEIGHT_MIN};
+pub use stores::{LOCATION_LABELS_MAX, PartialLabel, WEIGHT_MIN};
 pub use under_replicated::LAGS_LONG_MS;
 
 use super::preference::StorePreference;
@@ -85,6 +85,8 @@ pub struct RegionMap {
     /// The store in the same process as placement's leader.
     colocated_with_leader: Option<StoreId>,
     location_labels: Vec<String>,
+    /// For each of these, whether stores differ by it.
+    distinguishing: Vec<bool>,
     preference: StorePreference,
     copysets: Copysets,
     ended: KnownMerges,

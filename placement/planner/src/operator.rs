@@ -267,14 +267,16 @@ impl Operator {
                 if !self.remaining_steps().iter().any(OperatorStep::changes_voters) =>
             {
                 if !map.store(*store).is_some_and(StoreView::is_up) {
-                    return Some(format!("{store} is not up and cannot take over leadership"));
+                    return Some(format!("{} is not up and cannot take over leadership", map.title(*store)));
                 }
                 let lags = self.plan.by != PlanOrigin::Admin && self.at == 0 && !region.can_lead(map, *store);
-                return lags.then(|| format!("the peer on {store} has fallen behind and cannot take over leadership"));
+                return lags.then(|| {
+                    format!("the peer on {} has fallen behind and cannot take over leadership", map.title(*store))
+                });
             }
             _ => None,
         };
-        down.map(|store| format!("{store} is down and cannot receive a replica"))
+        down.map(|store| format!("{} is down and cannot receive a replica", map.title(*store)))
     }
 
     fn check_progress(
@@ -470,13 +472,13 @@ impl Operator {
         match &step {
             OperatorStep::AddLearner { store, .. } => {
                 if region.reported.region.peer_on(*store).is_some() {
-                    return Err(format!("waiting for the peer on {store} to catch up"));
+                    return Err(format!("waiting for the peer on {} to catch up", map.title(*store)));
                 }
             }
             OperatorStep::ChangePeers { promote, demote } => {
                 // Also one that an earlier step has promoted: the old replica stays until the new one works.
                 if let Some(store) = self.plan.promoted().find(|store| !has_caught_up(region, map, *store)) {
-                    return Err(format!("waiting for the peer on {store} to catch up"));
+                    return Err(format!("waiting for the peer on {} to catch up", map.title(store)));
                 }
                 check_change(region, (map, config), promote, demote)?;
                 if demote.contains(&leader) {
@@ -485,14 +487,14 @@ impl Operator {
             }
             OperatorStep::RemovePeer { store } => {
                 if region.reported.region.peer_on(*store).is_some_and(|peer| !peer.learner) {
-                    return Err(format!("waiting for the peer on {store} to be demoted"));
+                    return Err(format!("waiting for the peer on {} to be demoted", map.title(*store)));
                 }
             }
             // If an administrator has chosen the store, it is always asked: the leader knows better than its last report who can lead.
             OperatorStep::TransferLeader { .. } if self.plan.by == PlanOrigin::Admin && self.at == 0 => {}
             OperatorStep::TransferLeader { store } => {
                 if !region.can_lead(map, *store) {
-                    return Err(format!("waiting for the peer on {store} to become eligible as leader"));
+                    return Err(format!("waiting for the peer on {} to become eligible as leader", map.title(*store)));
                 }
             }
             OperatorStep::Split { .. } => {}

@@ -190,7 +190,7 @@ impl OperatorPlan {
         }
         let urgent = self.priority >= PlanPriority::Repair;
         if !urgent && !region.can_send(map, region.reported.bytes) {
-            let (leader, id) = (region.leader_store(), self.region);
+            let (leader, id) = (map.title(region.leader_store()), self.region);
             return Err(format!(
                 "the disk of {leader} has no space to prepare a raft snapshot of {id}: free some space, or split {id}"
             ));
@@ -201,7 +201,7 @@ impl OperatorPlan {
         if let Some(sender) = sender.filter(|sender| sender.sending >= config.snapshots_sending_max) {
             return Err(format!(
                 "{} is sending {}, which is the limit (snapshots-sending-max)",
-                sender.id,
+                sender.title(),
                 counted(sender.sending, "replica", "replicas")
             ));
         }
@@ -209,7 +209,8 @@ impl OperatorPlan {
             let store = map.store(id).ok_or_else(|| format!("there is no store {id}"))?;
             if store.receiving >= receiving_max {
                 return Err(format!(
-                    "{id} is receiving {}, which is the limit (snapshots-receiving-max)",
+                    "{} is receiving {}, which is the limit (snapshots-receiving-max)",
+                    store.title(),
                     counted(store.receiving, "replica", "replicas")
                 ));
             }

@@ -197,7 +197,7 @@ impl<'a> SchedulerPass<'a> {
             _ => None,
         });
         if let Some(target) = warming_up.filter(|_| plan.priority <= PlanPriority::Balance) {
-            return Err(format!("{} has only just reconnected", target.id));
+            return Err(format!("{} has only just reconnected", target.title()));
         }
         let can_wait =
             self.kind != SchedulerKind::Full && matches!(plan.steps[..], [OperatorStep::TransferLeader { .. }, ..]);

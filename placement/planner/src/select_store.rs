@@ -21,23 +21,23 @@ use super::map::{RegionMap, RegionView, StoreView};
 /// Why not.
 pub fn accepts(store: &StoreView, bytes: u64, config: &PlannerConfig) -> Result<(), String> {
     if !store.is_up() {
-        return Err(format!("{} is not up", store.id));
+        return Err(format!("{} is not up", store.title()));
     }
     if store.draining {
-        return Err(format!("{} is being drained", store.id));
+        return Err(format!("{} is being drained", store.title()));
     }
     if !store.is_fresh() {
         return Err(unresponsive_reason(store));
     }
     if store.is_set_aside {
-        return Err(format!("{} keeps its damaged replicas until no region needs them", store.id));
+        return Err(format!("{} keeps its damaged replicas until no region needs them", store.title()));
     }
     if store.full {
-        return Err(format!("{} is full", store.id));
+        return Err(format!("{} is full", store.title()));
     }
     if !store.has_space(bytes, config.space_reserve) {
         let reserve = config.space_reserve * 100.0;
-        return Err(format!("{} has no space above its reserve of {reserve:.0} %", store.id));
+        return Err(format!("{} has no space above its reserve of {reserve:.0} %", store.title()));
     }
     Ok(())
 }
@@ -49,10 +49,10 @@ pub fn accepts(store: &StoreView, bytes: u64, config: &PlannerConfig) -> Result<
 pub fn accepts_for_balance(store: &StoreView, bytes: u64, config: &PlannerConfig) -> Result<(), String> {
     accepts(store, bytes, config)?;
     if store.slow.is_some() {
-        return Err(format!("{} is slow", store.id));
+        return Err(format!("{} is slow", store.title()));
     }
     if !store.has_spare_space(bytes, config.space_reserve) {
-        return Err(format!("{} would be nearly full again", store.id));
+        return Err(format!("{} would be nearly full again", store.title()));
     }
     Ok(())
 }
@@ -60,9 +60,9 @@ pub fn accepts_for_balance(store: &StoreView, bytes: u64, config: &PlannerConfig
 /// Says that a store has missed heartbeats.
 pub fn unresponsive_reason(store: &StoreView) -> String {
     if store.is_stopping && store.unresponsive_ms < 1_000 {
-        return format!("{} is shutting down", store.id);
+        return format!("{} is shutting down", store.title());
     }
-    format!("{} has sent no heartbeat for {} s", store.id, store.unresponsive_ms / 1_000)
+    format!("{} has sent no heartbeat for {} s", store.title(), store.unresponsive_ms / 1_000)
 }
 
 /// The store for a replica of `region`, next to the replicas on the stores in `staying`.
@@ -105,9 +105,10 @@ pub fn check_place(
     let Some(better) = others.find(|store| map.crowding_added(staying, store.id) < crowding) else { return Ok(()) };
     let refusal = accepts(better, region.reported.bytes, config).err();
     Err(format!(
-        "the replicas of {} would be less isolated with one on {to}, and a better location may become available: {}",
+        "the replicas of {} would be less isolated with one on {}, and a better location may become available: {}",
         region.id(),
-        refusal.unwrap_or_else(|| format!("{} already has a learner", better.id))
+        map.title(to),
+        refusal.unwrap_or_else(|| format!("{} already has a learner", better.title()))
     ))
 }
 
@@ -128,7 +129,7 @@ fn target_among<'a>(
             .peer_on(store.id)
             .is_some_and(|peer| peer.learner && !region.is_peer_healthy(map, peer));
         if voter || learner_ill || staying.contains(&store.id) {
-            refused.push(format!("{} already has a peer", store.id));
+            refused.push(format!("{} already has a peer", store.title()));
         } else if let Err(why) = accepts(store, region.reported.bytes, config) {
             refused.push(why);
         } else {

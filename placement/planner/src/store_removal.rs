@@ -7,7 +7,6 @@ use braid_proto::id::StoreId;
 
 use crate::PlannerConfig;
 use crate::map::{RegionMap, RegionView, StoreRemovalState};
-use crate::step::listed;
 
 /// How far the removal of a store has progressed.
 pub(super) fn of(map: &RegionMap, store: StoreId) -> StoreRemovalState {
@@ -32,7 +31,7 @@ pub(super) fn check_voters(
         let before = region.voter_stores().into_iter().filter(stays).filter(is_present).count();
         let (after, leaving): (Vec<StoreId>, Vec<StoreId>) = voters.iter().copied().partition(stays);
         if after.len() <= leaving.len() && (before >= region.quorum() || after.len() < before) {
-            let (id, leaving) = (region.id(), listed(&leaving));
+            let (id, leaving) = (region.id(), map.titles(&leaving));
             return Err(format!("the quorum of {id} would depend on removed or leaving stores: {leaving}"));
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use braid_host::explain_leader;
-use braid_planner::RegionMapChange;
+use braid_planner::{Operator, OperatorStep, PlanOrigin, Planner, RegionMapChange};
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::store_stats::Full;
@@ -83,9 +83,11 @@ impl<'a> EventObserver<'a> {
             self.observe_proxies(state, &leader_cache.liveness, now);
         });
         self.observe_backups(&leader_cache.liveness, now);
+        let planner = leader_cache.dispatch.planner();
+        let details: Vec<_> = changes.iter().map(|(region, change)| detail(planner, *region, change)).collect();
         drop(leader_cache);
-        for (region, change) in changes {
-            shared.replica.read(|state| self.record_change(state, region, change));
+        for ((region, change), detail) in changes.into_iter().zip(details) {
+            shared.replica.read(|state| self.record_change(state, region, change, detail));
         }
     }
 
@@ -175,7 +177,13 @@ impl<'a> EventObserver<'a> {
         self.late = late;
     }
 
-    fn record_change(&self, state: &PlacementState, region: RegionId, change: RegionMapChange) {
+    fn record_change(
+        &self,
+        state: &PlacementState,
+        region: RegionId,
+        change: RegionMapChange,
+        detail: Option<ChangeDetail>,
+    ) {
         let (kind, store, other) = match change {
             RegionMapChange::Elected {
                 store,
@@ -183,7 +191,7 @@ impl<'a> EventObserver<'a> {
                 cause: LeaderCause::Unknown | LeaderCause::Elected | LeaderCause::First,
             } => (Kind::Election, Some(store), after),
             RegionMapChange::Elected { store, after, .. } => (Kind::Handover, Some(store), after),
-            RegionMapChange::Split => (Kind::Split, None, None),
+            RegionMapChange::Split { .. } => (Kind::Split, None, None),
             RegionMapChange::Merged => (Kind::Merge, None, None),
             RegionMapChange::Moved { from, to } => (Kind::Move, to, from),
         };
@@ -193,13 +201,49 @@ impl<'a> EventObserver<'a> {
         self.event_log.record(event, || match (change, store.map(name), other.map(name)) {
             (RegionMapChange::Elected { cause, .. }, Some(store), other) => {
                 let after = other.map(|other| format!(", after {other}")).unwrap_or_default();
-                format!("{store} leads {region}{after}: {}", explain_leader(cause))
+                match detail {
+                    Some(ChangeDetail::Origin(PlanOrigin::Scheduler(kind))) => {
+                        format!("{store} leads {region}{after}: transferred by the {kind} scheduler")
+                    }
+                    _ => format!("{store} leads {region}{after}: {}", explain_leader(cause)),
+                }
             }
             (_, Some(to), Some(from)) => format!("a replica of {region} has moved from {from} to {to}"),
             (_, Some(to), None) => format!("{region} has a new replica on {to}"),
             (_, None, Some(from)) => format!("the replica of {region} on {from} was removed"),
             (RegionMapChange::Merged, None, None) => format!("{region} was merged with its neighbour"),
-            (_, None, None) => format!("{region} was split"),
+            (_, None, None) => match detail {
+                Some(ChangeDetail::Child(child)) => format!("{region} was split, and its upper keys became {child}"),
+                _ => format!("{region} was split"),
+            },
         });
+    }
+}
+
+/// What the planner knows about a change, beyond the region's report.
+#[derive(Clone, Copy)]
+enum ChangeDetail {
+    /// The region that a split has created. Events never contain keys, so this is all that tells splits apart.
+    Child(RegionId),
+    /// What has ordered a leader transfer. Stores know only that placement has.
+    Origin(PlanOrigin),
+}
+
+fn detail(planner: &Planner, region: RegionId, change: &RegionMapChange) -> Option<ChangeDetail> {
+    match change {
+        RegionMapChange::Split { at } => {
+            let child = planner.map().at(at).filter(|child| !at.is_empty() && child.reported.region.start == *at)?;
+            Some(ChangeDetail::Child(child.id()))
+        }
+        RegionMapChange::Elected { store, cause: LeaderCause::Ordered, .. } => {
+            // A change of voters also transfers the leader, without a step of its own.
+            let transfers =
+                |step: &OperatorStep| step.changes_voters() || *step == OperatorStep::TransferLeader { store: *store };
+            let is_cause = |one: &&Operator| one.plan.region == region && one.plan.steps.iter().any(transfers);
+            let ended = planner.operators().history().map(|ended| &ended.operator);
+            let operator = ended.chain(planner.operators().on(region)).filter(is_cause).max_by_key(|one| one.id)?;
+            Some(ChangeDetail::Origin(operator.plan.by))
+        }
+        _ => None,
     }
 }

@@ -2,6 +2,7 @@
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{LeaderCause, Region};
+use bytes::Bytes;
 
 use super::{RegionMap, RegionView, ReportSource, ReportedRegion};
 
@@ -9,7 +10,7 @@ use super::{RegionMap, RegionView, ReportSource, ReportedRegion};
 const CHANGES_MAX: usize = 1 << 17;
 
 /// What has happened to a region.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegionMapChange {
     /// It has a leader of a new term.
     Elected {
@@ -20,7 +21,10 @@ pub enum RegionMapChange {
         cause: LeaderCause,
     },
     /// It has given keys to a new region.
-    Split,
+    Split {
+        /// The first of these keys.
+        at: Bytes,
+    },
     /// It has absorbed a neighbour.
     Merged,
     /// Its voters have changed.
@@ -55,7 +59,11 @@ fn of_range(known: &RegionView, news: &ReportedRegion) -> Option<RegionMapChange
     // If the other half of a split was reported first, the known range is cut already.
     let has_changed = known.reported.version() < news.version() && (known.cut || before != after);
     has_changed.then(|| {
-        if known.cut || before.contains_range(&after) { RegionMapChange::Split } else { RegionMapChange::Merged }
+        if known.cut || before.contains_range(&after) {
+            RegionMapChange::Split { at: after.end.clone() }
+        } else {
+            RegionMapChange::Merged
+        }
     })
 }
 
@@ -117,8 +125,8 @@ mod tests {
         let moved = RegionMapChange::Moved { from: Some(StoreId(1)), to: Some(StoreId(3)) };
         assert_eq!(report(news(1, ["a", "z"], (1, 4, 2), &[2, 3])), [moved]);
         assert_eq!(report(news(2, ["m", "z"], (2, 4, 1), &[2, 3])), []);
-        assert_eq!(report(news(1, ["a", "m"], (2, 4, 2), &[2, 3])), [RegionMapChange::Split]);
+        assert_eq!(report(news(1, ["a", "m"], (2, 4, 2), &[2, 3])), [RegionMapChange::Split { at: "m".into() }]);
         assert_eq!(report(news(1, ["a", "z"], (4, 4, 2), &[2, 3])), [RegionMapChange::Merged]);
-        assert_eq!(report(news(1, ["a", "g"], (5, 4, 2), &[2, 3])), [RegionMapChange::Split]);
+        assert_eq!(report(news(1, ["a", "g"], (5, 4, 2), &[2, 3])), [RegionMapChange::Split { at: "g".into() }]);
     }
 }

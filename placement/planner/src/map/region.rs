@@ -1,5 +1,7 @@
 //! A region in the map: its last report, and what is in progress.
 
+use std::collections::BTreeSet;
+
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::{Peer, RegionState, Route};
 
@@ -237,6 +239,11 @@ impl RegionView {
         self.all_peers_healthy() && self.peers().iter().all(|peer| !peer.learner)
     }
 
+    /// A learner that is not on one of the `learning` stores, which keep theirs until their server is promoted.
+    pub fn leftover_learner(&self, learning: &BTreeSet<StoreId>) -> Option<&Peer> {
+        self.peers().iter().find(|peer| peer.learner && !learning.contains(&StoreId(peer.store_id)))
+    }
+
     /// Whether an operator of this priority may start on it without replacing another one.
     pub fn is_free(&self, priority: PlanPriority, now_ms: u64) -> bool {
         let rests = self.backoff.remaining_ms(priority, now_ms).is_some();
@@ -273,7 +280,7 @@ impl RegionView {
     pub fn unhealthy_reason(&self, map: &RegionMap, replicas: usize) -> Option<String> {
         let (id, voters) = (self.id(), self.voters().count());
         let ill = self.peers().iter().find(|peer| !self.is_peer_healthy(map, peer)).map(|peer| {
-            let (what, store) = (if peer.learner { "learner" } else { "replica" }, StoreId(peer.store_id));
+            let (what, store) = (if peer.learner { "learner" } else { "replica" }, map.title(StoreId(peer.store_id)));
             let how = match self.responds(map, peer) {
                 true => "has not caught up",
                 false => "does not respond",
@@ -282,7 +289,7 @@ impl RegionView {
         });
         ill.or_else(|| {
             let learner = self.peers().iter().find(|peer| peer.learner)?;
-            Some(format!("{id} has a leftover learner on {}", StoreId(learner.store_id)))
+            Some(format!("{id} has a leftover learner on {}", map.title(StoreId(learner.store_id))))
         })
         .or_else(|| (voters != replicas).then(|| format!("{id} has {voters} of {replicas} replicas")))
     }

@@ -1,13 +1,16 @@
 //! Stores in the map: what they report, where they are, and how close together that brings the replicas of a region.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::Region;
+use braid_proto::text::counted;
 
-use super::store::StoreView;
+use super::store::{StoreAvailability, StoreView};
 use super::{RegionMap, ReportedRegion};
+use crate::failure_domains;
 use crate::preference::StorePreference;
 use crate::store_condition::Slowness;
 
@@ -15,6 +18,28 @@ use crate::store_condition::Slowness;
 pub const LOCATION_LABELS_MAX: usize = 7;
 /// The lowest weight of a store. Anything below would drain it by mistake.
 pub const WEIGHT_MIN: f64 = 0.01;
+
+/// How many stores a message names.
+const NAMED_MAX: usize = 5;
+
+/// A location label that only some stores have.
+#[derive(Debug)]
+pub struct PartialLabel<'a> {
+    pub name: &'a str,
+    /// The stores without it.
+    pub lacking: Vec<&'a StoreView>,
+    /// Its position among the location labels.
+    level: usize,
+}
+
+impl fmt::Display for PartialLabel<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut names: Vec<String> = self.lacking.iter().take(NAMED_MAX).map(|store| store.title()).collect();
+        names.extend((self.lacking.len() > NAMED_MAX).then(|| "...".to_owned()));
+        let lack = counted(self.lacking.len(), "store lacks", "stores lack");
+        write!(f, "no replica moves for the label {} while {lack} it: {}", self.name, names.join(", "))
+    }
+}
 
 impl RegionMap {
     /// Creates an empty map. `location_labels` go from the widest place to the narrowest, for example zone, rack, host.
@@ -34,6 +59,16 @@ impl RegionMap {
 
     pub fn store(&self, id: StoreId) -> Option<&StoreView> {
         self.stores.get(&id).filter(|store| store.joined)
+    }
+
+    /// `name (s3)`, or only the id if the store is unknown.
+    pub fn title(&self, id: StoreId) -> String {
+        self.store(id).map_or_else(|| id.to_string(), StoreView::title)
+    }
+
+    /// `a (s3), b (s4)`.
+    pub fn titles(&self, ids: &[StoreId]) -> String {
+        ids.iter().map(|id| self.title(*id)).collect::<Vec<_>>().join(", ")
     }
 
     /// All stores that have joined, by id.
@@ -62,13 +97,22 @@ impl RegionMap {
 
     /// Adds a store, or updates its labels and weight.
     pub fn put_store(&mut self, id: StoreId, labels: BTreeMap<String, String>, weight: f64) {
-        let location = locate(&self.location_labels, &labels);
         let store = self.store_mut(id);
-        let moved = !store.joined || store.location != location;
-        (store.joined, store.labels, store.location) = (true, labels, location);
+        let is_relabelled = !store.joined || store.labels != labels;
+        (store.joined, store.labels) = (true, labels);
         store.weight = if weight.is_finite() { weight.max(WEIGHT_MIN) } else { 1.0 };
-        if moved {
+        if !is_relabelled {
+            return;
+        }
+        if self.distinguishing_labels() != self.distinguishing {
+            self.locate_all();
+            return;
+        }
+        let location = locate(&self.location_labels, &self.distinguishing, &self.stores[&id].labels);
+        let store = self.store_mut(id);
+        if store.location != location {
             // Rare: only when a store joins or its labels change.
+            store.location = location;
             let here: Vec<RegionId> = store.replicas.iter().copied().collect();
             here.into_iter().for_each(|region| self.change_region(region, |_| {}));
         }
@@ -96,9 +140,52 @@ impl RegionMap {
             return;
         }
         self.location_labels = location_labels;
-        self.stores.values_mut().for_each(|store| store.location = locate(&self.location_labels, &store.labels));
+        self.locate_all();
+    }
+
+    fn distinguishing_labels(&self) -> Vec<bool> {
+        let labels = || self.stores().map(|store| &store.labels);
+        self.location_labels.iter().map(|label| failure_domains::distinguishes(label, labels())).collect()
+    }
+
+    /// Updates the locations of all stores, and with them all regions.
+    fn locate_all(&mut self) {
+        self.distinguishing = self.distinguishing_labels();
+        for store in self.stores.values_mut() {
+            store.location = locate(&self.location_labels, &self.distinguishing, &store.labels);
+        }
         let regions: Vec<RegionId> = self.regions.keys().copied().collect();
         regions.into_iter().for_each(|region| self.change_region(region, |_| {}));
+    }
+
+    /// The widest location label that only some stores have. Stores on their way out do not count.
+    pub fn partial_label(&self) -> Option<PartialLabel<'_>> {
+        let stays = |store: &&StoreView| {
+            let is_gone = store.state == StoreAvailability::Removed || (!store.is_up() && store.replicas.is_empty());
+            !store.draining && !is_gone
+        };
+        self.location_labels.iter().enumerate().find_map(|(level, name)| {
+            let (labelled, lacking): (Vec<&StoreView>, Vec<_>) =
+                self.stores().filter(stays).partition(|store| store.labels.contains_key(name));
+            (!labelled.is_empty() && !lacking.is_empty()).then_some(PartialLabel { name, lacking, level })
+        })
+    }
+
+    /// The bits of a crowding for which replicas are moved: those of the labels that are wider than a partial one. Labels arrive one store
+    /// at a time, and the first stores to get one would otherwise get a replica of every region.
+    pub fn crowding_mask(&self) -> u64 {
+        self.partial_label().map_or(u64::MAX, |partial| !(u64::MAX >> (8 * partial.level)))
+    }
+
+    /// The lowest crowding that the stores in service allow for this many replicas.
+    pub fn crowding_min(&self, replicas: usize) -> u64 {
+        let open: Vec<StoreId> = self.in_service().map(|store| store.id).collect();
+        let mut chosen: Vec<StoreId> = Vec::new();
+        while chosen.len() < replicas.min(open.len()) {
+            let left = open.iter().filter(|id| !chosen.contains(id));
+            chosen.extend(left.min_by_key(|id| self.crowding_added(&chosen, **id)));
+        }
+        self.crowding(&chosen)
     }
 
     /// Records which stores have gained or lost a replica, when a region has changed from `before` to `after`.
@@ -117,7 +204,8 @@ impl RegionMap {
     }
 
     /// How close together stores are: one byte for each location label, widest place first, with the number of pairs of stores that share
-    /// this place. Lower is better. Stores without a label count as sharing the place, because nothing else is known.
+    /// this place. Lower is better. Stores without a label count as sharing the place, because nothing else is known. While a label has only
+    /// one value, they share it with all others too.
     pub fn crowding(&self, stores: &[StoreId]) -> u64 {
         let locations: Vec<&[u64]> = stores.iter().map(|id| self.location(*id)).collect();
         let mut sum = 0;
@@ -141,11 +229,11 @@ impl RegionMap {
     }
 }
 
-fn locate(location_labels: &[String], labels: &BTreeMap<String, String>) -> Vec<u64> {
+fn locate(location_labels: &[String], distinguishing: &[bool], labels: &BTreeMap<String, String>) -> Vec<u64> {
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     let mut path: Vec<&str> = Vec::new();
-    let places = location_labels.iter().map(|label| {
-        path.push(labels.get(label).map_or("", String::as_str));
+    let places = location_labels.iter().zip(distinguishing).map(|(label, counts)| {
+        path.push(labels.get(label).filter(|_| *counts).map_or("", String::as_str));
         hasher.hash_one(&path)
     });
     places.collect()

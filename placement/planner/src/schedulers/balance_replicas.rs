@@ -36,7 +36,12 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     };
     let mean = select_store::mean_fill(map);
     let (tolerated, apart) = (config.balance_tolerance * mean, full.bytes_score() - empty.bytes_score());
-    let differ = differ("bytes", full.id, empty.id, apart, mean, config.balance_tolerance);
+    // Sums count a minimum for each region. Figures from nothing but that would describe bytes that do not exist.
+    let by_count = is_nearly_empty(full);
+    let differ = match by_count {
+        true => differ_by_count(full, empty),
+        false => differ("bytes", full, empty, apart, mean, config.balance_tolerance),
+    };
     if apart <= tolerated {
         return SchedulerProposal::nothing(differ);
     }
@@ -50,6 +55,14 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     match found.or_else(|| temporary_obstacle(pass, &stores, tolerated).map(Err)) {
         Some(Ok(plan)) => SchedulerProposal::one(plan),
         Some(Err(why)) => SchedulerProposal::waits(format!("{differ}; waiting: {why}")),
+        None if empty.replicas.is_empty() && (1..stores.len()).contains(&(map.regions().len() * config.replicas)) => {
+            let regions = counted(map.regions().len(), "region", "regions");
+            SchedulerProposal::stays(format!(
+                "the cluster has only {regions}: {} gets data after a split",
+                empty.title()
+            ))
+        }
+        None if by_count && full.planned.replicas <= empty.planned.replicas + 1 => SchedulerProposal::nothing(differ),
         None if map.copysets().exist() => {
             SchedulerProposal::stays(format!("{differ}, and no move allowed by labels, space and teams helps"))
         }
@@ -88,10 +101,13 @@ fn plan<'a>(
     })?;
     if leads(region) && !passes_leader && pass.config.replicas > 1 && !source.replicas.is_disjoint(&map.index().moving)
     {
-        return Some(Err(format!("{} keeps its leaders until its other moves have ended", source.id)));
+        return Some(Err(format!("{} keeps its leaders until its other moves have ended", source.title())));
     }
     let percent = (source.bytes_score() - target.bytes_score()) / select_store::mean_fill(map) * 100.0;
-    let why = format!("{} is {percent:.0} % fuller than {}", source.id, target.id);
+    let why = match is_nearly_empty(source) {
+        true => differ_by_count(source, target),
+        false => format!("{} is {percent:.0} % fuller than {}", source.title(), target.title()),
+    };
     Some(ReplicaMove::new(pass, region, region.voters_after(source.id, target.id))?.plan(pass, why))
 }
 
@@ -117,7 +133,7 @@ fn why_no_move(pass: &SchedulerPass, full: &StoreView, empty: &StoreView) -> Str
     let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
     for region in pass.sample(&full.replicas).take(CHECKED_MAX) {
         let reason = match move_obstacle(pass, region, full, empty) {
-            Some(MoveObstacle::HasPeer) => format!("with a replica on {} already", empty.id),
+            Some(MoveObstacle::HasPeer) => format!("with a replica on {} already", empty.title()),
             Some(MoveObstacle::Large) if region.reported.bytes < REGION_BYTES_MIN => {
                 "nearly empty and balanced by count".to_owned()
             }
@@ -130,7 +146,7 @@ fn why_no_move(pass: &SchedulerPass, full: &StoreView, empty: &StoreView) -> Str
     }
     let all: usize = reasons.values().sum();
     let reasons: Vec<String> = reasons.into_iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-    format!("of {} examined on {}, {}", counted(all, "region", "regions"), full.id, reasons.join(", "))
+    format!("of {} examined on {}, {}", counted(all, "region", "regions"), full.title(), reasons.join(", "))
 }
 
 /// Why a region cannot move from one store to another, whatever state the region is in.
@@ -169,10 +185,22 @@ fn move_obstacle(
     select_store::accepts_for_balance(target, region.reported.bytes, pass.config).err().map(MoveObstacle::Rejected)
 }
 
+/// Whether a store's regions hold less than half of what they count for.
+fn is_nearly_empty(store: &StoreView) -> bool {
+    store.held.reported_bytes < store.held.bytes / 2
+}
+
+fn differ_by_count(more: &StoreView, less: &StoreView) -> String {
+    let replicas = counted(more.planned.replicas, "replica", "replicas");
+    let (more, less, others) = (more.title(), less.title(), less.planned.replicas);
+    format!("regions are nearly empty, and balanced by count: {more} has {replicas}, and {less} has {others}")
+}
+
 /// Describes how far apart two stores are.
-pub(crate) fn differ(what: &str, more: StoreId, less: StoreId, apart: f64, mean: f64, tolerance: f64) -> String {
+pub(crate) fn differ(what: &str, more: &StoreView, less: &StoreView, apart: f64, mean: f64, tolerance: f64) -> String {
     let (percent, tolerance_percent) = (if mean > 0.0 { apart / mean * 100.0 } else { 0.0 }, tolerance * 100.0);
     let compared = if percent <= tolerance_percent { "less" } else { "more" };
+    let (more, less) = (more.title(), less.title());
     format!(
         "{more} and {less} differ by {percent:.1} % in {what}, {compared} than the {tolerance_percent:.0} % tolerance"
     )

@@ -33,6 +33,10 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
         };
     }
     let outside = format!("regions outside teams: {}", copysets.strays().len());
+    // Teams follow the labels, and would gather on the first stores that have one.
+    if let Some(partial) = map.partial_label() {
+        return SchedulerProposal::stays(format!("{outside}; {partial}"));
+    }
     if map.index().moving.len() >= map.in_service().count().min(pass.config.operators_max).div_ceil(OPERATOR_PARTS) {
         return SchedulerProposal::waits(format!("{outside}; they move a few at a time, after other moves"));
     }
@@ -41,7 +45,8 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let shifts =
         strays.filter(|region| !load::owns(map, pass.config, region)).filter_map(|region| nearest(pass, region, price));
     let plans = shifts.map(|shift| {
-        let busy = || shift.to.iter().find(|to| to.receiving > 0).map(|to| format!("{} is receiving a replica", to.id));
+        let busy =
+            || shift.to.iter().find(|to| to.receiving > 0).map(|to| format!("{} is receiving a replica", to.title()));
         let held = pass
             .blocked_reason(shift.region)
             .or_else(|| shift.region.unhealthy_reason(map, pass.config.replicas))

@@ -14,15 +14,14 @@ use crate::schedulers::evict_leaders;
 use crate::select_store;
 
 pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
-    let is_drained = |store: &&StoreView| store.draining && !pass.config.learning.contains(&store.id);
-    let draining: Vec<&StoreView> = pass.map.stores().filter(is_drained).collect();
+    let draining: Vec<&StoreView> = pass.map.stores().filter(|store| pass.config.is_drained(store)).collect();
     if draining.is_empty() {
         return SchedulerProposal::nothing("no store is being drained");
     }
     let mut found = PlanCollector::default();
     for store in &draining {
         // If no other voter can lead, the leader leaves together with the replica.
-        let (why, enough) = (format!("{} is being drained of leaders", store.id), pass.config.plans_per_round);
+        let (why, enough) = (format!("{} is being drained of leaders", store.title()), pass.config.plans_per_round);
         if evict_leaders::leaders(pass, store, &why, enough, &mut found) || move_replicas(pass, store, &mut found) {
             break;
         }
@@ -66,9 +65,9 @@ fn move_replicas(pass: &SchedulerPass, store: &StoreView, found: &mut PlanCollec
                 };
                 select_store::check_place(pass.map, pass.config, region, &staying, to, may_return)?;
             }
-            let plan =
-                OperatorPlan::replace(region, store.id, to, None).ok_or_else(|| format!("{id} is already on {to}"))?;
-            pass.ready(plan, format!("{} is being drained", store.id))
+            let plan = OperatorPlan::replace(region, store.id, to, None)
+                .ok_or_else(|| format!("{id} is already on {}", pass.map.title(to)))?;
+            pass.ready(plan, format!("{} is being drained", store.title()))
         });
         if found.push(plan, pass.config.plans_per_round) {
             return true;

@@ -42,7 +42,7 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let (later, first) = stores.split_at(pass.seed() as usize % stores.len());
     for (store, why) in first.iter().chain(later).filter(|(store, _)| !store.leaders.is_empty()).take(SOURCES_MAX) {
         // One at a time, so that the next choice takes this transfer into account.
-        if leaders(pass, store, &format!("{} {why}", store.id), 1, &mut found) {
+        if leaders(pass, store, &format!("{} {why}", store.title()), 1, &mut found) {
             break;
         }
     }

@@ -71,7 +71,7 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
         return SchedulerProposal::nothing(why);
     }
     let (what, apart) = (if by_work { "load" } else { "leaders" }, cost.level(most) - cost.level(least));
-    let differ = differ(what, most.id, least.id, apart, cost.mean, cost.tolerance);
+    let differ = differ(what, most, least, apart, cost.mean, cost.tolerance);
     let mut search = LoadMoveSearch { pass: *pass, cost, best: None, next: None, waits: None };
     let found = match by_work {
         true => split::too_large(pass).or_else(|| search.run(&stores)).or_else(|| split::to_even(pass, cost, &stores)),
@@ -88,7 +88,7 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
         (None, None) if stores.iter().any(|to| cost.evens_leaders(most, to)) => SchedulerProposal::stays(format!(
             "{differ}, and no transfer helps: every region led by {} either has no eligible replica on a store with significantly fewer \
              leaders, or is left to the hot scheduler",
-            most.id
+            most.title()
         )),
         (None, None) => {
             SchedulerProposal::nothing(format!("{differ}, but a leader transfer would not improve the balance"))
@@ -97,7 +97,7 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
 }
 
 fn why_work_stays(pass: &SchedulerPass, most: &StoreView, differ: &str) -> SchedulerProposal {
-    let usage = format!("{} uses {:.0} % of its CPU or disk", most.id, most.utilisation.usage);
+    let usage = format!("{} uses {:.0} % of its CPU or disk", most.title(), most.utilisation.usage);
     if pass.map.is_wide(pass.config.replicas) && most.utilisation.is_rising(pass.now_ms) {
         return SchedulerProposal::waits(format!("{differ}; {usage}, and will be offloaded if this persists"));
     }
@@ -230,14 +230,27 @@ fn is_allowed(pass: &SchedulerPass, one: &LoadMove) -> bool {
 /// Whether a move can wait only for other moves or for measurements, and not for the end of a fault.
 fn is_soon(pass: &SchedulerPass, one: &LoadMove) -> bool {
     let region = one.region;
-    let is_well = || pass.is_free(region) && region.is_healthy() && region.can_send(pass.map, region.reported.bytes);
+    let is_healthy = || region.is_healthy() || ignores_learners(pass, one);
+    let is_well = || pass.is_free(region) && is_healthy() && region.can_send(pass.map, region.reported.bytes);
     one.to.is_fresh() && (region.goal.is_some() || is_well())
+}
+
+/// Whether a move only transfers a leader, all peers are healthy, and any learners are on servers that await their promotion. That may take
+/// days.
+fn ignores_learners(pass: &SchedulerPass, one: &LoadMove) -> bool {
+    let region = one.region;
+    one.giver.is_none()
+        && region.leftover_learner(&pass.config.learning).is_none()
+        && region.all_peers_healthy()
+        && region.peers().iter().all(|peer| region.is_peer_healthy(pass.map, peer))
 }
 
 /// The plan of a move, or why it cannot start now.
 fn plan(pass: &SchedulerPass, one: &LoadMove, reason: GainRule, relieves: bool) -> Result<OperatorPlan, String> {
     let LoadMove { region, to, giver, .. } = *one;
-    let waits = pass.blocked_reason(region).or_else(|| region.unhealthy_reason(pass.map, region.voters().count()));
+    let unhealthy =
+        || region.unhealthy_reason(pass.map, region.voters().count()).filter(|_| !ignores_learners(pass, one));
+    let waits = pass.blocked_reason(region).or_else(unhealthy);
     let waits =
         waits.or_else(|| (!to.is_fresh()).then(|| select_store::unresponsive_reason(to))).or_else(|| match reason {
             GainRule::Work => {
@@ -257,7 +270,7 @@ fn sender_is_busy(pass: &SchedulerPass, one: &LoadMove) -> Option<String> {
     sender
         .utilisation
         .is_strained(pass.now_ms)
-        .then(|| format!("{} is near its limit, and is sending a replica", sender.id))
+        .then(|| format!("{} is near its limit, and is sending a replica", sender.title()))
 }
 
 /// Why no leader goes to `to` yet: while replicas move, new stores have yet to get those that they will lead. An old store would only have
@@ -265,5 +278,5 @@ fn sender_is_busy(pass: &SchedulerPass, one: &LoadMove) -> Option<String> {
 pub(crate) fn new_stores_first(pass: &SchedulerPass, to: &StoreView) -> Option<String> {
     pass.map.stores().find(|store| store.planned.replicas < store.held.replicas)?;
     let is_new = |store: &&StoreView| store.leaders.is_empty() && 2 * store.replicas.len() < to.replicas.len();
-    pass.map.leading().find(is_new).map(|new| format!("replicas are moving, and {} gets leaders first", new.id))
+    pass.map.leading().find(is_new).map(|new| format!("replicas are moving, and {} gets leaders first", new.title()))
 }

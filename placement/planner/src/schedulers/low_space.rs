@@ -108,7 +108,7 @@ fn relieve(pass: &SchedulerPass, source: &StoreView) -> SchedulerProposal {
             .into_iter()
             .take(TRIED_MAX)
             .filter_map(move |to| OperatorPlan::replace(region, source.id, to.id, None));
-        plans.map(move |plan| ready(pass, region, plan, format!("{} is short of space", source.id)))
+        plans.map(move |plan| ready(pass, region, plan, format!("{} is short of space", source.title())))
     });
     match first_ready(moves).or_else(|| split(&targets, &regions)) {
         Some(Ok(plan)) => SchedulerProposal::one(plan),
@@ -130,7 +130,7 @@ fn split(targets: &SpaceTargets, regions: &[&RegionView]) -> PlanCandidate {
     if pass.now_ms < region.range_since_ms + pass.config.load_settle_ms {
         return Some(Err(format!("{} is still being measured", region.id())));
     }
-    let why = format!("{} is short of space, and the region is too large to move", targets.source.id);
+    let why = format!("{} is short of space, and the region is too large to move", targets.source.title());
     Some(ready(pass, region, OperatorPlan::split(region, SplitAt::Size), why))
 }
 

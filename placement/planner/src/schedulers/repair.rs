@@ -9,7 +9,7 @@
 //!
 //! Copies are not wasted: a learner is the first choice for a missing replica, and the finished copy of a failed move is kept.
 //!
-//! The store of a server that is about to be promoted gets a learner of every region, so that no majority depends on it before.
+//! The store of a server that awaits its promotion gets a learner of every region, so that no majority depends on it before.
 
 use std::collections::BTreeSet;
 
@@ -206,7 +206,10 @@ fn plan(pass: &SchedulerPass, region: &RegionView) -> Result<(OperatorPlan, Stri
     }
     let gained = staying.len() > kept;
     if let Some(store) = next_learner(pass, region).filter(|_| !gained && !has_stray_learner(pass, region)) {
-        return Ok((OperatorPlan::add_learner(region, store), format!("the server of {store} is a learner")));
+        return Ok((
+            OperatorPlan::add_learner(region, store),
+            format!("the server of {} is a learner", map.title(store)),
+        ));
     }
     if let Some(why) = none.filter(|_| !gained) {
         // Learners that will not be promoted are removed all the same.
@@ -250,7 +253,11 @@ fn shrink(
     let drops_healthy = region.stores().any(|id| !stores.contains(&id) && is_useful(id));
     // Within `LAGS_MS` it has caught up, or is the one to go.
     match stores.iter().find(|id| drops_healthy && !is_healthy(pass, region, **id)) {
-        Some(id) => Err(format!("{} keeps its extra voter until the peer on {id} has caught up", region.id())),
+        Some(id) => Err(format!(
+            "{} keeps its extra voter until the peer on {} has caught up",
+            region.id(),
+            pass.map.title(*id)
+        )),
         None => towards(region, &stores, format!("more than {replicas} replicas")),
     }
 }
@@ -329,10 +336,11 @@ fn target(pass: &SchedulerPass, region: &RegionView, staying: &[StoreId]) -> Res
 /// Why the replica on a store is rebuilt elsewhere.
 fn given_up(pass: &SchedulerPass, id: StoreId) -> String {
     let removed = pass.map.store(id).is_none_or(|store| store.state == StoreAvailability::Removed);
+    let store = pass.map.title(id);
     match pass.config.namesakes.replaced.get(&id) {
-        _ if removed => format!("{id} has been removed"),
-        Some(other) => format!("{id} is unresponsive, and {other} has the same name"),
-        None => format!("the replica on {id} has been unresponsive for too long"),
+        _ if removed => format!("{store} has been removed"),
+        Some(other) => format!("{store} is unresponsive, and {other} has the same name"),
+        None => format!("the replica on {store} has been unresponsive for too long"),
     }
 }
 

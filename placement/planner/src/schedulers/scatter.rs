@@ -219,10 +219,10 @@ fn describe(map: &RegionMap, config: &PlannerConfig, wished: &[RegionId], moving
 /// Describes where a region is, and why no other place is better.
 fn placed(map: &RegionMap, id: RegionId) -> String {
     let Some(region) = map.region(id) else { return "because it has not been reported".to_owned() };
-    let stores = crate::step::listed(&region.voter_stores());
+    let stores = map.titles(&region.voter_stores());
     format!(
         "on {stores}, led by {}: a single region is spread only by its replicas, and no other stores would isolate them better",
-        region.leader_store()
+        map.title(region.leader_store())
     )
 }
 

@@ -132,3 +132,45 @@ fn the_drain_of_a_dead_store_does_not_wait_for_a_full_one() {
     (0..60).for_each(|_| sim.tick());
     assert_eq!(held(&sim), [0, 0, REGIONS]);
 }
+
+/// A balanced cluster without labels, and four regions for each store.
+fn unlabelled(stores: u64) -> Sim {
+    let mut sim = Sim::new(config(), 1);
+    sim.add_stores(1..=stores);
+    let place = |at: usize| (0..3).map(|replica| (at as u64 + replica) % stores + 1).collect();
+    sim.add_regions(4 * stores as usize, |_, at| (place(at), 8 << 20, ReportedLoad::default()));
+    sim.run_to_rest(2_000);
+    sim
+}
+
+#[test]
+fn a_label_moves_nothing_until_every_store_has_it() {
+    // The larger cluster has teams.
+    for stores in [6, 15] {
+        let mut sim = unlabelled(stores);
+        let copies = sim.counts.copies;
+        for id in 1..=stores {
+            assert_eq!(sim.counts.copies, copies, "{id} of {stores} is not labelled yet");
+            sim.add_store(id, labels(&[("zone", ((id - 1) * 3 / stores).to_string())]), 1.0);
+            sim.run_to_rest(2_000);
+        }
+        assert!(sim.planner.map().regions().all(|region| region.crowding == 0));
+    }
+}
+
+#[test]
+fn the_only_store_with_a_label_is_not_preferred() {
+    let mut sim = unlabelled(6);
+    sim.add_store(4, labels(&[("zone", "b".to_owned())]), 1.0);
+    drain(&mut sim, 1);
+    sim.run_to_rest(500);
+    assert!(held(&sim).iter().all(|replicas| (14..=15).contains(replicas)), "{:?}", held(&sim));
+}
+
+#[test]
+fn a_partial_label_does_not_hold_up_moves_for_a_wider_one() {
+    let mut sim = cluster(SchedulerKind::Labels, &[1, 3, 4]);
+    sim.add_store(1, labels(&[("zone", "a".to_owned()), ("rack", "7".to_owned())]), 1.0);
+    sim.run_to_rest(100);
+    assert!(sim.planner.map().regions().all(|region| region.crowding == 0));
+}

@@ -57,13 +57,29 @@ fn balancing_waits_for_a_restarted_store_but_a_drain_does_not() {
 fn empty_regions_report_no_bytes_and_are_not_too_large() {
     let sim = lopsided(2, 1, 0);
     assert_eq!(sim.planner.map().store(StoreId(1)).unwrap().held.reported_bytes, 0);
-    stays(&proposal(&sim, SchedulerKind::Replicas), "1 nearly empty and balanced by count");
+    stays(&proposal(&sim, SchedulerKind::Replicas), "the cluster has only 1 region: s2 gets data after a split");
+
+    let mut sim = lopsided(2, 3, 0);
+    sim.planner.map_mut().store_mut(StoreId(2)).name = "disk2".to_owned();
+    let by_count = "regions are nearly empty, and balanced by count: s1 has";
+    assert_eq!(
+        proposal(&sim, SchedulerKind::Replicas).plans[0].why,
+        format!("{by_count} 3 replicas, and disk2 (s2) has 0")
+    );
+    sim.run_to_rest(100);
+    let rest = proposal(&sim, SchedulerKind::Replicas);
+    assert_eq!(rest, SchedulerProposal::nothing(format!("{by_count} 2 replicas, and disk2 (s2) has 1")));
 }
 
 #[test]
 fn schedule_says_which_bytes_nothing_can_move() {
+    let mut uneven = lopsided(2, 0, 0);
+    uneven.add_regions(2, |_, at| (vec![at as u64 + 1], [90, 20][at] * MIB, ReportedLoad::default()));
+    stays(
+        &proposal(&uneven, SchedulerKind::Replicas),
+        "of 1 region examined on s1, 1 too large to reduce the difference",
+    );
     let sim = lopsided(2, 1, 90);
-    stays(&proposal(&sim, SchedulerKind::Replicas), "of 1 region examined on s1, 1 too large to reduce the difference");
     let leaders = proposal(&sim, SchedulerKind::Leaders);
     assert!(
         !leaders.has_work()
@@ -151,8 +167,7 @@ fn schedule_says_which_labels_and_which_space_are_missing() {
         "{labels:?}"
     );
     let sim = three(6, &["a", "b", ""]);
-    let message = proposal(&sim, SchedulerKind::Labels).message;
-    assert!(message.ends_with("; s3 without a label zone count as one location"), "{message}");
+    stays(&proposal(&sim, SchedulerKind::Labels), "no replica moves for the label zone while 1 store lacks it: s3");
     let mut sim = three(6, &["a", "a", "b", "c"]);
     assert!(!proposal(&sim, SchedulerKind::Labels).plans.is_empty());
     sim.planner.map_mut().set_space(StoreId(4), 100 * MIB, 5 * MIB);

@@ -326,3 +326,17 @@ fn schedule_gives_a_learning_store_every_region_and_no_vote_until_it_is_promoted
     sim.check_replicas(4);
     assert_eq!(sim.counts.copies, 200, "nothing is copied twice");
 }
+
+#[test]
+fn leaders_are_balanced_while_a_learner_awaits_its_promotion() {
+    let mut sim = Sim::new(PlannerConfig { learning: [StoreId(4)].into(), ..config() }, 1);
+    sim.add_stores(1..=4);
+    sim.planner.map_mut().store_mut(StoreId(4)).draining = true;
+    sim.add_regions(6, |_, _| (vec![1, 2, 3], 8 << 20, ReportedLoad::default()));
+    sim.planner.pause(SchedulerKind::Leaders);
+    sim.run_to_rest(100);
+    sim.planner.resume(SchedulerKind::Leaders);
+    sim.run_to_rest(100);
+    let held: Vec<_> = sim.planner.map().stores().map(|store| (store.replicas.len(), store.leaders.len())).collect();
+    assert_eq!(held, [(6, 2), (6, 2), (6, 2), (6, 0)]);
+}

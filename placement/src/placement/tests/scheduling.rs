@@ -131,6 +131,11 @@ impl World {
         stores.into_iter().find(|state| state.store.as_ref().is_some_and(|store| store.id == id)).expect("listed")
     }
 
+    /// `n3 (s3)`.
+    async fn title(&self, id: u64) -> String {
+        StoreId(id).with_name(&self.store(id).await.name)
+    }
+
     pub async fn set_store(&self, request: StoreSetRequest) -> String {
         self.admin().await.store_set(Request::new(request)).await.expect("answered").into_inner().failed
     }
@@ -212,6 +217,10 @@ async fn a_store_that_joins_gets_its_share_and_then_nothing_moves() {
     assert_eq!(world.health().await, "");
     let done = world.operators(true).await;
     assert!(done.iter().all(|one| one.state == "done" && one.at as usize == one.steps.len()), "{done:#?}");
+    let shared = Arc::clone(&world.group.leader().await.shared);
+    let has_event =
+        |words: &str| shared.event_log.events(0).iter().any(|event| event.text.contains(words)).then_some(());
+    world.until("an event names a scheduler", async |_| has_event(": transferred by the balance-")).await;
     let changes = world.group.stores.changes();
     for _ in 0..20 {
         world.beat_all().await;
@@ -249,6 +258,7 @@ async fn a_store_is_drained_and_tells_how_far_it_is_and_why_it_waits() {
     assert!(drain.replicas_at_start > 0 && drain.replicas_left == drain.replicas_at_start, "{drain:?}");
     assert!(drain.waits_for.contains("the drain scheduler is paused"), "{drain:?}");
     let health = world.health().await;
+    assert!(health.contains(&format!("`braid admin store drain s{store} --stop` cancels it")), "{health}");
     assert!(health.contains("the drain of n2 (s") && health.contains("schedulers are paused: repair"), "{health}");
     let balance = world.balance().await;
     assert!(!balance.balanced && balance.waits_for.iter().any(|why| why.contains("drain is paused")), "{balance:?}");
@@ -592,7 +602,8 @@ async fn a_merge_by_hand_takes_along_what_an_earlier_plan_left() {
     };
     world.until("placement has heard of the learner", heard).await;
     let why = world.plan(Wanted::Merge(back)).await.expect_err("a learner is in the way");
-    assert!(why.contains(&format!("r{} has a leftover learner on s{}", source.id, free(&source))), "{why}");
+    let store = world.title(free(&source)).await;
+    assert!(why.contains(&format!("r{} has a leftover learner on {store}", source.id)), "{why}");
     let operator = world.plan(Wanted::Merge(merge)).await.expect("begun");
     let ended = world.until_ended(operator.id).await;
     assert_eq!(ended.state, "done", "{ended:?}");
@@ -682,7 +693,9 @@ async fn what_nothing_can_move_is_named_and_not_waited_for() {
     let balance = world.until_balanced().await;
     assert_eq!((balance.bytes_to_move, &balance.waits_for[..]), (0, &[][..]), "{balance:?}");
     let named = balance.stays.iter().any(|line| {
-        line.starts_with("balance-replicas: ") && line.contains(&format!("12 with a replica on s{heavy} already"))
+        line.starts_with("balance-replicas: ")
+            && line.contains("12 with a replica on n")
+            && line.contains(&format!("(s{heavy}) already"))
     });
     assert!(named, "{balance:?}");
     world.group.stop_all().await;
@@ -729,7 +742,7 @@ async fn scattering_one_region_says_why_nothing_is_to_be_moved() {
     let request = ScatterRequest { region_ids: vec![region.id], ..Default::default() };
     let answer = world.admin().await.scatter(Request::new(request)).await.expect("answered").into_inner();
     assert_eq!((answer.failed.as_str(), answer.regions), ("", 0));
-    assert!(answer.said.starts_with(&format!("r{} stays where it is, on s", region.id)), "{}", answer.said);
+    assert!(answer.said.starts_with(&format!("r{} stays where it is, on n", region.id)), "{}", answer.said);
     world.group.stop_all().await;
 }
 
@@ -746,7 +759,7 @@ async fn a_store_that_has_just_died_is_given_nothing_though_it_counts_as_up() {
     let wanted =
         Wanted::MovePeer(MovePeer { region_id: region.id, from_store: region.peers[1].store_id, to_store: dead });
     let refused = world.plan_without_reports(wanted).await.expect_err("refused");
-    assert!(refused.starts_with(&format!("s{dead} has sent no heartbeat for 2 s")), "{refused}");
+    assert!(refused.starts_with(&format!("{} has sent no heartbeat for 2 s", world.title(dead).await)), "{refused}");
     world.group.stop_all().await;
 }
 

@@ -9,7 +9,7 @@ use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, EpochMismatch, HashResponse,
-    MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Refusal, Region, RegionEpoch, RegionReport,
+    LeaderCause, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Refusal, Region, RegionEpoch, RegionReport,
     RegionRequest, RegionResponse, SplitRegionRequest, SplitRegionResponse, Store, StoreHeartbeatRequest, StoreStats,
     TransferLeaderRequest, TransferLeaderResponse, region_response,
 };
@@ -131,6 +131,7 @@ impl FakeStores {
                 down_peers: silent.map(|peer| peer.id).collect(),
                 region: Some(led.region.clone()),
                 term: led.term,
+                leader_cause: LeaderCause::Ordered.into(),
                 approximate_bytes: REGION_BYTES,
                 approximate_keys: 1_000,
                 catching_up,

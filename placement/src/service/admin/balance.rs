@@ -64,7 +64,7 @@ pub fn balance(dispatch: &OperatorDispatcher, defaults_paused: &[String]) -> Bal
         moves |= !planner.is_paused(kind) && !proposal.plans.is_empty();
     }
     waits_for.extend(under_way(dispatch));
-    let draining = map.stores().filter(|store| store.draining && !store.replicas.is_empty()).count();
+    let draining = map.stores().filter(|store| config.is_drained(store) && !store.replicas.is_empty()).count();
     let replicas_to_repair = replicas_to_repair(dispatch, now_ms);
     let count = operators.active().len();
     // If a scheduler does not propose anything, there is nothing to move for it.
@@ -117,7 +117,7 @@ fn copies_left(planner: &Planner, bytes_to_move: u64, now_ms: u64) -> (u64, u64)
         (total(|store| store.held.bytes) / total(|store| store.held.replicas).max(1)).max(REGION_BYTES_MIN);
     let wanted = (map.regions().len() * config.replicas) as u64;
     let lacking = wanted.saturating_sub(total(|store| store.planned.replicas));
-    let leaving = map.stores().filter(|store| store.draining || config.should_replace_store(store, now_ms));
+    let leaving = map.stores().filter(|store| config.is_drained(store) || config.should_replace_store(store, now_ms));
     let (copies, bytes) = leaving.fold((lacking, lacking * mean_bytes), |(copies, bytes), store| {
         (copies + store.planned.replicas, bytes + store.planned.bytes)
     });
@@ -151,8 +151,8 @@ fn beyond(dispatch: &OperatorDispatcher, of: Amount, tolerance: f64) -> u64 {
     map.in_service().map(of).map(|(amount, weight)| (amount as f64 - most * weight).max(0.0) as u64).sum()
 }
 
-/// The number of missing and surplus voters, of replicas on stores that are given up, and of regions with learners that no operator
-/// promotes.
+/// The number of missing and surplus voters, of replicas on stores that are given up, and of regions with leftover learners that no
+/// operator promotes.
 fn replicas_to_repair(dispatch: &OperatorDispatcher, now_ms: u64) -> usize {
     let planner = dispatch.planner();
     let (map, config) = (planner.map(), planner.config());
@@ -161,6 +161,6 @@ fn replicas_to_repair(dispatch: &OperatorDispatcher, now_ms: u64) -> usize {
     let lost = map.stores().filter(|store| config.should_replace_store(store, now_ms));
     let lost: usize = lost.map(|store| store.replicas.len()).sum();
     let unwell = map.index().unhealthy.iter().filter_map(|id| map.region(*id));
-    let learners = unwell.filter(|region| region.goal.is_none() && region.peers().iter().any(|peer| peer.learner));
+    let learners = unwell.filter(|region| region.goal.is_none() && region.leftover_learner(&config.learning).is_some());
     off.saturating_sub(planner.operators().with_extra_voters(map, config.replicas)) + lost + learners.count()
 }

@@ -142,7 +142,8 @@ fn begin_drain(shared: &PlacementContext, term: Term, id: StoreId) -> Result<Sto
     let held = store.map_or((0, 0), |store| (store.replicas.len() as u64, store.leaders.len() as u64));
     if others < replicas && held.0 > 0 {
         return Err(format!(
-            "without {id} there are {others} stores for {replicas} replicas of each region: add a store first"
+            "without {} there are {others} stores for {replicas} replicas of each region: add a store first",
+            map.title(id)
         ));
     }
     Ok(StoredDrain { since_ms: leader_cache.dispatch.now_ms(), replicas: held.0, leaders: held.1 })

@@ -80,7 +80,9 @@ pub fn regions_named(ids: impl ExactSizeIterator<Item: ToString>) -> String {
 /// if the store is empty.
 pub fn drain_waits(dispatch: &OperatorDispatcher, store: StoreId) -> String {
     let (planner, now_ms) = (dispatch.planner(), dispatch.now_ms());
-    let Some(map) = planner.map().store(store).filter(|store| store.draining) else { return String::new() };
+    let Some(map) = planner.map().store(store).filter(|store| planner.config().is_drained(store)) else {
+        return String::new();
+    };
     let leaves = |operator: &&Operator| {
         planner.map().region(operator.plan.region).is_some_and(|region| region.reported.region.peer_on(store).is_some())
     };

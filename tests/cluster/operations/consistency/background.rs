@@ -86,10 +86,12 @@ async fn splits_moves_merges_and_compactions_under_load_are_events_and_no_differ
         .expect("the load starts");
     writer.acked_more(50, WAIT_TIMEOUT).await.expect("the load runs");
     // A scheduler may be at work on the same region, so orders are repeated.
-    let order_until = |kind: &str, order: &dyn Fn() -> String| {
+    let order_until = |kind: &str, words: &str, order: &dyn Fn() -> String| {
         wait_for(&format!("an event of the kind {kind}"), || {
             ask(&cluster, &order().split(' ').collect::<Vec<_>>());
-            events(&cluster, kind).pop()
+            events(&cluster, kind)
+                .into_iter()
+                .find(|event| event["text"].as_str().is_some_and(|text| text.contains(words)))
         })
     };
     // The last region, a store that follows in it, and one without a replica.
@@ -102,17 +104,16 @@ async fn splits_moves_merges_and_compactions_under_load_are_events_and_no_differ
         (region["id"].clone(), follower, ids().find(|store| !has(store)).unwrap_or(follower))
     };
 
-    order_until("split", &|| "region split --key ~".to_owned());
-    let handover = order_until("handover", &|| {
+    order_until("split", ", and its upper keys became r", &|| "region split --key ~".to_owned());
+    order_until("handover", "transferred on request", &|| {
         let (region, follower, _) = last();
         format!("region transfer-leader {region} --to s{follower}")
     });
-    assert!(handover["text"].as_str().is_some_and(|text| text.ends_with("transferred on request")), "{handover}");
-    order_until("move", &|| {
+    order_until("move", "", &|| {
         let (region, follower, free) = last();
         format!("region move-peer {region} --from s{follower} --to s{free} --wait --timeout 30")
     });
-    order_until("merge", &|| {
+    order_until("merge", "", &|| {
         format!("region merge {} --into {} --wait --timeout 30", last().0, region_of(&cluster, "}"))
     });
     etcdctl.put("mark", "1");

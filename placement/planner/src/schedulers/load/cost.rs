@@ -66,24 +66,24 @@ impl GainRule {
             Self::Gather => gathering_text(to),
             Self::Work => {
                 let ops = region.steady_load().ops;
-                format!("{ops} operations per second, and {} has more load than {}", from.id, to.id)
+                format!("{ops} operations per second, and {} has more load than {}", from.title(), to.title())
             }
             Self::Count => {
                 let led = counted(from.planned.leaders, "region", "regions");
-                format!("{} leads {led}, {} {}", from.id, to.id, to.planned.leaders)
+                format!("{} leads {led}, {} {}", from.title(), to.title(), to.planned.leaders)
             }
             Self::Near => format!(
                 "{} is in the same process as the placement leader, which writes and linearizable reads must contact",
-                to.id
+                to.title()
             ),
         }
     }
 }
 
 pub(super) fn gathering_text(at: &StoreView) -> String {
-    let (id, busy) = (at.id, at.pace.busy_percent);
+    let (store, busy) = (at.title(), at.pace.busy_percent);
     format!(
-        "leaders are colocated on {id} with the placement leader, which uses {busy} % of its CPU (setting gather-ops)"
+        "leaders are colocated on {store} with the placement leader, which uses {busy} % of its CPU (setting gather-ops)"
     )
 }
 

@@ -75,7 +75,7 @@ fn first<'a>(
         measuring(pass, region, region.range_since_ms.max(region.led_since_ms), relieves).map_or(Ok(()), Err)?;
         let state =
             if store.utilisation.is_strained(pass.now_ms) { "is near its limit" } else { "has more than its share" };
-        let why = format!("{} operations per second, and {} {state}", region.reported.load.ops, store.id);
+        let why = format!("{} operations per second, and {} {state}", region.reported.load.ops, store.title());
         pass.ready(OperatorPlan::split(region, SplitAt::Load), why)
     }))
 }

@@ -57,6 +57,7 @@ kinds! {
     Space = "space",
     RegionsFull = "regions_full",
     ZoneRisk = "zone_risk",
+    LabelMissing = "label_missing",
     WatchesDelayed = "watches_delayed",
     LargeDelete = "large_delete",
     LimitReached = "limit_reached",

@@ -28,7 +28,11 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
         let (name, id, now_ms) = (cluster_view.name(store.id), store.id, cluster_view.dispatch().now_ms());
         if !why.is_empty() && store.state != StoreAvailability::Removed {
             let advice = if store.is_up() { ", so keep it running" } else { "" };
-            found.warning(Kind::Drain, format!("the drain of {name} is waiting{advice}: {why}"));
+            let stop = match cluster_view.records.get(&id).is_some_and(|record| record.drain.is_some()) {
+                true => format!("; `braid admin store drain {id} --stop` cancels it"),
+                false => String::new(),
+            };
+            found.warning(Kind::Drain, format!("the drain of {name} is waiting{advice}: {why}{stop}"));
         } else if cluster_view.shared.record(id).is_some_and(|record| is_forgotten(store, &record, now_ms)) {
             found.warning(Kind::Drain, format!(
                 "{name} is up, but empty, because it was drained: use it again with `braid admin store drain {id} --stop`, \

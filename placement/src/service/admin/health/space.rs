@@ -21,6 +21,9 @@ const DELETE: &str = "delete keys and compact (`etcdctl del PREFIX --prefix -w j
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let (reserve, label) = (cluster_view.settings().config.space_reserve, zones::widest(cluster_view));
     let mut full = BTreeSet::new();
+    let mut drained =
+        cluster_view.records.iter().filter(|(_, record)| record.drain.is_some() && record.removed.is_none());
+    let drained = drained.find(|(id, _)| !cluster_view.is_unresponsive(**id)).map(|(id, _)| *id);
     for store in cluster_view.map().stores().filter(|store| store.state != StoreAvailability::Removed) {
         let Some(stats) = cluster_view.leader_cache.liveness.stats(store.id) else { continue };
         full.extend((stats.full() != Full::NotFull).then_some(store.id));
@@ -34,7 +37,16 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
         };
         let advice = match store.replicas.is_empty() {
             true => enlarge.to_owned(),
-            false => format!("add a store{}, {enlarge}, or {DELETE}", place.unwrap_or_default()),
+            false => {
+                let undrain = drained.filter(|id| *id != store.id);
+                let undrain = undrain
+                    .map(|id| format!("use {} again (`braid admin store drain {id} --stop`), ", cluster_view.name(id)));
+                format!(
+                    "{}add a store{}, {enlarge}, or {DELETE}",
+                    undrain.unwrap_or_default(),
+                    place.unwrap_or_default()
+                )
+            }
         };
         found.add(Kind::Space, rank, format!("{} {what}: {advice}", cluster_view.name(store.id)));
     }

@@ -1,4 +1,5 @@
-//! Regions that would stop if one zone were lost. In a cluster within one zone, the same for racks or hosts.
+//! Regions that would stop if one zone were lost. In a cluster within one zone, the same for racks or hosts. Also stores that
+//! lack a label which others have.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +7,15 @@ use braid_planner::failure_domains::{self, Labels};
 use braid_planner::{StoreAvailability, StoreView};
 use braid_proto::id::RegionId;
 
-use super::{ClusterView, HealthFindings, Kind};
+use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
 use crate::service::admin::texts::regions_named;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let map = cluster_view.map();
+    if let Some(partial) = map.partial_label() {
+        let text = format!("{partial}; run `braid admin store label STORE {}=NAME` for each", partial.name);
+        found.add(Kind::LabelMissing, FindingSeverity::Notice, text);
+    }
     let Some(label) = widest(cluster_view) else { return };
     let mut exposed: BTreeMap<&str, Vec<RegionId>> = BTreeMap::new();
     // While a replica is being replaced, both the old and the new one may be listed as voters.
@@ -44,8 +49,10 @@ pub fn widest<'a>(cluster_view: &'a ClusterView<'_>) -> Option<&'a String> {
 }
 
 fn advice(cluster_view: &ClusterView<'_>, label: &str) -> String {
-    let replicas = cluster_view.settings().config.replicas;
-    if failure_domains::can_spread(label, &labels(cluster_view.map().in_service()), replicas) {
+    let replicas = cluster_view.dispatch().planner().config().replicas;
+    if let Some(partial) = cluster_view.map().partial_label().filter(|partial| partial.name == label) {
+        partial.to_string()
+    } else if failure_domains::can_spread(label, &labels(cluster_view.map().in_service()), replicas) {
         format!("they move once another {label} has free space; see `braid admin rebalance`")
     } else {
         format!("add a store in a {label} that has none in service (`--labels {label}=NAME`)")
