@@ -111,17 +111,25 @@ impl OperatorDispatcher {
         }
     }
 
-    /// An unresponsive store that can be removed from the list: no region depends on it, and it has been unresponsive for so long that
-    /// neither its return nor the probation of the store that replaces it has to be waited for.
-    pub fn removable_store(&self, liveness: &LivenessTracker, now: Instant) -> Option<RemoveStore> {
+    /// Stores that have been unresponsive for so long that neither their return nor the probation of their replacement has to be waited
+    /// for, each with that replacement.
+    pub fn long_replaced_stores(
+        &self,
+        liveness: &LivenessTracker,
+        now: Instant,
+    ) -> impl Iterator<Item = (StoreId, StoreId)> {
         let config = self.planner.config();
         let silence_max = Duration::from_millis(config.store_down_ms_max.max(config.store_proven_ms_min));
-        let silent = |store: &StoreId| liveness.unresponsive_across_terms(*store, now) > silence_max;
-        let mut replaced = config.namesakes.replaced.iter();
-        let (old, new) = replaced.find(|(old, _)| silent(old) && !self.may_need(**old))?;
+        let replaced = config.namesakes.replaced.iter().map(|(old, new)| (*old, *new));
+        replaced.filter(move |(old, _)| liveness.unresponsive_across_terms(*old, now) > silence_max)
+    }
+
+    /// One of these that can be removed from the list, because no region depends on it.
+    pub fn removable_store(&self, liveness: &LivenessTracker, now: Instant) -> Option<RemoveStore> {
+        let (old, new) = self.long_replaced_stores(liveness, now).find(|(old, _)| !self.may_need(*old))?;
         let why = format!(
             "it had been unresponsive for {} s, {new} had its name, and no region depended on it any more",
-            liveness.unresponsive_across_terms(*old, now).as_secs()
+            liveness.unresponsive_across_terms(old, now).as_secs()
         );
         Some(RemoveStore { store_id: old.0, why })
     }

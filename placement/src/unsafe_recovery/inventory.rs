@@ -16,6 +16,12 @@ pub type StoreInventory = BTreeMap<RegionId, HeldReplica>;
 /// The replicas of the stores that are up.
 pub type ReplicaInventory<'a> = BTreeMap<StoreId, &'a StoreInventory>;
 
+/// Whether the region of any replica has a peer on `store`, as far as that replica knows.
+pub fn has_peer_on(inventory: &ReplicaInventory<'_>, store: StoreId) -> bool {
+    let mut regions = inventory.values().flat_map(|all| all.values()).filter_map(|held| held.region.as_ref());
+    regions.any(|region| region.peer_on(store).is_some())
+}
+
 /// Collects the census, for one term of placement's leader.
 #[derive(Debug, Default)]
 pub struct InventoryCollector {

@@ -7,7 +7,7 @@ use braid_proto::pb::{CensusPart, HeldReplica, Holdings, Peer, Recovery, Region,
 use tokio::time::Instant;
 
 use super::decision::{carried_out, chosen, empty, epoch_after, is_to_create, orders};
-use super::inventory::{InventoryCollector, ReplicaInventory, StoreInventory};
+use super::inventory::{InventoryCollector, ReplicaInventory, StoreInventory, has_peer_on};
 use super::plan::RecoveryPlan;
 
 mod histories;
@@ -175,4 +175,13 @@ fn a_list_counts_only_with_all_its_parts_and_while_its_process_runs() {
     assert_eq!([hear(1, 0, true), hear(1, 2, false)], [None, None]);
     assert_eq!([hear(1, 0, true), hear(1, 1, false), hear(1, 0, true)], [None, Some(2), Some(2)]);
     assert_eq!(hear(2, 1, false), None);
+}
+
+#[test]
+fn a_store_may_have_data_while_any_copy_lists_a_peer_on_it() {
+    let mut stores = Stores::default();
+    stores.hold(1, &region(&[1, 2, 4]), (5, 20));
+    assert!(!has_peer_on(&stores.census(), StoreId(3)));
+    stores.hold(2, &region(&[1, 2, 3]), (5, 10));
+    assert!(has_peer_on(&stores.census(), StoreId(3)));
 }

@@ -21,7 +21,7 @@ use super::{AdminFailure, not_committed};
 use crate::context::{LeaderCache, PlacementContext};
 use crate::event_log::event;
 use crate::unsafe_recovery::decision::{self, RecoveryStage};
-use crate::unsafe_recovery::inventory::ReplicaInventory;
+use crate::unsafe_recovery::inventory::{ReplicaInventory, has_peer_on};
 use crate::unsafe_recovery::plan::{RecoveryChoice, RecoveryPlan, SurvivingReplica};
 
 /// How long a request waits for the census before it is told to try again: one heartbeat asks for it, and the next one brings it.
@@ -256,8 +256,12 @@ fn unattended(
 ) -> Result<Option<Recovery>, AdminFailure> {
     let inventory = complete_inventory(shared, leader_cache)?;
     let absent = stores(shared).into_iter().filter(|store| !inventory.contains_key(store));
+    // Such a store would have been removed by now, but that needs a leader in every region. The census answers the same question.
+    let replaced = leader_cache.dispatch.long_replaced_stores(&leader_cache.liveness, Instant::now());
+    let obsolete: BTreeSet<StoreId> =
+        replaced.map(|(old, _)| old).filter(|old| !has_peer_on(&inventory, *old)).collect();
     let (removed, silent): (BTreeSet<StoreId>, BTreeSet<StoreId>) =
-        absent.partition(|store| is_removed(shared, *store));
+        absent.partition(|store| is_removed(shared, *store) || obsolete.contains(store));
     let carried_out = decision::carried_out(before, &inventory, |store| removed.contains(&store));
     if !before.copies.is_empty() && carried_out.is_none() {
         return Ok(None);

@@ -97,11 +97,32 @@ fn after_all_have_accepted_a_loss_the_newest_copy_wins_although_it_is_the_last_t
     }
     start(&mut cluster, &["store-1", "store-2"]);
     says(&cluster, &["health"], "after ACCEPT-LOSS: start all other stores");
+    says(&cluster, &["health"], "the recovery waits for store-3 (s");
     says(&cluster, &["recover", "--dry-run"], "unresponsive stores: store-3");
     start(&mut cluster, &["store-3"]);
     assert_eq!(value(&etcdctl, "z"), "new");
     wait_copies(&cluster, 3);
     succeeds(&cluster, &["region", "check"]);
+}
+
+#[test]
+fn a_replaced_store_delays_the_recovery_only_until_it_would_have_been_removed() {
+    let (mut cluster, etcdctl) = three();
+    let all = ["store-1", "store-2", "store-3"];
+    kill(&mut cluster, &["store-2"]);
+    fs::remove_dir_all(cluster.path("store-2")).expect("its directory is removed");
+    start(&mut cluster, &["store-2"]);
+    cluster.wait_stores(4);
+    wait_copies(&cluster, 3);
+    succeeds(&cluster, &["region", "check"]);
+    for store in all {
+        assert!(stop(cluster.process(store)).success());
+        fs::write(cluster.path(&format!("{store}/store/ACCEPT-LOSS")), "").expect("it can be written");
+    }
+    start(&mut cluster, &all);
+    says(&cluster, &["health"], ", which was replaced by store-2 (s");
+    cluster.admin(&["scheduler", "set", "store-down-seconds-max=10", "store-proven-seconds-min=1"]);
+    assert_eq!(value(&etcdctl, "z"), "old");
 }
 
 /// store-1 is behind, store-2 is damaged, and store-3 is given up.

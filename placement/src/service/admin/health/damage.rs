@@ -6,6 +6,7 @@ use braid_proto::pb::CopyRevision;
 use braid_proto::text::counted;
 
 use super::{ClusterView, HealthFindings, Kind};
+use crate::context::LeaderCache;
 use crate::service::admin::texts::listed;
 use crate::unsafe_recovery::decision::revision_of;
 
@@ -18,10 +19,11 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
             found.error(
                 Kind::StoreDamaged,
                 format!(
-                    "{} has {} after ACCEPT-LOSS: start all other stores, damaged ones with that file too; if this persists, `braid admin \
+                    "{} has {} after ACCEPT-LOSS: start all other stores, damaged ones with that file too{}; if this persists, `braid admin \
                      recover` shows the options",
                     cluster_view.name(store.id),
-                    counted(fenced, "pending replica", "pending replicas")
+                    counted(fenced, "pending replica", "pending replicas"),
+                    awaited(cluster_view)
                 ),
             );
         } else if damaged > 0 {
@@ -32,6 +34,32 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
             ));
         }
     }
+}
+
+/// Names the stores without which no replica is chosen, if there are any.
+fn awaited(cluster_view: &ClusterView<'_>) -> String {
+    let LeaderCache { liveness, inventory, .. } = cluster_view.leader_cache;
+    let replaced = &cluster_view.dispatch().planner().config().namesakes.replaced;
+    let present = cluster_view.records.iter().filter(|(_, record)| record.removed.is_none());
+    let awaited: Vec<String> = present
+        .filter_map(|(&id, _)| {
+            let is_damaged = liveness.stats(id).is_some_and(|stats| stats.damaged_replicas > 0);
+            let what = match replaced.get(&id) {
+                Some(new) => format!("was replaced by {}", cluster_view.name(*new)),
+                None if cluster_view.is_unresponsive(id) => "is unresponsive".to_owned(),
+                None if is_damaged && inventory.report(id).is_some_and(|report| report.fenced == 0) => {
+                    "lacks that file".to_owned()
+                }
+                None => return None,
+            };
+            let remedy = match cluster_view.is_long_unresponsive(id) {
+                true => format!(" (if its data is permanently lost, run `braid admin recover --lost id={}`)", id.0),
+                false => String::new(),
+            };
+            Some(format!("{}, which {what}{remedy}", cluster_view.name(id)))
+        })
+        .collect();
+    if awaited.is_empty() { String::new() } else { format!("; the recovery waits for {}", listed(awaited.iter())) }
 }
 
 /// Copies with writes that the cluster lacks. If no copy of its region was chosen, a copy is compared with the newest of all.
