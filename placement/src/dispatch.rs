@@ -127,6 +127,8 @@ pub struct OperatorDispatcher {
     kept: state::SchedulingRecord,
     /// How many replicas regions can have, if the members of the cluster have changed.
     copies: Option<usize>,
+    /// See [`member_list::surge_voters`].
+    surge_voters: usize,
     /// Whether every store that is up has reported all its regions.
     ready: bool,
     /// Since when some region has been unknown.
@@ -155,6 +157,7 @@ impl OperatorDispatcher {
             settings,
             kept,
             copies: None,
+            surge_voters: 0,
             ready: false,
             unknown_since: Some(now),
             began: now,
@@ -174,6 +177,7 @@ impl OperatorDispatcher {
         &self.planner
     }
 
+    /// The settings in effect. During a surge, the planner's own configuration has more replicas.
     pub fn settings(&self) -> &SchedulerSettings {
         &self.settings
     }
@@ -213,10 +217,17 @@ impl OperatorDispatcher {
     pub fn start_voter_removals(&mut self, stores: &[StoreId]) -> bool {
         let are_due = self.ready && self.voter_removals_due(stores) > 0;
         if are_due {
+            self.start_repairs();
+        }
+        are_due
+    }
+
+    /// Runs the repair scheduler without waiting for the next tick.
+    pub fn start_repairs(&mut self) {
+        if self.ready && !self.planner.is_paused(SchedulerKind::Repair) {
             let now_ms = self.now_ms();
             self.queue.extend(self.planner.repair_now(now_ms));
         }
-        are_due
     }
 
     /// Cancels a region's operator. Returns whether there was one.
@@ -319,7 +330,9 @@ impl OperatorDispatcher {
     fn sync_settings(&mut self, state: &PlacementState, defaults: &SchedulerSettings) {
         let kept = state.scheduling();
         let (copies, learning) = (member_list::replica_count(state), member_list::learner_stores(state));
-        if *kept == self.kept && copies == self.copies && learning == self.settings.config.learning {
+        let surge_voters = member_list::surge_voters(state);
+        let same_members = (copies, surge_voters) == (self.copies, self.surge_voters);
+        if *kept == self.kept && same_members && learning == self.settings.config.learning {
             return;
         }
         let (mut settings, unused) = defaults.with_stored(pairs(&kept.settings));
@@ -340,13 +353,14 @@ impl OperatorDispatcher {
             settings.config.replicas = copies;
         }
         settings.config.learning = learning;
-        (self.settings, self.kept, self.copies) = (settings, kept.clone(), copies);
+        (self.settings, self.kept, self.copies, self.surge_voters) = (settings, kept.clone(), copies, surge_voters);
         self.configure(self.planner.config().namesakes.clone());
     }
 
-    /// Applies the settings to the planner, together with the stores that replace others of the same name.
+    /// Applies the settings to the planner, together with the surge, and the stores that replace others of the same name.
     fn configure(&mut self, namesakes: ReplacedStores) {
-        let configured = self.planner.configure(PlannerConfig { namesakes, ..self.settings.config.clone() });
+        let replicas = self.settings.config.replicas.max(self.surge_voters);
+        let configured = self.planner.configure(PlannerConfig { replicas, namesakes, ..self.settings.config.clone() });
         configured.unwrap_or_else(|error| panic!("validated settings cannot be used: {error}"));
     }
 

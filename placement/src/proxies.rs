@@ -19,6 +19,7 @@ use braid_proto::error;
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::placement_command::Op;
+use braid_proto::pb::readiness::Known;
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{
     ClusterEvent, EtcdError, FoundCluster, FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyListed,
@@ -30,6 +31,7 @@ use tonic::Code;
 use crate::context::{LeaderCache, PlacementContext};
 use crate::event_log::event;
 use crate::liveness::{LivenessTracker, PROXY_DOWN, member};
+use crate::membership::change;
 use crate::readiness::{self, ProcessRef};
 use crate::state::{PROXIES_KEPT_MAX, PlacementState};
 
@@ -83,7 +85,16 @@ pub async fn on_heartbeat(
         list(shared, term, gone, true).await;
     }
     let process = ProcessRef { name: &beat.name, peer_urls: &beat.peer_urls };
-    ProxyHeartbeatResponse { not_removed, not_led, ..respond(shared, term, &process) }
+    let new = shared.replica.read(|state| state.listed_member(beat.member_id).filter(|member| member.is_new).cloned());
+    let response = respond(shared, term, &process);
+    let is_ready = response.readiness.as_ref().is_some_and(|readiness| readiness.known() == Known::Ready);
+    if let Some(new) = new.filter(|_| is_ready) {
+        let marked = tokio::time::timeout(COMMIT_TIMEOUT, change::mark_ready(shared, term, &new)).await;
+        if !matches!(marked, Ok(Ok(()))) {
+            tracing::debug!(?marked, "failed to record that a new member is ready; its next heartbeat repeats that");
+        }
+    }
+    ProxyHeartbeatResponse { not_removed, not_led, ..response }
 }
 
 /// What the proxy in `process` is told about the cluster.

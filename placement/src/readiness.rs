@@ -6,10 +6,11 @@
 //!
 //! 1. a region has a voter on a store that this server has lost: one that is unresponsive, while another store responds under its name or
 //!    at its address;
-//! 2. a replica on it has not caught up, or is a learner of a region that has too few voters without it;
+//! 2. a replica on it has not caught up, or is a learner of a region that has too few voters without it. Voters that are down count,
+//!    unless the server is new: it may restart while it receives the replicas of another store;
 //! 3. a region has fewer voters than it should have, and the next one goes to this server;
-//! 4. it is the newest server, and replicas of removed or leaving stores are still being rebuilt, on any store. Tools take its readiness
-//!    as the signal to remove the next server.
+//! 4. it is new, and replicas of removed or leaving stores are still being rebuilt, on any store. Tools take its readiness as the signal
+//!    to remove the next server. A server is new from its first start, and again from its promotion, until it has been ready.
 //!
 //! For a learner, 1 to 3 are replaced by: its store should have a learner of every region, and one is missing or has not caught up.
 //!
@@ -29,7 +30,6 @@ use tokio::time::Instant;
 
 use crate::context::LeaderCache;
 use crate::liveness::LivenessTracker;
-use crate::membership::member_list;
 use crate::state::{PlacementState, StoreRecord};
 use crate::store_overview::{StoreOverview, address};
 
@@ -93,16 +93,16 @@ fn evaluate_by(
         return unknown("the placement leader is still waiting for reports from some stores");
     }
     let (config, member) = (leader_cache.dispatch.planner().config(), member_of(state, process));
+    let is_new = member.is_some_and(|member| member.is_new || member.name.is_empty());
     let missing = match stores.own.iter().find(|id| config.learning.contains(id)) {
         Some(store) => match leader_cache.dispatch.complete_map() {
             Ok(_) => missing_learners(map, *store),
             Err(why) => return unknown(&format!("not all regions are known: {why}")),
         },
         None if member.is_some_and(|member| member.learner) => None,
-        None => missing_data(map, config, &stores),
+        None => missing_data(map, config, &stores, is_new),
     };
-    let is_newest = member.is_some() && newest_server_store(state).is_some_and(|id| stores.own.contains(&id));
-    if let Some(why) = missing.or_else(|| if is_newest { pending_rebuilds(map, config) } else { None }) {
+    if let Some(why) = missing.or_else(|| if is_new { pending_rebuilds(map, config) } else { None }) {
         return Readiness { known: Known::Lacks.into(), why, from_ms: 0 };
     }
     let may_be_back = |id: &StoreId| state.store(*id).is_some_and(|record| record.removed.is_none());
@@ -133,11 +133,6 @@ fn member_of<'a>(state: &'a PlacementState, process: &ProcessRef<'_>) -> Option<
     state.member_list().members.iter().find(|member| member.peer_urls.iter().any(is_own))
 }
 
-/// Of the stores of servers, the one that registered last.
-fn newest_server_store(state: &PlacementState) -> Option<StoreId> {
-    state.member_list().members.iter().flat_map(|member| member_list::stores_of(state, member)).max()
-}
-
 /// What a store lacks that should have a learner of every region.
 fn missing_learners(map: &RegionMap, store: StoreId) -> Option<String> {
     let has = |region: &RegionView| {
@@ -160,9 +155,13 @@ fn pending_rebuilds(map: &RegionMap, config: &PlannerConfig) -> Option<String> {
             && region.voters().filter(|peer| region.responds(map, peer)).count() >= region.quorum()
             && map.in_service().any(|store| !voters.contains(&store.id) && has_space(store))
     };
-    let leaving = map.stores().filter(|store| store.removal != StoreRemovalState::None);
-    let region = leaving.flat_map(|store| &store.replicas).filter_map(|id| map.region(*id)).find(is_pending)?;
-    Some(format!("the replicas of a removed server are still being rebuilt, for example that of {}", region.id()))
+    map.stores().filter(|store| store.removal != StoreRemovalState::None).find_map(|store| {
+        let region = store.replicas.iter().filter_map(|id| map.region(*id)).find(is_pending)?.id();
+        Some(format!(
+            "the replicas of the removed store {} are still being rebuilt, for example that of {region}",
+            store.title()
+        ))
+    })
 }
 
 /// The stores of a server.
@@ -205,7 +204,7 @@ fn oldest_report_age(map: &RegionMap, overview: &StoreOverview, stores: &ServerS
 }
 
 /// What a server lacks, as a text; `None`: nothing.
-fn missing_data(map: &RegionMap, config: &PlannerConfig, stores: &ServerStores) -> Option<String> {
+fn missing_data(map: &RegionMap, config: &PlannerConfig, stores: &ServerStores, is_new: bool) -> Option<String> {
     let held = |ids: &[StoreId]| ids.iter().filter_map(|id| map.store(*id)).collect::<Vec<&StoreView>>();
     let lost = held(&stores.lost).into_iter().flat_map(|store| &store.replicas).filter_map(|id| map.region(*id));
     let lost: Vec<&RegionView> =
@@ -218,8 +217,10 @@ fn missing_data(map: &RegionMap, config: &PlannerConfig, stores: &ServerStores) 
         |store: &StoreView| -> Vec<RegionId> { store.replicas.intersection(&map.index().unhealthy).copied().collect() };
     let here = held(&stores.own).into_iter().flat_map(|store| ill(store).into_iter().map(|id| (id, store.id)));
     let here = here.filter_map(|(id, store)| Some((map.region(id)?, store)));
-    let behind: Vec<&RegionView> =
-        here.filter(|(region, store)| is_behind(map, config, region, *store)).map(|(region, _)| region).collect();
+    let behind: Vec<&RegionView> = here
+        .filter(|(region, store)| is_behind(map, config, region, *store, is_new))
+        .map(|(region, _)| region)
+        .collect();
     if !behind.is_empty() {
         return Some(format!("this server is still receiving its replicas of {}", named(&behind)));
     }
@@ -250,10 +251,11 @@ fn waits(config: &PlannerConfig, region: &RegionView, stores: &ServerStores) -> 
 }
 
 /// Whether the replica on `store` lacks data that its region needs there.
-fn is_behind(map: &RegionMap, config: &PlannerConfig, region: &RegionView, store: StoreId) -> bool {
+fn is_behind(map: &RegionMap, config: &PlannerConfig, region: &RegionView, store: StoreId, is_new: bool) -> bool {
     let Some(peer) = region.reported.region.peer_on(store) else { return false };
     if peer.learner {
-        return region.healthy_voters(map) < config.replicas;
+        let voters = if is_new { region.healthy_voters(map) } else { region.voters().count() };
+        return voters < config.replicas;
     }
     let id = PeerId(peer.id);
     let is_led = map.store(region.leader_store()).is_some_and(StoreView::is_up);

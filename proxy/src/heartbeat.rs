@@ -11,6 +11,7 @@ use braid_common::backup_status::BackupTracker;
 use braid_common::readiness::ReadinessState;
 use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::pb::readiness::Known;
 use braid_proto::pb::{
     FollowingBackup, FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, RaisedAlarm, StoresSize,
 };
@@ -291,7 +292,7 @@ impl Heartbeater {
         self.placement.generations().set_removed(response.given_up.clone());
         self.backups.lock().merge_reports(&response.backups, now);
         self.status
-            .rcu(|status| status.after(response, asked, now).recheck_if_promoted(status, self.request.member_id));
+            .rcu(|status| status.after(response, asked, now).recheck_learner(status, response, self.request.member_id));
         self.status()
     }
 
@@ -393,10 +394,16 @@ impl ClusterStatus {
         }
     }
 
-    /// Forgets that the server is ready if its `member` was promoted since `before`: its replicas need their votes too.
-    fn recheck_if_promoted(mut self, before: &Self, member: u64) -> Self {
-        if before.is_learner(member) && !self.is_learner(member) {
+    /// Forgets that the server is ready if its `member` was a learner `before` this `response`, and was promoted, because its replicas need
+    /// their votes too, or lacks data again, because it could not be promoted now.
+    fn recheck_learner(mut self, before: &Self, response: &ProxyHeartbeatResponse, member: u64) -> Self {
+        if !before.is_learner(member) {
+            return self;
+        }
+        if !self.is_learner(member) {
             self.readiness = ReadinessState::default();
+        } else if let Some(lacks) = response.readiness.as_ref().filter(|word| word.known() == Known::Lacks) {
+            self.readiness = ReadinessState::MissingData(lacks.why.clone(), self.begun.elapsed());
         }
         self
     }
@@ -484,11 +491,20 @@ mod tests {
     }
 
     #[test]
-    fn promotion_resets_readiness() {
-        let (now, myself) = (Instant::now(), ProxyMember { member_id: 2, is_learner: true, ..Default::default() });
-        let learner = ClusterStatus { readiness: ReadinessState::Ready, ..ClusterStatus::new(myself, &[], now) };
-        assert_eq!(learner.clone().recheck_if_promoted(&learner, 2).has_data(), Ok(()));
-        assert!(learner.after(&answer(5, &[2]), now, now).recheck_if_promoted(&learner, 2).has_data().is_err());
+    fn readiness_is_reset_by_a_promotion_and_by_a_learner_that_lacks_data() {
+        let now = Instant::now();
+        let has_data = |was_learner, is_learner, known: Known| {
+            let myself = |is_learner| ProxyMember { member_id: 2, is_learner, ..Default::default() };
+            let before = ClusterStatus::new(myself(was_learner), &[], now);
+            let before = ClusterStatus { readiness: ReadinessState::Ready, ..before };
+            let readiness = Some(braid_proto::pb::Readiness { known: known.into(), ..Default::default() });
+            let response = ProxyHeartbeatResponse { members: vec![myself(is_learner)], readiness, ..answer(5, &[]) };
+            before.after(&response, now, now).recheck_learner(&before, &response, 2).has_data().is_ok()
+        };
+        assert!(has_data(true, true, Known::Ready) && has_data(true, true, Known::Unknown));
+        assert!(!has_data(true, false, Known::Unknown), "it was promoted");
+        assert!(!has_data(true, true, Known::Lacks));
+        assert!(has_data(false, false, Known::Lacks), "a voter stays ready");
     }
 
     #[tokio::test]

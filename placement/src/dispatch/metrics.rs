@@ -47,9 +47,10 @@ impl SchedulingMetrics {
             let count = map.stores().filter(|store| name(store) == state).count();
             gauge!("braid_placement_stores", "state" => state).set(count as f64);
         }
-        let right = dispatch.settings.config.replicas;
-        let off = map.index().by_voters.iter().filter(|(voters, _)| **voters != right).map(|(_, set)| set.len());
-        let off = off.sum::<usize>().saturating_sub(operators.with_extra_voters(map, right));
+        // They differ during a surge.
+        let (right, most) = (dispatch.settings.config.replicas, dispatch.planner.config().replicas);
+        let off = map.index().by_voters.iter().filter(|(voters, _)| !(right..=most).contains(*voters));
+        let off = off.map(|(_, set)| set.len()).sum::<usize>().saturating_sub(operators.with_extra_voters(map, most));
         // Until the leader is ready, the regions without a report may be fine.
         let unheard = dispatch.ready().ok().and_then(|()| map.gaps(|id| map.region(id).is_none()));
         let leaderless = map.leaderless().count() + unheard.map_or(0, |gaps| gaps.count);

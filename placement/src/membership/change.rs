@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::election_timing;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::change_members_request::Change;
@@ -33,6 +34,8 @@ const LEAVE_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 const REGION_REPORTS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often it is checked whether a learner has its data.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The part of a client's timeout that is kept for the two commits of a promotion.
+const PROMOTION_TIME: Duration = Duration::from_secs(1);
 /// How many alarms are stored: enough for several for each member.
 const ALARMS_MAX: usize = 100;
 
@@ -330,8 +333,8 @@ pub async fn hand_over(shared: &PlacementContext, term: Term) -> Result<(), Etcd
     Err(error::TIMEOUT_LEADER_TRANSFER)
 }
 
-/// Makes a learner a voter once it has the log, and its store has its replicas. The store gets them from the first request at the latest,
-/// without votes. If they are not complete within half of `client_timeout`, the client gets an error, and nothing depends on the learner.
+/// Makes a learner a voter once it has the log, and its store has its replicas. The store has been getting them since its start,
+/// without votes. If they are not complete in time for `client_timeout`, the client gets an error, and nothing depends on the learner.
 async fn promote(
     shared: &PlacementContext,
     term: Term,
@@ -339,26 +342,19 @@ async fn promote(
     strict: bool,
     client_timeout: Duration,
 ) -> Result<(), MemberListChangeError> {
-    let (deadline, answer_by) = (Instant::now() + client_timeout / 2, Instant::now() + client_timeout * 4 / 5);
+    let reserve = election_timing::plus_round_trips(PROMOTION_TIME).min(client_timeout / 2);
+    let deadline = Instant::now() + (client_timeout - reserve);
     let member = &member_list::learner(&mut begun(shared), id)?.clone();
     let handle = shared.peer().ok_or(error::NO_LEADER)?;
     let in_sync = || {
         let peer = handle.region().peer_on(StoreId(id)).map(|peer| peer.id);
         peer.filter(|peer| !handle.report().unwrap_or_default().catching_up.contains(peer))
     };
-    // A learner that has a peer is waited for below: it may have caught up since the last report.
-    if handle.region().peer_on(StoreId(id)).is_none() {
+    if !member_list::is_started(member) {
         return Err(error::LEARNER_NOT_READY.into());
     }
-    edit(shared, term, |member_list| {
-        if strict {
-            member_list::may_promote(member_list)?;
-        }
-        member_list::learner(member_list, id)?.promoted = true;
-        replica_surge::maybe_start(shared, term, member_list, id);
-        Ok(())
-    })
-    .await?;
+    let may_promote = |member_list: &Roll| if strict { member_list::may_promote(member_list) } else { Ok(()) };
+    may_promote(&begun(shared))?;
     let peer_id = loop {
         let says = shared.fetch_member_status(id).await;
         // The member may have ended since the last check, or be back with an empty directory and another peer.
@@ -374,11 +370,16 @@ async fn promote(
             tracing::info!(name = member.name, why, "a learner cannot be promoted yet");
             return Err(error::LEARNER_NOT_READY.into());
         }
+        // Small regions are copied in less time than a tick takes, and may first need a voter on a server that has just joined.
+        shared.leader_cache(term).dispatch.start_repairs();
+        shared.work.notify_one();
         sleep(CHECK_INTERVAL).await;
     };
     edit(shared, term, |member_list| {
+        // Again, because other members may have been added.
+        may_promote(member_list)?;
         let member = member_list::find(member_list, id)?;
-        (member.learner, member.promoted) = (false, false);
+        (member.learner, member.promoted, member.is_new) = (false, false, true);
         Ok(())
     })
     .await?;
@@ -395,10 +396,28 @@ async fn promote(
         return Err(MemberListChangeError::Unknown(format!("it is not a voter yet: {}", answer.waits)));
     }
     // Its replicas get their votes now. That copies nothing, and continues if the client cannot wait for it.
-    while readiness_of(shared, term, member).known() != Known::Ready && Instant::now() + CHECK_INTERVAL < answer_by {
+    while readiness_of(shared, term, member).known() != Known::Ready && Instant::now() + CHECK_INTERVAL < deadline {
         sleep(CHECK_INTERVAL).await;
     }
     Ok(())
+}
+
+/// Records that a new member has been ready. From then on, it waits for no other store's replicas when it restarts.
+///
+/// # Errors
+/// See [`edit`].
+pub async fn mark_ready(
+    shared: &PlacementContext,
+    term: Term,
+    ready: &RollMember,
+) -> Result<(), MemberListChangeError> {
+    edit(shared, term, |member_list| {
+        let member = member_list::find(member_list, ready.id)?;
+        // It may have been promoted since it was found ready.
+        member.is_new &= member.learner != ready.learner;
+        Ok(())
+    })
+    .await
 }
 
 /// What the store of a learner lacks, or why that is not known.

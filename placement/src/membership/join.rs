@@ -133,7 +133,8 @@ async fn check_in(shared: &PlacementContext, term: Term, request: &JoinRequest) 
         (false, Some(known)) if known.name.is_empty() => {
             // From now on the member counts as started.
             let named = change::edit(shared, term, |member_list| {
-                member_list::find(member_list, id)?.name.clone_from(&request.name);
+                let member = member_list::find(member_list, id)?;
+                (member.name, member.is_new) = (request.name.clone(), true);
                 replica_surge::maybe_start(shared, term, member_list, id);
                 Ok(())
             });

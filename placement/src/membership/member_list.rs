@@ -48,7 +48,7 @@ pub fn members(member_list: &Roll) -> Option<Vec<MemberConfig>> {
     (!member_list.members.is_empty()).then(|| started.map(config).collect())
 }
 
-fn is_started(member: &RollMember) -> bool {
+pub fn is_started(member: &RollMember) -> bool {
     !member.name.is_empty()
 }
 
@@ -196,13 +196,16 @@ pub fn stores_to_empty(state: &PlacementState) -> BTreeSet<StoreId> {
     members.flat_map(|member| stores_of(state, member)).collect()
 }
 
-/// Stores that get a learner of every region, because their member is to be promoted, and every region gets a voter there afterwards.
+/// Stores that get a learner of every region, because their member is a learner, and every region gets a voter there after its promotion.
 pub fn learner_stores(state: &PlacementState) -> BTreeSet<StoreId> {
-    let learns = |member: &&RollMember| {
-        state.member_list().surge || (member.promoted && voter_slots(state) < replicas_wanted(state))
-    };
-    let learners = state.member_list().members.iter().filter(|member| member.learner && !member.leaves);
+    let learns = |_: &&RollMember| state.member_list().surge || voter_slots(state) < replicas_wanted(state);
+    let learners = state.member_list().members.iter().filter(|member| awaits_promotion(member));
     learners.filter(learns).flat_map(|member| stores_of(state, member)).collect()
+}
+
+/// Whether a member is a learner that stays.
+pub fn awaits_promotion(member: &RollMember) -> bool {
+    member.learner && !member.leaves
 }
 
 /// The replication factor, if an administrator has set it.
@@ -215,13 +218,17 @@ pub fn replicas_wanted(state: &PlacementState) -> usize {
     replicas_set(state).unwrap_or(state.member_list().replicas_max as usize)
 }
 
-/// How many replicas regions can have: as many as wanted, or one for each server if there are fewer, or during a surge. Members without
-/// stores lower nothing. `None` if the members have never changed.
+/// The replication factor in effect: as many as wanted, or one for each server if there are fewer. Members without stores lower nothing.
+/// `None` if the members have never changed.
 pub fn replica_count(state: &PlacementState) -> Option<usize> {
-    let surge =
-        state.member_list().members.iter().filter(|member| state.member_list().surge && holds_copies(member)).count();
     let most = if has_servers(state) { voter_slots(state) } else { usize::MAX };
-    (!state.member_list().members.is_empty()).then(|| replicas_wanted(state).max(surge).min(most).max(1))
+    (!state.member_list().members.is_empty()).then(|| replicas_wanted(state).min(most).max(1))
+}
+
+/// How many voters regions get during a surge: one on each server. 0 without a surge.
+pub fn surge_voters(state: &PlacementState) -> usize {
+    let Roll { members, surge, .. } = state.member_list();
+    if *surge { members.iter().filter(|member| holds_copies(member)).count().min(voter_slots(state)) } else { 0 }
 }
 
 /// How many processes can have voters. A member whose store was given up still counts, because it will come back with another store.
@@ -286,9 +293,7 @@ mod tests {
         assert_eq!(with_stores(["d1", "d2"], two.clone()), (Some(3), vec![]), "separate roles");
         assert_eq!(with_stores(["n1", "n2"], two.clone()), (Some(2), vec![]));
         two.members[1].learner = true;
-        assert_eq!(with_stores(["n1", "n2"], two.clone()), (Some(1), vec![]));
-        two.members[1].promoted = true;
-        assert_eq!(with_stores(["n1", "n2"], two), (Some(1), vec![StoreId(2)]));
+        assert_eq!(with_stores(["n1", "n2"], two), (Some(1), vec![StoreId(2)]), "also before a promotion is requested");
     }
 
     #[test]

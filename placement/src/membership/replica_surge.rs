@@ -2,8 +2,10 @@
 //!
 //! etcd's tools replace a server by adding one, waiting until it is ready, and then removing another and deleting its data. Placement
 //! cannot tell that from growth. So each added server first gets a replica of every region, also beyond the replication factor
-//! ([`member_list::replica_count`], [`member_list::learner_stores`]), and a removal then copies nothing. If none follows, the surge ends
-//! and repair drops the surplus.
+//! ([`member_list::surge_voters`], [`member_list::learner_stores`]), and a removal then copies nothing. If none follows, the surge ends
+//! and repair drops the surplus. A learner keeps its copy until it is promoted or removed, however long that takes.
+//!
+//! Only the planner aims at the raised number. Settings, drains and health use the replication factor.
 
 use std::time::Duration;
 
@@ -46,7 +48,7 @@ pub async fn wait_for_end(shared: &PlacementContext, term: Term) -> &'static str
         if shared.replica.read(member_list::replicas_wanted) != wanted {
             return "the replication factor was changed";
         }
-        if has_changed || is_copying(&leader_cache.dispatch) {
+        if has_changed || shared.replica.read(has_started_learner) || is_copying(&leader_cache.dispatch) {
             idle_since = Instant::now();
         } else if idle_since.elapsed()
             >= Duration::from_millis(leader_cache.dispatch.settings().config.store_proven_ms_min)
@@ -54,6 +56,11 @@ pub async fn wait_for_end(shared: &PlacementContext, term: Term) -> &'static str
             return "the members have not changed for store-proven-seconds-min";
         }
     }
+}
+
+fn has_started_learner(state: &PlacementState) -> bool {
+    let mut members = state.member_list().members.iter();
+    members.any(|member| member_list::awaits_promotion(member) && member_list::is_started(member))
 }
 
 /// Why not every store should hold all data.

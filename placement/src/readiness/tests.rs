@@ -34,7 +34,7 @@ fn lacking(map: &RegionMap, lost: Option<(u64, u64)>) -> Vec<u64> {
     let ids = map.stores().map(|store| store.id.0).filter(|id| Some(*id) != lost.map(|(old, _)| old));
     let lacks = |id: &u64| {
         let lost = lost.filter(|(_, new)| new == id).map(|(old, _)| StoreId(old)).into_iter().collect();
-        missing_data(map, &PlannerConfig::default(), &ServerStores { own: vec![StoreId(*id)], lost }).is_some()
+        missing_data(map, &PlannerConfig::default(), &ServerStores { own: vec![StoreId(*id)], lost }, false).is_some()
     };
     ids.filter(lacks).collect()
 }
@@ -60,6 +60,14 @@ fn a_replica_that_lacks_data_counts_and_one_that_moves_for_balance_does_not() {
     let mut leaderless = map(3, &[1, 2, 3], behind);
     leaderless.store_mut(StoreId(1)).state = braid_planner::StoreAvailability::Down { since_ms: 0 };
     assert_eq!(lacking(&leaderless, None), [0; 0], "without a leader it is not known how far it is");
+}
+
+#[test]
+fn only_a_new_server_waits_for_a_replica_that_replaces_that_of_another_store() {
+    let rebuilding = map(4, &[1, 2, 3, -4], |news| news.down = vec![PeerId(73)]);
+    let stores = ServerStores { own: vec![StoreId(4)], lost: Vec::new() };
+    let lacks = |is_new| missing_data(&rebuilding, &PlannerConfig::default(), &stores, is_new).is_some();
+    assert_eq!((lacks(true), lacks(false)), (true, false));
 }
 
 #[test]

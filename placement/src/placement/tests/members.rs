@@ -9,6 +9,7 @@ use braid_proto::pb::{AddMember, ChangeMembersRequest, ChangeMembersResponse, Ra
 use futures::FutureExt as _;
 
 use super::recovery::allocate;
+use super::scheduling::World;
 use super::*;
 
 impl Group {
@@ -225,6 +226,24 @@ async fn a_learner_has_no_vote_until_it_is_promoted() {
     .await;
     has(&group, learner, true).await.expect("it votes");
     group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_promotion_does_not_wait_for_a_tick_of_the_schedulers() {
+    let mut world = World::start(3, 3, |setup| setup.tick = Duration::from_secs(20)).await;
+    world.until_ready().await;
+    let learner = world.group.add("n4", true).await;
+    let store = world.join("n4").await;
+    let learns = async |world: &World| world.group.peers().await.iter().any(|(id, ..)| *id == learner).then_some(());
+    world.until("the learner has a peer", learns).await;
+    let change = Some(Change::Promote(learner));
+    let request = ChangeMembersRequest { cluster_id: CLUSTER.0, patience_ms: 10_000, change, ..Default::default() };
+    let answer = tokio::select! {
+        answer = world.group.change(request) => answer,
+        never = world.until("the promotion ends", async |_| None) => never,
+    };
+    assert_eq!((refusal(&answer), world.group.stores.held(store)), (None, 12));
+    world.group.stop_all().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -64,10 +64,10 @@ impl World {
         edited.await.expect("committed");
     }
 
-    /// Adds and starts the next server, checks that it is not ready while nothing is copied, and waits until it is a ready voter.
-    async fn add_server(&mut self, learner: bool) {
+    /// Adds and starts the next server, and checks that it is not ready while nothing is copied. Repair stays paused.
+    async fn start_server(&mut self, learner: bool) -> RollMember {
         assert_eq!(self.schedule(&["repair"], &[], &[]).await, "");
-        let new = RollMember { learner, ..server(self.ids.len() + 1) };
+        let new = RollMember { learner, is_new: true, ..server(self.ids.len() + 1) };
         let shared = Arc::clone(&self.group.leader().await.shared);
         self.edit_roll(|member_list| {
             replica_surge::maybe_start(
@@ -81,10 +81,19 @@ impl World {
         .await;
         self.join(&new.name).await;
         self.until_told(&new.name, Known::Lacks).await;
+        new
+    }
+
+    /// The same, and waits until it is a ready voter.
+    async fn add_server(&mut self, learner: bool) {
+        let new = self.start_server(learner).await;
         assert_eq!(self.schedule(&[], &["repair"], &[]).await, "");
         self.until_told(&new.name, Known::Ready).await;
-        self.edit_roll(|member_list| member_list::find(member_list, new.id).expect("it was added").learner = false)
-            .await;
+        self.edit_roll(|member_list| {
+            let member = member_list::find(member_list, new.id).expect("it was added");
+            (member.learner, member.is_new) = (false, true);
+        })
+        .await;
         self.until_told(&new.name, Known::Ready).await;
     }
 
@@ -96,6 +105,11 @@ impl World {
         let has_left = async |_: &World| shared.replica.read(|state| state.listed_member(id).is_none()).then_some(());
         self.until("the server has left", has_left).await;
         self.group.stores.take_down(self.ids[number - 1]);
+    }
+
+    async fn replicas_setting(&self) -> String {
+        let settings = self.schedulers().await.settings;
+        settings.into_iter().find(|setting| setting.name == "replicas").expect("it is listed").value
     }
 
     /// The fewest running voters that a region has.
@@ -128,12 +142,50 @@ async fn surge_ends_if_no_server_is_removed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_surge_changes_no_setting_and_ends_with_a_drain() {
+    let mut world = World::of_servers(3).await;
+    world.start_server(false).await;
+    assert_eq!(world.replicas_setting().await, "3");
+    let health = world.health().await;
+    assert!(!health.contains("too few replicas"), "{health}");
+    assert_eq!(world.schedule(&[], &["repair", "drain"], &[]).await, "");
+    world.until_told("n4", Known::Ready).await;
+    assert_eq!(world.drain(world.ids[0], true).await, "");
+    world
+        .until("the store is empty", async |world: &World| (world.group.stores.held(world.ids[0]) == 0).then_some(()))
+        .await;
+    assert!(world.group.stores.all_have(3));
+    assert_eq!(world.schedule(&[], &[], &[("replicas", "5")]).await, "");
+    assert_eq!(world.replicas_setting().await, "5", "although there are only four servers");
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_keeps_its_copy_and_does_not_count_as_being_drained() {
+    let mut world = World::of_servers(3).await;
+    world.start_server(true).await;
+    assert_eq!(world.schedule(&[], &["repair", "balance-leaders"], &[("store-proven-seconds-min", "1")]).await, "");
+    world.until_told("n4", Known::Ready).await;
+    let ready_at = tokio::time::Instant::now();
+    world.until("a surge would have ended", async |_| (ready_at.elapsed().as_secs() >= 5).then_some(())).await;
+    assert_eq!((world.group.stores.held(world.ids[3]), world.readiness_of("n4").await.0), (12, Known::Ready));
+    world.until_balanced().await;
+    let health = world.health().await;
+    assert!(!health.contains("the drain of"), "{health}");
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_server_of_a_sharded_cluster_waits_for_the_rebuild_of_a_removed_one() {
     let mut world = World::of_servers(5).await;
     world.remove_server(1).await;
     world.add_server(true).await;
     assert_eq!(world.live_voters_min(), Some(3));
     assert_eq!(world.group.stores.held(world.ids[5]), 0, "there is no surge");
+    // Once it has been ready, later removals do not count. A restarted process gets the same answer.
+    world.remove_server(2).await;
+    world.until_told("n6", Known::Ready).await;
+    assert_eq!(world.live_voters_min(), Some(2), "the rebuild is pending");
     world.group.stop_all().await;
 }
 

@@ -13,6 +13,7 @@ use braid_proto::pb::{
 use super::{AdminFailure, not_committed, texts};
 use crate::context::PlacementContext;
 use crate::event_log::admin_changes;
+use crate::membership::member_list;
 
 /// The name that stands for all schedulers.
 const ALL: &str = "all";
@@ -36,9 +37,12 @@ pub fn list(shared: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec<
         },
         started: said.started,
     });
+    // What an administrator has set is shown also while there are too few servers for it.
+    let mut shown = dispatch.settings().clone();
+    shown.config.replicas = shared.replica.read(member_list::replicas_set).unwrap_or(shown.config.replicas);
     let settings = settings::TABLE.iter().map(|setting| SettingState {
         name: setting.name.to_owned(),
-        value: setting.value(dispatch.settings()),
+        value: setting.value(&shown),
         about: setting.about(),
         default_value: setting.value(&shared.setup.defaults),
     });

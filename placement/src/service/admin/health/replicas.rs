@@ -17,6 +17,8 @@ type RegionPredicate<'a> = dyn Fn(&RegionView) -> bool + 'a;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let (map, wanted) = (cluster_view.map(), cluster_view.settings().config.replicas);
+    // It is higher during a surge.
+    let most = cluster_view.dispatch().planner().config().replicas;
     let stopped = without_quorum(cluster_view);
     let leads = |region: &&RegionView| map.store(region.leader_store()).is_some_and(|store| store.is_up());
     let off = map.index().by_voters.iter().filter(|(voters, _)| **voters != wanted).flat_map(|(_, ids)| ids);
@@ -29,8 +31,8 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let ill = |region: &RegionView| region.voters().any(|peer| !cluster_view.responds(region, peer));
     let few = |region: &RegionView| !ill(region) && region.voters().count() < wanted;
     // A leader that moves with its replica has an extra voter for a moment.
-    let moves = |region: &RegionView| region.goal.as_ref().is_some_and(|goal| goal.stores.len() == wanted);
-    let many = |region: &RegionView| !ill(region) && !moves(region) && region.voters().count() > wanted;
+    let moves = |region: &RegionView| region.goal.as_ref().is_some_and(|goal| goal.stores.len() == most);
+    let many = |region: &RegionView| !ill(region) && !moves(region) && region.voters().count() > most;
     let classes: [(&RegionPredicate, Kind, &str); 3] = [
         (
             &ill,
