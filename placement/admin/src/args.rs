@@ -108,6 +108,8 @@ pub enum AdminCommand {
     Recover(RecoverArgs),
     /// Checks cluster health; exits with 0 if healthy, 1 for warnings, 2 for errors or no response
     Health,
+    /// Checks that processes can be stopped now without quorum loss; exits with 1 if not
+    CanStop(CanStopArgs),
     /// Explains why nothing is moving: each scheduler's status, and what operators are waiting for
     Why,
     /// Shows whether the cluster is bootstrapped, the placement leader, and the latest revision
@@ -119,6 +121,20 @@ pub enum AdminCommand {
     Recent(RecentCommand),
     /// Collects settings, health, regions, events, metrics and logs of all processes in one file, for a bug report; requires root
     Bundle(BundleArgs),
+}
+
+/// `braid admin can-stop`.
+#[derive(Args, Clone, Debug)]
+pub struct CanStopArgs {
+    /// Servers, stores or placement members that would be stopped together [default: any one, as in a rolling restart]
+    #[arg(value_name = "NAME")]
+    pub names: Vec<String>,
+    /// Wait until they can be stopped
+    #[arg(long)]
+    pub wait: bool,
+    /// Timeout of --wait in seconds [default: an hour without progress]
+    #[arg(long, value_name = "SECONDS", requires = "wait", value_parser = seconds::<{ u64::MAX }>)]
+    pub timeout: Option<u64>,
 }
 
 /// `braid admin bundle`.

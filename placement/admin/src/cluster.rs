@@ -1,5 +1,6 @@
 //! Commands about the cluster as a whole.
 
+pub mod can_stop;
 pub mod health;
 pub mod rebalance;
 pub mod status;

@@ -38,6 +38,8 @@ pub enum TaskState<T> {
         share: f64,
         /// The current state, and what the task is waiting for.
         said: String,
+        /// Whether `said` has placement's estimate of the time left. Otherwise the display makes its own.
+        has_estimate: bool,
     },
     Ended(T),
 }
@@ -59,13 +61,16 @@ pub async fn follow<T>(
         ticks.tick().await;
         let last = match poll(connection).await {
             Ok(TaskState::Ended(end)) => return Ok(end),
-            Ok(TaskState::Running { share, said }) => {
+            Ok(TaskState::Running { share, said, has_estimate }) => {
                 if share > last_share
                     || (timeout.is_none() && advanced.elapsed() > STALL_TIMEOUT / 2 && has_long_copy(connection).await)
                 {
                     advanced = tokio::time::Instant::now();
                 }
                 last_share = share;
+                if let ProgressDisplay::Lines(lines) = &mut progress {
+                    lines.omits_estimate = has_estimate;
+                }
                 progress.show(Some(share), &said);
                 said
             }
@@ -164,6 +169,8 @@ pub struct ProgressLines {
     share: f64,
     /// The first share that was known.
     first: Option<(Instant, f64)>,
+    /// The task's own text has an estimate.
+    omits_estimate: bool,
 }
 
 impl ProgressLines {
@@ -176,7 +183,7 @@ impl ProgressLines {
             return None;
         }
         self.last = Some((now, line.clone()));
-        Some(line + &self.estimate(now).unwrap_or_default())
+        Some(line + &self.estimate(now).filter(|_| !self.omits_estimate).unwrap_or_default())
     }
 
     fn estimate(&self, now: Instant) -> Option<String> {
@@ -200,7 +207,11 @@ mod tests {
         let ended = follow(&mut connection, OutputFormat::Json, timeout, "it", async |_: &mut AdminSession| {
             tokio::time::sleep(Duration::from_secs(60)).await;
             let share = hours.min(begun.elapsed().as_secs_f64() / 3_600.0) / 3.0;
-            Ok(if share < 1.0 { TaskState::Running { share, said: "busy".to_owned() } } else { TaskState::Ended(()) })
+            Ok(if share < 1.0 {
+                TaskState::Running { share, said: "busy".to_owned(), has_estimate: false }
+            } else {
+                TaskState::Ended(())
+            })
         });
         ended.await.map_err(|error| error.to_string())
     }
@@ -230,5 +241,13 @@ mod tests {
         assert_eq!(at(9_500, None, "no answer").as_deref(), Some(" 26 %  no answer"));
         assert_eq!(at(60_000, None, "no answer").as_deref(), Some(" 26 %  no answer (25.5 %/min, 3 minutes left)"));
         assert_eq!(at(64_000, Some(7.0), "c").as_deref(), Some("100 %  c"));
+    }
+
+    #[test]
+    fn a_line_has_one_estimate() {
+        let (mut lines, begun) = (ProgressLines { omits_estimate: true, ..ProgressLines::default() }, Instant::now());
+        lines.next(Some(0.0), "a", begun);
+        let line = lines.next(Some(0.5), "about 47 s to go", begun + Duration::from_secs(60));
+        assert_eq!(line.as_deref(), Some(" 50 %  about 47 s to go"));
     }
 }

@@ -74,6 +74,7 @@ async fn dispatch(args: AdminArgs, version: &'static str, export: fn(&Path) -> R
         AdminCommand::Operator(command) => operator::run(connection, output, command).await,
         AdminCommand::Rebalance { status: true, .. } => cluster::rebalance::status(connection, output).await,
         AdminCommand::Rebalance { timeout, .. } => cluster::rebalance::run(connection, output, timeout).await,
+        AdminCommand::CanStop(args) => cluster::can_stop::run(connection, output, &args).await,
         AdminCommand::Recover(args) => recover::run(connection, output, args).await,
         AdminCommand::Recent(command) => recent::run(connection, output, command).await,
         AdminCommand::Usage(flags) => output::print(output, &usage::run(&args.way, &flags).await?),

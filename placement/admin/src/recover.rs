@@ -120,7 +120,7 @@ fn task_state(answer: RecoverResponse) -> TaskState<RecoverResponse> {
         return TaskState::Ended(answer);
     }
     let said = format!("{back} of {} are available again", count(all as u64, "region"));
-    TaskState::Running { share: back as f64 / all as f64, said }
+    TaskState::Running { share: back as f64 / all as f64, said, has_estimate: false }
 }
 
 impl From<RecoverResponse> for RecoveryView {

@@ -10,7 +10,7 @@ use crate::args::types::OutputFormat;
 
 pub mod list;
 mod set;
-mod settings;
+pub mod settings;
 
 use list::{SchedulerList, SchedulerView};
 use settings::{SettingList, SettingView};

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{RegionListRequest, StoreRemoveRequest, StoreSetRequest};
 
@@ -16,6 +16,7 @@ use crate::args::types::OutputFormat;
 
 mod drain;
 mod evict;
+mod label;
 pub mod list;
 pub mod view;
 
@@ -30,8 +31,7 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: S
         StoreCommand::Show { store } => stores.resolve(&store)?.id,
         StoreCommand::Label { store, labels } => {
             let store_id = stores.resolve(&store)?.id;
-            let request = StoreSetRequest { store_id, labels: changes(labels)?, ..Default::default() };
-            connection.execute(request, format_args!("label {}", StoreId(store_id))).await?;
+            label::set(connection, &stores, store_id, changes(labels)?).await?;
             store_id
         }
         StoreCommand::Weight { store, weight } => {
@@ -56,8 +56,13 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: S
             return print(output, &StoreList { stores: drained, all: true });
         }
         StoreCommand::Drain { store, wait, yes, .. } => {
-            let store = vec![stores.resolve(&store)?];
-            let drained = drain::begin(connection, output, &stores, store, wait, yes).await?;
+            let store = stores.resolve(&store)?;
+            ensure!(
+                !store.is_removed(),
+                "cannot drain {}: it has been removed, and its replicas are rebuilt elsewhere",
+                store.title()
+            );
+            let drained = drain::begin(connection, output, &stores, vec![store], wait, yes).await?;
             return drained.into_iter().try_for_each(|store| print(output, &StoreShow { store }));
         }
         StoreCommand::Remove { store, force, yes } => {

@@ -61,7 +61,8 @@ pub enum StoreCommand {
         /// Stop the drain, so that the store can receive replicas again
         #[arg(long, conflicts_with_all = ["wait", "yes", "and_higher"])]
         stop: bool,
-        /// Also drain stores whose names end in a higher number (disk-3 includes disk-4); succeeds even if no store matches
+        /// Also drain stores whose names end in a higher number (disk-3 includes disk-4); succeeds even if no store matches. --wait also
+        /// covers the replicas that are left on removed ones
         #[arg(long)]
         and_higher: bool,
         /// Whether to wait until it is empty.

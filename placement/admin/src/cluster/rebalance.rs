@@ -132,7 +132,7 @@ impl RebalanceTracker {
         if now.duration_since(since) >= STUCK_AFTER {
             return TaskState::Ended(RebalanceOutcome::Stuck);
         }
-        TaskState::Running { share: self.share(seen), said: seen.line() }
+        TaskState::Running { share: self.share(seen), said: seen.line(), has_estimate: seen.seconds_left.is_some() }
     }
 
     /// The share of the work that is done: the mean over bytes and moves.
@@ -166,10 +166,7 @@ impl BalanceView {
 
     fn line(&self) -> String {
         if self.balanced {
-            return match self.stays.first() {
-                None => "balanced: nothing to move".to_owned(),
-                Some(first) => format!("balanced: nothing to move; left as it is: {first}"),
-            };
+            return "balanced: nothing to move".to_owned();
         }
         let state = match self.operators {
             0 if self.waits_for.is_empty() => String::new(),
@@ -286,6 +283,7 @@ mod tests {
         let stays =
             BalanceView { balanced: true, stays: vec!["labels: s4 has no space".to_owned()], ..BalanceView::default() };
         assert!(stays.verdict().is_ok());
+        assert_eq!(stays.line(), "balanced: nothing to move", "only the result says what is left as it is");
         assert!(
             stays.text().ends_with("waiting for    nothing\nleft as it is  labels: s4 has no space\n"),
             "{}",

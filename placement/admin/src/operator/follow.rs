@@ -49,7 +49,7 @@ pub async fn run(
 fn task_state(seen: Option<OperatorView>) -> TaskState<Option<OperatorView>> {
     match seen {
         Some(operator) if operator.is_running() => {
-            TaskState::Running { share: operator.share(), said: operator.progress() }
+            TaskState::Running { share: operator.share(), said: operator.progress(), has_estimate: false }
         }
         ended => TaskState::Ended(ended),
     }
@@ -74,7 +74,11 @@ fn resumed_state(
     if *idle_polls > IDLE_POLLS_MAX {
         return TaskState::Ended(None);
     }
-    TaskState::Running { share: 0.0, said: "waiting for the new placement leader to resume the operator".to_owned() }
+    TaskState::Running {
+        share: 0.0,
+        said: "waiting for the new placement leader to resume the operator".to_owned(),
+        has_estimate: false,
+    }
 }
 
 /// Whether a region has a leader, and the peers that `plan` asks for.

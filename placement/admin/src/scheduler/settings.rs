@@ -1,5 +1,6 @@
 //! `braid admin scheduler settings`.
 
+use anyhow::{Result, anyhow};
 use braid_proto::byte_size;
 use braid_proto::pb::Setting;
 use serde::Serialize;
@@ -20,6 +21,12 @@ pub struct SettingView {
     pub value: String,
     pub default: String,
     about: String,
+}
+
+/// The value of a setting in placement's response.
+pub fn value_of<'a>(settings: &'a [Setting], name: &str) -> Result<&'a str> {
+    let found = settings.iter().find(|setting| setting.name == name);
+    found.map(|setting| setting.value.as_str()).ok_or_else(|| anyhow!("placement has no setting {name}"))
 }
 
 impl SettingList {

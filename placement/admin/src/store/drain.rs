@@ -3,7 +3,7 @@
 use anyhow::{Result, anyhow, bail};
 use braid_planner::failure_domains;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{SchedulerListRequest, Setting, StoreSetRequest};
+use braid_proto::pb::{RegionListRequest, SchedulerListRequest, Setting, StoreSetRequest};
 
 use super::list::{self, StoreList};
 use super::view::{StoreShow, StoreStateView};
@@ -13,11 +13,20 @@ use crate::confirm::{confirm, confirm_or_warn};
 use crate::connection::AdminSession;
 use crate::follow::{TaskState, follow};
 use crate::output::print;
+use crate::scheduler::settings::value_of;
+use crate::table::count;
+
+mod space;
+
+/// The progress of one store, or the store once it is empty.
+type DrainState = TaskState<Result<StoreStateView>>;
 
 /// A store that has been unresponsive for this many seconds gets no replicas, although it still counts as up.
 const SILENT_SECONDS: u64 = 3;
 
 /// Starts draining `chosen`, which are in `stores`: all or none. Returns them as they are then, or with `wait` once all are empty.
+///
+/// A removed store among them is emptied by repair, and is only waited for: until then, its regions cannot spare another voter.
 pub async fn begin(
     connection: &mut AdminSession,
     output: OutputFormat,
@@ -26,22 +35,52 @@ pub async fn begin(
     wait: WaitArgs,
     yes: ConfirmArgs,
 ) -> Result<Vec<StoreStateView>> {
-    if chosen.is_empty() {
-        return Ok(Vec::new());
+    let (removed, chosen): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|store| store.is_removed());
+    let removed: Vec<&StoreStateView> = removed.into_iter().filter(|store| !is_rebuilt(store)).collect();
+    if !chosen.is_empty() {
+        start(connection, stores, &chosen, yes).await?;
     }
+    if !wait.wait {
+        let stores = list::run(connection).await?;
+        return chosen.iter().map(|store| stores.by_id(store.id).cloned()).collect();
+    }
+    let titles: Vec<String> = chosen.iter().chain(&removed).map(|store| store.title()).collect();
+    let what = format!("the drain of {}", titles.join(" and "));
+    let ended = follow(connection, output, wait.timeout, &what, async |connection: &mut AdminSession| {
+        let stores = list::run(connection).await?;
+        let drains = chosen.iter().map(|store| task_state(stores.by_id(store.id).cloned()));
+        let rebuilds = removed.iter().filter_map(|before| rebuild_state(before, stores.by_id(before.id).ok()?));
+        Ok(combined_state(drains.chain(rebuilds)))
+    });
+    ended.await?
+}
+
+/// Asks about the risks, and starts the drains.
+async fn start(
+    connection: &mut AdminSession,
+    stores: &StoreList,
+    chosen: &[&StoreStateView],
+    yes: ConfirmArgs,
+) -> Result<()> {
     let ids: Vec<u64> = chosen.iter().map(|store| store.id).collect();
     let titles: Vec<String> = chosen.iter().map(|store| store.title()).collect();
     let settings = connection.query(SchedulerListRequest {}).await?.settings;
-    let (replicas, command) = (setting(&settings, "replicas")?.parse()?, format!("drain {}", titles.join(" and ")));
+    let (replicas, command) = (value_of(&settings, "replicas")?.parse()?, format!("drain {}", titles.join(" and ")));
     if let Some(risk) = risk(stores, &ids, replicas) {
         confirm(yes.yes, &command, &risk)?;
     }
-    if let Some(risk) = risk_to_failure_domains(stores, &ids, replicas, setting(&settings, "location-labels")?) {
+    // A command may repeat a drain, only to follow it.
+    if chosen.iter().any(|store| store.drain.is_none())
+        && let Some(risk) = risk_to_space(connection, stores, &ids, replicas, &settings).await?
+    {
+        confirm(yes.yes, &command, &risk)?;
+    }
+    if let Some(risk) = risk_to_failure_domains(stores, &ids, replicas, value_of(&settings, "location-labels")?) {
         confirm_or_warn(yes.yes, &command, &risk)?;
     }
     // None of them may receive what another one gives away, so all begin before the first one is followed.
     let mut begun = Vec::new();
-    for store in &chosen {
+    for store in chosen {
         if let Err(refused) = set(connection, store.id, true).await {
             for id in begun {
                 set(connection, id, false).await?;
@@ -50,16 +89,7 @@ pub async fn begin(
         }
         begun.extend(store.drain.is_none().then_some(store.id));
     }
-    if !wait.wait {
-        let stores = list::run(connection).await?;
-        return ids.into_iter().map(|id| stores.by_id(id).cloned()).collect();
-    }
-    let what = format!("the drain of {}", titles.join(" and "));
-    let ended = follow(connection, output, wait.timeout, &what, async |connection: &mut AdminSession| {
-        let stores = list::run(connection).await?;
-        Ok(combined_state(ids.iter().map(|id| stores.by_id(*id).cloned())))
-    });
-    ended.await?
+    Ok(())
 }
 
 pub async fn stop(connection: &mut AdminSession, output: OutputFormat, id: u64) -> Result<()> {
@@ -73,9 +103,21 @@ async fn set(connection: &mut AdminSession, id: u64, drain: bool) -> Result<()> 
     Ok(())
 }
 
-fn setting<'a>(settings: &'a [Setting], name: &str) -> Result<&'a str> {
-    let found = settings.iter().find(|setting| setting.name == name);
-    found.map(|setting| setting.value.as_str()).ok_or_else(|| anyhow!("placement has no setting {name}"))
+/// A warning if the other stores lack the space for the replicas on the stores `ids`.
+async fn risk_to_space(
+    connection: &mut AdminSession,
+    stores: &StoreList,
+    ids: &[u64],
+    replicas: usize,
+    settings: &[Setting],
+) -> Result<Option<String>> {
+    let mut regions = Vec::new();
+    for &store_id in ids {
+        regions.extend(connection.query(RegionListRequest { store_id, ..Default::default() }).await?.regions);
+    }
+    let map = stores.topology(value_of(settings, "location-labels")?);
+    let reserve = value_of(settings, "space-reserve")?.parse()?;
+    Ok(space::DrainEstimate { stores, map: &map, drained: ids, replicas, reserve }.risk(&regions))
 }
 
 /// A warning if regions can survive the loss of a zone with the stores `ids`, but not without them, or only with stores that take no
@@ -121,13 +163,14 @@ fn risk(stores: &StoreList, ids: &[u64], replicas: usize) -> Option<String> {
 
 /// The progress of several drains. They have ended once all stores are empty at the same time: a drain that is over can still be stopped,
 /// and then its store fills up again.
-fn combined_state(stores: impl Iterator<Item = Result<StoreStateView>>) -> TaskState<Result<Vec<StoreStateView>>> {
-    let (mut empty, mut shares, mut said) = (Vec::new(), 0.0, Vec::new());
-    for store in stores {
-        match task_state(store) {
+fn combined_state(states: impl Iterator<Item = DrainState>) -> TaskState<Result<Vec<StoreStateView>>> {
+    let (mut empty, mut shares, mut said, mut has_estimate) = (Vec::new(), 0.0, Vec::new(), false);
+    for state in states {
+        match state {
             TaskState::Ended(Ok(store)) => empty.push(store),
             TaskState::Ended(Err(error)) => return TaskState::Ended(Err(error)),
-            TaskState::Running { share, said: of_it } => {
+            TaskState::Running { share, said: of_it, has_estimate: has_one } => {
+                has_estimate |= has_one;
                 shares += share;
                 said.push(of_it);
             }
@@ -137,11 +180,11 @@ fn combined_state(stores: impl Iterator<Item = Result<StoreStateView>>) -> TaskS
         return TaskState::Ended(Ok(empty));
     }
     let share = (shares + empty.len() as f64) / (said.len() + empty.len()) as f64;
-    TaskState::Running { share, said: said.join("; ") }
+    TaskState::Running { share, said: said.join("; "), has_estimate }
 }
 
 /// The progress, the drained store, or why the drain will not finish.
-fn task_state(store: Result<StoreStateView>) -> TaskState<Result<StoreStateView>> {
+fn task_state(store: Result<StoreStateView>) -> DrainState {
     let store = match store {
         Ok(store) => store,
         Err(error) => return TaskState::Ended(Err(error)),
@@ -150,10 +193,28 @@ fn task_state(store: Result<StoreStateView>) -> TaskState<Result<StoreStateView>
         _ if store.is_removed() => TaskState::Ended(Err(anyhow!("{} was removed in the meantime", store.title()))),
         None => TaskState::Ended(stopped(&store)),
         Some(drain) if drain.is_done() => TaskState::Ended(Ok(store)),
-        Some(drain) => {
-            TaskState::Running { share: drain.share(), said: format!("{}: {}", store.title(), drain.shown()) }
-        }
+        Some(drain) => TaskState::Running {
+            share: drain.share(),
+            said: format!("{}: {}", store.title(), drain.shown()),
+            has_estimate: drain.seconds_left.is_some(),
+        },
     }
+}
+
+/// The progress of the repair of a removed store since `before`; `None` once it has ended.
+fn rebuild_state(before: &StoreStateView, now: &StoreStateView) -> Option<DrainState> {
+    let left = if now.unknown.is_empty() {
+        format!("{} left", count(now.replicas.into(), "replica"))
+    } else {
+        now.unknown.clone()
+    };
+    let share = f64::from(before.replicas.saturating_sub(now.replicas)) / f64::from(before.replicas.max(1));
+    let said = format!("{} is removed: {left}", now.title());
+    (!is_rebuilt(now)).then_some(TaskState::Running { share, said, has_estimate: false })
+}
+
+fn is_rebuilt(removed: &StoreStateView) -> bool {
+    removed.replicas == 0 && removed.unknown.is_empty()
 }
 
 fn stopped(store: &StoreStateView) -> Result<StoreStateView> {
@@ -186,8 +247,24 @@ mod tests {
     }
 
     #[test]
+    fn a_removed_store_is_followed_until_it_is_known_to_be_empty() {
+        let before = store(4, "removed", None);
+        let state = |replicas, unknown: &str| {
+            let now = StoreStateView { replicas, unknown: unknown.to_owned(), ..before.clone() };
+            combined_state(rebuild_state(&before, &now).into_iter())
+        };
+        assert!(
+            matches!(state(2, ""), TaskState::Running { said, .. } if said == "store-4 (s4) is removed: 2 replicas left")
+        );
+        assert!(matches!(state(0, "the leader is new"), TaskState::Running { .. }));
+        assert!(matches!(state(0, ""), TaskState::Ended(Ok(stores)) if stores.is_empty()));
+    }
+
+    #[test]
     fn several_have_to_be_empty_at_the_same_time() {
-        let all = |first, second| combined_state([store(5, "up", first), store(4, "up", second)].into_iter().map(Ok));
+        let all = |first, second| {
+            combined_state([store(5, "up", first), store(4, "up", second)].into_iter().map(Ok).map(task_state))
+        };
         assert!(matches!(all(drain(0), drain(2)), TaskState::Running { share: 0.75, .. }));
         assert!(matches!(all(drain(0), drain(0)), TaskState::Ended(Ok(stores)) if stores.len() == 2));
         let TaskState::Ended(Err(error)) = all(None, drain(2)) else { panic!("the first one is in use again") };

@@ -1,5 +1,7 @@
 //! `braid admin store evict-leaders`: sets or removes the label with which a store gives its leaders away, and can follow them.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result, ensure};
 use braid_planner::SchedulerKind;
 use braid_planner::schedulers::leader_zones::EVICT_LABEL;
@@ -12,6 +14,9 @@ use crate::args::types::OutputFormat;
 use crate::connection::AdminSession;
 use crate::follow::{TaskState, follow};
 use crate::table::count;
+
+/// If no leader has moved for this long, the scheduler has run since the eviction began, and stores have reported its transfers.
+const STALLED_AFTER: Duration = Duration::from_secs(3);
 
 /// Starts the eviction. With `wait`, returns once the store leads no region.
 pub async fn begin(
@@ -27,16 +32,32 @@ pub async fn begin(
         return Ok(());
     }
     let what = format!("the eviction of the leaders of {}", store.title());
+    let mut last_change = (0, Instant::now());
     let ended = follow(connection, output, wait.timeout, &what, async |connection: &mut AdminSession| {
         let now = list::run(connection).await?.by_id(store.id)?.clone();
         let left = now.leading.max(if now.is_up() { now.leaders } else { 0 });
         if left == 0 && now.unknown.is_empty() {
             return Ok(TaskState::Ended(()));
         }
-        let said = format!("{} left; {}", count(left.into(), "leader"), scheduler(connection).await?.said);
-        Ok(TaskState::Running { share: 1.0 - f64::from(left) / f64::from(store.leading.max(1)), said })
+        let mut said = format!("{} left", count(left.into(), "leader"));
+        if is_stalled(&mut last_change, left, Instant::now()) {
+            said = format!("{said}; {}", if left == 0 { now.unknown } else { scheduler(connection).await?.said });
+        }
+        Ok(TaskState::Running {
+            share: 1.0 - f64::from(left) / f64::from(store.leading.max(1)),
+            said,
+            has_estimate: false,
+        })
     });
     ended.await
+}
+
+/// Whether the scheduler's status explains why `left` leaders remain. Until then, it may say that there is nothing to do.
+fn is_stalled(last_change: &mut (u32, Instant), left: u32, now: Instant) -> bool {
+    if left != last_change.0 {
+        *last_change = (left, now);
+    }
+    now.duration_since(last_change.1) >= STALLED_AFTER
 }
 
 /// Lets the store lead again.
@@ -55,4 +76,19 @@ async fn scheduler(connection: &mut AdminSession) -> Result<SchedulerState> {
     let schedulers = connection.query(SchedulerListRequest {}).await?.schedulers;
     let found = schedulers.into_iter().find(|scheduler| scheduler.name == SchedulerKind::Zones.name());
     found.context("the placement leader runs a version that cannot evict leaders; upgrade it first")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_scheduler_is_quoted_only_while_no_leader_moves() {
+        let begun = Instant::now();
+        let mut last_change = (0, begun);
+        let polls = [(0, 6), (2, 6), (3, 6), (4, 5)];
+        let stalled =
+            polls.map(|(seconds, left)| is_stalled(&mut last_change, left, begun + Duration::from_secs(seconds)));
+        assert_eq!(stalled, [false, false, true, false]);
+    }
 }

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use anyhow::{Context as _, Result, bail};
+use braid_planner::{RegionMap, StoreAvailability};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{StoreListRequest, StoreState};
 use serde::Serialize;
@@ -106,8 +107,7 @@ impl StoreList {
         }
     }
 
-    /// The stores whose names end with the number of `first` or a higher one, the highest first. Removed stores are left out, because they
-    /// have been given up already.
+    /// The stores whose names end with the number of `first` or a higher one, the highest first. That includes removed ones.
     ///
     /// # Errors
     /// `first` is not a name that ends with a number.
@@ -118,11 +118,24 @@ impl StoreList {
         let stem = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
         let number = |name: &str| name.strip_prefix(stem).and_then(|number| number.parse::<u64>().ok());
         let first = number(name).with_context(|| format!("--and-higher: {name} does not end with a number"))?;
-        let there = self.stores.iter().filter(|store| !store.is_removed());
-        let numbered = there.filter_map(|store| number(&store.name).map(|number| (number, store)));
+        let numbered = self.stores.iter().filter_map(|store| number(&store.name).map(|number| (number, store)));
         let mut numbered: Vec<(u64, &StoreStateView)> = numbered.filter(|(number, _)| *number >= first).collect();
         numbered.sort_by_key(|(number, store)| Reverse((*number, store.id)));
         Ok(numbered.into_iter().map(|(_, store)| store).collect())
+    }
+
+    /// A map without regions, in which the stores have their locations. `location_labels` is the value of that setting.
+    pub fn topology(&self, location_labels: &str) -> RegionMap {
+        let mut map = RegionMap::new(location_labels.split_terminator(',').map(str::to_owned).collect());
+        for store in &self.stores {
+            map.put_store(StoreId(store.id), store.labels.clone(), 1.0);
+            let view = map.store_mut(StoreId(store.id));
+            (view.name, view.draining) = (store.name.clone(), store.drain.is_some());
+            if store.is_removed() || (!store.is_up() && store.replicas == 0) {
+                view.state = StoreAvailability::Removed;
+            }
+        }
+        map
     }
 
     /// The stores with this name. A removed store matches only if it is the last with the name and no other store has taken it.
@@ -248,8 +261,8 @@ mod tests {
             let found = list.numbered_from(&text.parse().unwrap());
             found.map(|stores| stores.into_iter().map(|store| store.id).collect::<Vec<_>>()).map_err(|e| e.to_string())
         };
-        assert_eq!(from("disk-3"), Ok(vec![3, 2]));
-        assert_eq!(from("name=disk-4"), Ok(vec![3]));
+        assert_eq!(from("disk-3"), Ok(vec![3, 4, 2]));
+        assert_eq!(from("name=disk-4"), Ok(vec![3, 4]));
         assert_eq!(from("disk-11"), Ok(vec![]));
         assert_eq!(from("disk").unwrap_err(), "--and-higher: disk does not end with a number");
         assert!(from("id=3").unwrap_err().contains("not an id"));

@@ -75,6 +75,9 @@ fn a_store_is_drained_and_a_killed_one_is_rebuilt_elsewhere() {
         (cluster.admin(&["store", "show", &victim_id])["store"]["state"] == "disconnected").then_some(())
     });
     assert_ne!(cluster.admin_output(&["health"]).status.code(), Some(0));
+    let other = format!("s{}", stores.iter().find(|store| ![fourth, victim].contains(store)).unwrap());
+    let refusal = cluster.admin_rejects(&["can-stop", &other, &fourth_id]);
+    assert_eq!(refusal, format!("cannot stop {other} and {fourth_id} now"));
     // Rejected while a replica that has just come to the fourth store has not caught up.
     let removed = wait_for("the store to be removed", || {
         let output = cluster.admin_output(&["store", "remove", &victim_id, "--yes", "--output", "json"]);
@@ -86,6 +89,7 @@ fn a_store_is_drained_and_a_killed_one_is_rebuilt_elsewhere() {
     let shown = |args: &[&str]| must_end_well(&cluster, args).0;
     assert!(!shown(&["store", "list"]).contains(&process), "it leaves the list");
     assert!(shown(&["store", "list", "--all"]).contains(&process), "unless it is asked for");
+    assert_eq!(cluster.admin(&["can-stop", &other, "--wait", "--timeout", "60"])["can_stop"], true);
     wait_for("its replicas to be rebuilt", || {
         let all = regions(&cluster);
         let whole = all.iter().all(|region| {
@@ -136,7 +140,7 @@ fn a_drain_warns_and_waits_while_the_other_store_of_its_zone_is_silent() {
     assert!(warning.contains(&format!("The drain waits while {process} ({silent}) is unresponsive")), "{warning}");
     cluster.admin(&["scheduler", "resume", "drain"]);
     wait_for("the drain to say why it waits", || {
-        let why = format!("a better location may become available: {silent} ");
+        let why = format!("a better location may become available: {process} ({silent}) ");
         show(&cluster, &drained)["drain"]["waits_for"].as_str()?.contains(&why).then_some(())
     });
     cluster.process(&process).resume().expect("it goes on");

@@ -1,0 +1,115 @@
+//! `braid admin store label`: sets labels, and says what that does to replicas.
+
+use std::collections::{BTreeMap, HashMap};
+
+use anyhow::Result;
+use braid_planner::{RegionMap, StoreView, failure_domains};
+use braid_proto::id::StoreId;
+use braid_proto::pb::{RegionListRequest, RegionState, SchedulerListRequest, StoreSetRequest};
+
+use super::list::{self, StoreList};
+use crate::connection::AdminSession;
+use crate::scheduler::settings::value_of;
+use crate::stderr::print_stderr;
+use crate::table::{count, size};
+
+/// Changes the labels of one of `stores`.
+pub async fn set(
+    connection: &mut AdminSession,
+    stores: &StoreList,
+    store_id: u64,
+    labels: HashMap<String, String>,
+) -> Result<()> {
+    let settings = connection.query(SchedulerListRequest {}).await?.settings;
+    let (location_labels, replicas) =
+        (value_of(&settings, "location-labels")?, value_of(&settings, "replicas")?.parse()?);
+    let before = stores.topology(location_labels);
+    let moves_store = before.location_labels().iter().any(|name| labels.contains_key(name));
+    let request = StoreSetRequest { store_id, labels, ..Default::default() };
+    connection.execute(request, format_args!("label {}", StoreId(store_id))).await?;
+    if !moves_store {
+        return Ok(());
+    }
+    let after = list::run(connection).await?.topology(location_labels);
+    let regions = connection.query(RegionListRequest::default()).await?.regions;
+    if let Some(moves) = describe_moves(&before, &after, &regions, replicas) {
+        print_stderr(format_args!("warning: {moves}\n"));
+    }
+    if let Some(partial) = after.partial_label() {
+        print_stderr(format_args!("note: {partial}\n"));
+    }
+    Ok(())
+}
+
+/// The moves that follow when the stores' locations change; `None` if there are no new ones.
+fn describe_moves(before: &RegionMap, after: &RegionMap, regions: &[RegionState], replicas: usize) -> Option<String> {
+    let [was_crowded, is_crowded] = [before, after].map(|map| {
+        let (best, mask) = (map.crowding_min(replicas), map.crowding_mask());
+        move |voters: &[StoreId]| voters.len() == replicas && map.crowding(voters) & mask > best & mask
+    });
+    let (mut moving, mut bytes) = (0, 0);
+    for report in regions.iter().filter_map(|state| state.report.as_ref()) {
+        let voters = report.region.iter().flat_map(|region| &region.peers).filter(|peer| !peer.learner);
+        let voters: Vec<StoreId> = voters.map(|peer| StoreId(peer.store_id)).collect();
+        if is_crowded(&voters) && !was_crowded(&voters) {
+            (moving, bytes) = (moving + 1, bytes + report.approximate_bytes);
+        }
+    }
+    (moving > 0).then(|| {
+        format!(
+            "replicas of {} ({}) now move to isolate them better{}; `braid admin scheduler pause labels` stops that",
+            count(moving, "region"),
+            size(bytes),
+            describe_skew(after, replicas).unwrap_or_default()
+        )
+    })
+}
+
+/// Names the smallest failure domain, if it gets all data although others have more stores.
+fn describe_skew(map: &RegionMap, replicas: usize) -> Option<String> {
+    let stores: Vec<&StoreView> = map.in_service().collect();
+    let label =
+        failure_domains::widest(map.location_labels(), &stores.iter().map(|store| &store.labels).collect::<Vec<_>>())?;
+    let mut domains: BTreeMap<&String, u64> = BTreeMap::new();
+    for store in stores {
+        *domains.entry(store.labels.get(label)?).or_default() += 1;
+    }
+    let (name, fewest) = domains.iter().min_by_key(|(_, stores)| **stores)?;
+    (domains.len() <= replicas && domains.values().any(|stores| stores > fewest))
+        .then(|| format!(", and {label} {name} gets a replica of every region on only {}", count(*fewest, "store")))
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::pb::{Peer, Region, RegionReport};
+
+    use super::*;
+    use crate::store::view::StoreStateView;
+    use crate::store::view::tests::store;
+
+    /// One letter for the zone of each store; `-`: it has none. A region of 1 MiB is on the first three.
+    fn moves(before: &str, after: &str) -> Option<String> {
+        let [before, after] = [before, after].map(|zones| {
+            let view = |(id, zone): (u64, char)| StoreStateView {
+                labels: (zone != '-').then(|| ("zone".to_owned(), zone.to_string())).into_iter().collect(),
+                ..store(id, "up", None)
+            };
+            StoreList { stores: (1..).zip(zones.chars()).map(view).collect(), all: false }.topology("zone,rack")
+        });
+        let region = Some(Region { peers: (1..=3).map(|id| Peer::voter(id, id)).collect(), ..Region::default() });
+        let report = Some(RegionReport { region, approximate_bytes: 1 << 20, ..RegionReport::default() });
+        describe_moves(&before, &after, &[RegionState { report, ..RegionState::default() }], 3)
+    }
+
+    #[test]
+    fn the_label_that_starts_moves_says_so() {
+        for (before, after) in [("------", "---b--"), ("aabb--", "aabbc-"), ("abcab-", "abcabc"), ("aabbcc", "aabbcd")]
+        {
+            assert_eq!(moves(before, after), None, "{after}");
+        }
+        let even = moves("aabbc-", "aabbcc").unwrap();
+        assert!(even.starts_with("replicas of 1 region (1.0 MiB) now move to isolate them better; `braid"), "{even}");
+        let skewed = moves("aaaaaa", "aaaaab").unwrap();
+        assert!(skewed.contains(", and zone b gets a replica of every region on only 1 store;"), "{skewed}");
+    }
+}
