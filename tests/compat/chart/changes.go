@@ -68,6 +68,14 @@ func changeServers(r *release) error {
 			return err
 		}
 	}
+	// A scale-in restarts the other servers, so it waits until each can be stopped.
+	fewer, err := r.helm.upgrade(r.name, "servers.replicas=3,servers.members=3")
+	if err == nil && !strings.Contains(fewer, "name: "+set+"-can-stop\n") {
+		err = fmt.Errorf("a scale-in could cost a quorum: %s", fewer)
+	}
+	if err != nil {
+		return err
+	}
 	// Larger disks. There are no pods here that would have to be kept.
 	if err := r.server.ask(http.MethodDelete, statefulSet(set), ""); err != nil {
 		return err

@@ -16,3 +16,22 @@ spec:
   backoffLimit: 3
   {{- $steps := list (list "admin" "store" "drain" $first "--and-higher" "--wait" "--timeout=86400") }}
   template: {{- include "braid.errand" (dict "root" . "component" "drain" "claim" "" "steps" $steps) | nindent 4 }}
+{{- /* With fewer servers, --initial-cluster changes, so Kubernetes restarts the others one by one. That must cost no quorum.
+It is a job of its own, because a rollback has to work while a pod is down. */}}
+{{- $isRedundant := and (ge (int $it.of.replicas) 3) (ge (int (get $it.of.flags "replicas" | default 3)) 3) }}
+{{- if and $isFewer $isRedundant (eq $it.role "server") (not .Values.updateWhileDown) }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ include "braid.name" . }}-can-stop
+  labels: {{- include "braid.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-weight: "1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 3
+  {{- $steps := list (list "admin" "can-stop" "--wait" "--timeout=86400") }}
+  template: {{- include "braid.errand" (dict "root" . "component" "can-stop" "claim" "" "steps" $steps) | nindent 4 }}
+{{- end }}
