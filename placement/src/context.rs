@@ -28,6 +28,7 @@ use crate::local_sequencer::LocalSequencer;
 use crate::membership::member_client::{MemberRpc, MemberStatusResult};
 use crate::membership::member_dir::MemberDir;
 use crate::membership::member_list::{self, MemberConfig};
+use crate::quotas::QuotaTracker;
 use crate::state::{PlacementApplyResult, PlacementState, StoreRecord};
 use crate::state_machine::{PlacementReplica, PlacementRole, ProposeError, REGION};
 use crate::store_admin::StoreOrders;
@@ -61,6 +62,8 @@ pub struct LeaderCache {
     pub drop_below: i64,
     /// The load of the regions over time.
     pub heat: HeatmapHistory,
+    /// How much of each quota is used.
+    pub quotas: QuotaTracker,
     /// Whether anything was ever written to a replica, according to the stores.
     pub is_used: bool,
     /// Valid after [`Self::refresh_overview`].
@@ -82,6 +85,7 @@ impl LeaderCache {
             dispatch: OperatorDispatcher::new(setup, first, now),
             drop_below: 0,
             heat: HeatmapHistory::default(),
+            quotas: QuotaTracker::new(now),
             is_used: false,
             overview: StoreOverview::default(),
             addresses: VersionedAddresses::default(),
@@ -289,6 +293,7 @@ impl PlacementContext {
             knows_roll: true,
             knows_recovery: true,
             knows_pieces: true,
+            knows_quotas: true,
             knows_readmission: true,
             generation: self.generation().0,
             log_term: log.term,

@@ -29,6 +29,7 @@ use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{AbsorbedRegion, LonelyPeer, Region, StoreHeartbeatRequest};
+use braid_proto::quota;
 use braid_world::{sabotage, world};
 use tokio::time::Instant;
 
@@ -70,6 +71,8 @@ pub struct DispatchConfig {
     pub stores_wait_max: Duration,
     /// When replicas are compared.
     pub replica_check: CheckSchedule,
+    /// Whether this member compacts history when it leads.
+    pub has_auto_compaction: bool,
 }
 
 impl DispatchConfig {
@@ -83,6 +86,7 @@ impl DispatchConfig {
             tick: TICK,
             stores_wait_max: STORES_WAIT_MAX,
             replica_check: CheckSchedule::default(),
+            has_auto_compaction: false,
         }
     }
 }
@@ -388,6 +392,7 @@ impl OperatorDispatcher {
     }
 }
 
+/// The settings of the schedulers themselves.
 fn pairs(values: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &str)> {
-    values.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+    values.iter().filter(|(name, _)| !quota::is_setting(name)).map(|(name, value)| (name.as_str(), value.as_str()))
 }

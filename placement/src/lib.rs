@@ -10,6 +10,7 @@
 //!  liveness         which processes are alive     ◄──  service          gRPC: Placement, Sequencer, Admin, Members
 //!  store_overview   what heartbeats need to know about all stores
 //!  readiness        whether a server has its data
+//!  quotas           which prefixes are blocked
 //!                                                      compaction       the boundary below which history may be discarded
 //!                                                      event_recorder   records events in the `event_log`, and copies it to all members
 //!                                                      replica_check    compares replicas in the background
@@ -50,6 +51,7 @@ mod membership;
 mod placement;
 mod planning_thread;
 mod proxies;
+mod quotas;
 mod readiness;
 mod replica_check;
 pub mod sequencer;

@@ -86,6 +86,7 @@ pub struct LastProxyHeartbeat {
     pub restoring: bool,
     /// Stores that do not answer its requests.
     pub unanswering: Vec<StoreId>,
+    pub knows_quotas: bool,
     /// This was its last report: it was told to stop.
     has_stopped: bool,
     at: Instant,
@@ -368,6 +369,7 @@ impl LivenessTracker {
             drops_audit_records: beat.drops_audit_records,
             restoring: beat.restoring,
             unanswering: beat.unanswering_stores.iter().copied().map(StoreId).collect(),
+            knows_quotas: beat.knows_quotas,
             has_stopped: beat.has_stopped,
             at: now,
         };

@@ -152,6 +152,7 @@ impl PlacementDriver {
         let plan = check(&config)?;
         let mut setup = DispatchConfig::new(config.replicas.min(config.replicas_max));
         setup.replica_check = config.replica_check;
+        setup.has_auto_compaction = config.auto_compaction != AutoCompaction::Off;
         (tuning.setup)(&mut setup);
         let replica = PlacementReplica::new(config.member_id, random_run_id());
         let sequencer = LocalSequencer::new(config.cluster_id, Arc::clone(&replica));

@@ -128,6 +128,7 @@ fn respond(shared: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> P
         full: shared
             .replica
             .read(|state| full_stores(state.present_stores().map(|record| &record.store), &leader_cache.liveness, now)),
+        blocked: leader_cache.quotas.blocked_prefixes(),
         backups: leader_cache.liveness.backups.to_reports(now),
         restoring: leader_cache.liveness.is_restoring(now),
         readiness: Some(readiness),

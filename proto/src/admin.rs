@@ -48,6 +48,8 @@ macro_rules! admin_calls {
             scheduler_list(SchedulerListRequest) -> SchedulerListResponse: question, Freely;
             /// Pauses, resumes and configures schedulers. A late copy would undo a later change.
             scheduler_set(SchedulerSetRequest) -> SchedulerSetResponse: order, IfNotDone;
+            /// Quotas, and how much of each is used.
+            quota_list(QuotaListRequest) -> QuotaListResponse: question, Freely;
             /// Operators in progress, and those that have ended.
             operator_list(OperatorListRequest) -> OperatorListResponse: question, Freely;
             /// Cancels operators. The second time it fails, because there are none.

@@ -18,6 +18,7 @@ pub mod key;
 pub mod key_set;
 pub mod limits_reached;
 pub mod queue_limits;
+pub mod quota;
 pub mod range;
 pub mod region;
 pub mod relay;

@@ -4,6 +4,7 @@ pub(crate) mod admit;
 pub mod alarms;
 pub(crate) mod memory_wait;
 pub mod page_counts;
+pub mod quotas;
 pub mod read_revision_wait;
 pub mod seen_revision;
 pub(crate) mod txn_concurrency;

@@ -24,6 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior, timeout_at};
 use tonic::Status;
 
 use crate::config::ProxyConfig;
+use crate::context::quotas::Blocklist;
 use crate::metrics::member_metrics::{self, LeaderChangeTracker};
 use watch_delay::WatchDelay;
 
@@ -68,6 +69,8 @@ pub struct ClusterStatus {
     pub stores: StoresSize,
     /// Stores that reject puts.
     pub full: Vec<FullStore>,
+    /// Prefixes that have reached their quotas.
+    blocked: Blocklist,
     /// Alarms raised by clients.
     pub alarms: Vec<RaisedAlarm>,
     /// Whether a backup is being restored, or that was not completed. Until it is, reads find no keys, or only a part of them.
@@ -146,6 +149,7 @@ impl Heartbeater {
             name: config.name.clone(),
             client_urls: config.client_urls.clone(),
             peer_urls: config.peer_urls.clone(),
+            knows_quotas: true,
             ..Default::default()
         };
         let status = ClusterStatus::new(myself(&request), &config.members, Instant::now());
@@ -186,6 +190,11 @@ impl Heartbeater {
     /// Placement's last response.
     pub fn status(&self) -> Arc<ClusterStatus> {
         self.status.load_full()
+    }
+
+    /// Runs `check` on the blocked prefixes. Unlike [`Self::status`], this changes no reference count that all threads share.
+    pub fn with_blocked<T>(&self, check: impl FnOnce(&Blocklist) -> T) -> T {
+        check(&self.status.load().blocked)
     }
 
     /// Placement's raft term, for headers.
@@ -355,6 +364,7 @@ impl ClusterStatus {
             raft_index: 0,
             stores: StoresSize::default(),
             full: Vec::new(),
+            blocked: Blocklist::default(),
             alarms: Vec::new(),
             restoring: false,
             heard: None,
@@ -380,6 +390,7 @@ impl ClusterStatus {
             raft_index: response.raft_index,
             stores: response.stores.unwrap_or(self.stores),
             full: self.still_full(response),
+            blocked: self.blocked.after(response.blocked.as_ref()),
             alarms: response.alarms.clone(),
             // A new leader may not have heard yet from the proxy that restores.
             restoring: response.restoring

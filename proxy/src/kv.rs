@@ -117,6 +117,7 @@ impl KvService {
         let asked = caller.authorize(|| validate::put(put).map(|()| RequiredPermissions::put(put)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
         let _changing = self.shared.may_change(|| true, timeouts).await?;
+        self.shared.heartbeater.with_blocked(|blocked| blocked.check_put(&put.key))?;
         self.shared.watch_starts.wait_for_bounds().await;
         audit::write(|record| record.key("put", &put.key, b""));
         // Frees the headers before the wait, so that the next call reuses their memory.
@@ -171,6 +172,7 @@ impl KvService {
             true => Some(self.shared.may_change(|| eval::EvalRequest::Txn(txn.clone()).has_puts(), timeouts).await?),
             false => None,
         };
+        self.shared.heartbeater.with_blocked(|blocked| blocked.check_txn(txn))?;
         self.shared.watch_starts.wait_for_bounds().await;
         if is_write {
             audit::write(|record| audit::describe_txn(record, txn, None));

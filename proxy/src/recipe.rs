@@ -130,6 +130,7 @@ impl RecipeContext {
         let _asked = self.authorize(RequiredPermissions::txn(&request), by).await?;
         let timeouts = self.timeouts(by);
         let _changing = self.shared.may_change(|| eval::EvalRequest::Txn(request.clone()).has_puts(), timeouts).await?;
+        self.shared.heartbeater.with_blocked(|blocked| blocked.check_txn(&request))?;
         let audited = by.audit.begin_txn(&request);
         let result = txn::txn(&self.shared, request, timeouts).await;
         audited.end(&result, rejection);

@@ -138,6 +138,7 @@ impl CallRecording {
             client: notes.meter.host.clone(),
             user: cut_text(notes.user.as_deref().unwrap_or_default()),
             prefix: Bytes::copy_from_slice(load::prefix(&notes.key)),
+            is_mistake: notes.is_over_quota,
             store_id: trace.longest.map_or(0, |(_, _, store)| store.0),
             ..Failure::default()
         });

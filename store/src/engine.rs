@@ -73,7 +73,8 @@ pub use key::{ATTACHED, CountsPart, EVENTS, HISTORY, LATEST, LEASES, LOCKS, Stor
 pub use lease_index::{build_lease_index, delete_lease_index, is_indexed};
 pub use merge::merge;
 pub use options::{
-    EngineOptions, HISTORY_FILE_BYTES, buffer, column_families, data_ranges, file_options, use_tiny_levels,
+    EngineOptions, HISTORY_FILE_BYTES, buffer, column_families, data_ranges, file_options, record_ranges,
+    use_tiny_levels,
 };
 pub use read_view::{QUICK_RECORDS_MAX, ReadView, SameRegionFn, ScanLimit, quick_records_max};
 pub use recovery::{each_live, live_record, mark_recovered_region, next_attached};

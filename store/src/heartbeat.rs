@@ -24,6 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::disk::compaction::{ClusterRevisions, CompactionWorker};
 use crate::disk::space::free_bytes;
+use crate::quota_meter::QuotaMeter;
 use crate::recovery::unsafe_recovery;
 use crate::region::StoreContext;
 use crate::regions::RegionRegistry;
@@ -81,6 +82,7 @@ pub struct HeartbeatWorker {
     pub addresses: AddressBook,
     /// What placement has been told about the regions.
     pub reports: RegionReporter,
+    pub quotas: QuotaMeter,
     /// Number of heartbeats, including those that failed.
     pub beats: u64,
     /// The regions without a leader: what placement has been told, and what it has asked.
@@ -161,6 +163,7 @@ impl HeartbeatWorker {
         if let Some(search) = self.leaderless.search.take() {
             _ = search.await;
         }
+        self.quotas.finish().await;
     }
 
     /// Sends one heartbeat. Returns whether the next one must be full.
@@ -180,6 +183,7 @@ impl HeartbeatWorker {
             checks_lonely || full || self.leaderless.last_reported.is_some() || self.leaderless.wants_replica_list;
         let unled = if searches { self.leaderless().await } else { Vec::new() };
         let absorbed = self.host.absorbed(&std::mem::take(&mut self.leaderless.doubted));
+        let quotas = self.quotas.report(self.host.db(), self.reports.last_reports(), Instant::now()).await;
         let beat = StoreHeartbeatRequest {
             cluster_id: self.cluster_id.0,
             store_id: self.store_id.0,
@@ -196,6 +200,7 @@ impl HeartbeatWorker {
             links: self.links(),
             unled,
             absorbed,
+            quotas: Some(quotas),
             holdings: Some(self.holdings()),
             times: self.downtimes.report(Instant::now()),
             stores_version: self.stores_version,
@@ -245,6 +250,9 @@ impl HeartbeatWorker {
         unsafe_recovery::execute_plan(&self.host, &response.forced);
         self.leaderless.leases.begin(response.check_leases, &self.host, &self.regions);
         self.compaction.set_held(response.held.unwrap_or_default());
+        if let Some(prefixes) = self.quotas.on_orders(response.quotas.unwrap_or_default()) {
+            self.compaction.set_full_prefixes(prefixes);
+        }
         self.notify_compaction(response.compacted, response.drop_below);
         crate::readiness::record(self.store_id, response.readiness.as_ref());
         self.downtimes.update(response.times, Instant::now());

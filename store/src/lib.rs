@@ -46,6 +46,7 @@ mod key_counts;
 mod leases;
 mod load;
 mod merge;
+mod quota_meter;
 mod read;
 mod read_barrier;
 mod read_pool;

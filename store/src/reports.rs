@@ -86,6 +86,11 @@ impl RegionReporter {
         self.reported.len()
     }
 
+    /// The last reports of those regions.
+    pub fn last_reports(&self) -> impl Iterator<Item = &RegionReport> {
+        self.reported.values().map(|last| &last.report)
+    }
+
     /// Whether any replica here has ever been written to, as of the last check.
     pub fn is_used(&self) -> bool {
         self.used

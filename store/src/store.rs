@@ -31,6 +31,7 @@ use crate::health_check;
 use crate::heartbeat::{CpuMeter, HeartbeatWorker, LeaderlessState, StoreDowntimes};
 use crate::hooks::PerStore;
 use crate::key_counts;
+use crate::quota_meter::QuotaMeter;
 use crate::read_pool::ReadPool;
 use crate::region::{ActiveRegions, DirtyRegions, MergeRedirects, StoreCommitGroups, StoreContext, replace_peer};
 use crate::regions::RegionRegistry;
@@ -181,6 +182,7 @@ impl Store {
             placement: Arc::clone(&placement),
             addresses: addresses.clone(),
             reports: RegionReporter::default(),
+            quotas: QuotaMeter::default(),
             beats: 0,
             leaderless: LeaderlessState::default(),
             downtimes: StoreDowntimes::default(),

@@ -16,6 +16,7 @@ use super::{handover_notes, id_pool};
 use crate::backup_state;
 use crate::context::PlacementContext;
 use crate::liveness::DISCONNECTED;
+use crate::quotas::monitor::QuotaMonitor;
 use crate::state::PlacementState;
 
 /// How many orders are sent at once: each is one call that waits for a store.
@@ -28,6 +29,7 @@ pub async fn run(shared: &PlacementContext, term: Term) {
 
 async fn run_checks(shared: &PlacementContext, term: Term) {
     let metrics = SchedulingMetrics::new();
+    let mut quotas = QuotaMonitor::default();
     let mut ticks = tokio::time::interval(shared.setup.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -40,6 +42,7 @@ async fn run_checks(shared: &PlacementContext, term: Term) {
         }
         let began = Instant::now();
         let dispensable = schedule(shared, term, &metrics);
+        quotas.tick(shared, term);
         leave_time(&mut ticks, began.elapsed());
         if let Some(dispensable) = dispensable {
             remove(shared, term, dispensable).await;

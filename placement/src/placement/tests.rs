@@ -33,6 +33,7 @@ mod net;
 mod operators;
 mod proxies;
 mod quorums;
+mod quotas;
 mod readiness;
 mod recovery;
 mod removal;

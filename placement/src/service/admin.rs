@@ -21,6 +21,7 @@ pub mod audit;
 mod balance;
 pub mod health;
 mod members;
+mod quotas;
 mod regions;
 mod schedulers;
 mod stores;
@@ -170,6 +171,12 @@ impl Admin for AdminService {
     ) -> Result<Response<SchedulerSetResponse>, Status> {
         answer!(self, SchedulerSetResponse, |shared, term, answer| {
             answer.failed = schedulers::set(shared, term, request.into_inner()).await.err().unwrap_or_default();
+        })
+    }
+
+    async fn quota_list(&self, _: Request<QuotaListRequest>) -> Result<Response<QuotaListResponse>, Status> {
+        answer!(self, QuotaListResponse, |shared, term, answer| {
+            answer = QuotaListResponse { header: answer.header, ..quotas::list(shared, term).await };
         })
     }
 

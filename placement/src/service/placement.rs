@@ -332,6 +332,7 @@ impl PlacementService {
         answer.want_full = leader_cache.liveness.on_store_heartbeat(&beat, now) == HeartbeatOutcome::WantFull;
         answer.drop_below = leader_cache.drop_below;
         super::admin::unsafe_recovery::on_heartbeat(&self.shared, &mut leader_cache, &mut beat, answer);
+        answer.quotas = leader_cache.quotas.on_store_report(id, beat.quotas.take(), now);
         answer.gone = leader_cache.dispatch.on_region_reports(beat);
         answer.doubted = leader_cache.dispatch.suspected_merged();
         answer.move_bytes_per_second = leader_cache.dispatch.move_rate();

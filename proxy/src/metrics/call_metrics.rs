@@ -147,6 +147,7 @@ const METHODS: [(&str, &[&str]); 9] = [
             "Scatter",
             "SchedulerList",
             "SchedulerSet",
+            "QuotaList",
             "OperatorList",
             "OperatorCancel",
             "Balance",
@@ -294,15 +295,17 @@ impl MeasuredCall {
         }
     }
 
-    /// Tells the last hour why it ends with `code` and `message`, unless it was served. `names` has its client, prefix and store.
+    /// Tells the last hour why it ends with `code` and `message`, unless it was served. `names` has its client, prefix and store,
+    /// and may blame the client.
     pub fn explain(&self, code: Code, message: &str, names: impl FnOnce() -> Failure) {
         let method = &self.all.methods[self.method];
         let Some(series) = method.series.filter(|_| !method.is_served(code)) else { return };
         let reason = reason(code, message).to_owned();
         let is_hasty = self.timeout.is_some_and(|timeout| timeout < CLIENT_TIMEOUT_MIN);
         let is_impatient = is_hasty || (code == Code::Cancelled && self.took() < CLIENT_TIMEOUT_MIN);
-        let is_mistake = is_client_error(code, message, is_impatient);
-        let failure = Failure { code: code_name(code).to_owned(), reason, is_mistake, calls: 1, ..names() };
+        let names = names();
+        let is_mistake = names.is_mistake || is_client_error(code, message, is_impatient);
+        let failure = Failure { code: code_name(code).to_owned(), reason, is_mistake, calls: 1, ..names };
         self.all.recent.explain(series, failure);
     }
 

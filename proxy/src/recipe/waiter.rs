@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use braid_proto::error::NO_SPACE;
 use braid_proto::etcd::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, ResponseHeader, TxnRequest, request_op,
@@ -49,6 +50,7 @@ impl QueueWaiter {
     ) -> Result<(Self, Option<ResponseHeader>), Status> {
         audit::with(|record| _ = record.text("name", name));
         let lease = recipes.lease(lease, by).await?;
+        let (shared, key) = (&recipes.shared, own_key(&prefix(name), lease));
         let (recipes, prefix, by) = (Arc::clone(recipes), prefix(name), by.clone());
         // Counted in addition to its request, which ends when the caller goes away, while this goes on.
         let ticket = recipes.shared.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
@@ -63,6 +65,10 @@ impl QueueWaiter {
         let taken = taken
             .await
             .unwrap_or_else(|error| Err(Status::internal(format!("braid: cannot join the wait queue: {error}"))));
+        if taken.as_ref().is_err_and(|status| status.message() == NO_SPACE.message) {
+            // That task cannot annotate the call.
+            shared.heartbeater.with_blocked(|blocked| blocked.check_put(&key))?;
+        }
         let (place, header, withdrawal) = taken?;
         if let Some(withdrawal) = withdrawal {
             withdrawal.keep();

@@ -30,6 +30,7 @@ pub(super) struct CallAnnotations {
     pub response: ResponseSize,
     pub is_write: bool,
     pub has_failed_comparison: bool,
+    pub is_over_quota: bool,
 }
 
 /// The keys that a response returns or has deleted, and the bytes that it returns.
@@ -66,6 +67,11 @@ pub fn txn(txn: &TxnRequest, bytes: usize) {
         let compared = || txn.compare.first().map(|compare| (compare.key.clone(), compare.range_end.clone()));
         (notes.key, notes.range_end) = first_keys(txn, notes.is_write).or_else(compared).unwrap_or_default();
     });
+}
+
+/// A quota rejects it. Unlike a full store, which gives the same error, that is the client's fault.
+pub fn over_quota() {
+    with(|notes| notes.is_over_quota = true);
 }
 
 pub fn range_response(answer: &RangeResponse) {
@@ -118,6 +124,7 @@ impl CallAnnotations {
             response: ResponseSize::default(),
             is_write: matches!(method, "LeaseGrant" | "LeaseRevoke"),
             has_failed_comparison: false,
+            is_over_quota: false,
         }
     }
 

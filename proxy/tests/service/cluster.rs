@@ -423,6 +423,10 @@ impl Admin for FakePlacement {
         Ok(Response::new(SchedulerSetResponse { header: self.header(), ..Default::default() }))
     }
 
+    async fn quota_list(&self, _: Request<QuotaListRequest>) -> Result<Response<QuotaListResponse>, Status> {
+        Ok(Response::new(QuotaListResponse { header: self.header(), ..Default::default() }))
+    }
+
     async fn operator_list(&self, _: Request<OperatorListRequest>) -> Result<Response<OperatorListResponse>, Status> {
         Ok(Response::new(OperatorListResponse { header: self.header(), ..Default::default() }))
     }

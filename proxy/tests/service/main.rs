@@ -15,6 +15,7 @@ mod kv;
 mod leases;
 mod overload;
 mod process;
+mod quotas;
 mod ranges;
 mod recipes;
 mod remote;

@@ -10,7 +10,8 @@
 //!
 //! The delay in step 2 is for open watches: if a region has just lost its leader, they have not received its latest events yet, and etcd
 //! takes nothing away from an open watch. Placement's holds make the delay longer. Both are ignored for a compaction whose disk space
-//! somebody waits for, and in a full store. The hold of an interrupted backup is ignored as soon as space is short.
+//! somebody waits for, and in a full store. The hold of an interrupted backup is ignored as soon as space is short, or a quota
+//! blocks a prefix.
 //!
 //! RocksDB's own compactions run between two rewrites, where the thread also rests longer than it worked. All stores hear of a boundary in
 //! the same second, so each waits for a different time before it begins: a write needs only a majority of the replicas, and is not delayed
@@ -28,7 +29,7 @@ use braid_world::world;
 use parking_lot::{Condvar, Mutex};
 use tokio::time::Instant;
 
-use crate::disk::reclaim::{ReclaimDemand, ReclaimError, Reclaimer, SpacePressure};
+use crate::disk::reclaim::{FullPrefix, ReclaimDemand, ReclaimError, Reclaimer, SpacePressure};
 use crate::engine::CompactionBoundary;
 use crate::regions::RegionRegistry;
 
@@ -92,6 +93,8 @@ struct CompactionInner {
 struct CompactionState {
     revisions: ClusterRevisions,
     held: HeldRevisions,
+    /// Set until the thread has taken them.
+    full_prefixes: Option<Vec<FullPrefix>>,
     notifications: u64,
     stopped: bool,
 }
@@ -161,6 +164,11 @@ impl CompactionWorker {
     /// Replaces the holds. Call it before [`Self::notify`] with the same response.
     pub fn set_held(&self, held: HeldRevisions) {
         self.inner.state.lock().held = held;
+    }
+
+    /// Replaces the prefixes that are near or above their quotas.
+    pub fn set_full_prefixes(&self, prefixes: Vec<FullPrefix>) {
+        self.inner.state.lock().full_prefixes = Some(prefixes);
     }
 
     /// The boundary below which all history has been dropped; 0: none.
@@ -257,6 +265,9 @@ impl CompactionInner {
     /// the store needs now.
     fn raise_boundary(&self, work: &mut ReclaimProgress) -> Result<ReclaimDemand, ReclaimError> {
         let (want, is_at_quota) = self.space_pressure(&mut work.full_at);
+        if let Some(prefixes) = self.state.lock().full_prefixes.take() {
+            work.reclaimer.prefixes.set(prefixes);
+        }
         let let_go = |boundary| self.boundary.raise_floor(boundary).map_err(|damage| damage.0);
         let (heard, now, mut waiting) = (self.state.lock().revisions, Instant::now(), self.waiting.lock());
         if self.boundary.raise_value(heard.compacted) {
@@ -274,7 +285,8 @@ impl CompactionInner {
         if want >= SpacePressure::WasFull {
             let_go(self.boundary.get())?;
         }
-        let floor_max = floor_max(self.state.lock().held, want);
+        let pressure = if work.reclaimer.prefixes.has_blocked() { SpacePressure::Short } else { want };
+        let floor_max = floor_max(self.state.lock().held, pressure);
         while let Some((since, boundary)) = waiting.front().copied().filter(|(since, _)| now - *since >= self.grace) {
             let free = self.boundary.up_to_held(boundary.min(floor_max), now);
             if free < boundary {
@@ -302,7 +314,7 @@ impl CompactionInner {
         let rest = match need.pressure {
             SpacePressure::Full | SpacePressure::Stuck => 0,
             SpacePressure::Short | SpacePressure::WasFull => PAUSE_AWAITED,
-            SpacePressure::Nothing if need.is_awaited => PAUSE_AWAITED,
+            SpacePressure::Nothing if need.is_awaited || reclaimer.prefixes.puts_wait() => PAUSE_AWAITED,
             SpacePressure::Nothing if has_turn || reclaimer.reads_wait() => PAUSE,
             SpacePressure::Nothing => return Ok(None),
         };

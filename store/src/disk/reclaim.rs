@@ -8,7 +8,9 @@
 //!   done for replicas that have left, for deletes that are compacted, and for deletes that hold up reads. In a full store it is done for
 //!   all keys, because such a store accepts nothing that would make RocksDB compact.
 //!
-//! Ranges that hold up reads, other ranges, and the files of a pass take turns, so none of them can keep the others waiting. A full store
+//! Prefixes near their quotas get rid of both sooner (`prefix_gc`).
+//!
+//! Ranges that hold up reads, other ranges, prefixes, and the files of a pass take turns, so none can keep the others waiting. A full store
 //! begins with the pass, and gives it most turns: compacted history is dead for certain, while a range may be rewritten for one delete.
 //!
 //! Files are listed when new work is found, and when the last list is done. Looking for work does not list them.
@@ -30,12 +32,14 @@ use crate::engine::{ATTACHED, CompactionBoundary, EVENTS, HISTORY, LATEST, data_
 use crate::regions::RegionRegistry;
 
 mod history_gc;
+mod prefix_gc;
 mod ranges;
 mod rewrite;
 #[cfg(test)]
 mod tests;
 
 use history_gc::HistoryGc;
+pub use prefix_gc::{FullPrefix, PrefixGc};
 use ranges::CompactRangeJob;
 use rewrite::{FileRewriteOutcome, flush_families};
 pub use rewrite::{cancel_rewrites, rewriting_bytes};
@@ -95,6 +99,7 @@ pub struct Reclaimer {
     db: Arc<DB>,
     boundary: Arc<CompactionBoundary>,
     passes: HistoryGc,
+    pub prefixes: PrefixGc,
     /// The ranges to compact; the last one is next.
     jobs: Vec<CompactRangeJob>,
     /// The range whose deletes hold up reads.
@@ -122,6 +127,8 @@ pub struct Reclaimer {
 /// One step of the work.
 enum Rewrite {
     Range(CompactRangeJob),
+    /// A part of a prefix. If it finds no room, the next round repeats it.
+    Prefix(DataRange),
     File(LiveFile),
 }
 
@@ -144,6 +151,7 @@ impl Reclaimer {
             db,
             boundary,
             passes: HistoryGc::default(),
+            prefixes: PrefixGc::default(),
             jobs: Vec::new(),
             tombstone_job: None,
             turn: 0,
@@ -172,6 +180,7 @@ impl Reclaimer {
         if self.is_idle() {
             self.turn = 0;
         }
+        self.prefixes.find_work(&self.db, self.floor, now)?;
         let known = self.dead.len();
         let takes_all = self.takes_all_keys(need.pressure, floor_rose, now);
         // At the quota too: in files, rows take less space, because overwritten values are left out.
@@ -220,7 +229,7 @@ impl Reclaimer {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.tombstone_job.is_none() && self.jobs.is_empty() && !self.passes.has_files()
+        self.tombstone_job.is_none() && self.jobs.is_empty() && !self.passes.has_files() && !self.prefixes.has_jobs()
     }
 
     /// Whether reads wait for a rewrite.
@@ -243,6 +252,7 @@ impl Reclaimer {
                 }
                 (outcome, job.dead_bytes > 0)
             }
+            Rewrite::Prefix(range) => (rewrite::through_levels(files, &range, floor)?, true),
             Rewrite::File(file) => (rewrite::in_place(files, &file, floor)?, true),
         };
         match outcome {
@@ -268,13 +278,14 @@ impl Reclaimer {
     /// Takes the rewrite whose turn it is. A kind that has no work is skipped.
     fn take_next(&mut self, want: SpacePressure) -> Option<Rewrite> {
         let ahead = if want >= SpacePressure::WasFull { FULL_FILES_AHEAD } else { 0 };
-        let round = ahead + 3;
+        let round = ahead + 4;
         (0..round).find_map(|_| {
             let turn = self.turn % round;
             self.turn = turn + 1;
             match turn.checked_sub(ahead) {
                 Some(0) => self.tombstone_job.take().map(Rewrite::Range),
                 Some(1) => self.jobs.pop().map(Rewrite::Range),
+                Some(2) => self.prefixes.take_job().map(Rewrite::Prefix),
                 _ => self.passes.take_file().map(Rewrite::File),
             }
         })

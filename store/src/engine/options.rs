@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use braid_host::DataRange;
+use braid_proto::key::KeyRange;
 use braid_proto::pb::Region;
 use braid_rows::{BufferOptions, MEMTABLE_BLOCK_BYTES};
 use rocksdb::{
@@ -211,6 +212,15 @@ fn set_prefix(options: &mut Options, family: &str) {
         ATTACHED => options.set_prefix_extractor(SliceTransform::create_fixed_prefix(key::LEASE_LEN)),
         _ => {}
     }
+}
+
+/// Where the history and the live records of `range` are.
+pub fn record_ranges(range: &KeyRange) -> [DataRange; 2] {
+    let (start, end) = key::history_range(range);
+    [
+        DataRange { cf: HISTORY, start, end },
+        DataRange { cf: LATEST, start: range.start.to_vec(), end: range.end.to_vec() },
+    ]
 }
 
 /// Where the data of `region` is: what a raft snapshot contains, and what is deleted when a peer is destroyed. Rows of `attached` are

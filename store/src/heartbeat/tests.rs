@@ -85,6 +85,7 @@ async fn heartbeat(test_store: &TestStore) -> HeartbeatWorker {
         placement: Arc::new(PlacementClient::new(vec![address])),
         addresses: AddressBook::default(),
         reports: RegionReporter::default(),
+        quotas: QuotaMeter::default(),
         beats: 0,
         leaderless: LeaderlessState::default(),
         downtimes: StoreDowntimes::default(),

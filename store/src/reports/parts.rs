@@ -3,7 +3,7 @@
 //! In a full report, the first part has `full` set and the others are numbered, so that placement knows when it has all of them. Changes
 //! need no numbers: each of their parts is a heartbeat like any other.
 
-use braid_proto::pb::{CensusPart, Holdings, RegionReport, StoreHeartbeatRequest};
+use braid_proto::pb::{CensusPart, Holdings, QuotaReport, RegionReport, StoreHeartbeatRequest};
 use prost::Message as _;
 
 /// Bytes of reports in one heartbeat. gRPC accepts 4 MiB, but this much blocks placement for a shorter time.
@@ -21,6 +21,7 @@ pub fn parts(mut beat: StoreHeartbeatRequest, leaders: Vec<RegionReport>) -> Vec
         unled: Vec::new(),
         absorbed: Vec::new(),
         times: None,
+        quotas: beat.quotas.clone().map(|quotas| QuotaReport { usage: None, ..quotas }),
         ..beat.clone()
     };
     let (whole, mut parts, mut bytes) = (beat.full, vec![beat], 0);

@@ -45,6 +45,7 @@ mod members;
 mod partitions;
 mod processes;
 mod proxies;
+mod quotas;
 mod recoveries;
 mod regions;
 pub mod replaced_stores;
@@ -68,7 +69,7 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type HealthCheckFn = fn(&ClusterView<'_>, &mut HealthFindings);
 
 /// In the order in which problems of the same severity are listed.
-const CHECKS: [HealthCheckFn; 23] = [
+const CHECKS: [HealthCheckFn; 24] = [
     calls::check,
     sequencer::check,
     alarms::check,
@@ -81,6 +82,7 @@ const CHECKS: [HealthCheckFn; 23] = [
     recoveries::check,
     replica_mismatch::check,
     space::check,
+    quotas::check,
     zones::check,
     partitions::check,
     processes::check,

@@ -9,11 +9,13 @@ use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
     OperatorListRequest, OperatorState, SchedulerSetRequest, SchedulerState, SetScheduling, Setting as SettingState,
 };
+use braid_proto::quota;
 
 use super::{AdminFailure, not_committed, texts};
 use crate::context::PlacementContext;
 use crate::event_log::admin_changes;
 use crate::membership::member_list;
+use crate::quotas;
 
 /// The name that stands for all schedulers.
 const ALL: &str = "all";
@@ -46,7 +48,8 @@ pub fn list(shared: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec<
         about: setting.about(),
         default_value: setting.value(&shared.setup.defaults),
     });
-    (schedulers.collect(), settings.collect())
+    let quotas = shared.replica.read(|state| quotas::settings::listed(&state.scheduling().settings));
+    (schedulers.collect(), settings.chain(quotas).collect())
 }
 
 /// Says that a scheduler is paused, and what it would do otherwise.
@@ -75,7 +78,8 @@ pub async fn set(shared: &PlacementContext, term: Term, request: SchedulerSetReq
     let (in_use, _) = shared.setup.defaults.with_stored(pairs);
     let usable = |name: &String| Some((name.clone(), settings::SettingSpec::named(name)?.value(&in_use)));
     let mut settings: BTreeMap<String, String> = stored.keys().filter_map(usable).collect();
-    for (name, value) in &request.settings {
+    quotas::settings::check(&stored, &request.settings)?;
+    for (name, value) in request.settings.iter().filter(|(name, _)| !quota::is_setting(name)) {
         if settings::SettingSpec::named(name).is_none() {
             return Err(format!("there is no setting {name}; `braid admin scheduler settings` shows them"));
         }

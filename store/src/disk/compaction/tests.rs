@@ -254,3 +254,18 @@ fn hold_of_an_interrupted_backup_yields_before_the_disk_is_full() {
     let held = HeldRevisions { active: Some(9), interrupted: Some(5) };
     assert_eq!([SpacePressure::Nothing, SpacePressure::Short].map(|want| floor_max(held, want)), [5, 9]);
 }
+
+#[test]
+fn hold_of_an_interrupted_backup_yields_to_a_blocked_prefix() {
+    let scene = CompactionFixture::new(20, 10);
+    scene.compaction.set_held(HeldRevisions { active: None, interrupted: Some(7) });
+    for (is_blocked, floor) in [(false, 7), (true, 15)] {
+        scene.compaction.set_full_prefixes(vec![FullPrefix { prefix: "k".into(), is_blocked }]);
+        scene.compaction.notify(ClusterRevisions { compacted: 15, drop_below: 0, newest: 20 });
+        let begin = Instant::now();
+        while scene.boundary.floor() != floor {
+            assert!(begin.elapsed() < LIMIT, "the floor is not {floor}");
+            std::thread::yield_now();
+        }
+    }
+}

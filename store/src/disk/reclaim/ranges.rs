@@ -35,7 +35,7 @@ pub struct CompactRangeJob {
 /// The jobs for the `dead` ranges; the last one frees the most. For a store that `is_full`, overwritten values are worth a job too.
 pub fn jobs(db: &DB, dead: &[DataRange], is_full: bool) -> Result<Vec<CompactRangeJob>, Error> {
     let all = db.live_files()?;
-    let bytes_max = free_bytes(db.path()).map_or(JOB_BYTES_MAX, |free| JOB_BYTES_MAX.min(free / FREE_SHARE));
+    let bytes_max = job_bytes_max(db);
     let mut jobs: Vec<CompactRangeJob> = Vec::new();
     for cf in FAMILIES {
         // Sorted, and without overlaps.
@@ -76,6 +76,17 @@ pub fn jobs(db: &DB, dead: &[DataRange], is_full: bool) -> Result<Vec<CompactRan
     }
     jobs.sort_by_key(|job| job.dead_bytes);
     Ok(jobs)
+}
+
+/// Divides `families` into ranges of the size of a job.
+pub fn job_slices(db: &DB, families: &[&'static str]) -> Result<Vec<DataRange>, Error> {
+    let (all, bytes) = (db.live_files()?, job_bytes_max(db));
+    let of = |cf: &str| all.iter().filter(|file| file.column_family_name == cf).collect::<Vec<_>>();
+    Ok(families.iter().flat_map(|cf| slices(cf, &of(cf), bytes)).collect())
+}
+
+fn job_bytes_max(db: &DB) -> u64 {
+    free_bytes(db.path()).map_or(JOB_BYTES_MAX, |free| JOB_BYTES_MAX.min(free / FREE_SHARE))
 }
 
 /// The job for the file of live records with the most deletes, if they hold up reads. RocksDB steps over each of them until a compaction

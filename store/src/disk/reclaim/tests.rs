@@ -149,6 +149,7 @@ fn a_full_store_begins_with_its_history_and_no_kind_of_rewrite_starves() {
             (reclaimer.tombstone_job, reclaimer.jobs) = (Some(job("r")), vec![job("j")]);
             match reclaimer.take_next(want).expect("work") {
                 Rewrite::Range(job) => char::from(job.range.start[0]),
+                Rewrite::Prefix(_) => 'p',
                 Rewrite::File(_) => 'f',
             }
         };

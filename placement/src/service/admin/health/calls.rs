@@ -27,9 +27,11 @@ fn evaluate(failing: &HighFailureRate, store: Option<String>) -> (Kind, FindingS
     let reason = if most.reason.is_empty() { String::new() } else { format!(" ({})", most.reason) };
     let figures = format!("in the last {seconds} s ({failed} of {requests}), most often with {}{reason}", most.code);
     if most.is_mistake {
-        let text = format!(
-            "{share} were rejected or cancelled {figures}: check the client's requests, permissions and deadlines"
-        );
+        let advice = match !most.reason.is_empty() && NO_SPACE.message.ends_with(&most.reason) {
+            true => "a prefix has reached its quota, see `braid admin quota list`",
+            false => "check the client's requests, permissions and deadlines",
+        };
+        let text = format!("{share} were rejected or cancelled {figures}: {advice}");
         return (Kind::CallsRefused, FindingSeverity::Notice, text);
     }
     let is_overload = most.code == "ResourceExhausted" && !NO_SPACE.message.ends_with(&most.reason);
@@ -68,6 +70,7 @@ mod tests {
         assert_eq!(judged("request timed out", false, false).1, FindingSeverity::Notice);
         assert_eq!(judged("too many requests", false, true).1, FindingSeverity::Warning);
         assert_eq!(judged("mvcc: database space exceeded", false, true).1, FindingSeverity::Error);
+        assert!(judged("mvcc: database space exceeded", true, false).2.contains("quota list"));
         let (kind, rank, text) = judged("permission denied", true, false);
         assert!(
             matches!(kind, Kind::CallsRefused) && rank == FindingSeverity::Notice && !text.contains("n2"),

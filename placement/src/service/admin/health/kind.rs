@@ -56,6 +56,8 @@ kinds! {
     RangesEmpty = "ranges_empty",
     Space = "space",
     RegionsFull = "regions_full",
+    QuotaExceeded = "quota_exceeded",
+    QuotaNearlyFull = "quota_nearly_full",
     ZoneRisk = "zone_risk",
     LabelMissing = "label_missing",
     WatchesDelayed = "watches_delayed",

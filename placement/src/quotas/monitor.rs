@@ -1,0 +1,87 @@
+//! Keeps the leader's quotas up to date, and publishes them as metrics and events.
+
+use std::collections::BTreeMap;
+
+use braid_proto::id::Term;
+use braid_proto::pb::cluster_event::Kind;
+use braid_proto::pb::quota::State;
+use braid_proto::pb::{ClusterEvent, Quota};
+use braid_proto::quota::escape;
+use bytes::Bytes;
+use metrics::gauge;
+use tokio::time::Instant;
+
+use crate::context::{LeaderCache, PlacementContext};
+use crate::event_log::{ClusterEventLog, event};
+
+/// What was published in this term. The recorder cannot delete series, so they are set to 0 when a quota or the term ends.
+#[derive(Default)]
+pub struct QuotaMonitor {
+    published: BTreeMap<Bytes, Quota>,
+    evaluations: u64,
+}
+
+/// Brings the leader's quotas up to date.
+pub fn update(shared: &PlacementContext, leader_cache: &mut LeaderCache) {
+    let LeaderCache { quotas, dispatch, .. } = leader_cache;
+    shared.replica.read(|state| quotas.update(&state.scheduling().settings, dispatch.planner().map(), Instant::now()));
+}
+
+impl QuotaMonitor {
+    /// Must be called about once a second.
+    pub fn tick(&mut self, shared: &PlacementContext, term: Term) {
+        let mut leader_cache = shared.leader_cache(term);
+        update(shared, &mut leader_cache);
+        let evaluations = leader_cache.quotas.evaluations();
+        if std::mem::replace(&mut self.evaluations, evaluations) == evaluations {
+            return;
+        }
+        let mut before = std::mem::take(&mut self.published);
+        let mut changed = Vec::new();
+        for quota in leader_cache.quotas.quotas() {
+            let known = before.remove(&quota.prefix);
+            if known.as_ref() != Some(quota) {
+                set_gauges(&quota.prefix, quota);
+            }
+            if known.is_none_or(|known| known.state != quota.state) {
+                changed.push(quota);
+            }
+            self.published.insert(quota.prefix.clone(), quota.clone());
+        }
+        before.keys().for_each(|prefix| set_gauges(prefix, &Quota::default()));
+        if !changed.is_empty() {
+            record_events(&shared.event_log, term, &changed);
+        }
+    }
+}
+
+impl Drop for QuotaMonitor {
+    fn drop(&mut self) {
+        self.published.keys().for_each(|prefix| set_gauges(prefix, &Quota::default()));
+    }
+}
+
+fn set_gauges(prefix: &[u8], quota: &Quota) {
+    let prefix = escape(prefix);
+    gauge!("braid_quota_used_bytes", "prefix" => prefix.clone()).set(quota.used_bytes as f64);
+    gauge!("braid_quota_limit_bytes", "prefix" => prefix.clone()).set(quota.limit_bytes as f64);
+    gauge!("braid_quota_blocked", "prefix" => prefix).set(f64::from(u8::from(quota.state() == State::Blocked)));
+}
+
+/// Records the new states, unless an earlier leader has. A prefix that has always been well below its quota has no event.
+fn record_events(event_log: &ClusterEventLog, term: Term, changed: &[&Quota]) {
+    let known = event_log.of_kind(Kind::Quota);
+    for quota in changed {
+        let (is_warning, what) = match quota.state() {
+            State::Unknown => continue,
+            State::Ok => (false, "is well below its quota, and accepts puts"),
+            State::NearlyFull => (true, "is close to its quota, and accepts puts"),
+            State::Blocked => (true, "has reached its quota, and rejects puts"),
+        };
+        let subject = format!("the prefix \"{}\" ", escape(&quota.prefix));
+        let last = known.iter().find_map(|event| event.text.strip_prefix(&subject));
+        if last.map_or(is_warning, |last| last != what) {
+            event_log.record(ClusterEvent { is_warning, ..event(term, Kind::Quota) }, || subject + what);
+        }
+    }
+}
