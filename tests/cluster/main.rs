@@ -50,6 +50,7 @@
 //! - `recovery::quorum_loss`: a majority is lost for good, and what is left is brought back.
 //! - `resources::memory`: requests that would hold more memory than there is are rejected, and small ones go on.
 //! - `resources::overload`: a flood is rejected, and what was rejected has not happened.
+//! - `resources::quotas`: a quota blocks one prefix, until a delete and a compaction.
 //! - `security::access`: who is served on which port: every call, asked by programs and by web pages.
 //! - `security::audit`: the audit log.
 //! - `security::auth`: users, roles and permissions, compared with etcd.

@@ -5,4 +5,5 @@ mod full_disk;
 mod memory;
 mod os_limits;
 mod overload;
+mod quotas;
 mod stalled_clients;

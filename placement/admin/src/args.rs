@@ -8,6 +8,7 @@ use braid_command::security::SecurityArgs;
 use clap::{Args, Subcommand};
 
 pub mod member;
+pub mod quota;
 pub mod recent;
 pub mod recover;
 pub mod region;
@@ -19,6 +20,7 @@ pub mod types;
 pub mod usage;
 
 use member::MemberCommand;
+use quota::QuotaCommand;
 use recent::RecentCommand;
 use recover::RecoverArgs;
 use region::RegionCommand;
@@ -95,6 +97,9 @@ pub enum AdminCommand {
     /// Manages operators, the region changes in progress
     #[command(subcommand)]
     Operator(OperatorCommand),
+    /// Manages quotas, which limit the disk space of key prefixes
+    #[command(subcommand)]
+    Quota(QuotaCommand),
     /// Shows rebalancing progress until the cluster is balanced; exits with 1 if it does not reach balance
     Rebalance {
         /// Only report the current state; exits with 1 if the cluster is not balanced

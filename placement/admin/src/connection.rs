@@ -46,6 +46,11 @@ pub struct AdminSession {
     done: Option<String>,
 }
 
+/// An endpoint, or the placement leader behind it, does not know the call.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct UnsupportedError(String);
+
 /// Why an endpoint has not answered a query.
 enum QueryError<A> {
     /// It returned an error or timed out.
@@ -200,8 +205,10 @@ impl AdminSession {
         if let Some(only) = why.iter().rposition(|error| why.len() == 1 || error.is::<AuthDeniedError>()) {
             return Err(why.remove(only));
         }
+        let is_unsupported = why.iter().any(|error| error.is::<UnsupportedError>());
         let why: Vec<String> = why.iter().map(|error| format!("{error:#}")).collect();
-        bail!("all endpoints failed: {}", why.join("; "))
+        let text = format!("all endpoints failed: {}", why.join("; "));
+        Err(if is_unsupported { UnsupportedError(text).into() } else { anyhow!(text) })
     }
 
     fn explain(&self, url: &Url, status: &Status) -> anyhow::Error {
@@ -209,6 +216,7 @@ impl AdminSession {
             Code::DeadlineExceeded | Code::Cancelled => {
                 anyhow!("{url} did not respond within {} s; see --command-timeout", self.timeout.as_secs())
             }
+            Code::Unimplemented => UnsupportedError(self.client.explain(url, status).to_string()).into(),
             _ if status.source().is_some() && error_text::of_call(status).is_none() => {
                 anyhow!("{url}: {}; set --endpoints to the client address of a running cluster", reason(status))
             }

@@ -26,6 +26,7 @@ mod follow;
 mod member;
 mod operator;
 pub mod output;
+mod quota;
 mod recent;
 mod recover;
 pub mod redact;
@@ -72,6 +73,7 @@ async fn dispatch(args: AdminArgs, version: &'static str, export: fn(&Path) -> R
         AdminCommand::Member(command) => member::run(connection, output, command).await,
         AdminCommand::Scheduler(command) => scheduler::run(connection, output, command).await,
         AdminCommand::Operator(command) => operator::run(connection, output, command).await,
+        AdminCommand::Quota(command) => quota::run(connection, output, command).await,
         AdminCommand::Rebalance { status: true, .. } => cluster::rebalance::status(connection, output).await,
         AdminCommand::Rebalance { timeout, .. } => cluster::rebalance::run(connection, output, timeout).await,
         AdminCommand::CanStop(args) => cluster::can_stop::run(connection, output, &args).await,

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use braid_proto::pb::{SchedulerListRequest, SchedulerListResponse, SchedulerSetRequest};
+use braid_proto::quota;
 
 use super::connection::AdminSession;
 use super::output::print;
@@ -38,6 +39,7 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: S
 pub async fn shown(connection: &mut AdminSession) -> Result<(SchedulerList, SettingList)> {
     let SchedulerListResponse { schedulers, settings, .. } = connection.query(SchedulerListRequest {}).await?;
     let schedulers = schedulers.into_iter().map(SchedulerView::from).collect();
-    let settings = settings.into_iter().map(SettingView::from).collect();
+    let settings =
+        settings.into_iter().filter(|setting| !quota::is_setting(&setting.name)).map(SettingView::from).collect();
     Ok((SchedulerList { schedulers }, SettingList { settings }))
 }
