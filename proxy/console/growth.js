@@ -1,6 +1,7 @@
 // The Prefixes screen: prefixes with their number of keys, their approximate size, and how often their keys are written.
 
 import { el, table } from "./page.js";
+import { quotaSection } from "./quotas.js";
 import { countKeys, firstKeys } from "./scan.js";
 import { behind, count, fromBase64, keyBytes, keyText, size } from "./text.js";
 
@@ -25,7 +26,7 @@ export async function show(path, { redraw, isShown }) {
   countAll(prefix, found, () => isShown() && draw("", "Counting ..."), isShown).then(
     (all) => isShown() && draw("No keys found.", !all && `Showing the first ${PREFIXES} prefixes. Open one to see more.`),
     (error) => isShown() && list.replaceChildren(el("p", { class: "tag error" }, error.message), el("button", { onclick: redraw }, "Retry")));
-  return [el("h1", {}, "Prefixes"),
+  return [el("h1", {}, "Prefixes"), !path && quotaSection(),
     el("p", { class: "soft" }, `Sizes and writes are estimated from ${SAMPLE} keys of each prefix. `, up), path && el("p", { class: "key" }, path), list];
 }
 

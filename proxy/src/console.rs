@@ -37,7 +37,7 @@ macro_rules! files {
 const FILES: &[(&str, &str)] = files! {
     "index.html" "style.css" "icon.svg" "main.js" "api.js" "page.js" "text.js" "overview.js" "regions.js" "actions.js" "heat.js"
     "growth.js" "lag.js" "keys.js" "value.js" "decode.js" "scan.js" "address.js" "chart.js" "insight.js" "calls.js" "events.js"
-    "slow.js" "load.js" "stores.js" "store.js" "map.js"
+    "slow.js" "load.js" "stores.js" "store.js" "map.js" "quotas.js"
 };
 
 pub fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {

@@ -210,6 +210,23 @@ tests:
   - expr: *firing
     eval_time: 40m
     exp_samples: [{labels: '{alertname="BraidStandbyBehind"}', value: 1}]
+# A prefix grows to its quota. Another one is blocked on purpose.
+- interval: 1m
+  input_series:
+  - {series: 'braid_quota_used_bytes{job="braid",instance="n1",prefix="/a/"}', values: '79x14 80x14 100x10'}
+  - {series: 'braid_quota_limit_bytes{job="braid",instance="n1",prefix="/a/"}', values: '100x40'}
+  - {series: 'braid_quota_blocked{job="braid",instance="n1",prefix="/a/"}', values: '0x29 1x10'}
+  - {series: 'braid_quota_used_bytes{job="braid",instance="n1",prefix="/b/"}', values: '5x40'}
+  - {series: 'braid_quota_limit_bytes{job="braid",instance="n1",prefix="/b/"}', values: '0x40'}
+  - {series: 'braid_quota_blocked{job="braid",instance="n1",prefix="/b/"}', values: '1x40'}
+  promql_expr_test:
+  - {expr: *firing, eval_time: 14m}
+  - expr: *firing
+    eval_time: 28m
+    exp_samples: [{labels: '{alertname="BraidQuotaNearlyFull"}', value: 1}]
+  - expr: *firing
+    eval_time: 33m
+    exp_samples: [{labels: '{alertname="BraidQuotaNearlyFull"}', value: 1}, {labels: '{alertname="BraidQuotaExceeded"}', value: 1}]
 # Replicas differ.
 - interval: 1m
   input_series:

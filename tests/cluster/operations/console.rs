@@ -96,8 +96,11 @@ fn every_screen_answers_its_question() {
     browser.reads("Hottest now");
     browser.shows("//div[@class='heat']//bdi[text()='(first)']");
     browser.shows("//div[contains(@class, 'scale')]//span[text()='0/s']");
+    cluster.admin(&["quota", "set", "/shop/", "--bytes", "0"]);
     screen("Prefixes");
     browser.reads("/registry/");
+    browser.shows("//tr[td/span='/shop/']/td/span[text()='blocked']");
+    cluster.admin(&["quota", "remove", "/shop/"]);
     screen("Lag");
     browser.reads("All replicas are up to date.");
 

@@ -177,6 +177,20 @@ groups:
     annotations:
       summary: "The disk of {{ $labels.instance }} has too little space for compactions"
       runbook_url: docs/operations/alerts.md#braidcompactionwaitsforspace
+  - alert: BraidQuotaNearlyFull
+    expr: "max by (job, prefix) (braid_quota_used_bytes{job=~\".*braid.*\"} / (braid_quota_limit_bytes{job=~\".*braid.*\"} > 0)) >= 0.8"
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "The prefix {{ $labels.prefix }} of {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota"
+      runbook_url: docs/operations/alerts.md#braidquotanearlyfull
+  - alert: BraidQuotaExceeded
+    expr: "max by (job, prefix) (braid_quota_blocked{job=~\".*braid.*\"} == 1 and braid_quota_limit_bytes{job=~\".*braid.*\"} > 0)"
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: "The prefix {{ $labels.prefix }} of {{ $labels.job }} has reached its quota and rejects puts"
+      runbook_url: docs/operations/alerts.md#braidquotaexceeded
   - alert: BraidDiskSlow
     expr: "histogram_quantile(0.99, sum by (le, job, instance) (rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~\".*braid.*\"}[5m]))) > 0.25"
     for: 10m
