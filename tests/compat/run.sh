@@ -2,7 +2,7 @@
 # Runs programs that were written for etcd against braid, while its servers end and come back.
 #
 #   tests/compat/run.sh BRAID          all of them
-#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver kubeadm chart upgrade
+#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver kubeadm chart quota upgrade
 #   tests/compat/run.sh --tools        only looks whether everything is installed
 #
 # `upgrade` replaces the servers of a released braid, whose path is in RELEASED, by this one.
@@ -21,7 +21,7 @@ braid=$(realpath "$1")
 [ -z "${RELEASED:-}" ] || RELEASED=$(realpath "$RELEASED")
 shift
 cd "$(dirname "$0")"
-[ $# -gt 0 ] || set -- go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver kubeadm chart upgrade
+[ $# -gt 0 ] || set -- go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver kubeadm chart quota upgrade
 
 work=${BRAID_CACHE:-$HOME/.cache/braid}/compat
 mkdir -p "$work"
@@ -213,17 +213,32 @@ run_kubeadm() {
     unshare --net python3 kubeadm/replace.py "$braid"
 }
 
-# The Helm chart: what it makes is taken by an API server on braid, and started.
-run_chart() {
+# Builds helm and kube-apiserver.
+chart_tools() {
     mkdir -p "$work/chart"
-    (cd chart && go build -o "$work/chart/" .)
     # Built so, helm and the API server do not know the version of Kubernetes, by which a chart is judged.
     version=$(cd chart/tools && go list -m -f '{{.Version}}' k8s.io/kubernetes)
     minor=${version#v1.}
     (cd chart/tools && go build -o "$work/chart/" -ldflags "-X k8s.io/component-base/version.gitVersion=$version \
         -X helm.sh/helm/v3/pkg/chartutil.k8sVersionMajor=1 -X helm.sh/helm/v3/pkg/chartutil.k8sVersionMinor=${minor%%.*}" tool)
+}
+
+# The Helm chart: what it makes is taken by an API server on braid, and started.
+run_chart() {
+    chart_tools
+    (cd chart && go build -o "$work/chart/" .)
     "$work/drive" --braid "$braid" --tls \
         "$work/chart/chart" --braid "$braid" --tools "$work/chart" --chart "$PWD/../../docs/deploy/helm/braid"
+}
+
+# Of three tenants, an API server reaches its quota and recovers. KUBE_APISERVER may name one, which saves building it.
+run_quota() {
+    if command -v etcdctl >/dev/null; then
+        [ -n "${KUBE_APISERVER:-}" ] || chart_tools
+        python3 tenants/quota.py "$braid" "${KUBE_APISERVER:-$work/chart/kube-apiserver}"
+    else
+        echo "Quota: left out, because etcdctl is not installed"
+    fi
 }
 
 # From a released version to this one, back, and again, under load and while regions change.
