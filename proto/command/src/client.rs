@@ -19,7 +19,7 @@ use braid_proto::admin::DIAGNOSIS_LOGIN;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::AuthenticateRequest;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
-use braid_proto::frozen_text::USERS_UNKNOWN;
+use braid_proto::frozen_text::{REGION_UNRESPONSIVE, USERS_UNKNOWN};
 use braid_proto::url::{EndpointArg, Url};
 use braid_world::backoff::Backoff;
 use tokio::sync::Mutex;
@@ -293,6 +293,8 @@ impl CommandClient {
     fn may_help(&self, status: &Status) -> bool {
         match status.code() {
             Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown | Code::Internal => true,
+            // Servers report this after a few seconds, and only its code is final: an election or a restart may take longer.
+            Code::FailedPrecondition if status.message().starts_with(REGION_UNRESPONSIVE) => true,
             _ if status.message() == error::USER_EMPTY.message => self.user.login.is_some(),
             _ => status.message() == AT_LEARNER || PASSING.iter().any(|error| status.message() == error.message),
         }
@@ -407,6 +409,12 @@ mod tests {
         let client = open("http://127.0.0.1:1", &SecurityArgs::default(), None);
         assert!(client.may_help(&Status::failed_precondition("etcdserver: rpc not supported for learner")));
         assert!(!client.may_help(&Status::failed_precondition("etcdserver: authentication is not enabled")));
+    }
+
+    #[tokio::test]
+    async fn a_region_that_is_unresponsive_is_asked_again() {
+        let client = open("http://127.0.0.1:1", &SecurityArgs::default(), None);
+        assert!(client.must_end(&Status::failed_precondition(format!("{REGION_UNRESPONSIVE} r7"))).is_none());
     }
 
     #[tokio::test]
