@@ -12,8 +12,8 @@ use braid_host::transport::AddressBook;
 use braid_placement_client::PlacementClient;
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId};
 use braid_proto::pb::{
-    Domain, Holdings, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreLink,
-    StoreStats, UnledReplica,
+    Domain, HeldRevisions, Holdings, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest,
+    StoreHeartbeatResponse, StoreLink, StoreStats, UnledReplica,
 };
 use braid_proto::{cert_expiry, election_timing};
 use braid_world::{invariant, world};
@@ -140,6 +140,8 @@ impl HeartbeatWorker {
         let mut ticks = tokio::time::interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut kind, mut early) = (HeartbeatKind::Full, None::<Instant>);
+        // The sequencer may tell the compacted revision long before a heartbeat succeeds, and only that tells the holds.
+        self.compaction.set_held(HeldRevisions { active: None, interrupted: Some(0) });
         loop {
             tokio::select! {
                 biased;
@@ -249,7 +251,9 @@ impl HeartbeatWorker {
         self.destroy(&response.gone);
         unsafe_recovery::execute_plan(&self.host, &response.forced);
         self.leaderless.leases.begin(response.check_leases, &self.host, &self.regions);
-        self.compaction.set_held(response.held.unwrap_or_default());
+        if response.failed.is_empty() {
+            self.compaction.set_held(response.held.unwrap_or_default());
+        }
         if let Some(prefixes) = self.quotas.on_orders(response.quotas.unwrap_or_default()) {
             self.compaction.set_full_prefixes(prefixes);
         }

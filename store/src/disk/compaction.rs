@@ -10,7 +10,7 @@
 //!
 //! The delay in step 2 is for open watches: if a region has just lost its leader, they have not received its latest events yet, and etcd
 //! takes nothing away from an open watch. Placement's holds make the delay longer. Both are ignored for a compaction whose disk space
-//! somebody waits for, and in a full store. The hold of an interrupted backup is ignored as soon as space is short, or a quota
+//! somebody waits for, and in a full store. A hold for a backup that is not running is ignored as soon as space is short, or a quota
 //! blocks a prefix.
 //!
 //! RocksDB's own compactions run between two rewrites, where the thread also rests longer than it worked. All stores hear of a boundary in
