@@ -2,6 +2,9 @@
 //!
 //! It is stored among the names of paused schedulers, like the planner's notes, so that members of every version replicate it.
 //!
+//! A hold belongs to the running calls that read a revision, or to a backup destination. The latter is like a replication slot: it stays
+//! at the last saved revision between two backups.
+//!
 //! Holds expire by the leader's wall clock. A wrong clock can fail a backup but not corrupt it: every page carries its store's floor.
 
 use std::time::Duration;
@@ -10,8 +13,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::frozen_text::BACKUP_STATE_PREFIX;
+use braid_proto::pb::destination_hold_request::Change as HoldChange;
 use braid_proto::pb::{
-    HeldRevisions, HistoryHold, HoldHistoryRequest, RestoreCheckpoint, SetScheduling, Standby, StoredBackupState,
+    DestinationHold, DestinationHoldRequest, HeldRevisions, HistoryHold, HoldHistoryRequest, RestoreCheckpoint,
+    SetScheduling, Standby, StoredBackupState,
 };
 use prost::Message as _;
 
@@ -19,8 +24,10 @@ use crate::state::{PlacementState, SchedulingRecord};
 
 /// How long a hold counts as in use after a renewal. Proxies renew it several times meanwhile.
 const ACTIVE: Duration = Duration::from_secs(60);
-/// How long an interrupted backup can be resumed: until after the next run of an hourly job.
+/// How long the hold of a full backup by a command of 0.5.0 lasts.
 const RESUMABLE: Duration = Duration::from_secs(90 * 60);
+/// A destination's hold is renewed for this long without a backup, or for its TTL. Otherwise a failing job would hold history for ever.
+const OUTAGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Beyond this many holds, the one that expires first is dropped.
 const HOLDS_MAX: usize = 64;
 /// A checkpoint has at most this much of a key. A prefix sorts before its key, so it only understates the progress.
@@ -50,13 +57,18 @@ fn age(hold: &HistoryHold, now_ms: u64) -> Duration {
     Duration::from_millis(now_ms.abs_diff(hold.renewed_ms))
 }
 
+/// Whether a running call reads its revision. Only such a hold stays while space is short.
 pub fn is_active(hold: &HistoryHold, now_ms: u64) -> bool {
-    age(hold, now_ms) < ACTIVE
+    hold.destination.is_none() && age(hold, now_ms) < ACTIVE
 }
 
 /// Zero if it has expired.
 pub fn time_left(hold: &HistoryHold, now_ms: u64) -> Duration {
-    let ttl = if hold.resumable { RESUMABLE } else { ACTIVE };
+    let ttl = match &hold.destination {
+        Some(destination) => Duration::from_millis(destination.ttl_ms),
+        None if hold.resumable => RESUMABLE,
+        None => ACTIVE,
+    };
     ttl.saturating_sub(age(hold, now_ms))
 }
 
@@ -64,12 +76,43 @@ pub fn time_left(hold: &HistoryHold, now_ms: u64) -> Duration {
 pub fn hold(holds: &mut Vec<HistoryHold>, request: HoldHistoryRequest, now_ms: u64) {
     let HoldHistoryRequest { revision, resumable, release } = request;
     holds.retain(|hold| !time_left(hold, now_ms).is_zero());
-    match holds.iter_mut().find(|hold| hold.revision == revision) {
+    match holds.iter_mut().find(|hold| hold.revision == revision && hold.destination.is_none()) {
         Some(hold) if release => hold.resumable = false,
         Some(hold) => (hold.renewed_ms, hold.resumable) = (now_ms, hold.resumable || resumable),
         None if release => {}
-        None => holds.push(HistoryHold { revision, renewed_ms: now_ms, resumable }),
+        None => holds.push(HistoryHold { revision, renewed_ms: now_ms, resumable, destination: None }),
     }
+    limit(holds, now_ms);
+}
+
+/// A destination has at most one hold, which all its commands share. None of them shortens it.
+pub fn hold_for_destination(holds: &mut Vec<HistoryHold>, request: DestinationHoldRequest, now_ms: u64) {
+    let DestinationHoldRequest { destination: name, change: Some(change), ttl_ms } = request else { return };
+    holds.retain(|hold| !time_left(hold, now_ms).is_zero());
+    let at = holds.iter().position(|hold| hold.destination.as_ref().is_some_and(|held| held.name == name));
+    let old = at.map(|at| holds.remove(at)).unwrap_or_default();
+    let left_ms = at.map_or(0, |_| time_left(&old, now_ms).as_millis() as u64);
+    let DestinationHold { set_ms, is_lasting, .. } = old.destination.clone().unwrap_or_default();
+    let may_renew = at.is_some() && now_ms.abs_diff(set_ms) < ttl_ms.max(OUTAGE_MAX.as_millis() as u64);
+    let (revision, set_ms, is_lasting) = match change {
+        HoldChange::Saved(revision) if is_lasting || ttl_ms > 0 => (revision, now_ms, true),
+        HoldChange::Saved(_) | HoldChange::Forget(_) => return,
+        // If the full backup fails, the chain before it still needs a lasting hold.
+        HoldChange::Begin(revision) if !is_lasting && revision != old.revision => (revision, now_ms, false),
+        HoldChange::Begin(_) | HoldChange::Renew(_) if may_renew => (old.revision, set_ms, is_lasting),
+        HoldChange::Begin(_) | HoldChange::Renew(_) => {
+            if let Some(at) = at {
+                holds.insert(at, old);
+            }
+            return;
+        }
+    };
+    let destination = Some(DestinationHold { name, ttl_ms: ttl_ms.max(left_ms), set_ms, is_lasting });
+    holds.push(HistoryHold { revision, renewed_ms: now_ms, resumable: true, destination });
+    limit(holds, now_ms);
+}
+
+fn limit(holds: &mut Vec<HistoryHold>, now_ms: u64) {
     holds.sort_by_key(|hold| std::cmp::Reverse((is_active(hold, now_ms), time_left(hold, now_ms))));
     holds.truncate(HOLDS_MAX);
 }
@@ -92,6 +135,12 @@ pub fn standby(state: &PlacementState) -> Option<Standby> {
 /// How far a standby lags behind its backups; `None` until it has caught up for the first time.
 pub fn standby_lag(standby: &Standby, now_ms: u64) -> Option<Duration> {
     (standby.synced_ms > 0).then(|| Duration::from_millis(now_ms.saturating_sub(standby.synced_ms)))
+}
+
+/// See [`braid_proto::pb::DestinationHoldResponse::history_id`]. Each recovery of regions gives them a higher epoch than any before.
+pub fn history_id(state: &PlacementState, generation: u64) -> String {
+    let recovered = state.recovery().epoch.unwrap_or_default().version;
+    format!("{generation}.{recovered}.{}", load(state.scheduling()).fills)
 }
 
 /// Adds the progress in `reported` if it is of the same source. Reports may arrive in any order.
@@ -135,6 +184,64 @@ mod tests {
         hold(&mut holds, HoldHistoryRequest { revision: 7, resumable: true, release: false }, 0);
         hold(&mut holds, HoldHistoryRequest { revision: 7, resumable: false, release: true }, 1);
         assert_eq!([MINUTE - 1, MINUTE].map(|now| held(&holds, now)), [(Some(7), None), (None, None)]);
+    }
+
+    fn change(holds: &mut Vec<HistoryHold>, change: HoldChange, ttl_minutes: u64, minute: u64) {
+        let (destination, ttl_ms) = ("bucket".to_owned(), ttl_minutes * MINUTE);
+        hold_for_destination(
+            holds,
+            DestinationHoldRequest { destination, change: Some(change), ttl_ms },
+            minute * MINUTE,
+        );
+    }
+
+    #[test]
+    fn destination_has_one_hold_that_yields_and_that_no_command_shortens() {
+        let mut holds = Vec::new();
+        change(&mut holds, HoldChange::Saved(5), 120, 0);
+        hold(&mut holds, HoldHistoryRequest { revision: 5, resumable: false, release: true }, 0);
+        change(&mut holds, HoldChange::Begin(8), 90, 10);
+        assert_eq!(held(&holds, 10 * MINUTE), (None, Some(5)));
+        change(&mut holds, HoldChange::Saved(8), 0, 20);
+        assert_eq!([119, 120].map(|minute| held(&holds, minute * MINUTE)), [(None, Some(8)), (None, None)]);
+        change(&mut holds, HoldChange::Forget(true), 0, 21);
+        change(&mut holds, HoldChange::Renew(true), 120, 21);
+        assert_eq!(holds, []);
+    }
+
+    #[test]
+    fn backup_without_a_successor_leaves_no_hold() {
+        let mut holds = Vec::new();
+        [7, 9].into_iter().for_each(|revision| change(&mut holds, HoldChange::Begin(revision), 90, 0));
+        assert_eq!(held(&holds, 89 * MINUTE), (None, Some(9)));
+        change(&mut holds, HoldChange::Saved(9), 0, 1);
+        assert_eq!(holds, []);
+    }
+
+    #[test]
+    fn history_id_changes_with_a_recovery_but_not_with_its_end() {
+        use braid_proto::pb::placement_command::Op;
+        use braid_proto::pb::{Recovery, RegionEpoch};
+
+        let mut state = PlacementState::default();
+        let first = history_id(&state, 1);
+        assert_ne!(history_id(&state, 2), first);
+        let epoch = Some(RegionEpoch { conf_ver: 9, version: 9 });
+        _ = state.apply(Op::Recover(Recovery { epoch, ..Recovery::default() }));
+        let recovered = history_id(&state, 1);
+        assert_ne!(recovered, first);
+        _ = state.apply(Op::Recover(Recovery::default()));
+        assert_eq!(history_id(&state, 1), recovered);
+    }
+
+    #[test]
+    fn failing_job_keeps_its_hold_for_a_day() {
+        let mut holds = Vec::new();
+        change(&mut holds, HoldChange::Saved(5), 120, 0);
+        for hour in 1..30 {
+            change(&mut holds, HoldChange::Renew(true), 120, hour * 60);
+            assert_eq!(held(&holds, hour * 60 * MINUTE).1, (hour < 25).then_some(5), "hour {hour}");
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod concurrent;
 mod disaster_recovery;
 mod etcd_snapshot;
+mod holds;
 mod import;
 mod migrate;
 pub(crate) mod point_in_time;

@@ -221,6 +221,8 @@ impl PlacementClient {
         await_dropped(Grpc, AwaitDroppedRequest, Freely) -> AwaitDroppedResponse;
         /// Creates, renews or releases a hold on history.
         hold_history(BackupStateClient, pb::HoldHistoryRequest, Freely) -> pb::HoldHistoryResponse;
+        /// Changes the hold of a backup destination, and returns the id of the cluster's history.
+        hold_for_destination(BackupStateClient, pb::DestinationHoldRequest, Freely) -> pb::DestinationHoldResponse;
         /// Reads or changes the checkpoint of a restore.
         checkpoint_restore(BackupStateClient, pb::CheckpointRestoreRequest, Freely) -> pb::CheckpointRestoreResponse;
         /// Returns the state of placement.

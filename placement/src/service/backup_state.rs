@@ -6,8 +6,8 @@ use braid_proto::pb::backup_state_server::BackupState;
 use braid_proto::pb::checkpoint_restore_request::Change;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
-    ChangeMembersRequest, CheckpointRestoreRequest, CheckpointRestoreResponse, HoldHistoryRequest, HoldHistoryResponse,
-    StoredBackupState, change_members_request,
+    ChangeMembersRequest, CheckpointRestoreRequest, CheckpointRestoreResponse, DestinationHoldRequest,
+    DestinationHoldResponse, HoldHistoryRequest, HoldHistoryResponse, StoredBackupState, change_members_request,
 };
 use braid_world::world;
 use tokio::time::Instant;
@@ -70,6 +70,22 @@ impl BackupState for PlacementService {
         Ok(Response::new(HoldHistoryResponse { header: Some(header), has_old_stores }))
     }
 
+    async fn hold_for_destination(
+        &self,
+        request: Request<DestinationHoldRequest>,
+    ) -> Result<Response<DestinationHoldResponse>, Status> {
+        let ((header, term), request) = (self.shared.header(), request.into_inner());
+        if let Some(term) = term.filter(|_| request.change.is_some()) {
+            let now_ms = world::unix_ms();
+            self.edit_backup_state(term, |stored, _| {
+                backup_state::hold_for_destination(&mut stored.holds, request, now_ms);
+            })
+            .await?;
+        }
+        let history_id = self.shared.replica.read(|state| backup_state::history_id(state, header.generation));
+        Ok(Response::new(DestinationHoldResponse { header: Some(header), history_id }))
+    }
+
     async fn checkpoint_restore(
         &self,
         request: Request<CheckpointRestoreRequest>,
@@ -78,7 +94,9 @@ impl BackupState for PlacementService {
         if let Some((term, change)) = term.zip(request.into_inner().change) {
             self.shared.leader_cache(term).liveness.note_restore(Instant::now());
             let begins = matches!(change, Change::Begin(_));
+            let fills = begins || matches!(change, Change::Clear(_));
             self.edit_backup_state(term, |stored, state| {
+                stored.fills += u64::from(fills);
                 match (change, stored.restore.as_mut().filter(|_| is_unfinished(state))) {
                     (Change::Begin(new), None) => stored.restore = Some(new),
                     (Change::Advance(reported), Some(checkpoint)) => backup_state::advance(checkpoint, reported),

@@ -18,10 +18,13 @@ use rustix::fs::Mode;
 use crate::ProgramHooks;
 use crate::args::backup::{BackupArgs, BackupCommand};
 
-mod catch_up;
+mod activity;
+mod chain_check;
 mod complete_chain;
 mod create;
+mod customer_key;
 pub mod destination;
+mod destination_hold;
 mod file_writer;
 mod follow;
 pub mod full;

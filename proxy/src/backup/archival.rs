@@ -7,9 +7,11 @@ use std::sync::Arc;
 
 use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::archival_server::Archival;
+use braid_proto::pb::destination_hold_request::Change;
 use braid_proto::pb::{
-    FollowedRequest, FollowedResponse, HoldHistoryRequest, KeepHistoryRequest, KeepHistoryResponse, ReadOthersRequest,
-    ReadVersionsRequest, ReadVersionsResponse, RestorePart, RestoredLease, VersionsResponse,
+    DestinationHoldRequest, DestinationHoldResponse, FollowedRequest, FollowedResponse, HoldHistoryRequest,
+    KeepHistoryRequest, KeepHistoryResponse, ReadOthersRequest, ReadVersionsRequest, ReadVersionsResponse, RestorePart,
+    RestoredLease, VersionsResponse,
 };
 use braid_store_client::read_revision;
 use bytes::Bytes;
@@ -56,7 +58,7 @@ impl Archival for ArchivalService {
         must_be_whole(&self.shared).await?;
         let shared = Arc::clone(&self.shared);
         let bound = read_revision::take(&shared.sequencer, timeouts()).await?;
-        let KeepHistoryRequest { revision, resumable, release } = request.into_inner();
+        let KeepHistoryRequest { revision, resumable, release, all_cuts } = request.into_inner();
         let revision = if revision == 0 { bound.revision } else { revision };
         if revision < 0 || revision > bound.revision {
             return Err(Status::invalid_argument(format!(
@@ -72,7 +74,7 @@ impl Archival for ArchivalService {
             revision,
             newest: bound.revision,
             compacted: bound.compacted,
-            cuts: cuts(&shared, if resumable { usize::MAX } else { PARTS_MAX }).await?,
+            cuts: cuts(&shared, if resumable || all_cuts { usize::MAX } else { PARTS_MAX }).await?,
         };
         let (responses, sent) = mpsc::channel(1);
         _ = responses.try_send(Ok(response));
@@ -148,19 +150,43 @@ impl Archival for ArchivalService {
     async fn followed(&self, request: Request<FollowedRequest>) -> Result<Response<FollowedResponse>, Status> {
         self.shared.require_root(&request).await?;
         let backup = request.into_inner().backup.unwrap_or_default();
-        if backup.place.len() > PLACE_BYTES_MAX {
-            return Err(Status::invalid_argument(format!(
-                "braid: the name of a backup destination can have at most {PLACE_BYTES_MAX} bytes"
-            )));
-        }
+        check_destination_name(&backup.place)?;
         self.shared.heartbeater.followed(backup);
         Ok(Response::new(FollowedResponse {}))
     }
+
+    async fn hold_for_destination(
+        &self,
+        request: Request<DestinationHoldRequest>,
+    ) -> Result<Response<DestinationHoldResponse>, Status> {
+        self.shared.require_root(&request).await?;
+        let request = request.into_inner();
+        check_destination_name(&request.destination)?;
+        if let Some(Change::Begin(revision @ ..1) | Change::Saved(revision @ ..1)) = request.change {
+            return Err(Status::invalid_argument(format!("braid: cannot hold revision {revision}: the first is 1")));
+        }
+        let timeouts = timeouts();
+        match self.shared.placement.hold_for_destination(request, timeouts.deadline).await {
+            Ok(response) => Ok(Response::new(DestinationHoldResponse { header: None, ..response })),
+            Err(error) => Err(read_revision::placement_unavailable(error, timeouts)),
+        }
+    }
+}
+
+fn check_destination_name(name: &str) -> Result<(), Status> {
+    if name.len() > PLACE_BYTES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "braid: the name of a backup destination can have at most {PLACE_BYTES_MAX} bytes"
+        )));
+    }
+    Ok(())
 }
 
 /// The start keys of regions, or only some of them if there would be too many parts.
 async fn cuts(shared: &ProxyContext, parts_max: usize) -> Result<Vec<Bytes>, Status> {
     let found = shared.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts()).await?;
     let in_each = found.len().div_ceil(parts_max).max(1);
-    Ok(found.iter().skip(in_each).step_by(in_each).filter_map(|(_, piece)| strip_user(&piece.start)).collect())
+    let starts = found.iter().skip(in_each).step_by(in_each).filter_map(|(_, piece)| strip_user(&piece.start));
+    // As the end of a part, the first possible key would mean that it has no end.
+    Ok(starts.filter(|start| start[..] != [0]).collect())
 }

@@ -261,7 +261,7 @@ async fn backups_use_server_side_encryption() {
         ("sse-c", "AWS_SSE_CUSTOMER_KEY_BASE64", Encryption::CustomerKey(KEY)),
     ] {
         let bucket = MockBucket::default();
-        bucket.set_faults(BucketFaults { requires: Some(encryption), ..BucketFaults::default() });
+        bucket.set_faults(BucketFaults { requires: Some(encryption), is_locked: true, ..BucketFaults::default() });
         let mut env = bucket_at(bucket.serve().await);
         let create = ["backup", "create", "s3://backups", "--endpoints", &cluster.endpoints[0]];
         assert!(!command_outcome(command(&create).envs(env.clone())).0, "the bucket accepts unencrypted files");

@@ -103,6 +103,19 @@ fn backup_resumes_after_a_compaction_unless_that_was_physical() {
 }
 
 #[test]
+fn region_that_starts_at_the_first_possible_key_repeats_no_keys() {
+    let cluster = TestCluster::dev(&[]);
+    let (server, dest) = (Etcdctl::of(&cluster), cluster.path("backups"));
+    server.put("a", "1");
+    let split = cluster.admin_output(&["region", "split", "\\x00"]);
+    assert!(split.status.success(), "{split:?}");
+    server.put("b", "2");
+    let output = says(&mut command(&["backup", "create", &dest, "--endpoints", &cluster.endpoints[0]]));
+    assert!(output.contains(": 2 changes in"), "{output}");
+    says(&mut command(&["backup", "verify", "--level", "hash", &dest]));
+}
+
+#[test]
 fn verify_resumes_at_a_file_and_reports_what_it_skips() {
     const FIXTURE: &str = "proxy/backup/archive/tests/format-2";
     const FULL: &str = "f73c49d8ae82a701/20270101T194834Z-7-full";

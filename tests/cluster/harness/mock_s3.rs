@@ -16,6 +16,8 @@ use tokio::net::TcpListener;
 pub const KEY_ID: &str = "backup-test";
 /// The header with the hash of what is written.
 const CHECKSUM: &str = "x-amz-checksum-sha256";
+/// The header with the key of SSE-C.
+const CUSTOMER_KEY: &str = "x-amz-server-side-encryption-customer-key";
 /// What nobody asks here: a fixed time and tag.
 const TIME: [(header::HeaderName, &str); 2] =
     [(header::LAST_MODIFIED, "Sun, 20 Dec 2026 14:00:00 GMT"), (header::ETAG, "\"1\"")];
@@ -26,6 +28,8 @@ pub struct MockBucket {
     files: Arc<Mutex<BTreeMap<String, Bytes>>>,
     /// Files that are on their way: their parts, by their number.
     uploads: Arc<Mutex<BTreeMap<String, BTreeMap<u32, Bytes>>>>,
+    /// Uploads that were created with a checksum algorithm.
+    checksummed: Arc<Mutex<BTreeSet<String>>>,
     faults: Arc<Mutex<BucketFaults>>,
 }
 
@@ -51,7 +55,7 @@ pub struct BucketFaults {
 pub enum Encryption {
     /// Named when a file is created.
     Kms(&'static str),
-    /// Also sent with every part and every read.
+    /// Also sent with every part and every read, and to complete an upload with checksums.
     CustomerKey(&'static str),
 }
 
@@ -96,13 +100,13 @@ impl MockBucket {
     }
 
     /// With a delimiter, it lists directories and the files beside them.
-    fn list(&self, prefix: &str, delimiter: Option<&String>) -> Response {
+    fn list(&self, prefix: &str, delimiter: Option<&String>, after: Option<&String>) -> Response {
         let files = self.files.lock();
         let folder_of = |name: &str| {
             let (folder, _) = name.strip_prefix(prefix)?.split_once(delimiter?)?;
             Some(format!("<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>"))
         };
-        let of_it = files.iter().filter(|(name, _)| name.starts_with(prefix));
+        let of_it = files.iter().filter(|(name, _)| name.starts_with(prefix) && Some(*name) > after);
         let dirs: BTreeSet<String> = of_it.clone().filter_map(|(name, _)| folder_of(name)).collect();
         let of_it = of_it.filter(|(name, _)| folder_of(name).is_none());
         let shown = of_it.map(|(name, bytes)| {
@@ -174,20 +178,27 @@ async fn respond(
     }
     let creates = query.contains_key("uploads") || method == Method::PUT && part.is_none();
     let reads = matches!(method, Method::GET | Method::HEAD) && !name.is_empty();
+    if query.contains_key("uploads") && headers.contains_key("x-amz-checksum-algorithm") {
+        bucket.checksummed.lock().insert(name.clone());
+    }
+    let has_checksums = method == Method::POST && bucket.checksummed.lock().contains(&name);
     let required = match bucket.faults.lock().requires {
         Some(Encryption::Kms(key)) if creates => Some(("x-amz-server-side-encryption-aws-kms-key-id", key)),
-        Some(Encryption::CustomerKey(key)) if creates || reads || part.is_some() => {
-            Some(("x-amz-server-side-encryption-customer-key", key))
+        Some(Encryption::CustomerKey(key)) if creates || reads || part.is_some() || has_checksums => {
+            Some((CUSTOMER_KEY, key))
         }
         _ => None,
     };
-    if required.is_some_and(|(name, key)| headers.get(name).is_none_or(|sent| sent != key)) {
+    let is_signed = |name: &str| signed.is_some_and(|value| value.contains(name));
+    if required.is_some_and(|(name, key)| headers.get(name).is_none_or(|sent| sent != key) || !is_signed(name)) {
         return StatusCode::FORBIDDEN.into_response();
     }
     match (method, part, query.get("uploadId")) {
-        (Method::GET, ..) if name.is_empty() => {
-            bucket.list(query.get("prefix").map_or("", String::as_str), query.get("delimiter"))
-        }
+        (Method::GET, ..) if name.is_empty() => bucket.list(
+            query.get("prefix").map_or("", String::as_str),
+            query.get("delimiter"),
+            query.get("start-after"),
+        ),
         (Method::GET | Method::HEAD, ..) => bucket.get(&name, &headers),
         (Method::PUT, Some(part), _) => match bucket.uploads.lock().get_mut(&name) {
             Some(parts) => {

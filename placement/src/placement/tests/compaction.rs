@@ -7,8 +7,8 @@ use braid_proto::pb::backup_state_server::BackupState as _;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::{
-    AwaitDroppedRequest, ChangeMembersRequest, CompactRequest, CompactResponse, EtcdError, HoldHistoryRequest,
-    NumberAnswer, NumberRequest, RaisedAlarm,
+    AwaitDroppedRequest, ChangeMembersRequest, CompactRequest, CompactResponse, DestinationHoldRequest, EtcdError,
+    HoldHistoryRequest, NumberAnswer, NumberRequest, RaisedAlarm, destination_hold_request,
 };
 
 use super::*;
@@ -219,8 +219,11 @@ async fn history_hold_reaches_a_store_that_joins_later() {
     let mut group = Group::start(1).await;
     let hold = HoldHistoryRequest { revision: 1, resumable: true, release: false };
     group.leader().await.service().hold_history(Request::new(hold)).await.expect("it is committed");
+    let change = Some(destination_hold_request::Change::Saved(2));
+    let hold = DestinationHoldRequest { destination: "bucket".to_owned(), change, ttl_ms: 3_600_000 };
+    group.leader().await.service().hold_for_destination(Request::new(hold)).await.expect("it is committed");
     group.register(newcomer("s1")).await;
     let beat = StoreHeartbeatRequest { cluster_id: CLUSTER.0, store_id: 1, incarnation: 1, ..Default::default() };
-    assert_eq!(group.beat(beat).await.held.and_then(|held| held.active), Some(1));
+    assert_eq!(group.beat(beat).await.held.map(|held| (held.active, held.interrupted)), Some((Some(1), Some(2))));
     group.stop_all().await;
 }

@@ -24,6 +24,7 @@ impl Audited for etcd::DowngradeRequest {}
 impl Audited for pb::RegionCheckRequest {}
 // Other calls of the same backup or restore are recorded.
 impl Audited for pb::KeepHistoryRequest {}
+impl Audited for pb::DestinationHoldRequest {}
 impl Audited for pb::FollowedRequest {}
 impl Audited for pb::LoadRestoreRequest {}
 

@@ -2,10 +2,17 @@
 //!
 //! A full backup is followed by backups with the changes after it or after one of its followers. They may overlap; where they do, they have
 //! the same changes. A later one of the same revision can follow them, with the users of its time.
+//!
+//! A destination may have hundreds of thousands of backups, so no function here does more than sort and sweep them.
 
 use std::cmp::Reverse;
+use std::ops::RangeInclusive;
 
+use crate::manifest::Moment;
 use crate::name::BackupName;
+
+/// Seconds by which the times of backups may be out of order although all clocks are right: they are rounded, and taken after a request.
+pub const TIME_TOLERANCE: i64 = 5;
 
 /// Backups that are read one after the other.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,9 +30,9 @@ impl BackupChain {
     /// If there are only newer full backups, the chain is the next one of them alone, because its history may include the revision.
     pub fn to(backups: &[BackupName], revision: i64) -> Option<Self> {
         let full = || backups.iter().copied().filter(|backup| backup.is_full());
-        let mut below: Vec<BackupName> = full().filter(|base| base.revision <= revision).collect();
-        below.sort_by_key(|base| Reverse((base.revision, base.time)));
-        let linked = below.into_iter().find_map(|base| follow(backups, base, revision));
+        // Whatever leads there from an older full backup also does from this one.
+        let below = full().filter(|base| base.revision <= revision).max_by_key(|base| (base.revision, base.time));
+        let linked = below.and_then(|base| follow(backups, base, revision));
         let above = || full().filter(|base| base.revision > revision).min_by_key(|base| (base.revision, base.time));
         let links = linked.or_else(|| above().map(|base| vec![base]))?;
         Some(Self { links, revision })
@@ -46,13 +53,22 @@ impl BackupChain {
 }
 
 fn follow(backups: &[BackupName], base: BackupName, revision: i64) -> Option<Vec<BackupName>> {
-    let mut links = vec![base];
-    let mut at = base.revision;
+    let is_useful = |next: &BackupName| !next.is_full() && next.revision > base.revision;
+    let mut later: Vec<BackupName> = backups.iter().copied().filter(is_useful).collect();
+    later.sort_unstable_by_key(|next| next.after);
+    let (mut later, mut links, mut at) = (later.into_iter().peekable(), vec![base], base.revision);
+    // The shortest one that passes `revision`. It can be the last link, if no other goes further without passing it.
+    let mut beyond: Option<BackupName> = None;
     while at < revision {
-        let next = || backups.iter().copied().filter(|next| !next.is_full() && next.after <= at && next.revision > at);
-        // Goes as far as possible without passing `revision`. A link that passes it can still be the last one.
-        let within = next().filter(|next| next.revision <= revision).max_by_key(|next| next.end().order());
-        let link = within.or_else(|| next().min_by_key(|next| next.revision))?;
+        let mut within: Option<BackupName> = None;
+        while let Some(next) = later.next_if(|next| next.after <= at) {
+            if next.revision > revision {
+                beyond = beyond.into_iter().chain([next]).min();
+            } else if next.revision > at {
+                within = within.into_iter().chain([next]).max_by_key(|next| (next.end().order(), next.after));
+            }
+        }
+        let link = within.or(beyond)?;
         links.push(link);
         at = link.revision;
     }
@@ -109,24 +125,45 @@ pub fn around_revision(backups: &[BackupName], revision: i64) -> Vec<BackupName>
     all[begin..end].iter().chain(overlapping).copied().collect()
 }
 
+/// The backup with the latest time among those that have a lower revision than `moment` but a later time. Then one of the two clocks was
+/// wrong, unless that backup lagged behind its cluster. Times after `now` are known to be wrong, and contradict nothing.
+pub fn dated_after(backups: &[BackupName], moment: Moment, now: i64) -> Option<BackupName> {
+    let earlier =
+        backups.iter().filter(|backup| backup.revision < moment.revision && backup.time <= now + TIME_TOLERANCE);
+    earlier.copied().max_by_key(|backup| backup.time).filter(|backup| backup.time > moment.time + TIME_TOLERANCE)
+}
+
 fn in_order(backups: &[BackupName]) -> Vec<BackupName> {
     let mut all = backups.to_vec();
     all.sort_by_key(|backup| backup.end().order());
     all
 }
 
-/// The backups that can be deleted. The newest `keep` full ones and everything after them are kept, and every moment from `since` on can
-/// still be restored. `backups` are those of one cluster.
-pub fn unneeded(backups: &[BackupName], keep: usize, since: Option<i64>) -> Vec<BackupName> {
+/// The newest full backup from before `period`. Its time counts only if it is not before that of an earlier backup, and none of those is
+/// within `period`: a clock that was behind must not make recent backups seem unneeded.
+fn base_of(backups: &[BackupName], period: &RangeInclusive<i64>) -> Option<BackupName> {
+    let (mut latest, mut base) = (i64::MIN, None);
+    for backup in in_order(backups).into_iter().filter(|backup| backup.time <= period.end() + TIME_TOLERANCE) {
+        latest = latest.max(backup.time);
+        if latest > *period.start() {
+            break;
+        }
+        if backup.is_full() && latest <= backup.time + TIME_TOLERANCE {
+            base = Some(backup);
+        }
+    }
+    base
+}
+
+/// The backups that can be deleted. The newest `keep` full ones and everything after them are kept, and every moment of `period`, which
+/// ends now, can still be restored. `backups` are those of one cluster.
+pub fn unneeded(backups: &[BackupName], keep: usize, period: Option<RangeInclusive<i64>>) -> Vec<BackupName> {
     let mut full: Vec<BackupName> = backups.iter().copied().filter(|backup| backup.is_full()).collect();
     full.sort_by_key(|base| Reverse((base.revision, base.time)));
-    let kept = full.get(keep.max(1) - 1);
-    let needed = match since {
-        Some(since) => full.iter().find(|base| base.time <= since),
-        None => kept,
-    };
+    let kept = full.get(keep.max(1) - 1).copied();
+    let needed = period.map_or(kept, |period| base_of(backups, &period));
     let (Some(kept), Some(needed)) = (kept, needed) else { return Vec::new() };
-    let oldest = kept.min_by_age(needed);
+    let oldest = std::cmp::min_by_key(kept, needed, |base| (base.revision, base.time));
     // Later ones of the same revision may have other users.
     let is_unneeded = |backup: &BackupName| match backup.is_full() || backup.is_without_keys() {
         true => (backup.revision, backup.time) < (oldest.revision, oldest.time),
@@ -138,14 +175,10 @@ pub fn unneeded(backups: &[BackupName], keep: usize, since: Option<i64>) -> Vec<
     unneeded
 }
 
-impl BackupName {
-    fn min_by_age(&self, other: &Self) -> Self {
-        if (self.revision, self.time) <= (other.revision, other.time) { *self } else { *other }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use braid_scripts::rng::TestRng;
+
     use super::*;
 
     /// A full backup at `revision`, or one with the changes after another; `revision` is also its time in seconds since 1970.
@@ -169,6 +202,53 @@ mod tests {
         assert_eq!(links(&all, 5), Some(vec![(0, 10)]), "its history may have it");
         assert_eq!(BackupChain::to_newest(&all).map(|chain| chain.revision), Some(40));
         assert_eq!(BackupChain::to_newest(&[name(10, 20)]), None);
+    }
+
+    #[test]
+    fn a_chain_reaches_exactly_the_revisions_that_some_backups_lead_to() {
+        for seed in 0..300 {
+            let mut rng = TestRng::new(seed);
+            let mut draw = |below: u64| rng.below(below) as i64;
+            let any = |_| {
+                let after = 1 + draw(30);
+                let revision = after + draw(8);
+                name(if draw(6) == 0 { 0 } else { after }, revision)
+            };
+            let all: Vec<BackupName> = (0..16).map(any).collect();
+            let mut is_reached = false;
+            for revision in 1..40 {
+                is_reached = all.iter().any(|backup| match backup.is_full() {
+                    true => backup.revision == revision,
+                    false => is_reached && backup.after < revision && revision <= backup.revision,
+                });
+                let chain = BackupChain::to(&all, revision).filter(|chain| chain.links[0].revision <= revision);
+                assert_eq!(chain.is_some(), is_reached, "seed {seed}, @{revision}");
+                let is_whole = |chain: BackupChain| chain.links.is_sorted_by(|link, next| next.after <= link.revision);
+                assert!(chain.is_none_or(is_whole), "seed {seed}, @{revision}");
+            }
+        }
+    }
+
+    /// A scan of all names for each link would take hours.
+    #[test]
+    fn a_chain_can_have_hundreds_of_thousands_of_links() {
+        let all: Vec<BackupName> = (0..300_000).map(|after| name(after, after + 1)).collect();
+        assert!(BackupChain::to_newest(&all).is_some_and(|chain| chain.links == all));
+    }
+
+    #[test]
+    fn one_wrong_clock_deletes_nothing_that_is_needed() {
+        let full = |revision, time| BackupName { time, ..name(0, revision) };
+        let right = [full(1, 100), full(2, 200), full(3, 300), full(4, 400), full(5, 500)];
+        assert_eq!(unneeded(&right, 1, Some(250..=600)), right[..1]);
+        for (at, time) in (0..right.len()).flat_map(|at| [(at, 10), (at, 9_000)]) {
+            let mut all = right;
+            all[at].time = time;
+            let gone = unneeded(&all, 1, Some(250..=600));
+            assert!(gone.iter().all(|backup| backup.revision == 1), "{all:?}: {gone:?}");
+        }
+        let ahead = [full(1, 9_000), full(2, 200), full(3, 300)];
+        assert_eq!(unneeded(&ahead, 1, Some(250..=600)), ahead[..1], "a time in the future does not stop pruning");
     }
 
     #[test]
@@ -210,8 +290,8 @@ mod tests {
         let [first, second] = [10, 20].map(|time| BackupName { time, ..name(0, 5) });
         let users = [15, 25].map(|time| BackupName { time, ..name(5, 5) });
         let all = [first, users[0], second, users[1]];
-        assert!(unneeded(&all, 1, Some(15)).is_empty());
-        assert_eq!(unneeded(&all, 1, Some(25)), [users[0], first]);
+        assert!(unneeded(&all, 1, Some(15..=99)).is_empty());
+        assert_eq!(unneeded(&all, 1, Some(25..=99)), [users[0], first]);
     }
 
     #[test]
@@ -223,11 +303,11 @@ mod tests {
         assert_eq!(ends(unneeded(&all, 2, None)), [30, 20, 10]);
         assert_eq!(ends(unneeded(&all, 3, None)), [] as [i64; 0]);
         assert_eq!(ends(unneeded(&all, 9, None)), [] as [i64; 0]);
-        assert_eq!(ends(unneeded(&all, 1, Some(65))), [30, 20, 10]);
-        assert_eq!(ends(unneeded(&all, 1, Some(5))), [] as [i64; 0]);
+        assert_eq!(ends(unneeded(&all, 1, Some(65..=99))), [30, 20, 10]);
+        assert_eq!(ends(unneeded(&all, 1, Some(5..=99))), [] as [i64; 0]);
         for keep in 1..4 {
             for since in (5..100).step_by(7) {
-                let gone = unneeded(&all, keep, Some(since));
+                let gone = unneeded(&all, keep, Some(since..=99));
                 let left: Vec<BackupName> = all.iter().copied().filter(|backup| !gone.contains(backup)).collect();
                 for moment in all.iter().filter(|backup| backup.time >= since.max(10)) {
                     assert!(links(&left, moment.revision).is_some(), "{keep} {since} {moment}");

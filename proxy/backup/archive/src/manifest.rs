@@ -36,6 +36,9 @@ pub struct Manifest {
     /// Shows whether a cluster still has this history. Absent before 0.5.0, and in backups without keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tail: Option<Tail>,
+    /// Changes when the cluster is recovered or filled, so changes with another id do not continue this backup. Absent before 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_id: Option<String>,
     /// The cluster had later changes at `time`, which were left to the next backup because of their size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_partial: bool,
@@ -137,6 +140,26 @@ impl Manifest {
         self.moments.iter().rev().find(|moment| moment.time <= time).copied()
     }
 
+    /// The cluster's newest revision at the backup's time, as far as is known. It is above `revision` if the backup lagged behind.
+    pub fn cluster_revision(&self) -> i64 {
+        self.moments.last().and_then(|moment| moment.read_by).unwrap_or(self.revision)
+    }
+
+    /// The oldest revision that the next backup reads: it compares the last changes of this one.
+    pub fn needed_from(&self) -> i64 {
+        self.tail.map_or(self.revision, |tail| tail.revision.min(self.revision))
+    }
+
+    /// Before 0.6.0, a region that started at the key `\0` made the first file contain all keys. Leaves out the files that repeat them, and
+    /// the hash, which counted them twice.
+    pub fn drop_repeated_keys(&mut self) {
+        let Some(first) = self.files.first_mut().filter(|first| first.to == "00") else { return };
+        let Some(counts) = first.by_key else { return };
+        first.to.clear();
+        self.files.retain(|part| part.from.is_empty());
+        (self.changes, self.hash) = (counts.changes, None);
+    }
+
     /// What is wrong with `files`, the names and sizes in its directory; `None` if all listed files are there.
     pub fn lacks(&self, files: &BTreeMap<String, u64>) -> Option<String> {
         self.files.iter().find_map(|part| match files.get(&part.name) {
@@ -191,6 +214,19 @@ mod tests {
         let later = format!("{}\n{json}\n", first_line(ChangeOrder::Revision, json));
         assert_eq!(Manifest::decode(later.as_bytes()).expect("known").revision, 1);
         assert!(matches!(Manifest::decode(b"braid-backup-3 manifest"), Err(ArchiveReadError::Later(_))));
+    }
+
+    #[test]
+    fn keys_after_a_cut_at_the_first_key_are_read_once() {
+        let by_key = Some(PartCounts { changes: 3, ..PartCounts::default() });
+        let part = |from: &str, to: &str| Part { from: from.into(), to: to.into(), by_key, ..Part::default() };
+        let files = vec![part("", "00"), part("00", ""), Part::default()];
+        let mut manifest = Manifest { changes: 6, hash: Some(1), files, ..Manifest::default() };
+        manifest.drop_repeated_keys();
+        assert_eq!(
+            manifest,
+            Manifest { changes: 3, files: vec![part("", ""), Part::default()], ..Manifest::default() }
+        );
     }
 
     #[test]

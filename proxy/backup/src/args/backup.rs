@@ -76,7 +76,7 @@ pub enum BackupCommand {
         /// Store no hash of the keys in a full backup; verify --level hash then has nothing to compare with
         #[arg(long)]
         no_hash: bool,
-        /// Make braid admin health warn if no run with this option succeeds within this time, such as 2h
+        /// When the next run is due, such as 2h: the cluster holds history for it until then, and braid admin health warns afterwards
         #[arg(long, value_name = "TIME", value_parser = time)]
         next_within: Option<Duration>,
         /// How fast it reads.
@@ -119,7 +119,7 @@ pub enum BackupCommand {
         #[arg(long, value_name = "CLUSTER/BACKUP[/FILE]", value_parser = position)]
         resume_from: Option<VerifyPosition>,
     },
-    /// Clears overdue-backup warnings for DEST until the next run there; deletes nothing
+    /// Releases the history held for DEST and clears its overdue warnings, until the next run there; deletes no backups
     Forget {
         /// Directory or bucket
         #[command(flatten)]

@@ -4,7 +4,7 @@
 //! use, and if something is missing, the choice is repeated without it.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail};
 use braid_archive::chain::BackupChain;
@@ -16,6 +16,8 @@ use super::destination::{BackupCompleteness, BackupListing, Destination};
 
 /// Manifests that are read in parallel. In a bucket, each takes a round trip.
 const AT_ONCE: usize = 16;
+/// After this many choices with a broken backup, all others are checked at once. Each choice takes a pass over all names.
+const CHOICES_MAX: usize = 8;
 /// How often to repeat the listing because a backup was deleted after it.
 pub const LISTED_AGAIN: usize = 10;
 /// The error after that many attempts.
@@ -55,7 +57,7 @@ pub struct Selection {
     pub whole: Vec<(BackupName, Manifest)>,
     /// As in [`ChainChoice`].
     pub broken: Vec<(BackupName, String)>,
-    newest: Option<BackupName>,
+    pub newest: Option<BackupName>,
 }
 
 /// The manifests of the last choice. With them, a listing is enough to check the same backups again.
@@ -105,6 +107,23 @@ impl ManifestCache {
         bail!(TOO_FAST)
     }
 
+    /// The same among the backups from the revision of `last` on, which is cheap however many older ones there are: see
+    /// [`Destination::find_recent`].
+    pub async fn pick_recent(
+        &mut self,
+        destination: &Destination,
+        last: BackupName,
+        choose: impl Fn(&[BackupName]) -> Vec<BackupName>,
+    ) -> Result<Selection> {
+        for _ in 0..LISTED_AGAIN {
+            let found = destination.find_recent(last).await?;
+            if let Some(picked) = self.pick_from(destination, &found, last.cluster, &choose).await? {
+                return Ok(picked);
+            }
+        }
+        bail!(TOO_FAST)
+    }
+
     /// Returns `None` if one of them was deleted after `found` was listed.
     async fn pick_from(
         &mut self,
@@ -116,15 +135,17 @@ impl ManifestCache {
         let mut names: Vec<BackupName> = found.finished().into_iter().filter(|name| name.cluster == cluster).collect();
         let newest = names.iter().copied().max_by_key(|name| name.end().order());
         self.0.retain(|name, manifest| manifest.lacks(found.files(*name)).is_none());
-        let mut broken = Vec::new();
+        let (mut broken, mut choices) = (Vec::new(), 0);
         loop {
             let chosen = choose(&names);
-            let unknown = chosen.iter().copied().filter(|name| !self.0.contains_key(name)).collect();
+            choices += 1;
+            let checked = if choices == CHOICES_MAX { &names } else { &chosen };
+            let unknown = checked.iter().copied().filter(|name| !self.0.contains_key(name)).collect();
             let lacked = broken.len();
             for (name, state) in states(destination, found, unknown).await? {
                 match state {
                     BackupCompleteness::Complete(manifest) => _ = self.0.insert(name, manifest),
-                    BackupCompleteness::Broken(why) => broken.push((name, why)),
+                    BackupCompleteness::Broken(why) | BackupCompleteness::Unreadable(why) => broken.push((name, why)),
                     BackupCompleteness::Unfinished | BackupCompleteness::Gone => return Ok(None),
                 }
             }
@@ -134,7 +155,8 @@ impl ManifestCache {
                 self.0 = whole.iter().cloned().collect();
                 return Ok(Some(Selection { whole, broken, newest }));
             }
-            names.retain(|name| broken.iter().all(|(broken, _)| broken != name));
+            let found: BTreeSet<BackupName> = broken[lacked..].iter().map(|(name, _)| *name).collect();
+            names.retain(|name| !found.contains(name));
         }
     }
 }

@@ -5,32 +5,35 @@
 //! 2. Otherwise back up everything. If another run is already doing that, wait for it and start again at 1. If such a run was interrupted,
 //!    continue its backup. Then do 1 once more, unless the full backup is newer than the call.
 //!
-//! `--full` builds on nothing, not even on an interrupted backup: it is the remedy for a cluster that has lost writes.
+//! `--full` builds on nothing, not even on an interrupted backup: it is the remedy for a cluster that has lost writes. With
+//! `--next-within`, it then continues the previous chain up to the new backup, so that no revision between the two is missing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use braid_archive::chain::BackupChain;
+use braid_archive::chain::{BackupChain, TIME_TOLERANCE};
 use braid_archive::manifest::Manifest;
 use braid_archive::name::{BackupName, format_time};
 use braid_command::client::CommandClient;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::text::counted;
-use braid_world::rate_limiter::ByteRateLimiter;
 use bytes::Bytes;
 
+use super::complete_chain::{ChainChoice, CompleteChain, ManifestCache};
 use super::destination::{Destination, FileSizes};
 use super::full::{self, FullBackupContext};
 use super::heartbeat::is_written;
-use super::history_hold::{self, HistoryHoldGuard};
 use super::incremental::{self, HistoryGap, IncrementOutcome};
 use super::injected_bugs::sabotage;
-use super::metadata::StoredMetadata;
-use super::{complete_chain, report, say, size};
+use super::metadata::{MetadataReading, StoredMetadata};
+use super::{destination_hold, history_hold, report, say, size, warn};
 use crate::args::backup::ConnectionArgs;
+
+/// Backups that cannot be restored are named up to this number. A lost key makes all of them unreadable.
+const NAMED_MAX: usize = 10;
 
 pub async fn run(
     args: &ConnectionArgs,
@@ -41,16 +44,21 @@ pub async fn run(
     rate: Option<u64>,
 ) -> Result<()> {
     let (client, name) = (Arc::new(args.client()?), report::created(dest));
-    // First of all, so that the cluster also misses backups that fail from the start.
-    if let Some(next) = next_within
-        && let Err(error) = report::announce(&client, &name, next).await
-    {
-        tracing::debug!(%error, "cannot announce the backup to the cluster");
+    // First of all, so that the cluster also misses backups that fail from the start, and keeps the history for their successor.
+    if let Some(next) = next_within {
+        let announced = async {
+            report::announce(&client, &name, next).await?;
+            destination_hold::renew(&client, dest, next).await
+        };
+        if let Err(error) = announced.await {
+            tracing::debug!(%error, "cannot announce the backup to the cluster");
+        }
     }
-    let (work, begun) = (begin(client, dest, rate)?, super::now());
+    let (work, begun) =
+        (FullBackupContext::new(client, Destination::open(dest, true)?, rate, next_within), super::now());
     let made = make(&work, full, with_hash).await;
     work.destination.clean_up().await;
-    let CreateOutcome { last, is_new } = made?;
+    let CreateOutcome { last, is_new, .. } = made?;
     if !is_new {
         say(format_args!("nothing has changed since {}, at revision {}", format_time(last.time), last.revision));
     }
@@ -64,90 +72,82 @@ pub async fn run(
     Ok(())
 }
 
-/// Prepares what commands that read a cluster need.
-pub fn begin(client: Arc<CommandClient>, dest: &str, rate: Option<u64>) -> Result<Arc<FullBackupContext>> {
-    Ok(Arc::new(FullBackupContext {
-        client,
-        destination: Destination::open(dest, true)?,
-        pace: ByteRateLimiter::new(rate.unwrap_or(0)),
-    }))
-}
-
 pub struct CreateOutcome {
     /// The newest backup.
     pub last: BackupName,
     /// Whether this run has made a backup.
     pub is_new: bool,
+    /// That of the chain to `last`.
+    pub history_id: Option<String>,
+    /// The manifests of that chain.
+    pub checked: ManifestCache,
 }
+
+type Link = (BackupName, Manifest);
 
 /// Makes the missing backups, and prints a line about each.
 pub async fn make(work: &Arc<FullBackupContext>, full: bool, with_hash: bool) -> Result<CreateOutcome> {
-    let mut held = Vec::new();
-    let outcome = make_missing(work, full, with_hash, &mut held).await?;
-    // Only now, because the changes after a resumed backup need its history too.
-    for revision in held {
-        history_hold::release(&work.client, revision).await;
-    }
-    Ok(outcome)
+    let mut checked = ManifestCache::default();
+    let (links, is_new) = make_missing(work, full, with_hash, &mut checked).await?;
+    let (last, _) = *links.last().expect("a chain has a link");
+    work.hold.save(last_with_keys(&links).map_or(last.revision, |(_, manifest)| manifest.needed_from())).await;
+    Ok(CreateOutcome { last, is_new, history_id: history_id(&links), checked })
 }
 
-/// Adds the revisions of new full backups to `held`.
+/// Returns the newest chain, and whether this run has added to it.
 async fn make_missing(
     work: &Arc<FullBackupContext>,
     mut full: bool,
     with_hash: bool,
-    held: &mut Vec<i64>,
-) -> Result<CreateOutcome> {
-    let now = keep_history(work, full).await?.said.clone();
+    checked: &mut ManifestCache,
+) -> Result<(Vec<Link>, bool)> {
+    let now = history_hold::status(&work.client).await?;
     let cluster = now.cluster_id;
-    let (mut is_new, mut told) = (false, BTreeSet::new());
+    let (mut is_new, mut is_first, mut told) = (false, true, BTreeSet::new());
     // The full backup that this run has made from its start.
     let mut fresh = None;
     loop {
-        let choice = complete_chain::chain(&work.destination, cluster, BackupChain::to_newest).await?;
-        for (name, why) in choice.broken.into_iter().filter(|(name, _)| told.insert(*name)) {
-            say(format_args!("{} cannot be restored: {why}; continuing without it", work.destination.shown(name)));
+        let choose = |names: &[BackupName]| if full { None } else { BackupChain::to_newest(names) };
+        let ChainChoice { chain, broken, newest } = checked.chain(&work.destination, cluster, choose).await?;
+        name_broken(work, broken.into_iter().filter(|(name, _)| told.insert(*name)).collect());
+        if std::mem::take(&mut is_first) {
+            match newest {
+                None if !full => must_not_replace_another(work, cluster).await?,
+                None => {}
+                Some(newest) => warn_of_clock(work, newest),
+            }
         }
-        let links = choice.chain.map_or_else(Vec::new, |chain| chain.links);
-        let (newest, mut gap) = (links.last(), None);
-        let last = newest.map(|(name, _)| *name);
-        if let Some(last) = choice.newest.filter(|last| !is_new && last.revision > now.revision) {
+        if let Some(last) = newest.filter(|last| !is_new && last.revision > now.revision) {
             must_have_reached(work, last).await?;
         }
-        if let Some(&(last, ref manifest)) = newest.filter(|_| !full) {
+        let (mut links, mut gap) = (chain.map_or_else(Vec::new, |chain| chain.links), None);
+        if let Some(&(last, ref manifest)) = links.last() {
             if last.revision > now.revision || fresh == Some(last) {
-                return Ok(CreateOutcome { last, is_new });
+                return Ok((links, is_new));
             }
+            let manifest = manifest.clone();
             // A backup that this run has just made needs no comparison.
-            let known = links.iter().rfind(|(name, _)| !name.is_without_keys()).filter(|_| !is_new);
-            let made = match incremental::back_up_since(work, last, known).await? {
-                IncrementOutcome::Made(name, manifest) => Ok(Some((name, manifest))),
-                IncrementOutcome::NoKeys(reading) => {
-                    match StoredMetadata::of(&work.destination, last, manifest, choice.newest).await? {
-                        Some(mut stored) => Ok(stored.update(work, &reading).await?),
-                        None => continue,
-                    }
-                }
-                IncrementOutcome::Gap(found) => Err(found),
-            };
-            match made {
-                Ok(Some((last, manifest))) => {
-                    say(line(work, last, &manifest));
-                    is_new = true;
-                    // The limit ends this run even if clients write faster than it reads.
-                    if last.revision < now.revision {
+            let is_compared = !is_new;
+            match add_changes(work, &mut links, now.revision, is_compared).await? {
+                ChainOutcome::Extended => return Ok((links, true)),
+                ChainOutcome::NoKeys(reading) => {
+                    let Some(mut stored) = StoredMetadata::of(&work.destination, last, &manifest, newest).await? else {
                         continue;
+                    };
+                    if let Some((name, manifest)) = stored.update(work, &reading).await? {
+                        say(line(work, name, &manifest));
+                        links.push((name, manifest));
+                        is_new = true;
                     }
-                    return Ok(CreateOutcome { last, is_new });
+                    return Ok((links, is_new));
                 }
-                Ok(None) => return Ok(CreateOutcome { last, is_new }),
-                Err(found) => gap = Some(found),
+                ChainOutcome::Gap(found) => gap = Some(found),
             }
         }
+        let last = links.last().map(|(name, _)| *name);
         let starts_anew = full;
         sabotage!(FullContinues, let starts_anew = false);
-        let unfinished = match unfinished(work, cluster, last).await? {
-            _ if starts_anew => None,
+        let unfinished = match if starts_anew { None } else { unfinished(work, cluster, last).await? } {
             Some((name, files)) if is_written(&work.destination, name, &files).await? => {
                 if told.insert(name) {
                     say(format_args!("another run is writing {}: waiting for it", work.destination.shown(name)));
@@ -162,11 +162,95 @@ async fn make_missing(
             say(full_backup_reason(gap, last.revision));
         }
         let interrupted = unfinished.as_ref().map(|(name, _)| *name);
-        let (name, manifest) = full::make(work, cluster, choice.newest, unfinished, with_hash).await?;
-        held.push(name.revision);
+        let (name, manifest) = full::make(work, cluster, newest, unfinished, with_hash).await?;
         fresh = Some(name).filter(|name| Some(*name) != interrupted);
         say(line(work, name, &manifest));
+        if full
+            && work.hold.is_lasting()
+            && let Err(error) = continue_previous_chain(work, name).await
+        {
+            warn(format_args!("revisions just before this backup may not be restorable: {error:#}"));
+        }
         (is_new, full) = (true, false);
+    }
+}
+
+/// The result of [`add_changes`].
+enum ChainOutcome {
+    Extended,
+    /// No key has changed, and this is what the cluster has besides keys.
+    NoKeys(Box<MetadataReading>),
+    Gap(HistoryGap),
+}
+
+/// Adds backups to `links` until they have the revision `until`. That limit ends a run even if clients write faster than it reads.
+async fn add_changes(
+    work: &FullBackupContext,
+    links: &mut Vec<Link>,
+    until: i64,
+    is_compared: bool,
+) -> Result<ChainOutcome> {
+    let known_links = links.len();
+    loop {
+        let (last, _) = *links.last().expect("a chain has a link");
+        let known = last_with_keys(links).filter(|_| is_compared && links.len() == known_links);
+        match incremental::back_up_since(work, last, history_id(links), known).await? {
+            IncrementOutcome::Made(name, manifest) => {
+                say(line(work, name, &manifest));
+                work.hold.note_saved(manifest.needed_from());
+                links.push((name, manifest));
+                if name.revision >= until {
+                    return Ok(ChainOutcome::Extended);
+                }
+            }
+            IncrementOutcome::NoKeys(_) if links.len() > known_links => return Ok(ChainOutcome::Extended),
+            IncrementOutcome::NoKeys(reading) => return Ok(ChainOutcome::NoKeys(Box::new(reading))),
+            IncrementOutcome::Gap(gap) => return Ok(ChainOutcome::Gap(gap)),
+        }
+    }
+}
+
+/// Backs up the changes between the chain before `full` and that backup, if the cluster has them. `full` lacks those that were compacted.
+async fn continue_previous_chain(work: &FullBackupContext, full: BackupName) -> Result<()> {
+    let choose = |names: &[BackupName]| {
+        let is_before = |name: &BackupName| *name != full && name.after < full.revision;
+        BackupChain::to_newest(&names.iter().copied().filter(is_before).collect::<Vec<_>>())
+    };
+    let choice = ManifestCache::default().chain(&work.destination, full.cluster, choose).await?;
+    if let Some(CompleteChain { mut links, .. }) = choice.chain.filter(|chain| chain.revision < full.revision) {
+        add_changes(work, &mut links, full.revision, true).await?;
+    }
+    Ok(())
+}
+
+fn last_with_keys(links: &[Link]) -> Option<&Link> {
+    links.iter().rfind(|(name, _)| !name.is_without_keys())
+}
+
+/// Commands and servers before 0.6.0 record none, and may have added the last links.
+fn history_id(links: &[Link]) -> Option<String> {
+    links.iter().rev().find_map(|(_, manifest)| manifest.history_id.clone())
+}
+
+fn name_broken(work: &FullBackupContext, broken: Vec<(BackupName, String)>) {
+    for (name, why) in broken.iter().take(NAMED_MAX) {
+        say(format_args!("{} cannot be restored: {why}; continuing without it", work.destination.shown(*name)));
+    }
+    if broken.len() > NAMED_MAX {
+        say(format_args!("neither can {} more; see braid backup list", broken.len() - NAMED_MAX));
+    }
+}
+
+/// Does not correct the time, because one time from the future would then be passed on to all later backups.
+fn warn_of_clock(work: &FullBackupContext, newest: BackupName) {
+    let now = super::now();
+    if newest.time > now + TIME_TOLERANCE {
+        warn(format_args!(
+            "this machine's clock says {}, which is before the time of {}: one of the two clocks is wrong, so braid \
+             restore --at cannot use backups made until that time",
+            format_time(now),
+            work.destination.shown(newest)
+        ));
     }
 }
 
@@ -175,7 +259,7 @@ fn full_backup_reason(gap: HistoryGap, revision: i64) -> String {
     match gap {
         HistoryGap::Compacted => format!(
             "some changes after revision {revision} have been compacted, so everything is backed up; to avoid this, make \
-             backups more often or set a longer --auto-compaction-retention"
+             backups with --next-within, and leave the stores enough free space for the history in between"
         ),
         HistoryGap::TooLarge => format!(
             "a revision since {revision} has too many changes for the server's memory, so everything is backed up; to \
@@ -185,23 +269,20 @@ fn full_backup_reason(gap: HistoryGap, revision: i64) -> String {
             "the cluster differs from the last backup at revision {revision}, so everything is backed up: it was \
              restored, or data was moved into it, after that backup"
         ),
+        HistoryGap::OtherHistoryId => format!(
+            "the cluster was recovered or restored after the last backup at revision {revision}, so everything is \
+             backed up"
+        ),
     }
 }
 
-/// Asks which cluster this is and for its newest revision, and has it keep its history from there on.
-///
-/// If there are only backups of other clusters, a cluster without keys is most likely the new one that they are to be restored into. So it
-/// is rejected, unless `full` is given explicitly.
-async fn keep_history(work: &FullBackupContext, full: bool) -> Result<HistoryHoldGuard> {
-    let history = HistoryHoldGuard::keep(&work.client, 0).await?;
-    if full {
-        return Ok(history);
-    }
-    let cluster = history.said.cluster_id;
+/// Fails if there are only backups of other clusters, and `cluster` has no keys: it is most likely the new one that they are to be restored
+/// into.
+async fn must_not_replace_another(work: &FullBackupContext, cluster: u64) -> Result<()> {
     let clusters: BTreeSet<u64> =
         work.destination.find().await?.finished().into_iter().map(|name| name.cluster).collect();
     if clusters.is_empty() || clusters.contains(&cluster) || has_keys(&work.client).await? {
-        return Ok(history);
+        return Ok(());
     }
     bail!(
         "this cluster ({cluster:016x}) is empty, and the backups here belong to another cluster: restore them first, \
@@ -212,7 +293,7 @@ async fn keep_history(work: &FullBackupContext, full: bool) -> Result<HistoryHol
 /// Checks that the cluster has had the revision of `last`, which another run may have made a moment ago. A cluster that continues from an
 /// older copy of its directories gives out revisions a second time, for other changes. They cannot follow those in the backups.
 async fn must_have_reached(work: &FullBackupContext, last: BackupName) -> Result<()> {
-    let newest = HistoryHoldGuard::keep(&work.client, 0).await?.said.revision;
+    let newest = history_hold::status(&work.client).await?.newest;
     ensure!(
         newest >= last.revision,
         "the cluster is at revision {newest}, but the newest backup here has revision {}: the cluster was restored \

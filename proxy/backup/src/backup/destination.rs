@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -15,17 +16,19 @@ use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::{BackupName, cluster_of};
 use braid_world::durable;
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{BackoffConfig, ClientConfigKey, ObjectStore, PutPayload, RetryConfig};
+use object_store::{BackoffConfig, ClientConfigKey, ObjectMeta, ObjectStore, PutPayload, RetryConfig};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
+use super::customer_key::CustomerKey;
 use super::file_writer::{BackupFileWriter, clear, settle_name};
 use super::https;
 use super::upload::{AbortingUploads, Upload};
@@ -56,8 +59,10 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(240);
 /// Pauses before repetitions grow by this factor, from the first to the longest.
 const PAUSES: BackoffConfig =
     BackoffConfig { init_backoff: Duration::from_millis(500), max_backoff: Duration::from_secs(15), base: 3.0 };
-/// After this time without a listing, the user is told about the wait.
+/// After this time without any response to a listing, the user is told about the wait.
 const NOTICE_AFTER: Duration = Duration::from_secs(10);
+/// Seconds by which the clocks of runs that write to one bucket may differ. S3 rejects requests from a clock that is further off.
+const CLOCK_SKEW_MAX: i64 = 15 * 60;
 
 /// A directory or bucket with backups.
 #[derive(Clone)]
@@ -101,8 +106,19 @@ pub enum BackupCompleteness {
     Unfinished,
     /// It has a manifest, but cannot be restored for this reason.
     Broken(String),
+    /// These credentials and keys cannot read its manifest, for this reason. It may be intact.
+    Unreadable(String),
     /// It was deleted after the listing.
     Gone,
+}
+
+/// What a listing covers.
+#[derive(Clone, Copy)]
+enum ListingScope {
+    All,
+    One(BackupName),
+    /// See [`Destination::find_recent`].
+    From(BackupName),
 }
 
 impl Destination {
@@ -148,20 +164,27 @@ impl Destination {
 
     /// All backups, whole or not.
     pub async fn find(&self) -> Result<BackupListing> {
-        self.list(None).await
+        self.list(ListingScope::All).await
+    }
+
+    /// The backups of the cluster of `last` from its revision on. No files of older ones are listed. In a bucket, which can only skip names
+    /// up to a time, this misses backups whose time is over 15 minutes before that of `last`.
+    pub async fn find_recent(&self, last: BackupName) -> Result<BackupListing> {
+        self.list(ListingScope::From(last)).await
     }
 
     /// The files of one backup as they are now.
     pub async fn files(&self, backup: BackupName) -> Result<FileSizes> {
-        let found = self.list(Some(&Path::from(backup.to_string()))).await?;
+        let found = self.list(ListingScope::One(backup)).await?;
         Ok(found.files(backup).clone())
     }
 
-    /// Lists everything, or only what is below a path.
-    async fn list(&self, below: Option<&Path>) -> Result<BackupListing> {
-        let mut listed = pin!(self.listed(below));
+    async fn list(&self, scope: ListingScope) -> Result<BackupListing> {
+        let has_responded = AtomicBool::new(false);
+        let mut listed = pin!(self.listed(scope, &has_responded));
         let listed = match timeout(NOTICE_AFTER, &mut listed).await {
             Ok(listed) => listed,
+            Err(_) if has_responded.load(Ordering::Relaxed) => listed.await,
             Err(_) => {
                 // Not to stdout, which others may parse.
                 _ = writeln!(io::stderr(), "{} has not responded yet; waiting for up to {RETRY_TIMEOUT:?}", self.shown);
@@ -171,32 +194,45 @@ impl Destination {
         listed.map_err(https::shorten).with_context(|| format!("cannot list {}", self.shown))
     }
 
-    async fn listed(&self, below: Option<&Path>) -> Result<BackupListing> {
-        let folders = match below {
-            Some(below) => vec![below.clone()],
+    /// Requests that together list at least the files in `scope`.
+    async fn listings(&self, scope: ListingScope) -> Result<Vec<BoxStream<'static, object_store::Result<ObjectMeta>>>> {
+        let dirs = match (scope, self.dir.clone()) {
+            (ListingScope::One(backup), _) => vec![Path::from(backup.to_string())],
             // Other directories are not opened, because they may be unreadable, or contain names that this store does not allow.
-            None => {
-                let all = self.dirs().await?;
-                all.into_iter().filter(|dir| cluster_of(dir.as_ref()).is_some()).collect()
+            (ListingScope::All, _) => {
+                self.dirs().await?.into_iter().filter(|dir| cluster_of(dir.as_ref()).is_some()).collect()
+            }
+            (ListingScope::From(last), Some(dir)) => {
+                tokio::task::spawn_blocking(move || dirs_from(&dir, last)).await??
+            }
+            (ListingScope::From(last), None) => {
+                let first = BackupName { time: last.time.min(super::now()) - CLOCK_SKEW_MAX, ..last };
+                let (cluster, offset) = (Path::from(format!("{:016x}", last.cluster)), Path::from(first.to_string()));
+                return Ok(vec![self.store.list_with_offset(Some(&cluster), &offset)]);
             }
         };
+        Ok(dirs.iter().map(|dir| self.store.list(Some(dir))).collect())
+    }
+
+    async fn listed(&self, scope: ListingScope, has_responded: &AtomicBool) -> Result<BackupListing> {
         let (mut found, mut misnamed) = (BackupListing::default(), BTreeMap::new());
-        for dir in folders {
-            let mut files = self.store.list(Some(&dir));
+        for mut files in self.listings(scope).await? {
             while let Some(file) = files.try_next().await? {
-                let parts: Vec<_> = file.location.parts().collect();
-                let [cluster, dir, name] = &parts[..] else { continue };
-                let [cluster, dir, name]: [&str; 3] = [cluster.as_ref(), dir.as_ref(), name.as_ref()];
-                if let Some(backup) = BackupName::parse_in_any_case(cluster, dir) {
-                    if BackupName::parse(cluster, dir).is_none() {
-                        misnamed.insert(format!("{cluster}/{dir}"), backup);
-                        continue;
-                    }
-                    must_be_called(backup, [cluster, dir, name])?;
-                    let held = found.0.entry(backup).or_default();
-                    held.files.insert(name.to_owned(), file.size);
-                    held.written = held.written.max(file.last_modified.timestamp());
+                has_responded.store(true, Ordering::Relaxed);
+                let parts: Vec<&str> = file.location.as_ref().split('/').collect();
+                let [cluster, dir, name] = parts[..] else { continue };
+                let Some(backup) = BackupName::parse(cluster, dir) else {
+                    misnamed
+                        .extend(BackupName::parse_in_any_case(cluster, dir).map(|it| (format!("{cluster}/{dir}"), it)));
+                    continue;
+                };
+                if matches!(scope, ListingScope::From(last) if backup.revision < last.revision) {
+                    continue;
                 }
+                must_be_called(backup, [cluster, dir, name])?;
+                let held = found.0.entry(backup).or_default();
+                held.files.insert(name.to_owned(), file.size);
+                held.written = held.written.max(file.last_modified.timestamp());
             }
         }
         for (is, backup) in misnamed {
@@ -226,7 +262,17 @@ impl Destination {
         if !files.contains_key(MANIFEST) {
             return Ok(BackupCompleteness::Unfinished);
         }
-        let Some(bytes) = self.get_if_exists(backup, MANIFEST).await? else { return Ok(BackupCompleteness::Gone) };
+        let bytes = match self.get_if_exists(backup, MANIFEST).await {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) => return Ok(BackupCompleteness::Gone),
+            Err(error) if https::is_refused(&error) => {
+                return Ok(BackupCompleteness::Unreadable(format!(
+                    "cannot read its {MANIFEST}: {}",
+                    error.root_cause()
+                )));
+            }
+            Err(error) => return Err(error),
+        };
         let manifest = match manifest_of(backup, &bytes) {
             Ok(manifest) => manifest,
             Err(error) => return Ok(BackupCompleteness::Broken(format!("{error:#}"))),
@@ -408,12 +454,11 @@ pub fn dest_around(path: &str) -> Option<&str> {
 /// Fails if letters in the cluster or the file's name have been changed to upper or lower case, as by a copy through some shares. Nothing
 /// would find the file, and the next run would build on a backup that cannot be restored.
 fn must_be_called(backup: BackupName, [cluster, dir, name]: [&str; 3]) -> Result<()> {
-    let (is, right) = (format!("{cluster}/{dir}"), backup.to_string());
-    if is != right {
-        bail!("the letter case has changed in {is}: rename it to {right}");
+    if cluster.bytes().any(|digit| digit.is_ascii_uppercase()) {
+        bail!("the letter case has changed in {cluster}/{dir}: rename it to {backup}");
     }
     if name != MANIFEST && name.eq_ignore_ascii_case(MANIFEST) {
-        bail!("the letter case has changed in {is}/{name}: rename all files there to lower case");
+        bail!("the letter case has changed in {cluster}/{dir}/{name}: rename all files there to lower case");
     }
     Ok(())
 }
@@ -436,6 +481,22 @@ fn absolute(dest: &str) -> Result<PathBuf> {
     })
 }
 
+/// The directories of the backups in `dir` that have the cluster of `last`, and at least its revision.
+fn dirs_from(dir: &std::path::Path, last: BackupName) -> io::Result<Vec<Path>> {
+    let cluster = format!("{:016x}", last.cluster);
+    let entries = match std::fs::read_dir(dir.join(&cluster)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let is_recent =
+        |name: &&str| name.split('-').nth(1).and_then(|revision| revision.parse::<i64>().ok()) >= Some(last.revision);
+    let mut dirs = Vec::new();
+    for entry in entries {
+        dirs.extend(entry?.file_name().to_str().filter(is_recent).map(|name| Path::from(format!("{cluster}/{name}"))));
+    }
+    Ok(dirs)
+}
+
 fn path(backup: BackupName, name: &str) -> Path {
     Path::from(format!("{backup}/{name}"))
 }
@@ -450,7 +511,15 @@ fn bucket_of(bucket: &str) -> Result<AmazonS3> {
         // An explicit http:// is respected.
         builder = builder.with_allow_http(endpoint.starts_with("http://")).with_endpoint(endpoint);
     }
-    Ok(builder.build()?)
+    Ok(connect(builder)?)
+}
+
+/// Dials nothing yet.
+fn connect(bucket: AmazonS3Builder) -> object_store::Result<AmazonS3> {
+    let key = CustomerKey::default();
+    let bucket = bucket.with_http_connector(https::Connector(key.clone())).build()?;
+    key.sign_with(Arc::clone(bucket.credentials()));
+    Ok(bucket)
 }
 
 /// Fails unless the variables of one kind of credentials are all set.
@@ -472,7 +541,6 @@ fn must_have_credentials(is_set: impl Fn(&str) -> bool) -> Result<()> {
 /// Sets what a bucket needs that is slow, fails for some minutes, or has Object Lock, which requires checksums.
 fn with_retries(bucket: AmazonS3Builder) -> AmazonS3Builder {
     bucket
-        .with_http_connector(https::Connector)
         .with_retry(RetryConfig { backoff: PAUSES, max_retries: usize::MAX, retry_timeout: RETRY_TIMEOUT })
         .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST)
         .with_checksum_algorithm(Checksum::SHA256)
@@ -572,7 +640,7 @@ mod tests {
             .with_bucket_name("bucket")
             .with_access_key_id("id")
             .with_secret_access_key("secret");
-        let destination = Destination::within(Arc::new(bucket.build().expect("a bucket")));
+        let destination = Destination::within(Arc::new(connect(bucket).expect("a bucket")));
         let second_attempt = async {
             let _first = acceptor.accept(Socket::Tcp(port.accept().await.expect("a connection").0)).await;
             port.accept().await
@@ -584,11 +652,10 @@ mod tests {
         assert!(error.starts_with("cannot list backups: the server's certificate "), "{error}");
     }
 
-    #[tokio::test]
-    async fn a_listing_that_breaks_off_is_repeated() {
+    /// A bucket that answers its requests with these statuses and bodies, and sends only so many bytes of each.
+    async fn scripted(responses: Vec<(u16, String, usize)>) -> Destination {
         use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
-        const BODY: &str = "<ListBucketResult></ListBucketResult>";
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let bucket = with_retries(AmazonS3Builder::new())
             .with_allow_http(true)
@@ -597,15 +664,71 @@ mod tests {
             .with_access_key_id("id")
             .with_secret_access_key("secret");
         tokio::spawn(async move {
-            for sent in [&BODY[..10], BODY] {
+            for (status, body, sent) in responses {
                 let mut lines = BufReader::new(port.accept().await.expect("a connection").0).lines();
                 while lines.next_line().await.expect("a request").is_some_and(|line| !line.is_empty()) {}
-                let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{sent}", BODY.len());
+                let head =
+                    format!("HTTP/1.1 {status} X\r\netag: 1\r\nconnection: close\r\ncontent-length: {}", body.len());
+                let response = format!("{head}\r\n\r\n{}", &body[..sent.min(body.len())]);
                 lines.into_inner().into_inner().write_all(response.as_bytes()).await.expect("the client waits");
             }
         });
-        let destination = Destination::within(Arc::new(bucket.build().expect("a bucket")));
+        Destination::within(Arc::new(connect(bucket).expect("a bucket")))
+    }
+
+    fn rejection(status: u16, code: &str) -> (u16, String, usize) {
+        (status, format!("<Error><Code>{code}</Code></Error>"), usize::MAX)
+    }
+
+    const BACKUP: BackupName = BackupName { cluster: 7, revision: 5, after: 0, time: 1_700_000_000 };
+
+    #[tokio::test]
+    async fn a_listing_that_breaks_off_is_repeated() {
+        let listing = |sent| (200, "<ListBucketResult></ListBucketResult>".to_owned(), sent);
+        let destination = scripted(vec![listing(10), listing(usize::MAX)]).await;
         assert!(destination.find().await.expect("the second listing is complete").names().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_stalled_upload_is_repeated() {
+        let destination = scripted(vec![rejection(400, "RequestTimeout"), (200, String::new(), 0)]).await;
+        destination.put(BACKUP, "keys", Vec::new()).await.expect("the second attempt succeeds");
+    }
+
+    #[tokio::test]
+    async fn a_refused_manifest_is_unreadable_unless_the_credentials_are_at_fault() {
+        let files = FileSizes::from([(MANIFEST.to_owned(), 1)]);
+        for (status, code) in [(403, "InvalidObjectState"), (400, "KMS.DisabledException")] {
+            let state = scripted(vec![rejection(status, code)]).await.state(BACKUP, &files).await;
+            assert!(matches!(&state, Ok(BackupCompleteness::Unreadable(why)) if why.contains(code)), "{state:?}");
+        }
+        for (status, code) in [(400, "ExpiredToken"), (403, "InvalidAccessKeyId")] {
+            let destination = scripted(vec![rejection(status, code); 3]).await;
+            let errors = [
+                destination.state(BACKUP, &files).await.err(),
+                destination.put(BACKUP, "keys", Vec::new()).await.err(),
+                destination.find().await.err(),
+            ];
+            assert!(
+                errors.iter().all(|error| error.as_ref().is_some_and(https::are_credentials_invalid)),
+                "{errors:?}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn recent_backups_are_listed_without_older_ones() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let in_dir = Destination::open(&dir.path().display().to_string(), false).expect("a directory");
+        let at = |revision, seconds| BackupName { revision, time: BACKUP.time + seconds, ..BACKUP };
+        let all = [at(3, -9_000), at(4, -1), BACKUP, at(6, -60), at(10, 5), BackupName { cluster: 8, ..BACKUP }];
+        for destination in [in_dir, Destination::within(Arc::new(object_store::memory::InMemory::new()))] {
+            assert_eq!(destination.find_recent(BACKUP).await.expect("it is empty").names(), []);
+            for name in all {
+                destination.put(name, MANIFEST, vec![1]).await.expect("room");
+            }
+            assert_eq!(destination.find_recent(BACKUP).await.expect("it can be listed").names(), all[2..5]);
+        }
     }
 
     #[test]

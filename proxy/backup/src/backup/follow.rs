@@ -4,15 +4,15 @@
 //! has a certain size or age. It does not replace every single one, because buckets with versions keep what was deleted. The latest changes
 //! are always written by themselves first, so they are safe even if there is no room for the backup that joins them with others.
 //!
-//! The watch starts after the full backup. Until it has caught up, the cluster holds the history ([`CatchUpHold`]).
+//! The cluster holds the history after the last saved revision ([`destination_hold`]). So the watch can start after the full backup, and
+//! need not be read while the destination fails.
 //!
-//! Changes are worth nothing without the backups before them. So those are checked regularly, and made again if some are gone.
+//! Changes are worth nothing without the backups before them. So [`ChainCheck`] checks those, and they are made again if some are gone.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use braid_archive::chain::BackupChain;
 use braid_archive::manifest::Manifest;
 use braid_archive::name::{BackupName, format_time};
 use braid_archive::timeline;
@@ -21,15 +21,14 @@ use braid_command::stop::StopSignal;
 use braid_proto::url::Url;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::catch_up::CatchUpHold;
-use super::complete_chain::ManifestCache;
-use super::create::{self, line};
+use super::chain_check::{CHECK_EVERY, ChainCheck};
+use super::create::{self, CreateOutcome, line};
+use super::destination::Destination;
 use super::full::FullBackupContext;
-use super::history_hold::{HistoryHoldGuard, OtherCluster};
+use super::history_hold::{self, OtherCluster};
 use super::incremental::{ChangeCollector, HistoryGap, SpoolError};
-use super::injected_bugs::sabotage;
 use super::metadata::StoredMetadata;
-use super::{report, say};
+use super::{destination_hold, https, report, say};
 use crate::ProgramHooks;
 use crate::args::backup::ConnectionArgs;
 use crate::lag_metrics::LagMetrics;
@@ -46,8 +45,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const REWRITE_PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 /// Time limit for reporting progress to the cluster. The next report comes soon.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between two checks of the earlier backups. Each lists the directory or bucket.
-const CHECK_EVERY: Duration = Duration::from_secs(60);
 /// What a failed check means.
 const UNLINKED: &str = "the latest changes cannot be restored, because a backup before them is missing or incomplete";
 /// What [`HistoryGap::Compacted`] means.
@@ -74,9 +71,14 @@ pub async fn run(
     let behind = LagMetrics::begin();
     behind.serve_metrics(program, "backup", pages, &stop).await?;
     let client = Arc::new(args.client()?);
-    // First of all, so that the cluster also misses a backup that fails from the start.
-    await_report(report::announce(&client, dest, Duration::ZERO)).await;
-    let work = create::begin(client, dest, rate)?;
+    // First of all, so that the cluster also misses a backup that fails from the start, and keeps the history for the next attempt.
+    await_report(async {
+        report::announce(&client, dest, Duration::ZERO).await?;
+        destination_hold::renew(&client, dest, destination_hold::DEFAULT_TTL).await
+    })
+    .await;
+    let work =
+        FullBackupContext::new(client, Destination::open(dest, true)?, rate, Some(destination_hold::DEFAULT_TTL));
     let ended = run_on(&work, dest, every, &behind, &stop).await;
     work.destination.clean_up().await;
     if ended.is_ok() {
@@ -103,34 +105,28 @@ pub async fn run_on(
     let mut restart_reason = None;
     loop {
         let base = tokio::select! {
-            base = make_base(work) => Some(base?),
+            base = create::make(work, false, true) => Some(base?),
             () = stop.requested() => None,
         };
-        let Some((last, history)) = base else {
+        let Some(base) = base else {
             if let Some(reason) = restart_reason {
                 bail!("{reason}: run braid backup create");
             }
             say("stopped before the first backup was complete; run braid backup create to complete it");
             return Ok(());
         };
-        behind.is_at(last.revision, last.time);
-        let reason = match follow(work, dest, last, history, every, behind, stop).await? {
+        behind.is_at(base.last.revision, base.last.time);
+        let reason = match follow(work, dest, base, every, behind, stop).await? {
             FollowOutcome::Stopped => return Ok(()),
             FollowOutcome::Gap(HistoryGap::Compacted) => OVERTAKEN,
             FollowOutcome::Gap(HistoryGap::TooLarge) => "a revision has too many changes for the server's memory",
             FollowOutcome::Gap(HistoryGap::OtherHistory) => "the cluster differs from the last backup",
+            FollowOutcome::Gap(HistoryGap::OtherHistoryId) => "the cluster was recovered or restored",
             FollowOutcome::Unlinked => UNLINKED,
         };
         say(format_args!("{reason}: starting again"));
         restart_reason = Some(reason);
     }
-}
-
-/// Does what `braid backup create` does. Returns the newest backup, and a hold on the history after it.
-async fn make_base(work: &Arc<FullBackupContext>) -> Result<(BackupName, HistoryHoldGuard)> {
-    let _held_meanwhile = HistoryHoldGuard::keep(&work.client, 0).await?;
-    let last = create::make(work, false, true).await?.last;
-    Ok((last, HistoryHoldGuard::keep(&work.client, last.revision).await?))
 }
 
 /// What is backed up of the changes that are being followed.
@@ -139,35 +135,32 @@ struct BackupProgress {
     parts: Vec<(BackupName, Manifest)>,
     /// The newest backup, with its users.
     stored: StoredMetadata,
-    /// The chain that leads there.
-    checked: ManifestCache,
 }
 
-/// Backs up the changes after `last`, until stopped or until there is a gap.
+/// Backs up the changes after `base`, until stopped or until there is a gap.
 async fn follow(
     work: &FullBackupContext,
     dest: &str,
-    last: BackupName,
-    history: HistoryHoldGuard,
+    base: CreateOutcome,
     every: Duration,
     behind: &LagMetrics,
     stop: &StopSignal,
 ) -> Result<FollowOutcome> {
-    let bar = progress::items("following revisions", Some(history.said.newest.abs_diff(last.revision)));
-    let (mut changes, mut hold) =
-        (ChangeCollector::after(last.cluster, last.revision, bar.clone())?, CatchUpHold::new(history));
-    let stored = StoredMetadata { newest: last, users: None };
-    let mut written = BackupProgress { parts: Vec::new(), stored, checked: ManifestCache::default() };
+    let CreateOutcome { last, history_id, checked, .. } = base;
+    let backlog = history_hold::status(&work.client).await?.newest.abs_diff(last.revision);
+    let bar = progress::items("following revisions", Some(backlog));
+    let mut changes = ChangeCollector::after(last.cluster, last.revision, history_id, bar.clone())?;
+    let mut written = BackupProgress { parts: Vec::new(), stored: StoredMetadata { newest: last, users: None } };
+    let mut chain = ChainCheck::start(work.destination.clone(), last, checked);
     let (mut begun, mut next_check) = (Instant::now(), Instant::now());
     let mut rewrite_pauses = REWRITE_PAUSES.into_iter();
     let mut stopped = None;
     loop {
-        hold.expire_if_stalled();
-        changes.is_held = hold.is_held();
         if Instant::now() >= next_check {
-            match check(work, &mut written).await {
+            match chain.check_recent(&mut written.stored).await {
                 Ok(true) => next_check = Instant::now() + CHECK_EVERY,
                 Ok(false) => return Ok(FollowOutcome::Unlinked),
+                Err(error) if is_final(&error) => return Err(error),
                 Err(error) => say(format_args!("{error:#}; trying again")),
             }
         }
@@ -185,15 +178,12 @@ async fn follow(
         let is_behind = changes.is_at_limit();
         let ends = is_last || is_behind || changes.bytes() > FILE_BYTES || begun.elapsed() > FILE_LASTS;
         let put = match taken {
-            Ok(None) => {
-                hold.advance(work, &changes).await;
-                put(work, &mut changes, &mut written).await
-            }
+            Ok(None) => put(work, &mut changes, &mut written).await,
             Ok(Some(gap)) => return Ok(FollowOutcome::Gap(gap)),
             Err(error) => Err(error),
         };
         match put {
-            Ok(()) => {}
+            Ok(()) => work.hold.note_saved(changes.needed_from()),
             Err(error) if is_last || is_final(&error) => return Err(error),
             // Clusters and buckets recover. Until then, the metric shows how far behind the backup is.
             Err(error) => {
@@ -224,6 +214,9 @@ async fn follow(
             if let [(name, manifest)] = &written.parts[..] {
                 say(line(work, *name, manifest));
             }
+            if let Some((name, _)) = written.parts.last() {
+                chain.settle(*name);
+            }
             written.parts.clear();
             (changes, begun) = (changes.next()?, Instant::now());
         }
@@ -235,7 +228,7 @@ async fn follow(
             );
         } else if is_last {
             let users = written.stored.users.clone();
-            ensure!(check(work, &mut written).await?, "{UNLINKED}: run braid backup create");
+            ensure!(chain.check_all(&mut written.stored).await?, "{UNLINKED}: run braid backup create");
             // A missing backup without keys breaks no chain. If it had the latest users, one more round writes them again.
             if written.stored.users == users {
                 return Ok(FollowOutcome::Stopped);
@@ -251,26 +244,9 @@ async fn follow(
     }
 }
 
-/// Whether what was written can be restored. Also looks up which users that would bring back, because other runs write here too.
-async fn check(work: &FullBackupContext, written: &mut BackupProgress) -> Result<bool> {
-    let own = written.stored.newest;
-    let choice = written.checked.chain(&work.destination, own.cluster, BackupChain::to_newest).await?;
-    let last = choice.chain.and_then(|mut chain| chain.links.pop()).filter(|(last, _)| last.revision >= own.revision);
-    let Some((last, manifest)) = last else {
-        sabotage!(BaseOverlooked, return Ok(true));
-        return Ok(false);
-    };
-    if last.revision == own.revision
-        && let Some(stored) = StoredMetadata::of(&work.destination, last, &manifest, choice.newest).await?
-    {
-        written.stored = stored;
-    }
-    Ok(true)
-}
-
-/// Whether it is of no use to try again.
+/// Whether it is of no use to try again. Only a new process gets new credentials from its environment.
 fn is_final(error: &anyhow::Error) -> bool {
-    error.is::<OtherCluster>() || error.is::<SpoolError>()
+    error.is::<OtherCluster>() || error.is::<SpoolError>() || https::are_credentials_invalid(error)
 }
 
 /// Backs up what `written` lacks of `changes`.
@@ -298,9 +274,14 @@ async fn join(work: &FullBackupContext, changes: &mut ChangeCollector, written: 
         work.destination.shown(whole.0)
     );
     written.stored.newest.time = written.stored.newest.time.max(whole.0.time);
+    let joined = whole.0;
     for (name, manifest) in std::mem::replace(&mut written.parts, vec![whole]) {
         if let Err(error) = work.destination.take_back(name, &manifest).await {
-            say(format_args!("{error:#}; this backup is no longer needed"));
+            say(format_args!(
+                "{error:#}; backups that {} replaces are left to braid backup prune",
+                work.destination.shown(joined)
+            ));
+            break;
         }
     }
     Ok(())

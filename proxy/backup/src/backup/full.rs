@@ -12,8 +12,9 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use braid_archive::manifest::{Manifest, Moment, Part, hex};
 use braid_archive::name::BackupName;
 use braid_archive::tail::Tail;
@@ -25,9 +26,11 @@ use braid_world::world;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
 
+use super::activity::RunActivity;
 use super::destination::{Destination, FileSizes};
+use super::destination_hold::{self, DestinationHold};
 use super::heartbeat::BackupHeartbeat;
-use super::history_hold::{self, HistoryHoldGuard, OtherCluster, must_be};
+use super::history_hold::{HistoryHoldGuard, OtherCluster, must_be};
 use super::metadata::{self, MetadataReading};
 use super::part::{FinishedPart, HistoryDropped, PartCopier};
 use crate::calls;
@@ -57,13 +60,43 @@ struct ResumeState {
     /// The compacted revision at the start.
     #[serde(default)]
     compacted: i64,
+    #[serde(default)]
+    history_id: Option<String>,
 }
 
-/// What every part needs.
+/// What a run needs.
 pub struct FullBackupContext {
     pub client: Arc<CommandClient>,
     pub destination: Destination,
-    pub pace: ByteRateLimiter,
+    pub hold: DestinationHold,
+    pub activity: RunActivity,
+    pace: ByteRateLimiter,
+}
+
+impl FullBackupContext {
+    /// `rate` limits the bytes per second that are read. `hold_for` is how long the cluster holds history for the next run.
+    pub fn new(
+        client: Arc<CommandClient>,
+        destination: Destination,
+        rate: Option<u64>,
+        hold_for: Option<Duration>,
+    ) -> Arc<Self> {
+        let hold = DestinationHold::start(Arc::clone(&client), destination.display_name(), hold_for);
+        let (activity, pace) = (RunActivity::begin(), ByteRateLimiter::new(rate.unwrap_or(0)));
+        Arc::new(Self { client, destination, hold, activity, pace })
+    }
+
+    /// Counts `bytes` from the cluster as progress, and waits until the rate allows more.
+    pub async fn note_read(&self, bytes: usize) {
+        self.activity.note_progress();
+        self.pace.took(bytes).await;
+    }
+
+    /// Whether the cluster is known to have another history by now.
+    async fn has_left(&self, history_id: Option<&String>) -> Result<bool> {
+        let now = self.client.call_with_retry(async |session| destination_hold::history_id(&session).await).await?;
+        Ok(history_id.zip(now).is_some_and(|(then, now)| *then != now))
+    }
 }
 
 /// A new id for a backup run.
@@ -87,12 +120,12 @@ struct FullBackupPlan {
     cuts: Vec<String>,
     metadata: (Part, Moment),
     compacted: i64,
+    history_id: Option<String>,
     /// Parts that exist already.
     done: Vec<FinishedPart>,
 }
 
-/// Makes a full backup of `cluster`, or completes `unfinished`, which no other run is writing. `newest` is the newest finished one. The
-/// caller releases the hold at its revision.
+/// Makes a full backup of `cluster`, or completes `unfinished`, which no other run is writing. `newest` is the newest finished one.
 pub async fn make(
     work: &Arc<FullBackupContext>,
     cluster: u64,
@@ -103,13 +136,12 @@ pub async fn make(
     let run = new_run_id();
     if let Some((name, files)) = unfinished {
         if let Some(plan) = resume(work, name, &files).await? {
-            let sign = BackupHeartbeat::start(&work.destination, name, &run).await?;
+            let sign = BackupHeartbeat::start(work, name, &run).await?;
             match complete(work, sign, plan, &run, with_hash).await {
                 Err(error) if error.is::<HistoryDropped>() || error.is::<HashMismatch>() => {}
                 made => return made,
             }
         }
-        history_hold::release(&work.client, name.revision).await;
         super::say(format_args!(
             "{} was interrupted and cannot be resumed: starting again; braid backup prune deletes it after a day",
             work.destination.shown(name)
@@ -129,12 +161,19 @@ async fn complete(
     let name = plan.name;
     let manifest = write(work, plan, run, with_hash).await?;
     sign.end().await;
-    // Deletes this run's records only, never files of other runs.
+    // Credentials often lack the permission to delete, as a guard against ransomware.
+    if let Err(error) = delete_notes(work, name, &manifest, run).await {
+        super::warn(format_args!("{error:#}; the backup is complete, and braid backup prune deletes such files"));
+    }
+    Ok((name, manifest))
+}
+
+/// Deletes this run's records only, never files of other runs.
+async fn delete_notes(work: &FullBackupContext, name: BackupName, manifest: &Manifest, run: &str) -> Result<()> {
     let is_note = |file: &String| file.contains(run) && manifest.files.iter().all(|part| part.name != *file);
     let notes: Vec<String> = work.destination.files(name).await?.into_keys().filter(is_note).collect();
     let deletes = stream::iter(&notes).map(|note| work.destination.delete(name, [note]));
-    deletes.buffer_unordered(RECORDS_AT_ONCE).try_collect::<()>().await?;
-    Ok((name, manifest))
+    deletes.buffer_unordered(RECORDS_AT_ONCE).try_collect().await
 }
 
 async fn begin(
@@ -143,32 +182,41 @@ async fn begin(
     newest: Option<BackupName>,
     run: &str,
 ) -> Result<(BackupHeartbeat, FullBackupPlan)> {
-    let history = HistoryHoldGuard::keep_resumable(&work.client, 0).await?;
+    let history = HistoryHoldGuard::keep(work, 0).await?;
     let said = &history.said;
     if said.cluster_id != cluster {
         return Err(OtherCluster { cluster, other: said.cluster_id }.into());
     }
-    let MetadataReading { moment, metadata: others } = metadata::read(work, cluster, said.revision).await?;
+    work.hold.begin_full(said.revision).await;
+    let MetadataReading { moment, metadata: others, history_id } = metadata::read(work, cluster, said.revision).await?;
     let moment = newest.map_or(moment, |newest| moment.after(newest));
     let name = BackupName { cluster, revision: moment.revision, after: 0, time: moment.time };
     let cuts: Vec<String> = said.cuts.iter().map(|cut| hex(cut)).collect();
-    let sign = BackupHeartbeat::start(&work.destination, name, run).await?;
+    let sign = BackupHeartbeat::start(work, name, run).await?;
     let others = (metadata::put(work, name, run, others).await?, moment);
     let compacted = said.compacted;
-    let begun = serde_json::to_vec(&ResumeState { cuts: cuts.clone(), metadata: Some(others.clone()), compacted })?;
-    work.destination.put(name, &format!("{BEGUN}-{run}"), begun).await?;
-    Ok((sign, FullBackupPlan { history, name, cuts, metadata: others, compacted, done: Vec::new() }))
+    let begun = ResumeState { cuts, metadata: Some(others.clone()), compacted, history_id };
+    work.destination.put(name, &format!("{BEGUN}-{run}"), serde_json::to_vec(&begun)?).await?;
+    let ResumeState { cuts, history_id, .. } = begun;
+    Ok((sign, FullBackupPlan { history, name, cuts, metadata: others, compacted, history_id, done: Vec::new() }))
 }
 
 /// The rest of an interrupted backup. Only reading it shows whether the stores still have its revision.
 async fn resume(work: &FullBackupContext, name: BackupName, files: &FileSizes) -> Result<Option<FullBackupPlan>> {
-    let history = HistoryHoldGuard::keep_resumable(&work.client, name.revision).await?;
+    let history = HistoryHoldGuard::keep(work, name.revision).await?;
     if history.said.compacted > name.revision && super::now() - name.time > RESUME_SECONDS_MAX {
         return Ok(None);
     }
     let Some(file) = files.keys().find(|file| file.starts_with(BEGUN)) else { return Ok(None) };
-    let Some(begun) = work.destination.get_if_exists(name, file).await? else { return Ok(None) };
-    let ResumeState { cuts, metadata, compacted } = serde_json::from_slice(&begun).context(BEGUN)?;
+    let begun = match work.destination.get_if_exists(name, file).await {
+        Ok(Some(begun)) => begun,
+        Err(error) if !super::https::is_refused(&error) => return Err(error),
+        Ok(None) | Err(_) => return Ok(None),
+    };
+    let ResumeState { cuts, metadata, compacted, history_id } = serde_json::from_slice(&begun).context(BEGUN)?;
+    if work.has_left(history_id.as_ref()).await? {
+        return Ok(None);
+    }
     let is_there = |part: &Part| files.get(&part.name) == Some(&part.bytes);
     let Some(others) = metadata.filter(|(part, _)| is_there(part)) else { return Ok(None) };
     let records =
@@ -178,12 +226,16 @@ async fn resume(work: &FullBackupContext, name: BackupName, files: &FileSizes) -
     let done = records.iter().flatten().filter_map(|record| serde_json::from_slice::<FinishedPart>(record).ok());
     let done: Vec<FinishedPart> = done.filter(|done| is_there(&done.part)).collect();
     super::say(format_args!("continuing {}, which has {} parts already", work.destination.shown(name), done.len()));
-    Ok(Some(FullBackupPlan { history, name, cuts, metadata: others, compacted, done }))
+    work.hold.begin_full(name.revision).await;
+    Ok(Some(FullBackupPlan { history, name, cuts, metadata: others, compacted, history_id, done }))
 }
 
 /// Writes the missing parts, and then the manifest.
 async fn write(work: &FullBackupContext, plan: FullBackupPlan, run: &str, with_hash: bool) -> Result<Manifest> {
-    let FullBackupPlan { history: _held, name, cuts, metadata: (others, moment), compacted, done } = plan;
+    let FullBackupPlan { history: _held, name, mut cuts, metadata: (others, moment), compacted, history_id, done } =
+        plan;
+    // Servers before 0.6.0 also cut at the first possible key, which as the end of a part means that it has none.
+    cuts.retain(|cut| cut != "00");
     // Several runs may have written the same part, or divided the keys differently.
     let mut done: HashMap<_, _> =
         done.into_iter().map(|done| ((done.part.from.clone(), done.part.to.clone()), done)).collect();
@@ -205,6 +257,11 @@ async fn write(work: &FullBackupContext, plan: FullBackupPlan, run: &str, with_h
     all.sort_by(|one, other| one.part.from.cmp(&other.part.from));
 
     work.client.call_with_retry(async |session| must_be(name.cluster, &session).await).await?;
+    ensure!(
+        !work.has_left(history_id.as_ref()).await?,
+        "the cluster was recovered while {} was being written: run the command again",
+        work.destination.shown(name)
+    );
     let compacted = all.iter().map(|done| done.floor).fold(compacted, i64::max);
     let hash = all.iter().map(FinishedPart::hash).fold(RangeHash::default(), RangeHash::then).crc;
     if with_hash && reuses_parts {
@@ -219,6 +276,7 @@ async fn write(work: &FullBackupContext, plan: FullBackupPlan, run: &str, with_h
         changes: all.iter().filter_map(|done| done.part.by_key).map(|counts| counts.changes).sum(),
         hash: with_hash.then_some(hash),
         tail: Some(all.iter().map(|done| done.tail).fold(Tail::empty(compacted.max(1)), Tail::join)),
+        history_id,
         moments: vec![moment],
         files: all.into_iter().map(|done| done.part).chain([others]).collect(),
         ..Manifest::default()

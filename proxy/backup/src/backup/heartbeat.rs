@@ -11,6 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::destination::{Destination, FileSizes};
+use super::full::FullBackupContext;
 
 /// Prefix of the file's name. The run's id follows.
 const ALIVE: &str = "alive-";
@@ -21,20 +22,21 @@ const DEAD_AFTER: Duration = Duration::from_secs(10);
 /// The file cycles through this many lengths, so that two checks within [`DEAD_AFTER`] never see the same length by chance.
 const LENGTHS: usize = 60;
 
-/// A run's sign of life, renewed until this is dropped.
+/// A run's sign of life, renewed until this is dropped, except while the run is stalled.
 pub struct BackupHeartbeat {
     renewing: JoinHandle<()>,
 }
 
 impl BackupHeartbeat {
     /// Starts renewing it.
-    pub async fn start(destination: &Destination, backup: BackupName, run: &str) -> Result<Self> {
+    pub async fn start(work: &FullBackupContext, backup: BackupName, run: &str) -> Result<Self> {
         let name = format!("{ALIVE}{run}");
+        let (destination, activity) = (work.destination.clone(), work.activity.clone());
         destination.put_soon(backup, &name, text(0)).await?;
-        let destination = destination.clone();
         let renewing = tokio::spawn(async move {
             for at in (0..LENGTHS).cycle().skip(1) {
                 sleep(RENEW_INTERVAL).await;
+                activity.until_active().await;
                 // Other runs may then consider this one dead and repeat its work.
                 if let Err(error) = destination.put_soon(backup, &name, text(at)).await {
                     tracing::debug!(%error, "cannot renew the backup's heartbeat file");

@@ -1,7 +1,7 @@
-//! Has the cluster keep the history that a backup reads, regardless of compactions.
+//! Has the cluster keep the history that a running backup reads, regardless of compactions and of a shortage of space. Between backups,
+//! [`super::destination_hold`] keeps it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Result;
 use braid_command::client::{CommandClient, EndpointSession};
@@ -12,12 +12,13 @@ use thiserror::Error;
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
 
+use super::activity::RunActivity;
+use super::full::FullBackupContext;
+
 /// Pauses before asking another endpoint. A hold lasts for a minute after its last renewal.
 const BACKOFF: Backoff = Backoff::from_millis(500, 4_000);
 
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The history is kept until this is dropped.
+/// The history is kept until this is dropped, except while the run is stalled.
 pub struct HistoryHoldGuard {
     /// The cluster's response.
     pub said: KeepHistoryResponse,
@@ -39,19 +40,14 @@ pub struct OtherCluster {
 
 impl HistoryHoldGuard {
     /// Keeps the history from `revision` on; 0 means from the newest revision on.
-    pub async fn keep(client: &Arc<CommandClient>, revision: i64) -> Result<Self> {
-        Self::request(client, KeepHistoryRequest { revision, ..KeepHistoryRequest::default() }).await
-    }
-
-    /// The same for a full backup. The hold outlasts this process, until it expires or is [`release`]d.
-    pub async fn keep_resumable(client: &Arc<CommandClient>, revision: i64) -> Result<Self> {
-        Self::request(client, KeepHistoryRequest { revision, resumable: true, release: false }).await
-    }
-
-    async fn request(client: &Arc<CommandClient>, request: KeepHistoryRequest) -> Result<Self> {
-        let (said, responses) = client.call_with_retry(async |session| request_hold(&session, request).await).await?;
-        let request = KeepHistoryRequest { revision: said.revision, ..request };
-        Ok(Self { said, asking: tokio::spawn(keep_holding(Arc::clone(client), responses, request)) })
+    pub async fn keep(work: &FullBackupContext, revision: i64) -> Result<Self> {
+        let request = KeepHistoryRequest { revision, all_cuts: true, ..KeepHistoryRequest::default() };
+        let (said, responses) =
+            work.client.call_with_retry(async |session| request_hold(&session, request).await).await?;
+        let request = KeepHistoryRequest { revision: said.revision, ..KeepHistoryRequest::default() };
+        work.activity.note_progress();
+        let asking = keep_holding(Arc::clone(&work.client), work.activity.clone(), responses, request);
+        Ok(Self { said, asking: tokio::spawn(asking) })
     }
 }
 
@@ -61,13 +57,9 @@ impl Drop for HistoryHoldGuard {
     }
 }
 
-/// Tells the cluster that the backup at `revision` will not be resumed. If that fails, the hold expires.
-pub async fn release(client: &CommandClient, revision: i64) {
-    let request = KeepHistoryRequest { revision, resumable: false, release: true };
-    let released = client.call_with_retry(async |session| request_hold(&session, request).await);
-    if !matches!(tokio::time::timeout(RELEASE_TIMEOUT, released).await, Ok(Ok(_))) {
-        tracing::debug!(revision, "cannot release the hold on history");
-    }
+/// The cluster's id and revisions.
+pub async fn status(client: &CommandClient) -> Result<KeepHistoryResponse> {
+    client.call_with_retry(async |session| Ok(request_hold(&session, KeepHistoryRequest::default()).await?.0)).await
 }
 
 pub async fn cluster_at(session: &EndpointSession) -> Result<u64, Status> {
@@ -102,11 +94,21 @@ async fn request_hold(
 }
 
 /// Whenever the call ends, because its endpoint has gone, starts it again at another one.
-async fn keep_holding(client: Arc<CommandClient>, mut responses: HoldResponses, request: KeepHistoryRequest) {
+async fn keep_holding(
+    client: Arc<CommandClient>,
+    activity: RunActivity,
+    mut responses: HoldResponses,
+    request: KeepHistoryRequest,
+) {
     loop {
-        while let Ok(Some(_)) = responses.message().await {}
+        tokio::select! {
+            () = async { while let Ok(Some(_)) = responses.message().await {} } => {}
+            () = activity.until_stalled() => super::warn("the backup makes no progress: other runs may take it over"),
+        }
+        drop(responses);
         let mut backoff = BACKOFF;
         responses = loop {
+            activity.until_active().await;
             client.skip_endpoint();
             if let Ok(session) = client.session().await
                 && let Ok((_, responses)) = request_hold(&session, request).await

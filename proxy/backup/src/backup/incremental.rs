@@ -6,6 +6,7 @@
 //!
 //! A revision does not identify a history: a cluster that continues from an older copy of its directories assigns revisions a second time,
 //! and a restore or a move can add keys below the newest revision. So the skipped events must be the same as before ([`Tail`]).
+//! A recovery may lose earlier changes and keep the last ones, so the cluster's history id must be the same too.
 
 use std::fs::File;
 use std::io::{self, BufWriter};
@@ -63,8 +64,8 @@ pub struct ChangeCollector {
     tail: TailBuilder,
     /// Otherwise the first watch tells them.
     is_tail_known: bool,
-    /// Whether the cluster holds the history for this backup.
-    pub is_held: bool,
+    /// That of the changes so far; `None` if it is unknown.
+    history_id: Option<String>,
     /// Whether the changes have reached [`INCREMENT_BYTES`].
     is_at_limit: bool,
     /// Whether the cluster had later revisions by then.
@@ -104,6 +105,8 @@ pub enum HistoryGap {
     TooLarge,
     /// The cluster's history up to there is not that of the backup.
     OtherHistory,
+    /// The cluster was recovered, restored or filled by a migration since.
+    OtherHistoryId,
 }
 
 /// The result of listening to a watch.
@@ -145,6 +148,7 @@ impl ChangeSpool {
         cluster: u64,
         revision: i64,
         tail: Tail,
+        history_id: Option<String>,
         is_partial: bool,
     ) -> Result<(BackupName, Manifest)> {
         let time = self.timeline.moments().last().map_or_else(super::now, |moment| moment.time);
@@ -160,6 +164,7 @@ impl ChangeSpool {
             after: self.after,
             changes: self.count,
             tail: Some(tail),
+            history_id,
             is_partial,
             moments: self.timeline.moments().to_vec(),
             files: vec![changes, others],
@@ -172,7 +177,7 @@ impl ChangeSpool {
 }
 
 impl ChangeCollector {
-    pub fn after(cluster: u64, revision: i64, bar: ProgressBar) -> Result<Self> {
+    pub fn after(cluster: u64, revision: i64, history_id: Option<String>, bar: ProgressBar) -> Result<Self> {
         let (written, all) = ((revision, u32::MAX), ChangeSpool::after(revision)?);
         let tail = TailBuilder::new(Tail::empty(revision));
         Ok(Self {
@@ -180,7 +185,7 @@ impl ChangeCollector {
             written,
             tail,
             is_tail_known: false,
-            is_held: false,
+            history_id,
             is_at_limit: false,
             is_partial: false,
             is_compared: true,
@@ -195,13 +200,18 @@ impl ChangeCollector {
 
     /// Starts again with later changes. The watch stays open.
     pub fn next(self) -> Result<Self> {
-        let Self { cluster, written, tail, is_tail_known, is_held, bar, bar_start, watch, .. } = self;
-        Ok(Self { tail, is_tail_known, is_held, bar_start, watch, ..Self::after(cluster, written.0, bar)? })
+        let Self { cluster, written, tail, is_tail_known, history_id, bar, bar_start, watch, .. } = self;
+        Ok(Self { tail, is_tail_known, bar_start, watch, ..Self::after(cluster, written.0, history_id, bar)? })
     }
 
     /// The revision up to which the changes are complete, as of the last progress response.
     pub fn revision(&self) -> i64 {
         self.written.0
+    }
+
+    /// The oldest revision that a backup after these changes reads.
+    pub fn needed_from(&self) -> i64 {
+        self.start_revision().min(self.revision())
     }
 
     /// What the cluster had besides keys at that revision.
@@ -241,6 +251,11 @@ impl ChangeCollector {
         }
         self.written = (revision, u32::MAX);
         let reading = metadata::read(work, self.cluster, revision).await?;
+        if let Some(id) = &reading.history_id
+            && self.history_id.get_or_insert_with(|| id.clone()) != id
+        {
+            return Ok(Some(HistoryGap::OtherHistoryId));
+        }
         self.logs().for_each(|log| log.timeline.add(reading.moment, &reading.metadata));
         self.is_partial = self.is_at_limit && reading.moment.read_by > Some(revision);
         self.reading = Some(reading);
@@ -302,7 +317,7 @@ impl ChangeCollector {
             if response.canceled {
                 return Err(cancelled(&response.cancel_reason));
             }
-            work.pace.took(response.encoded_len()).await;
+            work.note_read(response.encoded_len()).await;
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
             if response.created && self.start_revision() > self.written.0.max(revision) {
                 return Ok(Ok(WatchOutcome::UpTo(revision)));
@@ -337,7 +352,11 @@ impl ChangeCollector {
     }
 
     async fn begin(&self, session: &EndpointSession) -> Result<BackupWatch, Status> {
-        let stream = WatchAll::open(session, self.start_revision(), self.is_held).await?;
+        // A restore may leave out events below the compacted revision. So those count only if none has happened since the last backup: its
+        // history id shows that, or a change in it, because a restore needs an unwritten cluster. Without a tail, it has just been checked.
+        let is_written = self.tail.tail() != Tail::empty(self.start_revision());
+        let reads_held = self.history_id.is_some() || is_written || !self.is_tail_known;
+        let stream = WatchAll::open(session, self.start_revision(), reads_held).await?;
         Ok(BackupWatch { stream, heard: (0, 0), skipped: Some(TailBuilder::new(Tail::empty(self.start_revision()))) })
     }
 
@@ -382,7 +401,8 @@ impl ChangeCollector {
 
     /// Makes a backup of all changes received so far. Call it after [`Self::take_until`].
     pub async fn put(&mut self, work: &FullBackupContext) -> Result<(BackupName, Manifest)> {
-        let made = self.all.put(work, self.cluster, self.written.0, self.tail.tail(), self.is_partial).await?;
+        let (tail, history_id) = (self.tail.tail(), self.history_id.clone());
+        let made = self.all.put(work, self.cluster, self.written.0, tail, history_id, self.is_partial).await?;
         if let Some(recent) = &mut self.recent {
             *recent = ChangeSpool::after(made.0.revision)?;
         }
@@ -392,7 +412,8 @@ impl ChangeCollector {
     /// Makes a backup of the changes since the last one.
     pub async fn put_recent(&mut self, work: &FullBackupContext) -> Result<(BackupName, Manifest)> {
         let recent = self.recent.as_mut().unwrap_or(&mut self.all);
-        let made = recent.put(work, self.cluster, self.written.0, self.tail.tail(), self.is_partial).await?;
+        let (tail, history_id) = (self.tail.tail(), self.history_id.clone());
+        let made = recent.put(work, self.cluster, self.written.0, tail, history_id, self.is_partial).await?;
         self.recent = Some(ChangeSpool::after(made.0.revision)?);
         Ok(made)
     }
@@ -413,15 +434,12 @@ pub enum IncrementOutcome {
 pub async fn back_up_since(
     work: &FullBackupContext,
     last: BackupName,
+    history_id: Option<String>,
     known: Option<&(BackupName, Manifest)>,
 ) -> Result<IncrementOutcome> {
-    let history = HistoryHoldGuard::keep(&work.client, last.revision).await?;
-    // Below the compacted revision, only this run's own hold proves that history is complete: a restore may have left some out.
-    if known.is_some() && history.said.compacted > last.revision {
-        return Ok(IncrementOutcome::Gap(HistoryGap::Compacted));
-    }
+    let history = HistoryHoldGuard::keep(work, last.revision).await?;
     let bar = progress::items("backing up revisions", Some(history.said.newest.abs_diff(last.revision)));
-    let mut changes = ChangeCollector { is_held: true, ..ChangeCollector::after(last.cluster, last.revision, bar)? };
+    let mut changes = ChangeCollector::after(last.cluster, last.revision, history_id, bar)?;
     if let Some((name, manifest)) = known {
         let tail = match manifest.tail {
             Some(tail) => tail,

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
-use braid_archive::chain::{BackupChain, linked};
+use braid_archive::chain::{TIME_TOLERANCE, linked};
+use braid_archive::manifest::Manifest;
 use braid_archive::name::{BackupName, format_time};
 use braid_proto::text::counted;
 
@@ -31,9 +32,16 @@ pub async fn run(dest: &str, simple: bool) -> Result<()> {
     for cluster in all.iter().map(|(name, _)| name.cluster).collect::<BTreeSet<_>>() {
         print(format_args!("cluster {cluster:016x}"))?;
         let of_it = || all.iter().copied().filter(move |(name, _)| name.cluster == cluster);
+        let whole = of_it().filter_map(|(name, state)| match state {
+            BackupCompleteness::Complete(manifest) => Some((name, manifest)),
+            _ => None,
+        });
+        let whole: Vec<(BackupName, &Manifest)> = whole.collect();
         for (name, state) in of_it() {
             let kind = match (state, name.after) {
-                (BackupCompleteness::Broken(why), _) => format!("cannot be restored: {why}"),
+                (BackupCompleteness::Broken(why) | BackupCompleteness::Unreadable(why), _) => {
+                    format!("cannot be restored: {why}")
+                }
                 (BackupCompleteness::Complete(_), 0) => "full".to_owned(),
                 (BackupCompleteness::Complete(_), _) if name.is_without_keys() => {
                     "users, roles and settings".to_owned()
@@ -47,12 +55,31 @@ pub async fn run(dest: &str, simple: bool) -> Result<()> {
             let (time, bytes) = (format_time(name.time), size(bytes(&found, name)));
             print(format_args!("  {time}  revision {:<12} {bytes:>12}  {kind}", name.revision))?;
         }
-        let whole: Vec<BackupName> = of_it()
-            .filter(|(_, state)| matches!(state, BackupCompleteness::Complete(_)))
-            .map(|(name, _)| name)
-            .collect();
-        let broken = of_it().filter(|(_, state)| matches!(state, BackupCompleteness::Broken(_))).count();
-        print(format_args!("  {}", coverage(&whole, broken)))?;
+        if let Some((earlier, later)) = misdated(&whole) {
+            print(format_args!(
+                "  a clock was wrong: revision {} is dated after revision {}, so restore --at rejects some times; use --revision",
+                earlier.revision, later.revision
+            ))?;
+        }
+        let is_broken = |(_, state): &(BackupName, &BackupCompleteness)| {
+            matches!(state, BackupCompleteness::Broken(_) | BackupCompleteness::Unreadable(_))
+        };
+        let broken = of_it().filter(is_broken).count();
+        if broken > 0 {
+            print(format_args!("  {} cannot be used", counted(broken, "backup", "backups")))?;
+        }
+        if whole.is_empty() {
+            print("  nothing can be restored: there is no complete full backup")?;
+        }
+        for (first, last) in unbroken_ranges(&whole) {
+            print(format_args!(
+                "  any moment from {} to {} can be restored, revisions {} to {}",
+                format_time(first.time),
+                format_time(last.time),
+                first.revision,
+                last.revision
+            ))?;
+        }
     }
     Ok(())
 }
@@ -75,7 +102,7 @@ fn mark_unlinked(states: &mut BTreeMap<BackupName, BackupCompleteness>) {
 fn simply(found: &BackupListing, name: BackupName, state: &BackupCompleteness) -> String {
     let state = match state {
         BackupCompleteness::Complete(_) => "whole",
-        BackupCompleteness::Broken(_) => "broken",
+        BackupCompleteness::Broken(_) | BackupCompleteness::Unreadable(_) => "broken",
         BackupCompleteness::Unfinished | BackupCompleteness::Gone => "unfinished",
     };
     let (time, after, revision, bytes) = (format_time(name.time), name.after, name.revision, bytes(found, name));
@@ -86,31 +113,53 @@ fn bytes(found: &BackupListing, name: BackupName) -> u64 {
     found.files(name).values().sum()
 }
 
-/// Describes the range of moments that can be restored.
-fn coverage(whole: &[BackupName], broken: usize) -> String {
-    let first = whole.iter().filter(|name| name.is_full()).min_by_key(|name| name.revision);
-    let (Some(first), Some(last)) = (first, BackupChain::to_newest(whole)) else {
-        return "nothing can be restored: there is no complete full backup".to_owned();
-    };
-    let last = last.end();
-    let but = match broken {
-        0 => String::new(),
-        broken => format!(", except those of {} that cannot be restored", counted(broken, "backup", "backups")),
-    };
-    format!(
-        "any moment from {} to {} can be restored, revisions {} to {}{but}",
-        format_time(first.time),
-        format_time(last.time),
-        first.revision,
-        last.revision
-    )
+/// The first and last backup of each range in which every revision can be restored. `whole` is sorted, and has only linked backups.
+fn unbroken_ranges(whole: &[(BackupName, &Manifest)]) -> Vec<(BackupName, BackupName)> {
+    let mut ranges: Vec<(BackupName, BackupName)> = Vec::new();
+    for &(name, manifest) in whole {
+        // It has every revision after this one.
+        let after = if name.is_full() { manifest.compacted - 1 } else { name.after };
+        let mut first = name;
+        // The history of a full backup is used only up to the previous one.
+        let is_joined =
+            |first: BackupName, last: BackupName| after <= last.revision && (first == name || !name.is_full());
+        while let Some((earlier, _)) = ranges.pop_if(|(_, last)| is_joined(first, *last)) {
+            first = earlier;
+        }
+        ranges.push((first, name));
+    }
+    ranges
+}
+
+/// The first backup that is dated before one with a lower revision, and that one before it.
+fn misdated(whole: &[(BackupName, &Manifest)]) -> Option<(BackupName, BackupName)> {
+    whole.windows(2).find_map(|pair| {
+        let [(earlier, manifest), (later, _)] = *pair else { return None };
+        let is_wrong = earlier.time > later.time + TIME_TOLERANCE && manifest.cluster_revision() < later.revision;
+        is_wrong.then_some((earlier, later))
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use braid_archive::manifest::Manifest;
-
     use super::*;
+
+    /// Each backup is given by the revision before it, its own, which is also its time, and its compacted revision.
+    fn ranges(backups: &[(i64, i64, i64)]) -> Vec<(i64, i64)> {
+        let backup = |&(after, revision, compacted): &(i64, i64, i64)| {
+            (BackupName { cluster: 1, revision, after, time: revision }, Manifest { compacted, ..Manifest::default() })
+        };
+        let all: Vec<(BackupName, Manifest)> = backups.iter().map(backup).collect();
+        let whole: Vec<(BackupName, &Manifest)> = all.iter().map(|(name, manifest)| (*name, manifest)).collect();
+        unbroken_ranges(&whole).into_iter().map(|(first, last)| (first.revision, last.revision)).collect()
+    }
+
+    #[test]
+    fn a_range_ends_where_no_backup_has_the_next_revision() {
+        assert_eq!(ranges(&[(0, 2, 0), (2, 5, 0), (0, 14, 6), (14, 16, 0)]), [(2, 16)]);
+        assert_eq!(ranges(&[(0, 2, 0), (2, 5, 0), (0, 14, 7), (14, 16, 0)]), [(2, 5), (14, 16)]);
+        assert_eq!(ranges(&[(0, 2, 0), (0, 14, 14), (0, 20, 20), (2, 22, 0), (0, 30, 30)]), [(2, 22), (30, 30)]);
+    }
 
     #[test]
     fn a_backup_is_whole_only_with_those_that_it_depends_on() {

@@ -13,15 +13,18 @@ use braid_proto::pb::{ReadOthersRequest, RestorePart, UsersAndSettings};
 use prost::Message as _;
 
 use super::destination::Destination;
+use super::destination_hold::history_id;
 use super::full::{self, FullBackupContext, OTHERS};
 use super::history_hold::must_be;
-use super::now;
+use super::{https, now};
 
 /// What a cluster had besides keys.
 pub struct MetadataReading {
     pub moment: Moment,
     /// Leases, users, roles and settings.
     pub metadata: RestorePart,
+    /// Read after everything up to the moment's revision.
+    pub history_id: Option<String>,
 }
 
 /// The users, roles and settings that a restore of the newest moment would bring back.
@@ -37,12 +40,12 @@ pub async fn read(work: &FullBackupContext, cluster: u64, revision: i64) -> Resu
         let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         // Names no leases, because the cluster would make up a TTL for those that have ended.
         let others = archival.read_others(session.request(ReadOthersRequest::default())).await?.into_inner();
-        Ok((others, must_be(cluster, &session).await?))
+        Ok((others, history_id(&session).await?, must_be(cluster, &session).await?))
     });
-    let (others, newest) = read.await?;
+    let (others, history_id, newest) = read.await?;
     let moment = Moment { time: now(), revision, read_by: Some(newest) };
-    work.pace.took(others.encoded_len()).await;
-    Ok(MetadataReading { moment, metadata: others })
+    work.note_read(others.encoded_len()).await;
+    Ok(MetadataReading { moment, metadata: others, history_id })
 }
 
 /// Writes them as a file of `backup`.
@@ -55,7 +58,7 @@ pub async fn put(work: &FullBackupContext, backup: BackupName, run: &str, others
     Ok(Part { name, bytes: seal.bytes, check: seal.check, ..Part::default() })
 }
 
-/// What `backup` has besides keys; `None` if it was deleted. The inner error is about the file's content.
+/// What `backup` has besides keys; `None` if it was deleted. The inner error is about this file alone.
 pub async fn of(
     destination: &Destination,
     backup: BackupName,
@@ -64,7 +67,12 @@ pub async fn of(
     let Some(part) = manifest.files.iter().find(|part| !full::has_keys(part)) else {
         return Ok(Some(Ok(RestorePart::default())));
     };
-    let file = destination.get_if_exists(backup, &part.name).await?;
+    let file = match destination.get_if_exists(backup, &part.name).await {
+        Err(error) if https::is_refused(&error) => {
+            return Ok(Some(Err(ArchiveReadError::Io(std::io::Error::other(format!("{error:#}"))))));
+        }
+        file => file?,
+    };
     Ok(file.map(|file| ArchiveMerger::of([(&file[..], part.seal())]).map(ArchiveMerger::into_metadata)))
 }
 
@@ -102,7 +110,8 @@ impl StoredMetadata {
         let moment = reading.moment.after(self.newest);
         let name = BackupName { after: revision, time: moment.time, ..self.newest };
         let files = vec![put(work, name, &full::new_run_id(), reading.metadata.clone()).await?];
-        let manifest = Manifest { revision, after: revision, moments: vec![moment], files, ..Manifest::default() };
+        let (moments, history_id) = (vec![moment], reading.history_id.clone());
+        let manifest = Manifest { revision, after: revision, history_id, moments, files, ..Manifest::default() };
         let manifest = manifest.made_at(name.time);
         work.destination.finish(name, &manifest).await?;
         *self = Self { newest: name, users };

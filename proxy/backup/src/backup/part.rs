@@ -93,7 +93,7 @@ impl PartCopier<'_> {
             let bytes =
                 page.block.as_ref().map_or_else(|| page.encoded_len(), |block| block.uncompressed_bytes as usize);
             (self.on_page)(bytes);
-            self.work.pace.took(bytes).await;
+            self.work.note_read(bytes).await;
             let ReadVersionsResponse { versions, floor, ordered, block } = page;
             last_floor = last_floor.max(floor);
             let mut versions = versions.into_iter().filter_map(move |version| visible(version, compacted));

@@ -6,10 +6,11 @@
 //! - A revision lies between two readings. If they agree, that is the answer. Otherwise the restore says which one it takes: the last one
 //!   that is not after the revision, but never one without authentication if another has it.
 
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, bail};
-use braid_archive::chain::{around_revision, around_time};
+use braid_archive::chain::{around_revision, around_time, dated_after};
 use braid_archive::manifest::{Manifest, Moment};
 use braid_archive::name::{BackupName, format_time};
 use braid_archive::timeline;
@@ -17,7 +18,7 @@ use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{RestorePart, RestoredLease, UsersAndSettings};
 
 use super::complete_chain::{self, ManifestCache, Selection};
-use super::destination::Destination;
+use super::destination::{BackupCompleteness, Destination};
 use super::injected_bugs::sabotage;
 use super::metadata;
 
@@ -25,6 +26,8 @@ use super::metadata;
 pub const UNKNOWN_TTL: i64 = 60;
 /// The TTL that version 0.1.0 has stored for leases that had ended.
 const ENDED_TTL: i64 = 1;
+/// Backups before a revision that are tried for its leases and users. All older ones may be unreadable.
+const EARLIER_MAX: usize = 6;
 
 /// What is restored besides keys.
 #[derive(Debug, Default)]
@@ -48,10 +51,15 @@ struct MetadataSample<'f> {
     position: usize,
 }
 
-/// The last moment up to `time` that a backup of `cluster` knows. Fails if a later one was probably in a backup that is lost.
-pub async fn at(destination: &Destination, cluster: u64, time: i64) -> Result<Moment> {
-    let Selection { mut whole, broken, .. } =
-        ManifestCache::default().pick(destination, cluster, |names| around_time(names, time)).await?;
+/// The last moment up to `time` that a backup of `cluster` knows. Fails if a later one was probably in a backup that is lost, or
+/// if a clock was wrong. Also returns a warning if the keys may have changed between the two.
+pub async fn at(destination: &Destination, cluster: u64, time: i64) -> Result<(Moment, Option<String>)> {
+    let listed = RefCell::new(Vec::new());
+    let choose = |names: &[BackupName]| {
+        listed.replace(names.to_vec());
+        around_time(names, time)
+    };
+    let Selection { mut whole, broken, .. } = ManifestCache::default().pick(destination, cluster, choose).await?;
     let next = whole.iter().map(|(name, _)| *name).find(|name| name.time > time);
     sabotage!(NextBackupOnly, whole.retain(|(name, _)| name.time <= time || Some(*name) == next));
     let known = whole.iter().filter_map(|(name, manifest)| match name.time <= time {
@@ -63,6 +71,7 @@ pub async fn at(destination: &Destination, cluster: u64, time: i64) -> Result<Mo
         (None, Some(first)) => format!("the oldest backup is from {}", format_time(first.time)),
         (None, None) => "there is no backup".to_owned(),
     })?;
+    must_be_dated_right(destination, &listed.into_inner(), moment).await?;
     let (revision, then, asked) = (moment.revision, format_time(moment.time), format_time(time));
     let instead = format!("use --revision {revision} to restore the state at {then}");
     let continues = |name: &BackupName| name.time > time && !name.is_full() && name.after <= revision;
@@ -73,8 +82,8 @@ pub async fn at(destination: &Destination, cluster: u64, time: i64) -> Result<Mo
         bail!("the backup for {asked} cannot be restored: {}: {why}; {instead}", destination.shown(*name));
     }
     match next {
-        _ if is_covered => Ok(moment),
-        Some(next) if next.is_full() => Ok(moment),
+        _ if is_covered => Ok((moment, doubt(&whole, moment, time))),
+        Some(next) if next.is_full() => Ok((moment, doubt(&whole, moment, time))),
         Some(next) => bail!(
             "the backup for {asked} cannot be restored: the changes from revision {revision} to {} are missing; {instead}",
             next.after
@@ -84,6 +93,51 @@ pub async fn at(destination: &Destination, cluster: u64, time: i64) -> Result<Mo
              omit --at"
         ),
     }
+}
+
+/// Fails if a backup saw the cluster before the revision of `moment`, but after its time. Nothing tells which of the two clocks was right.
+async fn must_be_dated_right(destination: &Destination, names: &[BackupName], moment: Moment) -> Result<()> {
+    let Some(earlier) = dated_after(names, moment, super::now()) else { return Ok(()) };
+    match destination.state(earlier, &destination.files(earlier).await?).await? {
+        BackupCompleteness::Complete(manifest) if manifest.cluster_revision() >= moment.revision => Ok(()),
+        _ => bail!(
+            "cannot tell which revision that time means, because the clock of a backup run was wrong: revision {} is \
+             dated {}, but the earlier revision {} is dated {}; choose a --revision with braid backup list",
+            moment.revision,
+            format_time(moment.time),
+            earlier.revision,
+            format_time(earlier.time)
+        ),
+    }
+}
+
+/// Why the keys at `time` may differ from those of `moment`, the last one before it in `around`.
+fn doubt(around: &[(BackupName, Manifest)], moment: Moment, time: i64) -> Option<String> {
+    let lagged = around.iter().any(|(name, manifest)| manifest.is_partial && name.end().order() == moment.order());
+    let moments = around.iter().flat_map(|(name, manifest)| {
+        manifest.moments.iter().copied().chain([name.end()]).map(move |moment| (moment, name, manifest))
+    });
+    let later = moments.filter(|(later, ..)| later.time > time && later.revision >= moment.revision);
+    let next = later.min_by_key(|(later, ..)| later.order());
+    let restored = format!("revision {} of {} is restored instead", moment.revision, format_time(moment.time));
+    let unknown = format!("no backup has recorded the revision at {}", format_time(time));
+    if lagged {
+        return Some(format!(
+            "{unknown}, because the backup lagged behind: {restored}, which was already outdated then"
+        ));
+    }
+    let (next, name, manifest) = next.filter(|(next, ..)| moment.time < time && next.revision > moment.revision)?;
+    let has_changes =
+        around.iter().any(|(name, _)| !name.is_full() && (name.after..name.revision).contains(&moment.revision));
+    let between = match name.is_full() && !has_changes && manifest.compacted > moment.revision + 1 {
+        true => format!("the revisions before {} were compacted, and cannot be restored", manifest.compacted),
+        false => "--revision restores those in between".to_owned(),
+    };
+    Some(format!(
+        "{unknown}: {restored}. The cluster had revision {} by {}; {between}",
+        next.revision,
+        format_time(next.time)
+    ))
 }
 
 impl RestoredMetadata {
@@ -154,7 +208,13 @@ async fn files_around(
 ) -> Result<Vec<(BackupName, Manifest, RestorePart)>> {
     let mut checked = ManifestCache::default();
     'listing: for _ in 0..complete_chain::LISTED_AGAIN {
-        let picked = checked.pick(destination, last.cluster, |names| around_revision(names, revision)).await?;
+        let oldest = Cell::new(None);
+        let choose = |names: &[BackupName]| {
+            let first = names.partition_point(|name| name.revision < revision).saturating_sub(EARLIER_MAX);
+            oldest.set(oldest.get().or(names.get(first).map(|name| name.revision)));
+            around_revision(&names[names.partition_point(|name| Some(name.revision) < oldest.get())..], revision)
+        };
+        let picked = checked.pick(destination, last.cluster, choose).await?;
         let mut files = Vec::new();
         for (name, manifest) in picked.whole {
             match metadata::of(destination, name, &manifest).await? {

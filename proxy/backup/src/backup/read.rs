@@ -15,6 +15,7 @@ use braid_archive::order::{ChangeOrder, NewestFilter};
 use braid_proto::pb::RestoredChange;
 use braid_proto::text::counted;
 use bytes::Bytes;
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::runtime::Handle;
 
 use super::complete_chain::{self, ChainChoice, CompleteChain};
@@ -22,7 +23,7 @@ use super::destination::{BackupListing, Destination, ObjectReader};
 use super::full::has_keys;
 use super::injected_bugs::sabotage;
 use super::point_in_time::{self, RestoredMetadata};
-use super::size;
+use super::{size, warn};
 use crate::sort::{RUN_BYTES, Sorter, VersionIter};
 
 /// Small files are read together, up to this many bytes and files, so that their requests overlap.
@@ -35,6 +36,8 @@ const LINKS_AHEAD: usize = 8;
 
 /// The newest files are held in memory, up to this many bytes. That is more than `braid backup follow` replaces.
 const HELD_BYTES: u64 = 64 << 20;
+/// Those that are requested in parallel.
+const HELD_AT_ONCE: usize = 16;
 
 /// A moment to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,8 +73,9 @@ impl ChainReader {
                 Self::to(destination, cluster, &|whole| BackupChain::to(whole, revision)).await
             }
             RestorePoint::Time(time) => {
-                let moment = point_in_time::at(&destination, cluster, time).await?;
+                let (moment, doubt) = point_in_time::at(&destination, cluster, time).await?;
                 let past = Self::to(destination, cluster, &|whole| chain_at(whole, moment.revision, time)).await?;
+                doubt.into_iter().for_each(warn);
                 Ok(Self { time: Some(moment.time), ..past })
             }
         }
@@ -111,8 +115,9 @@ impl ChainReader {
     }
 
     fn of(destination: Destination, chain: Option<CompleteChain>, held: LoadedFiles) -> Result<Self> {
-        let CompleteChain { links, revision } =
+        let CompleteChain { mut links, revision } =
             chain.context("no full backup covers that point in time; see braid backup list")?;
+        links[0].1.drop_repeated_keys();
         let compacted = links[0].1.compacted;
         if revision < compacted {
             bail!(
@@ -329,18 +334,19 @@ async fn choose_and_hold(
 
 /// Returns `None` if one of the files was deleted after the choice.
 async fn hold(destination: &Destination, links: &[(BackupName, Manifest)]) -> Result<Option<LoadedFiles>> {
-    let (mut held, mut bytes) = (HashMap::new(), 0);
+    let (mut files, mut bytes) = (Vec::new(), 0);
     for (name, manifest) in links.iter().rev().filter(|(name, _)| !name.is_full()) {
         bytes += manifest.files.iter().map(|part| part.bytes).sum::<u64>();
         if bytes > HELD_BYTES {
             break;
         }
-        for part in &manifest.files {
-            let Some(file) = destination.get_if_exists(*name, &part.name).await? else { return Ok(None) };
-            held.insert((*name, part.name.clone()), file);
-        }
+        files.extend(manifest.files.iter().filter(|part| has_keys(part)).map(|part| (*name, part.name.clone())));
     }
-    Ok(Some(held))
+    let get = |(backup, name): (BackupName, String)| async move {
+        anyhow::Ok(destination.get_if_exists(backup, &name).await?.map(|file| ((backup, name), file)))
+    };
+    let loaded: Vec<_> = stream::iter(files).map(get).buffer_unordered(HELD_AT_ONCE).try_collect().await?;
+    Ok(loaded.into_iter().collect())
 }
 
 /// The chain for `revision` as it was at `time`. Later backups of the same revision may be of another history.

@@ -11,7 +11,7 @@ use braid_proto::pb::{FollowedRequest, FollowingBackup};
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::{now, say};
+use super::{destination_hold, now, say};
 use crate::args::backup::ConnectionArgs;
 
 /// Time limit for the response of one endpoint.
@@ -24,7 +24,7 @@ pub fn created(dest: &str) -> String {
 }
 
 /// Shells add a slash when they complete the name of a directory. It is the same directory without.
-fn bare(destination: &str) -> &str {
+pub fn bare(destination: &str) -> &str {
     destination.trim_end_matches('/')
 }
 
@@ -59,7 +59,10 @@ pub async fn forget(args: &ConnectionArgs, dest: &str) -> Result<()> {
     for destination in [dest.to_owned(), created(dest)] {
         end(&client, &destination).await?;
     }
-    say(format_args!("the cluster expects no more backups in {dest}, until the next run there"));
+    destination_hold::forget(&client, dest).await?;
+    say(format_args!(
+        "the cluster expects no more backups in {dest} and holds no history for them, until the next run there"
+    ));
     Ok(())
 }
 

@@ -17,7 +17,6 @@ use braid_command::security::SecurityArgs;
 use braid_command::stop::StopSignal;
 use braid_common::backup_status::announced;
 use braid_judges::seeds;
-use braid_world::rate_limiter::ByteRateLimiter;
 use braid_world::world::{self, SimulatedEnv};
 use futures::future::try_join_all;
 use object_store::memory::InMemory;
@@ -26,14 +25,16 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::create::{self, CreateOutcome};
 use super::destination::{BackupCompleteness, Destination};
+use super::destination_hold::DEFAULT_TTL;
 use super::full::FullBackupContext;
 use super::read::{ChainReader, RestorePoint};
 use super::{complete_chain, follow, prune, report, verify};
 use crate::args::backup::{ConnectionArgs, VerifyLevel};
 use crate::lag_metrics::LagMetrics;
 
-mod catch_up;
 mod cluster;
+mod destination_faults;
+mod holds;
 mod model;
 mod point_in_time;
 mod shared_rng;
@@ -175,11 +176,13 @@ impl World {
     }
 
     fn work(&self, destination: Destination) -> Arc<FullBackupContext> {
-        Arc::new(FullBackupContext {
-            client: Arc::new(CommandClient::through(self.cluster.dial())),
-            destination,
-            pace: ByteRateLimiter::new(0),
-        })
+        FullBackupContext::new(Arc::new(CommandClient::through(self.cluster.dial())), destination, None, None)
+    }
+
+    /// For `follow`, and for `create --next-within`.
+    fn holding_work(&self, destination: Destination) -> Arc<FullBackupContext> {
+        let client = Arc::new(CommandClient::through(self.cluster.dial()));
+        FullBackupContext::new(client, destination, None, Some(DEFAULT_TTL))
     }
 
     async fn create(&self, destination: Destination, full: bool) -> Result<()> {
@@ -199,7 +202,7 @@ impl World {
             wish.send_replace(true);
             newest
         };
-        let (work, behind) = (self.work(destination), LagMetrics::begin());
+        let (work, behind) = (self.holding_work(destination), LagMetrics::begin());
         let following = follow::run_on(&work, "backups", Duration::from_secs(1), &behind, &stop);
         let (followed, newest) = tokio::join!(following, stopping);
         if has_promised(followed, &behind)? {
@@ -360,7 +363,7 @@ const BYTES: usize = 1_000;
 async fn follow_changes(cluster: &Cluster, rng: &SharedRng, steps: &SteppedStore) -> Result<()> {
     let (client, destination) =
         (Arc::new(CommandClient::through(cluster.dial())), Destination::within(Arc::new(steps.clone())));
-    let work = Arc::new(FullBackupContext { client, destination, pace: ByteRateLimiter::new(0) });
+    let work = FullBackupContext::new(client, destination, None, Some(DEFAULT_TTL));
     let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
     let living = async {
         for _ in 0..CHANGES {
@@ -425,7 +428,7 @@ fn users_are_backed_up_though_no_key_has_changed() {
         assert_eq!(users(&world, &rng, RestorePoint::Time(first.last.time)).await, 0);
 
         let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
-        let work = world.work(world.place(&rng));
+        let work = world.holding_work(world.place(&rng));
         let following = follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop);
         let living = async {
             sleep(Duration::from_secs(60)).await;
@@ -595,7 +598,7 @@ fn somebody_who_follows_a_cluster_that_goes_back_begins_anew() {
     simulated(1, |rng: SharedRng| async move {
         let world = World::new();
         let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
-        let work = world.work(world.place(&rng));
+        let work = world.holding_work(world.place(&rng));
         let following = follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop);
         let living = async {
             let copied = world.cluster.newest();

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use braid_archive::chain::{self, BackupChain};
 use braid_archive::hash::KeyHasher;
 use braid_archive::manifest::{Manifest, Part};
@@ -128,15 +128,12 @@ async fn check(
     let VerifyScope { name, level, .. } = scope;
     let mut manifest = match destination.state(name, found.files(name)).await? {
         BackupCompleteness::Complete(manifest) => manifest,
-        BackupCompleteness::Broken(why) => bail!(why),
+        BackupCompleteness::Broken(why) | BackupCompleteness::Unreadable(why) => bail!(why),
         BackupCompleteness::Unfinished | BackupCompleteness::Gone => bail!("it was deleted"),
     };
-    if !linked.contains(&name) {
-        // The history in a later full backup may include its revision.
-        let of_it: Vec<BackupName> =
-            found.finished().into_iter().filter(|other| other.cluster == name.cluster).collect();
-        BackupChain::to(&of_it, name.revision).context("the backup that it depends on is missing")?;
-    }
+    // Another chain, or the history in a later full backup, may include its revision.
+    let next = linked.range(BackupName { after: 0, time: i64::MIN, ..name }..).next();
+    ensure!(next.is_some_and(|next| next.cluster == name.cluster), "the backup that it depends on is missing");
     if level == VerifyLevel::Files {
         return Ok("all files are present".to_owned());
     }

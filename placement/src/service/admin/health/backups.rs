@@ -57,12 +57,18 @@ fn check_holds(holds: &[HistoryHold], compacted: i64, found: &mut HealthFindings
     let now_ms = world::unix_ms();
     let delaying = holds.iter().filter(|hold| hold.revision < compacted && !time_left(hold, now_ms).is_zero());
     let Some(hold) = delaying.min_by_key(|hold| hold.revision) else { return };
-    let reason = match is_active(hold, now_ms) {
-        true => "for a backup or a hash, until a minute after its end".to_owned(),
-        false => format!(
-            "for another {} min, so that `braid backup create` can resume an interrupted backup",
-            time_left(hold, now_ms).as_secs().div_ceil(60)
+    let minutes = time_left(hold, now_ms).as_secs().div_ceil(60);
+    let reason = match &hold.destination {
+        Some(destination) if destination.is_lasting => format!(
+            "for up to {minutes} min, so that the next backup in {:?} is incremental; `braid backup forget` releases it",
+            destination.name
         ),
+        Some(destination) => format!(
+            "for up to {minutes} min, so that `braid backup create` can complete the full backup in {:?}",
+            destination.name
+        ),
+        None if is_active(hold, now_ms) => "for a backup or a hash, until a minute after its end".to_owned(),
+        None => format!("for another {minutes} min, so that `braid backup create` can resume an interrupted backup"),
     };
     let text = format!("compacted history from revision {} on stays on disk {reason}", hold.revision);
     found.add(Kind::HistoryHeld, FindingSeverity::Notice, text);

@@ -17,9 +17,11 @@ use braid_proto::etcd::etcdserverpb::watch_server::{Watch, WatchServer};
 use braid_proto::etcd::etcdserverpb::{AuthUserAddRequest, ResponseHeader, WatchRequest, WatchResponse};
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use braid_proto::pb::archival_server::{Archival, ArchivalServer};
+use braid_proto::pb::destination_hold_request::Change as HoldChange;
 use braid_proto::pb::{
-    FollowedRequest, FollowedResponse, FollowingBackup, KeepHistoryRequest, KeepHistoryResponse, KeyVersion,
-    ReadOthersRequest, ReadVersionsRequest, ReadVersionsResponse, RestorePart, RestoredLease, UserChange, user_change,
+    DestinationHoldRequest, DestinationHoldResponse, FollowedRequest, FollowedResponse, FollowingBackup,
+    KeepHistoryRequest, KeepHistoryResponse, KeyVersion, ReadOthersRequest, ReadVersionsRequest, ReadVersionsResponse,
+    RestorePart, RestoredLease, UserChange, user_change,
 };
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
@@ -27,6 +29,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint, Server, Uri};
@@ -65,6 +68,10 @@ struct Contents {
     floor: i64,
     /// Each lasts as long as its call.
     holds: Vec<Weak<i64>>,
+    /// The revision that the only destination holds, and until when.
+    destination_hold: Option<(i64, Instant)>,
+    is_hold_lasting: bool,
+    recoveries: u64,
     /// How often it has gone back. That ends all watches.
     restarts: u64,
     users: Vec<UserChange>,
@@ -93,6 +100,13 @@ impl Cluster {
         self.held.lock().changes.retain(|(at, ..)| *at <= revision);
         self.held.lock().restarts += 1;
         self.newest.send_replace(revision);
+    }
+
+    /// Loses the change at `revision`, as a recovery of its region may.
+    pub fn recover_without(&self, revision: i64) {
+        let mut held = self.held.lock();
+        held.changes.retain(|(at, ..)| *at != revision);
+        held.recoveries += 1;
     }
 
     pub fn newest(&self) -> i64 {
@@ -124,7 +138,7 @@ impl Cluster {
 
     /// Compacts everything before the newest revision, except for held history, and for reads and watches that have already started.
     pub fn compact(&self) {
-        let floor = self.oldest_hold().unwrap_or(self.newest());
+        let floor = self.oldest_hold().into_iter().chain(self.destination_hold()).fold(self.newest(), i64::min);
         let mut held = self.held.lock();
         (held.compacted, held.floor) = (self.newest(), held.floor.max(floor));
     }
@@ -132,6 +146,7 @@ impl Cluster {
     /// Ends all holds, and compacts.
     pub fn compact_physically(&self) {
         self.held.lock().holds.clear();
+        self.held.lock().destination_hold = None;
         self.compact();
     }
 
@@ -140,6 +155,11 @@ impl Cluster {
         self.newest.send_modify(|newest| *newest += 1);
     }
 
+    pub fn destination_hold(&self) -> Option<i64> {
+        self.held.lock().destination_hold.filter(|(_, until)| *until > Instant::now()).map(|(revision, _)| revision)
+    }
+
+    /// The oldest revision that a running call holds.
     pub fn oldest_hold(&self) -> Option<i64> {
         self.held.lock().holds.iter().filter_map(Weak::upgrade).map(|revision| *revision).min()
     }
@@ -279,6 +299,27 @@ impl Archival for Cluster {
     async fn followed(&self, request: Request<FollowedRequest>) -> Result<Response<FollowedResponse>, Status> {
         self.held.lock().reports.extend(request.into_inner().backup);
         Ok(Response::new(FollowedResponse {}))
+    }
+
+    async fn hold_for_destination(
+        &self,
+        request: Request<DestinationHoldRequest>,
+    ) -> Result<Response<DestinationHoldResponse>, Status> {
+        let DestinationHoldRequest { change, ttl_ms, .. } = request.into_inner();
+        let (old, mut held) = (self.destination_hold(), self.held.lock());
+        let is_lasting = old.is_some() && held.is_hold_lasting;
+        if let Some(change) = change {
+            let (revision, is_lasting) = match change {
+                HoldChange::Saved(revision) if is_lasting || ttl_ms > 0 => (Some(revision), true),
+                HoldChange::Saved(_) | HoldChange::Forget(_) => (None, false),
+                HoldChange::Begin(revision) if !is_lasting => (Some(revision), false),
+                HoldChange::Begin(_) | HoldChange::Renew(_) => (old, is_lasting),
+            };
+            let until = Some(Instant::now() + Duration::from_millis(ttl_ms));
+            held.destination_hold = revision.zip(until.max(held.destination_hold.map(|(_, until)| until)));
+            held.is_hold_lasting = is_lasting;
+        }
+        Ok(Response::new(DestinationHoldResponse { header: None, history_id: held.recoveries.to_string() }))
     }
 }
 

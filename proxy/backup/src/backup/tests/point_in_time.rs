@@ -135,7 +135,7 @@ impl Trial {
     /// Follows until it is stopped or killed. Returns the state that it has promised.
     async fn follow(&self, life: Duration) -> Result<Option<State>> {
         let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
-        let work = self.world.work(self.world.place(&self.dice));
+        let work = self.world.holding_work(self.world.place(&self.dice));
         let stopping = async {
             for _ in 0..life.as_secs() {
                 sleep(Duration::from_secs(1)).await;

@@ -1,9 +1,10 @@
 //! A place in memory where every call is a step: before it completes, others can take as many steps as the seed allows.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use object_store::{
     Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions,
     PutOptions, PutPayload, PutResult, Result,
 };
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::shared_rng::SharedRng;
@@ -31,12 +33,28 @@ pub struct SteppedStore {
     written: Arc<AtomicU64>,
     /// Larger files are rejected.
     file_bytes_max: Arc<AtomicU64>,
+    faults: Arc<Faults>,
+}
+
+#[derive(Debug, Default)]
+pub struct Faults {
+    pub unreadable: Mutex<BTreeSet<Path>>,
+    pub forbids_deletes: AtomicBool,
+    /// Writes of files with keys never end.
+    pub hangs: AtomicBool,
+    /// How long it takes to list everything.
+    pub listing: Mutex<Duration>,
 }
 
 impl SteppedStore {
     /// Access to `store` for a command with its own `rng`.
     pub fn new(store: &Arc<InMemory>, rng: SharedRng) -> Self {
-        Self { store: Arc::clone(store), dice: rng, written: Arc::default(), file_bytes_max: Arc::new(u64::MAX.into()) }
+        let (written, file_bytes_max, faults) = (Arc::default(), Arc::new(u64::MAX.into()), Arc::default());
+        Self { store: Arc::clone(store), dice: rng, written, file_bytes_max, faults }
+    }
+
+    pub fn faults(&self) -> &Faults {
+        &self.faults
     }
 
     /// From now on, the disk is so full that larger files fail.
@@ -60,6 +78,10 @@ impl fmt::Display for SteppedStore {
     }
 }
 
+fn denied(path: &Path) -> Error {
+    Error::PermissionDenied { path: path.to_string(), source: "access denied".into() }
+}
+
 /// A call takes effect either before its delay or after it.
 macro_rules! in_steps {
     ($self:ident, $call:expr) => {{
@@ -77,6 +99,9 @@ impl ObjectStore for SteppedStore {
         if length > self.file_bytes_max.load(Ordering::Relaxed) {
             return Err(Error::Generic { store: "steps", source: "the disk is full".into() });
         }
+        if self.faults.hangs.load(Ordering::Relaxed) && path.as_ref().contains("/keys-") {
+            std::future::pending::<()>().await;
+        }
         self.written.fetch_add(length, Ordering::Relaxed);
         in_steps!(self, self.store.put_opts(path, bytes, how))
     }
@@ -86,6 +111,9 @@ impl ObjectStore for SteppedStore {
     }
 
     async fn get_opts(&self, path: &Path, how: GetOptions) -> Result<GetResult> {
+        if self.faults.unreadable.lock().contains(path) {
+            return Err(denied(path));
+        }
         in_steps!(self, self.store.get_opts(path, how))
     }
 
@@ -95,6 +123,9 @@ impl ObjectStore for SteppedStore {
     }
 
     async fn delete(&self, path: &Path) -> Result<()> {
+        if self.faults.forbids_deletes.load(Ordering::Relaxed) {
+            return Err(denied(path));
+        }
         in_steps!(self, self.store.delete(path))
     }
 
@@ -110,6 +141,8 @@ impl ObjectStore for SteppedStore {
     }
 
     async fn list_with_delimiter(&self, below: Option<&Path>) -> Result<ListResult> {
+        let listing = *self.faults.listing.lock();
+        sleep(listing).await;
         in_steps!(self, self.store.list_with_delimiter(below))
     }
 

@@ -27,7 +27,7 @@ async fn follow_during(
     meanwhile: impl Future<Output = ()>,
 ) -> Result<()> {
     let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
-    let work = trial.world.work(destination);
+    let work = trial.world.holding_work(destination);
     let stopping = async {
         meanwhile.await;
         wish.send_replace(true);

@@ -1,0 +1,138 @@
+//! The hold that keeps the history for the next backup of a destination, between runs and while the destination fails.
+//!
+//! Placement stores it under the destination's name, at the last saved revision. `follow` and `create --next-within` keep it. A plain
+//! `create` has it only until its full backup is saved, so that an interrupted one can be resumed. Losing it costs a full backup, but never
+//! leaves a gap unnoticed: stores reject reads of what they have dropped.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use braid_command::client::{CommandClient, EndpointSession};
+use braid_proto::pb::DestinationHoldRequest;
+use braid_proto::pb::archival_client::ArchivalClient;
+use braid_proto::pb::destination_hold_request::Change;
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
+
+use super::{report, warn};
+
+/// How long the hold outlasts `follow` or an interrupted full backup: until after the next run of an hourly job.
+pub const DEFAULT_TTL: Duration = Duration::from_secs(90 * 60);
+/// Each renewal is a write in placement.
+const RENEW_INTERVAL: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A run's access to the hold. It is renewed until this is dropped.
+pub struct DestinationHold {
+    client: Arc<CommandClient>,
+    dest: String,
+    /// How long the hold outlasts a successful run.
+    ttl: Option<Duration>,
+    /// The revision to which the hold has yet to move.
+    saved: Arc<Mutex<Option<i64>>>,
+    renewing: JoinHandle<()>,
+}
+
+impl DestinationHold {
+    pub fn start(client: Arc<CommandClient>, dest: &str, ttl: Option<Duration>) -> Self {
+        let saved = Arc::default();
+        let renewing = tokio::spawn(keep_renewing(Arc::clone(&client), dest.to_owned(), ttl, Arc::clone(&saved)));
+        Self { client, dest: dest.to_owned(), ttl, saved, renewing }
+    }
+
+    /// Whether another backup is expected after this run.
+    pub fn is_lasting(&self) -> bool {
+        self.ttl.is_some()
+    }
+
+    pub async fn begin_full(&self, revision: i64) {
+        if let Err(error) = change(&self.client, &self.dest, Change::Begin(revision), DEFAULT_TTL).await {
+            warn(format_args!("this backup may not be resumable if it is interrupted: {error:#}"));
+        }
+    }
+
+    /// Notes that the next backup needs nothing before `revision`. The cluster is told with the next renewal.
+    pub fn note_saved(&self, revision: i64) {
+        *self.saved.lock() = Some(revision);
+    }
+
+    /// Tells the cluster at once. This ends a hold that is not lasting.
+    pub async fn save(&self, revision: i64) {
+        *self.saved.lock() = None;
+        match change(&self.client, &self.dest, Change::Saved(revision), self.ttl.unwrap_or_default()).await {
+            Ok(()) => {}
+            Err(error) if self.is_lasting() => {
+                self.note_saved(revision);
+                warn(format_args!("a compaction may force a full backup: {error:#}"));
+            }
+            Err(error) => tracing::debug!(%error, "the hold on history will expire instead"),
+        }
+    }
+}
+
+impl Drop for DestinationHold {
+    fn drop(&mut self) {
+        self.renewing.abort();
+    }
+}
+
+/// Extends the hold of `dest`, if there is one.
+pub async fn renew(client: &CommandClient, dest: &str, ttl: Duration) -> Result<()> {
+    change(client, dest, Change::Renew(true), ttl).await
+}
+
+/// Ends the hold of `dest`. Servers before 0.6.0 have none.
+pub async fn forget(client: &CommandClient, dest: &str) -> Result<()> {
+    let request = request(dest, Change::Forget(true), Duration::ZERO);
+    client.call_with_retry(async |session| send(&session, request.clone()).await).await.map(drop)
+}
+
+/// See [`braid_archive::manifest::Manifest::history_id`]; `None` from servers before 0.6.0.
+pub async fn history_id(session: &EndpointSession) -> Result<Option<String>, Status> {
+    send(session, DestinationHoldRequest::default()).await
+}
+
+async fn change(client: &CommandClient, dest: &str, change: Change, ttl: Duration) -> Result<()> {
+    let request = request(dest, change, ttl);
+    let sent = client.call_with_retry(async |session| send(&session, request.clone()).await);
+    let sent = timeout(REQUEST_TIMEOUT, sent).await.context("the cluster has not confirmed the hold on history")?;
+    ensure!(sent?.is_some(), "servers before 0.6.0 hold no history for a destination");
+    Ok(())
+}
+
+fn request(dest: &str, change: Change, ttl: Duration) -> DestinationHoldRequest {
+    let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+    DestinationHoldRequest { destination: report::bare(dest).to_owned(), change: Some(change), ttl_ms }
+}
+
+/// Returns the id of the history; `None` if the server is too old.
+async fn send(session: &EndpointSession, request: DestinationHoldRequest) -> Result<Option<String>, Status> {
+    match ArchivalClient::new(session.channel.clone()).hold_for_destination(session.request(request)).await {
+        Ok(response) => Ok(Some(response.into_inner().history_id)),
+        Err(status) if status.code() == Code::Unimplemented => Ok(None),
+        Err(status) => Err(status),
+    }
+}
+
+async fn keep_renewing(
+    client: Arc<CommandClient>,
+    dest: String,
+    ttl: Option<Duration>,
+    saved: Arc<Mutex<Option<i64>>>,
+) {
+    loop {
+        sleep(RENEW_INTERVAL).await;
+        let revision = saved.lock().take_if(|_| ttl.is_some());
+        let request = request(&dest, revision.map_or(Change::Renew(true), Change::Saved), ttl.unwrap_or(DEFAULT_TTL));
+        let sent = timeout(REQUEST_TIMEOUT, async { send(&client.session().await?, request).await }).await;
+        if !matches!(sent, Ok(Ok(_))) {
+            tracing::debug!(?sent, "cannot renew the hold on history");
+            client.skip_endpoint();
+            let mut saved = saved.lock();
+            *saved = saved.or(revision);
+        }
+    }
+}
