@@ -24,6 +24,9 @@ pub const REGION_UNRESPONSIVE: &str = "braid: the request needs region";
 /// Store to proxy: begins a region's rejection of restored keys, for example where there are, or were, others.
 pub const NOT_RESTORED: &str = "braid: not restored: ";
 
+/// Store to proxy: part of a region's rejection of restored keys while it has a watch.
+pub const WATCHED: &str = "A client is watching it";
+
 /// Placement to `braid admin`: marks the rejection of an order for which the leader lacks something that is on its way. Nothing was done,
 /// and the command repeats the order.
 pub const TOO_EARLY: &str = "try again in a moment";
@@ -66,6 +69,7 @@ mod tests {
         assert_eq!(MEMORY_IN_USE, ": it is in use here or at a store");
         assert_eq!(REGION_UNRESPONSIVE, "braid: the request needs region");
         assert_eq!(NOT_RESTORED, "braid: not restored: ");
+        assert_eq!(WATCHED, "A client is watching it");
         assert_eq!(TOO_EARLY, "try again in a moment");
         assert_eq!(NO_SUCH_REGION, "there is no such region");
         assert_eq!(

@@ -5,11 +5,13 @@
 //! have been told that there is nothing up to a higher revision: every change of placement's leader raises the newest one, also in an empty
 //! cluster. That does no harm, because the cluster continues above all revisions that were read before (`braid_proxy::restore`).
 
+pub mod used_leases;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::frozen_text::NOT_RESTORED;
+use braid_proto::frozen_text::{NOT_RESTORED, WATCHED};
 use braid_proto::pb::{EtcdError, RegionEpoch, RegionResponse, RestoreRequest, RestoredTxn, region_response};
 use braid_proto::service::BoxFuture;
 use braid_store_core::pipeline::Command;
@@ -99,8 +101,9 @@ fn rejection(region: &RegionPeer, first: i64, is_late: bool) -> Option<BoxFuture
     let why = if is_late {
         "An earlier restore was not completed, or clients are using the cluster: restart with empty data \
          directories, and admit clients only after the restore completes"
+            .to_owned()
     } else if region.subscriptions().any() {
-        "A client is watching it: stop that client, and admit clients only after the restore completes"
+        format!("{WATCHED}: stop that client, and admit clients only after the restore completes")
     } else {
         return None;
     };

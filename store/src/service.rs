@@ -149,6 +149,9 @@ impl LocalRegions {
                 Box::pin(backup::serve(Arc::clone(&self.regions), region, request, epoch, timeout))
             }
             Some(region_request::Op::Restore(restore)) => restore::serve(region, restore, epoch, timeout),
+            Some(region_request::Op::UsedLeases(request)) => {
+                Box::pin(restore::used_leases::serve(Arc::clone(&self.regions), region, request, epoch, timeout))
+            }
             // In a task of its own: what was started is completed even if the caller goes away.
             Some(region_request::Op::Absorb(request)) => {
                 let absorbed = tokio::spawn(merge::absorb(region, request));

@@ -454,6 +454,7 @@ fn op_name(op: Option<&region_request::Op>) -> &'static str {
         Some(region_request::Op::Frozen(_)) => "frozen",
         Some(region_request::Op::Versions(_)) => "versions",
         Some(region_request::Op::Restore(_)) => "restore",
+        Some(region_request::Op::UsedLeases(_)) => "used leases",
         None => "nothing",
     }
 }

@@ -26,7 +26,7 @@ pub fn rule(op: &Op) -> OperationRule {
         Op::Read(_) => LEADER,
         Op::Frontier(hedged_request) if !hedged_request.leader => ANYWHERE,
         Op::Frontier(_) => LEADER,
-        Op::Hash(_) | Op::Versions(_) => ANYWHERE,
+        Op::Hash(_) | Op::Versions(_) | Op::UsedLeases(_) => ANYWHERE,
         Op::Put(_) | Op::DeleteRange(_) | Op::Restore(_) => LEADER_ONCE,
         Op::Txn(txn) => {
             if txn_writes(txn) {

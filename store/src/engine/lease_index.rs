@@ -15,13 +15,14 @@
 use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
-use braid_proto::pb::Region;
+use braid_proto::pb::{Region, UsedLeasesResponse};
 use braid_rows::{DB, WriteBatch};
 use braid_store_core::view::{Damaged, Visit};
 use bytes::Bytes;
 
 use super::key::{self, ATTACHED, LATEST};
 use super::scan::{EngineReader, decode_live, decode_record};
+use super::snapshot::EngineSnapshot;
 
 /// Bytes of rows written at once while a region's rows are created or deleted.
 const BATCH_BYTES: usize = 1 << 20;
@@ -65,6 +66,41 @@ impl EngineReader<'_> {
             rows.next();
         }
         Ok(())
+    }
+}
+
+impl EngineSnapshot {
+    /// The leases of the live records in `range`, among the next `leases_max` of the store from the id `from` on. Takes about two seeks for
+    /// each of those, however many keys it has.
+    ///
+    /// # Errors
+    /// The rows cannot be read.
+    pub fn used_leases(&self, range: &KeyRange, from: u64, leases_max: usize) -> Result<UsedLeasesResponse, Damaged> {
+        let reader = self.reader();
+        let mut rows = reader.rows(ATTACHED, reader.options());
+        let mut page = UsedLeasesResponse { leases: Vec::new(), next: from };
+        for _ in 0..leases_max {
+            rows.seek(page.next.to_be_bytes());
+            let Some(row) = rows.key()? else { return Ok(UsedLeasesResponse { next: 0, ..page }) };
+            let (lease, _) = key::split_attached_key(row).ok_or_else(|| bad_key_error(row))?;
+            rows.seek(key::attached_range(lease, range).0);
+            while let Some((_, key)) =
+                rows.key()?.and_then(key::split_attached_key).filter(|(id, key)| *id == lease && range.contains(key))
+            {
+                if let Some(value) = reader.live(key)?
+                    && decode_live(key, &value)?.head.lease == lease
+                {
+                    page.leases.push(lease);
+                    break;
+                }
+                rows.next();
+            }
+            page.next = (lease as u64).wrapping_add(1);
+            if page.next == 0 {
+                break;
+            }
+        }
+        Ok(page)
     }
 }
 

@@ -42,6 +42,7 @@ pub fn fill(response: &mut region_response::Result, lookup: &dyn Fn(u64) -> i64,
         | region_response::Result::HashedPiece(_)
         | region_response::Result::Versions(_)
         | region_response::Result::Restore(_)
+        | region_response::Result::UsedLeases(_)
         | region_response::Result::Absorb(_)
         | region_response::Result::Frozen(_) => {}
     }

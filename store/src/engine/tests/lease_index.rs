@@ -140,6 +140,16 @@ pub fn agree(data: &RegionData, side: &Region, model: &Leased, random: &mut Test
                 assert_eq!(scanned, expected, "lease {lease} in {inside:?}");
             }
         }
+        let mut used: Vec<i64> =
+            model.rows().into_iter().filter(|(_, key)| inside.contains(key)).map(|(lease, _)| lease).collect();
+        used.dedup();
+        let (mut found, mut from) = (Vec::new(), Some(0));
+        while let Some(start) = from {
+            let page = snapshot.used_leases(&inside, start, 2).expect("readable");
+            found.extend(page.leases);
+            from = Some(page.next).filter(|next| *next != 0);
+        }
+        assert_eq!(found, used, "the leases in {inside:?}");
     }
 }
 

@@ -1,0 +1,44 @@
+//! Lists the leases that a region's live keys have, so that a standby can grant them without reading its keys. Any replica can serve this.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_proto::error;
+use braid_proto::key::KeyRange;
+use braid_proto::pb::{RegionEpoch, RegionResponse, UsedLeasesRequest, region_response};
+use braid_store_client::deadline::Timeouts;
+use braid_store_core::view::Damaged;
+use tokio::sync::Semaphore;
+
+use crate::region::{RegionPeer, etcd_error};
+use crate::regions::RegionRegistry;
+use crate::replica_scan::{self, ReadParams};
+
+/// Leases of the store that are looked up for one page.
+const PAGE_LEASES: usize = 8_192;
+
+/// Limits the pages that are read at the same time, in all stores of a process.
+static PAGES: Semaphore = Semaphore::const_new(4);
+
+/// Serves one page. `timeout` is how long the caller waits.
+pub async fn serve(
+    regions: Arc<RegionRegistry>,
+    region: Arc<RegionPeer>,
+    UsedLeasesRequest { revision, start, end, from }: UsedLeasesRequest,
+    epoch: RegionEpoch,
+    timeout: Duration,
+) -> RegionResponse {
+    let (keys, timeouts) = (KeyRange { start, end }, Timeouts::within(timeout));
+    let params = ReadParams { keys, epoch, revision, timeouts, catch_up: timeouts, permits: &PAGES };
+    let page = replica_scan::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, _| {
+        snapshot.used_leases(range, from, PAGE_LEASES)
+    });
+    match page.await {
+        Ok(Ok(page)) => RegionResponse { result: Some(region_response::Result::UsedLeases(page)), phases: None },
+        Ok(Err(Damaged(what))) => {
+            region.poison(&what);
+            etcd_error(error::CORRUPT)
+        }
+        Err(rejected) => *rejected,
+    }
+}
