@@ -7,6 +7,8 @@
 //!
 //! Holds expire by the leader's wall clock. A wrong clock can fail a backup but not corrupt it: every page carries its store's floor.
 
+pub mod checkpoint;
+
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -15,8 +17,8 @@ use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::frozen_text::BACKUP_STATE_PREFIX;
 use braid_proto::pb::destination_hold_request::Change as HoldChange;
 use braid_proto::pb::{
-    DestinationHold, DestinationHoldRequest, HeldRevisions, HistoryHold, HoldHistoryRequest, RestoreCheckpoint,
-    SetScheduling, Standby, StoredBackupState,
+    DestinationHold, DestinationHoldRequest, HeldRevisions, HistoryHold, HoldHistoryRequest, SetScheduling, Standby,
+    StoredBackupState,
 };
 use prost::Message as _;
 
@@ -30,8 +32,6 @@ const RESUMABLE: Duration = Duration::from_secs(90 * 60);
 const OUTAGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Beyond this many holds, the one that expires first is dropped.
 const HOLDS_MAX: usize = 64;
-/// A checkpoint has at most this much of a key. A prefix sorts before its key, so it only understates the progress.
-const KEY_BYTES_MAX: usize = 1_024;
 
 fn names(scheduling: &SchedulingRecord) -> impl Iterator<Item = &String> {
     scheduling.paused.iter().filter(|name| name.starts_with(BACKUP_STATE_PREFIX))
@@ -143,20 +143,8 @@ pub fn history_id(state: &PlacementState, generation: u64) -> String {
     format!("{generation}.{recovered}.{}", load(state.scheduling()).fills)
 }
 
-/// Adds the progress in `reported` if it is of the same source. Reports may arrive in any order.
-pub fn advance(checkpoint: &mut RestoreCheckpoint, reported: RestoreCheckpoint) {
-    let Some(mut reported) = reported.progress.filter(|_| reported.source == checkpoint.source) else { return };
-    reported.next_key.truncate(KEY_BYTES_MAX);
-    let progress = checkpoint.progress.get_or_insert_default();
-    progress.next_key = reported.next_key.max(progress.next_key.clone());
-    progress.revision = progress.revision.max(reported.revision);
-    progress.is_loaded |= reported.is_loaded;
-}
-
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::RestoreProgress;
-
     use super::*;
 
     const MINUTE: u64 = 60_000;
@@ -242,18 +230,5 @@ mod tests {
             change(&mut holds, HoldChange::Renew(true), 120, hour * 60);
             assert_eq!(held(&holds, hour * 60 * MINUTE).1, (hour < 25).then_some(5), "hour {hour}");
         }
-    }
-
-    #[test]
-    fn checkpoint_only_advances_and_only_for_its_source() {
-        let at = |source: &str, key: &'static str| {
-            let progress = Some(RestoreProgress { next_key: key.into(), ..RestoreProgress::default() });
-            RestoreCheckpoint { source: source.to_owned(), progress, ..RestoreCheckpoint::default() }
-        };
-        let mut checkpoint = at("a", "");
-        for reported in [at("a", "m"), at("a", "c"), at("b", "z")] {
-            advance(&mut checkpoint, reported);
-        }
-        assert_eq!(checkpoint, at("a", "m"));
     }
 }

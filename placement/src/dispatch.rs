@@ -316,7 +316,9 @@ impl OperatorDispatcher {
     pub fn sync(&mut self, state: &PlacementState, liveness: &LivenessTracker, defaults: &SchedulerSettings) {
         self.sync_settings(state, defaults);
         self.sync_stores(state, liveness);
-        self.planner.map_mut().is_restoring = state.member_list().alarms.contains(&UNFINISHED_RESTORE);
+        // A standby that has caught up changes like a cluster in use.
+        self.planner.map_mut().is_restoring = state.member_list().alarms.contains(&UNFINISHED_RESTORE)
+            && crate::backup_state::standby(state).is_none_or(|standby| standby.synced_ms == 0);
         if self.planner.map().first_borders.is_empty() {
             self.planner.map_mut().first_borders = state.first_regions().map(|region| region.start.clone()).collect();
         }

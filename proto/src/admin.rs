@@ -15,6 +15,9 @@ pub const TOOK_EFFECT: &str = "braid-took-effect";
 /// the role root.
 pub const HELD_HISTORY: &str = "braid-held-history";
 
+/// Metadata key of a range that accepts the incomplete data of an unfinished restore.
+pub const PARTIAL_DATA: &str = "braid-partial-data";
+
 /// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
 pub const COUNTED_BYTES_MAX: u64 = 16 << 20;
 

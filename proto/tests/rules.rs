@@ -156,12 +156,14 @@ fn the_source_files_that_pages_name_exist() {
 
 #[test]
 fn the_manual_lists_the_metrics_of_the_program_and_no_others() {
-    // `backup follow` and `migrate follow` put these names together; tests/cluster reads them from the running commands.
+    // `backup follow`, `restore --follow` and `migrate follow` put these names together; tests/cluster reads them from the running commands.
     let composed = [
         "braid_backup_behind_seconds",
         "braid_backup_revision",
         "braid_migrate_behind_seconds",
         "braid_migrate_revision",
+        "braid_standby_behind_seconds",
+        "braid_standby_revision",
     ];
     let is_metric = |name: &&str| {
         ["braid_", "etcd_", "grpc_server_"].iter().any(|prefix| name.starts_with(prefix))

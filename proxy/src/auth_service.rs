@@ -39,6 +39,7 @@ impl AuthService {
 
     /// Has the placement group make a change.
     async fn change(&self, change: Change, timeouts: Timeouts) -> Result<Option<ResponseHeader>, Status> {
+        self.shared.must_be_open().await?;
         let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
         let answer = self.shared.placement.change_users(request, timeouts.deadline).await;
         let answer = answer.map_err(|error| match error {

@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_auth::{AuthRowKey, AuthStore};
-use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::etcd::etcdserverpb::SnapshotResponse;
 use braid_proto::key::{KeyRange, all_leases};
 use braid_proto::pb::{
@@ -44,7 +43,7 @@ use crate::lease::list;
 use crate::store_response::unexpected;
 
 pub mod archival;
-mod auth_changes;
+pub(crate) mod auth_changes;
 pub(crate) mod history_hold;
 pub(crate) mod settings;
 mod snapshot_file;
@@ -102,13 +101,8 @@ pub(crate) fn without_retry(why: Status) -> Status {
 /// Fails during a restore or a move from etcd, or if that was not completed: a backup would have only a part of the keys. And `braid
 /// backup follow` would watch the regions, which then reject the rest of the restore.
 async fn must_be_whole(shared: &ProxyContext) -> Result<(), Status> {
-    let status = shared.heartbeater.fresh_or_last_status().await;
-    if status.alarms.contains(&UNFINISHED_MOVE) {
-        return Err(Status::unavailable(
-            "braid: this cluster is being filled by braid migrate, and the cut-over has not happened yet",
-        ));
-    }
-    if status.restoring { Err(alarms::RESTORING.into()) } else { Ok(()) }
+    shared.must_be_open().await?;
+    if shared.heartbeater.status().restoring { Err(alarms::RESTORING.into()) } else { Ok(()) }
 }
 
 async fn make(shared: &ProxyContext, responses: mpsc::Sender<Result<SnapshotResponse, Status>>) -> Result<(), Status> {

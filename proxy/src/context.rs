@@ -2,6 +2,7 @@
 
 pub(crate) mod admit;
 pub mod alarms;
+pub mod closed;
 pub(crate) mod memory_wait;
 pub mod page_counts;
 pub mod quotas;

@@ -127,6 +127,8 @@ pub struct Heartbeater {
     last_backup: Mutex<Option<(i64, Instant)>>,
     /// Restores through this proxy.
     restores: AtomicUsize,
+    /// Whether a restore is unfinished, by placement's last response.
+    restore_signal: watch::Sender<bool>,
     /// Locked while a client's request asks placement.
     asking: tokio::sync::Mutex<()>,
 }
@@ -162,6 +164,7 @@ impl Heartbeater {
             backups: Mutex::default(),
             last_backup: Mutex::default(),
             restores: AtomicUsize::new(0),
+            restore_signal: watch::Sender::new(false),
             asking: tokio::sync::Mutex::default(),
         }
     }
@@ -195,6 +198,22 @@ impl Heartbeater {
     /// Runs `check` on the blocked prefixes. Unlike [`Self::status`], this changes no reference count that all threads share.
     pub fn with_blocked<T>(&self, check: impl FnOnce(&Blocklist) -> T) -> T {
         check(&self.status.load().blocked)
+    }
+
+    /// Whether placement has responded, and knows of no unfinished restore.
+    pub fn serves_reads(&self) -> bool {
+        let status = self.status.load();
+        status.has_response() && !status.alarms.contains(&UNFINISHED_RESTORE)
+    }
+
+    /// Resolves once a restore is unfinished.
+    pub fn restore_begun(&self) -> impl Future<Output = ()> + use<> {
+        let mut signal = self.restore_signal.subscribe();
+        async move {
+            if signal.wait_for(|is_unfinished| *is_unfinished).await.is_err() {
+                std::future::pending().await
+            }
+        }
     }
 
     /// Placement's raft term, for headers.
@@ -302,6 +321,10 @@ impl Heartbeater {
         self.backups.lock().merge_reports(&response.backups, now);
         self.status
             .rcu(|status| status.after(response, asked, now).recheck_learner(status, response, self.request.member_id));
+        self.restore_signal.send_if_modified(|signalled| {
+            let is_unfinished = self.status.load().alarms.contains(&UNFINISHED_RESTORE);
+            std::mem::replace(signalled, is_unfinished) != is_unfinished
+        });
         self.status()
     }
 
@@ -459,6 +482,11 @@ impl ClusterStatus {
     /// Whether placement has responded since this proxy started.
     pub fn has_response(&self) -> bool {
         self.heard.is_some()
+    }
+
+    /// When this proxy started.
+    pub fn begun(&self) -> Instant {
+        self.begun
     }
 
     /// Whether the list has more than this proxy.

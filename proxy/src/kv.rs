@@ -15,6 +15,7 @@ pub mod unary_fast_path;
 use std::sync::Arc;
 
 use braid_auth::{Access, RequiredPermissions};
+use braid_proto::admin::PARTIAL_DATA;
 use braid_proto::etcd::etcdserverpb::kv_server::{Kv, KvServer};
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::etcdserverpb::{
@@ -39,6 +40,7 @@ use crate::auth::{AllowedRequest, Caller, RightsAge};
 use crate::capabilities::GZIP;
 use crate::context::ProxyContext;
 use crate::context::admit::{Admitted, CallDemand, CallOrigin};
+use crate::context::alarms::RESTORING;
 use crate::lease;
 use crate::metrics::operations::{OperationCount, OperationMetrics};
 use crate::ready;
@@ -63,6 +65,11 @@ impl KvService {
     async fn may_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<AllowedRequest, Status> {
         let range = request.get_ref();
         let rights = if range.serializable { RightsAge::Known } else { RightsAge::Newest };
+        if let Err(why) = self.shared.may_read((!range.serializable).then_some(timeouts)).await
+            && !request.metadata().contains_key(PARTIAL_DATA)
+        {
+            return Err(why);
+        }
         let caller = self.shared.caller(request, rights, timeouts).await?;
         caller.authorize(|| validate::range(range).map(|()| RequiredPermissions::range(range)))
     }
@@ -74,11 +81,20 @@ impl KvService {
 
     async fn try_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<RangeResponse, Status> {
         let timeouts = range_timeouts(request, timeouts, is_page(request.get_ref()));
-        let asked = self.may_range(request, timeouts).await?;
-        if ready::is_probe(request.get_ref()) {
+        let is_probe = ready::is_probe(request.get_ref());
+        let asked = match self.may_range(request, timeouts).await {
+            Err(why) if is_probe && range::is_etcd_error(&why, RESTORING) => None,
+            asked => Some(asked?),
+        };
+        if is_probe {
             // A rejection is the correct response to a probe.
             Box::pin(ready::probe(&self.shared)).await.inspect_err(|_| annotate::discard())?;
         }
+        let Some(asked) = asked else {
+            // A probe must not take the servers out of a restore, and gets none of its data.
+            let header = self.shared.header(Box::pin(self.shared.revision()).await);
+            return Ok(RangeResponse { header, ..RangeResponse::default() });
+        };
         let answer = range::range(&self.shared, request.get_ref().clone(), timeouts.reporting_shortage()).await?;
         asked.recheck().and(Ok(answer))
     }
@@ -170,7 +186,7 @@ impl KvService {
         self.may_attach(&caller, &asked, timeouts).await?;
         let _changing = match is_write {
             true => Some(self.shared.may_change(|| eval::EvalRequest::Txn(txn.clone()).has_puts(), timeouts).await?),
-            false => None,
+            false => self.shared.may_read(Some(timeouts)).await.map(|()| None)?,
         };
         self.shared.heartbeater.with_blocked(|blocked| blocked.check_txn(txn))?;
         self.shared.watch_starts.wait_for_bounds().await;

@@ -108,6 +108,7 @@ impl Lease for LeaseService {
         if require_leader && !self.shared.heartbeater.has_leader().await {
             return Err(error::NO_LEADER.into());
         }
+        self.shared.may_read(None).await?;
         let ticket = self.shared.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let credentials = UserCredentials::of(&request);
         let requests = AuthorizedKeepAlives::new(request.into_inner(), Arc::clone(&self.shared), credentials);
@@ -123,6 +124,7 @@ impl Lease for LeaseService {
         let timeouts = admitted.timeouts.reporting_lost_regions();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let reading = timeouts.reading(request.metadata());
+        self.shared.may_read(Some(timeouts)).await?;
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let state = state(&self.shared, id, false, timeouts).await?;
         // The lease's region only knows the revisions that it was involved in; other regions may have returned newer ones (rule R5).
@@ -154,6 +156,7 @@ impl Lease for LeaseService {
         let admitted = self.shared.admit(&mut request, CallDemand::of(CallClass::Scan)).await?;
         let timeouts = admitted.timeouts.reporting_lost_regions();
         let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+        self.shared.may_read(Some(timeouts)).await?;
         let list = list::list(&self.shared, timeouts).await?;
         if !caller.is_root() {
             let ids: Vec<i64> = list.leases.iter().map(|lease| lease.id).collect();

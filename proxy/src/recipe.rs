@@ -139,6 +139,7 @@ impl RecipeContext {
 
     async fn range(&self, request: RangeRequest, by: &RecipeCaller) -> Result<RangeResponse, Status> {
         let asked = self.authorize(RequiredPermissions::range(&request), by).await?;
+        self.shared.may_read(Some(self.timeouts(by))).await?;
         let answer = range::range(&self.shared, request, self.timeouts(by)).await?;
         asked.recheck()?;
         Ok(answer)

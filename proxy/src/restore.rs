@@ -12,12 +12,13 @@
 //!
 //! The newest revision of a cluster without any write can be higher than those of the keys, because it rises with every change of
 //! placement's leader. Reads have been told then that there is nothing up to there. So the cluster always continues above it. Until then,
-//! reads may see a part of the keys, and regions accept writes. The leader can also change after a restore has ended early, and the crash
+//! reads could see a part of the keys, and regions accept writes. The leader can also change after a restore has ended early, and the crash
 //! that ends it often causes that. So before the first key is sent, placement always stores that a restore is unfinished. Until it is
-//! complete, all proxies reject changes and backups, and `/health` rejects clients.
+//! complete, the cluster is closed (`crate::context::closed`), and `/health` rejects clients.
 //!
-//! `braid restore` does this in many calls, with a checkpoint in placement (`resumable`); before 0.5.0 it made a single one.
-//! `braid migrate` does the same step by step while the other cluster is in use ([`RestoreService::restore_steps`]).
+//! `braid restore` does this in many calls, with a checkpoint in placement (`resumable`), which lets it compact on the way and count the
+//! keys at the end. Before 0.5.0 it made a single call. `braid migrate` does the same step by step while the other cluster is in use
+//! ([`RestoreService::restore_steps`]).
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -29,18 +30,18 @@ use braid_common::pool::explain;
 use braid_placement_client::{ClientError, RevisionClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::error;
-use braid_proto::etcd::etcdserverpb::{AuthRoleGrantPermissionRequest, RangeRequest};
 use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::id::Revision;
 use braid_proto::key::{KeyRange, all_leases, user_key};
 use braid_proto::pb::change_members_request::Change as MembersChange;
 use braid_proto::pb::restoration_server::Restoration;
-use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{
-    BeginRestoreRequest, BeginRestoreResponse, ChangeUsersRequest, CompactRequest, FinishRestoreRequest,
-    GrantLeaseRequest, LeaseRange, LoadRestoreRequest, LoadRestoreResponse, RaisedAlarm, ReportRestoreRequest,
-    ReportRestoreResponse, RestoreDone, RestoreEnd, RestorePart, RestoreRequest, RestoreStep, RestoredChange,
-    RestoredLease, RestoredSetting, RestoredTxn, UserChange, region_request, region_response,
+    BeginRestoreRequest, BeginRestoreResponse, CompactRequest, CompactRestoreRequest, CompactRestoreResponse,
+    FinishRestoreRequest, GetRestoreRequest, GetRestoreResponse, GrantLeaseRequest, LeaseRange, ListRestoredRequest,
+    ListRestoredResponse, LoadRestoreRequest, LoadRestoreResponse, RaisedAlarm, ReportRestoreRequest,
+    ReportRestoreResponse, ReportStandbyResponse, RestoreDone, RestoreEnd, RestorePart, RestoreRequest, RestoreStep,
+    RestoredChange, RestoredLease, RestoredSetting, RestoredTxn, StandbyReport, UserChange, region_request,
+    region_response,
 };
 use braid_store_client::read_revision::placement_unavailable;
 use braid_store_client::regions::{CallError, RegionCall};
@@ -66,11 +67,14 @@ use crate::lease::{self, grant, list};
 use crate::store_response::unexpected;
 
 mod leftover_check;
+mod loaded_keys;
 mod pre_split;
 mod region_queues;
 mod resumable;
 mod route_groups;
+mod users;
 
+use leftover_check::Watches;
 use region_queues::{ReadyRestoreBatch, RestoreBatch, RestoreQueues};
 use route_groups::RouteGroups;
 
@@ -156,6 +160,34 @@ impl Restoration for RestoreService {
         self.shared.require_root(&request).await?;
         resumable::load(&self.shared, request.into_inner()).await?;
         Ok(Response::new(LoadRestoreResponse {}))
+    }
+
+    async fn get_restore(&self, request: Request<GetRestoreRequest>) -> Result<Response<GetRestoreResponse>, Status> {
+        self.shared.require_root(&request).await?;
+        resumable::get(&self.shared).await.map(Response::new)
+    }
+
+    async fn compact_restore(
+        &self,
+        request: Request<CompactRestoreRequest>,
+    ) -> Result<Response<CompactRestoreResponse>, Status> {
+        self.shared.require_root(&request).await?;
+        Box::pin(resumable::compact(&self.shared, &request.into_inner().source)).await?;
+        Ok(Response::new(CompactRestoreResponse {}))
+    }
+
+    async fn list_restored(
+        &self,
+        request: Request<ListRestoredRequest>,
+    ) -> Result<Response<ListRestoredResponse>, Status> {
+        self.shared.require_root(&request).await?;
+        Box::pin(resumable::list(&self.shared, request.into_inner())).await.map(Response::new)
+    }
+
+    async fn report_standby(&self, request: Request<StandbyReport>) -> Result<Response<ReportStandbyResponse>, Status> {
+        self.shared.require_root(&request).await?;
+        resumable::report(&self.shared, request.into_inner()).await?;
+        Ok(Response::new(ReportStandbyResponse {}))
     }
 
     async fn finish_restore(
@@ -262,7 +294,7 @@ struct SentPart {
 impl<'s> RestoreSession<'s> {
     /// Starts in an empty cluster.
     async fn begin(shared: &'s Arc<ProxyContext>) -> Result<Self, Status> {
-        let begun = must_be_empty(shared).await?;
+        let begun = must_be_empty(shared, Watches::Reject).await?;
         resumable::clear(shared).await?;
         if shared.heartbeater.status().alarms.contains(&UNFINISHED_RESTORE) {
             // An earlier restore ended before any key had arrived.
@@ -310,10 +342,10 @@ impl<'s> RestoreSession<'s> {
             revision = self.make_visible(end).await?;
         }
         self.grant_all(part.leases).await?;
-        for change in &part.users {
-            self.change_users(change).await?;
+        if !part.users.is_empty() {
+            users::restore(self.shared, &part.users).await?;
         }
-        Ok(RestoreDone { revision, not_set: Vec::new() })
+        Ok(RestoreDone { revision, ..RestoreDone::default() })
     }
 
     /// Sends transactions with internal keys to their regions.
@@ -383,15 +415,24 @@ impl<'s> RestoreSession<'s> {
         Ok(groups)
     }
 
-    /// Completes the restore, and makes the data visible.
-    async fn end(mut self, end: RestoreEnd) -> Result<RestoreDone, Status> {
+    /// Completes a restore in one call, and makes the data visible.
+    async fn end(self, end: RestoreEnd) -> Result<RestoreDone, Status> {
         // Before the data: otherwise everyone could read and change it until authentication is on.
-        for change in &self.users {
-            self.change_users(change).await?;
-        }
+        users::restore(self.shared, &self.users).await?;
+        let revision = self.continue_above_reads(end).await?;
+        self.open(revision).await
+    }
+
+    /// Like [`Self::make_visible`], at a revision that nothing was read at.
+    async fn continue_above_reads(&self, end: RestoreEnd) -> Result<i64, Status> {
         let bound = read_revision::take(&self.shared.sequencer, timeouts()).await?;
-        let revision = self.make_visible(RestoreEnd { revision: end.revision.max(bound.revision + 1), ..end }).await?;
+        self.make_visible(RestoreEnd { revision: end.revision.max(bound.revision + 1), ..end }).await
+    }
+
+    /// Restores leases and settings, and opens the cluster, whose newest revision is `revision`.
+    async fn open(mut self, revision: i64) -> Result<RestoreDone, Status> {
         let leases = std::mem::take(&mut self.leases);
+        let granted = leases.len() as u64;
         self.grant_all(leases).await?;
         let settings = std::mem::take(&mut self.settings);
         let not_set = until_known(false, |_| settings::set(self.shared, settings.clone(), timeouts())).await?;
@@ -399,7 +440,7 @@ impl<'s> RestoreSession<'s> {
             mark_unfinished(self.shared, MembersChange::Lower).await?;
         }
         tracing::info!(revision, ?not_set, "restored a backup");
-        Ok(RestoreDone { revision, not_set })
+        Ok(RestoreDone { revision, not_set, leases: granted, leases_without_ttl: 0 })
     }
 
     /// Makes the data visible to reads. Returns the newest revision.
@@ -457,36 +498,14 @@ impl<'s> RestoreSession<'s> {
             other => Err(unexpected(other)),
         }
     }
-
-    async fn change_users(&self, change: &UserChange) -> Result<(), Status> {
-        if let Some(grant) = grants_nothing(change) {
-            tracing::warn!(role = grant.name, "skipped a permission for an empty key range, which grants nothing");
-            return Ok(());
-        }
-        until_known(self.again, |again| self.change_users_once(change.clone(), again)).await
-    }
-
-    async fn change_users_once(&self, change: UserChange, again: bool) -> Result<(), Status> {
-        let timeouts = timeouts();
-        let request = ChangeUsersRequest { change: Some(change) };
-        let response = until_accepted(|| self.shared.placement.change_users(request.clone(), timeouts.deadline)).await;
-        let is_there = |text: &str| [error::USER_EXISTS, error::ROLE_EXISTS].iter().any(|it| it.message == text);
-        match response.map_err(|error| placement_unavailable(error, timeouts))?.error {
-            Some(error) if again && is_there(&error.message) => Ok(()),
-            Some(error) => Err(error.into()),
-            None => Ok(()),
-        }
-    }
 }
 
 /// Fails unless the cluster is new. Returns the sequencer's epoch and newest revision.
-async fn must_be_empty(shared: &Arc<ProxyContext>) -> Result<(u64, i64), Status> {
+async fn must_be_empty(shared: &Arc<ProxyContext>, watches: Watches) -> Result<(u64, i64), Status> {
     let timeouts = timeouts();
     let bound = read_revision::take(&shared.sequencer, timeouts).await?;
     let begun = (shared.sequencer.max_seen_revision().0, bound.revision);
-    let everything =
-        RangeRequest { key: vec![0].into(), range_end: vec![0].into(), count_only: true, ..RangeRequest::default() };
-    let keys = range::range(shared, everything, timeouts).await?.count;
+    let keys = loaded_keys::count(shared).await?;
     let leases: usize =
         list::list_in(shared, all_leases(), timeouts).await?.iter().map(|response| response.leases.len()).sum();
     let users = crate::backup::users(shared).await?.user_names().len();
@@ -501,7 +520,7 @@ async fn must_be_empty(shared: &Arc<ProxyContext>) -> Result<(u64, i64), Status>
             if is_compacted { ", and earlier history was compacted" } else { "" }
         )));
     }
-    leftover_check::must_be_blank(shared, bound.revision).await?;
+    leftover_check::must_be_blank(shared, bound.revision, watches).await?;
     Ok(begun)
 }
 
@@ -513,14 +532,6 @@ async fn must_be_unwritten(shared: &ProxyContext, (epoch, revision): (u64, i64))
         return Err(Status::aborted(WRITTEN));
     }
     Ok(())
-}
-
-/// The grant of a permission whose range of keys is empty. Old versions of etcd have accepted such grants and keep them; neither braid nor
-/// newer versions do.
-fn grants_nothing(change: &UserChange) -> Option<&AuthRoleGrantPermissionRequest> {
-    let Some(Change::GrantPermission(grant)) = &change.change else { return None };
-    let range = grant.perm.as_ref().map(|permission| KeyRange::user(&permission.key, &permission.range_end));
-    range.is_some_and(|range| range.is_empty()).then_some(grant)
 }
 
 /// Has the sequencer skip all revisions up to `revision`.
@@ -665,7 +676,6 @@ fn internal(mut txns: Vec<RestoredTxn>) -> Vec<RestoredTxn> {
 #[cfg(test)]
 mod tests {
     use braid_placement_client::{PlacementClient, RevisionClientConfig};
-    use braid_proto::etcd::authpb::Permission;
     use braid_proto::etcd::mvccpb::KeyValue;
     use braid_proto::id::{ClusterId, StoreId};
     use braid_proto::pb::{
@@ -698,20 +708,6 @@ mod tests {
             };
             Box::pin(std::future::ready(RegionResponse { result: Some(result), phases: None }))
         }
-    }
-
-    #[test]
-    fn only_permissions_for_no_key_are_left_out() {
-        let grants_nothing = |key: &'static str, range_end: &'static str| {
-            let perm = Some(Permission { key: key.into(), range_end: range_end.into(), ..Permission::default() });
-            let grant = AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm };
-            super::grants_nothing(&UserChange { change: Some(Change::GrantPermission(grant)) }).is_some()
-        };
-        assert!(grants_nothing("b", "a") && grants_nothing("b", "b"));
-        assert!(
-            [("b", ""), ("b", "\0"), ("b", "c"), ("\0", "\0")].into_iter().all(|(key, end)| !grants_nothing(key, end))
-        );
-        assert!(super::grants_nothing(&UserChange::default()).is_none());
     }
 
     #[tokio::test]

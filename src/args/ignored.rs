@@ -40,6 +40,7 @@ const RULES: &[(&str, IgnoreCondition, &str)] = &[
     ("migrate", Plaintext("--to"), "to-cacert to-cert to-key"),
     ("restore", With("--branch"), "endpoints bump-revision"),
     ("restore", With("--dry-run"), "yes"),
+    ("restore", Without("--follow"), "listen-metrics-urls"),
     ("", Without("--user"), "password"),
     ("", Plaintext("--endpoints"), TLS),
     ("placement", Always, "audit-writes request-memory-bytes store-streams"),

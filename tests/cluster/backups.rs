@@ -1,5 +1,6 @@
 //! Backup, restore, import and migration.
 
+mod closed;
 mod concurrent;
 mod disaster_recovery;
 mod etcd_snapshot;
@@ -8,3 +9,4 @@ mod import;
 mod migrate;
 pub(crate) mod point_in_time;
 mod resume;
+mod standby;

@@ -8,6 +8,7 @@
 //! - `api::leases`: leases, locks and elections; stores are killed and paused under them.
 //! - `api::reads`: answers of any size at every server; serializable reads that miss nothing, and need no quorum.
 //! - `api::watch`: every event once and in order, while regions fail and move.
+//! - `backups::closed`: a cluster that is being restored serves no clients, and opens only with the backup's keys and users.
 //! - `backups::concurrent`: several backup commands in one directory or bucket, killed at any moment.
 //! - `backups::disaster_recovery`: all data is lost, and the manual brings it back from a backup while others are made.
 //! - `backups::etcd_snapshot`: what braid saves is an etcd's, and what either has saved fills a new cluster.
@@ -15,6 +16,7 @@
 //! - `backups::migrate`: a running etcd moves to a new cluster, and back.
 //! - `backups::point_in_time`: braid's own backups, in a directory and in a `harness::mock_s3`: any moment of the past comes back.
 //! - `backups::resume`: interrupted backups and restores continue, through compactions and restarts.
+//! - `backups::standby`: a standby follows backups through kills, `prune` and gaps, and is promoted.
 //! - `benchmarks::applications`: the measurements that imitate JuiceFS, and the cache of an API server.
 //! - `benchmarks::compare`: `loadtest compare` in bursts, at a tiny size.
 //! - `benchmarks::growth`: the benchmark of growth, at a tiny size.

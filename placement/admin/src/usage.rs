@@ -13,6 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use braid_command::client::{AuthDeniedError, ClientUser, CommandClient, EndpointSession};
 use braid_command::key_text::escape;
 use braid_command::progress;
+use braid_proto::admin::PARTIAL_DATA;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::key::prefix_end;
@@ -21,6 +22,7 @@ use braid_proto::pb::{KeepHistoryRequest, KeyVersion, ReadVersionsRequest};
 use bytes::Bytes;
 use serde::Serialize;
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 
 use crate::args::AdminConnectArgs;
 use crate::args::usage::UsageArgs;
@@ -117,7 +119,9 @@ async fn range(
     let request = &request;
     let response = call_any_endpoint(client, connect_args, |session| async move {
         let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-        kv.range(session.request(request.clone())).await
+        let mut request = session.request(request.clone());
+        request.metadata_mut().insert(PARTIAL_DATA, MetadataValue::from_static("true"));
+        kv.range(request).await
     });
     Ok(response.await?.into_inner())
 }

@@ -14,7 +14,8 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::PlacementService;
-use crate::backup_state;
+use crate::backup_state::{self, checkpoint};
+use crate::context::PlacementContext;
 use crate::membership::change::{self, MemberListChangeError};
 use crate::state::{PlacementState, StoreRecord};
 
@@ -47,6 +48,21 @@ impl PlacementService {
             }
         }
     }
+}
+
+/// Tells an unfinished restore that a recovery may lose what it has loaded.
+pub(super) async fn note_recovery(shared: &PlacementContext, term: Term) -> Result<(), String> {
+    if !shared.replica.read(is_unfinished) {
+        return Ok(());
+    }
+    let turn = shared.lock_changes().await?;
+    let command = shared.replica.read(|state| {
+        let mut stored = backup_state::load(state.scheduling());
+        stored.restore.iter_mut().for_each(checkpoint::on_recovery);
+        backup_state::save(state.scheduling(), &stored)
+    });
+    let Some(command) = command else { return Ok(()) };
+    shared.commit_locked(turn, term, Op::SetScheduling(command)).await.map(drop).map_err(|error| error.to_string())
 }
 
 fn is_unfinished(state: &PlacementState) -> bool {
@@ -99,9 +115,16 @@ impl BackupState for PlacementService {
                 stored.fills += u64::from(fills);
                 match (change, stored.restore.as_mut().filter(|_| is_unfinished(state))) {
                     (Change::Begin(new), None) => stored.restore = Some(new),
-                    (Change::Advance(reported), Some(checkpoint)) => backup_state::advance(checkpoint, reported),
+                    (Change::Advance(reported), Some(checkpoint)) => checkpoint::advance(checkpoint, reported),
+                    (Change::SkipRevisions(source), Some(checkpoint)) => {
+                        checkpoint::skip_revisions(checkpoint, &source)
+                    }
+                    (Change::Report(report), Some(checkpoint)) => {
+                        checkpoint::report(checkpoint, report, world::unix_ms())
+                    }
                     (Change::Clear(_), _) => stored.restore = None,
-                    (Change::Begin(_), Some(_)) | (Change::Advance(_), None) => {}
+                    (Change::Begin(_), Some(_))
+                    | (Change::Advance(_) | Change::SkipRevisions(_) | Change::Report(_), None) => {}
                 }
             })
             .await?;

@@ -30,7 +30,7 @@ mod follow;
 pub mod full;
 mod heartbeat;
 pub mod history_hold;
-mod https;
+pub mod https;
 mod incremental;
 mod injected_bugs;
 mod list;

@@ -2,25 +2,32 @@
 //!
 //! 1. Ask the cluster whether it is empty, or how far an earlier restore of this backup has come.
 //! 2. Read the backup once, so that a damaged one changes nothing, and say what it does not know about its moment ([`scan`]).
-//! 3. Read it again, and send it in parts ([`load`]). Proxies distribute them over the regions (`braid_proxy::restore`).
+//! 3. Read it again, and send it in parts ([`load`]). Proxies distribute them over the regions (`braid_proxy::restore`). Unless history is
+//!    kept, overwritten versions are left out ([`increments`]), and the cluster is compacted on the way.
+//! 4. Send leases and users. The cluster opens if it has as many keys as the backup.
 //!
-//! [`source`] reads backups, [`branch`] also creates the new cluster, and [`prefix`] restores some of the keys into a cluster in use.
+//! [`source`] reads backups, [`branch`] also creates the new cluster, and [`prefix`] restores some of the keys into a cluster in use. A
+//! [`standby`] repeats step 3 for each new backup, and leaves step 4 to its promotion.
 
 use std::io::{self, Write as _};
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail};
-use braid_proto::pb::{RestoreEnd, RestoreProgress};
+use anyhow::{Context as _, Result, anyhow, bail};
+use braid_command::client::CommandClient;
+use braid_proto::pb::user_change::Change;
+use braid_proto::pb::{RestoreDone, RestoreEnd, RestoreProgress};
 use braid_proto::text::counted;
 use braid_snapshot::reader::EtcdSnapshotSummary;
 use tokio::task::spawn_blocking;
+use tonic::Code;
 
 use crate::ProgramHooks;
 use crate::args::restore::RestoreArgs;
-use crate::backup::say;
+use crate::backup::{say, warn};
 
 mod branch;
 mod by_key;
+pub mod increments;
 mod lease_spans;
 mod load;
 pub mod parts;
@@ -28,13 +35,31 @@ mod prefix;
 mod sampler;
 pub mod scan;
 pub mod source;
+mod standby;
 
-use load::RestoreTarget;
+use load::{Ending, RestoreTarget};
 use source::BackupSource;
 
 const UNFINISHED: &str = "the restore is unfinished; unless it has to start again, the same command resumes it";
+const RESTORED_ALREADY: &str =
+    "this backup was restored already, so nothing was changed; clients may have written since";
 
 pub async fn run(program: &dyn ProgramHooks, args: RestoreArgs) -> Result<()> {
+    if args.follow {
+        return standby::follow::run(program, &args).await;
+    }
+    let mut client = None;
+    if args.keys().is_none() && args.branch.is_none() && source::is_destination(&args.backup) {
+        let client = client.insert(Arc::new(args.connection.client()?));
+        let last = load::last_restore(client).await;
+        if last.is_err() {
+            // A wrong backup is reported first, as it is without a cluster.
+            BackupSource::open(&args).await.with_context(|| failed(&args))?;
+        }
+        if standby::promote::run_if_standby(client, &args, last?.unwrap_or_default()).await? {
+            return Ok(());
+        }
+    }
     let source = Arc::new(BackupSource::open(&args).await.with_context(|| failed(&args))?);
     if let BackupSource::Archive(past, _) = &*source
         && args.revision.is_none()
@@ -52,7 +77,7 @@ pub async fn run(program: &dyn ProgramHooks, args: RestoreArgs) -> Result<()> {
     }
     match args.branch.clone() {
         Some(url) => branch::run(program, args, source, url).await,
-        None => fill(&args, source).await,
+        None => fill(&args, source, client).await,
     }
 }
 
@@ -61,14 +86,19 @@ fn failed(args: &RestoreArgs) -> String {
 }
 
 /// Fills an empty cluster, or resumes that.
-async fn fill(args: &RestoreArgs, source: Arc<BackupSource>) -> Result<()> {
+async fn fill(args: &RestoreArgs, source: Arc<BackupSource>, client: Option<Arc<CommandClient>>) -> Result<()> {
     let shared = Arc::clone(&source);
     let mut identity = spawn_blocking(move || shared.identity()).await?.with_context(|| failed(args))?;
     let keeps_history = !marks_compacted(args);
     // Otherwise a run that keeps history could resume one that has left it out.
     identity += &format!(", --mark-compacted={}", !keeps_history);
-    let target = RestoreTarget { client: args.connection.client()?, source: identity, keeps_history };
-    let progress = target.begin(true).await?.progress.unwrap_or_default();
+    let client = client.map_or_else(|| args.connection.client().map(Arc::new), Ok)?;
+    let target = RestoreTarget::new(client, identity, keeps_history);
+    let Some(begun) = target.begin(true, None).await? else {
+        say(RESTORED_ALREADY);
+        return Ok(());
+    };
+    let progress = begun.progress.unwrap_or_default();
     if progress != RestoreProgress::default() {
         say("resuming an interrupted restore");
     }
@@ -80,26 +110,47 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>) -> Result<()> {
     }
     let summary = scan.summary;
     let end = end(args, &summary, source.bumped_revision(summary.revision, args.full_bump()).await?)?;
-    let begun = target.begin(false).await?;
-    target.load(&source, &mut scan, begun).await.context(UNFINISHED)?;
-    let done = target.finish(scan, end).await.context(UNFINISHED)?;
-    let what = source.display_name();
-    let EtcdSnapshotSummary { changes, leases, users, revision, .. } = summary;
-    let kept = if end.compacted == done.revision { ", and earlier history is compacted" } else { "" };
-    // The cluster is restored even if this line cannot be printed.
-    _ = writeln!(
-        io::stdout(),
-        "restored {}, {} and {}; the {what}'s revision was {revision}, the \
-         cluster's is {}{kept}",
-        counted(changes, "change", "changes"),
+    let Some(begun) = target.begin(false, None).await? else {
+        say(RESTORED_ALREADY);
+        return Ok(());
+    };
+    let mut loaded = target.load(&source, &mut scan, begun).await.context(UNFINISHED)?;
+    let ending = Ending::of_scan(scan, end);
+    let mut finished = target.finish(&ending, &loaded).await.context(UNFINISHED)?;
+    if finished.as_ref().is_err_and(|status| status.code() == Code::DataLoss) {
+        let shared = Arc::clone(&source);
+        if let Some(keys) =
+            spawn_blocking(move || shared.count_keys()).await??.filter(|keys| Some(*keys) != loaded.keys)
+        {
+            warn(
+                "the incremental backups do not continue the keys before them, so their cluster has lost writes, \
+                 probably in a recovery; keys that it lost are restored",
+            );
+            loaded.keys = Some(keys);
+            finished = target.finish(&ending, &loaded).await.context(UNFINISHED)?;
+        }
+    }
+    let done = finished.map_err(|status| anyhow!("{}", status.message()))?;
+    let what = (counted(summary.changes, "change", "changes"), source.display_name(), summary.revision);
+    say_restored(what, &ending, &done);
+    Ok(())
+}
+
+/// Prints the result: what was loaded, from which kind of source, and its revision.
+fn say_restored((loaded, source, revision): (String, &str, i64), ending: &Ending, done: &RestoreDone) {
+    let kept = if ending.end.compacted == done.revision { ", and earlier history is compacted" } else { "" };
+    // Servers before 0.6.0 do not count leases.
+    let leases = done.leases.max(ending.leases.len() as u64);
+    let users = ending.users.users.iter().filter(|user| matches!(user.change, Some(Change::AddUser(_)))).count();
+    say(format_args!(
+        "restored {loaded}, {} and {}; the {source}'s revision was {revision}, the cluster's is {}{kept}",
         counted(leases, "lease", "leases"),
         counted(users, "user", "users"),
         done.revision
-    );
+    ));
     for setting in &done.not_set {
         say(format_args!("this cluster does not accept the setting {setting}"));
     }
-    Ok(())
 }
 
 /// How a restore ends whose cluster continues at `revision`.

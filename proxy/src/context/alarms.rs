@@ -18,7 +18,7 @@ use tonic::Code;
 
 use crate::heartbeat::ClusterStatus;
 
-/// The error for changes while [`UNFINISHED_RESTORE`] is set, and for backups during any restore.
+/// The error for clients while [`UNFINISHED_RESTORE`] is set, and for backups during any restore.
 pub const RESTORING: EtcdStatus = EtcdStatus {
     code: Code::Unavailable,
     message: "braid: a backup is being restored, or a restore was not completed",

@@ -42,6 +42,7 @@ use crate::auth::{RightsAge, UserCredentials};
 use crate::capabilities::GZIP;
 use crate::config::ProxyConfig;
 use crate::context::ProxyContext;
+use crate::context::alarms::RESTORING;
 use crate::in_flight::{ClientInFlight, InFlightLimit, WATCH_BYTES, too_many};
 use body::{WatchBodies, WatchBody};
 use stream::{WatchStream, WatchStreamGauges};
@@ -77,6 +78,16 @@ pub trait WatchCluster: Send + Sync + 'static {
         _: Option<&CommonName>,
     ) -> BoxFuture<'static, Result<Option<WatchAuthorizer>, Status>> {
         Box::pin(std::future::ready(Ok(None)))
+    }
+
+    /// Fails while the cluster serves no watches.
+    fn may_watch(&self) -> BoxFuture<'static, Result<(), Status>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Resolves when it stops serving them, with the error for the client.
+    fn closed(&self) -> BoxFuture<'static, Status> {
+        Box::pin(std::future::pending())
     }
 
     /// Fails unless the caller has the role root.
@@ -175,6 +186,7 @@ impl WatchService {
         if require_leader && !parts.cluster.find_leader().await {
             return Err(error::NO_LEADER.into());
         }
+        parts.cluster.may_watch().await?;
         let viewer = parts.cluster.authorizer(request.metadata().as_ref(), request.extensions().get()).await?;
         let ticket = parts.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let (metadata, extensions, requests) = request.into_parts();
@@ -276,6 +288,19 @@ impl WatchCluster for ProxyWatchCluster {
         Box::pin(async move {
             shared.auth.heard(RightsAge::Known, shared.timeouts(&metadata)).await?;
             Ok(Some(WatchAuthorizer::new(Arc::clone(&shared.auth), credentials)))
+        })
+    }
+
+    fn may_watch(&self) -> BoxFuture<'static, Result<(), Status>> {
+        let shared = Arc::clone(&self.0);
+        Box::pin(async move { shared.may_read(None).await })
+    }
+
+    fn closed(&self) -> BoxFuture<'static, Status> {
+        let begun = self.0.heartbeater.restore_begun();
+        Box::pin(async move {
+            begun.await;
+            RESTORING.into()
         })
     }
 

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::api::etcdctl::Etcdctl;
+use crate::backups::closed::wait_until_probed;
 use crate::harness::clients;
 use crate::harness::etcd::EtcdProcess;
 use crate::harness::{TestCluster, braid, free_url, http_get, run, texts, wait_for};
@@ -283,7 +284,7 @@ fn a_restarted_cluster_whose_restore_was_interrupted_is_not_used() {
     let status = tokio::runtime::Runtime::new().expect("a runtime").block_on(interrupted);
     assert_eq!(status.message(), "braid: the backup is incomplete");
     crash(&mut cluster);
-    wait_for("reads to be served", || Etcdctl::of(&cluster).output(&["get", "b"], b"").status.success().then_some(()));
+    wait_until_probed(&Etcdctl::of(&cluster));
     assert!(Etcdctl::of(&cluster).error(&["put", "b", "1"], b"").contains("a restore was not completed"));
     let (status, body) = http_get(&endpoint, "/health").expect("it answers");
     assert!(status == 503 && body.contains("RESTORING A BACKUP"), "{status} {body}");
@@ -303,7 +304,7 @@ async fn restore_stays_aborted_after_a_foreign_write_and_a_restart() {
     let end =
         |revision| Some(RestorePart { end: Some(RestoreEnd { revision, compacted: 0 }), ..RestorePart::default() });
     let must_abort = |status: tonic::Status| assert!(status.message().contains("there were writes"), "{status}");
-    let begin = BeginRestoreRequest { source: source.clone(), dry_run: false };
+    let begin = BeginRestoreRequest { source: source.clone(), ..BeginRestoreRequest::default() };
     let load = LoadRestoreRequest { source: source.clone(), part: Some(one_key()), progress: None };
     let mut client = connect().await;
     client.begin_restore(begin.clone()).await.expect("the cluster is empty");
@@ -315,12 +316,13 @@ async fn restore_stays_aborted_after_a_foreign_write_and_a_restart() {
 
     crash(&mut cluster);
     let server = Etcdctl::of(&cluster);
-    wait_for("reads to be served", || server.output(&["get", "b"], b"").status.success().then_some(()));
+    wait_until_probed(&server);
     let mut client = connect().await;
     let rejected = client.begin_restore(begin).await.expect_err("it cannot be resumed");
     assert!(rejected.message().contains("empty data directories"), "{rejected}");
     must_abort(client.load_restore(load).await.expect_err("it cannot continue"));
-    let finish = futures::stream::iter([FinishRestoreRequest { source, part: end(5), spans: Vec::new() }]);
+    let finish =
+        futures::stream::iter([FinishRestoreRequest { source, part: end(5), ..FinishRestoreRequest::default() }]);
     must_abort(client.finish_restore(finish).await.expect_err("it cannot be completed"));
     assert!(server.error(&["put", "b", "1"], b"").contains("a restore was not completed"));
 }
@@ -365,7 +367,6 @@ fn keys_that_an_earlier_restore_has_left_keep_the_next_one_out() {
         responses.message().await.expect("it is taken").expect("an answer")
     };
     tokio::runtime::Runtime::new().expect("a runtime").block_on(left);
-    assert_eq!(Etcdctl::of(&cluster).get("a"), Vec::<String>::new());
     let (done, said) = restore(&["proxy/tests/fixtures/etcd-3.7.1.snapshot", "--endpoints", &endpoint]);
     assert!(!done && said.contains("an earlier restore into this cluster was not completed"), "{said}");
 }
@@ -384,7 +385,7 @@ fn nothing_is_shown_before_its_users_are_restored() {
     };
     let status = tokio::runtime::Runtime::new().expect("a runtime").block_on(rejected);
     assert_eq!(status.message(), error::USER_EMPTY.message);
-    assert_eq!(Etcdctl::of(&cluster).get("a"), Vec::<String>::new());
+    assert!(Etcdctl::of(&cluster).error(&["get", "a"], b"").contains("a restore was not completed"));
 }
 
 #[test]

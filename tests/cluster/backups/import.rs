@@ -130,7 +130,7 @@ fn import_is_refused_during_an_unfinished_restore() {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/proxy/tests/fixtures/etcd-3.7.1.snapshot");
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let mut client = RestorationClient::connect(url.to_owned()).await.expect("a connection");
-        let request = BeginRestoreRequest { source: "another backup".to_owned(), dry_run: false };
+        let request = BeginRestoreRequest { source: "another backup".to_owned(), ..BeginRestoreRequest::default() };
         client.begin_restore(request).await.expect("the cluster is empty");
     });
     let (done, output) =

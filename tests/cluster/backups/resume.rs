@@ -11,7 +11,9 @@ use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use serde_json::Value;
 
 use crate::api::etcdctl::Etcdctl;
+use crate::backups::closed::wait_until_probed;
 use crate::backups::point_in_time::{command, command_outcome, files, noise, says};
+use crate::faults::kill::counted;
 use crate::harness::{TestCluster, spec, texts, wait_for};
 
 const MB: u64 = 1_000_000;
@@ -203,23 +205,44 @@ fn restore_resumes_after_restarts_of_the_command_and_the_server() {
     }
     new.process("dev").kill().expect("it can be killed");
     new.process("dev").restart().expect("it starts again");
-    wait_for("reads to be served", || server.output(&["get", "b"], b"").status.success().then_some(()));
+    wait_until_probed(&server);
     assert!(server.error(&["put", "b", "1"], b"").contains("a restore was not completed"));
     let (done, output) = command_outcome(command(&restore).args([&url, "--revision", "5"]));
     assert!(!done && output.contains(&format!("resume it with \"--revision {}", hashes[1].0)), "{output}");
     let (done, output) = command_outcome(&mut command(&["restore", &dest, "--endpoints", &url]));
     assert!(!done && output.contains("--mark-compacted=false"), "{output}");
 
-    let ((failing, first), (working, second)) = (failing_endpoint(&url, 7 * MB), failing_endpoint(&url, 100 * MB));
+    let ((failing, first), (working, second)) = (failing_endpoint(&url, 3 * MB), failing_endpoint(&url, 100 * MB));
     let output = says(command(&restore).arg(format!("{working},{failing}")));
     assert!(output.contains("resuming") && output.contains("restored 60 changes, 1 lease"), "{output}");
-    assert_eq!(first.join().expect("it ends"), 7 * MB);
+    assert_eq!(first.join().expect("it ends"), 3 * MB);
     assert!(second.join().expect("it ends") < 20 * MB, "it has started again");
     for (revision, hash) in hashes {
         assert_eq!(hash_at(&server, revision), hash, "@{revision}");
     }
     server.lines(&["lease", "revoke", &lease]);
     assert!(server.get("a").is_empty() && server.get("z").is_empty(), "the keys end with their lease");
-    let (done, output) = command_outcome(command(&restore).arg(&url));
+    assert!(says(command(&restore).arg(&url)).contains("was restored already"));
+    let (done, output) = command_outcome(command(&restore).args([&url, "--revision", "5"]));
     assert!(!done && output.contains("this cluster is in use"), "{output}");
+}
+
+#[test]
+fn restore_compacts_on_the_way() {
+    let old = TestCluster::dev(&[]);
+    let (server, dest, value) = (Etcdctl::of(&old), old.path("backups"), "v".repeat(MB as usize));
+    let create = ["backup", "create", &dest, "--endpoints", &old.endpoints[0]];
+    server.put("k00", "old");
+    server.put("deleted", "old");
+    says(&mut command(&create));
+    // More than one window.
+    (0..36).for_each(|key| _ = server.lines_with(&["put", &format!("k{key:02}")], &value));
+    server.put("k01", "new");
+    server.lines(&["del", "deleted"]);
+    says(&mut command(&create));
+
+    let new = TestCluster::dev(&[]);
+    says(&mut command(&["restore", &dest, "--endpoints", &new.endpoints[0]]));
+    assert_eq!(hash_at(&Etcdctl::of(&new), 0), hash_at(&server, 0));
+    assert_eq!(counted(&new.endpoints[0], "braid_compactions_total"), Some(2.0));
 }

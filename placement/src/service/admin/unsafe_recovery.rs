@@ -20,6 +20,7 @@ use super::texts::listed;
 use super::{AdminFailure, not_committed};
 use crate::context::{LeaderCache, PlacementContext};
 use crate::event_log::event;
+use crate::service::backup_state::note_recovery;
 use crate::unsafe_recovery::decision::{self, RecoveryStage};
 use crate::unsafe_recovery::inventory::{ReplicaInventory, has_peer_on};
 use crate::unsafe_recovery::plan::{RecoveryChoice, RecoveryPlan, SurvivingReplica};
@@ -127,6 +128,10 @@ async fn decide(
         return Ok(answer);
     }
     shared.members_know(|says| says.knows_pieces).await?;
+    // CRASH: the restore is set back, but nothing is recovered. Safe: the other order could leave a checkpoint that claims lost keys.
+    if recovery.is_some_and(|recovery| !recovery.copies.is_empty()) {
+        note_recovery(shared, term).await?;
+    }
     let first_id = if ids == 0 { 0 } else { shared.allocate(term, ids).await.map_err(not_committed)? };
     let turn = shared.lock_changes().await?;
     // Again, because a store may have come back meanwhile, and another request may have given up stores and chosen replicas.

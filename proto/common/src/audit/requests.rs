@@ -27,6 +27,10 @@ impl Audited for pb::KeepHistoryRequest {}
 impl Audited for pb::DestinationHoldRequest {}
 impl Audited for pb::FollowedRequest {}
 impl Audited for pb::LoadRestoreRequest {}
+impl Audited for pb::GetRestoreRequest {}
+impl Audited for pb::CompactRestoreRequest {}
+impl Audited for pb::ListRestoredRequest {}
+impl Audited for pb::StandbyReport {}
 
 macro_rules! query_unless_order {
     (order $request:ident) => {};

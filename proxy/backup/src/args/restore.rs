@@ -71,6 +71,14 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "URL", num_args = 0..=1, require_equals = true, default_missing_value = "http://127.0.0.1:12379", value_parser = Url::or_socket)]
     pub branch: Option<Url>,
 
+    /// Keep an empty cluster in step with the backups, as a standby, until it is promoted by the same command without this flag
+    #[arg(long, conflicts_with_all = ["revision", "at", "keys", "branch", "bump_revision", "mark_compacted"])]
+    pub follow: bool,
+
+    /// With --follow: addresses that serve /metrics
+    #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
+    pub listen_metrics_urls: Vec<Url>,
+
     /// Do not check the file's hash: a copy of a stopped etcd's member/snap/db has none
     #[arg(long)]
     pub skip_hash_check: bool,

@@ -128,6 +128,12 @@ impl ChainReader {
         Ok(Self { destination, held, links, revision, time: None })
     }
 
+    /// Backups that the caller has chosen. Without a full one, they can only continue a cluster that has the changes before them.
+    pub fn of_links(destination: Destination, mut links: Vec<(BackupName, Manifest)>, revision: i64) -> Self {
+        links.iter_mut().for_each(|(_, manifest)| manifest.drop_repeated_keys());
+        Self { destination, held: LoadedFiles::new(), links, revision, time: None }
+    }
+
     pub fn last(&self) -> BackupName {
         self.links.last().map(|(name, _)| *name).expect("a chain has a link")
     }
@@ -200,9 +206,9 @@ impl ChainReader {
             };
             (*name, manifest.files.iter().filter(|part| has_keys(part)).map(file).collect::<Vec<_>>())
         };
-        let mut links = self.links[1..].iter().filter(|(name, _)| name.revision > after).map(open);
+        let mut links = self.links.iter().filter(|(name, _)| !name.is_full() && name.revision > after).map(open);
         let mut opened: VecDeque<_> = links.by_ref().take(LINKS_AHEAD).collect();
-        let mut done = after.max(self.links[0].0.revision);
+        let mut done = if self.links[0].0.is_full() { after.max(self.links[0].0.revision) } else { after };
         while let Some((name, files)) = opened.pop_front() {
             opened.extend(links.next());
             for version in merge(&self.destination, name, files)? {
@@ -285,7 +291,7 @@ fn overlaps(part: &Part, (start, end): (&[u8], &[u8])) -> bool {
 }
 
 /// The cluster to restore: `cluster`, or the only one. With several, the newest is often the empty cluster that is to be filled.
-fn one_of(found: &BackupListing, cluster: Option<u64>) -> Result<u64> {
+pub fn one_of(found: &BackupListing, cluster: Option<u64>) -> Result<u64> {
     let finished = found.finished();
     let clusters: BTreeSet<u64> = finished.iter().map(|name| name.cluster).collect();
     if let Some(cluster) = cluster {

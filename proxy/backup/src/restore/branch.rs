@@ -27,7 +27,7 @@ pub async fn run(program: &dyn ProgramHooks, mut args: RestoreArgs, source: Arc<
         while dial.to(&urls[0]).connect(Endpoint::from_shared(urls[0].to_string())?).await.is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        super::fill(&args, source).await?;
+        super::fill(&args, source, None).await?;
         crate::backup::say(format_args!("served at {url} until Ctrl-C, then deleted"));
         std::future::pending::<Result<()>>().await
     };

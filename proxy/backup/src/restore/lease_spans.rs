@@ -29,8 +29,8 @@ impl LeaseSpans {
         }
     }
 
-    pub fn remove(&mut self, lease: i64) -> Vec<LeaseSpan> {
-        self.0.remove(&lease).unwrap_or_default()
+    pub fn of(&self, lease: i64) -> &[LeaseSpan] {
+        self.0.get(&lease).map_or(&[], Vec::as_slice)
     }
 }
 
@@ -47,7 +47,7 @@ mod tests {
             let keys: Vec<String> =
                 (0..200).map(|_| format!("/{}/{}", ["a", "z"][rng.roll(2)], rng.roll(500))).collect();
             keys.iter().for_each(|key| all.add(7, key.as_bytes()));
-            let spans = all.remove(7);
+            let spans = all.of(7);
             let covers = |key: &str| spans.iter().any(|span| span.first <= key && span.last >= key);
             assert!(spans.len() <= SPANS_MAX && keys.iter().all(|key| covers(key)) && !covers("/m"), "{spans:?}");
         }

@@ -3,9 +3,8 @@
 //! Several key ranges of the full backup are loaded at a time, and then the incremental backups in order. Every request can be repeated at
 //! another endpoint, and reports what earlier ones have achieved, which is where a later run resumes.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,22 +12,28 @@ use anyhow::Result;
 use braid_archive::order::key_of;
 use braid_command::client::{CommandClient, EndpointSession, reason};
 use braid_command::progress;
+use braid_proto::error;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::{
-    BeginRestoreRequest, BeginRestoreResponse, FinishRestoreRequest, LoadRestoreRequest, RestoreDone, RestoreEnd,
-    RestorePart, RestoreProgress, UsersAndSettings,
+    BeginRestoreRequest, BeginRestoreResponse, CompactRestoreRequest, FinishRestoreRequest, GetRestoreRequest,
+    GetRestoreResponse, LoadRestoreRequest, RestoreDone, RestoreEnd, RestorePart, RestoreProgress, RestoredLease,
+    Standby, UsersAndSettings,
 };
+use braid_world::backoff::Backoff;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
-use tonic::Status;
+use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
-use super::by_key;
+use super::lease_spans::LeaseSpans;
 use super::scan::BackupScan;
-use super::source::{BackupSource, LoadTask, PartSink};
+use super::source::{BackupSource, LoadTask};
+use super::{by_key, increments};
+use crate::backup::point_in_time::UNKNOWN_TTL;
+use crate::backup::warn;
 
 /// Key ranges that are loaded in parallel. Each needs memory for four parts, and about 90 MiB with what the allocator retains.
 const TASKS_AT_ONCE: usize = 4;
@@ -38,60 +43,105 @@ const PART_BYTES_MAX: usize = 8 << 20;
 const LEASES_PER_MESSAGE: usize = 256;
 /// How long one request is repeated while endpoints respond, but cannot complete it.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+/// History is compacted after this much of incremental backups, measured like [`crate::sort::memory_of`].
+const COMPACT_BYTES: usize = 32 << 20;
+/// Pauses while full stores drop compacted history.
+const SPACE_BACKOFF: Backoff = Backoff::from_millis(250, 2_000);
 
 /// The cluster that is filled.
 pub struct RestoreTarget {
-    pub client: CommandClient,
+    pub client: Arc<CommandClient>,
     /// See [`BackupSource::identity`].
     pub source: String,
-    /// False if the restore ends with a compaction of all history.
-    pub keeps_history: bool,
+    /// False if history is compacted on the way, and at the end.
+    keeps_history: bool,
+    /// That of the progress which this command continues: see [`RestoreProgress::recoveries`].
+    pub recoveries: Cell<u32>,
+    /// What was loaded since the last compaction.
+    pub uncompacted_bytes: Cell<usize>,
+    /// While a hash needs the history, it is compacted only if a store is full.
+    pub needs_history: Cell<bool>,
+}
+
+/// What a restore ends with.
+pub struct Ending {
+    pub leases: Vec<RestoredLease>,
+    pub spans: LeaseSpans,
+    /// See [`FinishRestoreRequest::leases_if_attached`].
+    pub leases_if_attached: Vec<RestoredLease>,
+    pub users: UsersAndSettings,
+    pub end: RestoreEnd,
+}
+
+impl Ending {
+    pub fn of_scan(BackupScan { leases, spans, users, .. }: BackupScan, end: RestoreEnd) -> Self {
+        Self { leases, spans, leases_if_attached: Vec::new(), users, end }
+    }
+}
+
+/// The cluster's last restore; `None` if it is older than 0.6.0.
+pub async fn last_restore(client: &CommandClient) -> Result<Option<GetRestoreResponse>> {
+    let asked = client.call_with_retry(async |session| {
+        let asked = service(&session).get_restore(session.request(GetRestoreRequest {})).await;
+        unless(asked, |status| status.code() == Code::Unimplemented)
+    });
+    Ok(asked.await?.ok())
 }
 
 impl RestoreTarget {
-    pub async fn begin(&self, dry_run: bool) -> Result<BeginRestoreResponse> {
-        let request = BeginRestoreRequest { source: self.source.clone(), dry_run };
-        let begun = self
-            .client
-            .call_with_retry(async |session| service(&session).begin_restore(session.request(request.clone())).await);
-        Ok(begun.await?.into_inner())
+    pub fn new(client: Arc<CommandClient>, source: String, keeps_history: bool) -> Self {
+        let (recoveries, uncompacted_bytes, needs_history) = Default::default();
+        Self { client, source, keeps_history, recoveries, uncompacted_bytes, needs_history }
     }
 
-    /// Loads the keys that `begun` reports as missing.
+    /// `None` if this restore was completed before.
+    pub async fn begin(&self, dry_run: bool, standby: Option<Standby>) -> Result<Option<BeginRestoreResponse>> {
+        let request = BeginRestoreRequest { source: self.source.clone(), dry_run, standby };
+        let begun = self.client.call_with_retry(async |session| {
+            let begun = service(&session).begin_restore(session.request(request.clone())).await;
+            unless(begun, |status| status.code() == Code::AlreadyExists)
+        });
+        Ok(begun.await?.ok())
+    }
+
+    /// Loads the keys that `begun` reports as missing. Returns the progress after that.
     pub async fn load(
         &self,
         source: &Arc<BackupSource>,
         scan: &mut BackupScan,
         begun: BeginRestoreResponse,
-    ) -> Result<()> {
-        let done = begun.progress.unwrap_or_default();
+    ) -> Result<RestoreProgress> {
+        let (done, revision) = (begun.progress.unwrap_or_default(), scan.summary.revision);
+        self.recoveries.set(done.recoveries);
         if done.is_loaded {
-            return Ok(());
+            // A command of 0.5.0 has recorded no count.
+            return Ok(RestoreProgress { revision, keys: done.keys.filter(|_| done.revision == revision), ..done });
         }
         let bar = progress::items("restoring changes", Some(scan.changes_left));
+        let full_revision = match &**source {
+            BackupSource::EtcdSnapshot(_) => revision,
+            BackupSource::Archive(past, _) => past.links[0].0.revision.min(revision),
+        };
+        let mut loaded = RestoreProgress { sent: full_revision, keys: scan.keys, ..done.clone() };
         let cuts = std::mem::take(&mut scan.sampler).cuts();
-        if done == RestoreProgress::default() && !cuts.is_empty() {
-            self.send(&mut 1, RestorePart { cuts, ..RestorePart::default() }, done.clone(), &bar).await?;
+        if done.next_key.is_empty() && done.revision == 0 && !cuts.is_empty() {
+            self.send(&mut 1, RestorePart { cuts, ..RestorePart::default() }, loaded.clone()).await?;
         }
-        self.load_full(source, source.tasks(&done), begun.bytes_in_flight_max as usize, &bar).await?;
-
-        let source = Arc::clone(source);
-        let (mut parts, mut turn) = (read_ahead(move |take| source.read_increments(done.revision, take)), 1);
-        while let Some(part) = parts.next().await? {
-            // The previous part may have only the beginning of this transaction.
-            let revision = part.txns.first().map_or(0, |txn| txn.revision - 1);
-            self.send(&mut turn, part, RestoreProgress { revision, ..RestoreProgress::default() }, &bar).await?;
-        }
-        Ok(())
+        let tasks = source.tasks(&done);
+        let counted = self.load_full(source, tasks, begun.bytes_in_flight_max as usize, &loaded, &bar).await?;
+        (loaded.revision, loaded.keys) = (loaded.revision.max(full_revision), loaded.keys.or(counted));
+        self.load_increments(source, loaded, &bar).await
     }
 
+    /// Returns the number of live keys if the source has counted them.
     async fn load_full(
         &self,
         source: &Arc<BackupSource>,
         tasks: Vec<LoadTask>,
         bytes_max: usize,
+        begun: &RestoreProgress,
         bar: &ProgressBar,
-    ) -> Result<()> {
+    ) -> Result<Option<u64>> {
         let at_once = (bytes_max / PART_BYTES_MIN).clamp(1, TASKS_AT_ONCE);
         let part_bytes = (bytes_max / at_once).clamp(PART_BYTES_MIN, PART_BYTES_MAX);
         // The first key that each unfinished task may not have loaded completely.
@@ -100,57 +150,126 @@ impl RestoreTarget {
         let load = async |(at, task): (usize, LoadTask)| {
             let source = Arc::clone(source);
             let (mut parts, mut turn) = (read_ahead(move |take| source.read_task(&task, part_bytes, take)), at + 1);
-            while let Some(part) = parts.next().await? {
+            while let Some(mut part) = parts.next().await {
                 let first = part.txns.iter().flat_map(|txn| &txn.changes).map(key_of).next();
                 next_keys.borrow_mut().extend(first.map(|key| (at, key.clone())));
                 let next_key = next_keys.borrow().values().next().cloned().unwrap_or_default();
-                self.send(&mut turn, part, RestoreProgress { next_key, ..RestoreProgress::default() }, bar).await?;
+                let changes = part.txns.iter().map(|txn| txn.changes.len() as u64).sum();
+                if part.by_key && !self.keeps_history {
+                    by_key::drop_history(&mut part);
+                }
+                self.send(&mut turn, part, RestoreProgress { next_key, ..begun.clone() }).await?;
+                bar.inc(changes);
             }
+            let keys = parts.end().await?;
             next_keys.borrow_mut().remove(&at);
-            anyhow::Ok(())
+            anyhow::Ok(keys)
         };
         // In order, because the checkpoint cannot pass an unfinished task.
-        stream::iter(tasks.into_iter().enumerate()).map(load).buffered(at_once).try_collect().await
+        let counts: Vec<Option<u64>> =
+            stream::iter(tasks.into_iter().enumerate()).map(load).buffered(at_once).try_collect().await?;
+        Ok(counts.into_iter().flatten().next())
     }
 
-    async fn send(
+    /// Loads the changes after `done`. Returns the progress after that.
+    pub async fn load_increments(
         &self,
-        turn: &mut usize,
-        mut part: RestorePart,
-        progress: RestoreProgress,
+        source: &Arc<BackupSource>,
+        mut done: RestoreProgress,
         bar: &ProgressBar,
-    ) -> Result<()> {
-        let changes = part.txns.iter().map(|txn| txn.changes.len() as u64).sum();
-        if part.by_key && !self.keeps_history {
-            by_key::drop_history(&mut part);
+    ) -> Result<RestoreProgress> {
+        let (source, start, keeps_history) = (Arc::clone(source), done.clone(), self.keeps_history);
+        let mut windows = read_ahead(move |take| match &*source {
+            BackupSource::EtcdSnapshot(_) => Ok(()),
+            BackupSource::Archive(past, _) => increments::read(past, start, keeps_history, take),
+        });
+        let mut turn = 1;
+        while let Some(window) = windows.next().await {
+            if !keeps_history && self.uncompacted_bytes.get() >= COMPACT_BYTES && !self.needs_history.get() {
+                self.compact().await?;
+            }
+            self.uncompacted_bytes.set(self.uncompacted_bytes.get() + window.bytes);
+            for part in window.parts {
+                let sent = part.txns.last().map_or(0, |txn| txn.revision);
+                self.send(&mut turn, part, RestoreProgress { sent, ..done.clone() }).await?;
+            }
+            if let Some(now) = window.done {
+                done = now;
+                self.send(&mut turn, RestorePart::default(), done.clone()).await?;
+            }
+            bar.inc(window.changes);
         }
-        let request = LoadRestoreRequest { source: self.source.clone(), part: Some(part), progress: Some(progress) };
-        self.retry(turn, async |session| service(&session).load_restore(session.request(request.clone())).await)
-            .await?;
-        bar.inc(changes);
+        windows.end().await.map(|()| done)
+    }
+
+    /// Records `progress`, and then loads `part`.
+    pub async fn send(&self, turn: &mut usize, part: RestorePart, progress: RestoreProgress) -> Result<()> {
+        let has_history = !self.keeps_history && progress.revision > 0;
+        let progress = Some(RestoreProgress { recoveries: self.recoveries.get(), ..progress });
+        let request = LoadRestoreRequest { source: self.source.clone(), part: Some(part), progress };
+        let (mut full_since, mut backoff) = (None::<Instant>, SPACE_BACKOFF);
+        loop {
+            let may_wait = has_history && full_since.is_none_or(|since| since.elapsed() < RETRY_TIMEOUT);
+            let load = async |session: EndpointSession| {
+                let loaded = service(&session).load_restore(session.request(request.clone())).await;
+                unless(loaded, |status| may_wait && status.message() == error::NO_SPACE.message)
+            };
+            if self.retry(turn, load).await?.is_ok() {
+                return Ok(());
+            }
+            if full_since.is_none() {
+                warn("a store is full; waiting for it to drop compacted history");
+                full_since = Some(Instant::now());
+                self.compact().await?;
+            }
+            sleep(backoff.advance()).await;
+        }
+    }
+
+    /// Discards the history before the checkpoint.
+    pub async fn compact(&self) -> Result<()> {
+        let request = CompactRestoreRequest { source: self.source.clone() };
+        let compact = async |session: EndpointSession| {
+            let compacted = service(&session).compact_restore(session.request(request.clone())).await;
+            unless(compacted, |status| status.code() == Code::Unimplemented)
+        };
+        if self.retry(&mut 1, compact).await?.is_err() && !self.needs_history.replace(true) {
+            warn("servers before 0.6.0 keep all history until the restore ends");
+        }
+        self.uncompacted_bytes.set(0);
         Ok(())
     }
 
-    /// Restores leases, users and settings, and opens the cluster.
-    pub async fn finish(&self, mut scan: BackupScan, end: RestoreEnd) -> Result<RestoreDone> {
+    /// Restores leases, users and settings, and opens the cluster. The inner error says why it does not have what was `loaded`.
+    pub async fn finish(&self, ending: &Ending, loaded: &RestoreProgress) -> Result<Result<RestoreDone, Status>> {
         let _bar = progress::waiting("restoring leases and users");
+        let request = |part| FinishRestoreRequest { source: self.source.clone(), part, ..Default::default() };
         let mut requests = Vec::new();
-        for leases in scan.leases.chunks(LEASES_PER_MESSAGE) {
-            let spans = leases.iter().flat_map(|lease| scan.spans.remove(lease.id)).collect();
+        for leases in ending.leases.chunks(LEASES_PER_MESSAGE) {
+            let spans = leases.iter().flat_map(|lease| ending.spans.of(lease.id)).cloned().collect();
             let part = Some(RestorePart { leases: leases.to_vec(), ..RestorePart::default() });
-            requests.push(FinishRestoreRequest { source: self.source.clone(), part, spans });
+            requests.push(FinishRestoreRequest { spans, ..request(part) });
         }
-        let UsersAndSettings { users, settings } = scan.users;
-        let part = Some(RestorePart { users, settings, end: Some(end), ..RestorePart::default() });
-        requests.push(FinishRestoreRequest { source: self.source.clone(), part, spans: Vec::new() });
+        for leases in ending.leases_if_attached.chunks(LEASES_PER_MESSAGE) {
+            requests.push(FinishRestoreRequest { leases_if_attached: leases.to_vec(), ..request(None) });
+        }
+        let UsersAndSettings { users, settings } = ending.users.clone();
+        let part = Some(RestorePart { users, settings, end: Some(ending.end), ..RestorePart::default() });
+        let progress = Some(RestoreProgress { recoveries: self.recoveries.get(), ..loaded.clone() });
+        requests.push(FinishRestoreRequest { progress, unknown_ttl: UNKNOWN_TTL, ..request(part) });
         let finish = async |session: EndpointSession| {
-            service(&session).finish_restore(session.request(stream::iter(requests.clone()))).await
+            let finished = service(&session).finish_restore(session.request(stream::iter(requests.clone()))).await;
+            unless(finished, |status| matches!(status.code(), Code::DataLoss | Code::OutOfRange))
         };
-        Ok(self.retry(&mut 1, finish).await?.into_inner())
+        self.retry(&mut 1, finish).await
     }
 
     /// Repeats `call`, and leaves `turn` at the endpoint that has completed it.
-    async fn retry<T>(&self, turn: &mut usize, call: impl AsyncFn(EndpointSession) -> Result<T, Status>) -> Result<T> {
+    pub async fn retry<T>(
+        &self,
+        turn: &mut usize,
+        call: impl AsyncFn(EndpointSession) -> Result<T, Status>,
+    ) -> Result<T> {
         let mut failing_since: Option<Instant> = None;
         let asked = self.client.call_round_robin(*turn, async |session| {
             let status = match call(session).await {
@@ -159,7 +278,7 @@ impl RestoreTarget {
             };
             *turn += 1;
             let since = failing_since.get_or_insert_with(|| {
-                _ = writeln!(io::stderr(), "warning: {}; retrying", reason(&status));
+                warn(format_args!("{}; retrying", reason(&status)));
                 Instant::now()
             });
             Err(if since.elapsed() > RETRY_TIMEOUT { Status::aborted(reason(&status)) } else { status })
@@ -168,27 +287,42 @@ impl RestoreTarget {
     }
 }
 
-fn service(session: &EndpointSession) -> RestorationClient<Channel> {
-    RestorationClient::new(session.channel.clone())
+pub fn service(session: &EndpointSession) -> RestorationClient<Channel> {
+    RestorationClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX)
 }
 
-/// Parts that another thread reads ahead.
-struct PartReader {
-    parts: mpsc::Receiver<RestorePart>,
-    thread: tokio::task::JoinHandle<Result<()>>,
+/// Makes the errors that the caller handles a result of the call, so that they are not retried.
+fn unless<T>(
+    response: Result<tonic::Response<T>, Status>,
+    is_handled: impl Fn(&Status) -> bool,
+) -> Result<Result<T, Status>, Status> {
+    match response {
+        Err(status) if !is_handled(&status) => Err(status),
+        response => Ok(response.map(tonic::Response::into_inner)),
+    }
 }
 
-fn read_ahead(read: impl FnOnce(PartSink<'_>) -> Result<()> + Send + 'static) -> PartReader {
-    let (sender, parts) = mpsc::channel(1);
-    PartReader { parts, thread: tokio::task::spawn_blocking(move || read(&mut |part| Ok(sender.blocking_send(part)?))) }
+/// Items that another thread reads ahead.
+pub struct ReadAhead<T, R> {
+    items: mpsc::Receiver<T>,
+    thread: tokio::task::JoinHandle<Result<R>>,
 }
 
-impl PartReader {
-    /// `None` only if everything was read.
-    async fn next(&mut self) -> Result<Option<RestorePart>> {
-        match self.parts.recv().await {
-            None => (&mut self.thread).await?.map(|()| None),
-            part => Ok(part),
-        }
+pub fn read_ahead<T: Send + 'static, R: Send + 'static>(
+    read: impl FnOnce(&mut dyn FnMut(T) -> Result<()>) -> Result<R> + Send + 'static,
+) -> ReadAhead<T, R> {
+    let (sender, items) = mpsc::channel(1);
+    let mut send = move |item| sender.blocking_send(item).map_err(|_| anyhow::anyhow!("the restore has ended"));
+    ReadAhead { items, thread: tokio::task::spawn_blocking(move || read(&mut send)) }
+}
+
+impl<T, R> ReadAhead<T, R> {
+    /// After `None`, only [`Self::end`] says whether everything was read.
+    pub async fn next(&mut self) -> Option<T> {
+        self.items.recv().await
+    }
+
+    pub async fn end(self) -> Result<R> {
+        self.thread.await?
     }
 }

@@ -39,6 +39,15 @@ impl PartBuilder {
     }
 }
 
+/// Groups changes that are in order.
+pub fn parts_of(changes: impl IntoIterator<Item = (i64, RestoredChange)>) -> Vec<RestorePart> {
+    let mut builder = PartBuilder::default();
+    let mut parts: Vec<RestorePart> =
+        changes.into_iter().filter_map(|(revision, change)| builder.add(revision, change)).collect();
+    parts.extend(builder.rest());
+    parts
+}
+
 #[cfg(test)]
 mod tests {
     use braid_proto::etcd::mvccpb::KeyValue;

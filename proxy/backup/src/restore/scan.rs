@@ -6,12 +6,12 @@ use anyhow::Result;
 use braid_archive::manifest::{Part, PartCounts};
 use braid_archive::order::NewestFilter;
 use braid_command::progress;
-use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{RestoreProgress, RestoredChange, RestoredLease, UsersAndSettings};
 use braid_snapshot::reader::{EtcdSnapshot, EtcdSnapshotSummary};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::increments::keys_after;
 use super::lease_spans::LeaseSpans;
 use super::sampler::KeySampler;
 use super::source::{BackupSource, is_loaded};
@@ -23,6 +23,8 @@ pub struct BackupScan {
     pub summary: EtcdSnapshotSummary,
     /// Changes that an earlier run has not loaded.
     pub changes_left: u64,
+    /// The live keys at the revision of that run's progress, or else in the full backup. `None` for a file in etcd's format.
+    pub keys: Option<u64>,
     pub sampler: KeySampler,
     pub leases: Vec<RestoredLease>,
     pub spans: LeaseSpans,
@@ -68,8 +70,12 @@ fn scan_chain(
 ) -> Result<BackupScan> {
     let full = &past.links[0].1;
     let is_plain = |counts: PartCounts| counts.leased == 0 && (counts.deletes == 0 || !keeps_history);
-    let can_skip =
-        |part: &Part| full.revision <= past.revision && is_loaded(part, done) && part.by_key.is_some_and(is_plain);
+    let can_skip = |part: &Part| {
+        done.keys.is_some()
+            && full.revision <= past.revision
+            && is_loaded(part, done)
+            && part.by_key.is_some_and(is_plain)
+    };
     let (skipped, groups): (Vec<_>, Vec<_>) =
         past.full_groups().into_iter().partition(|group| group.iter().all(can_skip));
     let changes: u64 = skipped.into_iter().flatten().filter_map(|part| part.by_key).map(|counts| counts.changes).sum();
@@ -83,12 +89,13 @@ fn scan_chain(
         ..EtcdSnapshotSummary::default()
     };
     let scan = Mutex::new(BackupScan { summary, users: others.users.clone(), ..BackupScan::default() });
-    read::in_parallel(&groups, |group| {
-        let mut newest = NewestFilter::default();
-        for version in past.read_group(group)? {
+    let keys = read::in_parallel(&groups, |group| {
+        let (mut newest, mut keys) = (NewestFilter::default(), 0);
+        for version in past.read_group_by_key(group)? {
             let (revision, change) = version?;
             let is_left = done.revision == 0 && change.kv.as_ref().is_some_and(|kv| kv.key >= done.next_key);
             let is_newest = newest.accept(revision, &change);
+            keys += u64::from(is_newest && !change.deleted);
             bar.inc(1);
             let mut scan = scan.lock();
             scan.count(revision, &change, is_left);
@@ -96,22 +103,23 @@ fn scan_chain(
                 scan.track_lease(&change, others);
             }
         }
-        Ok(())
+        Ok(keys)
     })?;
-    let mut scan = scan.into_inner();
+    let (mut scan, mut keys) = (scan.into_inner(), keys.into_iter().sum());
     past.read_increments(0, &mut |revision, change| {
         bar.inc(1);
         scan.count(revision, &change, revision > done.revision);
         scan.track_lease(&change, others);
+        if revision <= done.revision {
+            keys = keys_after(keys, &change);
+        }
         Ok(())
     })?;
 
+    scan.keys = done.keys.or(Some(keys));
     scan.leases = others.leases(&scan.orphans.values().copied().collect());
     std::mem::take(&mut scan.orphans).into_iter().for_each(|(key, lease)| scan.spans.add(lease, &key));
     scan.warnings = others.doubts(&scan.leases.iter().map(|lease| lease.id).collect::<Vec<_>>());
-    scan.summary.leases = scan.leases.len() as u64;
-    scan.summary.users =
-        scan.users.users.iter().filter(|user| matches!(user.change, Some(Change::AddUser(_)))).count() as u64;
     Ok(scan)
 }
 

@@ -4,21 +4,22 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_archive::block::is_ours;
 use braid_archive::manifest::{Part, hex, unhex};
 use braid_archive::name::format_time;
-use braid_archive::order::{ChangeOrder, RevisionedChange, key_of};
+use braid_archive::order::{ChangeOrder, NewestFilter, RevisionedChange, key_of};
 use braid_command::progress;
-use braid_proto::pb::{RestorePart, RestoreProgress, RestoredTxn};
+use braid_proto::pb::{RestorePart, RestoreProgress, RestoredChange, RestoredTxn};
 use braid_proto::text::counted;
 use braid_snapshot::reader::EtcdSnapshot;
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 
 use super::by_key;
-use super::parts::PartBuilder;
 use crate::args::restore::RestoreArgs;
 use crate::backup::destination::{Destination, dest_around};
 use crate::backup::point_in_time::RestoredMetadata;
@@ -65,7 +66,7 @@ impl BackupSource {
             (None, Some(time)) => RestorePoint::Time(time),
             (None, None) => RestorePoint::Newest,
         };
-        if args.backup.starts_with("s3://") || path.is_dir() {
+        if is_destination(&args.backup) {
             if args.skip_hash_check {
                 warn("--skip-hash-check has no effect on backups made by braid backup");
             }
@@ -143,21 +144,47 @@ impl BackupSource {
             .collect()
     }
 
-    /// Passes the keys of `task` to `take`, in order. Blocks.
-    pub fn read_task(&self, task: &LoadTask, part_bytes: usize, take: PartSink<'_>) -> Result<()> {
-        let versions = match self {
-            Self::EtcdSnapshot(saved) => sort_snapshot(saved, &task.start)?,
-            Self::Archive(past, _) => past.read_group_by_key(&task.files)?,
-        };
-        by_key::divide(versions, &task.start, part_bytes, take)
+    /// Passes the keys of `task` to `take`, in order. For a file in etcd's format, returns the number of all its live keys. Blocks.
+    pub fn read_task(&self, task: &LoadTask, part_bytes: usize, take: PartSink<'_>) -> Result<Option<u64>> {
+        match self {
+            Self::EtcdSnapshot(saved) => {
+                let (keys, mut newest) = (Arc::new(AtomicU64::new(0)), NewestFilter::default());
+                let counted = Arc::clone(&keys);
+                let versions = sort_snapshot(saved, &task.start)?.inspect(move |version| {
+                    if let Ok((revision, change)) = version {
+                        counted.fetch_add(
+                            u64::from(newest.accept(*revision, change) && !change.deleted),
+                            Ordering::Relaxed,
+                        );
+                    }
+                });
+                by_key::divide(Box::new(versions), &task.start, part_bytes, take)?;
+                Ok(Some(keys.load(Ordering::Relaxed)))
+            }
+            Self::Archive(past, _) => {
+                by_key::divide(past.read_group_by_key(&task.files)?, &task.start, part_bytes, take).map(|()| None)
+            }
+        }
     }
 
-    /// Passes the changes after both the full backup and the revision `after` to `take`, as they happened. Blocks.
-    pub fn read_increments(&self, after: i64, take: PartSink<'_>) -> Result<()> {
-        let Self::Archive(past, _) = self else { return Ok(()) };
-        let mut parts = PartBuilder::default();
-        past.read_increments(after, &mut |revision, change| parts.add(revision, change).map_or(Ok(()), &mut *take))?;
-        parts.rest().map_or(Ok(()), take)
+    /// Counts the live keys of a chain by sorting all of its keys, which is right even if its backups do not continue each other. Blocks.
+    pub fn count_keys(&self) -> Result<Option<u64>> {
+        let Self::Archive(past, _) = self else { return Ok(None) };
+        let bar = progress::items("counting keys", None);
+        let (mut sorter, mut added) = (Sorter::new(ChangeOrder::Key, SNAPSHOT_RUN_BYTES), Ok(()));
+        past.read((b"", b""), &mut |revision, change| {
+            bar.inc(1);
+            if added.is_ok() {
+                added = sorter.add((revision, without_value(change)));
+            }
+        })?;
+        added?;
+        let (mut newest, mut keys) = (NewestFilter::default(), 0);
+        for version in sorter.finish()? {
+            let (revision, change) = version?;
+            keys += u64::from(newest.accept(revision, &change) && !change.deleted);
+        }
+        Ok(Some(keys))
     }
 
     /// The revision `bump` above all backups. They may be far above the `restored` one: recoveries and restores skip revisions too.
@@ -166,8 +193,7 @@ impl BackupSource {
             Self::Archive(past, _) if bump > 0 => past.highest_revision().await?,
             _ => restored,
         };
-        let revision = highest.checked_add_unsigned(bump).filter(|revision| *revision < 1 << 61);
-        revision.with_context(|| format!("--bump-revision {bump} is too large"))
+        bumped(highest, bump)
     }
 
     /// Reads and sorts the keys in `[start, end)`. An empty `end` means up to the last key. Blocks.
@@ -203,6 +229,16 @@ impl BackupSource {
     }
 }
 
+/// Whether `backup` names a directory or bucket, rather than a file in etcd's format.
+pub fn is_destination(backup: &str) -> bool {
+    backup.starts_with("s3://") || Path::new(backup).is_dir()
+}
+
+pub fn bumped(highest: i64, bump: u64) -> Result<i64> {
+    let revision = highest.checked_add_unsigned(bump).filter(|revision| *revision < 1 << 61);
+    revision.with_context(|| format!("--bump-revision {bump} is too large"))
+}
+
 /// Whether all of this file of the full backup is in the cluster.
 pub fn is_loaded(part: &Part, done: &RestoreProgress) -> bool {
     done.is_loaded || done.revision > 0 || !part.to.is_empty() && unhex(&part.to) <= done.next_key
@@ -213,12 +249,18 @@ fn versions_of(part: RestorePart) -> impl Iterator<Item = RevisionedChange> {
     part.txns.into_iter().flat_map(versions)
 }
 
-/// The versions of the keys from `start` on.
+fn without_value(mut change: RestoredChange) -> RestoredChange {
+    change.kv.iter_mut().for_each(|kv| kv.value = Bytes::new());
+    copied(change)
+}
+
+/// All versions. Keys before `start` are only counted, so they have no values.
 fn sort_snapshot(saved: &EtcdSnapshot, start: &Bytes) -> Result<VersionIter> {
     let (mut sorter, mut added) = (Sorter::new(ChangeOrder::Key, SNAPSHOT_RUN_BYTES), Ok(()));
     let read = saved.read(&mut |part| {
-        let mut left = versions_of(part).filter(|(_, change)| key_of(change) >= start);
-        added = left.try_for_each(|version| sorter.add(version));
+        added = versions_of(part).try_for_each(|(revision, change)| {
+            sorter.add((revision, if key_of(&change) < start { without_value(change) } else { change }))
+        });
         added.is_ok()
     });
     // If the sorter has failed, the reader only knows that it was stopped.
@@ -232,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resumed_restore_sorts_only_the_rest_of_a_snapshot() {
+    fn resumed_restore_sorts_only_the_remaining_values_of_a_snapshot() {
         let saved = EtcdSnapshot::open(Path::new("../tests/fixtures/etcd-3.7.1.snapshot"), false).expect("a snapshot");
         let sorted = |start: &'static str| -> Vec<RevisionedChange> {
             sort_snapshot(&saved, &start.into()).and_then(Iterator::collect).expect("readable")
@@ -240,6 +282,8 @@ mod tests {
         let all = sorted("");
         let loaded = all.iter().position(|(_, change)| key_of(change) == "leased").expect("it has the key");
         assert!(loaded > 0);
-        assert_eq!(sorted("leased"), all[loaded..]);
+        let rest = sorted("leased");
+        assert_eq!(rest[loaded..], all[loaded..]);
+        assert!(rest[..loaded].iter().all(|(_, change)| change.kv.as_ref().is_some_and(|kv| kv.value.is_empty())));
     }
 }

@@ -70,7 +70,7 @@ pub struct WatchStream {
     /// `None` after the client's last message. It still receives events.
     requests: Option<BoxStream<'static, Result<WatchRequest, Status>>>,
     work: FuturesUnordered<BoxFuture<'static, SessionEffectResult>>,
-    /// Completes when the proxy stops, with the error for the client.
+    /// Completes when the proxy stops or a restore begins, with the error for the client.
     over: BoxFuture<'static, Status>,
     /// `None` if the client does not want to know when there is no leader.
     leader: Option<LeaderWatch>,
@@ -226,7 +226,7 @@ impl WatchStream {
             requests: Some(requests),
             reads_held_history,
             work: FuturesUnordered::new(),
-            over: wait_for_stop(parts.stopped.clone()).boxed(),
+            over: wait_for_end(parts.stopped.clone(), parts.cluster.closed()).boxed(),
             leader,
             rights,
             notices: Box::pin(tokio::time::sleep(progress_interval)),
@@ -422,11 +422,14 @@ fn changes(changed: watch::Receiver<()>) -> impl Stream<Item = ()> + Send {
     })
 }
 
-/// Waits until the proxy stops.
-async fn wait_for_stop(mut stopped: watch::Receiver<bool>) -> Status {
-    // An error means that the proxy no longer exists.
-    _ = stopped.wait_for(|stopped| *stopped).await;
-    error::STOPPED.into()
+/// Waits until the proxy stops, or the cluster is closed.
+async fn wait_for_end(mut stopped: watch::Receiver<bool>, closed: BoxFuture<'static, Status>) -> Status {
+    tokio::select! {
+        biased;
+        // An error means that the proxy no longer exists.
+        _ = stopped.wait_for(|stopped| *stopped) => error::STOPPED.into(),
+        why = closed => why,
+    }
 }
 
 /// How long to wait for a purpose.

@@ -12,6 +12,7 @@ use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::BackupName;
 use braid_command::stop::StopSignal;
 use braid_judges::seeds;
+use braid_proto::pb::RestoreProgress;
 use braid_proto::pb::{RestorePart, UsersAndSettings};
 use tokio::time::{sleep, timeout};
 
@@ -25,6 +26,7 @@ use crate::backup::point_in_time::UNKNOWN_TTL;
 use crate::backup::read::{ChainReader, RestorePoint};
 use crate::backup::{follow, now, prune};
 use crate::lag_metrics::LagMetrics;
+use crate::restore::increments;
 use crate::restore::scan::scan;
 use crate::restore::source::BackupSource;
 
@@ -214,8 +216,18 @@ impl Trial {
                 restored.add(part);
                 Ok(())
             };
-            source.tasks(&Default::default()).iter().try_for_each(|task| source.read_task(task, 4_000, &mut take))?;
-            source.read_increments(0, &mut take)?;
+            source
+                .tasks(&Default::default())
+                .iter()
+                .try_for_each(|task| source.read_task(task, 4_000, &mut take).map(drop))?;
+            let BackupSource::Archive(past, _) = &source else { unreachable!("built above") };
+            let full = RestoreProgress { keys: scan.keys, ..RestoreProgress::default() };
+            let mut keys = None;
+            increments::read(past, full, true, &mut |window| {
+                keys = window.done.and_then(|done| done.keys);
+                window.parts.into_iter().try_for_each(&mut take)
+            })?;
+            anyhow::ensure!(keys == source.count_keys()?, "the restore expects {keys:?} keys");
             let leases = scan.leases.iter().map(|lease| (lease.id, lease.ttl)).collect();
             anyhow::Ok(Restored { leases, users: scan.users, warnings: scan.warnings.join("\n"), ..restored })
         });

@@ -1,0 +1,80 @@
+//! Compares a standby with the hash of each full backup, while it keeps loading.
+//!
+//! The standby passes a full backup's revision long before that backup is complete. So it is hashed first, and the manifest is awaited.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use braid_archive::name::BackupName;
+use braid_common::range_hash::never_zero;
+use braid_proto::pb::standby_report::Finding;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::follow::report;
+use crate::backup::destination::{BackupCompleteness, Destination};
+use crate::backup::{say, warn};
+use crate::calls;
+use crate::restore::load::RestoreTarget;
+
+/// Time between two checks whether the backup is complete.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Pause before a hash. Any replica may compute it, and if the standby's revision is ahead of its source's, a follower cannot tell whether it
+/// has the last changes.
+const SETTLE: Duration = Duration::from_secs(2);
+
+/// A full backup at whose revision the standby is, and the standby's number of recoveries at that time.
+pub type Reached = Option<(BackupName, u32)>;
+
+/// Checks each backup that is `reached`, unless the next one comes first. The sender sets [`RestoreTarget::needs_history`].
+pub async fn run(target: &RestoreTarget, destination: &Destination, mut reached: watch::Receiver<Reached>) {
+    while reached.changed().await.is_ok() {
+        let Some((full, recoveries)) = *reached.borrow_and_update() else {
+            target.needs_history.set(false);
+            continue;
+        };
+        let mut next = reached.clone();
+        tokio::select! {
+            biased;
+            _ = next.changed() => {}
+            checked = check(target, destination, full, recoveries) => {
+                target.needs_history.set(false);
+                if let Err(why) = checked {
+                    warn(format_args!("the keys were not compared with {}: {why:#}", destination.shown(full)));
+                }
+            }
+        }
+    }
+}
+
+async fn check(target: &RestoreTarget, destination: &Destination, full: BackupName, recoveries: u32) -> Result<()> {
+    let hash = async || {
+        sleep(SETTLE).await;
+        calls::hash(&target.client, full.revision).await
+    };
+    let Some(mut found) = hash().await? else { anyhow::bail!("its revision was compacted") };
+    target.needs_history.set(false);
+    let Some(expected) = recorded_hash(destination, full).await?.map(never_zero) else { return Ok(()) };
+    if found != expected {
+        found = hash().await?.unwrap_or(found);
+    }
+    report(target, recoveries, Finding::KeysMatch(found == expected)).await?;
+    let shown = destination.shown(full);
+    match found == expected {
+        true => say(format_args!("the keys have the hash of {shown}")),
+        false => warn(format_args!("the keys have the hash {found:08x}, but {shown} has {expected:08x}")),
+    }
+    Ok(())
+}
+
+/// Waits until `full` is complete. `None` if it has no hash, or never will be.
+async fn recorded_hash(destination: &Destination, full: BackupName) -> Result<Option<u32>> {
+    loop {
+        let files = destination.files(full).await?;
+        match destination.state(full, &files).await? {
+            BackupCompleteness::Complete(manifest) => return Ok(manifest.hash),
+            BackupCompleteness::Unfinished if !files.is_empty() => sleep(POLL_INTERVAL).await,
+            _ => return Ok(None),
+        }
+    }
+}

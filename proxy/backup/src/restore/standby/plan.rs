@@ -1,0 +1,108 @@
+//! Chooses what a standby loads next, by the names of the backups and its progress. Pure.
+
+use std::slice;
+
+use braid_archive::name::BackupName;
+use braid_proto::pb::RestoreProgress;
+
+/// Incremental backups in one step. `braid backup follow` replaces its newest ones, so a step should not outlast its listing by much.
+const LINKS_MAX: usize = 256;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Load a full backup into a cluster that has no keys of any other.
+    Load(BackupName),
+    /// Load the difference between a full backup and the cluster.
+    Reload(BackupName),
+    /// Load these, each of which continues the one before.
+    Increments(Vec<BackupName>),
+}
+
+impl Step {
+    /// Those of its backups that are needed up to the revision `until`.
+    pub fn backups(&self, until: i64) -> &[BackupName] {
+        match self {
+            Self::Load(full) | Self::Reload(full) => slice::from_ref(full),
+            Self::Increments(links) => {
+                &links[..links.len().min(links.partition_point(|link| link.revision < until) + 1)]
+            }
+        }
+    }
+}
+
+/// The next step towards the revision `until`. `needs_full`: incremental backups are of no use.
+pub fn next(backups: &[BackupName], done: &RestoreProgress, needs_full: bool, until: i64) -> Option<Step> {
+    if done.is_loaded || done.revision >= until {
+        return None;
+    }
+    // Keys cannot go back to an older version.
+    let is_ahead = |name: &BackupName| name.revision > done.revision && (done.sent..=until).contains(&name.revision);
+    let full = || backups.iter().copied().filter(|name| name.is_full() && is_ahead(name));
+    let newest = full().max_by_key(|name| name.end().order());
+    if !needs_full && done.reload <= done.revision {
+        let step = match (done.revision, done.sent) {
+            (0, 0) => newest.map(Step::Load),
+            (0, begun) => full().find(|name| name.revision == begun).map(Step::Load),
+            (revision, _) => Some(links(backups, revision)).filter(|links| !links.is_empty()).map(Step::Increments),
+        };
+        if step.is_some() {
+            return step;
+        }
+    }
+    newest.map(Step::Reload)
+}
+
+/// The fewest incremental backups that lead on from `revision`.
+fn links(backups: &[BackupName], mut revision: i64) -> Vec<BackupName> {
+    let mut later: Vec<BackupName> =
+        backups.iter().copied().filter(|name| !name.is_full() && name.revision > revision).collect();
+    later.sort_unstable_by_key(|name| name.after);
+    let (mut later, mut links) = (later.into_iter().peekable(), Vec::new());
+    while links.len() < LINKS_MAX {
+        let linked = std::iter::from_fn(|| later.next_if(|name| name.after <= revision));
+        let Some(link) = linked.filter(|name| name.revision > revision).max_by_key(|name| name.revision) else { break };
+        revision = link.revision;
+        links.push(link);
+    }
+    links
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(after: i64, revision: i64) -> BackupName {
+        BackupName { cluster: 1, revision, after, time: revision }
+    }
+
+    fn step(backups: &[(i64, i64)], [revision, sent, reload]: [i64; 3]) -> Option<Step> {
+        let backups: Vec<BackupName> = backups.iter().map(|&(after, revision)| name(after, revision)).collect();
+        next(&backups, &RestoreProgress { revision, sent, reload, ..RestoreProgress::default() }, false, i64::MAX)
+    }
+
+    #[test]
+    fn first_load_continues_with_its_backup_unless_that_was_pruned() {
+        assert_eq!(step(&[(0, 10), (0, 20)], [0, 0, 0]), Some(Step::Load(name(0, 20))));
+        assert_eq!(step(&[(0, 10), (0, 20)], [0, 10, 0]), Some(Step::Load(name(0, 10))));
+        assert_eq!(step(&[(0, 20)], [0, 10, 0]), Some(Step::Reload(name(0, 20))));
+        assert_eq!(step(&[(0, 20)], [0, 20, 20]), Some(Step::Reload(name(0, 20))), "it has keys of the pruned one");
+    }
+
+    #[test]
+    fn increments_need_no_full_backup_and_pass_new_ones() {
+        let backups = [(10, 15), (15, 18), (10, 20), (20, 20), (0, 25), (20, 30), (40, 50)];
+        let links = Step::Increments(vec![name(10, 20), name(20, 30)]);
+        assert_eq!(step(&backups, [12, 14, 0]), Some(links.clone()));
+        assert_eq!([15, 20, 21].map(|until| links.backups(until).len()), [1, 1, 2]);
+        assert_eq!(step(&backups, [30, 30, 0]), None);
+    }
+
+    #[test]
+    fn gap_is_bridged_by_a_full_backup_that_has_all_that_was_sent() {
+        let backups = [(0, 10), (10, 20), (0, 30), (30, 40)];
+        assert_eq!(step(&backups, [20, 20, 0]), Some(Step::Reload(name(0, 30))));
+        assert_eq!(step(&backups, [20, 35, 0]), None);
+        assert_eq!(step(&backups, [10, 30, 30]), Some(Step::Reload(name(0, 30))), "the keys are a mix");
+        assert_eq!(step(&backups, [30, 30, 30]), Some(Step::Increments(vec![name(30, 40)])));
+    }
+}

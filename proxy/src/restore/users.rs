@@ -1,0 +1,138 @@
+//! Gives a cluster that is being filled exactly the users and roles of its source.
+//!
+//! An earlier attempt may have left some. If all of them are the source's, the rest is added. Otherwise they are deleted first: they come from
+//! another moment of the source, or from a client of a server that had not heard yet that the cluster is closed.
+
+use std::collections::BTreeSet;
+
+use braid_auth::AuthStore;
+use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::{
+    AuthDisableRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthUserDeleteRequest,
+};
+use braid_proto::key::KeyRange;
+use braid_proto::pb::user_change::Change;
+use braid_proto::pb::{ChangeUsersRequest, UserChange};
+use braid_store_client::read_revision::placement_unavailable;
+use prost::Message as _;
+use tonic::Status;
+
+use super::{until_accepted, until_known};
+use crate::backup::{auth_changes, timeouts, users};
+use crate::context::ProxyContext;
+
+/// Errors which say that a change was made before.
+const REPEATED: [error::EtcdStatus; 4] =
+    [error::USER_EXISTS, error::ROLE_EXISTS, error::USER_NOT_FOUND, error::ROLE_NOT_FOUND];
+
+/// `source` has the changes that create them in an empty cluster.
+pub async fn restore(shared: &ProxyContext, source: &[UserChange]) -> Result<(), Status> {
+    let (mut changes, mut wanted) = (Vec::new(), AuthStore::default());
+    for change in source.iter().filter_map(|change| change.change.as_ref()) {
+        if let Some(grant) = grants_nothing(change) {
+            tracing::warn!(role = grant.name, "skipped a permission for an empty key range, which grants nothing");
+            continue;
+        }
+        wanted.apply(change.clone())?;
+        changes.push(change.clone());
+    }
+    let deletes = deletes(&users(shared).await?, &wanted);
+    if !deletes.is_empty() {
+        if shared.must_be_open().await.is_ok() {
+            return Err(Status::failed_precondition("braid: this cluster is in use: it has other users or roles"));
+        }
+        tracing::warn!("replacing users and roles that the source does not have");
+    }
+    for change in deletes.into_iter().chain(changes) {
+        until_known(true, |_| apply(shared, change.clone())).await?;
+    }
+    if facts(&users(shared).await?) != facts(&wanted) {
+        return Err(Status::unavailable("braid: users or roles were changed while they were restored"));
+    }
+    Ok(())
+}
+
+async fn apply(shared: &ProxyContext, change: Change) -> Result<(), Status> {
+    let timeouts = timeouts();
+    let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
+    let response = until_accepted(|| shared.placement.change_users(request.clone(), timeouts.deadline)).await;
+    match response.map_err(|error| placement_unavailable(error, timeouts))?.error {
+        Some(error) if !REPEATED.iter().any(|repeated| repeated.message == error.message) => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Its users with their passwords, its roles, its grants, and whether authentication is on.
+fn facts(auth_store: &AuthStore) -> BTreeSet<Vec<u8>> {
+    auth_changes::changes(auth_store).iter().map(UserChange::encode_to_vec).collect()
+}
+
+/// The changes that remove everything from `found`, unless `wanted` has all of it.
+fn deletes(found: &AuthStore, wanted: &AuthStore) -> Vec<Change> {
+    if facts(found).is_subset(&facts(wanted)) {
+        return Vec::new();
+    }
+    let disable = found.is_enabled().then_some(Change::Disable(AuthDisableRequest {}));
+    let users = found.user_names().into_iter().map(|name| Change::DeleteUser(AuthUserDeleteRequest { name }));
+    let roles = found.role_names().into_iter().map(|role| Change::DeleteRole(AuthRoleDeleteRequest { role }));
+    disable.into_iter().chain(users).chain(roles).collect()
+}
+
+/// The grant of a permission whose range of keys is empty. Old versions of etcd have accepted such grants and keep them; neither braid nor
+/// newer versions do.
+fn grants_nothing(change: &Change) -> Option<&AuthRoleGrantPermissionRequest> {
+    let Change::GrantPermission(grant) = change else { return None };
+    let range = grant.perm.as_ref().map(|permission| KeyRange::user(&permission.key, &permission.range_end));
+    range.is_some_and(|range| range.is_empty()).then_some(grant)
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::etcd::authpb::Permission;
+    use braid_proto::etcd::etcdserverpb::{
+        AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+    };
+
+    use super::*;
+
+    fn grant(key: &'static str, range_end: &'static str) -> Change {
+        let perm = Some(Permission { key: key.into(), range_end: range_end.into(), ..Permission::default() });
+        Change::GrantPermission(AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm })
+    }
+
+    /// `hash` is in base64.
+    fn source(hash: &str, key: &'static str) -> Vec<Change> {
+        let (name, hashed_password) = ("root".to_owned(), hash.to_owned());
+        vec![
+            Change::AddRole(AuthRoleAddRequest { name: "app".to_owned() }),
+            grant(key, ""),
+            Change::AddUser(AuthUserAddRequest { name, hashed_password, ..AuthUserAddRequest::default() }),
+            Change::GrantRole(AuthUserGrantRoleRequest { user: "root".to_owned(), role: "root".to_owned() }),
+            Change::Enable(AuthEnableRequest {}),
+        ]
+    }
+
+    fn store_of(changes: &[Change]) -> AuthStore {
+        let mut auth_store = AuthStore::default();
+        changes.iter().for_each(|change| _ = auth_store.apply(change.clone()).expect("it is valid"));
+        auth_store
+    }
+
+    #[test]
+    fn an_interrupted_attempt_is_continued_and_other_users_are_replaced() {
+        let changes = source("AAAA", "a");
+        let wanted = store_of(&changes);
+        assert!((0..=changes.len()).all(|made| deletes(&store_of(&changes[..made]), &wanted).is_empty()));
+        for other in [source("BBBB", "a"), source("AAAA", "b")] {
+            let all = [other.clone(), deletes(&store_of(&other), &wanted), changes.clone()].concat();
+            assert_eq!(facts(&store_of(&all)), facts(&wanted));
+        }
+    }
+
+    #[test]
+    fn only_permissions_for_no_key_are_left_out() {
+        let is_left_out = |(key, range_end)| grants_nothing(&grant(key, range_end)).is_some();
+        assert!([("b", "a"), ("b", "b")].into_iter().all(is_left_out));
+        assert!(![("b", ""), ("b", "\0"), ("b", "c"), ("\0", "\0")].into_iter().any(is_left_out));
+    }
+}
