@@ -25,6 +25,7 @@ mod change_log;
 mod changed_keys;
 mod claim;
 mod clusters;
+mod compaction;
 mod compare;
 mod cut_over;
 mod events;

@@ -751,6 +751,29 @@ fn a_client_that_passes_the_lock_on_etcd_is_expected_and_stopped() {
 }
 
 #[test]
+fn new_side_is_compacted_like_etcd_and_takes_no_users_from_clients() {
+    let etcd = EtcdProcess::start();
+    let cluster = TestCluster::dev(&[]);
+    let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
+    old.put("a", "1");
+    let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    let following = this.follow("behind");
+    ["2", "3", "4"].into_iter().for_each(|value| old.put("a", value));
+    this.reaches(5);
+    old.lines(&["compaction", "4"]);
+    wait_for("the new side to be compacted", || {
+        let error = new.output(&["get", "a", "--rev", "3"], b"").stderr;
+        String::from_utf8_lossy(&error).contains("has been compacted").then_some(())
+    });
+    assert_eq!(new.lines(&["get", "a", "--rev", "4"]), ["a", "3"]);
+    _ = following.interrupt().remaining_output();
+    assert!(new.error(&["role", "add", "app"], b"").contains("being filled by braid migrate"));
+    this.does(&["cut-over"]);
+    assert_eq!(newest_revision(&new), 5);
+    new.lines(&["role", "add", "app"]);
+}
+
+#[test]
 fn a_cluster_is_backed_up_only_once_it_has_been_opened() {
     let etcd = EtcdProcess::start();
     Etcdctl::at(&etcd.url).put("a", "1");

@@ -28,7 +28,7 @@ use super::import_stream::one_step;
 use super::state_dir::{MigrationDir, MigrationStage, MoveState};
 use super::undo::AcceptedLosses;
 use super::users::UsersSnapshot;
-use super::{claim, fence, lease_renewal, leases, servers, take_over, undo, users};
+use super::{claim, fence, lease_renewal, leases, lockout, servers, take_over, undo, users};
 use crate::ProgramHooks;
 use crate::backup::say;
 
@@ -262,7 +262,10 @@ pub async fn open(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
 async fn grant(sides: &Sides, leases: Vec<RestoredLease>, users: Vec<UserChange>) -> Result<()> {
     grant_leases(sides, &leases).await?;
     leases::are_the_same(&leases, &sides.new).await?;
-    if !users.is_empty() {
+    if users.is_empty() {
+        ensure!(!lockout::has_users(&sides.new).await.context(NEW)?, "{NEW} has users, but {OLD} has none");
+    } else {
+        // The new side compares its users with these.
         step(sides, RestorePart { users, ..RestorePart::default() }).await?;
     }
     Ok(())

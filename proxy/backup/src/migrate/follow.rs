@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::NoResponseError;
 use braid_proto::alarm::UNFINISHED_MOVE;
+use braid_proto::error;
 use braid_proto::pb::{RestorePart, RestoredTxn};
 use braid_proto::text::counted;
 use braid_proto::url::Url;
@@ -24,7 +25,7 @@ use super::import_stream::{ImportStream, steps};
 use super::interruption::Interruption;
 use super::replication_lag::ReplicationLag;
 use super::state_dir::{MigrationDir, MigrationStage, MoveState};
-use super::{claim, fence, lockout, replay, reverse_sync};
+use super::{claim, compaction, fence, lockout, replay, reverse_sync};
 use crate::ProgramHooks;
 use crate::backup::say;
 
@@ -33,6 +34,10 @@ pub const SNAPSHOT: &str = "snapshot";
 const CHANGES: &str = "changes";
 /// Time between two queries for the old side's revision.
 const ASK_EVERY: Duration = Duration::from_millis(500);
+/// Time between two queries for the old side's compacted revision.
+const COMPACT_EVERY: Duration = Duration::from_secs(2);
+/// How long a full new side may take to drop compacted history. It keeps that for a little longer than the old one.
+const FULL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum bytes of changes waiting for the new side. Beyond that, no more are read from the old one.
 const WAITING_BYTES: usize = 64 << 20;
 /// Pauses between retries while a side does not answer.
@@ -180,8 +185,24 @@ pub async fn until(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -
             *change_log = ChangeLog::resume(sides.reconnect_old()?, notes.path(CHANGES), revision, base).await?;
         }
     }
-    through(sides, async || session(sides, notes, goal).await).await?;
+    through(sides, async || session_with_space(sides, notes, goal).await).await?;
     notes.write()
+}
+
+/// Repeats [`session`] while the new side is full, because each one compacts it first.
+async fn session_with_space(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> Result<(), Interruption> {
+    let (mut revision, mut since, mut backoff) = (notes.state()?.revision, Instant::now(), BACKOFF);
+    loop {
+        let ended = session(sides, notes, goal).await;
+        if notes.state()?.revision > revision {
+            (revision, since, backoff) = (notes.state()?.revision, Instant::now(), BACKOFF);
+        }
+        let is_full = matches!(&ended, Err(Interruption::New(status)) if status.message() == error::NO_SPACE.message);
+        if !is_full || since.elapsed() > FULL_TIMEOUT {
+            return ended;
+        }
+        sleep(backoff.advance()).await;
+    }
 }
 
 /// After [`until`], copies what the old side has now. Returns the exact revision at which the new side then is.
@@ -265,7 +286,14 @@ async fn session(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> 
         tokio_stream::iter(std::iter::repeat(())).throttle(ASK_EVERY).then(|()| now(&sides.old)).filter_map(Result::ok)
     );
     let mut is_ending = false;
+    // Not in the short sessions of a cut-over, which clients may be waiting for.
+    let compacts = !matches!(goal, FollowUntil::Revision(_));
+    let (mut compacted, mut compact_at) = (0, Instant::now());
     loop {
+        if compacts && Instant::now() >= compact_at {
+            compacted = compaction::follow(&old, &new, notes, compacted).await?;
+            compact_at = Instant::now() + COMPACT_EVERY;
+        }
         if filling.has_room() {
             // Everything that has arrived in the meantime is sent together.
             if ready.is_empty() {
