@@ -132,6 +132,11 @@ pub fn standby(state: &PlacementState) -> Option<Standby> {
     is_unfinished.then(|| load(state.scheduling()).restore?.standby).flatten()
 }
 
+/// Whether a check of the restored keys has failed, or a recovery may have lost some. A standby cannot be promoted then.
+pub fn keys_differ(state: &PlacementState) -> bool {
+    load(state.scheduling()).restore.is_some_and(|checkpoint| checkpoint.keys_differ)
+}
+
 /// How far a standby lags behind its backups; `None` until it has caught up for the first time.
 pub fn standby_lag(standby: &Standby, now_ms: u64) -> Option<Duration> {
     (standby.synced_ms > 0).then(|| Duration::from_millis(now_ms.saturating_sub(standby.synced_ms)))

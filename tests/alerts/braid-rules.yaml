@@ -195,6 +195,14 @@ tests:
   - expr: *firing
     eval_time: 35m
     exp_samples: [{labels: '{alertname="BraidBackupLate"}', value: 1}]
+# A standby's keys differ from its backups.
+- interval: 1m
+  input_series:
+  - {series: 'braid_placement_standby{job="braid",instance="n1",state="differs"}', values: '1x10'}
+  promql_expr_test:
+  - expr: *firing
+    eval_time: 6m
+    exp_samples: [{labels: '{alertname="BraidStandbyBehind"}', value: 1}]
 # A standby loads, follows, and then falls behind.
 - interval: 1m
   input_series:

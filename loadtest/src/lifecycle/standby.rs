@@ -145,6 +145,8 @@ impl<'a> StandbySite<'a> {
         result.source_peak_disk_bytes = result.source_peak_disk_bytes.max(source.disk_bytes()?);
         result.standby_peak_disk_bytes = result.standby_peak_disk_bytes.max(self.cluster.disk_bytes()?);
         let page = self.cluster.placement_metrics().await?;
+        let differs = page.sum_with("braid_placement_standby", r#"state="differs""#) > 0;
+        ensure!(!differs, "the standby's keys differ from the backups; {}", self.restore_command.process.log_tail(3));
         let is_following = page.sum_with("braid_placement_standby", r#"state="following""#) > 0;
         Ok(is_following.then(|| page.sum("braid_placement_standby_revision").cast_signed()))
     }

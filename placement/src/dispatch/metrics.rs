@@ -64,10 +64,15 @@ impl SchedulingMetrics {
     }
 
     /// All are 0 unless this cluster is a standby.
-    pub fn set_standby(&self, standby: Option<&Standby>) {
+    pub fn set_standby(&self, standby: Option<&Standby>, keys_differ: bool) {
         let lag = standby.map(|standby| standby_lag(standby, world::unix_ms()));
-        for (state, is_in_it) in [("loading", matches!(lag, Some(None))), ("following", matches!(lag, Some(Some(_))))] {
-            gauge!("braid_placement_standby", "state" => state).set(f64::from(is_in_it));
+        let current = lag.map(|lag| match lag {
+            _ if keys_differ => "differs",
+            None => "loading",
+            Some(_) => "following",
+        });
+        for state in ["loading", "following", "differs"] {
+            gauge!("braid_placement_standby", "state" => state).set(f64::from(current == Some(state)));
         }
         gauge!("braid_placement_standby_lag_seconds").set(lag.flatten().unwrap_or_default().as_secs_f64());
         gauge!("braid_placement_standby_revision").set(standby.map_or(0, |standby| standby.revision) as f64);
@@ -78,7 +83,7 @@ impl SchedulingMetrics {
 
 impl Drop for SchedulingMetrics {
     fn drop(&mut self) {
-        self.set_standby(None);
+        self.set_standby(None, false);
         [LATE, NEWEST, KEYS].into_iter().for_each(|name| gauge!(name).set(0.0));
         wanting().for_each(|(_, name)| gauge!("braid_placement_operators", "by" => name).set(0.0));
         STORE_STATES.into_iter().for_each(|state| gauge!("braid_placement_stores", "state" => state).set(0.0));

@@ -76,7 +76,8 @@ fn schedule(shared: &PlacementContext, term: Term, metrics: &SchedulingMetrics) 
     leader_cache.heat.maybe_sample(leader_cache.dispatch.planner().map(), leader_cache.dispatch.now_ms());
     let now = Instant::now();
     metrics.set(&mut leader_cache.dispatch, &leader_cache.liveness.backups, now);
-    metrics.set_standby(shared.replica.read(backup_state::standby).as_ref());
+    let standby = shared.replica.read(backup_state::standby);
+    metrics.set_standby(standby.as_ref(), standby.is_some() && shared.replica.read(backup_state::keys_differ));
     leader_cache.dispatch.removable_store(&leader_cache.liveness, now)
 }
 

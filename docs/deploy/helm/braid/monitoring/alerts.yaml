@@ -115,11 +115,11 @@ groups:
       summary: "Overdue backups of {{ $labels.job }}: {{ $value }}"
       runbook_url: docs/operations/alerts.md#braidbackuplate
   - alert: BraidStandbyBehind
-    expr: "max by (job) (braid_placement_standby_lag_seconds{job=~\".*braid.*\"}) > 300 or max by (job) (braid_placement_standby{job=~\".*braid.*\", state=\"loading\"}) > 0"
+    expr: "max by (job) (braid_placement_standby_lag_seconds{job=~\".*braid.*\"}) > 300 or max by (job) (braid_placement_standby{job=~\".*braid.*\", state=~\"loading|differs\"}) > 0"
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "The standby {{ $labels.job }} lags over five minutes behind the backups, or has not finished its first load"
+      summary: "The standby {{ $labels.job }} lags over five minutes behind the backups, differs from them, or has not finished its first load"
       runbook_url: docs/operations/alerts.md#braidstandbybehind
   - alert: BraidReplicasDiffer
     expr: "max by (job) (braid_placement_regions_differing{job=~\".*braid.*\"}) > 0"

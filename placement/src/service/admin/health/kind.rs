@@ -77,6 +77,7 @@ kinds! {
     Restore = "restore",
     Standby = "standby",
     StandbyLate = "standby_late",
+    StandbyDiffers = "standby_differs",
     HistoryHeld = "history_held",
     BackupLate = "backup_late",
     SchedulersPaused = "schedulers_paused",
