@@ -66,7 +66,7 @@ impl KvService {
         let range = request.get_ref();
         let rights = if range.serializable { RightsAge::Known } else { RightsAge::Newest };
         if let Err(why) = self.shared.may_read((!range.serializable).then_some(timeouts)).await
-            && !request.metadata().contains_key(PARTIAL_DATA)
+            && !((range.keys_only || range.count_only) && request.metadata().contains_key(PARTIAL_DATA))
         {
             return Err(why);
         }

@@ -5,7 +5,7 @@
 //! | Restore, standby | rejected ([`super::alarms`]) | rejected | rejected |
 //! | Migration | rejected, by its `CORRUPT` alarm | rejected | served, because the command compares both sides |
 //!
-//! Health checks, `braid admin` and the Restoration service are not affected.
+//! Health checks, `braid admin` and the Restoration service are not affected. `admin usage` marks its ranges, which return no values.
 
 use std::time::Duration;
 

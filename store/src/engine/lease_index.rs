@@ -20,12 +20,15 @@ use braid_rows::{DB, WriteBatch};
 use braid_store_core::view::{Damaged, Visit};
 use bytes::Bytes;
 
+use super::iterator::StoredRows;
 use super::key::{self, ATTACHED, LATEST};
 use super::scan::{EngineReader, decode_live, decode_record};
 use super::snapshot::EngineSnapshot;
 
 /// Bytes of rows written at once while a region's rows are created or deleted.
 const BATCH_BYTES: usize = 1 << 20;
+/// Rows that are stepped over instead of a seek.
+const STEPS_MAX: usize = 8;
 
 impl EngineReader<'_> {
     /// Visits the live records of `range` that have `lease` attached, in key order. They are from one moment only if the reader has a
@@ -70,8 +73,8 @@ impl EngineReader<'_> {
 }
 
 impl EngineSnapshot {
-    /// The leases of the live records in `range`, among the next `leases_max` of the store from the id `from` on. Takes about two seeks for
-    /// each of those, however many keys it has.
+    /// The leases of the live records in `range`, among the next `leases_max` of the store from the id `from` on. Takes a few steps or
+    /// two seeks for each of those, however many keys it has.
     ///
     /// # Errors
     /// The rows cannot be read.
@@ -79,11 +82,12 @@ impl EngineSnapshot {
         let reader = self.reader();
         let mut rows = reader.rows(ATTACHED, reader.options());
         let mut page = UsedLeasesResponse { leases: Vec::new(), next: from };
+        rows.seek(from.to_be_bytes());
         for _ in 0..leases_max {
-            rows.seek(page.next.to_be_bytes());
+            advance_to(&mut rows, &page.next.to_be_bytes())?;
             let Some(row) = rows.key()? else { return Ok(UsedLeasesResponse { next: 0, ..page }) };
             let (lease, _) = key::split_attached_key(row).ok_or_else(|| bad_key_error(row))?;
-            rows.seek(key::attached_range(lease, range).0);
+            advance_to(&mut rows, &key::attached_range(lease, range).0)?;
             while let Some((_, key)) =
                 rows.key()?.and_then(key::split_attached_key).filter(|(id, key)| *id == lease && range.contains(key))
             {
@@ -102,6 +106,18 @@ impl EngineSnapshot {
         }
         Ok(page)
     }
+}
+
+/// Moves forward to the first row from `target` on. Most leases have few keys, and a step is much cheaper than a seek.
+fn advance_to(rows: &mut StoredRows<'_>, target: &[u8]) -> Result<(), Damaged> {
+    for _ in 0..STEPS_MAX {
+        if rows.key()?.is_none_or(|row| row >= target) {
+            return Ok(());
+        }
+        rows.next();
+    }
+    rows.seek(target);
+    Ok(())
 }
 
 fn bad_key_error(row: &[u8]) -> Damaged {

@@ -15,7 +15,7 @@ use crate::regions::RegionRegistry;
 use crate::replica_scan::{self, ReadParams};
 
 /// Leases of the store that are looked up for one page.
-const PAGE_LEASES: usize = 8_192;
+const PAGE_LEASES: usize = 65_536;
 
 /// Limits the pages that are read at the same time, in all stores of a process.
 static PAGES: Semaphore = Semaphore::const_new(4);

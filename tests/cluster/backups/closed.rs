@@ -1,6 +1,8 @@
 //! A cluster that is being restored serves no clients, and opens only with the backup's keys and users.
 
-use braid_proto::etcd::etcdserverpb::AuthRoleAddRequest;
+use braid_proto::admin::PARTIAL_DATA;
+use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use braid_proto::etcd::etcdserverpb::{AuthRoleAddRequest, RangeRequest};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::user_change::Change;
@@ -87,6 +89,10 @@ async fn restore_rejects_clients_and_opens_only_with_its_keys_and_users() {
     must_be_closed(client.role_add("late").await);
     assert!(client.get("health", None).await.expect("it is a probe").kvs().is_empty());
     assert_eq!(["/livez", "/readyz"].map(|path| http_get(&url, path).expect("it answers").0), [200; 2]);
+    let mut with_values = tonic::Request::new(RangeRequest { key: "a".into(), ..RangeRequest::default() });
+    with_values.metadata_mut().insert(PARTIAL_DATA, "true".parse().expect("ASCII"));
+    let mut kv = KvClient::connect(url.clone()).await.expect("a connection");
+    assert_eq!(kv.range(with_values).await.expect_err("only keys are shown").code(), Code::Unavailable);
     assert_eq!(cluster.admin(&["usage"])["total"]["keys"], 1);
 
     restore.finish_restore(finish(1)).await.expect("it has all keys");

@@ -61,6 +61,19 @@ impl Sites {
         });
     }
 
+    /// Gives a key of revision 2 a later version in the standby alone.
+    fn overwrite(&self, key: &'static str, revision: i64) {
+        let kv =
+            KeyValue { key: key.into(), value: "own".into(), create_revision: 2, version: 2, ..KeyValue::default() };
+        let txns = vec![RestoredTxn { revision, changes: vec![RestoredChange { kv: Some(kv), ..Default::default() }] }];
+        let step = RestoreStep { part: Some(RestorePart { txns, ..RestorePart::default() }), again: true };
+        tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+            let mut client = RestorationClient::connect(self.standby.endpoints[0].clone()).await.expect("a connection");
+            let mut steps = client.restore_steps(futures::stream::iter([step])).await.expect("a stream").into_inner();
+            steps.message().await.expect("it is taken");
+        });
+    }
+
     /// Waits for the check against the full backup at this revision.
     fn matches_hash(&mut self, revision: i64) {
         self.reports("the keys have the hash of", &format!("-{revision}-full"));
@@ -125,6 +138,10 @@ fn standby_survives_kills_prune_and_a_gap_and_is_promoted_with_leases_and_users(
     assert!(sites.follow.wait(Duration::from_secs(60)).expect("it ends by itself").success());
     let (done, output) = sites.restore(&[ROOT]);
     assert!(done && output.contains("was restored already"), "{output}");
+    old.lines(&[ROOT, "put", "later", "1"]);
+    sites.back_up(&[ROOT]);
+    let (done, output) = sites.restore(&[ROOT]);
+    assert!(!done && output.contains("is no longer a standby"), "{output}");
 }
 
 #[test]
@@ -135,20 +152,15 @@ fn standby_with_other_keys_is_promoted_only_after_a_full_backup_has_repaired_it(
     sites.back_up(&[]);
     sites.matches_hash(2);
     // A version that the primary never had, which leaves the number of keys as it is.
-    let kv = KeyValue { key: "a".into(), value: "wrong".into(), create_revision: 2, version: 2, ..KeyValue::default() };
-    let txns = vec![RestoredTxn { revision: 3, changes: vec![RestoredChange { kv: Some(kv), ..Default::default() }] }];
-    let step = RestoreStep { part: Some(RestorePart { txns, ..RestorePart::default() }), again: true };
-    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
-        let mut client = RestorationClient::connect(sites.standby.endpoints[0].clone()).await.expect("a connection");
-        let mut steps = client.restore_steps(futures::stream::iter([step])).await.expect("a stream").into_inner();
-        steps.message().await.expect("it is taken");
-    });
+    sites.overwrite("a", 3);
     old.put("b", "1");
     sites.back_up(&[]);
     sites.back_up(&["--full"]);
     sites.reports("warning: the keys have the hash", "-3-full");
     let (done, output) = sites.restore(&[]);
     assert!(!done && output.contains("keys differ from its backups"), "{output}");
+    let health = String::from_utf8(sites.standby.admin_output(&["health"]).stdout).expect("text");
+    assert!(health.contains("cannot be promoted"), "{health}");
 
     old.put("a", "2");
     sites.back_up(&["--full"]);
@@ -157,4 +169,33 @@ fn standby_with_other_keys_is_promoted_only_after_a_full_backup_has_repaired_it(
     assert!(done, "{output}");
     let all = ["get", "", "--from-key"];
     assert_eq!(Etcdctl::of(&sites.standby).json(&all)["kvs"], old.json(&all)["kvs"]);
+}
+
+#[test]
+fn standby_is_promoted_only_on_request_if_its_source_has_lost_writes_or_was_replaced() {
+    let mut sites = Sites::start();
+    let old = Etcdctl::of(&sites.primary);
+    old.put("a", "1");
+    old.put("b", "1");
+    sites.back_up(&[]);
+    sites.matches_hash(3);
+    sites.follow.kill().expect("it can be killed");
+    // Like a write that the primary has lost in a recovery, after which its next backup is a full one.
+    sites.overwrite("a", 3);
+    old.put("c", "1");
+    sites.back_up(&["--full"]);
+    let (done, output) = sites.restore(&[]);
+    assert!(!done && output.contains("has lost writes") && output.contains("specify --revision 3"), "{output}");
+
+    let listed = says(&mut command(&["backup", "list", "--simple", &sites.dest]));
+    let source = listed.split('\t').next().expect("its cluster");
+    let of_successor = Path::new(&sites.dest).join("00000000000000ab/21000101T000000Z-5000000000-full");
+    std::fs::create_dir_all(&of_successor).expect("there is room");
+    std::fs::write(of_successor.join("manifest"), "").expect("there is room");
+    let (done, output) = sites.restore(&["--revision", "3"]);
+    assert!(!done && output.contains("later backups of cluster 00000000000000ab"), "{output}");
+
+    let (done, output) = sites.restore(&["--revision", "3", "--cluster", source]);
+    assert!(done && output.contains("the cluster's is 6000000000"), "{output}");
+    assert_eq!(Etcdctl::of(&sites.standby).lines(&["get", "", "--prefix"]), ["a", "own", "b", "1"]);
 }

@@ -173,6 +173,17 @@ impl Destination {
         self.list(ListingScope::From(last)).await
     }
 
+    /// The finished backups of clusters other than `cluster`: at least those from `time` on, as in [`Self::find_recent`].
+    pub async fn find_of_others(&self, cluster: u64, time: i64) -> Result<Vec<BackupName>> {
+        let dirs = self.dirs().await.with_context(|| format!("cannot list {}", self.shown))?;
+        let mut names = Vec::new();
+        for other in dirs.iter().filter_map(|dir| cluster_of(dir.as_ref())).filter(|other| *other != cluster) {
+            names
+                .extend(self.find_recent(BackupName { cluster: other, revision: 0, after: 0, time }).await?.finished());
+        }
+        Ok(names)
+    }
+
     /// The files of one backup as they are now.
     pub async fn files(&self, backup: BackupName) -> Result<FileSizes> {
         let found = self.list(ListingScope::One(backup)).await?;

@@ -143,7 +143,24 @@ fn doubt(around: &[(BackupName, Manifest)], moment: Moment, time: i64) -> Option
 impl RestoredMetadata {
     /// Those at `revision`, whose keys come from a chain that ends with `last`. `time` is that of a moment with this revision.
     pub async fn find(destination: &Destination, last: BackupName, revision: i64, time: Option<i64>) -> Result<Self> {
-        let files = files_around(destination, last, revision).await?;
+        Self::among(&files_around(destination, last, revision, false).await?, last, revision, time)
+    }
+
+    /// Those at the end of `last`. Lists no older backups, unless it lacks a reading of that moment.
+    pub async fn at_end_of(destination: &Destination, last: BackupName) -> Result<Self> {
+        let (revision, time) = (last.revision, Some(last.time));
+        match Self::among(&files_around(destination, last, revision, true).await?, last, revision, time) {
+            Ok(found) if found.doubt.is_none() => Ok(found),
+            _ => Self::find(destination, last, revision, time).await,
+        }
+    }
+
+    fn among(
+        files: &[(BackupName, Manifest, RestorePart)],
+        last: BackupName,
+        revision: i64,
+        time: Option<i64>,
+    ) -> Result<Self> {
         let mut all: Vec<MetadataSample<'_>> =
             files.iter().flat_map(|(name, manifest, file)| samples(*name, manifest, file)).collect();
         // Within one second, `last` counts, because `create` compares the cluster with that.
@@ -205,6 +222,7 @@ async fn files_around(
     destination: &Destination,
     last: BackupName,
     revision: i64,
+    only_recent: bool,
 ) -> Result<Vec<(BackupName, Manifest, RestorePart)>> {
     let mut checked = ManifestCache::default();
     'listing: for _ in 0..complete_chain::LISTED_AGAIN {
@@ -214,7 +232,10 @@ async fn files_around(
             oldest.set(oldest.get().or(names.get(first).map(|name| name.revision)));
             around_revision(&names[names.partition_point(|name| Some(name.revision) < oldest.get())..], revision)
         };
-        let picked = checked.pick(destination, last.cluster, choose).await?;
+        let picked = match only_recent {
+            true => checked.pick_recent(destination, last, choose).await?,
+            false => checked.pick(destination, last.cluster, choose).await?,
+        };
         let mut files = Vec::new();
         for (name, manifest) in picked.whole {
             match metadata::of(destination, name, &manifest).await? {

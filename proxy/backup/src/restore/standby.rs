@@ -55,6 +55,8 @@ struct StandbyLoader<'t> {
     broken: BTreeSet<BackupName>,
     /// Whether the last step has found a damaged file.
     met_damage: bool,
+    /// The last full backup that has another history than the standby, and how. It is not read again, nor are older ones.
+    rejected: Option<(BackupName, String)>,
 }
 
 impl<'t> StandbyLoader<'t> {
@@ -66,6 +68,7 @@ impl<'t> StandbyLoader<'t> {
             found: BackupListing::default(),
             broken: BTreeSet::new(),
             met_damage: false,
+            rejected: None,
         }
     }
 
@@ -88,9 +91,24 @@ impl<'t> StandbyLoader<'t> {
         self.finished().into_iter().max_by_key(|name| name.end().order())
     }
 
+    /// Fails if one of `others` shows that another cluster has replaced the source, whose last backup is `newest`.
+    fn must_be_latest_cluster(&self, newest: BackupName, others: &[BackupName]) -> Result<()> {
+        let Some(later) = others.iter().find(|other| other.time > newest.time) else { return Ok(()) };
+        bail!(
+            "{} has later backups of cluster {:016x} than of the standby's source: if that cluster has replaced it, start \
+             again with empty data directories; otherwise specify --cluster {:016x}",
+            self.destination.display_name(),
+            later.cluster,
+            self.cluster
+        )
+    }
+
     /// The next step towards the revision `until`; `None` if the listing has none.
     fn plan(&self, checkpoint: &RestoreCheckpoint, until: i64) -> Option<Step> {
-        let names: Vec<BackupName> = self.finished().into_iter().filter(|name| !self.broken.contains(name)).collect();
+        let is_rejected =
+            |name: &BackupName| name.is_full() && self.rejected.as_ref().is_some_and(|(last, _)| name <= last);
+        let mut names = self.finished();
+        names.retain(|name| !self.broken.contains(name) && !is_rejected(name));
         let next = |needs_full| plan::next(&names, &progress_of(checkpoint), needs_full, until);
         self.met_damage.then(|| next(true)).flatten().or_else(|| next(checkpoint.keys_differ))
     }
@@ -104,7 +122,15 @@ impl<'t> StandbyLoader<'t> {
             Step::Load(_) => self.load(chain(revision), done).await,
             Step::Reload(full) => {
                 say(format_args!("comparing all keys with {}", self.destination.shown(full)));
-                reload::run(self.target, chain(revision), &done).await
+                match reload::run(self.target, chain(revision), &done).await {
+                    Err(why) if why.is::<reload::OtherHistory>() => {
+                        let why = format!("{} cannot be loaded: {why}", self.destination.shown(full));
+                        warn(&why);
+                        self.rejected = Some((full, why));
+                        Ok(())
+                    }
+                    reloaded => reloaded,
+                }
             }
             Step::Increments(_) => self.continue_with(chain(revision.min(until)), done).await,
         };

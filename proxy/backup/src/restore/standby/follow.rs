@@ -60,6 +60,7 @@ pub async fn run(program: &dyn ProgramHooks, args: &RestoreArgs) -> Result<()> {
             lag: &lag,
             reached,
             list_from: None,
+            others: args.cluster.is_none().then(Vec::new),
             loaded_at: Instant::now(),
             compacted_at: Instant::now(),
             gap_since: None,
@@ -116,6 +117,8 @@ struct Follower<'t> {
     reached: watch::Sender<Reached>,
     /// The backup from which on they are listed. `None`: all of them.
     list_from: Option<BackupName>,
+    /// The backups of other clusters, by the last listing of all. `None` with `--cluster`, which says that they are unrelated.
+    others: Option<Vec<BackupName>>,
     /// When a backup was last loaded, or all were listed.
     loaded_at: Instant,
     compacted_at: Instant,
@@ -203,6 +206,10 @@ impl Follower<'_> {
             None => {
                 self.loader.found = destination.find().await?;
                 self.loader.broken.clear();
+                if let Some(others) = &mut self.others {
+                    *others = self.loader.found.finished();
+                    others.retain(|name| name.cluster != self.loader.cluster);
+                }
                 self.loaded_at = Instant::now();
             }
         }
@@ -235,6 +242,10 @@ impl Follower<'_> {
             self.list_from = None;
             bail!("{place} has no complete backup of cluster {:016x}", self.loader.cluster);
         };
+        if let Some((_, why)) = self.loader.rejected.as_ref().filter(|(full, _)| full.revision > done.revision) {
+            bail!("{why}: start again with empty data directories, or promote it with --revision {}", done.revision);
+        }
+        self.loader.must_be_latest_cluster(newest, self.others.as_deref().unwrap_or_default())?;
         ensure!(
             !checkpoint.keys_differ,
             "the standby's keys differ from its backups, or its regions were recovered, so it cannot be promoted: run \
@@ -260,13 +271,13 @@ impl Follower<'_> {
 
 /// Failures in a row.
 #[derive(Default)]
-struct Failures {
+pub(super) struct Failures {
     count: u32,
     next_warning: Option<Instant>,
 }
 
 impl Failures {
-    async fn pause(&mut self, why: &anyhow::Error) {
+    pub(super) async fn pause(&mut self, why: &anyhow::Error) {
         let next_warning = self.next_warning.get_or_insert_with(|| Instant::now() + WARN_AFTER);
         if Instant::now() >= *next_warning {
             warn(format_args!("{why:#}; trying again"));

@@ -11,7 +11,7 @@ use braid_proto::pb::standby_report::Finding;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::follow::report;
+use super::follow::{Failures, report};
 use crate::backup::destination::{BackupCompleteness, Destination};
 use crate::backup::{say, warn};
 use crate::calls;
@@ -37,34 +37,42 @@ pub async fn run(target: &RestoreTarget, destination: &Destination, mut reached:
         tokio::select! {
             biased;
             _ = next.changed() => {}
-            checked = check(target, destination, full, recoveries) => {
-                target.needs_history.set(false);
-                if let Err(why) = checked {
-                    warn(format_args!("the keys were not compared with {}: {why:#}", destination.shown(full)));
-                }
-            }
+            () = check(target, destination, full, recoveries) => {}
         }
     }
 }
 
-async fn check(target: &RestoreTarget, destination: &Destination, full: BackupName, recoveries: u32) -> Result<()> {
+async fn check(target: &RestoreTarget, destination: &Destination, full: BackupName, recoveries: u32) {
+    let shown = destination.shown(full);
     let hash = async || {
         sleep(SETTLE).await;
         calls::hash(&target.client, full.revision).await
     };
-    let Some(mut found) = hash().await? else { anyhow::bail!("its revision was compacted") };
+    let found = retry(&hash).await;
     target.needs_history.set(false);
-    let Some(expected) = recorded_hash(destination, full).await?.map(never_zero) else { return Ok(()) };
+    let Some(mut found) = found else {
+        return warn(format_args!("the keys were not compared with {shown}, because its revision was compacted"));
+    };
+    let Some(expected) = retry(async || recorded_hash(destination, full).await).await.map(never_zero) else { return };
     if found != expected {
-        found = hash().await?.unwrap_or(found);
+        found = retry(&hash).await.unwrap_or(found);
     }
-    report(target, recoveries, Finding::KeysMatch(found == expected)).await?;
-    let shown = destination.shown(full);
+    retry(async || report(target, recoveries, Finding::KeysMatch(found == expected)).await).await;
     match found == expected {
         true => say(format_args!("the keys have the hash of {shown}")),
         false => warn(format_args!("the keys have the hash {found:08x}, but {shown} has {expected:08x}")),
     }
-    Ok(())
+}
+
+/// Waits out failures of the cluster and the bucket, because a standby whose keys differ loads nothing until a check has ended.
+async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> T {
+    let mut failures = Failures::default();
+    loop {
+        match attempt().await {
+            Ok(result) => return result,
+            Err(why) => failures.pause(&why.context("cannot compare the keys with a full backup")).await,
+        }
+    }
 }
 
 /// Waits until `full` is complete. `None` if it has no hash, or never will be.

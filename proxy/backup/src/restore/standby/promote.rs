@@ -7,7 +7,9 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_archive::manifest::Moment;
 use braid_archive::name::{BackupName, format_time};
 use braid_command::client::{AuthDeniedError, CommandClient, NoResponseError};
-use braid_proto::pb::{GetRestoreResponse, RestoreEnd, RestorePart, RestoreProgress, RestoredLease};
+use braid_proto::pb::{
+    GetRestoreResponse, RestoreCheckpoint, RestoreEnd, RestorePart, RestoreProgress, RestoredLease, Standby,
+};
 use braid_proto::text::counted;
 use braid_world::backoff::Backoff;
 use tokio::time::sleep;
@@ -46,13 +48,17 @@ pub async fn run_if_standby(client: &Arc<CommandClient>, args: &RestoreArgs, las
     };
     if !last.is_unfinished {
         let done = progress_of(&checkpoint);
-        loader.found = loader.destination.find().await?;
-        let is_done =
-            done.is_loaded && loader.newest().is_some() && wanted.is_none_or(|wanted| wanted.revision == done.revision);
-        if is_done {
-            say(RESTORED_ALREADY);
-        }
-        return Ok(is_done);
+        list(&mut loader, &checkpoint).await?;
+        let Some(newest) = loader.newest().filter(|_| done.is_loaded) else { return Ok(false) };
+        let revision = wanted.map_or(newest.revision, |wanted| wanted.revision);
+        ensure!(
+            revision == done.revision,
+            "this cluster was promoted at revision {}, and is no longer a standby: revision {revision} can only be \
+             restored into empty data directories",
+            done.revision
+        );
+        say(RESTORED_ALREADY);
+        return Ok(true);
     }
     ensure!(
         args.full_bump() > 0 && marks_compacted(args),
@@ -71,6 +77,19 @@ pub async fn run_if_standby(client: &Arc<CommandClient>, args: &RestoreArgs, las
     Ok(true)
 }
 
+/// Lists the backups since the standby last caught up, which takes no time for older ones. If there are none, lists all, and returns true.
+async fn list(loader: &mut StandbyLoader<'_>, checkpoint: &RestoreCheckpoint) -> Result<bool> {
+    let Standby { source_cluster: cluster, revision, backup_time: time, .. } = checkpoint.standby.unwrap_or_default();
+    if (1..=progress_of(checkpoint).revision).contains(&revision) {
+        loader.found = loader.destination.find_recent(BackupName { cluster, revision, after: 0, time }).await?;
+        if loader.newest().is_some() {
+            return Ok(false);
+        }
+    }
+    loader.found = loader.destination.find().await?;
+    Ok(true)
+}
+
 struct Promotion<'t> {
     loader: StandbyLoader<'t>,
     args: &'t RestoreArgs,
@@ -82,15 +101,14 @@ struct Promotion<'t> {
 
 impl Promotion<'_> {
     async fn attempt(&mut self) -> Result<()> {
-        let done = self.catch_up().await?;
+        let (done, highest) = self.catch_up().await?;
         let (target, revision) = (self.loader.target, done.revision);
         if self.is_contended {
             // Not in the first attempt: a backup with unreadable users would leave a standby that takes no later one.
             target.send(&mut 1, RestorePart::default(), RestoreProgress { is_loaded: true, ..done.clone() }).await?;
         }
         let others = self.metadata(revision).await?;
-        let highest = self.loader.found.names().iter().map(|name| name.revision).fold(revision, i64::max);
-        let bumped = bumped(highest, self.args.full_bump())?;
+        let bumped = bumped(highest.max(revision), self.args.full_bump())?;
         let others_with_ttl = others.ttls.iter().filter(|(id, _)| !others.has_lease(**id));
         let ending = Ending {
             leases: others.leases(&BTreeSet::new()),
@@ -116,19 +134,32 @@ impl Promotion<'_> {
         Ok(())
     }
 
-    /// Loads what is missing up to the wanted revision, or the newest one.
-    async fn catch_up(&mut self) -> Result<RestoreProgress> {
+    /// Loads what is missing up to the wanted revision, or the newest one. Also returns the highest revision of recent backups.
+    async fn catch_up(&mut self) -> Result<(RestoreProgress, i64)> {
         let (loader, until) = (&mut self.loader, self.wanted.map_or(i64::MAX, |wanted| wanted.revision));
         let mut checkpoint = loader.checkpoint().await?.context("the cluster is no longer a standby")?;
-        loader.found = loader.destination.find().await?;
+        let mut has_all = list(loader, &checkpoint).await?;
         let newest = loader.newest().with_context(|| {
             format!("it follows cluster {:016x}, of which {} has no backup", loader.cluster, self.args.backup)
         })?;
         loader.must_have_same_history(&progress_of(&checkpoint)).await?;
-        while let Some(step) = loader.plan(&checkpoint, until) {
-            loader.take(step, progress_of(&checkpoint), until).await?;
-            checkpoint = loader.checkpoint().await?.context("the cluster is no longer a standby")?;
+        let others = loader.destination.find_of_others(loader.cluster, newest.time).await?;
+        if self.args.cluster.is_none() {
+            loader.must_be_latest_cluster(newest, &others)?;
         }
+        loop {
+            let done = progress_of(&checkpoint);
+            if let Some(step) = loader.plan(&checkpoint, until) {
+                loader.take(step, done, until).await?;
+                checkpoint = loader.checkpoint().await?.context("the cluster is no longer a standby")?;
+            } else if !has_all && !done.is_loaded && done.revision < newest.revision.min(until) {
+                // A backup from a machine with a wrong clock may close the gap.
+                (loader.found, has_all) = (loader.destination.find().await?, true);
+            } else {
+                break;
+            }
+        }
+        let highest = loader.found.names().iter().chain(&others).map(|name| name.revision).max().unwrap_or_default();
         let done = progress_of(&checkpoint);
         let (revision, sent) = (done.revision, done.sent);
         match self.wanted {
@@ -140,15 +171,15 @@ impl Promotion<'_> {
                  specify --revision {revision}",
                 loader.destination.shown(newest)
             ),
-            _ => Ok(done),
+            _ => Ok((done, highest)),
         }
     }
 
     /// The leases, users and settings at `revision`.
     async fn metadata(&mut self, revision: i64) -> Result<RestoredMetadata> {
         let loader = &mut self.loader;
-        if loader.newest().is_some_and(|newest| newest.revision < revision) {
-            loader.found = loader.destination.find().await?;
+        if let Some(newest) = loader.newest().filter(|newest| newest.revision < revision) {
+            loader.found = loader.destination.find_recent(newest).await?;
         }
         let distance = |name: &BackupName| (name.revision.abs_diff(revision), -name.time);
         let last = loader.finished().into_iter().min_by_key(distance).context("its backups were deleted")?;
@@ -158,6 +189,9 @@ impl Promotion<'_> {
         };
         let of = time.map_or_else(String::new, |time| format!(" of {}", format_time(time)));
         say(format_args!("promoting the standby at revision {revision}{of}"));
-        RestoredMetadata::find(&loader.destination, last, revision, time).await
+        match last.revision == revision && time == Some(last.time) {
+            true => RestoredMetadata::at_end_of(&loader.destination, last).await,
+            false => RestoredMetadata::find(&loader.destination, last, revision, time).await,
+        }
     }
 }

@@ -5,6 +5,7 @@
 //! next one compares again.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use braid_archive::order::{NewestFilter, RevisionedChange, key_of};
@@ -24,17 +25,45 @@ const BATCH_BYTES: usize = 4 << 20;
 /// The position of the first delete within its revision: behind all real changes.
 const FIRST_SUB: u32 = 1 << 31;
 
+/// A key is older in the backup than in the standby, which cannot go back.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "it disagrees with the standby about {key} up to revision {revision}, so one of the two clusters has lost writes"
+)]
+pub struct OtherHistory {
+    key: String,
+    revision: i64,
+}
+
 /// Brings a standby from `done` to the revision of `full`.
 pub async fn run(target: &RestoreTarget, full: ChainReader, done: &RestoreProgress) -> Result<()> {
-    let (revision, mut turn) = (full.revision, 1);
+    let (revision, full) = (full.revision, Arc::new(full));
+    if done.reload <= done.revision && done.revision > 0 {
+        // Changes nothing, so that a standby with writes that its source has lost can still be promoted.
+        compare(target, &full, done.revision, None).await?;
+    }
     let begun = RestoreProgress { sent: revision, reload: revision, ..done.clone() };
-    target.send(&mut turn, RestorePart::default(), begun.clone()).await?;
-    let bar = progress::items("comparing keys", None);
+    target.send(&mut 1, RestorePart::default(), begun.clone()).await?;
+    let keys = compare(target, &full, done.revision, Some(&begun)).await?;
+    let loaded = RestoreProgress { revision, keys: Some(keys), tail: None, ..begun };
+    target.send(&mut 1, RestorePart::default(), loaded).await
+}
+
+/// Compares a standby at the revision `from` with `full`, and sends the difference if that is `begun`. Returns the backup's number of keys.
+async fn compare(
+    target: &RestoreTarget,
+    full: &Arc<ChainReader>,
+    from: i64,
+    begun: Option<&RestoreProgress>,
+) -> Result<u64> {
+    let (revision, full, mut turn) = (full.revision, Arc::clone(full), 1);
+    let bar = progress::items(if begun.is_some() { "loading changed keys" } else { "comparing keys" }, None);
     let mut batches = read_ahead(move |take| read_live(&full, take));
     let mut cluster = LoadedKeys { target, page: VecDeque::new(), next: Some(Bytes::new()) };
-    let (mut difference, mut keys) = (Difference::between(done.revision, revision), 0);
+    let (mut difference, mut keys) = (Difference::between(from, revision), 0);
     let mut send = async |difference: &mut Difference, bytes_min: usize| {
         for part in difference.take(bytes_min) {
+            let Some(begun) = begun else { break };
             target.send(&mut turn, part, begun.clone()).await?;
         }
         anyhow::Ok(())
@@ -59,8 +88,7 @@ pub async fn run(target: &RestoreTarget, full: ChainReader, done: &RestoreProgre
         send(&mut difference, BATCH_BYTES).await?;
     }
     send(&mut difference, 0).await?;
-    let loaded = RestoreProgress { revision, keys: Some(keys), tail: None, ..begun.clone() };
-    target.send(&mut 1, RestorePart::default(), loaded).await
+    Ok(keys)
 }
 
 /// Passes the live keys of a full backup to `take`, in order. Blocks.
@@ -140,12 +168,7 @@ impl Difference {
     /// `before`: the cluster has the key's changes up to this revision.
     fn push(&mut self, before: i64, revision: i64, change: RestoredChange) -> Result<()> {
         if revision <= before || revision > self.to {
-            bail!(
-                "the standby and the full backup at revision {} disagree about {} up to revision {before}, so one of \
-                 the two clusters has lost writes: start again with empty data directories",
-                self.to,
-                key_text::escape(key_of(&change))
-            );
+            bail!(OtherHistory { key: key_text::escape(key_of(&change)), revision: before });
         }
         self.bytes += memory_of(&change);
         self.changes.push((revision, change));
