@@ -199,13 +199,8 @@ pub fn stores_to_empty(state: &PlacementState) -> BTreeSet<StoreId> {
 /// Stores that get a learner of every region, because their member is a learner, and every region gets a voter there after its promotion.
 pub fn learner_stores(state: &PlacementState) -> BTreeSet<StoreId> {
     let learns = |_: &&RollMember| state.member_list().surge || voter_slots(state) < replicas_wanted(state);
-    let learners = state.member_list().members.iter().filter(|member| awaits_promotion(member));
+    let learners = state.member_list().members.iter().filter(|member| member.learner && !member.leaves);
     learners.filter(learns).flat_map(|member| stores_of(state, member)).collect()
-}
-
-/// Whether a member is a learner that stays.
-pub fn awaits_promotion(member: &RollMember) -> bool {
-    member.learner && !member.leaves
 }
 
 /// The replication factor, if an administrator has set it.

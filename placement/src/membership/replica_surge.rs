@@ -3,7 +3,7 @@
 //! etcd's tools replace a server by adding one, waiting until it is ready, and then removing another and deleting its data. Placement
 //! cannot tell that from growth. So each added server first gets a replica of every region, also beyond the replication factor
 //! ([`member_list::surge_voters`], [`member_list::learner_stores`]), and a removal then copies nothing. If none follows, the surge ends
-//! and repair drops the surplus. A learner keeps its copy until it is promoted or removed, however long that takes.
+//! and repair drops the surplus. A learner keeps its copy until it is promoted, removed or given up, however long that takes.
 //!
 //! Only the planner aims at the raised number. Settings, drains and health use the replication factor.
 
@@ -48,7 +48,8 @@ pub async fn wait_for_end(shared: &PlacementContext, term: Term) -> &'static str
         if shared.replica.read(member_list::replicas_wanted) != wanted {
             return "the replication factor was changed";
         }
-        if has_changed || shared.replica.read(has_started_learner) || is_copying(&leader_cache.dispatch) {
+        let has_learner = shared.replica.read(|state| has_learner(state, &leader_cache.dispatch));
+        if has_changed || has_learner || is_copying(&leader_cache.dispatch) {
             idle_since = Instant::now();
         } else if idle_since.elapsed()
             >= Duration::from_millis(leader_cache.dispatch.settings().config.store_proven_ms_min)
@@ -58,9 +59,11 @@ pub async fn wait_for_end(shared: &PlacementContext, term: Term) -> &'static str
     }
 }
 
-fn has_started_learner(state: &PlacementState) -> bool {
-    let mut members = state.member_list().members.iter();
-    members.any(|member| member_list::awaits_promotion(member) && member_list::is_started(member))
+/// Whether a learner has a store that is not given up.
+fn has_learner(state: &PlacementState, dispatch: &OperatorDispatcher) -> bool {
+    let (planner, now_ms) = (dispatch.planner(), dispatch.now_ms());
+    let mut stores = member_list::learner_stores(state).into_iter().filter_map(|id| planner.map().store(id));
+    stores.any(|store| !planner.config().should_replace_store(store, now_ms))
 }
 
 /// Why not every store should hold all data.

@@ -172,6 +172,12 @@ async fn a_learner_keeps_its_copy_and_does_not_count_as_being_drained() {
     world.until_balanced().await;
     let health = world.health().await;
     assert!(!health.contains("the drain of"), "{health}");
+
+    assert_eq!(world.schedule(&[], &[], &[("store-down-seconds-max", "6")]).await, "");
+    world.group.stores.take_down(world.ids[3]);
+    let shared = Arc::clone(&world.group.leader().await.shared);
+    let has_ended = async |_: &World| shared.replica.read(|state| !state.member_list().surge).then_some(());
+    world.until("the surge ends with the lost learner", has_ended).await;
     world.group.stop_all().await;
 }
 
