@@ -21,7 +21,7 @@ export function drain(store, stores, replicas, redraw) {
     others < replicas && store.replicas
       ? `Its replicas cannot be moved: without this store there are ${others} stores for ${replicas} replicas of each region. Add a store first.`
       : `Its ${count(store.replicas)} replicas (${size(store.bytes)}) are copied to other stores one by one, and its ${count(store.leaders)} leaders `
-        + "are transferred first. Clients are affected only by the extra load. You can stop the drain at any time. Afterwards the store can be removed.", [],
+        + "are transferred first. The other stores need the space for them, which `braid admin store drain` checks. You can stop the drain at any time. Afterwards the store can be removed.", [],
     "Drain", () => order("StoreSet", { store_id: store.store.id, drain: true }, `Draining ${title(store)}`, redraw));
 }
 

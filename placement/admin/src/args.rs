@@ -134,6 +134,9 @@ pub struct CanStopArgs {
     /// Servers, stores or placement members that would be stopped together [default: any one, as in a rolling restart]
     #[arg(value_name = "NAME")]
     pub names: Vec<String>,
+    /// Processes that will be down by then; names that the cluster does not know are ignored
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    pub without: Vec<String>,
     /// Wait until they can be stopped
     #[arg(long)]
     pub wait: bool,

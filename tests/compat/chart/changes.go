@@ -70,7 +70,7 @@ func changeServers(r *release) error {
 	}
 	// A scale-in restarts the other servers, so it waits until each can be stopped.
 	fewer, err := r.helm.upgrade(r.name, "servers.replicas=3,servers.members=3")
-	if err == nil && !strings.Contains(fewer, "name: "+set+"-can-stop\n") {
+	if err == nil && !strings.Contains(fewer, "- --without="+set+"-3\n") {
 		err = fmt.Errorf("a scale-in could cost a quorum: %s", fewer)
 	}
 	if err != nil {

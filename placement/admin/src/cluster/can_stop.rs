@@ -3,7 +3,8 @@
 //! 1. The command first waits for [`REPORT_AGE`], and then relies only on stores that have reported since. So a process that was stopped
 //!    just before is not counted on.
 //! 2. A voter counts if it responds and has caught up, unless its store is removed or shutting down: that may be switched off at any time.
-//! 3. While some keys have no known leader, the answer is no (rule K2).
+//! 3. A region that accepts puts must also keep a quorum with space.
+//! 4. While some keys have no known leader, the answer is no (rule K2).
 //!
 //! It is computed from lists that every release serves, because it is needed most during an upgrade. It reserves nothing.
 
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{
     HealthRequest, MemberState, Peer, RegionListRequest, RegionState, SchedulerListRequest, StoreListRequest,
     StoreState,
@@ -53,11 +55,11 @@ struct StopVerdict {
 
 pub async fn run(connection: &mut AdminSession, output: OutputFormat, args: &CanStopArgs) -> Result<()> {
     let replicas = value_of(&connection.query(SchedulerListRequest {}).await?.settings, "replicas")?.parse()?;
-    let mut verdict = ClusterLists::fetch(connection).await?.evaluate(&args.names, replicas)?;
+    let mut verdict = ClusterLists::fetch(connection, &args.without).await?.evaluate(&args.names, replicas)?;
     if args.wait && !verdict.can_stop && !verdict.is_final {
         let (mut regions_max, what) = (verdict.regions, format!("the wait to stop {}", verdict.subject));
         let ended = follow(connection, output, args.timeout, &what, async |connection: &mut AdminSession| {
-            verdict = ClusterLists::fetch(connection).await?.evaluate(&args.names, replicas)?;
+            verdict = ClusterLists::fetch(connection, &args.without).await?.evaluate(&args.names, replicas)?;
             regions_max = regions_max.max(verdict.regions);
             let share = regions_max.saturating_sub(verdict.regions) as f64 / regions_max.max(1) as f64;
             Ok(match verdict.can_stop || verdict.is_final {
@@ -86,6 +88,8 @@ struct ClusterLists {
     members: Vec<MemberState>,
     stores: BTreeMap<StoreId, StoreState>,
     regions: Vec<RegionState>,
+    /// The names of processes that will be down.
+    without: Vec<String>,
 }
 
 /// The stores, or the members, that are stopped.
@@ -116,14 +120,14 @@ impl Stopped {
 }
 
 impl ClusterLists {
-    async fn fetch(connection: &mut AdminSession) -> Result<Self> {
+    async fn fetch(connection: &mut AdminSession, without: &[String]) -> Result<Self> {
         tokio::time::sleep(REPORT_AGE).await;
         let members = connection.query(HealthRequest {}).await?.members;
         ensure!(!members.is_empty(), "the placement leader runs an older version, which does not report its members");
         let regions = connection.query(RegionListRequest::default()).await?.regions;
         let stores = connection.query(StoreListRequest {}).await?.stores;
         let by_id = |state: StoreState| Some((StoreId(state.store.as_ref()?.id), state));
-        Ok(Self { members, regions, stores: stores.into_iter().filter_map(by_id).collect() })
+        Ok(Self { members, regions, without: without.to_vec(), stores: stores.into_iter().filter_map(by_id).collect() })
     }
 
     /// `replicas` is the replication factor. Fails if one of `names` is unknown.
@@ -175,6 +179,7 @@ impl ClusterLists {
                 (!member.silent.is_empty(), "is unresponsive"),
                 (!member.votes, "has no vote yet"),
                 (member.lags, "lags"),
+                (self.without.contains(&member.name), "will be down, but is still a member"),
             ];
             flaws.into_iter().find_map(|(applies, flaw)| applies.then_some(flaw))
         };
@@ -204,7 +209,9 @@ impl ClusterLists {
             // While voters are being changed, the new and the old ones each need a majority.
             let new: Vec<Voter> = region.peers.iter().filter(|peer| !peer.learner).map(voter).collect();
             let old: Vec<Voter> = region.peers.iter().filter(|peer| peer.learner == peer.changing).map(voter).collect();
-            if let Some(voters) = [new, old].into_iter().find(|voters| stopped.costs_quorum(voters)) {
+            if let Some(voters) =
+                [new, old].into_iter().map(|voters| self.with_space(voters)).find(|voters| stopped.costs_quorum(voters))
+            {
                 regions.push((RegionId(region.id), voters.len()));
                 flaws.extend(voters.iter().filter_map(|voter| Some((StoreId(voter.id), voter.flaw?))));
             }
@@ -220,6 +227,20 @@ impl ClusterLists {
             |id: &u64| self.stores.get(&StoreId(*id)).is_some_and(|it| it.drain.is_some() || it.state == "removed");
         verdict.is_final |=
             replicas < VOTERS_MIN && !matches!(stopped, Stopped::These(ids) if ids.iter().all(is_emptied));
+    }
+
+    /// Discounts the voters on full stores, unless puts fail already: then a restart with a larger quota may be the remedy.
+    fn with_space(&self, mut voters: Vec<Voter>) -> Vec<Voter> {
+        let is_full = |voter: &Voter| {
+            let stats = self.stores.get(&StoreId(voter.id)).and_then(|store| store.stats.as_ref());
+            stats.is_some_and(|stats| stats.full() != Full::NotFull)
+        };
+        if voters.iter().filter(|voter| voter.flaw.is_none() && !is_full(voter)).count() > voters.len() / 2 {
+            for voter in voters.iter_mut().filter(|voter| is_full(voter)) {
+                voter.flaw = voter.flaw.or(Some("is full"));
+            }
+        }
+        voters
     }
 
     /// Whether the regions cover all keys, and each has been reported by its leader.
@@ -241,6 +262,8 @@ impl ClusterLists {
         let Some(store) = self.stores.get(&id) else { return Some("is unknown") };
         if store.state == "removed" {
             Some("is removed, and its replicas are not rebuilt yet")
+        } else if self.without.contains(&store.name) {
+            Some("will be down")
         } else if store.state != "up" || store.seconds_since_heartbeat >= REPORT_AGE.as_secs() {
             Some("is unresponsive")
         } else {

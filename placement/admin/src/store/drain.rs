@@ -112,7 +112,8 @@ async fn risk_to_space(
     settings: &[Setting],
 ) -> Result<Option<String>> {
     let mut regions = Vec::new();
-    for &store_id in ids {
+    let is_emptied = |store: &&StoreStateView| ids.contains(&store.id) || store.drain.is_some() || store.is_removed();
+    for store_id in stores.stores.iter().filter(is_emptied).filter(|store| store.replicas > 0).map(|store| store.id) {
         regions.extend(connection.query(RegionListRequest { store_id, ..Default::default() }).await?.regions);
     }
     let map = stores.topology(value_of(settings, "location-labels")?);

@@ -10,7 +10,7 @@ use braid_proto::pb::{RegionListRequest, RegionState, SchedulerListRequest, Stor
 use super::list::{self, StoreList};
 use crate::connection::AdminSession;
 use crate::scheduler::settings::value_of;
-use crate::stderr::print_stderr;
+use crate::stderr::{print_stderr, with_causes};
 use crate::table::{count, size};
 
 /// Changes the labels of one of `stores`.
@@ -27,12 +27,18 @@ pub async fn set(
     let moves_store = before.location_labels().iter().any(|name| labels.contains_key(name));
     let request = StoreSetRequest { store_id, labels, ..Default::default() };
     connection.execute(request, format_args!("label {}", StoreId(store_id))).await?;
-    if !moves_store {
-        return Ok(());
+    // The label is set, so the command has succeeded.
+    if moves_store && let Err(why) = report(connection, &before, replicas).await {
+        print_stderr(format_args!("warning: replicas may move now: {}\n", with_causes(&why)));
     }
-    let after = list::run(connection).await?.topology(location_labels);
+    Ok(())
+}
+
+/// Says what the labels do now, compared with those `before`.
+async fn report(connection: &mut AdminSession, before: &RegionMap, replicas: usize) -> Result<()> {
+    let after = list::run(connection).await?.topology(&before.location_labels().join(","));
     let regions = connection.query(RegionListRequest::default()).await?.regions;
-    if let Some(moves) = describe_moves(&before, &after, &regions, replicas) {
+    if let Some(moves) = describe_moves(before, &after, &regions, replicas) {
         print_stderr(format_args!("warning: {moves}\n"));
     }
     if let Some(partial) = after.partial_label() {

@@ -30,6 +30,7 @@ fn cluster() -> ClusterLists {
         members: (1..=3).map(member).collect(),
         stores: (1..=4).map(store).collect(),
         regions: vec![region(1, "", "m"), region(2, "m", "")],
+        without: Vec::new(),
     }
 }
 
@@ -46,6 +47,10 @@ impl ClusterLists {
 
     fn store(&mut self, id: u64) -> &mut StoreState {
         self.stores.get_mut(&StoreId(id)).unwrap()
+    }
+
+    fn fill(&mut self, id: u64) {
+        self.store(id).stats = Some(StoreStats { full: Full::Quota.into(), ..StoreStats::default() });
     }
 
     fn second(&mut self) -> &mut RegionReport {
@@ -67,7 +72,9 @@ fn a_healthy_cluster_can_spare_one_voter_of_each_group() {
 #[test]
 fn a_voter_counts_only_if_it_is_healthy_and_stays() {
     type Flaw = fn(&mut ClusterLists);
-    let flaws: [(Flaw, &str); 6] = [
+    let flaws: [(Flaw, &str); 8] = [
+        (|it| it.without.push("n4".to_owned()), "will be down"),
+        (|it| it.fill(4), "is full"),
         (|it| it.store(4).state = "removed".to_owned(), "is removed, and its replicas are not rebuilt yet"),
         (|it| it.store(4).state = "down".to_owned(), "is unresponsive"),
         (|it| it.store(4).seconds_since_heartbeat = 2, "is unresponsive"),
@@ -93,6 +100,24 @@ fn placement_needs_its_quorum_and_learners_do_not_count() {
     cluster.members[0].silent = "no response".to_owned();
     assert_eq!(cluster.spare(), "n1 n4");
     assert_eq!(cluster.verdict("n3").waits_for, ["placement would have no quorum: n1 is unresponsive"]);
+}
+
+#[test]
+fn a_server_that_is_to_go_must_have_been_removed_before_the_others_restart() {
+    let mut cluster = ClusterLists { without: vec!["n5".to_owned()], ..cluster() };
+    assert!(cluster.verdict("").can_stop);
+    cluster.members.push(MemberState { name: "n5".to_owned(), votes: true, ..MemberState::default() });
+    assert_eq!(
+        cluster.verdict("").waits_for,
+        ["placement would have no quorum: n5 will be down, but is still a member"]
+    );
+}
+
+#[test]
+fn full_stores_can_be_restarted_once_puts_fail() {
+    let mut cluster = cluster();
+    (1..=4).for_each(|id| cluster.fill(id));
+    assert_eq!(cluster.spare(), "* n1 n2 n3 n4");
 }
 
 #[test]

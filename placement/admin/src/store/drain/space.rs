@@ -1,7 +1,8 @@
 //! Whether a drain fits. One that does not would fill the other stores to their reserve, and then wait for ever.
 //!
 //! Each replica is assigned to the store with the most room, among those that lack its region and isolate it no worse than the drain
-//! scheduler accepts. What is unknown counts as fitting, because scripts run drains without `--yes`.
+//! scheduler accepts. Replicas of stores that are already being drained or rebuilt go first.
+//! What is unknown counts as fitting, because scripts run drains without `--yes`.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ pub struct DrainEstimate<'a> {
     pub stores: &'a StoreList,
     /// The locations of these stores.
     pub map: &'a RegionMap,
-    /// The ids of the stores that are emptied.
+    /// The ids of the stores whose drain is requested.
     pub drained: &'a [u64],
     /// The replication factor.
     pub replicas: usize,
@@ -36,10 +37,12 @@ impl DrainEstimate<'_> {
         let regions: BTreeMap<u64, _> = reports
             .filter_map(|it| it.region.as_ref().map(|region| (region.id, (region, it.approximate_bytes))))
             .collect();
+        let mut regions: Vec<_> = regions.into_values().collect();
+        regions.sort_by_key(|(region, _)| region.peers.iter().any(|peer| self.drained.contains(&peer.store_id)));
         let (mut left, mut left_bytes) = (0, 0);
-        for (region, bytes) in regions.into_values() {
+        for (region, bytes) in regions {
             let voters = region.peers.iter().filter(|peer| !peer.learner).map(|peer| StoreId(peer.store_id));
-            let (leaving, mut staying): (Vec<StoreId>, Vec<_>) = voters.partition(|id| self.drained.contains(&id.0));
+            let (leaving, mut staying): (Vec<StoreId>, Vec<_>) = voters.partition(|id| !rooms.contains_key(id));
             for from in leaving.into_iter().take(self.replicas.saturating_sub(staying.len())) {
                 let crowding = |id: StoreId| self.map.crowding_added(&staying, id);
                 let free = || rooms.keys().copied().filter(|id| !staying.contains(id));
@@ -54,7 +57,8 @@ impl DrainEstimate<'_> {
                         rooms.insert(to, room);
                         staying.push(to);
                     }
-                    None => (left, left_bytes) = (left + 1, left_bytes + bytes),
+                    None if self.drained.contains(&from.0) => (left, left_bytes) = (left + 1, left_bytes + bytes),
+                    None => {}
                 }
             }
         }
@@ -86,22 +90,23 @@ impl DrainEstimate<'_> {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{Peer, Region, RegionReport};
+    use braid_proto::pb::{DrainProgress, Peer, Region, RegionReport};
 
     use super::*;
     use crate::store::view::tests::store;
 
     const MIB: u64 = 1 << 20;
 
-    /// Drains the first store. Stores have a zone, and this many MiB free of 1,000. Six regions of 100 MiB have their voters on `on`.
+    /// Drains the first store. One in the zone `draining` is being drained already.
+    /// Stores have a zone, and this many MiB free of 1,000. Six regions of 100 MiB have their voters on `on`.
     fn risk(stores: &[(&str, u64)], on: &[u64], used_mib: u64) -> Option<String> {
         let view = |(id, (zone, free)): (u64, &(&str, u64))| StoreStateView {
-            labels: [("zone".to_owned(), (*zone).to_owned())].into(),
+            labels: [("zone".to_owned(), zone.replace("draining", "a"))].into(),
             capacity_bytes: 1_000 * MIB,
             available_bytes: free * MIB,
             used_bytes: used_mib * MIB,
             replica_bytes: 600 * MIB,
-            ..store(id, "up", None)
+            ..store(id, "up", (*zone == "draining").then(DrainProgress::default))
         };
         let stores = StoreList { stores: (1..).zip(stores).map(view).collect(), all: false };
         let region = |id| {
@@ -123,6 +128,13 @@ mod tests {
         assert!(short.contains("lack the space for about 1 replica (100.0 MiB)"), "{short}");
         assert_eq!(risk(&stores(100), &[1, 2, 3], 300), None, "the regions are smaller than reported");
         assert_eq!(risk(&stores(100), &[1, 2, 3, 4], 600), None, "they have enough replicas without it");
+    }
+
+    #[test]
+    fn a_drain_in_progress_needs_its_room_too() {
+        let stores = |third| [("a", 400), ("a", 900), (third, 400), ("a", 700), ("a", 100)];
+        assert_eq!(risk(&stores("a"), &[1, 2, 3], 600), None);
+        assert!(risk(&stores("draining"), &[3, 2, 1], 600).is_some());
     }
 
     #[test]
