@@ -16,7 +16,6 @@ use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::{BackupName, cluster_of};
 use braid_world::durable;
 use bytes::Bytes;
-use futures::stream::BoxStream;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::local::LocalFileSystem;
@@ -112,6 +111,12 @@ pub enum BackupCompleteness {
     Gone,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the backup was written but cannot be read, so nothing can build on it: allow reads, and decryption with its key"
+)]
+pub struct WriteOnly;
+
 /// What a listing covers.
 #[derive(Clone, Copy)]
 enum ListingScope {
@@ -205,8 +210,8 @@ impl Destination {
         listed.map_err(https::shorten).with_context(|| format!("cannot list {}", self.shown))
     }
 
-    /// Requests that together list at least the files in `scope`.
-    async fn listings(&self, scope: ListingScope) -> Result<Vec<BoxStream<'static, object_store::Result<ObjectMeta>>>> {
+    /// The directories that have at least the files in `scope`, each with the name after which its listing starts.
+    async fn dirs_of(&self, scope: ListingScope) -> Result<Vec<(Path, Option<Path>)>> {
         let dirs = match (scope, self.dir.clone()) {
             (ListingScope::One(backup), _) => vec![Path::from(backup.to_string())],
             // Other directories are not opened, because they may be unreadable, or contain names that this store does not allow.
@@ -218,33 +223,47 @@ impl Destination {
             }
             (ListingScope::From(last), None) => {
                 let first = BackupName { time: last.time.min(super::now()) - CLOCK_SKEW_MAX, ..last };
-                let (cluster, offset) = (Path::from(format!("{:016x}", last.cluster)), Path::from(first.to_string()));
-                return Ok(vec![self.store.list_with_offset(Some(&cluster), &offset)]);
+                return Ok(vec![(Path::from(format!("{:016x}", last.cluster)), Some(Path::from(first.to_string())))]);
             }
         };
-        Ok(dirs.iter().map(|dir| self.store.list(Some(dir))).collect())
+        Ok(dirs.into_iter().map(|dir| (dir, None)).collect())
     }
 
     async fn listed(&self, scope: ListingScope, has_responded: &AtomicBool) -> Result<BackupListing> {
         let (mut found, mut misnamed) = (BackupListing::default(), BTreeMap::new());
-        for mut files in self.listings(scope).await? {
-            while let Some(file) = files.try_next().await? {
-                has_responded.store(true, Ordering::Relaxed);
-                let parts: Vec<&str> = file.location.as_ref().split('/').collect();
-                let [cluster, dir, name] = parts[..] else { continue };
-                let Some(backup) = BackupName::parse(cluster, dir) else {
-                    misnamed
-                        .extend(BackupName::parse_in_any_case(cluster, dir).map(|it| (format!("{cluster}/{dir}"), it)));
-                    continue;
-                };
-                if matches!(scope, ListingScope::From(last) if backup.revision < last.revision) {
-                    continue;
+        let mut dirs = self.dirs_of(scope).await?;
+        while let Some((dir, offset)) = dirs.pop() {
+            let mut files = match &offset {
+                Some(offset) => self.store.list_with_offset(Some(&dir), offset),
+                None => self.store.list(Some(&dir)),
+            };
+            let error = loop {
+                match files.try_next().await {
+                    Ok(Some(file)) => found.add(&file, &mut misnamed)?,
+                    ended => break ended.err().map(anyhow::Error::new),
                 }
-                must_be_called(backup, [cluster, dir, name])?;
-                let held = found.0.entry(backup).or_default();
-                held.files.insert(name.to_owned(), file.size);
-                held.written = held.written.max(file.last_modified.timestamp());
+                has_responded.store(true, Ordering::Relaxed);
+            };
+            let Some(error) = error else { continue };
+            if self.bucket.is_some() || !https::is_refused(&error) {
+                return Err(error);
             }
+            // The directory of some backup belongs to another user. It counts as one whose manifest is unreadable.
+            match dir.as_ref().split_once('/') {
+                Some((cluster, name)) => {
+                    let files = FileSizes::from([(MANIFEST.to_owned(), 0)]);
+                    found
+                        .0
+                        .extend(BackupName::parse(cluster, name).map(|name| (name, BackupFiles { files, written: 0 })));
+                }
+                None => {
+                    let backups = self.store.list_with_delimiter(Some(&dir)).await?.common_prefixes;
+                    dirs.extend(backups.into_iter().map(|backup| (backup, None)));
+                }
+            }
+        }
+        if let ListingScope::From(last) = scope {
+            found.0.retain(|name, _| name.revision >= last.revision);
         }
         for (is, backup) in misnamed {
             _ = writeln!(io::stderr(), "ignored {is}, whose letter case has changed: rename it to {backup}");
@@ -312,7 +331,12 @@ impl Destination {
         if matches!(self.state(backup, &files).await?, BackupCompleteness::Complete(_)) {
             return Ok(());
         }
-        self.put(backup, MANIFEST, manifest.encode()).await
+        self.put(backup, MANIFEST, manifest.encode()).await?;
+        // Otherwise the next run would take it for lost and replace it, again and again. Other errors say nothing about the backup.
+        match self.get_if_exists(backup, MANIFEST).await {
+            Err(error) if https::is_refused(&error) => Err(error.context(WriteOnly)),
+            _ => Ok(()),
+        }
     }
 
     /// Writes a small file.
@@ -427,6 +451,21 @@ impl Destination {
 }
 
 impl BackupListing {
+    /// Ignores files of other programs. `misnamed` gets the directories whose letter case has changed.
+    fn add(&mut self, file: &ObjectMeta, misnamed: &mut BTreeMap<String, BackupName>) -> Result<()> {
+        let parts: Vec<&str> = file.location.as_ref().split('/').collect();
+        let [cluster, dir, name] = parts[..] else { return Ok(()) };
+        let Some(backup) = BackupName::parse(cluster, dir) else {
+            misnamed.extend(BackupName::parse_in_any_case(cluster, dir).map(|it| (format!("{cluster}/{dir}"), it)));
+            return Ok(());
+        };
+        must_be_called(backup, [cluster, dir, name])?;
+        let held = self.0.entry(backup).or_default();
+        held.files.insert(name.to_owned(), file.size);
+        held.written = held.written.max(file.last_modified.timestamp());
+        Ok(())
+    }
+
     pub fn names(&self) -> Vec<BackupName> {
         self.0.keys().copied().collect()
     }
@@ -725,6 +764,15 @@ mod tests {
                 "{errors:?}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn a_rejection_that_is_not_about_the_file_makes_no_backup_unreadable() {
+        let files = FileSizes::from([(MANIFEST.to_owned(), 1)]);
+        let throttled = scripted(vec![rejection(400, "KMS.ThrottlingException"), rejection(404, "NoSuchKey")]).await;
+        assert_eq!(throttled.state(BACKUP, &files).await.expect("it is repeated"), BackupCompleteness::Gone);
+        let skewed = scripted(vec![rejection(403, "RequestTimeTooSkewed")]).await;
+        skewed.state(BACKUP, &files).await.expect_err("the manifest may be readable");
     }
 
     #[tokio::test]

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::chain_check::{CHECK_EVERY, ChainCheck};
 use super::create::{self, CreateOutcome, line};
-use super::destination::Destination;
+use super::destination::{Destination, WriteOnly};
 use super::full::FullBackupContext;
 use super::history_hold::{self, OtherCluster};
 use super::incremental::{ChangeCollector, HistoryGap, SpoolError};
@@ -246,7 +246,10 @@ async fn follow(
 
 /// Whether it is of no use to try again. Only a new process gets new credentials from its environment.
 fn is_final(error: &anyhow::Error) -> bool {
-    error.is::<OtherCluster>() || error.is::<SpoolError>() || https::are_credentials_invalid(error)
+    error.is::<OtherCluster>()
+        || error.is::<SpoolError>()
+        || error.is::<WriteOnly>()
+        || https::are_credentials_invalid(error)
 }
 
 /// Backs up what `written` lacks of `changes`.

@@ -19,6 +19,9 @@ use super::customer_key::CustomerKey;
 /// S3's error codes for credentials that will never work again.
 const INVALID_CREDENTIALS: [&str; 4] = ["ExpiredToken", "InvalidToken", "TokenRefreshRequired", "InvalidAccessKeyId"];
 
+/// Codes that reject a request whatever its file.
+const INVALID_REQUEST: [&str; 2] = ["RequestTimeTooSkewed", "SignatureDoesNotMatch"];
+
 /// Makes the clients for a bucket and for the services that give out its credentials.
 #[derive(Debug)]
 pub struct Connector(pub CustomerKey);
@@ -26,6 +29,10 @@ pub struct Connector(pub CustomerKey);
 #[derive(Debug, thiserror::Error)]
 #[error("the bucket's credentials have expired or are invalid ({0}): run the command again with new ones")]
 struct InvalidCredentials(String);
+
+#[derive(Debug, thiserror::Error)]
+#[error("the bucket rejects the request ({0}): check this machine's clock and the secret key")]
+struct InvalidRequest(String);
 
 /// A read was answered with the status 400, and this body.
 #[derive(Debug, thiserror::Error)]
@@ -68,10 +75,14 @@ impl HttpService for BucketHttpClient {
         if head.status.is_client_error() {
             let text = String::from_utf8_lossy(&body);
             match error_code(&text) {
-                // The library repeats requests with this status.
+                // The library repeats requests with these statuses.
+                Some(code) if code.contains("Throttl") => head.status = StatusCode::TOO_MANY_REQUESTS,
                 Some("RequestTimeout") => head.status = StatusCode::REQUEST_TIMEOUT,
                 Some(code) if INVALID_CREDENTIALS.contains(&code) => {
                     return Err(HttpError::new(HttpErrorKind::Unknown, InvalidCredentials(code.to_owned())));
+                }
+                Some(code) if INVALID_REQUEST.contains(&code) => {
+                    return Err(HttpError::new(HttpErrorKind::Unknown, InvalidRequest(code.to_owned())));
                 }
                 _ if is_get && !is_listing && head.status == StatusCode::BAD_REQUEST => {
                     return Err(HttpError::new(HttpErrorKind::Unknown, RefusedRead(text.into_owned())));

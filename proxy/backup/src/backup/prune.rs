@@ -37,7 +37,7 @@ pub async fn prune(destination: &Destination, keep: usize, older_than: Option<Du
     let gone = unneeded_at(trusted);
     if trusted < now && unneeded_at(now) != gone {
         say(format_args!(
-            "--older-than counts back from {}, because nothing was written for hours after that: a clock may have jumped",
+            "--older-than counts back from {}, because a pause in backups counts only a day after its end",
             format_time(trusted)
         ));
     }
@@ -106,7 +106,9 @@ fn backups_to_delete(
     period: Option<RangeInclusive<i64>>,
     now: i64,
 ) -> Vec<BackupName> {
-    let is_given_up = |name: &BackupName| found.written(*name) < now - GIVEN_UP;
+    // If this run's clock is ahead, a backup in progress seems abandoned too.
+    let newest = states.keys().map(|name| found.written(*name)).max().unwrap_or(now);
+    let is_given_up = |name: &BackupName| found.written(*name) < now.min(newest) - GIVEN_UP;
     let unfinished =
         states.iter().filter(|(_, state)| **state == BackupCompleteness::Unfinished).map(|(name, _)| *name);
     let mut gone: Vec<BackupName> = unfinished.filter(is_given_up).collect();
@@ -130,6 +132,16 @@ mod tests {
     use super::*;
 
     const HOUR: i64 = 3_600;
+
+    #[tokio::test]
+    async fn a_clock_that_is_ahead_deletes_no_backup_in_progress() {
+        let destination = Destination::within(std::sync::Arc::new(object_store::memory::InMemory::new()));
+        let name = BackupName { cluster: 1, revision: 5, after: 0, time: now() };
+        destination.put(name, "keys-00", vec![1]).await.expect("there is room");
+        let found = destination.find().await.expect("it can be listed");
+        let states = BTreeMap::from([(name, BackupCompleteness::Unfinished)]);
+        assert_eq!(backups_to_delete(&found, &states, 1, None, now() + 9_000 * HOUR), []);
+    }
 
     #[test]
     fn a_jump_of_the_clock_counts_only_after_a_day() {

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::shared_rng::SharedRng;
 use super::stepped_store::SteppedStore;
 use super::{World, simulated};
-use crate::backup::destination::Destination;
+use crate::backup::destination::{Destination, WriteOnly};
 use crate::backup::read::{ChainReader, RestorePoint};
 use crate::backup::{create, point_in_time, prune};
 
@@ -48,6 +48,38 @@ fn unreadable_backups_block_no_newer_one_and_are_not_pruned() {
             }
         });
     }
+}
+
+#[test]
+fn directory_of_another_user_blocks_no_newer_backup_and_is_not_pruned() {
+    simulated(1, |rng: SharedRng| async move {
+        let world = World::new();
+        let steps = SteppedStore::new(&world.store, rng.fork());
+        let destination = Destination::within(Arc::new(steps.clone()));
+        let old = create::make(&world.work(destination.clone()), false, false).await.expect("nothing fails").last;
+        *steps.faults().closed_dir.lock() = Some(Path::from(old.to_string()));
+        world.cluster.change("k1", Some("new".into()));
+        world.create(destination.clone(), false).await.expect("nothing fails");
+        prune::prune(&destination, 1, None, false).await.expect("nothing fails");
+        assert_eq!(destination.find().await.expect("it can be listed").finished().len(), 2);
+        world.restore(destination, RestorePoint::Newest, world.cluster.newest()).await.expect("it is whole");
+    });
+}
+
+#[test]
+fn run_that_cannot_read_its_own_backup_fails_instead_of_repeating_it() {
+    simulated(1, |rng: SharedRng| async move {
+        let world = World::new();
+        let steps = SteppedStore::new(&world.store, rng.fork());
+        let forbidding = async {
+            sleep(Duration::from_secs(30)).await;
+            steps.faults().forbids_reads.store(true, Ordering::Relaxed);
+        };
+        let (followed, ()) = tokio::join!(super::follow_changes(&world.cluster, &rng, &steps), forbidding);
+        assert!(followed.expect_err("nothing can be read").is::<WriteOnly>());
+        let created = world.create(Destination::within(Arc::new(steps)), false).await;
+        assert!(created.expect_err("nothing can be read").is::<WriteOnly>());
+    });
 }
 
 #[test]

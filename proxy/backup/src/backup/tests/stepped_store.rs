@@ -39,6 +39,9 @@ pub struct SteppedStore {
 #[derive(Debug, Default)]
 pub struct Faults {
     pub unreadable: Mutex<BTreeSet<Path>>,
+    /// A directory whose files can be neither listed nor read.
+    pub closed_dir: Mutex<Option<Path>>,
+    pub forbids_reads: AtomicBool,
     pub forbids_deletes: AtomicBool,
     /// Writes of files with keys never end.
     pub hangs: AtomicBool,
@@ -111,7 +114,11 @@ impl ObjectStore for SteppedStore {
     }
 
     async fn get_opts(&self, path: &Path, how: GetOptions) -> Result<GetResult> {
-        if self.faults.unreadable.lock().contains(path) {
+        let is_closed = self.faults.closed_dir.lock().as_ref().is_some_and(|dir| path.prefix_matches(dir));
+        if is_closed
+            || self.faults.forbids_reads.load(Ordering::Relaxed)
+            || self.faults.unreadable.lock().contains(path)
+        {
             return Err(denied(path));
         }
         in_steps!(self, self.store.get_opts(path, how))
@@ -130,6 +137,10 @@ impl ObjectStore for SteppedStore {
     }
 
     fn list(&self, below: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        let closed = self.faults.closed_dir.lock().clone();
+        if let Some(dir) = closed.filter(|dir| below.is_none_or(|below| dir.prefix_matches(below))) {
+            return futures::stream::iter([Err(denied(&dir))]).boxed();
+        }
         let (steps, below) = (self.clone(), below.cloned());
         let listed = async move {
             steps.step().await;
