@@ -26,6 +26,7 @@ use crate::args::AdminConnectArgs;
 use crate::args::types::Url;
 use crate::connection::CONNECT_TIMEOUT;
 use crate::output::json;
+use crate::redact;
 
 /// How many processes are asked at a time. If 1,000 are silent, that takes 32 timeouts.
 const AT_ONCE: usize = 32;
@@ -154,7 +155,8 @@ fn add(bundle: &mut Bundle, answer: &DescribeResponse) -> Result<()> {
         folder = format!("{folder}.{}", added.len());
     }
     bundle.archive.add(&format!("{folder}/settings.json"), &json(&BTreeMap::from_iter(&answer.settings))?)?;
-    bundle.archive.add(&format!("{folder}/metrics.txt"), &answer.metrics)?;
+    let metrics = if bundle.summary.with_keys { answer.metrics.clone() } else { redact::metrics(&answer.metrics) };
+    bundle.archive.add(&format!("{folder}/metrics.txt"), &metrics)?;
     bundle.archive.add(&format!("{folder}/log.txt"), &answer.log)?;
     let (name, role, version) = (answer.name.clone(), answer.role.clone(), answer.version.clone());
     added.push(BundleProcessView {
