@@ -227,10 +227,10 @@ fn next_state(quota: &Quota, is_complete: bool) -> State {
     let reaches = |percent: u64| quota.used_bytes.saturating_mul(100) >= quota.limit_bytes.saturating_mul(percent);
     match quota.state() {
         _ if reaches(100) => State::Blocked,
+        State::Unknown if !is_complete => State::Unknown,
         State::Blocked if reaches(UNBLOCKED_PERCENT) => State::Blocked,
         _ if reaches(NEARLY_FULL_PERCENT) => State::NearlyFull,
         State::Blocked | State::NearlyFull if reaches(OK_AGAIN_PERCENT) => State::NearlyFull,
-        State::Unknown if !is_complete => State::Unknown,
         _ => State::Ok,
     }
 }

@@ -102,7 +102,7 @@ fn what_an_outdated_store_leads_counts_as_empty() {
 fn a_new_leader_is_partial_until_it_has_all_measurements_but_not_for_long() {
     let partial = Some(BlockedPrefixes { prefixes: Vec::new(), is_partial: true });
     let mut leader = Leader::new();
-    leader.measure(1, (1, 1), 10);
+    assert_eq!(leader.measure(1, (1, 1), 85).1, State::Unknown, "proxies may still block it");
     assert_eq!(leader.tracker.blocked_prefixes(), partial);
     leader.measure(2, (1, 1), 10);
     assert_eq!(leader.tracker.blocked_prefixes(), None);

@@ -10,8 +10,8 @@
 //!
 //! The delay in step 2 is for open watches: if a region has just lost its leader, they have not received its latest events yet, and etcd
 //! takes nothing away from an open watch. Placement's holds make the delay longer. Both are ignored for a compaction whose disk space
-//! somebody waits for, and in a full store. A hold for a backup that is not running is ignored as soon as space is short, or a quota
-//! blocks a prefix.
+//! somebody waits for, and in a full store. A hold for a backup that is not running is ignored as soon as space is short, or a prefix
+//! near its quota has much history.
 //!
 //! RocksDB's own compactions run between two rewrites, where the thread also rests longer than it worked. All stores hear of a boundary in
 //! the same second, so each waits for a different time before it begins: a write needs only a majority of the replicas, and is not delayed
@@ -285,7 +285,7 @@ impl CompactionInner {
         if want >= SpacePressure::WasFull {
             let_go(self.boundary.get())?;
         }
-        let pressure = if work.reclaimer.prefixes.has_blocked() { SpacePressure::Short } else { want };
+        let pressure = if work.reclaimer.prefixes.has_much_history() { SpacePressure::Short } else { want };
         let floor_max = floor_max(self.state.lock().held, pressure);
         while let Some((since, boundary)) = waiting.front().copied().filter(|(since, _)| now - *since >= self.grace) {
             let free = self.boundary.up_to_held(boundary.min(floor_max), now);

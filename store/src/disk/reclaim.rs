@@ -180,7 +180,7 @@ impl Reclaimer {
         if self.is_idle() {
             self.turn = 0;
         }
-        self.prefixes.find_work(&self.db, self.floor, now)?;
+        self.prefixes.find_work(&self.db, &self.boundary, now)?;
         let known = self.dead.len();
         let takes_all = self.takes_all_keys(need.pressure, floor_rose, now);
         // At the quota too: in files, rows take less space, because overwritten values are left out.

@@ -4,7 +4,8 @@
 //! which compact its history and its live records through all levels. Rewriting history in place would leave tombstones, which count too.
 //!
 //! - When the floor rises, a round begins if enough of the prefix is history. Every dead record has a row there.
-//! - A blocked prefix also gets rounds with growing pauses. A large delete may outlast its compaction, and a snapshot may keep rows.
+//! - A blocked prefix gets one at once, and is checked with growing pauses. It gets another if its size has changed, because a large delete
+//!   may outlast its compaction, or if the last one has freed something, because a snapshot may have kept more.
 //!
 //! Followers do the same, because any of them may lead next.
 
@@ -20,16 +21,17 @@ use tokio::time::Instant;
 
 use super::rewrite::flush_families;
 use super::{ReclaimError, ranges};
-use crate::engine::{HISTORY, LATEST, record_ranges};
+use crate::engine::{CompactionBoundary, HISTORY, LATEST, record_ranges};
 
 /// A round is worth it if one part in this many is history. Less could not free the 5 % that lift a block.
 const BLOCKED_SHARE: u64 = 64;
-/// The same for a prefix that accepts puts. This bounds its write amplification.
+/// The same for a prefix that accepts puts.
 const NEARLY_FULL_SHARE: u64 = 8;
-/// A blocked prefix gets a round for a new floor in any case, if so many times the duration of its last one have passed. RocksDB may have
-/// dropped the history before it was measured.
+/// After a round that has freed less than that, a prefix rests for so many times its duration. Meanwhile one that accepts puts gets no
+/// round: its history is not compacted yet. Afterwards a blocked one gets a round for a new floor even without history, which RocksDB may
+/// have dropped before it was measured.
 const REST: u32 = 100;
-/// The pause between rounds without a new floor. It grows while they free nothing.
+/// The pause between checks of a blocked prefix. It grows while nothing is freed.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(24 * 3_600));
 
 /// A prefix whose space is needed.
@@ -47,17 +49,27 @@ struct PrefixState {
     /// Its history and its live records.
     ranges: [DataRange; 2],
     is_blocked: bool,
-    /// The floor when a round was last considered.
-    floor: i64,
-    /// When the current round began, and the bytes then.
-    round: Option<(Instant, u64)>,
+    /// The compaction boundary and its floor at the last check.
+    checked: (i64, i64),
+    /// Bytes of its history and of its live records, as last measured.
+    sizes: [u64; 2],
+    round: Option<Round>,
     /// The rest of that round; the last one is next.
     jobs: Vec<DataRange>,
+    /// Its size after the last round, if that has freed nothing.
+    settled_bytes: Option<u64>,
     /// `None`: at once.
     retry_at: Option<Instant>,
     backoff: Backoff,
     /// See [`REST`].
-    rested_at: Option<Instant>,
+    rests_until: Option<Instant>,
+}
+
+struct Round {
+    begun: Instant,
+    bytes_before: u64,
+    /// It has replaced a round that a new floor has overtaken. It is not replaced itself, or a long one might never end.
+    is_restart: bool,
 }
 
 impl PrefixGc {
@@ -74,8 +86,9 @@ impl PrefixGc {
         }
     }
 
-    pub fn has_blocked(&self) -> bool {
-        self.0.values().any(|state| state.is_blocked)
+    /// Whether dropping history could help a prefix, so that backups which are not running must not hold it.
+    pub fn has_much_history(&self) -> bool {
+        self.0.values().any(PrefixState::has_much_history)
     }
 
     pub fn has_jobs(&self) -> bool {
@@ -94,22 +107,26 @@ impl PrefixGc {
     }
 
     /// Ends the rounds that are done, and begins those that are due. Blocks on the disk.
-    pub fn find_work(&mut self, db: &DB, floor: i64, now: Instant) -> Result<(), ReclaimError> {
+    pub fn find_work(&mut self, db: &DB, boundary: &CompactionBoundary, now: Instant) -> Result<(), ReclaimError> {
         self.0.values_mut().for_each(|state| state.maybe_end_round(db, now));
-        let is_due = |state: &&mut PrefixState| state.round.is_none() && (floor > state.floor || state.is_retry(now));
-        let due: Vec<&mut PrefixState> = self.0.values_mut().filter(is_due).collect();
+        // A new boundary is checked too: a hold may keep the floor from following it.
+        let current = (boundary.get(), boundary.floor());
+        let due: Vec<&mut PrefixState> = self.0.values_mut().filter(|state| state.is_due(current, now)).collect();
         if due.is_empty() || db.disk().is_none() {
             return Ok(());
         }
         flush_families(db, &[LATEST, HISTORY])?;
         let slices = ranges::job_slices(db, &[LATEST, HISTORY])?;
         for state in due {
-            state.floor = floor;
-            let [history, latest] = state.sizes(db);
-            if state.is_worth_it(history, history + latest, now) {
+            let floor_rose = std::mem::replace(&mut state.checked, current).1 < current.1;
+            state.measure(db);
+            if state.needs_round(floor_rose, now) {
                 let parts = slices.iter().flat_map(|slice| state.ranges.iter().filter_map(|own| common(slice, own)));
                 state.jobs = parts.filter(|part| ranges::bytes(db, part) > 0).collect();
-                state.round = Some((now, history + latest));
+                state.round =
+                    Some(Round { begun: now, bytes_before: state.bytes(), is_restart: state.round.is_some() });
+            } else if state.is_retry(now) {
+                state.retry_at = Some(now + state.backoff.advance());
             }
         }
         Ok(())
@@ -121,37 +138,57 @@ impl PrefixState {
         Self {
             ranges: record_ranges(&key_range(prefix)),
             is_blocked: false,
-            floor: 0,
+            checked: (0, 0),
+            sizes: [0; 2],
             round: None,
             jobs: Vec::new(),
+            settled_bytes: None,
             retry_at: None,
             backoff: RETRY,
-            rested_at: None,
+            rests_until: None,
         }
     }
 
-    fn sizes(&self, db: &DB) -> [u64; 2] {
-        self.ranges.each_ref().map(|range| ranges::bytes(db, range))
+    fn measure(&mut self, db: &DB) {
+        self.sizes = self.ranges.each_ref().map(|range| ranges::bytes(db, range));
+    }
+
+    fn bytes(&self) -> u64 {
+        self.sizes.iter().sum()
+    }
+
+    fn has_much_history(&self) -> bool {
+        self.sizes[0] > self.bytes() / if self.is_blocked { BLOCKED_SHARE } else { NEARLY_FULL_SHARE }
     }
 
     fn is_retry(&self, now: Instant) -> bool {
-        self.is_blocked && self.retry_at.is_none_or(|at| at <= now)
+        self.is_blocked && self.round.is_none() && self.retry_at.is_none_or(|at| at <= now)
     }
 
-    fn is_worth_it(&self, history: u64, all: u64, now: Instant) -> bool {
-        let share = if self.is_blocked { BLOCKED_SHARE } else { NEARLY_FULL_SHARE };
-        let has_rested = self.is_blocked && self.rested_at.is_none_or(|at| at <= now);
-        history > all / share || has_rested || self.is_retry(now)
+    fn is_due(&self, current: (i64, i64), now: Instant) -> bool {
+        let may_begin = self.round.as_ref().is_none_or(|round| self.is_blocked && !round.is_restart);
+        may_begin && self.checked != current || self.is_retry(now)
+    }
+
+    fn needs_round(&self, floor_rose: bool, now: Instant) -> bool {
+        let has_rested = self.round.is_none() && self.rests_until.is_none_or(|until| until <= now);
+        let has_changed = self.settled_bytes.is_none_or(|bytes| bytes.abs_diff(self.bytes()) > bytes / BLOCKED_SHARE);
+        match self.is_blocked {
+            true => floor_rose && (self.has_much_history() || has_rested) || self.is_retry(now) && has_changed,
+            false => floor_rose && self.has_much_history() && has_rested,
+        }
     }
 
     fn maybe_end_round(&mut self, db: &DB, now: Instant) {
-        let Some((begun, before)) = self.round.take_if(|_| self.jobs.is_empty()) else { return };
-        if before.saturating_sub(self.sizes(db).iter().sum()) > before / BLOCKED_SHARE {
+        let Some(Round { begun, bytes_before, .. }) = self.round.take_if(|_| self.jobs.is_empty()) else { return };
+        self.measure(db);
+        let (freed, took) = (bytes_before.saturating_sub(self.bytes()), now.saturating_duration_since(begun));
+        self.settled_bytes = (freed <= bytes_before / BLOCKED_SHARE).then_some(self.bytes());
+        if self.settled_bytes.is_none() {
             self.backoff = RETRY;
         }
-        let took = now.saturating_duration_since(begun);
         self.retry_at = Some(now + self.backoff.advance().max(took));
-        self.rested_at = Some(now + took * REST);
+        self.rests_until = (freed <= bytes_before / NEARLY_FULL_SHARE).then(|| now + took * REST);
     }
 }
 

@@ -40,6 +40,7 @@ impl SharedStore {
         }
         // Otherwise the index entry of the tenant's last block lies after its prefix, and that block is not counted.
         store.db.put_cf(latest, user_key(b"/b/~"), "").unwrap();
+        store.supersede("/b/~", 1_000);
         for family in [LATEST, HISTORY] {
             store.db.compact_range_cf(store.db.cf_handle(family).unwrap(), None::<&[u8]>, None::<&[u8]>);
         }
@@ -68,20 +69,29 @@ impl SharedStore {
         self.reclaimer.prefixes.set(vec![FullPrefix { prefix: TENANT.into(), is_blocked }]);
     }
 
+    /// Makes the next rewrite, which takes a second. Returns whether there was one.
+    fn step(&mut self) -> bool {
+        let need = ReclaimDemand { newest: 1_000, ..ReclaimDemand::default() };
+        self.reclaimer.find_work(need, None, self.now).expect("readable");
+        if self.reclaimer.is_idle() {
+            return false;
+        }
+        self.reclaimer.step(need.pressure).expect("rewritten");
+        self.now += Duration::from_secs(1);
+        true
+    }
+
     /// Lets time pass, and does all that is due. Returns the number of rewrites.
     fn work_after(&mut self, seconds: u64) -> usize {
         self.now += Duration::from_secs(seconds);
-        let need = ReclaimDemand { newest: 1_000, ..ReclaimDemand::default() };
-        let mut step = || {
-            self.reclaimer.find_work(need, None, self.now).expect("readable");
-            (!self.reclaimer.is_idle()).then(|| self.reclaimer.step(need.pressure).expect("rewritten"))
-        };
-        std::iter::from_fn(&mut step).count()
+        std::iter::from_fn(|| self.step().then_some(())).count()
     }
 
     /// The size of a prefix in files, rounded to values.
     fn values(&self, prefix: &str) -> usize {
-        let bytes: u64 = PrefixState::new(prefix.as_bytes()).sizes(&self.db).iter().sum();
+        let mut state = PrefixState::new(prefix.as_bytes());
+        state.measure(&self.db);
+        let bytes = state.bytes();
         (bytes as usize + VALUE_BYTES / 2) / VALUE_BYTES
     }
 }
@@ -103,7 +113,7 @@ fn a_small_blocked_prefix_gets_its_space_back_after_a_delete_and_a_compaction() 
     store.boundary.raise(6).unwrap();
     store.work_after(0);
     assert_eq!(store.values(TENANT), 0, "a new floor does not wait for the pause");
-    assert!(["/a/", "/c/"].iter().all(|prefix| store.values(prefix) >= 200));
+    assert!(["/a/", "/c/"].iter().all(|prefix| store.values(prefix) >= 198), "all but the last block of each family");
 }
 
 #[test]
@@ -118,11 +128,35 @@ fn a_delete_that_is_applied_after_its_compaction_is_reclaimed_too() {
 }
 
 #[test]
-fn a_prefix_that_stays_blocked_is_rewritten_ever_less_often() {
+fn a_prefix_that_is_blocked_by_live_keys_is_rewritten_once_and_needs_no_history() {
     let mut store = SharedStore::open();
     store.set_state(true);
-    let rewrites: usize = (0..7 * 24 * 60).map(|_| store.work_after(60)).sum();
-    assert!((10..25).contains(&rewrites), "{rewrites} in a week");
+    assert_eq!((0..7 * 24 * 60).map(|_| store.work_after(60)).sum::<usize>(), 1, "in a week");
+    assert!(!store.reclaimer.prefixes.has_much_history());
+
+    // A hold keeps the floor where it is.
+    store.delete(0..5, 5);
+    store.boundary.raise_value(5);
+    store.work_after(0);
+    assert!(store.reclaimer.prefixes.has_much_history());
+    store.boundary.raise_floor(5).unwrap();
+    store.work_after(0);
+    assert_eq!((store.values(TENANT), store.reclaimer.prefixes.has_much_history()), (5, false));
+}
+
+#[test]
+fn a_new_floor_restarts_a_round_once() {
+    let mut store = SharedStore::open();
+    store.delete(0..2, 5);
+    store.delete(2..4, 900);
+    store.set_state(true);
+    assert!(store.step(), "the history is not compacted yet");
+    store.boundary.raise(5).unwrap();
+    assert!(store.step());
+    assert_eq!(store.values(TENANT), 12, "the history again, without two values");
+    store.boundary.raise(6).unwrap();
+    assert!(store.step());
+    assert_eq!(store.values(TENANT), 8, "the live records");
 }
 
 #[test]
@@ -136,4 +170,16 @@ fn a_nearly_full_prefix_is_rewritten_only_for_much_history() {
     assert_eq!(store.work_after(3_600), 0, "nothing new is compacted");
     store.boundary.raise(6).unwrap();
     assert_eq!((store.work_after(0), store.values(TENANT)), (2, 5));
+}
+
+#[test]
+fn a_nearly_full_prefix_rests_if_its_history_is_not_compacted() {
+    let mut store = SharedStore::open();
+    store.set_state(false);
+    store.delete(0..5, 900);
+    let rewrites = [(5, 0), (6, 60), (7, 60), (8, 2 * u64::from(REST))].map(|(floor, seconds)| {
+        store.boundary.raise(floor).unwrap();
+        store.work_after(seconds)
+    });
+    assert_eq!(rewrites, [2, 2, 0, 2], "only the first round frees something");
 }
