@@ -113,10 +113,13 @@ impl Cluster {
         *self.newest.borrow()
     }
 
-    /// Puts a key, or deletes it.
+    /// Puts a key, or deletes it if it exists.
     pub fn change(&self, key: impl Into<Bytes>, value: Option<Bytes>) {
-        let revision = self.newest() + 1;
-        self.held.lock().changes.push((revision, key.into(), value));
+        let (revision, key) = (self.newest() + 1, key.into());
+        if value.is_none() && !self.keys_at(revision).contains_key(&key) {
+            return;
+        }
+        self.held.lock().changes.push((revision, key, value));
         self.newest.send_replace(revision);
     }
 

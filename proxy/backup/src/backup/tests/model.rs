@@ -83,8 +83,11 @@ impl Model {
 
     /// Puts a key, or deletes it.
     pub fn write(&self, key: String, value: Option<String>, lease: Option<i64>) {
+        let is_put = value.is_some();
         self.cluster.change(key.clone(), value.map(Into::into));
-        self.cluster.attach(lease.unwrap_or(0));
+        if is_put {
+            self.cluster.attach(lease.unwrap_or(0));
+        }
         self.change(|state| match lease {
             Some(lease) => _ = state.leased.insert(key, lease),
             None => _ = state.leased.remove(&key),
