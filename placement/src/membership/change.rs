@@ -350,7 +350,10 @@ async fn promote(
         let peer = handle.region().peer_on(StoreId(id)).map(|peer| peer.id);
         peer.filter(|peer| !handle.report().unwrap_or_default().catching_up.contains(peer))
     };
-    if !member_list::is_started(member) {
+    // A process may serve clients before its member is admitted, because the leader admits one at a time.
+    let runs =
+        shared.replica.read(|state| state.proxy(id).is_some() || !member_list::stores_of(state, member).is_empty());
+    if !runs && !member_list::is_started(member) {
         return Err(error::LEARNER_NOT_READY.into());
     }
     let may_promote = |member_list: &Roll| if strict { member_list::may_promote(member_list) } else { Ok(()) };

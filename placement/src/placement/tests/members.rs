@@ -243,6 +243,13 @@ async fn the_first_promotion_does_not_wait_for_a_tick_of_the_schedulers() {
         never = world.until("the promotion ends", async |_| None) => never,
     };
     assert_eq!((refusal(&answer), world.group.stores.held(store)), (None, 12));
+
+    let added = world.group.wish(Change::Add(AddMember { peer_urls: vec!["http://n5:1".into()], learner: true })).await;
+    assert_eq!(refusal(&added), None);
+    world.join("n5").await;
+    let promoted = world.group.wish(Change::Promote(added.member_id));
+    let early = tokio::time::timeout(Duration::from_millis(500), promoted).await;
+    assert!(early.is_err(), "a learner whose store has joined is about to be admitted: {early:?}");
     world.group.stop_all().await;
 }
 
