@@ -54,24 +54,33 @@ struct StopVerdict {
 }
 
 pub async fn run(connection: &mut AdminSession, output: OutputFormat, args: &CanStopArgs) -> Result<()> {
-    let replicas = value_of(&connection.query(SchedulerListRequest {}).await?.settings, "replicas")?.parse()?;
-    let mut verdict = ClusterLists::fetch(connection, &args.without).await?.evaluate(&args.names, replicas)?;
-    if args.wait && !verdict.can_stop && !verdict.is_final {
-        let (mut regions_max, what) = (verdict.regions, format!("the wait to stop {}", verdict.subject));
-        let ended = follow(connection, output, args.timeout, &what, async |connection: &mut AdminSession| {
-            verdict = ClusterLists::fetch(connection, &args.without).await?.evaluate(&args.names, replicas)?;
-            regions_max = regions_max.max(verdict.regions);
-            let share = regions_max.saturating_sub(verdict.regions) as f64 / regions_max.max(1) as f64;
-            Ok(match verdict.can_stop || verdict.is_final {
-                true => TaskState::Ended(()),
-                false => TaskState::Running { share, said: verdict.waits_for.join("; "), has_estimate: false },
-            })
-        });
-        ended.await?;
-    }
+    let verdict = match args.wait {
+        true => wait(connection, output, args).await?,
+        false => ClusterLists::fetch(connection, &args.without).await?.evaluate(&args.names)?,
+    };
     print(output, &verdict)?;
     ensure!(verdict.can_stop, "cannot stop {} now", verdict.subject);
     Ok(())
+}
+
+/// Returns the first answer that is yes or final. Placement may have no leader meanwhile, also at first.
+async fn wait(connection: &mut AdminSession, output: OutputFormat, args: &CanStopArgs) -> Result<StopVerdict> {
+    let (mut regions_max, what) = (0, format!("the wait to stop {}", subject(&args.names)));
+    let ended = follow(connection, output, args.timeout, &what, async |connection: &mut AdminSession| {
+        Ok(match ClusterLists::fetch(connection, &args.without).await?.evaluate(&args.names) {
+            Ok(verdict) if !verdict.can_stop && !verdict.is_final => {
+                regions_max = verdict.regions.max(regions_max);
+                let share = (regions_max - verdict.regions) as f64 / regions_max.max(1) as f64;
+                TaskState::Running { share, said: verdict.waits_for.join("; "), has_estimate: false }
+            }
+            ended => TaskState::Ended(ended),
+        })
+    });
+    ended.await?
+}
+
+fn subject(names: &[String]) -> String {
+    if names.is_empty() { "any one process".to_owned() } else { names.join(" and ") }
 }
 
 impl CommandOutput for StopVerdict {
@@ -88,6 +97,8 @@ struct ClusterLists {
     members: Vec<MemberState>,
     stores: BTreeMap<StoreId, StoreState>,
     regions: Vec<RegionState>,
+    /// The replication factor.
+    replicas: usize,
     /// The names of processes that will be down.
     without: Vec<String>,
 }
@@ -122,22 +133,28 @@ impl Stopped {
 impl ClusterLists {
     async fn fetch(connection: &mut AdminSession, without: &[String]) -> Result<Self> {
         tokio::time::sleep(REPORT_AGE).await;
+        let replicas = value_of(&connection.query(SchedulerListRequest {}).await?.settings, "replicas")?.parse()?;
         let members = connection.query(HealthRequest {}).await?.members;
         ensure!(!members.is_empty(), "the placement leader runs an older version, which does not report its members");
         let regions = connection.query(RegionListRequest::default()).await?.regions;
         let stores = connection.query(StoreListRequest {}).await?.stores;
         let by_id = |state: StoreState| Some((StoreId(state.store.as_ref()?.id), state));
-        Ok(Self { members, regions, without: without.to_vec(), stores: stores.into_iter().filter_map(by_id).collect() })
+        Ok(Self {
+            members,
+            regions,
+            replicas,
+            without: without.to_vec(),
+            stores: stores.into_iter().filter_map(by_id).collect(),
+        })
     }
 
-    /// `replicas` is the replication factor. Fails if one of `names` is unknown.
-    fn evaluate(&self, names: &[String], replicas: usize) -> Result<StopVerdict> {
+    /// Fails if one of `names` is unknown.
+    fn evaluate(&self, names: &[String]) -> Result<StopVerdict> {
         let (stores, members) = self.select(names)?;
-        let subject = if names.is_empty() { "any one process".to_owned() } else { names.join(" and ") };
-        let mut verdict = StopVerdict { subject, ..StopVerdict::default() };
+        let mut verdict = StopVerdict { subject: subject(names), ..StopVerdict::default() };
         self.check_members(&members, &mut verdict);
         if !matches!(&stores, Stopped::These(ids) if ids.is_empty()) {
-            self.check_regions(&stores, replicas, &mut verdict);
+            self.check_regions(&stores, &mut verdict);
         }
         verdict.can_stop = verdict.waits_for.is_empty();
         Ok(verdict)
@@ -193,7 +210,7 @@ impl ClusterLists {
         }
     }
 
-    fn check_regions(&self, stopped: &Stopped, replicas: usize, verdict: &mut StopVerdict) {
+    fn check_regions(&self, stopped: &Stopped, verdict: &mut StopVerdict) {
         if !self.knows_all_keys() {
             verdict.waits_for.push("some keys have no known leader; see `braid admin health`".to_owned());
         }
@@ -226,7 +243,7 @@ impl ClusterLists {
         let is_emptied =
             |id: &u64| self.stores.get(&StoreId(*id)).is_some_and(|it| it.drain.is_some() || it.state == "removed");
         verdict.is_final |=
-            replicas < VOTERS_MIN && !matches!(stopped, Stopped::These(ids) if ids.iter().all(is_emptied));
+            self.replicas < VOTERS_MIN && !matches!(stopped, Stopped::These(ids) if ids.iter().all(is_emptied));
     }
 
     /// Discounts the voters on full stores, unless puts fail already: then a restart with a larger quota may be the remedy.

@@ -3,6 +3,7 @@
 use braid_proto::pb::{DrainProgress, Region, RegionReport, Store, StoreStats};
 
 use super::*;
+use crate::args::types::Url;
 
 /// The servers n1 to n3 and the store n4. r1 is on the servers, and r2 on all but n1. A peer has the id of its store.
 fn cluster() -> ClusterLists {
@@ -30,13 +31,14 @@ fn cluster() -> ClusterLists {
         members: (1..=3).map(member).collect(),
         stores: (1..=4).map(store).collect(),
         regions: vec![region(1, "", "m"), region(2, "m", "")],
+        replicas: 3,
         without: Vec::new(),
     }
 }
 
 impl ClusterLists {
     fn verdict(&self, names: &str) -> StopVerdict {
-        self.evaluate(&names.split_whitespace().map(str::to_owned).collect::<Vec<_>>(), 3).unwrap()
+        self.evaluate(&names.split_whitespace().map(str::to_owned).collect::<Vec<_>>()).unwrap()
     }
 
     /// The processes that can be stopped alone. `*` stands for any one.
@@ -65,7 +67,7 @@ fn a_healthy_cluster_can_spare_one_voter_of_each_group() {
     assert_eq!(cluster.verdict("n1 n4").text(), "n1 and n4 can be stopped now\n");
     assert_eq!(cluster.verdict("n2 s4").text(), "1 region would have no quorum, for example r2: r2 has 3 voters\n");
     assert_eq!(cluster.verdict("s1 s2").waits_for[0], "placement would have no quorum: it has 3 voters");
-    let unknown = cluster.evaluate(&["n5".to_owned()], 3).unwrap_err().to_string();
+    let unknown = cluster.evaluate(&["n5".to_owned()]).unwrap_err().to_string();
     assert!(unknown.starts_with("there is no server, store or placement member n5;"), "{unknown}");
 }
 
@@ -148,12 +150,22 @@ fn keys_without_a_known_leader_may_depend_on_any_store() {
 
 #[test]
 fn waiting_is_pointless_without_redundancy_unless_the_store_is_being_emptied() {
-    let mut cluster = cluster();
+    let mut cluster = ClusterLists { replicas: 1, ..cluster() };
     cluster.second().region.as_mut().unwrap().peers.drain(..2);
-    let is_final = |cluster: &ClusterLists| cluster.evaluate(&["n4".to_owned()], 1).unwrap().is_final;
+    let is_final = |cluster: &ClusterLists| cluster.evaluate(&["n4".to_owned()]).unwrap().is_final;
     assert!(is_final(&cluster));
     cluster.store(4).drain = Some(DrainProgress::default());
     assert!(!is_final(&cluster));
     cluster.members.truncate(2);
     assert!(cluster.verdict("n1").is_final);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_outlasts_a_cluster_that_does_not_respond_at_first() {
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = Url::of_address(silent.local_addr().unwrap().to_string());
+    let mut connection = AdminSession::to(&[url], Duration::from_secs(10));
+    let args = CanStopArgs { names: vec!["n1".to_owned()], without: Vec::new(), wait: true, timeout: Some(30) };
+    let error = run(&mut connection, OutputFormat::Json, &args).await.unwrap_err().to_string();
+    assert!(error.starts_with("the wait to stop n1 has not finished after 30 s"), "{error}");
 }
