@@ -6,6 +6,7 @@
 //! 3. After a *turn* of a few runs, all other tasks of its thread go first. A turn has no more events than a client's connection sends in
 //!    one of its own turns (`port::connection_executor`).
 //! 4. If those tasks took long, the proxy is busy. The next turn may then take as long, so that watches keep their share of the thread.
+//! 5. While another thread is idle, those tasks are passed to it instead, so that the merge has a whole core.
 //!
 //! tokio's cooperative budget is not enough here: it counts messages, whatever their size, and a connection that has yielded continues only
 //! when its thread runs out of other work.
@@ -19,6 +20,7 @@ use braid_proto::pb::{WatchFeed, WatchNews};
 use braid_world::world;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::{consume_budget, yield_now};
 use tokio::time::Instant;
@@ -79,7 +81,7 @@ impl FeedInbox {
     /// Calls `merge` with each run, for ever.
     pub async fn run(&self, mut merge: impl FnMut(StoreId, Vec<WatchNews>)) {
         // A turn goes on across waits, because an upstream and this task could otherwise wake each other without end.
-        let (mut merged_bytes, mut turn_end) = (0, Instant::now());
+        let (mut merged_bytes, mut turn_start, mut turn_time) = (0, Instant::now(), Duration::ZERO);
         loop {
             let next = self.state.lock().queues.next_run();
             let Some(run) = next else {
@@ -89,10 +91,15 @@ impl FeedInbox {
             merge(run.store, run.news);
             self.on_merged(run.store, run.bytes);
             merged_bytes += run.bytes;
-            if merged_bytes >= self.turn_bytes && Instant::now() >= turn_end {
+            if merged_bytes < self.turn_bytes || turn_start.elapsed() < turn_time {
+                continue;
+            }
+            merged_bytes = 0;
+            // No other thread can take a task that has yielded on this one, so even a proxy with idle threads ends the turn.
+            if !pass_on_woken_task() || turn_start.elapsed() >= TURN_TIME_MAX {
                 let yielded_at = Instant::now();
                 yield_now().await;
-                (merged_bytes, turn_end) = (0, Instant::now() + yielded_at.elapsed().min(TURN_TIME_MAX));
+                (turn_start, turn_time) = (Instant::now(), yielded_at.elapsed().min(TURN_TIME_MAX));
             }
         }
     }
@@ -117,6 +124,19 @@ impl FeedInbox {
         }
         _ = receiver.await;
     }
+}
+
+/// Lets an idle thread run the task that the caller has woken last. False if there is no such thread.
+///
+/// tokio keeps that task for the caller's thread, until a newer one takes its place.
+fn pass_on_woken_task() -> bool {
+    let runtime = Handle::current().metrics();
+    // The count is odd while a thread is parked.
+    let has_idle_thread = (0..runtime.num_workers()).any(|thread| runtime.worker_park_unpark_count(thread) % 2 == 1);
+    if has_idle_thread {
+        tokio::spawn(async {});
+    }
+    has_idle_thread
 }
 
 #[cfg(test)]

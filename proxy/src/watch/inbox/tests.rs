@@ -123,3 +123,22 @@ fn frontier_is_left_out_only_if_the_next_one_covers_the_same_follows() {
     assert_eq!(queues.on_merged(run.store, run.bytes), 0);
     assert!(queues.next_run().is_none());
 }
+
+#[tokio::test]
+async fn only_thread_keeps_its_tasks() {
+    assert!(!pass_on_woken_task());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_thread_runs_a_woken_task_while_the_merge_goes_on() {
+    let merging = tokio::spawn(async {
+        let (sender, has_run) = std::sync::mpsc::channel();
+        tokio::spawn(async move { sender.send(()) });
+        // This blocks its thread, as a merge does, until the other one has parked.
+        while !pass_on_woken_task() {
+            std::thread::yield_now();
+        }
+        has_run.recv_timeout(Duration::from_secs(60))
+    });
+    assert_eq!(merging.await.expect("no panic"), Ok(()));
+}

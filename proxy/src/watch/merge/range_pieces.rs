@@ -279,17 +279,24 @@ impl RangePieces {
         for (store, _) in &self.stores {
             let Some(stream) = streams.get(store) else { return frontier };
             least = least.min(stream.frontier);
-            for (region, revision) in stream.lower.iter().filter(|(_, revision)| **revision < stream.frontier) {
+            // On a saturated store, every region lags. Few of them are the lowest so far.
+            for (region, revision) in &stream.lower {
+                if *revision >= least {
+                    continue;
+                }
                 let first = summary.regions.partition_point(|(known, _)| known < region);
                 let here = summary.regions[first..].iter().take_while(|(known, _)| known == region);
                 if here.into_iter().any(|(_, index)| self.pieces[*index].place.store() == Some(*store)) {
-                    least = least.min(*revision);
+                    least = *revision;
                 }
             }
             for (follow, revision) in &stream.late {
                 if summary.follows.binary_search(follow).is_ok() {
                     least = least.min(*revision);
                 }
+            }
+            if least <= frontier {
+                break;
             }
         }
         least
