@@ -112,7 +112,11 @@ fn a_replaced_store_delays_the_recovery_only_until_it_would_have_been_removed() 
     kill(&mut cluster, &["store-2"]);
     fs::remove_dir_all(cluster.path("store-2")).expect("its directory is removed");
     start(&mut cluster, &["store-2"]);
-    cluster.wait_stores(4);
+    wait_for("the replica to have moved from the old store to the new one", || {
+        let stores = cluster.admin(&["store", "list"])["stores"].as_array()?.clone();
+        let held = stores.iter().filter(|store| store["name"] == "store-2").map(|store| store["replicas"].as_u64());
+        held.eq([Some(0), Some(1)]).then_some(())
+    });
     wait_copies(&cluster, 3);
     succeeds(&cluster, &["region", "check"]);
     for store in all {
