@@ -42,6 +42,7 @@ pub mod handover_notes;
 pub mod id_pool;
 mod leader_transfer;
 mod metrics;
+pub mod quota_monitor;
 mod removal_checks;
 pub mod run;
 mod send;

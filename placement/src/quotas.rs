@@ -21,7 +21,6 @@ use braid_proto::quota::key_range;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-pub mod monitor;
 pub mod settings;
 #[cfg(test)]
 mod tests;

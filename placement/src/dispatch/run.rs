@@ -11,12 +11,12 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::metrics::SchedulingMetrics;
+use super::quota_monitor::QuotaMonitor;
 use super::send::send;
 use super::{handover_notes, id_pool};
 use crate::backup_state;
 use crate::context::PlacementContext;
 use crate::liveness::DISCONNECTED;
-use crate::quotas::monitor::QuotaMonitor;
 use crate::state::PlacementState;
 
 /// How many orders are sent at once: each is one call that waits for a store.

@@ -8,14 +8,14 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::context::PlacementContext;
-use crate::quotas::monitor;
+use crate::dispatch::quota_monitor;
 
 /// The response without its header.
 pub async fn list(shared: &PlacementContext, term: Term) -> QuotaListResponse {
     let mut outdated = BTreeSet::new();
     let quotas = {
         let mut leader_cache = shared.leader_cache(term);
-        monitor::update(shared, &mut leader_cache);
+        quota_monitor::update(shared, &mut leader_cache);
         shared.replica.read(|state| {
             let stores =
                 state.present_stores().filter(|record| leader_cache.quotas.is_outdated(StoreId(record.store.id)));
