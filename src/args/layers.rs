@@ -22,7 +22,7 @@ pub const OWN_PREFIX: &str = "BRAID_";
 const NO_SETTINGS: [&str; 2] = ["certificates", "version"];
 
 /// Flags without a variable, because it means something else in another command.
-const NO_VARIABLE: [(&str, &str); 2] = [("restore", "from"), ("restore", "to")];
+const NO_VARIABLE: [(&str, &str); 3] = [("restore", "from"), ("restore", "to"), ("restore", "listen-metrics-urls")];
 
 /// Gives every flag the variable `BRAID_<FLAG>`. For `admin`, only the flags before its commands have one.
 pub fn with_environment(command: Command) -> Command {
