@@ -135,7 +135,12 @@ fn key(rng: &mut TestRng, n: usize) -> String {
 #[test]
 fn every_key_stays_in_one_place_while_regions_split_merge_and_move() {
     let mut total = Counts::default();
-    for seed in [0x9E37_79B9_7F4A_7C15, 0xD1B5_4A32_D192_ED03] {
+    // Threads decide whether a merge ends or is undone. So more seeds run until there have been enough.
+    let seeds = [0x9E37_79B9_7F4A_7C15, 0xD1B5_4A32_D192_ED03, 0xA076_1D64_78BD_642F, 0xE703_7ED1_A0B4_28DB];
+    for (done, seed) in seeds.into_iter().cycle().take(8).enumerate() {
+        if done >= 2 && total.merges >= 2 && total.splits >= 4 {
+            break;
+        }
         let counts = run(seed);
         total.merges += counts.merges;
         total.thaws += counts.thaws;
