@@ -203,7 +203,7 @@ fn a_drain_names_the_store_that_was_full_until_that_has_128_mib_of_room() {
 
         cluster.admin(&["scheduler", "resume", "drain"]);
         cluster.admin(&["store", "drain", "n3"]);
-        let reason = format!("s{} is full", store("small")["id"]);
+        let reason = format!("small (s{}) is full", store("small")["id"]);
         wait_for("the drain to say why it waits", || {
             let drain = store("n3")["drain"].clone();
             assert_eq!(drain["replicas_left"], 1);

@@ -96,7 +96,7 @@ impl SimClients {
         while AdminClient::new(self.connect(random)).store_set(drain()).await.is_err() {
             sleep(PAUSE).await;
         }
-        let reason = format!("{} is full", StoreId(self.cluster_state.store_of(2).expect("it has registered")));
+        let reason = format!("({}) is full", StoreId(self.cluster_state.store_of(2).expect("it has registered")));
         let mut waits = 0;
         while self.cluster_state.truth().regions_on(store_id).next().is_some() {
             sleep(PAUSE).await;
