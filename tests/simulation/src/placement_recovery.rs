@@ -180,7 +180,8 @@ impl RecoveryScenario {
             let options = Some(UserAddOptions { no_password: true });
             let user = AuthUserAddRequest { name: USER.into(), options, ..Default::default() };
             _ = timeout(RESPONSE_TIMEOUT, AuthClient::new(connect_to(&name(other))).user_add(user)).await;
-            if closes {
+            // A closed cluster rejects the user.
+            if closes && self.known_by(other).len() + 1 == self.guarded.borrow().len() {
                 let (member_id, alarm) = (UNFINISHED_MOVE.member_id, UNFINISHED_MOVE.kind);
                 let raise = AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm };
                 _ = timeout(RESPONSE_TIMEOUT, MaintenanceClient::new(connect_to(&name(other))).alarm(raise)).await;
