@@ -75,9 +75,9 @@ pub struct CompareOptions {
 impl CompareOptions {
     /// Fails before anything is started if a row is impossible.
     pub fn check(&self) -> anyhow::Result<()> {
-        let creates = self.rows.iter().any(|row| {
-            matches!(row.work, RowWorkload::Measure(Benchmark::Operations(Workload::Create | Workload::CreateHot)))
-        });
+        let creates = self.rows.iter().any(
+            |row| matches!(row.work, RowWorkload::Measure(Benchmark::Operations(workload)) if workload.creates_files()),
+        );
         for row in &self.rows {
             if self.bursts {
                 row.burst_workload()?;

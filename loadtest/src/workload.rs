@@ -15,6 +15,7 @@ pub mod create;
 pub mod delete;
 pub mod driver;
 pub mod get;
+pub mod hot_directory;
 pub mod kubernetes;
 pub mod lease_churn;
 pub mod lease_keepalive;
@@ -49,6 +50,8 @@ pub enum Workload {
     Create,
     /// File creates of all workers in one directory.
     CreateHot,
+    /// Creates, stats, updates, renames and unlinks of all workers in one directory.
+    HotDirectory,
     /// Transactions of all workers on the same keys.
     Contended(contended::ContentionShape),
     /// Linearizable gets, this many in a hundred operations. Two thirds of the others are puts, one third transactions.
@@ -72,7 +75,7 @@ const MIXED_READS: u8 = 70;
 
 impl Workload {
     /// Workloads whose name has no number.
-    const NAMES: [(Self, &'static str); 13] = [
+    const NAMES: [(Self, &'static str); 14] = [
         (Self::Put, "put"),
         (Self::Get, "get"),
         (Self::GetSerializable, "get-serializable"),
@@ -81,6 +84,7 @@ impl Workload {
         (Self::TxnSpread, "txn-spread"),
         (Self::Create, "create"),
         (Self::CreateHot, "create-hot"),
+        (Self::HotDirectory, "hot-directory"),
         (Self::Mixed(MIXED_READS), "mixed"),
         (Self::LeaseKeepAlive, "lease-keepalive"),
         (Self::LeaseChurn, "lease-churn"),
@@ -97,16 +101,13 @@ impl Workload {
 
     /// Whether the keys must exist before it starts. Creates add keys, after which a count no longer shows that some are missing.
     pub fn reads(self) -> bool {
-        matches!(
-            self,
-            Self::Get
-                | Self::GetSerializable
-                | Self::Range(_)
-                | Self::Mixed(_)
-                | Self::Kubernetes(_)
-                | Self::Create
-                | Self::CreateHot
-        )
+        self.creates_files()
+            || matches!(self, Self::Get | Self::GetSerializable | Self::Range(_) | Self::Mixed(_) | Self::Kubernetes(_))
+    }
+
+    /// Whether it leaves new keys among the numbered ones.
+    pub fn creates_files(self) -> bool {
+        matches!(self, Self::Create | Self::CreateHot | Self::HotDirectory)
     }
 
     /// Whether each worker needs its own key.
@@ -121,16 +122,8 @@ impl Workload {
 
     /// Whether its operations can use the cheap client.
     pub fn is_light(self) -> bool {
-        matches!(
-            self,
-            Self::Put
-                | Self::Get
-                | Self::GetSerializable
-                | Self::Txn
-                | Self::TxnSpread
-                | Self::Create
-                | Self::CreateHot
-        )
+        self.creates_files()
+            || matches!(self, Self::Put | Self::Get | Self::GetSerializable | Self::Txn | Self::TxnSpread)
     }
 
     /// Number of keys that one operation spans.
@@ -226,11 +219,16 @@ pub enum OpKind {
     CatchUp,
     /// Both transactions of a file create.
     Create,
+    /// A read of a file's entry and inode.
+    Stat,
+    Rename,
+    /// A delete of a file's entry, inode and chunks.
+    Unlink,
 }
 
 impl OpKind {
     /// All of them, in order of their number.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 23] = [
         Self::Put,
         Self::Get,
         Self::Txn,
@@ -251,6 +249,9 @@ impl OpKind {
         Self::WatchEvent,
         Self::CatchUp,
         Self::Create,
+        Self::Stat,
+        Self::Rename,
+        Self::Unlink,
     ];
 
     /// Its name in a report.
@@ -276,6 +277,9 @@ impl OpKind {
             Self::WatchEvent => "watch-event",
             Self::CatchUp => "catch-up",
             Self::Create => "create",
+            Self::Stat => "stat",
+            Self::Rename => "rename",
+            Self::Unlink => "unlink",
         }
     }
 

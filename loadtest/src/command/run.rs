@@ -40,6 +40,7 @@ Workloads (capital letters are numbers that you choose):
   txn-spread              the same with a second key half the key space away: over two regions where there are any
   create                  create a file: read a directory and a name, then write both and an inode in a random region
   create-hot              creates of all clients in one directory, as one transaction each
+  hot-directory           creates, stats, updates of which some conflict, renames and unlinks in one directory
   same-N                  put N keys in one transaction; all clients put the same keys
   some-K-of-N             put any K of N keys that all clients share
   stm-N                   increment N counters that all clients share, if they have not changed since they were read

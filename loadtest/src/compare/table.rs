@@ -1,5 +1,6 @@
 //! A comparison as Markdown.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use super::thread_roles::ROLES;
@@ -34,6 +35,7 @@ pub fn markdown(outcome: &CompareReport) -> String {
          values are medians of the rounds. Server CPU counts all threads on both sides."
     );
     about_ranges(&mut text, outcome);
+    about_kinds(&mut text, outcome);
     about_bursts(&mut text, outcome);
     about_noise(&mut text, outcome);
     about_roles(&mut text, outcome);
@@ -95,6 +97,27 @@ fn about_ranges(text: &mut String, outcome: &CompareReport) {
                 cell(|report| report.busiest_cpu_us_per_operation.unwrap_or(f64::NAN), 1),
             ];
             _ = writeln!(text, "| {} | {} | {} |", row.row, side.name, cells.join(" | "));
+        }
+    }
+}
+
+/// The latency of each type of operation, for rows that mix more than two.
+fn about_kinds(text: &mut String, outcome: &CompareReport) {
+    let [a, b] = outcome.sides.each_ref().map(|side| &side.name);
+    for row in &outcome.rows {
+        let kinds: BTreeSet<&str> = row.rounds.iter().flatten().flat_map(|run| run.kinds.keys().copied()).collect();
+        if kinds.len() <= 2 {
+            continue;
+        }
+        _ = writeln!(text, "\n{}", table_header(1, &format!("{} | p50 ms {a} / {b} | p99 ms {a} / {b}", row.row)));
+        for kind in kinds {
+            let pair = |figure: fn(&LatencySummary) -> f64| {
+                let [x, y] = [0_usize, 1].map(|side| {
+                    median(row.rounds.iter().filter_map(|round| round[side].kinds.get(kind)).map(figure).collect())
+                });
+                format!("{:.2} / {:.2}", x / 1e3, y / 1e3)
+            };
+            _ = writeln!(text, "| {kind} | {} | {} |", pair(|it| it.p50_us), pair(|it| it.p99_us));
         }
     }
 }

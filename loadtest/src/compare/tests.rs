@@ -136,6 +136,16 @@ fn the_table_has_ranges_of_throughput_latency_and_cpu() {
 }
 
 #[test]
+fn the_table_has_the_latency_of_each_operation_in_a_mix() {
+    let mix = |p50_us: f64| {
+        let latency = report(1.0, p50_us).latency;
+        RunReport { kinds: ["create", "stat", "unlink"].map(|kind| (kind, latency)).into(), ..report(1.0, p50_us) }
+    };
+    let text = markdown(&outcome(vec![[mix(1e3), mix(3e3)]]));
+    assert!(text.contains("| unlink | 1.00 / 3.00 | 2.00 / 6.00 |"), "{text}");
+}
+
+#[test]
 fn rows_at_a_rate_are_compared_by_latency() {
     let row = summarize("watch-latency:300".parse().unwrap(), vec![[report(300.0, 1_000.0), report(300.0, 3_000.0)]]);
     assert_eq!((row.yardstick, row.ratio.median), (RatioMetric::Latency, 3.0));

@@ -16,13 +16,13 @@ use bytes::Bytes;
 use super::update::{found, has_revision};
 use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
 use crate::client::header_revision;
-use crate::keys::KeyPicker;
+use crate::keys::{KeyPicker, KeySpace};
 
 /// Directories of each worker, spread evenly over the key space.
 const DIRECTORIES: u64 = 20;
 /// Value sizes, about as in JuiceFS.
-const ENTRY_BYTES: usize = 9;
-const INODE_BYTES: usize = 72;
+pub(super) const ENTRY_BYTES: usize = 9;
+pub(super) const INODE_BYTES: usize = 72;
 
 /// One worker's creates.
 pub struct Create {
@@ -53,9 +53,8 @@ impl WorkloadDriver for Create {
     async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
         self.files += 1;
         let name = format!("/{:08x}{:04x}{:06x}", self.revision, client.number, self.files);
-        let join = |key: &[u8], suffix: &str| Bytes::from([key, suffix.as_bytes()].concat());
         let directory = match self.is_hot {
-            true => join(&self.picker.space().key(self.picker.space().count / 2), "d"),
+            true => hot_directory(self.picker.space()),
             false => join(&self.picker.beside(client.number, self.files, DIRECTORIES), "d"),
         };
         let (entry, inode) = (join(&directory, &name), join(&self.picker.key(), &name));
@@ -78,6 +77,15 @@ impl WorkloadDriver for Create {
     }
 }
 
-fn get(key: Bytes) -> RangeRequest {
+/// The key of the directory that all workers share.
+pub(super) fn hot_directory(space: &KeySpace) -> Bytes {
+    join(&space.key(space.count / 2), "d")
+}
+
+pub(super) fn join(key: &[u8], suffix: &str) -> Bytes {
+    [key, suffix.as_bytes()].concat().into()
+}
+
+pub(super) fn get(key: Bytes) -> RangeRequest {
     RangeRequest { key, ..RangeRequest::default() }
 }

@@ -3,7 +3,8 @@
 use super::lock::Recipe;
 use super::{OpKind, WorkerClient, Workload, WorkloadDriver, WorkloadError};
 use super::{
-    contended, create, delete, get, kubernetes, lease_churn, lease_keepalive, lock, mixed, put, range, txn, watch_past,
+    contended, create, delete, get, hot_directory, kubernetes, lease_churn, lease_keepalive, lock, mixed, put, range,
+    txn, watch_past,
 };
 use crate::clock::RunClock;
 use crate::histogram::Latencies;
@@ -51,6 +52,7 @@ any_driver! {
     Delete: delete::Delete,
     Txn: txn::Txn,
     Create: create::Create,
+    HotDirectory: hot_directory::HotDirectory,
     Contended: contended::Contended,
     Mixed: mixed::Mixed,
     LeaseKeepAlive: lease_keepalive::LeaseKeepAlive,
@@ -73,6 +75,7 @@ impl AnyDriver {
             Workload::TxnSpread => Self::Txn(txn::Txn::spread(picker)),
             Workload::Create => Self::Create(create::Create::new(picker)),
             Workload::CreateHot => Self::Create(create::Create::in_one_directory(picker)),
+            Workload::HotDirectory => Self::HotDirectory(hot_directory::HotDirectory::new(picker)),
             Workload::Contended(shape) => Self::Contended(contended::Contended::new(picker, shape)),
             Workload::Mixed(reads) => Self::Mixed(mixed::Mixed::new(picker, reads)),
             Workload::LeaseKeepAlive => Self::LeaseKeepAlive(lease_keepalive::LeaseKeepAlive::new(picker)),

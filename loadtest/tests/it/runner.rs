@@ -1,20 +1,23 @@
 //! Runs of every workload against a server in memory.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::memory_server::{MemoryServer, PutFault, PutFaults};
+use crate::memory_server::{MemoryServer, MemoryServerState, PutFault, PutFaults};
 use crate::window::{has_not_failed, is_incomplete, long_enough};
 use braid_judges::{KvOpRequest, KvOpResponse};
 use braid_loadtest::client::EndpointAddress;
-use braid_loadtest::keys::{Distribution, KeySpace};
+use braid_loadtest::keys::{Distribution, KeyPicker, KeySpace};
 use braid_loadtest::loader::Loader;
 use braid_loadtest::measure::Benchmark;
 use braid_loadtest::report::RunReport;
 use braid_loadtest::runner::{self, RunPlan};
 use braid_loadtest::session::{SessionPool, SessionRetryPolicy};
 use braid_loadtest::watch::ShapeChange;
-use braid_loadtest::workload::Workload;
 use braid_loadtest::workload::kubernetes::KubernetesSettings;
+use braid_loadtest::workload::{AnyDriver, WorkerClient, Workload, WorkloadContext, WorkloadDriver, WorkloadError};
+use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
 use indicatif::ProgressBar;
 
 pub fn plan(workload: Workload, address: &EndpointAddress) -> RunPlan {
@@ -305,4 +308,49 @@ async fn impossible_plans_are_refused() {
     refuse(|plan| plan.duration = Duration::ZERO, "longer").await;
     refuse(|plan| plan.endpoints.clear(), "no endpoints").await;
     refuse(|plan| plan.endpoints.push("127.0.0.1:1".parse().unwrap()), "cannot connect to http://127.0.0.1:1").await;
+}
+
+/// Runs `hot-directory` with one worker for 400 operations, and calls `disturb` before each of the second half. Returns how many
+/// types of outcomes there were.
+async fn hot_directory(server: &MemoryServer, disturb: fn(&mut MemoryServerState)) -> Result<usize, WorkloadError> {
+    let context = Arc::new(WorkloadContext::new(60));
+    let mut client = WorkerClient::connect(&server.address, false, context).await.unwrap();
+    let picker = KeyPicker::new(&plan(Workload::HotDirectory, &server.address).keys, Distribution::Uniform, 1, 0, 1);
+    let mut driver = AnyDriver::new(Workload::HotDirectory, picker);
+    driver.prepare(&mut client).await?;
+    let mut kinds = BTreeSet::new();
+    for number in 0..400 {
+        if number >= 200 {
+            disturb(&mut *server.state.lock().await);
+        }
+        let kind = match driver.operation(&mut client).await {
+            Err(WorkloadError::Failed(_)) => "failed",
+            outcome => outcome?.name(),
+        };
+        kinds.insert(kind);
+    }
+    driver.finish(&mut client).await?;
+    Ok(kinds.len())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_hot_directory_mixes_six_operations_and_tolerates_unknown_outcomes() {
+    let server = MemoryServer::start(|_| PutFault::None).await;
+    assert_eq!(hot_directory(&server, |_| {}).await.unwrap(), 6);
+    let lose_responses = |state: &mut MemoryServerState| {
+        state.txn_faults = |revision| if revision % 7 == 0 { PutFault::AnswerLost } else { PutFault::None };
+    };
+    assert_eq!(hot_directory(&server, lose_responses).await.unwrap(), 7);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_hot_directory_notices_lost_chunks() {
+    let server = MemoryServer::start(|_| PutFault::None).await;
+    let lose_chunks = |state: &mut MemoryServerState| {
+        for kv in state.keys().into_iter().filter(|kv| kv.key.ends_with(b"/0")) {
+            state.answer(DeleteRangeRequest { key: kv.key, ..DeleteRangeRequest::default() }).unwrap();
+        }
+    };
+    let error = hot_directory(&server, lose_chunks).await.unwrap_err();
+    assert!(matches!(&error, WorkloadError::Wrong(text) if text.contains("WRONG FILE")), "{error:?}");
 }
