@@ -154,16 +154,17 @@ impl LifecycleRun<'_> {
         if let Err(error) = self.servers.balanced(|_| true).await {
             eprintln!("starting although the cluster is not balanced: {error:#}");
         }
+        // Before the traffic, which may never let RocksDB pause.
+        self.servers.wait_for_compactions(self.plan.stall_timeout).await?;
         let mut traffic =
             LifecycleTraffic::start(self.servers.endpoint(), &self.objects, self.plan.rate, self.plan.stall_timeout)
                 .await?;
         self.servers.idle(self.plan.steady / 6).await?;
-        self.servers.wait_for_compactions(self.plan.stall_timeout).await?;
         let mut backup_revision = None;
         let mut standby = None;
         for &phase in phases.iter().filter(|phase| phase.has_traffic()) {
             if phase == LifecyclePhase::Standby {
-                let started = StandbySite::start(&mut self.servers, self.standby_directory).await;
+                let started = StandbySite::start(&mut self.servers, &traffic, self.standby_directory).await;
                 standby = Some(started.context("cannot start the standby")?);
             }
             let control = control.as_mut().map(|(traffic, _)| traffic);

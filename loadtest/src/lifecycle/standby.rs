@@ -1,6 +1,6 @@
 //! The phase `standby`: a second cluster follows the backups of the first while its keys are overwritten, and takes over when it is lost.
 //!
-//! 1. [`StandbySite::start`] runs `braid backup follow` and `braid restore --follow`, and waits for the first load.
+//! 1. [`StandbySite::start`] runs `braid backup follow` and `braid restore --follow`, and waits for the first load and the writes during it.
 //! 2. [`StandbySite::follow`] samples lag and disk use until the traffic has written enough.
 //! 3. [`StandbySite::take_over`] kills the source without a last backup, promotes the standby, and reads every key back.
 
@@ -37,7 +37,11 @@ pub(super) struct StandbySite<'a> {
 
 impl<'a> StandbySite<'a> {
     /// Replaces what an earlier run has left in `directory`.
-    pub async fn start(source: &mut LifecycleCluster<'a>, directory: &'a Path) -> anyhow::Result<Self> {
+    pub async fn start(
+        source: &mut LifecycleCluster<'a>,
+        traffic: &LifecycleTraffic,
+        directory: &'a Path,
+    ) -> anyhow::Result<Self> {
         source.activity = "before standby".to_owned();
         source.restart_exited().await?;
         remove_directory(directory)?;
@@ -54,6 +58,11 @@ impl<'a> StandbySite<'a> {
             // `backup follow` never stops writing under traffic, so only its first backup counts as progress.
             let is_backed_up = !backup::complete(&site.backups)?.is_empty();
             loading.check(if is_backed_up { site.cluster.database_bytes()? } else { written_bytes(&site.backups)? })?;
+        }
+        let (_, revision) = traffic.acknowledged();
+        let mut catching_up = StallDetector::new("the standby", source.plan.stall_timeout);
+        while let Some(followed) = site.sample(source).await?.filter(|followed| *followed < revision) {
+            catching_up.check(followed.unsigned_abs())?;
         }
         Ok(site)
     }
