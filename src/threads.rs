@@ -4,6 +4,8 @@
 //! per core, they would compete, and each context switch costs. On two cores, a get takes a quarter to a third less CPU with one thread
 //! than with two (`docs/decisions/0012-request-threads.md`). So one core in four, and at least one, is left to the others.
 
+use braid_backup::args::backup::BackupCommand;
+
 use crate::args::Command;
 use crate::args::groups::{ProcessArgs, StorageArgs};
 
@@ -34,9 +36,13 @@ pub fn store_streams(process: &ProcessArgs, cores: usize) -> usize {
 }
 
 /// Whether the process should run at low priority. There may be servers on the machine, and their clients go first. A full restore has
-/// none.
+/// none. `backup follow` has to keep up with them: if it falls behind, the stores must also read its changes from disk.
 pub fn can_wait(command: &Command) -> bool {
-    matches!(command, Command::Backup(_)) || matches!(command, Command::Restore(args) if args.keys().is_some())
+    match command {
+        Command::Backup(args) => !matches!(args.command, BackupCommand::Follow { .. }),
+        Command::Restore(args) => args.keys().is_some(),
+        _ => false,
+    }
 }
 
 #[cfg(test)]
@@ -71,6 +77,14 @@ mod tests {
         assert_eq!(numbers("braid server --raft-threads 3 --apply-threads 16 --store-streams 5", 2), Some([3, 16, 5]));
         for wrong in ["--raft-threads 0", "--apply-threads 17", "--store-streams 0"] {
             assert_eq!(numbers(&format!("braid server {wrong}"), 2), None);
+        }
+    }
+
+    #[test]
+    fn backups_have_low_priority_unless_they_follow_the_cluster() {
+        for (line, expect) in [("braid backup create dir", true), ("braid backup follow dir", false)] {
+            let parsed = crate::args::parse(line.split(' ').map(Into::into));
+            assert_eq!(can_wait(&parsed.unwrap_or_else(|_| panic!("{line} is right")).command), expect, "{line}");
         }
     }
 
