@@ -39,7 +39,7 @@ pub struct Manifest {
     /// Changes when the cluster is recovered or filled, so changes with another id do not continue this backup. Absent before 0.6.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history_id: Option<String>,
-    /// The cluster had later changes at `time`, which were left to the next backup because of their size.
+    /// The cluster had later changes at `time`, which were left to the next backup for lack of time or because of their size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_partial: bool,
     /// Its moments, in order. There are several if it grew for a while.

@@ -5,7 +5,7 @@
 //! are always written by themselves first, so they are safe even if there is no room for the backup that joins them with others.
 //!
 //! The cluster holds the history after the last saved revision ([`destination_hold`]). So the watch can start after the full backup, and
-//! need not be read while the destination fails.
+//! need not be read while the destination fails. A watch that has fallen behind is saved at the same interval, as far as it has come.
 //!
 //! Changes are worth nothing without the backups before them. So [`ChainCheck`] checks those, and they are made again if some are gone.
 
@@ -21,6 +21,7 @@ use braid_command::stop::StopSignal;
 use braid_proto::url::Url;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::backlog::Backlog;
 use super::chain_check::{CHECK_EVERY, ChainCheck};
 use super::create::{self, CreateOutcome, line};
 use super::destination::{Destination, WriteOnly};
@@ -37,6 +38,10 @@ use crate::lag_metrics::LagMetrics;
 const FILE_BYTES: u64 = 8 << 20;
 /// Nor does one that is older than this.
 const FILE_LASTS: Duration = Duration::from_secs(600);
+/// Nor does one that starts with more than this: joining it with a few others is not worth compressing and writing them twice.
+const FIRST_PART_BYTES: u64 = FILE_BYTES / 4;
+/// How long a round waits for the watch to reach the end of its interval. After that, it saves what it has.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// If there are more parts, one backup replaces them.
 const PARTS_MAX: usize = 12;
 /// When stopping, how long to wait for the cluster to send the last changes.
@@ -147,14 +152,14 @@ async fn follow(
     stop: &StopSignal,
 ) -> Result<FollowOutcome> {
     let CreateOutcome { last, history_id, checked, .. } = base;
-    let backlog = history_hold::status(&work.client).await?.newest.abs_diff(last.revision);
-    let bar = progress::items("following revisions", Some(backlog));
+    let missing = history_hold::status(&work.client).await?.newest.abs_diff(last.revision);
+    let bar = progress::items("following revisions", Some(missing));
     let mut changes = ChangeCollector::after(last.cluster, last.revision, history_id, bar.clone())?;
     let mut written = BackupProgress { parts: Vec::new(), stored: StoredMetadata { newest: last, users: None } };
     let mut chain = ChainCheck::start(work.destination.clone(), last, checked);
     let (mut begun, mut next_check) = (Instant::now(), Instant::now());
     let mut rewrite_pauses = REWRITE_PAUSES.into_iter();
-    let mut stopped = None;
+    let (mut stopped, mut backlog) = (None, Backlog::default());
     loop {
         if Instant::now() >= next_check {
             match chain.check_recent(&mut written.stored).await {
@@ -168,15 +173,18 @@ async fn follow(
         let is_checked = Instant::now() < next_check;
         let then = Instant::now() + every;
         let (taken, is_last) = tokio::select! {
-            taken = changes.take_until(work, then) => (taken, false),
+            taken = changes.take_until(work, then, Some(then + CATCH_UP_TIMEOUT)) => (taken, false),
             () = stop.requested() => {
                 stopped.get_or_insert_with(Instant::now);
-                let last = timeout(DRAIN_TIMEOUT, changes.take_until(work, Instant::now())).await;
+                let now = Instant::now();
+                let last = timeout(DRAIN_TIMEOUT, changes.take_until(work, now, Some(now + DRAIN_TIMEOUT / 2))).await;
                 (last.unwrap_or_else(|_| Err(anyhow!("the cluster does not report its latest changes"))), true)
             }
         };
         let is_behind = changes.is_at_limit();
-        let ends = is_last || is_behind || changes.bytes() > FILE_BYTES || begun.elapsed() > FILE_LASTS;
+        let bytes_max = if written.parts.is_empty() { FIRST_PART_BYTES } else { FILE_BYTES };
+        // Only the last moment of a backup can be marked as lagging.
+        let ends = is_last || is_behind || changes.bytes() > bytes_max || begun.elapsed() > FILE_LASTS;
         let put = match taken {
             Ok(None) => put(work, &mut changes, &mut written).await,
             Ok(Some(gap)) => return Ok(FollowOutcome::Gap(gap)),
@@ -192,7 +200,8 @@ async fn follow(
                 continue;
             }
         }
-        if let Some(last) = changes.reading().map(|reading| reading.moment).filter(|_| is_checked && !is_behind) {
+        let reached = changes.reading().and_then(|reading| backlog.on_saved(reading.moment, is_behind));
+        if let Some(last) = reached.filter(|_| is_checked) {
             bar.unset_length();
             bar.set_message(format!("(saved revision {} of {})", last.revision, format_time(last.time)));
             behind.is_at(last.revision, last.time);

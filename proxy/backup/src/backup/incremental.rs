@@ -2,7 +2,7 @@
 //!
 //! A watch can be asked how far it is, and answers with a revision up to which it has sent everything. At that point the file is a complete
 //! backup, and can still grow afterwards. If the watch breaks, a new one starts at the last change seen, and events that were received
-//! before are skipped.
+//! before are skipped. A watch that lags answers late, so a backup can also end after any whole revision. It is then marked as partial.
 //!
 //! A revision does not identify a history: a cluster that continues from an older copy of its directories assigns revisions a second time,
 //! and a restore or a move can add keys below the newest revision. So the skipped events must be the same as before ([`Tail`]).
@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use super::full::{self, FullBackupContext};
-use super::history_hold::{HistoryHoldGuard, OtherCluster, cluster_at};
+use super::history_hold::{HistoryHoldGuard, OtherCluster, cluster_at, must_be};
 use super::metadata::{self, MetadataReading};
 use super::read;
 use crate::calls::{WatchAll, cancelled, is_auth_failure};
@@ -66,7 +66,7 @@ pub struct ChangeCollector {
     is_tail_known: bool,
     /// That of the changes so far; `None` if it is unknown.
     history_id: Option<String>,
-    /// Whether the changes have reached [`INCREMENT_BYTES`].
+    /// Whether the changes have reached [`INCREMENT_BYTES`], or a deadline.
     is_at_limit: bool,
     /// Whether the cluster had later revisions by then.
     is_partial: bool,
@@ -94,6 +94,8 @@ struct BackupWatch {
     heard: (i64, u32),
     /// The changes that were skipped; `None` once they have been compared.
     skipped: Option<TailBuilder>,
+    /// Whether a deadline has left progress requests unanswered. Their responses do not show that the watch is current.
+    has_old_requests: bool,
 }
 
 /// Why changes cannot follow a backup.
@@ -230,12 +232,18 @@ impl ChangeCollector {
     }
 
     /// Receives changes until `then`, and then everything that had happened by that time, up to the size limit. Returns the gap, if any.
-    pub async fn take_until(&mut self, work: &FullBackupContext, then: Instant) -> Result<Option<HistoryGap>> {
+    /// From `deadline` on, any new whole revision is enough.
+    pub async fn take_until(
+        &mut self,
+        work: &FullBackupContext,
+        then: Instant,
+        deadline: Option<Instant>,
+    ) -> Result<Option<HistoryGap>> {
         if self.is_at_limit && self.reading().is_some_and(|reading| reading.moment.revision == self.revision()) {
             return Ok(None);
         }
         let taken = work.client.call_with_retry(async |session| {
-            let taken = self.listen(work, &session, then).await;
+            let taken = self.listen(work, &session, then, deadline).await;
             if !matches!(taken, Ok(Ok(WatchOutcome::UpTo(_)))) {
                 self.watch = None;
             }
@@ -268,6 +276,7 @@ impl ChangeCollector {
         work: &FullBackupContext,
         session: &EndpointSession,
         then: Instant,
+        deadline: Option<Instant>,
     ) -> Result<io::Result<WatchOutcome>, Status> {
         if self.is_at_limit {
             return Ok(Ok(WatchOutcome::UpTo(self.written.0)));
@@ -288,11 +297,21 @@ impl ChangeCollector {
             }
         };
         let (mut asked, mut next_ask) = (false, then);
+        // The lowest revision of a progress response that counts, and whether the last new change has ended its revision.
+        let (mut report_min, mut is_whole) = (0, false);
         loop {
+            if asked && is_whole && deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                self.is_at_limit = true;
+                self.watch = Some(BackupWatch { has_old_requests: true, ..watch });
+                return Ok(Ok(WatchOutcome::UpTo(self.written.0)));
+            }
             let response = tokio::select! {
                 biased;
                 // A progress request gets no response at all while a region has no leader, so it is repeated.
                 () = sleep_until(next_ask) => {
+                    if watch.has_old_requests && !asked {
+                        report_min = must_be(self.cluster, session).await?;
+                    }
                     watch.stream.request_progress();
                     (asked, next_ask) = (true, Instant::now() + ASK_EVERY);
                     continue;
@@ -322,8 +341,8 @@ impl ChangeCollector {
             if response.created && self.start_revision() > self.written.0.max(revision) {
                 return Ok(Ok(WatchOutcome::UpTo(revision)));
             }
-            let is_report = asked && !response.created && response.events.is_empty();
-            let ends_revision = !response.events.is_empty() && !response.fragment;
+            let is_report = asked && !response.created && response.events.is_empty() && revision >= report_min;
+            let (has_events, is_fragment) = (!response.events.is_empty(), response.fragment);
             for event in response.events {
                 match self.take(&mut watch, event) {
                     Ok(true) => {}
@@ -332,7 +351,10 @@ impl ChangeCollector {
                 }
             }
             self.bar.set_position(self.written.0.abs_diff(self.bar_start));
-            if ends_revision && watch.skipped.is_none() && self.all.writer.seal().bytes > INCREMENT_BYTES {
+            if has_events {
+                is_whole = !is_fragment && watch.skipped.is_none();
+            }
+            if is_whole && self.all.writer.seal().bytes > INCREMENT_BYTES {
                 self.is_at_limit = true;
                 return Ok(Ok(WatchOutcome::UpTo(self.written.0)));
             }
@@ -340,7 +362,7 @@ impl ChangeCollector {
                 if revision >= self.written.0 && !self.is_continued_by(&mut watch) {
                     return Ok(Ok(WatchOutcome::Gap(HistoryGap::OtherHistory)));
                 }
-                self.watch = Some(watch);
+                self.watch = Some(BackupWatch { has_old_requests: false, ..watch });
                 return Ok(Ok(WatchOutcome::UpTo(revision)));
             }
         }
@@ -357,7 +379,8 @@ impl ChangeCollector {
         let is_written = self.tail.tail() != Tail::empty(self.start_revision());
         let reads_held = self.history_id.is_some() || is_written || !self.is_tail_known;
         let stream = WatchAll::open(session, self.start_revision(), reads_held).await?;
-        Ok(BackupWatch { stream, heard: (0, 0), skipped: Some(TailBuilder::new(Tail::empty(self.start_revision()))) })
+        let skipped = Some(TailBuilder::new(Tail::empty(self.start_revision())));
+        Ok(BackupWatch { stream, heard: (0, 0), skipped, has_old_requests: false })
     }
 
     /// Returns false if the event does not follow the changes received before.
@@ -447,7 +470,7 @@ pub async fn back_up_since(
         };
         (changes.tail, changes.is_tail_known, changes.is_compared) = (TailBuilder::new(tail), true, false);
     }
-    if let Some(gap) = changes.take_until(work, Instant::now()).await? {
+    if let Some(gap) = changes.take_until(work, Instant::now(), None).await? {
         return Ok(IncrementOutcome::Gap(gap));
     }
     if let Some(reading) = changes.reading.take_if(|reading| reading.moment.revision == last.revision) {

@@ -35,6 +35,8 @@ pub struct RestoredMetadata {
     pub users: UsersAndSettings,
     /// Why those may not be the moment's.
     doubt: Option<String>,
+    /// Whether the revision is the end of a backup that lagged behind.
+    pub is_partial: bool,
     /// Leases that are restored even without keys.
     leases: BTreeSet<i64>,
     /// The TTLs of those, and of others around the moment.
@@ -71,7 +73,8 @@ pub async fn at(destination: &Destination, cluster: u64, time: i64) -> Result<(M
         (None, Some(first)) => format!("the oldest backup is from {}", format_time(first.time)),
         (None, None) => "there is no backup".to_owned(),
     })?;
-    must_be_dated_right(destination, &listed.into_inner(), moment).await?;
+    let listed = listed.into_inner();
+    must_be_dated_right(destination, &listed, moment).await?;
     let (revision, then, asked) = (moment.revision, format_time(moment.time), format_time(time));
     let instead = format!("use --revision {revision} to restore the state at {then}");
     let continues = |name: &BackupName| name.time > time && !name.is_full() && name.after <= revision;
@@ -82,8 +85,8 @@ pub async fn at(destination: &Destination, cluster: u64, time: i64) -> Result<(M
         bail!("the backup for {asked} cannot be restored: {}: {why}; {instead}", destination.shown(*name));
     }
     match next {
-        _ if is_covered => Ok((moment, doubt(&whole, moment, time))),
-        Some(next) if next.is_full() => Ok((moment, doubt(&whole, moment, time))),
+        _ if is_covered => Ok(resolve(&whole, &listed, moment, time)),
+        Some(next) if next.is_full() => Ok(resolve(&whole, &listed, moment, time)),
         Some(next) => bail!(
             "the backup for {asked} cannot be restored: the changes from revision {revision} to {} are missing; {instead}",
             next.after
@@ -111,9 +114,33 @@ async fn must_be_dated_right(destination: &Destination, names: &[BackupName], mo
     }
 }
 
-/// Why the keys at `time` may differ from those of `moment`, the last one before it in `around`.
+/// The moment to restore for `time`, and a warning. `moment` is the last one before it in `around`. If its backup lagged behind, that
+/// knows the cluster's revision at its time, which one of the `listed` backups may have.
+fn resolve(
+    around: &[(BackupName, Manifest)],
+    listed: &[BackupName],
+    moment: Moment,
+    time: i64,
+) -> (Moment, Option<String>) {
+    let partial = around.iter().find(|(name, manifest)| manifest.is_partial && name.end().order() == moment.order());
+    let Some((_, manifest)) = partial else { return (moment, doubt(around, moment, time)) };
+    let (revision, asked, then) = (manifest.cluster_revision(), format_time(time), format_time(moment.time));
+    if listed.iter().any(|name| !name.is_full() && name.after < revision && revision <= name.revision) {
+        let why = format!(
+            "no backup has recorded the revision at {asked}: revision {revision} of {then} is restored instead"
+        );
+        return (Moment { revision, read_by: None, ..moment }, (moment.time < time).then_some(why));
+    }
+    let why = format!(
+        "no backup has recorded the revision at {asked}, because the backup lagged behind: revision {} of {then} is \
+         restored instead, which was already outdated then",
+        moment.revision
+    );
+    (moment, Some(why))
+}
+
+/// Why the keys at `time` may differ from those of `moment`, whose backup did not lag.
 fn doubt(around: &[(BackupName, Manifest)], moment: Moment, time: i64) -> Option<String> {
-    let lagged = around.iter().any(|(name, manifest)| manifest.is_partial && name.end().order() == moment.order());
     let moments = around.iter().flat_map(|(name, manifest)| {
         manifest.moments.iter().copied().chain([name.end()]).map(move |moment| (moment, name, manifest))
     });
@@ -121,11 +148,6 @@ fn doubt(around: &[(BackupName, Manifest)], moment: Moment, time: i64) -> Option
     let next = later.min_by_key(|(later, ..)| later.order());
     let restored = format!("revision {} of {} is restored instead", moment.revision, format_time(moment.time));
     let unknown = format!("no backup has recorded the revision at {}", format_time(time));
-    if lagged {
-        return Some(format!(
-            "{unknown}, because the backup lagged behind: {restored}, which was already outdated then"
-        ));
-    }
     let (next, name, manifest) = next.filter(|(next, ..)| moment.time < time && next.revision > moment.revision)?;
     let has_changes =
         around.iter().any(|(name, _)| !name.is_full() && (name.after..name.revision).contains(&moment.revision));
@@ -166,6 +188,7 @@ impl RestoredMetadata {
         // Within one second, `last` counts, because `create` compares the cluster with that.
         all.sort_by_key(|sample| (sample.moment.order(), sample.backup == last));
         let mut others = choose(&all, revision, time).context("the backup was deleted while it was being read")?;
+        others.is_partial = files.iter().any(|(name, manifest, _)| manifest.is_partial && name.revision == revision);
         sabotage!(ShortLeases, {
             let left = all.last().map(MetadataSample::leases).unwrap_or_default();
             others.ttls.iter_mut().filter(|(id, _)| !left.contains_key(*id)).for_each(|(_, ttl)| *ttl = ENDED_TTL);
@@ -312,7 +335,7 @@ fn choose(all: &[MetadataSample<'_>], revision: i64, time: Option<i64>) -> Optio
     // If an id was granted twice, the later entry wins.
     let ttls =
         all[before.unwrap_or(0).min(begin)..end].iter().rev().chain([preferred]).flat_map(MetadataSample::leases);
-    let mut others = RestoredMetadata { users, doubt, leases, ttls: BTreeMap::new() };
+    let mut others = RestoredMetadata { users, doubt, leases, ..RestoredMetadata::default() };
     others.ttls.extend(ttls);
     Some(others)
 }

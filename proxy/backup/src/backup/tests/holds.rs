@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Result;
+use braid_command::client::CommandClient;
 use braid_command::stop::StopSignal;
+use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
 use super::shared_rng::SharedRng;
@@ -14,9 +16,10 @@ use super::{World, simulated};
 use crate::backup::activity::STALL_TIMEOUT;
 use crate::backup::destination::{BackupListing, Destination};
 use crate::backup::destination_hold::DEFAULT_TTL;
+use crate::backup::full::FullBackupContext;
 use crate::backup::incremental::INCREMENT_BYTES;
 use crate::backup::read::RestorePoint;
-use crate::backup::{create, follow};
+use crate::backup::{create, follow, point_in_time};
 use crate::lag_metrics::LagMetrics;
 
 struct Follower {
@@ -91,6 +94,46 @@ fn follow_catches_up_in_bounded_backups_after_a_compaction_during_its_full_backu
             follower.caught_up().await;
         });
         followed.await.expect("nothing fails");
+        follower.must_be_complete(1).await;
+    });
+}
+
+#[test]
+fn follow_that_lags_saves_in_every_interval_and_dates_revisions_by_the_cluster() {
+    simulated(1, |rng: SharedRng| async move {
+        let (follower, (wish, stop)) = (Follower::new(rng), StopSignal::manual());
+        let (cluster, destination) = (&follower.world.cluster, Destination::within(follower.world.store.clone()));
+        let client = Arc::new(CommandClient::through(cluster.dial()));
+        // One response of the watch in a second.
+        let work = FullBackupContext::new(client, destination.clone(), Some(64_000), Some(DEFAULT_TTL));
+        let last_backup = async || {
+            follower.list().await.finished().into_iter().max_by_key(|name| name.revision).expect("there is a backup")
+        };
+        let meanwhile = async {
+            follower.caught_up().await;
+            let (before, value) = (cluster.newest(), Bytes::from(vec![0; 1_000]));
+            (0..64 * 60).for_each(|_| cluster.change("k1", Some(value.clone())));
+            for _ in 0..3 {
+                let saved = last_backup().await.revision;
+                let next = until(async || last_backup().await.revision > saved);
+                timeout(Duration::from_secs(10), next).await.expect("it saves what it has");
+            }
+            let lagging = last_backup().await;
+            let at = async || point_in_time::at(&destination, lagging.cluster, lagging.time).await.expect("a moment");
+            let (moment, doubt) = at().await;
+            assert_eq!(moment.revision, lagging.revision);
+            assert!(doubt.is_some_and(|doubt| doubt.contains("lagged behind")));
+            until(async || cluster.destination_hold() > Some(before)).await;
+            assert!(cluster.destination_hold() < Some(cluster.newest()));
+            assert_eq!(follower.behind.revision(), before, "old changes do not reset the lag");
+            follower.caught_up().await;
+            let (moment, doubt) = at().await;
+            assert_eq!((moment.revision, doubt), (cluster.newest(), None));
+            wish.send_replace(true);
+        };
+        let following = follow::run_on(&work, "backups", Duration::from_secs(5), &follower.behind, &stop);
+        let both = async { tokio::join!(Box::pin(following), Box::pin(meanwhile)).0 };
+        timeout(DEFAULT_TTL, both).await.expect("the awaited conditions occur").expect("nothing fails");
         follower.must_be_complete(1).await;
     });
 }

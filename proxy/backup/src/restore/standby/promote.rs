@@ -124,6 +124,9 @@ impl Promotion<'_> {
             anyhow!("{}", status.message())
         })?;
         others.doubts(&[]).iter().for_each(warn);
+        if others.is_partial && self.wanted.is_none() {
+            warn(format_args!("revision {revision} is older than the time of its backup, which was still catching up"));
+        }
         if restored.leases_without_ttl > 0 {
             let leases = counted(restored.leases_without_ttl, "lease", "leases");
             warn(format_args!(
