@@ -37,6 +37,7 @@ mod ingest;
 mod iterator;
 mod key;
 mod lease_index;
+mod lease_pages;
 mod lease_records;
 mod locks;
 mod merge;
@@ -71,6 +72,7 @@ pub use hash::HashError;
 pub use ingest::build_ingest_rows;
 pub use key::{ATTACHED, CountsPart, EVENTS, HISTORY, LATEST, LEASES, LOCKS, StoredKey};
 pub use lease_index::{build_lease_index, delete_lease_index, is_indexed};
+pub use lease_pages::LeasePages;
 pub use merge::merge;
 pub use options::{
     EngineOptions, HISTORY_FILE_BYTES, buffer, column_families, data_ranges, file_options, record_ranges,

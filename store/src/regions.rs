@@ -7,6 +7,7 @@ use braid_proto::id::RegionId;
 use braid_proto::pb::{Refusal, Region};
 use braid_rows::DB;
 
+use crate::engine::LeasePages;
 use crate::region::{RegionPeer, RegionPeerMap, StoreContext};
 
 mod leader_wait;
@@ -18,11 +19,12 @@ pub struct RegionRegistry {
     context: Arc<StoreContext>,
     peers: Arc<RegionPeerMap>,
     holds: HeldRequests,
+    pub lease_pages: LeasePages,
 }
 
 impl RegionRegistry {
     pub fn new(context: Arc<StoreContext>) -> Self {
-        Self { context, peers: Arc::default(), holds: HeldRequests::default() }
+        Self { context, peers: Arc::default(), holds: HeldRequests::default(), lease_pages: LeasePages::default() }
     }
 
     pub fn context(&self) -> &StoreContext {

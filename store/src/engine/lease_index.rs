@@ -13,6 +13,7 @@
 //! be interrupted and repeated, like every step of installing a snapshot.
 
 use std::ops::ControlFlow;
+use std::slice;
 
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Region, UsedLeasesResponse};
@@ -73,39 +74,60 @@ impl EngineReader<'_> {
 }
 
 impl EngineSnapshot {
-    /// The leases of the live records in `range`, among the next `leases_max` of the store from the id `from` on. Takes a few steps or
-    /// two seeks for each of those, however many keys it has.
+    /// The leases of the live records in `range`, from the id `from` on. See [`Self::leases_by_range`].
     ///
     /// # Errors
     /// The rows cannot be read.
     pub fn used_leases(&self, range: &KeyRange, from: u64, leases_max: usize) -> Result<UsedLeasesResponse, Damaged> {
+        let (found, next) = self.leases_by_range(slice::from_ref(range), from, leases_max)?;
+        Ok(UsedLeasesResponse { leases: found.concat(), next })
+    }
+
+    /// The leases of the live records in each of `ranges`, which are sorted and disjoint, and the id at which the next page starts, or 0.
+    /// `leases_max` counts the store's leases, each once more for each range that has it. The work does not grow with their keys.
+    pub(super) fn leases_by_range(
+        &self,
+        ranges: &[KeyRange],
+        from: u64,
+        leases_max: usize,
+    ) -> Result<(Vec<Vec<i64>>, u64), Damaged> {
         let reader = self.reader();
         let mut rows = reader.rows(ATTACHED, reader.options());
-        let mut page = UsedLeasesResponse { leases: Vec::new(), next: from };
+        let (mut found, mut next, mut count) = (vec![Vec::new(); ranges.len()], from, 0);
         rows.seek(from.to_be_bytes());
-        for _ in 0..leases_max {
-            advance_to(&mut rows, &page.next.to_be_bytes())?;
-            let Some(row) = rows.key()? else { return Ok(UsedLeasesResponse { next: 0, ..page }) };
+        while count < leases_max {
+            advance_to(&mut rows, &next.to_be_bytes())?;
+            let Some(row) = rows.key()? else { return Ok((found, 0)) };
             let (lease, _) = key::split_attached_key(row).ok_or_else(|| bad_key_error(row))?;
-            advance_to(&mut rows, &key::attached_range(lease, range).0)?;
-            while let Some((_, key)) =
-                rows.key()?.and_then(key::split_attached_key).filter(|(id, key)| *id == lease && range.contains(key))
-            {
-                if let Some(value) = reader.live(key)?
-                    && decode_live(key, &value)?.head.lease == lease
-                {
-                    page.leases.push(lease);
-                    break;
+            while let Some((_, key)) = rows.key()?.and_then(key::split_attached_key).filter(|(id, _)| *id == lease) {
+                let at = ranges.partition_point(|range| !range.end.is_empty() && &range.end[..] <= key);
+                let Some(range) = ranges.get(at) else { break };
+                let (start, end) = key::attached_range(lease, range);
+                if !range.contains(key) {
+                    advance_to(&mut rows, &start)?;
+                } else if !has_lease(&reader, key, lease)? {
+                    rows.next();
+                } else {
+                    found[at].push(lease);
+                    count += 1;
+                    if range.end.is_empty() {
+                        break;
+                    }
+                    advance_to(&mut rows, &end)?;
                 }
-                rows.next();
             }
-            page.next = (lease as u64).wrapping_add(1);
-            if page.next == 0 {
+            (next, count) = ((lease as u64).wrapping_add(1), count + 1);
+            if next == 0 {
                 break;
             }
         }
-        Ok(page)
+        Ok((found, next))
     }
+}
+
+fn has_lease(reader: &EngineReader<'_>, key: &[u8], lease: i64) -> Result<bool, Damaged> {
+    let Some(value) = reader.live(key)? else { return Ok(false) };
+    Ok(decode_live(key, &value)?.head.lease == lease)
 }
 
 /// Moves forward to the first row from `target` on. Most leases have few keys, and a step is much cheaper than a seek.

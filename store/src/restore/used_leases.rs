@@ -9,13 +9,17 @@ use braid_proto::pb::{RegionEpoch, RegionResponse, UsedLeasesRequest, region_res
 use braid_store_client::deadline::Timeouts;
 use braid_store_core::view::Damaged;
 use tokio::sync::Semaphore;
+use tokio::time::sleep;
 
+use crate::engine::RegionData;
 use crate::region::{RegionPeer, etcd_error};
 use crate::regions::RegionRegistry;
 use crate::replica_scan::{self, ReadParams};
 
 /// Leases of the store that are looked up for one page.
 const PAGE_LEASES: usize = 65_536;
+/// How long a page is kept for the store's other regions after its last use.
+const PAGE_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Limits the pages that are read at the same time, in all stores of a process.
 static PAGES: Semaphore = Semaphore::const_new(4);
@@ -30,11 +34,23 @@ pub async fn serve(
 ) -> RegionResponse {
     let (keys, timeouts) = (KeyRange { start, end }, Timeouts::within(timeout));
     let params = ReadParams { keys, epoch, revision, timeouts, catch_up: timeouts, permits: &PAGES };
+    let registry = Arc::clone(&regions);
     let page = replica_scan::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, _| {
-        snapshot.used_leases(range, from, PAGE_LEASES)
+        let peers = registry.all();
+        let all: Vec<&RegionData> = peers.iter().map(|peer| peer.data()).collect();
+        // The damage may be another region's. If it is this one's, the read below reports it.
+        let shared = registry.lease_pages.get_or_read(&all, from, PAGE_LEASES).ok();
+        let page = shared.as_ref().and_then(|shared| shared.leases_of(snapshot, range));
+        page.map_or_else(|| snapshot.used_leases(range, from, PAGE_LEASES), Ok).map(|page| (page, shared))
     });
     match page.await {
-        Ok(Ok(page)) => RegionResponse { result: Some(region_response::Result::UsedLeases(page)), phases: None },
+        Ok(Ok((page, shared))) => {
+            tokio::spawn(async move {
+                sleep(PAGE_LIFETIME).await;
+                drop(shared);
+            });
+            RegionResponse { result: Some(region_response::Result::UsedLeases(page)), phases: None }
+        }
         Ok(Err(Damaged(what))) => {
             region.poison(&what);
             etcd_error(error::CORRUPT)

@@ -4,6 +4,7 @@ use braid_proto::pb::{LeaseRange, LeaseRow, StoredLease};
 use braid_store_core::view::Visit;
 
 use super::*;
+use crate::engine::LeasePages;
 
 /// The last has its sign bit set, because an id can be any 64 bits.
 const LEASES_USED: [i64; 4] = [1, 2, 256, i64::MIN + 1];
@@ -153,6 +154,28 @@ pub fn agree(data: &RegionData, side: &Region, model: &Leased, random: &mut Test
     }
 }
 
+/// Checks that shared pages have each region's leases, and serve none of the snapshots from `before` a change.
+fn one_pass_serves_all(sides: &[(RegionData, Region)], before: &[EngineSnapshot]) {
+    let (pages, all) = (LeasePages::default(), sides.iter().map(|(data, _)| data).collect::<Vec<_>>());
+    let user_keys = |side: &Region| side.range().intersect(&KeyRange::user(b"", &[0]));
+    let first = pages.get_or_read(&all, 0, 3).expect("readable");
+    assert!(Arc::ptr_eq(&first, &pages.get_or_read(&all, 0, 3).expect("readable")));
+    for ((data, side), before) in sides.iter().zip(before) {
+        let (snapshot, range) = (data.snapshot().expect("readable"), user_keys(side));
+        if before.published().changes != snapshot.published().changes {
+            assert_eq!(first.leases_of(before, &range), None);
+        }
+        let (mut found, mut from) = (Vec::new(), Some(0));
+        while let Some(start) = from {
+            let page = pages.get_or_read(&all, start, 3).expect("readable");
+            let page = page.leases_of(&snapshot, &range).expect("the region has not changed");
+            found.extend(page.leases);
+            from = Some(page.next).filter(|next| *next != 0);
+        }
+        assert_eq!(found, snapshot.used_leases(&range, 0, usize::MAX).expect("readable").leases);
+    }
+}
+
 #[test]
 fn index_and_walk_agree_while_keys_change_and_regions_split() {
     for seed in 1..=4_u64 {
@@ -173,6 +196,7 @@ fn index_and_walk_agree_while_keys_change_and_regions_split() {
                 agree(data, side, &model, &mut random);
             }
             assert_eq!(rows(&db), model.rows(), "no row is missing, and none is left");
+            one_pass_serves_all(&sides, &before);
             let mut then = Vec::new();
             for (snapshot, (_, side)) in before.iter().zip(&sides) {
                 then.extend(visited(&mut |visit| snapshot.attached(LEASES_USED[0], &side.range(), visit)));
