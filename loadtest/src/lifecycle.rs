@@ -59,6 +59,8 @@ pub struct LifecyclePlan {
     pub compaction_interval: Option<Duration>,
     /// The phase `standby` writes this many times the live data.
     pub overwrite_times: u32,
+    /// Instead, it writes as many keys as `rate` does in this time.
+    pub overwrite_seconds: Option<u32>,
     /// Kill `backup create` and `restore` once each, and run them again.
     pub interrupt: bool,
     /// Run a control cluster beside the measured one.

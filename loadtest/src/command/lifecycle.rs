@@ -51,6 +51,9 @@ pub struct LifecycleArgs {
     /// The phase standby ends when this many times the live data has been written, at --rate keys per second
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = value_parser!(u32).range(1..=100_000))]
     overwrite_times: u32,
+    /// The phase standby ends when --rate has written this many seconds' worth of keys, instead of by --overwrite-times
+    #[arg(long, value_name = "S", conflicts_with = "overwrite_times", value_parser = value_parser!(u32).range(1..))]
+    overwrite_seconds: Option<u32>,
     /// Kill `braid backup create` and `braid restore` once each, midway, and run the same command again
     #[arg(long)]
     interrupt: bool,
@@ -143,6 +146,7 @@ impl LifecycleArgs {
             stall_timeout: Duration::from_secs(self.stall_seconds.into()),
             compaction_interval: self.compact_seconds.or(has_standby.then_some(300)).map(Duration::from_secs),
             overwrite_times: self.overwrite_times,
+            overwrite_seconds: self.overwrite_seconds,
             interrupt: self.interrupt,
             control: !self.no_control,
             settings: self.settings.clone(),

@@ -67,15 +67,19 @@ impl<'a> StandbySite<'a> {
         Ok(site)
     }
 
-    /// Returns when the traffic has written the plan's multiple of the live data.
+    /// Returns when the traffic has written as many keys as the plan says.
     pub async fn follow(
         &mut self,
         source: &mut LifecycleCluster<'_>,
         traffic: &LifecycleTraffic,
     ) -> anyhow::Result<()> {
         let (plan, shape, (keys_before, _)) = (source.plan, source.manifest.shape, traffic.acknowledged());
-        let (wanted, mut printed) = (shape.keys * u64::from(plan.overwrite_times), Instant::now());
         // On average, a request writes one key.
+        let wanted = match plan.overwrite_seconds {
+            Some(seconds) => u64::from(seconds) * u64::from(plan.rate),
+            None => shape.keys * u64::from(plan.overwrite_times),
+        };
+        let mut printed = Instant::now();
         let minutes = wanted.div_ceil(60 * u64::from(plan.rate));
         eprintln!("  overwriting {wanted} keys takes {minutes} min at --rate {}", plan.rate);
         let mut writing = StallDetector::new("the traffic", plan.stall_timeout);

@@ -20,6 +20,7 @@ fn plan(shape: DataShape, phases: Option<&[LifecyclePhase]>) -> LifecyclePlan {
         stall_timeout: Duration::from_secs(180),
         compaction_interval: None,
         overwrite_times: 3,
+        overwrite_seconds: None,
         interrupt: false,
         control: false,
         settings: Vec::new(),
