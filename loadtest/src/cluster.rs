@@ -14,6 +14,7 @@ use anyhow::{Context, bail, ensure};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::admin::AdminEndpoint;
 use crate::client::EndpointAddress;
 use crate::disk::{Medium, MountedDisk};
 use crate::metrics;
@@ -25,6 +26,7 @@ mod binary;
 mod command_line;
 mod role;
 mod secure;
+mod stores;
 
 pub use binary::{Binary, System, progress_flag};
 pub use command_line::MemberCommandLine;
@@ -48,14 +50,12 @@ pub struct ClusterSetup {
     pub proxy_flags: Vec<String>,
     /// Further flags of the members of placement.
     pub placement_flags: Vec<String>,
-    /// Additional environment variables of each.
+    /// Additional environment variables of each, and of the extra stores.
     pub env: Vec<(String, String)>,
     /// `braid store` processes in addition to the members.
     pub stores: usize,
     /// Further flags of these extra stores.
     pub store_flags: Vec<String>,
-    /// Their additional environment variables.
-    pub store_env: Vec<(String, String)>,
     /// Processes connect to the members through relays, so that traffic between members can be blocked. The cluster must then be started
     /// inside a runtime.
     pub relays: bool,
@@ -88,7 +88,6 @@ impl Default for ClusterSetup {
             env: Vec::new(),
             stores: 0,
             store_flags: Vec::new(),
-            store_env: Vec::new(),
             relays: false,
             secure: false,
             users: 0,
@@ -101,6 +100,12 @@ impl Default for ClusterSetup {
 }
 
 impl ClusterSetup {
+    /// Separate processes with three replicas, for a cluster that grows: all its stores are extra stores.
+    pub fn growing(proxies: usize, placements: usize, stores: usize) -> Self {
+        let role_counts = Some([proxies, placements, 0]);
+        Self { separate_roles: true, role_counts, replicas: Some(3), stores, ..Self::default() }
+    }
+
     /// The role and name of each member.
     fn roles(&self) -> Vec<(ProcessRole, String)> {
         let roles: &[ProcessRole] = if self.separate_roles {
@@ -160,11 +165,19 @@ pub struct ProcessCluster {
     pub stores: Vec<MemberProcess>,
     /// Relays between the members, if requested.
     pub relays: Option<Relays>,
-    setup: Box<ClusterSetup>,
+    origin: Box<ClusterOrigin>,
     /// Users that still have to be created, besides the one that loadtest uses; none if clients need not log in.
     lacks_users: Option<usize>,
     /// The disk of each member with data, by its number, if requested. They are dropped after the processes that use them.
     pub disks: BTreeMap<usize, MountedDisk>,
+}
+
+/// What a cluster was started with. Stores that join later need it too.
+#[derive(Debug)]
+struct ClusterOrigin {
+    binary: Binary,
+    setup: ClusterSetup,
+    dir: PathBuf,
 }
 
 impl ProcessCluster {
@@ -233,23 +246,23 @@ impl ProcessCluster {
             };
             members.push(MemberProcess { name, role, client, data_dir, process });
         }
-        let stores =
-            (0..setup.stores).map(|index| start_store(binary, setup, store_name(&members, index), &peers, dir));
-        let stores = stores.collect::<anyhow::Result<Vec<_>>>()?;
-        if let Some(relays) = &relays {
-            let processes = members.iter().chain(&stores).map(|member| &member.process);
-            relays.set_callers(processes.map(ChildProcess::present_pid).collect());
-        }
-        Ok(Self {
+        let mut cluster = Self {
             system: binary.system,
             members,
             peers,
-            stores,
+            stores: Vec::new(),
             relays,
             disks,
-            setup: Box::new(setup.clone()),
+            origin: Box::new(ClusterOrigin { binary: binary.clone(), setup: setup.clone(), dir: dir.to_owned() }),
             lacks_users: setup.secure.then_some(setup.users),
-        })
+        };
+        for _ in 0..setup.stores {
+            cluster.add_store()?;
+        }
+        if let Some(relays) = &cluster.relays {
+            relays.set_callers(cluster.processes().map(|member| member.process.present_pid()).collect());
+        }
+        Ok(cluster)
     }
 
     /// Waits until a linearizable get succeeds at every member. If clients must log in, this creates the users.
@@ -268,11 +281,19 @@ impl ProcessCluster {
         Ok(())
     }
 
-    /// Starts one more extra store. `dir` is the cluster's. Returns the store's name.
-    pub fn add_store(&mut self, binary: &Binary, dir: &Path) -> anyhow::Result<String> {
-        let name = store_name(&self.members, self.stores.len());
-        self.stores.push(start_store(binary, &self.setup, name.clone(), &self.peers, dir)?);
-        Ok(name)
+    /// Fails if a process has exited.
+    pub fn check(&mut self) -> anyhow::Result<()> {
+        self.members.iter_mut().chain(&mut self.stores).try_for_each(|member| member.process.check_running())
+    }
+
+    /// The members, and then the extra stores.
+    pub fn processes(&self) -> impl Iterator<Item = &MemberProcess> {
+        self.members.iter().chain(&self.stores)
+    }
+
+    /// braid's admin service at the first member.
+    pub async fn admin(&self) -> anyhow::Result<AdminEndpoint> {
+        AdminEndpoint::connect(&self.members[0].client).await
     }
 
     /// The numbers of the members that do the work of a role.
@@ -359,44 +380,6 @@ impl MemberProcess {
             sleep(PAUSE).await;
         }
     }
-}
-
-/// Starts an extra store. `peers` are the addresses of the members' cluster ports.
-fn start_store(
-    binary: &Binary,
-    setup: &ClusterSetup,
-    name: String,
-    peers: &[String],
-    dir: &Path,
-) -> anyhow::Result<MemberProcess> {
-    ensure!(binary.system == System::Braid, "only braid has extra stores");
-    let home = dir.join(&name);
-    fs::create_dir(&home).with_context(|| format!("cannot create the directory {}", home.display()))?;
-    let (role, data_dir, listen) = (ProcessRole::Store, home.join("data"), url(free_port()?));
-    let line = MemberCommandLine {
-        role,
-        name: &name,
-        data_dir: &data_dir,
-        client: &listen,
-        listen: &listen,
-        advertised: None,
-        placement: peers,
-        quota_bytes: None,
-    };
-    let process = ChildProcess::start(ProcessSpec {
-        name: format!("braid {name}"),
-        program: binary.path.clone(),
-        args: [line.args(binary.system), setup.store_flags.clone()].concat(),
-        env: setup.store_env.clone(),
-        env_hidden_prefixes: vec!["BRAID_".into()],
-        log: setup.log(dir, &name),
-    })?;
-    Ok(MemberProcess { name, role, client: listen.parse().map_err(anyhow::Error::msg)?, data_dir, process })
-}
-
-/// The name of the extra store with this index.
-fn store_name(members: &[MemberProcess], index: usize) -> String {
-    ProcessRole::Store.name(members.iter().filter(|member| member.role == ProcessRole::Store).count() + index + 1)
 }
 
 fn url(port: u16) -> String {

@@ -81,6 +81,14 @@ impl ChildProcess {
         Ok(self.exit_status)
     }
 
+    /// Fails with the end of its output if it has exited.
+    pub fn check_running(&mut self) -> anyhow::Result<()> {
+        match self.exit_status()? {
+            Some(status) => bail!("{} exited ({status}); {}", self.spec.name, self.log_tail(15)),
+            None => Ok(()),
+        }
+    }
+
     /// Kills it with kill -9, even if it is paused. Returns when it has exited.
     pub fn kill(&mut self) -> anyhow::Result<()> {
         if self.exit_status()?.is_none() {

@@ -2,7 +2,6 @@
 //!
 //! | To | Module |
 //! |---|---|
-//! | start placement, proxies and stores, and add stores | `cluster` |
 //! | limit a process's memory | `cgroup` |
 //! | give every thread a core of its own, in slow motion | `dilation` |
 //! | load a data set, distributed over all regions | `fill` |
@@ -16,7 +15,6 @@
 
 pub mod balance;
 pub mod cgroup;
-pub mod cluster;
 pub mod dilation;
 pub mod fill;
 pub mod foreground;

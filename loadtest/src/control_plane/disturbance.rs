@@ -98,7 +98,7 @@ impl DisturbedCluster<'_> {
 
     /// Starts a store, and waits until the cluster is balanced with it.
     pub async fn join(&mut self, deadline: Instant) -> anyhow::Result<String> {
-        let name = self.cluster.add_store(self.binary, self.dir)?;
+        let name = self.cluster.add_store()?;
         let (mut admin, mut balanced_since) = (self.admin().await?, None::<Instant>);
         until(deadline, async || {
             let since = balanced_since.take();

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use braid_proto::pb::StoreState;
 use braid_world::backoff::Backoff;
 use serde::{Deserialize, Serialize};
@@ -417,11 +417,7 @@ impl<'a> LifecycleCluster<'a> {
     pub async fn supervise<T>(&mut self, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
         let mut work = pin!(work);
         loop {
-            for (name, LifecycleServer { process, .. }) in &mut self.running {
-                if let Some(status) = process.exit_status()? {
-                    bail!("{name} exited ({status}); {}", process.log_tail(10));
-                }
-            }
+            self.running.values_mut().try_for_each(|server| server.process.check_running())?;
             if self.sampled.elapsed() >= SAMPLE_INTERVAL {
                 self.sample()?;
             }

@@ -150,10 +150,8 @@ impl<'a> StandbySite<'a> {
     /// Waits for an interval, and notes the disk use. Returns the standby's revision, or none during its first load.
     async fn sample(&mut self, source: &mut LifecycleCluster<'_>) -> anyhow::Result<Option<i64>> {
         source.supervise(self.cluster.idle(SAMPLE_INTERVAL)).await?;
-        for RunningCommand { process, .. } in [&mut self.backup_command, &mut self.restore_command] {
-            let status = process.exit_status()?;
-            ensure!(status.is_none(), "{} exited; {}", process.spec().name, process.log_tail(10));
-        }
+        self.backup_command.process.check_running()?;
+        self.restore_command.process.check_running()?;
         let result = &mut self.result;
         result.source_peak_disk_bytes = result.source_peak_disk_bytes.max(source.disk_bytes()?);
         result.standby_peak_disk_bytes = result.standby_peak_disk_bytes.max(self.cluster.disk_bytes()?);

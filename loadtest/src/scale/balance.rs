@@ -9,8 +9,8 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::cluster::ScaleCluster;
 use crate::admin::AdminEndpoint;
+use crate::cluster::ProcessCluster;
 
 /// Interval between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -58,7 +58,7 @@ impl ReplicaLayout {
 
 /// Waits until the cluster is balanced. `before` is the state at `since`, before anything was changed.
 pub async fn wait(
-    cluster: &mut ScaleCluster,
+    cluster: &mut ProcessCluster,
     before: &ReplicaLayout,
     counted: &BalanceResponse,
     since: Instant,

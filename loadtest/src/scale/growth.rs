@@ -12,9 +12,8 @@ use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::balance::{self, RebalanceReport, ReplicaLayout};
-use super::cluster::{ScaleCluster, ScaleSetup};
 use super::usage::{ActivityBaseline, ClusterActivity};
-use crate::cluster::Binary;
+use crate::cluster::{Binary, ClusterSetup, ProcessCluster};
 use crate::keys::{Distribution, KeySpace};
 use crate::loader::Loader;
 use crate::progress;
@@ -262,21 +261,16 @@ impl GrowthPlan {
         })
     }
 
-    fn setup(&self, stores: usize, regions: u64) -> ScaleSetup {
-        ScaleSetup {
-            placements: self.placements,
-            proxies: self.proxies,
-            stores,
-            replicas: 3,
+    fn setup(&self, stores: usize, regions: u64) -> ClusterSetup {
+        ClusterSetup {
             placement_flags: self.keys.split_flags(regions),
             store_flags: self.store_flags.clone(),
-            env: Vec::new(),
-            logs: None,
+            ..ClusterSetup::growing(self.proxies, self.placements, stores)
         }
     }
 
     /// A closed loop on uniform keys.
-    fn load(&self, cluster: &ScaleCluster, workload: Workload, clients: usize) -> runner::RunPlan {
+    fn load(&self, cluster: &ProcessCluster, workload: Workload, clients: usize) -> runner::RunPlan {
         runner::RunPlan {
             workload,
             endpoints: cluster.endpoints(),
@@ -294,14 +288,14 @@ impl GrowthPlan {
         }
     }
 
-    async fn fill(&self, cluster: &ScaleCluster) -> anyhow::Result<()> {
+    async fn fill(&self, cluster: &ProcessCluster) -> anyhow::Result<()> {
         let bar = progress::counting("filling", self.keys.count);
         self.keys.fill_in_bulk(&Loader::spread(&cluster.endpoints(), FILLERS), self.seed, &bar).await?;
         bar.finish_and_clear();
         Ok(())
     }
 
-    async fn measure(&self, cluster: &mut ScaleCluster, load: runner::RunPlan) -> anyhow::Result<LoadResult> {
+    async fn measure(&self, cluster: &mut ProcessCluster, load: runner::RunPlan) -> anyhow::Result<LoadResult> {
         // A separate run, so that the cluster's work is counted from the end of the warm-up.
         if !self.warmup.is_zero() {
             generate(runner::RunPlan { duration: self.warmup, seed: !self.seed, ..load.clone() }).await?;
@@ -421,7 +415,7 @@ impl GrowthBench<'_> {
     }
 
     /// Bound in this order, the cluster is dropped before its directory.
-    async fn start(self, mut setup: ScaleSetup) -> anyhow::Result<(TempDir, ScaleCluster)> {
+    async fn start(self, mut setup: ClusterSetup) -> anyhow::Result<(TempDir, ProcessCluster)> {
         let dir = tempfile::tempdir_in(self.dir)?;
         if let Some(all) = &self.plan.logs {
             let logs = std::fs::create_dir_all(all).and_then(|()| TempDir::with_prefix_in("cluster-", all));
@@ -429,7 +423,7 @@ impl GrowthBench<'_> {
             eprintln!("the logs are in {}", logs.display());
             setup.logs = Some(logs);
         }
-        let cluster = ScaleCluster::start(self.binary, &setup, dir.path()).await?;
+        let cluster = ProcessCluster::start_with_stores(self.binary, &setup, dir.path()).await?;
         Ok((dir, cluster))
     }
 
@@ -438,7 +432,7 @@ impl GrowthBench<'_> {
         self,
         part: GrowthPart,
         stores: usize,
-    ) -> anyhow::Result<(TempDir, ScaleCluster, GrowthRow)> {
+    ) -> anyhow::Result<(TempDir, ProcessCluster, GrowthRow)> {
         let plan = self.plan;
         let regions = plan.regions(part, stores);
         // The first regions are all on three stores. Moving thousands takes minutes, so fewer are moved, and split where they are then.

@@ -18,12 +18,11 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use super::balance::{self, RebalanceReport, ReplicaLayout};
-use super::cluster::{ScaleCluster, ScaleSetup};
 use super::fill::DataSet;
 use super::foreground::{self, ForegroundLoad, ForegroundWindow};
 use super::probe::PutProbe;
 use crate::admin::{AdminEndpoint, OperatorEnding};
-use crate::cluster::Binary;
+use crate::cluster::{Binary, ClusterSetup, ProcessCluster};
 use crate::loader::Loader;
 use crate::progress;
 
@@ -159,17 +158,12 @@ pub async fn run(
     mut tell: impl FnMut(&str),
 ) -> anyhow::Result<MovesReport> {
     plan.check()?;
-    let setup = ScaleSetup {
-        placements: plan.placements,
-        proxies: plan.proxies,
-        stores: 3,
-        replicas: 3,
+    let setup = ClusterSetup {
         placement_flags: plan.data.space.split_flags(plan.regions()),
         store_flags: plan.store_flags.clone(),
-        env: Vec::new(),
-        logs: None,
+        ..ClusterSetup::growing(plan.proxies, plan.placements, 3)
     };
-    let mut cluster = ScaleCluster::start(binary, &setup, dir).await?;
+    let mut cluster = ProcessCluster::start_with_stores(binary, &setup, dir).await?;
     let mut admin = cluster.admin().await?;
     admin.pause_schedulers(true).await.context("pausing the schedulers")?;
     let load_seconds = load(&cluster, plan).await?;
@@ -222,7 +216,7 @@ pub async fn run(
     })
 }
 
-async fn load(cluster: &ScaleCluster, plan: &MovesPlan) -> anyhow::Result<f64> {
+async fn load(cluster: &ProcessCluster, plan: &MovesPlan) -> anyhow::Result<f64> {
     let loader = Loader::spread(&cluster.endpoints(), plan.fillers as usize);
     let bar = progress::counting("loading", plan.data.space.count);
     let loaded = plan.data.load(&loader, plan.batch, plan.seed, &bar).await?;
@@ -243,7 +237,7 @@ struct FilledRegion {
 
 struct MovesBench<'a> {
     plan: &'a MovesPlan,
-    cluster: ScaleCluster,
+    cluster: ProcessCluster,
     admin: AdminEndpoint,
 }
 

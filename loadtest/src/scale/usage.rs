@@ -7,8 +7,8 @@ use anyhow::Context;
 use futures::future::try_join_all;
 use serde::Serialize;
 
-use super::cluster::{ObservedProcess, ScaleCluster};
 use super::sockets::Sockets;
+use crate::cluster::{MemberProcess, ProcessCluster};
 use crate::metrics::ScrapedMetrics;
 use crate::resources;
 
@@ -81,35 +81,34 @@ pub struct ActivityBaseline {
 
 impl ActivityBaseline {
     /// Begins to count.
-    pub async fn start(cluster: &ScaleCluster) -> anyhow::Result<Self> {
-        let all = cluster.processes();
+    pub async fn start(cluster: &ProcessCluster) -> anyhow::Result<Self> {
         Ok(Self {
-            counters: counters(&all).await?,
-            sockets: sockets(&all).await?,
-            cpu: cpu(&all)?,
+            counters: counters(cluster).await?,
+            sockets: sockets(cluster).await?,
+            cpu: cpu(cluster)?,
             began: Instant::now(),
         })
     }
 
     /// What has happened since the start.
-    pub async fn stop(self, cluster: &mut ScaleCluster) -> anyhow::Result<ClusterActivity> {
+    pub async fn stop(self, cluster: &mut ProcessCluster) -> anyhow::Result<ClusterActivity> {
         cluster.check()?;
-        let all = cluster.processes();
-        let now = cpu(&all)?;
+        let now = cpu(cluster)?;
         let mut usage = ClusterActivity { seconds: self.began.elapsed().as_secs_f64(), ..ClusterActivity::default() };
-        for ObservedProcess { name, pid, .. } in &all {
-            usage.add_cpu(name, self.cpu.get(pid).unwrap_or(&ProcessCpuTime::default()), &now[pid]);
+        for MemberProcess { name, process, .. } in cluster.processes() {
+            let pid = process.pid();
+            usage.add_cpu(name, self.cpu.get(&pid).unwrap_or(&ProcessCpuTime::default()), &now[&pid]);
         }
-        if let Some((now, before)) = sockets(&all).await?.zip(self.sockets) {
+        if let Some((now, before)) = sockets(cluster).await?.zip(self.sockets) {
             usage.counts.insert(SEGMENTS, now.segments_since(&before));
         }
-        for ((pid, name), now) in counters(&all).await? {
+        for ((pid, name), now) in counters(cluster).await? {
             let before = self.counters.get(&(pid, name)).copied().unwrap_or(0);
             *usage.counts.entry(name).or_default() += now.saturating_sub(before);
             if name == APPLIED
-                && let Some(store) = all.iter().find(|process| process.pid == pid)
+                && let Some(store) = cluster.stores.iter().find(|store| store.process.pid() == pid)
             {
-                usage.applied_entries.insert(store.name.to_owned(), now.saturating_sub(before));
+                usage.applied_entries.insert(store.name.clone(), now.saturating_sub(before));
             }
         }
         Ok(usage)
@@ -126,25 +125,25 @@ struct ProcessCpuTime {
     threads: BTreeMap<u32, (String, Duration)>,
 }
 
-fn cpu(all: &[ObservedProcess<'_>]) -> anyhow::Result<BTreeMap<u32, ProcessCpuTime>> {
+fn cpu(cluster: &ProcessCluster) -> anyhow::Result<BTreeMap<u32, ProcessCpuTime>> {
     let mut read = BTreeMap::new();
-    for &ObservedProcess { pid, .. } in all {
+    for pid in cluster.processes().map(|member| member.process.pid()) {
         let threads = resources::thread_times(pid)?.into_iter().map(|(id, name, time)| (id, (name, time))).collect();
         read.insert(pid, ProcessCpuTime { total: resources::cpu_time(pid)?, threads });
     }
     Ok(read)
 }
 
-async fn sockets(all: &[ObservedProcess<'_>]) -> anyhow::Result<Option<Sockets>> {
-    Sockets::among(&all.iter().map(|process| process.pid).collect()).await
+async fn sockets(cluster: &ProcessCluster) -> anyhow::Result<Option<Sockets>> {
+    Sockets::among(&cluster.processes().map(|member| member.process.pid()).collect()).await
 }
 
-async fn counters(all: &[ObservedProcess<'_>]) -> anyhow::Result<ProcessCounters> {
-    let pages = try_join_all(all.iter().map(|process| ScrapedMetrics::read(process.metrics))).await;
+async fn counters(cluster: &ProcessCluster) -> anyhow::Result<ProcessCounters> {
+    let pages = try_join_all(cluster.processes().map(|member| ScrapedMetrics::read(&member.client))).await;
     let mut read = ProcessCounters::new();
-    for (process, page) in all.iter().zip(pages.context("cannot read metrics")?) {
-        let own = COUNTERS.into_iter().filter(|(_, role, _)| process.name.starts_with(*role));
-        read.extend(own.map(|(name, _, metric)| ((process.pid, name), page.sum(metric))));
+    for (member, page) in cluster.processes().zip(pages.context("cannot read metrics")?) {
+        let own = COUNTERS.into_iter().filter(|(_, role, _)| member.name.starts_with(*role));
+        read.extend(own.map(|(name, _, metric)| ((member.process.pid(), name), page.sum(metric))));
     }
     Ok(read)
 }

@@ -13,12 +13,12 @@ use tokio::time::Instant;
 
 use super::{GrowthPlan, GrowthRow};
 use crate::admin::AdminEndpoint;
+use crate::cluster::ProcessCluster;
 use crate::histogram::Latencies;
 use crate::metrics::ScrapedMetrics;
 use crate::progress;
 use crate::runner::flood::{FloodCounts, FloodHandle, FloodPace, FloodPeriod, FloodPlan, FloodRequest};
 use crate::scale::balance::{self, ReplicaLayout};
-use crate::scale::cluster::ScaleCluster;
 
 /// How long a client waits for a put.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -48,7 +48,7 @@ pub(super) struct JoinTrial {
 /// Grows the cluster to the row's stores, under the row's share of what the first stores bear.
 /// Gives the row its timeline, what has moved, and notes.
 pub(super) async fn run(
-    cluster: &mut ScaleCluster,
+    cluster: &mut ProcessCluster,
     plan: &GrowthPlan,
     row: &mut GrowthRow,
 ) -> anyhow::Result<JoinTrial> {
@@ -158,7 +158,7 @@ impl PlacementSample {
     }
 }
 
-fn flood(cluster: &ScaleCluster, plan: &GrowthPlan, rate: f64) -> FloodPlan {
+fn flood(cluster: &ProcessCluster, plan: &GrowthPlan, rate: f64) -> FloodPlan {
     FloodPlan {
         endpoints: cluster.endpoints(),
         connections: CONNECTIONS_PER_PROXY * plan.proxies,
@@ -195,10 +195,10 @@ fn line(seconds: &[FloodPeriod], sample: &PlacementSample, old: &[u64]) -> Strin
 }
 
 /// How many leaders all regions have had.
-async fn leaders_seen(cluster: &ScaleCluster) -> anyhow::Result<u64> {
+async fn leaders_seen(cluster: &ProcessCluster) -> anyhow::Result<u64> {
     let mut seen = 0;
-    for store in cluster.processes().iter().filter(|process| process.name.starts_with("store")) {
-        seen += ScrapedMetrics::read(store.metrics).await?.sum("braid_raft_leader_changes_total");
+    for store in &cluster.stores {
+        seen += ScrapedMetrics::read(&store.client).await?.sum("braid_raft_leader_changes_total");
     }
     Ok(seen)
 }

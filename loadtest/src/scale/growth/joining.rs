@@ -6,8 +6,8 @@ use tempfile::TempDir;
 
 use super::join_trial::{self, JoinTrial};
 use super::{FIRST_STORES, GrowthBench, GrowthPart, GrowthRow, generate};
+use crate::cluster::ProcessCluster;
 use crate::runner::{self, flood::FloodCounts};
-use crate::scale::cluster::ScaleCluster;
 use crate::workload::Workload;
 
 const CLIENTS_PER_STORE: usize = 128;
@@ -35,7 +35,7 @@ pub(super) async fn capacity(bench: GrowthBench<'_>, part: GrowthPart) -> anyhow
 }
 
 /// The first stores of a cluster that will have `stores`.
-async fn start(bench: GrowthBench<'_>, part: GrowthPart, stores: usize) -> anyhow::Result<(TempDir, ScaleCluster)> {
+async fn start(bench: GrowthBench<'_>, part: GrowthPart, stores: usize) -> anyhow::Result<(TempDir, ProcessCluster)> {
     let plan = bench.plan;
     let (folder, cluster) = bench.start(plan.setup(FIRST_STORES, plan.regions(part, stores))).await?;
     plan.fill(&cluster).await?;

@@ -3,16 +3,18 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::pb::BalanceResponse;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
 use super::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow, LoadResult, generate};
+use crate::cluster::{ClusterSetup, ProcessCluster, ProcessRole};
+use crate::metrics::ScrapedMetrics;
+use crate::process::ChildProcess;
 use crate::runner;
 use crate::scale::balance::RebalanceReport;
-use crate::scale::cluster::{ScaleCluster, ScaleSetup};
 use crate::scale::simulated_stores::{FIRST_KEY, SimulatedStores};
 use crate::scale::usage::ActivityBaseline;
 use crate::workload::Workload;
@@ -32,11 +34,13 @@ enum LeaderExit {
 pub(super) async fn run(bench: GrowthBench<'_>, stores: usize) -> anyhow::Result<GrowthRow> {
     let (plan, regions) = (bench.plan, bench.plan.regions(GrowthPart::Placement, stores));
     let placement_flags = vec![format!("--initial-split-keys={FIRST_KEY}")];
-    let setup = ScaleSetup { placements: plan.placements.max(3), placement_flags, ..plan.setup(3, 1) };
+    let role_counts = Some([plan.proxies, plan.placements.max(3), 0]);
+    let setup = ClusterSetup { role_counts, placement_flags, ..plan.setup(3, 1) };
     let (_folder, mut cluster) = bench.start(setup).await?;
     cluster.admin().await?.pause_schedulers(true).await?;
-    let mut simulated =
-        SimulatedStores::join(&cluster.placement_endpoints()?, stores, regions, plan.balance_timeout).await?;
+    let members = cluster.members.iter().filter(|member| member.role == ProcessRole::Placement);
+    let members: Vec<_> = members.map(|member| member.client.clone()).collect();
+    let mut simulated = SimulatedStores::join(&members, stores, regions, plan.balance_timeout).await?;
     until_known(&mut cluster, &mut simulated, plan.balance_timeout).await?;
     cluster.admin().await?.pause_schedulers(false).await?;
     sleep(plan.warmup).await;
@@ -54,7 +58,7 @@ pub(super) async fn run(bench: GrowthBench<'_>, stores: usize) -> anyhow::Result
         let load = tokio::spawn(generate(runner::RunPlan { duration: plan.duration * 2, ..load }));
         sleep(plan.duration / 5).await;
         let began = Instant::now();
-        let leader = cluster.placement_leader().await?;
+        let leader = placement_leader(&mut cluster).await?;
         match ending {
             LeaderExit::Stopped => block_in_place(|| leader.stop(plan.balance_timeout)).map(drop)?,
             LeaderExit::Killed => leader.kill()?,
@@ -62,7 +66,13 @@ pub(super) async fn run(bench: GrowthBench<'_>, stores: usize) -> anyhow::Result
         leader.restart()?;
         until_known(&mut cluster, &mut simulated, plan.balance_timeout).await?;
         let known = began.elapsed();
-        cluster.placements_ready().await?;
+        // The measurement needs the metrics of the restarted member.
+        for member in &members {
+            while let Err(error) = ScrapedMetrics::read(member).await {
+                ensure!(began.elapsed() < known + plan.balance_timeout, "{member} is not ready: {error:#}");
+                sleep(POLL_INTERVAL).await;
+            }
+        }
         let measured = LoadResult::new(load.await??, meter.stop(&mut cluster).await?).named(name);
         row.add_absolute(&format!("{name}: longest put, ms"), measured.report.latency.max_us / 1e3);
         row.add_absolute(&format!("{name}: all regions known after, s"), known.as_secs_f64());
@@ -72,13 +82,22 @@ pub(super) async fn run(bench: GrowthBench<'_>, stores: usize) -> anyhow::Result
     Ok(row)
 }
 
-fn puts(cluster: &ScaleCluster, plan: &GrowthPlan) -> runner::RunPlan {
+async fn placement_leader(cluster: &mut ProcessCluster) -> anyhow::Result<&mut ChildProcess> {
+    for member in cluster.members.iter_mut().filter(|member| member.role == ProcessRole::Placement) {
+        if ScrapedMetrics::read(&member.client).await?.sum("braid_placement_is_leader") > 0 {
+            return Ok(&mut member.process);
+        }
+    }
+    bail!("placement has no leader")
+}
+
+fn puts(cluster: &ProcessCluster, plan: &GrowthPlan) -> runner::RunPlan {
     runner::RunPlan { rate: Some(RATE), ..plan.load(cluster, Workload::Put, CLIENTS) }
 }
 
 /// Waits until placement's leader knows all simulated regions, and is ready to schedule.
 async fn until_known(
-    cluster: &mut ScaleCluster,
+    cluster: &mut ProcessCluster,
     simulated: &mut SimulatedStores,
     within: Duration,
 ) -> anyhow::Result<()> {

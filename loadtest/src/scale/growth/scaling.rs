@@ -14,9 +14,9 @@ use tokio::time::sleep;
 
 use super::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow};
 use crate::client::EndpointAddress;
+use crate::cluster::{ClusterSetup, ProcessCluster};
 use crate::resources;
 use crate::scale::balance::RebalanceReport;
-use crate::scale::cluster::{ScaleCluster, ScaleSetup};
 use crate::scale::dilation::Dilation;
 use crate::session::{SessionPool, SessionRetryPolicy};
 use crate::workload::Workload;
@@ -161,8 +161,8 @@ pub(super) async fn run(
     let library_dir = tempfile::tempdir_in(bench.dir)?;
     let mut dilation = Dilation::new(bench.binary, library_dir.path())?;
     dilation.slow_to(plan.scaling.start_dilation).await?;
-    let setup = ScaleSetup {
-        proxies: plan.scaling.started_proxies(stores),
+    let setup = ClusterSetup {
+        role_counts: Some([plan.scaling.started_proxies(stores), plan.placements, 0]),
         env: dilation.env(),
         ..plan.setup(stores, layout.copysets() as u64)
     };
@@ -216,19 +216,19 @@ fn layout(plan: &GrowthPlan, stores: usize) -> CopysetLayout {
 }
 
 /// Gives all processes their routes and connections, and puts back leaders that the busy machine has cost their place.
-async fn warm_up(plan: &GrowthPlan, cluster: &ScaleCluster, layout: CopysetLayout) -> anyhow::Result<()> {
+async fn warm_up(plan: &GrowthPlan, cluster: &ProcessCluster, layout: CopysetLayout) -> anyhow::Result<()> {
     let endpoints = cluster.endpoints();
     for endpoint in endpoints.chunks(1) {
         plan.keys.present(&SessionPool::new(endpoint, 1, SessionRetryPolicy::default())).await?;
     }
-    let creates = client_plan(plan, ScalingLoad::Create, cluster.stores(), &endpoints);
-    ClientPlan { clients: 2 * cluster.stores(), endpoints, ..creates }.create_some().await?;
+    let creates = client_plan(plan, ScalingLoad::Create, cluster.stores.len(), &endpoints);
+    ClientPlan { clients: 2 * cluster.stores.len(), endpoints, ..creates }.create_some().await?;
     layout.place(cluster).await
 }
 
 async fn idle(
     plan: &GrowthPlan,
-    cluster: &ScaleCluster,
+    cluster: &ProcessCluster,
     dilation: &Dilation,
     mut row: GrowthRow,
 ) -> anyhow::Result<GrowthRow> {
@@ -239,8 +239,8 @@ async fn idle(
     sleep(plan.duration).await;
     let (usage, model) = meter.between(&before, &meter.sample()?);
     let mut sockets = 0;
-    for store in cluster.processes().iter().filter(|process| process.name.starts_with("store")) {
-        sockets = sockets.max(resources::sockets(store.pid)?);
+    for store in &cluster.stores {
+        sockets = sockets.max(resources::sockets(store.process.pid())?);
     }
     // These counts do not depend on a free core.
     row.model = Some(ModelConditions { invalid: None, ..model });
@@ -250,12 +250,12 @@ async fn idle(
 
 async fn measure(
     plan: &GrowthPlan,
-    cluster: &ScaleCluster,
+    cluster: &ProcessCluster,
     dilation: &mut Dilation,
     load: ScalingLoad,
     empty: &GrowthRow,
 ) -> anyhow::Result<Vec<GrowthRow>> {
-    let clients = client_plan(plan, load, cluster.stores(), &cluster.endpoints());
+    let clients = client_plan(plan, load, cluster.stores.len(), &cluster.endpoints());
     eprintln!("{}: {}s, with a dilation of {}", empty.label(), load.operation(), clients.dilation);
     dilation.slow_to(clients.dilation).await?;
     let warmup = plan.warmup.max(WARMUP_MIN * clients.dilation);

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use futures::future::join_all;
 
 use crate::admin::AdminEndpoint;
+use crate::cluster::ProcessCluster;
 use crate::compare::layout::{self, until_placed};
 use crate::keys::KeySpace;
-use crate::scale::cluster::ScaleCluster;
 use crate::scale::growth::QUICK_MOVES;
 
 const REPLICAS: usize = 3;
@@ -44,7 +44,7 @@ impl CopysetLayout {
     }
 
     /// Arranges a new cluster that has one region for each copyset. Its schedulers stay paused.
-    pub async fn arrange(self, cluster: &ScaleCluster, keys: &KeySpace) -> anyhow::Result<()> {
+    pub async fn arrange(self, cluster: &ProcessCluster, keys: &KeySpace) -> anyhow::Result<()> {
         let mut admin = cluster.admin().await?;
         admin.pause_schedulers(true).await?;
         admin.set(&QUICK_MOVES).await?;
@@ -57,10 +57,9 @@ impl CopysetLayout {
     }
 
     /// Moves the replicas and leaders that are not in their place.
-    pub async fn place(self, cluster: &ScaleCluster) -> anyhow::Result<()> {
-        let (mut admin, processes) = (cluster.admin().await?, cluster.processes());
-        let names = processes.iter().map(|process| process.name);
-        let stores: Vec<_> = names.filter(|name| name.starts_with("store")).collect();
+    pub async fn place(self, cluster: &ProcessCluster) -> anyhow::Result<()> {
+        let mut admin = cluster.admin().await?;
+        let stores: Vec<_> = cluster.stores.iter().map(|store| store.name.as_str()).collect();
         let stores_of = |region| self.stores_of(region);
         until_placed(async |placed| layout::place(&mut admin, &stores, stores_of, placed).await).await
     }

@@ -10,7 +10,7 @@ use anyhow::Context;
 use rustix::thread::sched_getaffinity;
 
 use super::ModelConditions;
-use crate::scale::cluster::ScaleCluster;
+use crate::cluster::ProcessCluster;
 use crate::scale::dilation::{CORES, Dilation, ThreadCounters};
 use crate::scale::usage::ClusterActivity;
 
@@ -54,8 +54,8 @@ pub(super) struct Sample {
 }
 
 impl<'a> Meter<'a> {
-    pub fn new(cluster: &'a ScaleCluster, dilation: &'a Dilation, factor: u32) -> Self {
-        let processes = cluster.processes().into_iter().map(|process| (process.pid, process.name)).collect();
+    pub fn new(cluster: &'a ProcessCluster, dilation: &'a Dilation, factor: u32) -> Self {
+        let processes = cluster.processes().map(|member| (member.process.pid(), member.name.as_str())).collect();
         Self { dilation, factor, processes }
     }
 
