@@ -1,8 +1,10 @@
 //! The command line: one file for each subcommand, with its flags and its output.
 
 use std::future::Future;
+use std::path::Path;
 use std::process::ExitCode;
 
+use anyhow::Context;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
@@ -118,6 +120,12 @@ impl OutputFormatArgs {
 /// Runs a future on its own runtime.
 fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(future)
+}
+
+/// Writes the file of an optional flag.
+fn write(path: Option<&Path>, text: &str) -> anyhow::Result<()> {
+    let Some(path) = path else { return Ok(()) };
+    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn mebibytes(bytes: u64) -> f64 {

@@ -7,7 +7,7 @@ use anyhow::Context;
 use clap::Args;
 use clap::builder::ArgPredicate;
 
-use super::WatchShape;
+use super::{WatchShape, write};
 use crate::cluster::{Binary, ClusterSetup, System, disk_dir};
 use crate::compare::{self, ALL, ALL_KEYS, CompareOptions, CompareRow, chart, sizes, table};
 use crate::keys::KeySpace;
@@ -179,10 +179,8 @@ impl CompareArgs {
             shape: self.shape.change(),
         };
         options.check()?;
-        for path in [&self.json, &self.markdown, &self.chart].into_iter().flatten() {
-            // Better to fail now than after an hour.
-            std::fs::write(path, "").with_context(|| format!("cannot write {}", path.display()))?;
-        }
+        // Better to fail now than after an hour.
+        [&self.json, &self.markdown, &self.chart].into_iter().try_for_each(|path| write(path.as_deref(), ""))?;
         let dir = disk_dir(self.work_dir.as_deref())?;
         let tell = |step: &str| eprintln!("{step}");
         let (table, json, chart, failed) = if self.sizes.is_empty() {
@@ -203,7 +201,7 @@ impl CompareArgs {
     /// The programs of both sides.
     fn binaries(&self) -> anyhow::Result<[Binary; 2]> {
         let mut builds = self.braid_bin.iter().map(|path| Binary::new(System::Braid, path));
-        let first = builds.next().unwrap_or_else(Binary::beside_this_program)?;
+        let first = builds.next().unwrap_or_else(|| Binary::braid(None))?;
         let finds_etcd = self.etcd_bin == Path::new("auto");
         let second = match builds.next() {
             Some(second) => {
@@ -225,11 +223,6 @@ fn variable(text: &str) -> Result<(String, String), String> {
     let variable = text.split_once('=').filter(|(name, _)| !name.is_empty());
     let variable = variable.map(|(name, value)| (name.to_owned(), value.to_owned()));
     variable.ok_or_else(|| format!("{text:?}: an environment variable looks like NAME=VALUE"))
-}
-
-pub(super) fn write(path: Option<&Path>, text: &str) -> anyhow::Result<()> {
-    let Some(path) = path else { return Ok(()) };
-    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use anyhow::Context;
 use braid_proto::byte_size;
 use clap::{Args, value_parser};
 
-use super::OutputFormatArgs;
-use crate::cluster::{Binary, System, disk_dir};
+use super::{OutputFormatArgs, write};
+use crate::cluster::{Binary, disk_dir};
 use crate::lifecycle::{self, DataShape, LifecyclePhase, LifecyclePlan, LifecycleReport, PhaseResult};
 use crate::scale::unless_interrupted;
 
@@ -94,10 +94,7 @@ pub struct LifecycleArgs {
 
 impl LifecycleArgs {
     pub async fn run(self) -> anyhow::Result<()> {
-        let binary = match &self.braid_bin {
-            Some(path) => Binary::new(System::Braid, path)?,
-            None => Binary::beside_this_program()?,
-        };
+        let binary = Binary::braid(self.braid_bin.as_deref())?;
         let temporary;
         let directory = match &self.data_dir {
             Some(directory) => directory.as_path(),
@@ -122,9 +119,7 @@ impl LifecycleArgs {
             );
             report.standby.iter().for_each(|standby| println!("{standby}"));
         })?;
-        if let Some(path) = &self.chart {
-            std::fs::write(path, report.svg()).with_context(|| format!("cannot write {}", path.display()))?;
-        }
+        write(self.chart.as_deref(), &report.svg())?;
         outcome
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 
-use crate::cluster::{Binary, System, disk_dir};
+use crate::cluster::{Binary, disk_dir};
 use crate::command::OutputFormatArgs;
 
 /// The cluster to start, and its data.
@@ -38,10 +38,7 @@ pub struct StartClusterArgs {
 impl StartClusterArgs {
     /// The program.
     pub fn binary(&self) -> anyhow::Result<Binary> {
-        match &self.braid_bin {
-            Some(path) => Binary::new(System::Braid, path),
-            None => Binary::beside_this_program(),
-        }
+        Binary::braid(self.braid_bin.as_deref())
     }
 
     /// A directory for the data.

@@ -79,10 +79,9 @@ impl ControlPlane {
     }
 
     async fn measure(self) -> anyhow::Result<()> {
-        let binary = match (&self.etcd_bin, &self.braid_bin) {
-            (Some(path), _) => Binary::new(System::Etcd, path),
-            (None, Some(path)) => Binary::new(System::Braid, path),
-            (None, None) => Binary::beside_this_program(),
+        let binary = match &self.etcd_bin {
+            Some(path) => Binary::new(System::Etcd, path),
+            None => Binary::braid(self.braid_bin.as_deref()),
         }?;
         let disturbances = match self.disturb {
             Some(named) if named.is_empty() => Disturbance::all(binary.system),

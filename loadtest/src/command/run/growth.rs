@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use clap::Args;
 
 use super::cluster_args::{StartClusterArgs, seconds};
 use super::threads;
-use crate::command::OutputFormatArgs;
+use crate::command::{OutputFormatArgs, write};
 use crate::keys::KeySpace;
 use crate::scale::growth::{GrowthBench, GrowthPart, GrowthPlan, GrowthRow, ScalingLoad, ScalingPlan, chart, table};
 use crate::scale::unless_interrupted;
@@ -132,8 +132,8 @@ impl GrowthArgs {
         let bench = GrowthBench { binary: &binary, plan: &plan, dir: dir.path() };
         let ended = unless_interrupted(bench.run(&parts, &mut tell)).await;
         output.print(&rows, |rows| println!("{}", table::summary(rows)))?;
-        if let Some((path, svg)) = self.chart.as_ref().zip(chart::svg(&rows)) {
-            std::fs::write(path, svg).with_context(|| format!("cannot write {}", path.display()))?;
+        if let Some(svg) = chart::svg(&rows) {
+            write(self.chart.as_deref(), &svg)?;
         }
         ended
     }

@@ -95,14 +95,10 @@ impl JuicefsArgs {
             cache_bytes: u64::from(self.cache_mib) << 20,
             flags: self.flags.clone(),
         };
-        let braid = self
-            .braid_bin
-            .as_ref()
-            .map_or_else(Binary::beside_this_program, |path| Binary::new(System::Braid, path))?;
+        let braid = Binary::braid(self.braid_bin.as_deref())?;
         let mut runs = Vec::new();
         if self.etcd_files > 0 {
-            let etcd = self.etcd_bin.as_ref().map_or_else(Binary::find_etcd, |path| Binary::new(System::Etcd, path))?;
-            runs.push((etcd, plan(self.etcd_files)));
+            runs.push((Binary::etcd(self.etcd_bin.as_deref())?, plan(self.etcd_files)));
             if self.etcd_files != self.files {
                 runs.push((braid.clone(), plan(self.etcd_files)));
             }

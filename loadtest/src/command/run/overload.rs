@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use crate::cluster::{Binary, System, disk_dir};
-use crate::command::block_on;
-use crate::command::compare::write;
+use crate::cluster::{Binary, disk_dir};
+use crate::command::{block_on, write};
 use crate::keys::KeySpace;
 use crate::overload::{self, Cores, OverloadCell, OverloadPlan, chart, table};
 use crate::runner::flood::FloodRequest;
@@ -93,10 +92,8 @@ impl OverloadArgs {
         let keys = KeySpace { prefix: "bench/".into(), count: self.keys, value_bytes: self.value_bytes };
         self.request.check_keys(&keys)?;
         let regions = self.braid_regions.unwrap_or(if self.request == FloodRequest::Txn { 2 } else { 1 });
-        let braid = || {
-            self.braid_bin.as_ref().map_or_else(Binary::beside_this_program, |path| Binary::new(System::Braid, path))
-        };
-        let etcd = || self.etcd_bin.as_ref().map_or_else(Binary::find_etcd, |path| Binary::new(System::Etcd, path));
+        let braid = || Binary::braid(self.braid_bin.as_deref());
+        let etcd = || Binary::etcd(self.etcd_bin.as_deref());
         Ok(OverloadPlan {
             binaries: match self.only {
                 Some(SystemFilter::Braid) => vec![braid()?],

@@ -7,8 +7,7 @@ use anyhow::Context;
 use clap::{Args, value_parser};
 
 use crate::cluster::{Binary, System, disk_dir};
-use crate::command::OutputFormatArgs;
-use crate::command::compare::write;
+use crate::command::{OutputFormatArgs, write};
 use crate::overwrite::{OverwritePhase, OverwritePlan, OverwriteReport, RecordShape, chart, run, table};
 use crate::scale::unless_interrupted;
 

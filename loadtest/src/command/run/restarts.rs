@@ -34,7 +34,7 @@ pub struct RestartsArgs {
 
 impl RestartsArgs {
     pub async fn run(self) -> anyhow::Result<()> {
-        let braid = self.braid_bin.map_or_else(Binary::beside_this_program, |path| Binary::new(System::Braid, path))?;
+        let braid = Binary::braid(self.braid_bin.as_deref())?;
         let etcd = self.etcd_bin.map(|path| Binary::new(System::Etcd, path)).transpose()?;
         let observe = Duration::from_secs(self.seconds.into());
         let plan = RestartsPlan { regions: self.braid_regions, rate: self.rate, observe };
