@@ -11,6 +11,8 @@
 # make compat   runs programs written for etcd against braid: clients in Go, Java and Node, Patroni, JuiceFS, SeaweedFS, Kubernetes'
 #               own tests; and tries the Helm chart on an API server, and with RELEASED=PATH an upgrade from that braid
 # make release  builds target/release/braid as fast as it can be: for use and for figures
+# make figures  measures the tables and the chart of docs/benchmarks.md beside etcd 3.7, ETCD=PATH, as root, in about 100 minutes. It
+#               resumes; STEPS='NAME ..' runs only those, QUICK=yes tries them, and GIGABYTES=15 sizes the run with three replicas
 # make package  the same without any library of this machine, in packages: target/package
 # make package-test  installs them into a fresh Debian below the temporary folder, as root, and starts what is there
 # make install-test  installs the last commit by `cargo install --git`, starts it, puts a key and gets it
@@ -37,7 +39,7 @@ NEXTEST = $(CARGO) nextest run --locked --workspace $(TEST_BUILD)
 # With the features of the tests, so that they use what this compiles.
 BUILD = $(CARGO) build --locked $(TEST_BUILD) -p braid -p braid-features --features braid-features/sabotage --bin braid
 
-.PHONY: help run release package package-test install-test measure check test test-all explore fuzz lint-scripts compat compat-tools setup setup-build setup-best fmt-check lint unit doc fmt clean-cache
+.PHONY: help run release package package-test install-test measure figures check test test-all explore fuzz lint-scripts compat compat-tools setup setup-build setup-best fmt-check lint unit doc fmt clean-cache
 
 # Cargo uses all cores by itself, and setup has to come first also with -j.
 .NOTPARALLEL:
@@ -59,6 +61,13 @@ release: setup-build
 
 measure: setup-build
 	$(CARGO) build --locked --profile measure -p braid -p braid-loadtest --bins
+
+# The first run keeps a copy of braid, which later ones measure too.
+FIGURES_DIR = $(TARGET_DIR)/figures$(if $(QUICK),-quick)
+figures: measure $(if $(QUICK)$(wildcard $(FIGURES_DIR)/setup.json),,release)
+	python3 -B loadtest/figures/run.py --results $(FIGURES_DIR) --loadtest $(TARGET_DIR)/measure/loadtest \
+		$(if $(QUICK),--quick --build 'make measure' --braid $(TARGET_DIR)/measure/braid,--braid $(TARGET_DIR)/release/braid) \
+		$(if $(ETCD),--etcd $(ETCD)) $(if $(GIGABYTES),--gigabytes $(GIGABYTES)) $(STEPS)
 
 # Links the libraries of `make release` again, statically. The next `make release` restores its own program.
 package: setup-build

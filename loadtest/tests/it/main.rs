@@ -4,6 +4,7 @@ mod bursts;
 mod control_plane;
 mod differential;
 mod faults;
+mod figures;
 mod flood;
 mod lease;
 mod load_and_verify;
