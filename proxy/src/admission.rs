@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Each store has a *lane* for each [`CallClass`] of calls, so a flooded store or a slow class delays no other. Only measured
-//! [`Saturation`] closes a lane; the latency of calls is no input (`docs/decisions/0009-admission-control.md`).
+//! [`Saturation`] closes a lane; the latency of calls never does (`docs/decisions/0009-admission-control.md`).
 
 mod fair_queue;
 mod limit;
@@ -93,7 +93,7 @@ struct LaneState {
 /// A call in progress.
 pub struct AdmissionSlot {
     lane: Arc<AdmissionLane>,
-    period: u64,
+    key: SlotKey,
     /// `None` if the lane was open, where slots soon expire anyway.
     early_release: Option<Arc<EarlyRelease>>,
     begun: Instant,
@@ -101,10 +101,18 @@ pub struct AdmissionSlot {
     is_served: bool,
 }
 
+/// Where a slot is counted.
+#[derive(Clone, Copy)]
+struct SlotKey {
+    period: u64,
+    /// `None` if it was not taken through the queue.
+    flow: Option<FlowKey>,
+}
+
 /// Releases a slot when its call begins to wait for a lock.
 struct EarlyRelease {
     lane: Arc<AdmissionLane>,
-    period: u64,
+    key: SlotKey,
     is_released: AtomicBool,
 }
 
@@ -116,6 +124,11 @@ struct QueuedCall<'a> {
 }
 
 impl CallClass {
+    /// Whether a [`BURST`] of its calls is no significant load.
+    fn is_light(self) -> bool {
+        matches!(self, Self::Write | Self::Get)
+    }
+
     fn needs(self, saturated: Saturation) -> bool {
         let own = match self {
             Self::Write | Self::LargeWrite => saturated.writes,
@@ -150,11 +163,13 @@ impl AdmissionControl {
     }
 
     /// How many more calls of a flooding `flow` and of `class` fill the free slots, and a queue of `stretch` times the shortest length.
+    /// The caller rejects the rest, so full lanes count as overloaded.
     pub fn room(&self, flow: FlowKey, stretch: usize, class: CallClass) -> usize {
         let (mut slots, mut free, mut ahead, now) = (0, 0, 0, Instant::now());
         for lane in self.lanes.read().values().filter(|lane| lane.class == class) {
-            let state = lane.state.lock();
+            let mut state = lane.state.lock();
             if state.queued_since.is_some() && state.limit.is_closed(now) {
+                state.limit.on_overload(now);
                 slots += state.limit.calls_max;
                 free += state.limit.calls_max.saturating_sub(state.limit.occupied());
                 ahead += state.queue.ahead(flow);
@@ -188,10 +203,11 @@ impl AdmissionLane {
         if state.limit.running() == 0 {
             state.served = Some(now);
         }
+        state.limit.timeout = deadline - now;
         self.advance(&mut state, now);
         let may_pass = |limit: &mut ConcurrencyLimit| limit.has_room_within((deadline - now) / 2) || limit.take_extra();
         let has_room = state.limit.has_room() || (calls <= LIMIT_MIN && may_pass(&mut state.limit));
-        has_room.then(|| self.slot(state.limit.begin(), deadline, state.limit.is_closed(now)))
+        has_room.then(|| self.slot(state.limit.begin(), None, deadline, state.limit.is_closed(now)))
     }
 
     /// Waits for a slot. If the proxy `is_crowded`, its last places are kept for flows that have few calls queued.
@@ -201,8 +217,9 @@ impl AdmissionLane {
         deadline: Instant,
         is_crowded: bool,
     ) -> Result<AdmissionSlot, Rejected> {
-        let (mut queued, last_start) = {
+        let (mut queued, arrived, mut last_start) = {
             let (mut state, now) = (self.state.lock(), Instant::now());
+            state.limit.timeout = deadline - now;
             self.advance(&mut state, now);
             let (ahead, last_start) = (state.queue.ahead(flow), state.limit.last_start(now, deadline));
             let (time, has_waited) = (deadline - now, state.queued_since.map_or(Duration::ZERO, |since| now - since));
@@ -218,14 +235,21 @@ impl AdmissionLane {
             let (sender, turn) = oneshot::channel();
             let place = state.queue.push(flow, deadline, sender);
             state.admit();
-            if state.queued_since.is_none() {
+            if state.queued_since.is_none() && !state.queue.is_empty() {
                 state.queued_since = Some(now);
                 tokio::spawn(Arc::clone(self).tick());
             }
-            (QueuedCall { lane: self, position: place, turn }, last_start)
+            (QueuedCall { lane: self, position: place, turn }, now, last_start)
         };
-        if let Ok(Ok(period)) = timeout_at(last_start, &mut queued.turn).await {
-            return Ok(self.slot(period, deadline, true));
+        loop {
+            if let Ok(Ok(period)) = timeout_at(last_start, &mut queued.turn).await {
+                return Ok(self.slot(period, Some(flow), deadline, true));
+            }
+            // The throughput may not have been known when the call arrived.
+            last_start = self.state.lock().limit.last_start(arrived, deadline);
+            if last_start <= Instant::now() {
+                break;
+            }
         }
         drop(queued);
         let (mut state, now) = (self.state.lock(), Instant::now());
@@ -233,19 +257,20 @@ impl AdmissionLane {
         if state.limit.is_closed(now) {
             return Err(state.reject(now));
         }
-        Ok(self.slot(state.limit.begin(), deadline, false))
+        Ok(self.slot(state.limit.begin(), None, deadline, false))
     }
 
     /// Advances the lane while calls are queued and none ends.
     async fn tick(self: Arc<Self>) {
         loop {
             sleep(PERIOD).await;
-            let mut state = self.state.lock();
-            self.advance(&mut state, Instant::now());
+            let (mut state, now) = (self.state.lock(), Instant::now());
+            self.advance(&mut state, now);
             if state.queue.is_empty() {
                 state.queued_since = None;
                 return;
             }
+            state.limit.on_queued(now);
         }
     }
 
@@ -261,28 +286,35 @@ impl AdmissionLane {
         state.admit();
     }
 
-    fn slot(self: &Arc<Self>, period: u64, deadline: Instant, is_scarce: bool) -> AdmissionSlot {
+    fn slot(self: &Arc<Self>, period: u64, flow: Option<FlowKey>, deadline: Instant, is_scarce: bool) -> AdmissionSlot {
+        let key = SlotKey { period, flow };
         let early_release = is_scarce.then(|| {
-            let release = Arc::new(EarlyRelease { lane: Arc::clone(self), period, is_released: false.into() });
+            let release = Arc::new(EarlyRelease { lane: Arc::clone(self), key, is_released: false.into() });
             trace::with(|trace| trace.on_lock_wait = Some(Arc::clone(&release).into()));
             release
         });
-        AdmissionSlot { lane: Arc::clone(self), period, early_release, begun: batch::now(), deadline, is_served: false }
+        AdmissionSlot { lane: Arc::clone(self), key, early_release, begun: batch::now(), deadline, is_served: false }
     }
 }
 
 impl LaneState {
     /// Gives the free slots to queued calls.
     fn admit(&mut self) {
-        while self.limit.has_room()
-            && let Some(turn) = self.queue.pop()
-        {
+        while let Some(turn) = self.queue.pop_if(|held| self.limit.has_room_for(held)) {
             // The receiver lives until its call has left the queue.
             _ = turn.send(self.limit.begin());
         }
     }
 
+    fn release(&mut self, SlotKey { period, flow }: SlotKey) {
+        self.limit.release(period);
+        if let Some(flow) = flow {
+            self.queue.release(flow);
+        }
+    }
+
     fn reject(&mut self, now: Instant) -> Rejected {
+        self.limit.on_overload(now);
         self.rejected = Some(now);
         if is_recent(self.served, now) { Rejected::Overloaded } else { Rejected::Stalled }
     }
@@ -300,7 +332,7 @@ impl Drop for AdmissionSlot {
         let (now, allowed) = (batch::now(), self.deadline - self.begun);
         let is_released = self.early_release.as_ref().is_some_and(|it| it.is_released.swap(true, Ordering::Relaxed));
         let outcome = match self.is_served {
-            true => CallOutcome::Served,
+            true => CallOutcome::Served(now - self.begun),
             // Stores and clients give up somewhat before the deadline.
             false if !is_released && now >= self.deadline - allowed / 4 => CallOutcome::TimedOut,
             false => CallOutcome::Failed,
@@ -314,7 +346,7 @@ impl Drop for AdmissionSlot {
             state.served = Some(now);
         }
         if !is_released {
-            state.limit.release(self.period);
+            state.release(self.key);
         }
         state.limit.record(outcome, allowed);
         self.lane.advance(&mut state, now);
@@ -325,7 +357,7 @@ impl Wake for EarlyRelease {
     fn wake(self: Arc<Self>) {
         if !self.is_released.swap(true, Ordering::Relaxed) {
             let mut state = self.lane.state.lock();
-            state.limit.release(self.period);
+            state.release(self.key);
             state.admit();
         }
     }
@@ -337,7 +369,7 @@ impl Drop for QueuedCall<'_> {
         if state.queue.remove(self.position).is_none()
             && let Ok(period) = self.turn.try_recv()
         {
-            state.limit.release(period);
+            state.release(SlotKey { period, flow: Some(self.position.flow) });
             state.admit();
         }
     }

@@ -1,15 +1,15 @@
 //! The order in which waiting requests begin. Pure.
 //!
-//! Round robin over clients, over the connections of a client, and over the ranges that a connection scans; then the earliest deadline
-//! first. So a client that sends little waits for one request of each other client, however many those have queued.
+//! The next slot goes to the client that holds the fewest; then likewise among the connections of that client, and among the ranges that
+//! the connection scans; then to the earliest deadline. Equals take turns. So all get the same share of the lane's time, whatever their
+//! requests cost. Only slots that were taken through the queue count, but while a lane is full, nearly all are.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
-use std::ops::Bound::{Excluded, Unbounded};
 
 use tokio::time::Instant;
 
-/// Where a request comes from. All parts are hashes, so that new clients and connections are spread over a round of turns.
+/// Where a request comes from. All parts are hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlowKey {
     /// Its host and user.
@@ -38,25 +38,52 @@ impl FlowKey {
 /// Identifies a waiting request.
 #[derive(Clone, Copy, Debug)]
 pub struct QueuePosition {
-    flow: FlowKey,
+    pub flow: FlowKey,
     order: QueueOrder,
 }
 
 /// A deadline and a serial number.
 type QueueOrder = (Instant, u64);
 
+/// The slots that a flow's client and its connection hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeldSlots {
+    pub client: usize,
+    pub connection: usize,
+}
+
 pub struct FairQueue<T> {
-    /// By client, connection and range. None of the inner maps is empty.
-    clients: RoundRobin<RoundRobin<RoundRobin<BTreeMap<QueueOrder, T>>>>,
+    /// By client, connection and range.
+    clients: Group<Group<Group<Requests<T>>>>,
     len: usize,
     serial: u64,
 }
 
-/// Members that take turns in the order of their keys.
-struct RoundRobin<T> {
-    members: BTreeMap<u64, T>,
-    /// The key of the last turn.
-    last: u64,
+type Requests<T> = BTreeMap<QueueOrder, T>;
+
+/// Members that share slots equally. A member exists while it holds a slot or has a request queued.
+struct Group<T> {
+    members: BTreeMap<u64, Member<T>>,
+    /// The slots, turn and key of those that have requests queued. The first is next.
+    waiting: BTreeSet<(usize, u64, u64)>,
+    last_turn: u64,
+}
+
+#[derive(Default)]
+struct Member<T> {
+    held: usize,
+    queued: usize,
+    turn: u64,
+    parts: T,
+}
+
+/// What happens to one request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Queue,
+    Leave,
+    Begin,
+    Release,
 }
 
 impl<T> FairQueue<T> {
@@ -70,74 +97,100 @@ impl<T> FairQueue<T> {
 
     /// About how many requests would begin before a new one of `flow`.
     pub fn ahead(&self, flow: FlowKey) -> usize {
-        let client = self.clients.members.get(&flow.client);
-        let connection = client.and_then(|client| client.members.get(&flow.connection));
-        let own = connection.and_then(|ranges| ranges.members.get(&flow.range)).map_or(0, BTreeMap::len);
-        let siblings =
-            client.map_or(1, |client| client.members.len()) * connection.map_or(1, |ranges| ranges.members.len());
-        self.len.min((own + 1) * siblings * self.clients.members.len())
+        let client = self.clients.get(flow.client);
+        let connection = client.and_then(|client| client.get(flow.connection));
+        let own = connection.and_then(|ranges| ranges.get(flow.range)).map_or(0, BTreeMap::len);
+        let siblings = client.map_or(1, Group::shares) * connection.map_or(1, Group::shares);
+        self.len.min((own + 1) * siblings * self.clients.shares())
     }
 
     pub fn push(&mut self, flow: FlowKey, deadline: Instant, request: T) -> QueuePosition {
         (self.len, self.serial) = (self.len + 1, self.serial + 1);
-        let (client, order) = (self.clients.members.entry(flow.client).or_default(), (deadline, self.serial));
-        client
-            .members
-            .entry(flow.connection)
-            .or_default()
-            .members
-            .entry(flow.range)
-            .or_default()
-            .insert(order, request);
+        let order = (deadline, self.serial);
+        self.update(flow, Step::Queue, |requests| requests.insert(order, request));
         QueuePosition { flow, order }
     }
 
-    /// Takes out the request whose turn it is.
-    pub fn pop(&mut self) -> Option<T> {
-        let (client, connections) = self.clients.next()?;
-        let (connection, ranges) = connections.next()?;
-        let (range, requests) = ranges.next()?;
-        let order = *requests.keys().next()?;
-        self.remove(QueuePosition { flow: FlowKey { client, connection, range }, order })
-    }
-
-    /// Takes out the request at `place`, if it still waits.
-    pub fn remove(&mut self, QueuePosition { flow, order }: QueuePosition) -> Option<T> {
-        let client = self.clients.members.get_mut(&flow.client)?;
-        let connection = client.members.get_mut(&flow.connection)?;
-        let requests = connection.members.get_mut(&flow.range)?;
-        let request = requests.remove(&order)?;
-        if requests.is_empty() {
-            connection.members.remove(&flow.range);
-        }
-        if connection.members.is_empty() {
-            client.members.remove(&flow.connection);
-        }
-        if client.members.is_empty() {
-            self.clients.members.remove(&flow.client);
+    /// Takes out the request whose turn it is, if it `may_begin`. Its flow holds a slot until [`Self::release`].
+    pub fn pop_if(&mut self, may_begin: impl FnOnce(HeldSlots) -> bool) -> Option<T> {
+        let (client, of_client) = self.clients.first()?;
+        let (connection, of_connection) = of_client.parts.first()?;
+        let (range, _) = of_connection.parts.first()?;
+        if !may_begin(HeldSlots { client: of_client.held, connection: of_connection.held }) {
+            return None;
         }
         self.len -= 1;
-        Some(request)
+        self.update(FlowKey { client, connection, range }, Step::Begin, BTreeMap::pop_first).map(|(_, request)| request)
+    }
+
+    /// Ends the slot of a request that was popped.
+    pub fn release(&mut self, flow: FlowKey) {
+        self.update(flow, Step::Release, |_| ());
+    }
+
+    /// Takes out the request at this position, if it still waits.
+    pub fn remove(&mut self, QueuePosition { flow, order }: QueuePosition) -> Option<T> {
+        if !self.clients.get(flow.client)?.get(flow.connection)?.get(flow.range)?.contains_key(&order) {
+            return None;
+        }
+        self.len -= 1;
+        self.update(flow, Step::Leave, |requests| requests.remove(&order))
+    }
+
+    fn update<R>(&mut self, flow: FlowKey, step: Step, change: impl FnOnce(&mut Requests<T>) -> R) -> R {
+        self.clients.update(flow.client, step, |connections| {
+            connections.update(flow.connection, step, |ranges| ranges.update(flow.range, step, change))
+        })
     }
 }
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { clients: RoundRobin::default(), len: 0, serial: 0 }
+        Self { clients: Group::default(), len: 0, serial: 0 }
     }
 }
 
-impl<T> RoundRobin<T> {
-    fn next(&mut self) -> Option<(u64, &mut T)> {
-        let later = self.members.range((Excluded(self.last), Unbounded)).next();
-        self.last = *later.or_else(|| self.members.first_key_value())?.0;
-        Some((self.last, self.members.get_mut(&self.last)?))
+impl<T: Default> Group<T> {
+    fn get(&self, key: u64) -> Option<&T> {
+        self.members.get(&key).map(|member| &member.parts)
+    }
+
+    /// Among how many members the next slots are divided.
+    fn shares(&self) -> usize {
+        self.waiting.len().max(1)
+    }
+
+    fn first(&self) -> Option<(u64, &Member<T>)> {
+        let &(.., key) = self.waiting.first()?;
+        Some((key, self.members.get(&key)?))
+    }
+
+    fn update<R>(&mut self, key: u64, step: Step, change: impl FnOnce(&mut T) -> R) -> R {
+        let member = self.members.entry(key).or_default();
+        self.waiting.remove(&(member.held, member.turn, key));
+        if step == Step::Begin || member.queued == 0 {
+            self.last_turn += 1;
+            member.turn = self.last_turn;
+        }
+        match step {
+            Step::Queue => member.queued += 1,
+            Step::Leave => member.queued -= 1,
+            Step::Begin => (member.queued, member.held) = (member.queued - 1, member.held + 1),
+            Step::Release => member.held -= 1,
+        }
+        let result = change(&mut member.parts);
+        if member.queued > 0 {
+            self.waiting.insert((member.held, member.turn, key));
+        } else if member.held == 0 {
+            self.members.remove(&key);
+        }
+        result
     }
 }
 
-impl<T> Default for RoundRobin<T> {
+impl<T> Default for Group<T> {
     fn default() -> Self {
-        Self { members: BTreeMap::new(), last: 0 }
+        Self { members: BTreeMap::new(), waiting: BTreeSet::new(), last_turn: 0 }
     }
 }
 
@@ -160,7 +213,7 @@ mod tests {
             (0..100).for_each(|serial| _ = queue.push(flow, Instant::now(), (number, serial)));
         }
         assert_eq!([flows[0], FlowKey::new("a", 5), FlowKey::new("c", 6)].map(|flow| queue.ahead(flow)), [400, 6, 3]);
-        let first: Vec<_> = std::iter::from_fn(|| queue.pop()).take(60).collect();
+        let first: Vec<_> = std::iter::from_fn(|| queue.pop_if(|_| true)).take(60).collect();
         for (number, count) in [10, 10, 20, 20].into_iter().enumerate() {
             let serials = first.iter().filter(|(of, _)| *of == number).map(|(_, serial)| *serial);
             assert!(serials.eq(0..count), "{number}: {first:?}");
@@ -174,14 +227,33 @@ mod tests {
         (0..100).for_each(|_| _ = queue.push(flow.of_range(b"pods"), later, "list"));
         queue.push(flow.of_range(b"pods"), now, "urgent");
         queue.push(flow.of_range(b"locks"), later, "other");
-        assert!([queue.pop(), queue.pop()].iter().all(|first| matches!(first, Some("urgent" | "other"))));
+        assert_eq!([(); 2].map(|()| queue.pop_if(|_| true)), [Some("urgent"), Some("other")]);
+    }
+
+    #[test]
+    fn released_slot_returns_to_the_flow_that_holds_fewest() {
+        let slow = FlowKey::new("a", 1);
+        for quick in [FlowKey::new("b", 2), FlowKey::new("a", 2), slow.of_range(b"locks")] {
+            let mut queue = FairQueue::default();
+            (0..20).for_each(|_| _ = queue.push(slow, Instant::now(), slow));
+            (0..8).for_each(|_| _ = queue.pop_if(|_| true));
+            for _ in 0..20 {
+                queue.push(quick, Instant::now(), quick);
+                assert_eq!(queue.pop_if(|_| true), Some(quick));
+                queue.release(quick);
+            }
+            assert_eq!(queue.pop_if(|held| held != HeldSlots { client: 8, connection: 8 }), None);
+            while queue.pop_if(|_| true).is_some() {}
+            (0..20).for_each(|_| queue.release(slow));
+            assert!(queue.is_empty() && queue.clients.members.is_empty());
+        }
     }
 
     #[test]
     fn a_request_that_leaves_takes_its_flow_along() {
         let mut queue = FairQueue::default();
         let place = queue.push(FlowKey::new("a", 1), Instant::now(), 7);
-        assert_eq!([queue.remove(place), queue.remove(place), queue.pop()], [Some(7), None, None]);
+        assert_eq!([queue.remove(place), queue.remove(place), queue.pop_if(|_| true)], [Some(7), None, None]);
         assert!(queue.is_empty() && queue.clients.members.is_empty());
     }
 }

@@ -10,6 +10,13 @@
 //! By Little's law, the queue at the resource then holds at most one window of work, whatever calls cost and however many proxies there
 //! are. If that is too little for a slow disk or a distant store, the saturation ends, and the limit grows.
 //!
+//! That fails if other work causes the saturation: calls that take longer than the window would lower the limit in every period. So:
+//!
+//! - **The limit has a floor**, and each flow has a few slots beyond the limit. Both hold until the lane is *overloaded*, that is, until
+//!   it rejects a call or an admitted one times out. The floor is then [`LIMIT_MIN`].
+//! - **A reduction that only lowered the throughput is undone.** If calls exceed the window even at the floor, the window becomes half as
+//!   long again as their *base latency* there. The limit then grows for as long as the throughput grows with it.
+//!
 //! A slot *expires* after the period in which its call begins and the next one. Such calls may be stuck, and must not block the others. Or
 //! they are a backlog, which drains only if fewer calls begin than end. So together they occupy at most half of a closed lane.
 
@@ -17,7 +24,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{BURST, CallClass};
+use super::fair_queue::HeldSlots;
+use super::{BURST, CallClass, is_recent};
 
 /// The shortest period.
 pub const PERIOD: Duration = Duration::from_millis(70);
@@ -25,6 +33,14 @@ pub const PERIOD: Duration = Duration::from_millis(70);
 pub const OVERLOAD_MEMORY: Duration = Duration::from_secs(4);
 /// The lowest limit, unless even so few calls miss their deadlines.
 pub const LIMIT_MIN: usize = 16;
+/// The floor of gets and small writes is [`BURST`] if their timeout is at least this, and proportionally lower for a shorter one.
+const FLOOR_TIMEOUT: Duration = Duration::from_secs(5);
+/// The slots for gets or small writes that each connection has beyond the limit. Clients that reconnect together need one each.
+const CONNECTION_SLOTS: usize = 4;
+/// For ranges and large writes, each client has [`LIMIT_MIN`] such slots, while fewer calls than this are in progress.
+const HEAVY_CALLS_MAX: usize = 4 * LIMIT_MIN;
+/// The window as a multiple of the base latency, and the limit's growth per period towards it.
+const BASE_LATENCY_FACTOR: f64 = 1.5;
 /// A lane stays closed after a saturation for as long as that has lasted, up to this time. Limiting a flood interrupts the saturation, and
 /// opening then would start the whole queue at once.
 pub const CLOSED_AFTER_MAX: Duration = Duration::from_secs(1);
@@ -41,7 +57,8 @@ const DEADLINE_SHARE: f64 = 0.75;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallOutcome {
-    Served,
+    /// With the time that it took.
+    Served(Duration),
     TimedOut,
     /// Any other error, which says nothing about the load.
     Failed,
@@ -58,6 +75,14 @@ pub struct ConcurrencyLimit {
     throughput_max: f64,
     /// The mean time from admission to deadline of the last period's calls.
     allowed: Duration,
+    /// The time that the newest call had when it arrived.
+    pub timeout: Duration,
+    /// The last sign of overload, while that lasts.
+    overloaded: Option<Instant>,
+    /// The end of the last period in which an admitted call timed out.
+    timed_out: Option<Instant>,
+    /// The mean latency at the floor if that exceeded the window, or the lowest since.
+    base_latency: Option<Duration>,
     /// Calls in progress that began in this period, and in the previous one.
     running: [usize; 2],
     /// Calls in progress that began earlier.
@@ -74,6 +99,8 @@ struct PeriodCounts {
     releases_left: usize,
     ended: u32,
     served: u32,
+    /// The sum over the served calls.
+    latency: Duration,
     allowed: Duration,
     had_timeout: bool,
     was_saturated: bool,
@@ -90,6 +117,10 @@ impl ConcurrencyLimit {
             throughput: 0.0,
             throughput_max: 0.0,
             allowed: Duration::ZERO,
+            timeout: Duration::ZERO,
+            overloaded: None,
+            timed_out: None,
+            base_latency: None,
             running: [0; 2],
             expired: 0,
             period: 0,
@@ -108,15 +139,37 @@ impl ConcurrencyLimit {
     pub fn on_saturated(&mut self, now: Instant) {
         let since = self.closed.filter(|_| self.is_closed(now)).map(|(since, _)| since);
         if since.is_none() {
-            self.calls_max = self.window_calls(self.throughput_max).max(self.running()).max(LIMIT_MIN);
+            self.calls_max = self.window_calls(self.throughput_max).max(self.running()).max(self.floor());
         }
         let since = since.unwrap_or(now);
         self.closed = Some((since, now + (now - since).clamp(2 * PERIOD, CLOSED_AFTER_MAX)));
         self.counts.was_saturated = true;
     }
 
+    /// Records that a call was rejected or has timed out.
+    pub fn on_overload(&mut self, now: Instant) {
+        if self.overloaded.replace(now).is_none() {
+            // It was measured at a higher floor, where the lane's own calls may have caused it.
+            self.base_latency = None;
+        }
+    }
+
+    /// Records that calls are still queued. An overload does not end before its queue does.
+    pub fn on_queued(&mut self, now: Instant) {
+        self.overloaded = self.overloaded.and(Some(now));
+    }
+
     pub fn has_room(&self) -> bool {
         self.occupied() < self.calls_max
+    }
+
+    /// Whether a queued call may begin, if its flow has these slots.
+    pub fn has_room_for(&self, held: HeldSlots) -> bool {
+        let holds_few = match self.class.is_light() {
+            true => held.connection < CONNECTION_SLOTS,
+            false => held.client < LIMIT_MIN && self.running() + self.expired < HEAVY_CALLS_MAX,
+        };
+        self.has_room() || (holds_few && self.closed.is_some() && self.overloaded.is_none())
     }
 
     /// Whether a call may begin beyond the limit. Each period allows that for an eighth of it.
@@ -149,7 +202,10 @@ impl ConcurrencyLimit {
     pub fn record(&mut self, outcome: CallOutcome, allowed: Duration) {
         self.counts.ended += 1;
         self.counts.allowed += allowed;
-        self.counts.served += u32::from(outcome == CallOutcome::Served);
+        if let CallOutcome::Served(took) = outcome {
+            self.counts.served += 1;
+            self.counts.latency += took;
+        }
         self.counts.had_timeout |= outcome == CallOutcome::TimedOut;
     }
 
@@ -158,6 +214,7 @@ impl ConcurrencyLimit {
         if self.closed.take_if(|(_, until)| now >= *until).is_some() {
             self.calls_max = self.while_open();
         }
+        self.overloaded.take_if(|last| now - *last >= OVERLOAD_MEMORY);
         let length = match self.class {
             _ if self.closed.is_none() || self.counts.releases_left == 0 => PERIOD,
             CallClass::Scan => SCAN_PERIOD_MAX,
@@ -172,6 +229,11 @@ impl ConcurrencyLimit {
         self.throughput = f64::from(counts.served) / lasted.as_secs_f64();
         self.throughput_max = self.throughput.max(remembered);
         self.allowed = counts.allowed.checked_div(counts.ended).unwrap_or(self.allowed);
+        if counts.had_timeout && self.closed.is_some() {
+            self.timed_out = Some(now);
+            self.on_overload(now);
+        }
+        self.update_base_latency(counts.latency.checked_div(counts.served), now);
         self.calls_max = match self.closed {
             None => self.while_open(),
             Some(_) if counts.was_saturated => self.while_saturated(counts.had_timeout),
@@ -192,10 +254,14 @@ impl ConcurrencyLimit {
         self.throughput_max > 0.0 && calls as f64 > self.throughput_max * time.as_secs_f64()
     }
 
-    /// The last moment at which a call that arrives `now` is worth beginning: it leaves twice the time to serve a full lane.
-    pub fn last_start(&self, now: Instant, deadline: Instant) -> Instant {
-        let drain = Duration::try_from_secs_f64(self.calls_max as f64 / self.throughput_max).unwrap_or(LIGHT_WINDOW);
-        deadline - (2 * (PERIOD + drain.min(SCAN_PERIOD_MAX))).min((deadline - now) / 2)
+    /// The last moment at which a call that has `arrived` is worth beginning: it leaves the time to serve a full lane, and one window more.
+    pub fn last_start(&self, arrived: Instant, deadline: Instant) -> Instant {
+        let drain = |calls: usize| {
+            let time = Duration::try_from_secs_f64(calls as f64 / self.throughput_max);
+            PERIOD + time.unwrap_or(LIGHT_WINDOW).min(SCAN_PERIOD_MAX)
+        };
+        let spare = self.calls_max.min(self.window_calls(self.throughput_max).max(LIMIT_MIN));
+        deadline - (drain(self.calls_max) + drain(spare)).min((deadline - arrived) / 2)
     }
 
     pub fn running(&self) -> usize {
@@ -217,9 +283,43 @@ impl ConcurrencyLimit {
 
     fn while_saturated(&self, had_timeout: bool) -> usize {
         // One period can misstate the throughput. So a stall only halves the limit, and it rises only halfway.
-        let ideal = self.window_calls(self.throughput.max(self.throughput_max / 2.0));
-        let least = if had_timeout { self.served_within(self.allowed) } else { self.calls_max + 1 };
-        ideal.min(ideal.midpoint(self.calls_max)).max(least.clamp(2, LIMIT_MIN))
+        let throughput = self.throughput.max(self.throughput_max / 2.0);
+        let ideal = self.window_calls(throughput);
+        let least = match self.overloaded {
+            None => self.floor(),
+            Some(_) if had_timeout => self.served_within(self.allowed).clamp(2, LIMIT_MIN),
+            Some(_) => (self.calls_max + 1).clamp(2, LIMIT_MIN),
+        };
+        ideal.min(ideal.midpoint(self.calls_max)).max(least).max(self.base_latency_calls(throughput))
+    }
+
+    fn floor(&self) -> usize {
+        match self.class.is_light() && self.overloaded.is_none() {
+            true => ((BURST as f64 * self.timeout.div_duration_f64(FLOOR_TIMEOUT)) as usize).clamp(LIMIT_MIN, BURST),
+            false => LIMIT_MIN,
+        }
+    }
+
+    /// Takes the mean `latency` of a period into account, if it has served calls.
+    fn update_base_latency(&mut self, latency: Option<Duration>, now: Instant) {
+        let window = match self.class {
+            CallClass::Write | CallClass::Get => LIGHT_WINDOW,
+            CallClass::LargeWrite => WRITE_WINDOW,
+            CallClass::Scan => READ_WINDOW,
+        };
+        self.base_latency = match latency {
+            // After timeouts, the store may still work for callers that have left.
+            _ if self.closed.is_none() || is_recent(self.timed_out, now) => None,
+            None => self.base_latency,
+            Some(latency) if self.calls_max <= self.floor() => (latency > window).then_some(latency),
+            Some(latency) => self.base_latency.map(|base| base.min(latency)),
+        };
+    }
+
+    /// The limit that the base latency needs at this `throughput`; 0 if there is none.
+    fn base_latency_calls(&self, throughput: f64) -> usize {
+        let window = self.base_latency.unwrap_or_default().mul_f64(BASE_LATENCY_FACTOR).min(self.allowed / 2);
+        (throughput * window.as_secs_f64()).min(self.calls_max as f64 * BASE_LATENCY_FACTOR) as usize
     }
 
     /// The calls of one window at this `throughput`.

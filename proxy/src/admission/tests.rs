@@ -28,6 +28,13 @@ fn lane(class: CallClass, is_saturated: impl Fn() -> bool + Send + Sync + 'stati
     AdmissionControl::new(move |_| Saturation { cpu: is_saturated(), ..Saturation::default() }).lane(StoreId(1), class)
 }
 
+/// A saturated lane that has just rejected a call, so it has no floor.
+fn overloaded_lane() -> Arc<AdmissionLane> {
+    let lane = lane(CallClass::Write, || true);
+    lane.state.lock().limit.on_overload(Instant::now());
+    lane
+}
+
 /// The lane of a server that is saturated while it has a backlog.
 fn lane_of(free_at: &Arc<Mutex<Instant>>) -> Arc<AdmissionLane> {
     let free_at = Arc::clone(free_at);
@@ -43,6 +50,12 @@ impl Server {
     fn new(rate: u32, distance: Duration) -> Arc<Self> {
         let free_at = Arc::new(Mutex::new(Instant::now()));
         Arc::new(Self { admission: lane_of(&free_at), cost: SECOND / rate, distance, free_at })
+    }
+
+    /// Its calls take `latency`, however many there are, while other work saturates its CPU.
+    fn busy(class: CallClass, latency: Duration) -> Arc<Self> {
+        let server = Arc::into_inner(Self::new(100_000, latency)).expect("not shared");
+        Arc::new(Self { admission: lane(class, || true), ..server })
     }
 
     async fn work(&self) {
@@ -127,7 +140,7 @@ async fn a_store_that_slows_down_does_not_stop_the_queue_until_its_backlog_is_do
     // Far more than the limit, as after a time at full speed.
     (0..999).for_each(|_| _ = lane.state.lock().limit.begin());
     lane.enter(FlowKey::new("light", 1), now + 60 * SECOND, false).await.expect("admitted");
-    assert!(now.elapsed() < SECOND);
+    assert!(now.elapsed() <= 2 * PERIOD);
 }
 
 #[tokio::test(start_paused = true)]
@@ -227,7 +240,7 @@ async fn requests_that_are_stuck_do_not_keep_others_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_that_leaves_at_its_turn_gives_its_slot_back() {
-    let (lane, deadline) = (lane(CallClass::Write, || true), Instant::now() + SECOND);
+    let (lane, deadline) = (overloaded_lane(), Instant::now() + SECOND);
     let (enter, queued) = (|| lane.try_enter(usize::MAX, deadline), || lane.state.lock().queue.len());
     let mut slots: Vec<_> = std::iter::from_fn(enter).collect();
     let queue = |connection, is_crowded| {
@@ -254,7 +267,7 @@ async fn a_cold_lane_on_a_slow_disk_rejects_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn light_connections_pass_a_full_lane_within_bounds() {
-    let lane = lane(CallClass::Write, || true);
+    let lane = overloaded_lane();
     let [heavy, light] = [usize::MAX, 1].map(|calls| fill(&lane, calls));
     assert_eq!((heavy.len(), light.len()), (LIMIT_MIN, LIMIT_MIN / 8));
 }
@@ -265,6 +278,7 @@ async fn a_flood_may_fill_the_free_slots_and_a_short_queue() {
     let (flow, deadline) = (FlowKey::new("host", 1), Instant::now() + SECOND);
     let [lane, _idle] = [1, 2].map(|store| admission.lane(StoreId(store), CallClass::Write));
     let mut slots = fill(&lane, usize::MAX);
+    lane.state.lock().limit.on_overload(Instant::now());
     lane.state.lock().limit.calls_max = BURST;
     slots.extend(fill(&lane, usize::MAX));
     let mut queued = Box::pin(lane.enter(flow, deadline, false));
@@ -303,7 +317,7 @@ async fn saturation_closes_only_the_lanes_that_need_the_resource() {
     let slots = |(store, class)| fill(&admission.lane(StoreId(store), class), usize::MAX).len();
     assert_eq!(
         [(1, CallClass::Write), (1, CallClass::Get), (2, CallClass::Write)].map(slots),
-        [LIMIT_MIN, 10_000, 10_000]
+        [BURST / 5, 10_000, 10_000]
     );
     assert_eq!(admission.closed_lanes(), 1);
 }
@@ -344,15 +358,14 @@ async fn call_that_waits_for_a_lock_releases_its_slot_once() {
 
 #[tokio::test(start_paused = true)]
 async fn light_load_on_a_distant_store_is_served_while_others_saturate_the_cpu() {
-    let server = Arc::into_inner(Server::new(100_000, SECOND / 5)).expect("not shared");
-    let server = Arc::new(Server { admission: lane(CallClass::Write, || true), ..server });
+    let server = Server::busy(CallClass::Write, SECOND / 5);
     let ends = offer(400, 20, |_| Arc::clone(&server).call(1, 5 * SECOND)).await;
     assert_eq!(served(&ends).len(), ends.len());
 }
 
 #[tokio::test(start_paused = true)]
 async fn backlog_occupies_half_of_a_closed_lane_until_it_is_served() {
-    let lane = lane(CallClass::Write, || true);
+    let lane = overloaded_lane();
     let backlog = fill(&lane, usize::MAX);
     for free in [0, LIMIT_MIN / 2, LIMIT_MIN / 2] {
         sleep(SECOND).await;
@@ -360,4 +373,49 @@ async fn backlog_occupies_half_of_a_closed_lane_until_it_is_served() {
     }
     backlog.into_iter().for_each(AdmissionSlot::finish);
     assert_eq!(fill(&lane, usize::MAX).len(), LIMIT_MIN);
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_a_burst_nor_many_connections_with_one_call_each_are_queued() {
+    for (calls, connections) in [(BURST as u64, 1), (2_000, 2_000)] {
+        let server = Server::busy(CallClass::Write, 3 * SECOND);
+        let call = |number| tokio::spawn(Arc::clone(&server).call(number % connections, 7 * SECOND));
+        let ends: Vec<_> = join_all((0..calls).map(call)).await.into_iter().flatten().collect();
+        let at_once = served(&ends).into_iter().filter(|took| *took < 3 * SECOND + PERIOD);
+        assert_eq!(at_once.count() as u64, calls);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn floor_ends_with_a_timeout_and_returns_after_the_overload() {
+    let lane = lane(CallClass::Write, || true);
+    let missed = lane.try_enter(usize::MAX, Instant::now() + SECOND);
+    sleep(SECOND).await;
+    drop(missed);
+    assert_eq!(fill(&lane, usize::MAX).len(), 2);
+    sleep(OVERLOAD_MEMORY).await;
+    assert_eq!(fill(&lane, usize::MAX).len(), BURST / 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn limit_that_lowers_throughput_without_ending_the_saturation_is_undone() {
+    for class in [CallClass::Write, CallClass::LargeWrite, CallClass::Get, CallClass::Scan] {
+        let server = Server::busy(class, Duration::from_millis(640));
+        server.admission.state.lock().limit.on_overload(Instant::now());
+        let ends = offer(100, 30, |_| Arc::clone(&server).call(1, 5 * SECOND)).await;
+        assert_eq!(served(&ends).len(), ends.len(), "{class:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_ranges_are_served_beside_lists() {
+    let server = Server::busy(CallClass::Scan, SECOND / 10);
+    let lister = async |server: Arc<Server>, number: u32| {
+        for _ in 0..20 {
+            server.call_with(1, 60 * SECOND, sleep(SECOND + number * TICK)).await;
+        }
+    };
+    let _lists: Vec<_> = (0..32).map(|number| tokio::spawn(lister(Arc::clone(&server), number))).collect();
+    let ends = offer(50, 20, |_| Arc::clone(&server).call(2, 5 * SECOND)).await;
+    assert_eq!(served(&ends).len(), ends.len());
 }
