@@ -39,6 +39,7 @@ pub mod cache_miss;
 pub mod follower_read;
 mod lagging_replica;
 mod long_scan;
+mod scan_turn;
 mod txn;
 
 pub use long_scan::{CancelGuard, are_scans_saturated, read_or_offload, spawn_with_timeout};

@@ -1,13 +1,13 @@
 //! Long reads. They do not run on the thread that serves connections, they end when nobody waits for them any more, and their callers get
-//! an answer in time. Only some of them run at the same time, because other work needs threads too, such as heartbeats and the reads of
-//! watches that catch up.
+//! an answer in time. Only some of them get a thread, because other work needs threads too, such as heartbeats and the reads of
+//! watches that catch up. Still fewer [scan at the same time](super::scan_turn).
 //!
 //! Every read pays for what it collects ([`braid_common::budget`]). One that finds no room gives back what it has, and its proxy repeats
 //! it.
 
 use std::fmt::Display;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use braid_common::budget::RunningCharge;
@@ -19,28 +19,25 @@ use braid_rows::WouldBlockReason;
 use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::pipeline::{busy, timed_out};
-use braid_world::{resource_limits, world};
+use braid_world::world;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::cache_miss;
+use super::scan_turn::{SCANS_MAX, ScanTurn};
 use crate::engine::{EngineReadError, ReadView, ScanLimit};
 use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::request_scope::{RequestScope, ScopedReadError};
 
-/// Limits how many long reads run at the same time. The runtime has 512 threads for work that blocks, also for short reads from the
+/// Limits how many long reads have a thread. The runtime has 512 threads for work that blocks, also for short reads from the
 /// disk ([`cache_miss`]).
 static PLACES: Semaphore = Semaphore::const_new(PERMITS_MAX);
 const PERMITS_MAX: usize = 384;
-/// So many long reads keep a core, or its share of the disk, fully busy.
-const SCANS_PER_CORE: f64 = 4.0;
 
-/// Whether further long reads would only slow down those that are running.
+/// Whether further long reads would have to queue.
 pub fn are_scans_saturated() -> bool {
-    static SCANS_MAX: LazyLock<usize> =
-        LazyLock::new(|| PERMITS_MAX.min((resource_limits::cores().ceil() * SCANS_PER_CORE) as usize));
     // Simulated servers share the places, and must not depend on this machine's cores.
-    !world::is_simulated() && PERMITS_MAX - PLACES.available_permits() >= *SCANS_MAX
+    !world::is_simulated() && PERMITS_MAX - PLACES.available_permits() >= PERMITS_MAX.min(*SCANS_MAX)
 }
 
 /// Reads what is `asked`: here if that is quick, otherwise on another thread, for a caller who waits for this long.
@@ -101,8 +98,16 @@ async fn offload<T: Send + 'static>(
     let waits_on = cancel_guard.is_wanted_fn();
     let slowly = move || {
         let (asked, tab) = (RequestScope { epoch, keys: &keys }, tab(&region));
+        let turn = ScanTurn::default();
+        let may_continue = || {
+            // A simulation has one thread, which must not block.
+            if waits_on() && !world::is_simulated() {
+                turn.wait();
+            }
+            waits_on()
+        };
         let found =
-            region.with_read_view(asked, |view| read(&view.charged_to(&tab), &keys, ScanLimit::While(&waits_on)));
+            region.with_read_view(asked, |view| read(&view.charged_to(&tab), &keys, ScanLimit::While(&may_continue)));
         let (Err(ScopedReadError::LimitExceeded), Some(bytes)) = (&found, tab.lacked()) else { return found };
         let budget = region.context().cluster.budget();
         Err(ScopedReadError::from(match budget.may_fit(bytes) {
