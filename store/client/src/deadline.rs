@@ -154,7 +154,7 @@ impl Timeouts {
         }
     }
 
-    /// The same after a store has worked on a page for so long and then rejected it, for example after a split. That was no wait.
+    /// The same after a store has worked on a page for so long and then rejected it or become unresponsive. That was no wait.
     pub fn after_reading(self, took: Duration) -> Self {
         self.pages_by.map_or(self, |by| Self { deadline: by.min(self.deadline + took), ..self })
     }

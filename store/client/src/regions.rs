@@ -180,7 +180,14 @@ impl RegionClient {
             let begun = batch::now();
             let hedged_request = HedgedRequest { key: region_call.anchor, op: region_call.op, kind };
             let pending_call = &mut attempts.pending_call;
-            let refusal = match self.attempt(&route, store, hedged_request, pending_call, timeouts).await {
+            let was_pending = pending_call.is_some();
+            let is_resumed = self.is_still_reading(&route, store, region_call.op, pending_call.as_ref(), timeouts);
+            let outcome = match is_resumed {
+                // Boxed, because few requests get here.
+                true => Box::pin(self.resume(&route, store, region_call.anchor, pending_call)).await,
+                false => self.attempt(&route, store, hedged_request, pending_call, timeouts).await,
+            };
+            let refusal = match outcome {
                 Ok((_, region_response::Result::Refusal(refusal))) => refusal,
                 Ok((from, answer)) => {
                     if !any_replica {
@@ -193,9 +200,12 @@ impl RegionClient {
                 }
             };
             tracing::trace!(region = %route.region, %store, attempt = attempts.count, ?refusal, "refused");
-            if !matches!(refusal.reason, Some(refusal::Reason::Unknown(_) | refusal::Reason::TimedOut(_))) {
-                timeouts = timeouts.after_reading(begun.elapsed());
-            }
+            timeouts = match refusal.reason {
+                _ if is_resumed => timeouts.renewed(),
+                Some(refusal::Reason::TimedOut(_)) => timeouts,
+                Some(refusal::Reason::Unknown(_)) if was_pending => timeouts,
+                _ => timeouts.after_reading(begun.elapsed()),
+            };
             if matches!(refusal.reason, Some(refusal::Reason::TimedOut(_))) {
                 self.spawn_leader_check(region_call.anchor, store);
             }

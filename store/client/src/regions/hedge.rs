@@ -3,6 +3,9 @@
 //! A request that may be repeated is sent to another store at once, and the first answer counts: if the unresponsive store is only busy, it
 //! has already done most of the work. A write cannot be sent elsewhere, and only its store can tell what has become of it. So it waits, as
 //! in etcd, until shortly after that store is [replaced](super::stalled_leader).
+//!
+//! A store may read a [page](crate::deadline::is_page) for minutes. If it responds again after a pause, the request goes back to waiting
+//! for it, until the page's own deadline.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -12,7 +15,7 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::{RegionResponse, Unknown, refusal, region_request, region_response};
 use braid_world::batch;
 use futures::future::{BoxFuture, Either, select};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::stalled_leader::OVERDUE;
 use super::{CallError, RegionClient, refusal_for, result_of, unknown_store};
@@ -74,6 +77,50 @@ impl RegionClient {
         };
         *pending_call = second;
         Ok((store, answer?))
+    }
+
+    /// Whether `store` is still reading the page of `pending_call`, as far as is known: it responds again, and was not replaced.
+    pub(super) fn is_still_reading(
+        &self,
+        route: &Route,
+        store: StoreId,
+        op: &region_request::Op,
+        pending_call: Option<&PendingCall>,
+        timeouts: Timeouts,
+    ) -> bool {
+        pending_call.is_some_and(|pending| pending.store == store)
+            && timeouts.for_response(op).deadline > timeouts.deadline
+            && self.may_lead(route, store)
+    }
+
+    /// Waits for the answer to `pending_call` again, until its store becomes unresponsive once more or is replaced.
+    pub(super) async fn resume(
+        &self,
+        route: &Route,
+        store: StoreId,
+        key: &[u8],
+        pending_call: &mut Option<PendingCall>,
+    ) -> Result<(StoreId, region_response::Result), CallError> {
+        let begun = Instant::now();
+        let _wait = trace::wait_for_region(route.region, store, self.stores.is_local(store));
+        // Otherwise several short pauses would add up to a lost region.
+        route.health.record_success();
+        while self.may_lead(self.router.find_cached(key).as_deref().unwrap_or(route), store)
+            && let Some(pending) = pending_call
+        {
+            // The pending call ends by itself at the page's deadline.
+            let check_at = Instant::now() + POLL_INTERVAL + begun.elapsed() / 8;
+            if let Ok(answer) = timeout_at(check_at, &mut pending.response).await {
+                *pending_call = None;
+                return Ok((store, result_of(answer)?));
+            }
+            self.spawn_leader_check(key, store);
+        }
+        Ok((store, unresponsive_result()))
+    }
+
+    fn may_lead(&self, route: &Route, store: StoreId) -> bool {
+        !self.stores.is_unresponsive(store) && route.leader().is_none_or(|leader| leader == store)
     }
 
     /// Sends a request to the replica on `store`. If the store becomes unresponsive, its answer may still arrive through `pending_call`.

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use braid_placement_client::PlacementClient;
 use braid_proto::error::{TIMEOUT, TIMEOUT_CONNECTION_LOST};
-use braid_proto::etcd::etcdserverpb::{PutRequest, PutResponse};
+use braid_proto::etcd::etcdserverpb::{PutRequest, PutResponse, RangeRequest};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::region_store_server::{RegionStore, RegionStoreServer};
 use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, FrontierRequest,
-    FrontierResponse, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Region, RegionEpoch,
-    RegionRequest, RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse, Store,
-    TaggedRequest, TaggedResponse, TransferLeaderRequest, TransferLeaderResponse,
+    FrontierResponse, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, ReadRequest, Region,
+    RegionEpoch, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse,
+    Store, TaggedRequest, TaggedResponse, TransferLeaderRequest, TransferLeaderResponse,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use futures::StreamExt as _;
@@ -321,4 +321,34 @@ async fn writes_wait_for_a_former_leader_and_ask_nobody() {
     let ((first, ..), ()) = tokio::join!(&mut writes, moves);
     assert!(first.is_ok(), "{first:?}");
     assert!(successor.asked.load(Ordering::SeqCst) < 100, "{:?}", successor.asked);
+}
+
+/// A leader that takes long to read a page.
+struct Reading;
+
+impl RegionService for Reading {
+    fn call(&self, _: RegionRequest) -> BoxFuture<RegionResponse> {
+        Box::pin(async {
+            sleep(LONG).await;
+            RegionResponse { result: Some(region_response::Result::Range(Default::default())), phases: None }
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_keeps_its_deadline_after_its_store_was_given_up_for_a_moment() {
+    let (regions, _) = led_by(&PausedStore::default()).await;
+    regions.add_local(FROZEN, Arc::new(Reading));
+    let range = RangeRequest { range_end: "z".into(), ..RangeRequest::default() };
+    let op = region_request::Op::Read(ReadRequest { range: Some(range), ..ReadRequest::default() });
+    let begun = Instant::now();
+    let timeouts = Timeouts::within(LONG / 6).reading(&tonic::metadata::MetadataMap::new());
+    let misleads = async {
+        sleep(LONG / 3).await;
+        regions.router.find_cached(b"k").expect("known").set_leader(HEIR);
+    };
+    let page = regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, timeouts);
+    let (answer, ()) = tokio::join!(page, misleads);
+    assert!(matches!(answer, Ok(region_response::Result::Range(_))), "{answer:?}");
+    assert!(begun.elapsed() < LONG + OVERDUE, "it is read once");
 }
