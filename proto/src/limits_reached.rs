@@ -12,7 +12,7 @@ use crate::pb::ClientBound;
 /// How long it is reported that a limit was reached.
 const NEWS_MS: u64 = 60_000;
 /// All limits, in the order of their numbers.
-const ALL: [ClientBound; 8] = [
+const ALL: [ClientBound; 9] = [
     ClientBound::Requests,
     ClientBound::RequestsOfOne,
     ClientBound::Resting,
@@ -21,6 +21,7 @@ const ALL: [ClientBound; 8] = [
     ClientBound::Memory,
     ClientBound::Time,
     ClientBound::TimeAtStore,
+    ClientBound::Connections,
 ];
 
 /// When each limit last turned a client away, in milliseconds since 1970; 0: never.

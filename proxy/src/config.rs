@@ -35,6 +35,10 @@ pub const MAX_RESTING_OF_CLIENT: usize = 20_000;
 const REQUEST_BYTES: usize = 8 << 10;
 /// The same for an idle stream.
 const RESTING_BYTES: usize = 4 << 10;
+/// An idle connection with one stream.
+const CONNECTION_BYTES: usize = 40 << 10;
+/// Maximum number of client connections, unless the memory allows more. So many take less than half of 256 MiB.
+const MAX_CONNECTIONS_MIN: usize = 3_000;
 /// For a single reader, asking the leader how far it is takes as long as asking it for the key. Several readers share one such request.
 pub const FOLLOWER_READS_FROM: usize = 8;
 /// etcd's default for `--watch-progress-notify-interval`.
@@ -85,6 +89,8 @@ pub struct ProxyConfig {
     pub max_resting: usize,
     /// The same for one connection.
     pub max_resting_of_client: usize,
+    /// Maximum number of client connections, on all ports together.
+    pub max_connections: usize,
     /// From this many requests in progress on, ranges whose leader is elsewhere are served by replicas in this process.
     pub follower_reads_from: usize,
     /// Maximum duration of a request. A shorter timeout of the client takes precedence.
@@ -140,6 +146,7 @@ impl ProxyConfig {
             max_in_flight_of_client: MAX_IN_FLIGHT_OF_CLIENT,
             max_resting: MAX_RESTING,
             max_resting_of_client: MAX_RESTING_OF_CLIENT,
+            max_connections: usize::MAX,
             follower_reads_from: FOLLOWER_READS_FROM,
             request_timeout: request_timeout(),
             watch_progress_interval: WATCH_PROGRESS_INTERVAL,
@@ -162,12 +169,14 @@ impl ProxyConfig {
         }
     }
 
-    /// Derives the limits for requests and idle streams from `budget`: neither may take more than its size.
+    /// Derives the limits for requests and idle streams from `budget`: neither may take more than its size. Connections may take twice
+    /// as much.
     pub fn within(self, budget: &MemoryBudget) -> Self {
         let (max_in_flight, max_resting) = (budget.limit() / REQUEST_BYTES, budget.limit() / RESTING_BYTES);
         let max_in_flight_of_client = self.max_in_flight_of_client.max(max_in_flight / 4);
         let max_resting_of_client = self.max_resting_of_client.max(max_resting / 20);
-        Self { max_in_flight, max_in_flight_of_client, max_resting, max_resting_of_client, ..self }
+        let max_connections = MAX_CONNECTIONS_MIN.max(budget.limit() / (CONNECTION_BYTES / 2));
+        Self { max_in_flight, max_in_flight_of_client, max_resting, max_resting_of_client, max_connections, ..self }
     }
 
     /// Maximum size of a received gRPC message.

@@ -81,6 +81,8 @@ pub struct ProxyContext {
     pub in_flight: Arc<InFlightLimit>,
     /// Idle streams and waits.
     pub resting: Arc<InFlightLimit>,
+    /// Client connections.
+    pub connections: Arc<InFlightLimit>,
     /// What clients may have seen.
     pub seen: Arc<SeenRevision>,
     /// Where watches without a start revision begin. Writes pass through it.

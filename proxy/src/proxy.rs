@@ -109,6 +109,7 @@ impl Proxy {
             measuring: tokio::sync::Mutex::default(),
             in_flight,
             resting: InFlightLimit::new(config.max_resting),
+            connections: InFlightLimit::new(config.max_connections),
             watch_starts: WatchStarts::new(Arc::clone(&numbers), Arc::clone(&seen)),
             seen,
             sequencer: numbers,

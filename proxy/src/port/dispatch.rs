@@ -143,6 +143,19 @@ impl ClientService {
         Arc::clone(&self.call_metrics)
     }
 
+    /// Counts a new connection from `from`. `None`: there are too many, and the caller must close it.
+    pub(super) fn begin_connection(&self, from: &str) -> Option<InFlightPermit> {
+        let permit = self.services.shared.connections.begin();
+        if permit.is_none() {
+            metrics::counter!("braid_connections_refused_total").increment(1);
+            if limits_reached::reached(ClientBound::Connections) {
+                let max = self.services.shared.config.max_connections;
+                tracing::warn!(from, max, "rejected a connection: the memory allows no more; add memory or proxies");
+            }
+        }
+        permit
+    }
+
     /// A copy for a new connection from `from`.
     pub fn for_client(&self, from: String) -> Self {
         let meter = self.services.shared.requests.meter(&from);

@@ -5,6 +5,7 @@
 //! - Connections come from [`accept`], after the handshake if they use TLS. The user name in the client's certificate is an extension of
 //!   all its requests ([`braid_tls::CommonName`]).
 //! - Connections are files, which the stores of the process need too, so some are reserved for them ([`descriptor_limit`]).
+//!   They also take memory, so their number is limited ([`crate::config::ProxyConfig::max_connections`]).
 //! - A connection reads a limited amount per poll (`poll_budget`). Otherwise, a client that was kept waiting and has cancelled requests
 //!   could lose its connection.
 
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use braid_tls::{Accepted, Socket};
 use braid_world::cpu_saturation;
+use futures::FutureExt as _;
 use futures::future::{Aborted, abortable};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -81,16 +83,19 @@ pub async fn serve(
             // Removes ended connections. If there are none, this branch is skipped.
             Some(_) = connections.join_next() => {}
             NewConnection { from, connection } = arrivals.next() => {
+                let Some(permit) = client_service.begin_connection(&from) else { continue };
+                let release = move |()| drop(permit);
                 let (client_service, watcher) = (client_service.for_client(from), graceful.watcher());
                 match connection {
                     AcceptedStream::Plain(stream) => {
                         enable_keepalive(&stream, terms);
-                        connections.spawn(serve_client(stream, client_service, terms, watcher));
+                        connections.spawn(serve_client(stream, client_service, terms, watcher).map(release));
                     }
                     AcceptedStream::Secured(accepted) => {
                         let Accepted { stream, common_name } = *accepted;
                         enable_keepalive(stream.get_ref().0.get_ref(), terms);
-                        connections.spawn(serve_client(stream, client_service.with_tls_caller(common_name), terms, watcher));
+                        let client_service = client_service.with_tls_caller(common_name);
+                        connections.spawn(serve_client(stream, client_service, terms, watcher).map(release));
                     }
                 }
             }

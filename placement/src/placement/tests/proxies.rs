@@ -201,7 +201,7 @@ async fn health_knows_broken_invariants_and_watches_that_wait() {
     group.proxy_beat(ill).await;
     let unanswered = ProxyHeartbeatRequest { unanswering_stores: vec![store, 99], ..proxy(52) };
     group.proxy_beat(unanswered).await;
-    let crowded = vec![ClientBound::Requests.into(), ClientBound::RestingOfOne.into()];
+    let crowded = vec![ClientBound::Requests.into(), ClientBound::RestingOfOne.into(), ClientBound::Connections.into()];
     let leaking_client = "10.0.0.7:4711".to_owned();
     group.proxy_beat(ProxyHeartbeatRequest { bounds_reached: crowded, leaking_client, ..proxy(51) }).await;
     group.proxy_beat(ProxyHeartbeatRequest { drops_audit_records: true, ..proxy(53) }).await;
@@ -217,6 +217,7 @@ async fn health_knows_broken_invariants_and_watches_that_wait() {
         "{found:?}"
     );
     let error = |text: &str| found.iter().any(|(severity, message)| severity == "error" && message.contains(text));
+    assert!(error("x51 rejects new connections"), "{found:?}");
     assert!(error("n1 (s1) has found 2 broken invariants"), "{found:?}");
     assert!(error("proxy x50 has found 1 broken invariant"), "{found:?}");
     assert!(error("watches at x50 have waited 42 s for region r7"), "{found:?}");

@@ -7,6 +7,8 @@
 use std::pin::pin;
 
 use axum::Router;
+use braid_proto::limits_reached;
+use braid_proto::pb::ClientBound;
 use braid_tls::{Accepted, Acceptor, MaybeTlsAccepted, Socket, SocketListener};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -129,7 +131,7 @@ impl ListeningPort {
                             Some(NewConnection { from, connection })
                         });
                     }
-                    Ok(_) => {}
+                    Ok(_) => _ = limits_reached::reached(ClientBound::Connections),
                     Err(error) => refused(&error).await,
                 },
             }

@@ -77,7 +77,7 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} is rejecting connections at its open file limit"
+      summary: "{{ $labels.instance }} is rejecting connections for lack of memory or open files"
       runbook_url: docs/operations/alerts.md#braidconnectionsrefused
   - alert: BraidWatchesHeldBack
     expr: "braid_proxy_watch_held_back_seconds{job=~\".*braid.*\"} > 10"

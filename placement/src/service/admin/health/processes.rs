@@ -134,6 +134,10 @@ fn report_rejected_clients(who: &str, bound: ClientBound, leaking_client: &str, 
         ClientBound::Handshakes => found.error(Kind::LimitReached, format!(
             "{who} rejects new TLS connections, because too many handshakes are in progress: its log has the client addresses"
         )),
+        ClientBound::Connections => found.error(Kind::LimitReached, format!(
+            "{who} rejects new connections, because it has as many as its memory or its open file limit allows: its log says which; \
+             check whether clients leak connections, raise that limit, or add proxies"
+        )),
         ClientBound::Memory => found.warning(Kind::LimitReached, format!(
             "{who} rejects large requests, because they exceed its request memory budget: paginate reads and send fewer large writes at \
              once, or add memory"
