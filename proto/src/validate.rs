@@ -26,6 +26,9 @@ use crate::etcd::etcdserverpb::{
 
 /// The highest `--max-request-bytes`. A write is one raft entry, and a raft message has at most 64 MiB.
 pub const REQUEST_BYTES_MAX: usize = 50 << 20;
+/// Maximum number of levels of a transaction that contains others. With more, a store could not decode the frame that has it, nor a proxy
+/// the response.
+pub const TXN_LEVELS_MAX: usize = 48;
 
 /// Checks a Range.
 ///
@@ -79,6 +82,16 @@ pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), EtcdStatus> {
 /// If the encoded request is larger.
 pub fn size(request: &impl Message, bytes_max: usize) -> Result<(), EtcdStatus> {
     if request.encoded_len() > bytes_max { Err(error::REQUEST_TOO_LARGE) } else { Ok(()) }
+}
+
+/// Whether `txn` has at most this many levels. Without others inside, it has one.
+pub fn has_levels_at_most(levels: usize, txn: &TxnRequest) -> bool {
+    let mut ops = txn.success.iter().chain(&txn.failure);
+    levels > 0
+        && ops.all(|op| match &op.request {
+            Some(Op::RequestTxn(nested)) => has_levels_at_most(levels - 1, nested),
+            _ => true,
+        })
 }
 
 fn key(key: &[u8]) -> Result<(), EtcdStatus> {

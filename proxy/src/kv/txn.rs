@@ -14,7 +14,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::key::{KeyRange, TAG_USER};
 use braid_proto::pb::{region_request, region_response};
 use braid_proto::span::{txn_spans, txn_within};
-use braid_proto::validate;
+use braid_proto::validate::{self, TXN_LEVELS_MAX};
 use braid_store_core::eval::{EvalRequest, is_compacted_in_txn};
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
@@ -30,10 +30,6 @@ use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::regions::{CallError, RegionCall};
 
-/// Maximum number of levels of a transaction that contains others. A store gets it inside a frame, and sends the response in one; with more
-/// levels, the other side could not decode them, which ends the connection for all requests on it.
-const LEVELS_MAX: usize = 48;
-
 /// Ranges of a transaction that are read in parallel.
 const FANOUT: usize = 16;
 
@@ -44,7 +40,7 @@ const FANOUT: usize = 16;
 pub async fn txn(shared: &Arc<ProxyContext>, request: TxnRequest, timeouts: Timeouts) -> Result<TxnResponse, Status> {
     validate::txn(&request, shared.config.max_txn_ops)?;
     validate::size(&request, shared.config.max_request_bytes)?;
-    if !has_at_most(LEVELS_MAX, &request) {
+    if !validate::has_levels_at_most(TXN_LEVELS_MAX, &request) {
         return Err(nested_too_deeply());
     }
     let anchor = first_key(&request).unwrap_or(Bytes::from_static(&[TAG_USER]));
@@ -70,18 +66,8 @@ pub async fn txn(shared: &Arc<ProxyContext>, request: TxnRequest, timeouts: Time
 
 /// The error for a transaction with too many levels.
 pub(super) fn nested_too_deeply() -> Status {
-    let why = format!("braid: the request is nested too deeply: transactions can have up to {LEVELS_MAX} levels");
+    let why = format!("braid: the request is nested too deeply: transactions can have up to {TXN_LEVELS_MAX} levels");
     Status::invalid_argument(why)
-}
-
-/// Whether a transaction has at most this many levels. Without others inside, it has one.
-fn has_at_most(levels: usize, txn: &TxnRequest) -> bool {
-    let mut ops = txn.success.iter().chain(&txn.failure);
-    levels > 0
-        && ops.all(|op| match &op.request {
-            Some(request_op::Request::RequestTxn(nested)) => has_at_most(levels - 1, nested),
-            _ => true,
-        })
 }
 
 /// Some internal key of the transaction.
@@ -169,51 +155,4 @@ async fn read(
 
 fn header(bound: ReadBound) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: bound.revision, ..Default::default() })
-}
-
-#[cfg(test)]
-mod tests {
-    use braid_proto::etcd::etcdserverpb::RequestOp;
-    use braid_proto::etcd::mvccpb::KeyValue;
-    use braid_proto::pb::{RegionRequest, RegionResponse, RequestFrame, ResponseFrame, TaggedRequest, TaggedResponse};
-    use prost::Message as _;
-
-    use super::*;
-
-    /// A transaction with this many levels that reads a key in the innermost one, and the response.
-    fn nested(levels: usize) -> (TxnRequest, TxnResponse) {
-        let found = RangeResponse { kvs: vec![KeyValue::default()], ..RangeResponse::default() };
-        let mut op = request_op::Request::RequestRange(RangeRequest::default());
-        let mut done = response_op::Response::ResponseRange(found);
-        for _ in 1..levels {
-            let (txn, answer) = around(op, done);
-            op = request_op::Request::RequestTxn(txn);
-            done = response_op::Response::ResponseTxn(answer);
-        }
-        around(op, done)
-    }
-
-    fn around(op: request_op::Request, done: response_op::Response) -> (TxnRequest, TxnResponse) {
-        let txn = TxnRequest { success: vec![RequestOp { request: Some(op) }], ..TxnRequest::default() };
-        let answer = TxnResponse { responses: vec![ResponseOp { response: Some(done) }], ..TxnResponse::default() };
-        (txn, answer)
-    }
-
-    #[test]
-    fn what_is_accepted_can_be_decoded_by_stores_and_so_can_the_response() {
-        let is_decoded = |levels| {
-            let (txn, answer) = nested(levels);
-            let request = RegionRequest { op: Some(region_request::Op::Txn(txn)), ..RegionRequest::default() };
-            let requests = vec![TaggedRequest { id: 1, request: Some(request) }];
-            let there = RequestFrame { requests, ..RequestFrame::default() }.encode_to_vec();
-            let response = Some(RegionResponse { result: Some(region_response::Result::Txn(answer)), phases: None });
-            let responses = vec![TaggedResponse { id: 1, response, ..TaggedResponse::default() }];
-            let back = ResponseFrame { responses, ..ResponseFrame::default() }.encode_to_vec();
-            (RequestFrame::decode(&there[..]).is_ok(), ResponseFrame::decode(&back[..]).is_ok())
-        };
-        assert_eq!(is_decoded(LEVELS_MAX), (true, true));
-        assert_eq!(is_decoded(LEVELS_MAX + 1), (false, false), "the limit could be higher");
-        assert!(has_at_most(LEVELS_MAX, &nested(LEVELS_MAX).0));
-        assert!(!has_at_most(LEVELS_MAX, &nested(LEVELS_MAX + 1).0));
-    }
 }

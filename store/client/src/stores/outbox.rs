@@ -30,6 +30,7 @@ use braid_proto::pb::{
 };
 use braid_proto::queue_limits::{ConnectionFull, QueueReserve, ReservePermit};
 use braid_proto::span::txn_writes;
+use braid_proto::validate::{TXN_LEVELS_MAX, has_levels_at_most};
 use braid_world::batch;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -440,6 +441,17 @@ impl RequestOutbox {
     }
 }
 
+/// Whether a store could not decode the frame with `request`. It would end the connection, with all requests on it.
+fn is_nested_too_deeply(request: &RegionRequest) -> bool {
+    let (txn, levels) = match &request.op {
+        Some(Op::Txn(txn)) => (Some(txn), TXN_LEVELS_MAX),
+        // The two messages around the transaction take as much depth as one of its levels.
+        Some(Op::Decide(decide)) => (decide.last_agent.as_ref().and_then(|sent| sent.txn.as_ref()), TXN_LEVELS_MAX - 1),
+        _ => return false,
+    };
+    txn.is_some_and(|txn| !has_levels_at_most(levels, txn))
+}
+
 /// Releases the lock first, which the writer needs.
 fn wake_writer(mut state: MutexGuard<'_, RequestOutboxState>) {
     let writer = state.writer.take();
@@ -481,7 +493,7 @@ impl RequestOutboxState {
             // A store takes 0 as "no time at all".
             request.timeout_ms -= waited.min(request.timeout_ms.saturating_sub(1));
             let size = request.encoded_len();
-            if size > REQUEST_BYTES_MAX {
+            if size > REQUEST_BYTES_MAX || is_nested_too_deeply(&request) {
                 _ = reply.send(IncomingResponse::Whole(refusal_of(refusal::Reason::TooLarge(TooLarge {}))));
                 continue;
             }

@@ -3,9 +3,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Wake;
 use std::time::Duration;
 
-use braid_proto::etcd::etcdserverpb::PutRequest;
+use braid_proto::etcd::etcdserverpb::{
+    PutRequest, PutResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse, request_op, response_op,
+};
+use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::frozen_text::CONNECTION_LOST;
-use braid_proto::pb::{DecideRequest, KeepLeaseRequest, RegionResponse, region_request, region_response};
+use braid_proto::pb::{
+    DecideRequest, KeepLeaseRequest, LastAgent, RegionResponse, RequestFrame, ResponseFrame, region_request,
+    region_response,
+};
 use braid_proto::queue_limits::{QueueClass, RESERVE, RESERVE_PER_REGION};
 
 use super::*;
@@ -217,6 +223,47 @@ fn a_request_that_would_end_the_connection_is_refused() {
     let _small = outbox.push(request(1));
     assert_eq!(regions(&frame(&outbox).expect("one is left")), [1]);
     assert!(matches!(reason(large.try_recv().expect("answered")), refusal::Reason::TooLarge(_)));
+}
+
+/// A transaction with this many levels that puts a key in the innermost one, and its response.
+fn nested(levels: usize) -> (TxnRequest, TxnResponse) {
+    let around = |request, response| {
+        let txn = TxnRequest { success: vec![RequestOp { request: Some(request) }], ..TxnRequest::default() };
+        (txn, TxnResponse { responses: vec![ResponseOp { response: Some(response) }], ..TxnResponse::default() })
+    };
+    let put = PutResponse { prev_kv: Some(KeyValue::default()), ..PutResponse::default() };
+    let innermost =
+        around(request_op::Request::RequestPut(PutRequest::default()), response_op::Response::ResponsePut(put));
+    (1..levels).fold(innermost, |(txn, response), _| {
+        around(request_op::Request::RequestTxn(txn), response_op::Response::ResponseTxn(response))
+    })
+}
+
+#[test]
+fn nested_txn_is_sent_only_if_the_store_can_decode_it() {
+    let decide = |txn| {
+        let last_agent = Some(Box::new(LastAgent { txn: Some(txn), ..LastAgent::default() }));
+        Op::Decide(DecideRequest { last_agent, ..DecideRequest::default() })
+    };
+    for levels in TXN_LEVELS_MAX - 1..=TXN_LEVELS_MAX + 1 {
+        let (txn, response) = nested(levels);
+        let ops = [(Op::Txn(txn.clone()), levels <= TXN_LEVELS_MAX), (decide(txn), levels < TXN_LEVELS_MAX)];
+        for (op, fits) in ops {
+            let request = RegionRequest { op: Some(op), ..RegionRequest::default() };
+            let requests = vec![TaggedRequest { id: 1, request: Some(request.clone()) }];
+            let encoded = RequestFrame { requests, ..RequestFrame::default() }.encode_to_vec();
+            assert_eq!(RequestFrame::decode(&encoded[..]).is_ok(), fits, "{levels} levels");
+            let outbox = RequestOutbox::default();
+            outbox.open();
+            let mut reply = outbox.push(request);
+            assert_eq!(frame(&outbox).is_some(), fits, "{levels} levels");
+            assert!(fits || matches!(reason(reply.try_recv().expect("rejected")), refusal::Reason::TooLarge(_)));
+        }
+        let response = Some(RegionResponse { result: Some(region_response::Result::Txn(response)), phases: None });
+        let responses = vec![TaggedResponse { id: 1, response, ..TaggedResponse::default() }];
+        let encoded = ResponseFrame { responses, ..ResponseFrame::default() }.encode_to_vec();
+        assert_eq!(ResponseFrame::decode(&encoded[..]).is_ok(), levels <= TXN_LEVELS_MAX);
+    }
 }
 
 #[test]
