@@ -33,7 +33,7 @@ use crate::in_flight::InFlightLimit;
 use crate::request_recorder::RequestRecorder;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::locks::{LastAgents, LockHints};
+use braid_store_client::locks::LockHints;
 use braid_store_client::read_revision::{self, placement_unavailable};
 use page_counts::PageCounts;
 use seen_revision::SeenRevision;
@@ -51,9 +51,8 @@ pub struct ProxyContext {
     /// The sequencer's client.
     pub sequencer: Arc<RevisionClient>,
     pub placement: Arc<PlacementClient>,
-    /// The terms in which leaders of regions last took a lock of ours, as far as known.
-    pub lock_terms: LockHints,
-    pub last_agents: LastAgents,
+    /// What transactions over several regions have learned about keys and leaders.
+    pub lock_hints: LockHints,
     /// Whether transactions over several regions usually write.
     pub(crate) write_streak: WriteStreak,
     /// Whether there are many of them at once.

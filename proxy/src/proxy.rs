@@ -60,7 +60,7 @@ use crate::watch::EventSource;
 use crate::watch::service::WatchService;
 use crate::watch::shards::WatchShards;
 use braid_store_client::RegionClient;
-use braid_store_client::locks::{LastAgents, LockHints};
+use braid_store_client::locks::LockHints;
 
 /// A running proxy. It serves clients wherever [`Proxy::serve`] is called.
 pub struct Proxy {
@@ -92,8 +92,7 @@ impl Proxy {
         let admission = admission(&config, Arc::clone(&regions), Arc::clone(&in_flight));
         let shared = Arc::new(ProxyContext {
             regions,
-            lock_terms: LockHints::default(),
-            last_agents: LastAgents::default(),
+            lock_hints: LockHints::default(),
             write_streak: Default::default(),
             txn_concurrency: Default::default(),
             get_bounds: Default::default(),

@@ -12,7 +12,7 @@
 //!   5. read    what its ranges see                        at the revision before its own (rule M9)
 //! ```
 //!
-//! A small transaction on single keys does not lock the primary, which evaluates it in step 4 (`last_agent`).
+//! A small transaction does not lock the primary, which evaluates it in step 4 (`last_agent`).
 //!
 //! After step 4, the transaction belongs to the primary, and the coordinator may die at any step. If it survives an error, it tells the
 //! regions, so that others need not wait for the locks to time out. The transaction runs in a task of its own, so a client that disconnects

@@ -94,6 +94,7 @@ pub async fn check_txn_status(region: &RegionPeer, request: TxnStatusQuery) -> b
         region_id: pipeline.region().id,
         region_version: pipeline.region().region_epoch().version,
         expects_decision: pipeline.expects_decision(token),
+        blocks_nothing: pipeline.blocks_nothing(token),
     }));
     let ask = RegionCall { anchor: &primary, within: |_: &_| true, op: &op };
     let response = region.context().cluster.call(ask, Timeouts::within(TXN_STATUS_TIMEOUT)).await;
@@ -167,6 +168,7 @@ pub async fn txn_heartbeat(region: Arc<RegionPeer>, hold: HoldRequest, epoch: Re
     let held = region.with_leader_state(RequestScope { epoch, keys: &[] }, |pipeline, _| HoldResponse {
         over: !pipeline.on_txn_heartbeat(hold.txn.unwrap_or_default()),
         leader: pipeline.leader_token(),
+        evaluates_ranges: true,
     });
     match held {
         Ok((term, held)) => region.response_if_leader(term, epoch, region_response::Result::Hold(held)).await,

@@ -31,9 +31,9 @@ pub async fn take(
     timeouts: Timeouts,
 ) -> Result<HeldTxnLocks, TxnAttemptError> {
     // A transaction on a contended key does not wait to be batched: the others that could join it are waiting for its locks.
-    let deferrable = shared.txn_concurrency.is_high() && !shared.lock_terms.is_contended(parts[0].key());
+    let deferrable = shared.txn_concurrency.is_high() && !shared.lock_hints.conflicts.is_contended(&parts[0].ranges);
     let (parts, brief) = prepare(shared, parts, puts, deferrable, timeouts).await?;
-    Ok(TxnLocks::take(&shared.regions, &shared.lock_terms, &parts, brief).await?)
+    Ok(TxnLocks::take(&shared.regions, &shared.lock_hints, &parts, brief).await?)
 }
 
 /// Waits until the regions of `parts` respond. Returns the lock requests, and their timeouts.
@@ -67,7 +67,7 @@ pub async fn prepare(
 /// Releases the locks of a transaction that ends without a decision. Fails if they have not existed until now: then others may have changed
 /// what was read under them.
 pub async fn end(shared: &ProxyContext, locks: TxnLocks, timeouts: Timeouts) -> Result<(), TxnAttemptError> {
-    let stand = locks.are_held(&shared.lock_terms, timeouts).await;
+    let stand = locks.are_held(&shared.lock_hints, timeouts).await;
     locks.start_release_all().await;
     if stand? { Ok(()) } else { Err(TxnAttemptError::Retry("over")) }
 }

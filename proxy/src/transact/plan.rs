@@ -27,6 +27,8 @@ pub struct TxnPlan {
     pub names_revisions: bool,
     /// The number of range deletes. Each may visit the results of all reads.
     pub range_deletes: usize,
+    /// Whether one of them has `prev_kv`.
+    pub returns_deleted: bool,
 }
 
 /// A read under the locks.
@@ -114,6 +116,11 @@ impl TxnPlan {
         plan
     }
 
+    /// Whether the transaction compares or deletes a range.
+    pub fn locks_ranges(&self) -> bool {
+        self.range_deletes > 0 || self.reads.iter().any(|read| matches!(read.kind, ReadKind::Compare(_)))
+    }
+
     /// Whether the transaction may write anything.
     pub fn writes(&self) -> bool {
         self.locks.iter().any(|(_, writes)| *writes)
@@ -170,6 +177,7 @@ impl TxnPlanner {
             ReadKind::Keys if span.is_single() => self.keys.push(span),
             ReadKind::Records | ReadKind::Keys => {
                 self.returned.extend((kind == ReadKind::Records).then(|| span.clone()));
+                self.plan.returns_deleted |= kind == ReadKind::Records;
                 self.deleted.push(span);
             }
             kind => self.plan.reads.push(PlannedRead { span, kind }),
@@ -241,6 +249,21 @@ impl ParticipantPlan {
     pub fn lock_reads(&self) -> Vec<LockRead> {
         self.reads.iter().map(PlannedRead::read).collect()
     }
+
+    /// Reads that list every locked key once, for a last agent. They have the values that `plan` needs.
+    pub fn listing_reads(&self, plan: &TxnPlan) -> Vec<LockRead> {
+        let needs_values = |read: &&PlannedRead| match read.kind {
+            ReadKind::Count => plan.returns_deleted,
+            _ => !read.request().keys_only,
+        };
+        let with_values: KeySet = self.reads.iter().filter(needs_values).map(|read| read.span.clone()).collect();
+        let list = |range: &LockRange| {
+            let span = KeyRange { start: range.start.clone(), end: range.end.clone() };
+            let kind = ReadKind::values_if(with_values.overlaps(&span));
+            PlannedRead { span, kind }.read()
+        };
+        self.ranges.iter().map(list).collect()
+    }
 }
 
 /// Groups pieces, which are in key order, by region, and adds the reads of each. `None` if the routes contradict each other because they
@@ -291,7 +314,7 @@ pub fn part_of(parts: &[ParticipantPlan], key: &[u8]) -> Option<usize> {
 }
 
 /// Adds to each part the compares in its region, if `request` changes nothing unless all of them hold.
-pub fn compare(request: &EvalRequest, parts: &mut [ParticipantPlan]) {
+pub fn assign_compares(request: &EvalRequest, parts: &mut [ParticipantPlan]) {
     let EvalRequest::Txn(txn) = request else { return };
     if txn.failure.iter().any(op_writes) {
         return;
@@ -370,6 +393,31 @@ mod tests {
         let parts = by_region(pieces(&merged), &reads).expect("one region");
         assert_eq!((parts.len(), &parts[0].reads[..]), (1, &reads[..]));
         assert!(by_region(pieces(&before), &reads).is_none(), "half of the range would not be read");
+    }
+
+    #[test]
+    fn last_agent_gets_values_only_where_they_are_needed() {
+        let mut table = RouteTable::default();
+        table.learn(Region { id: 1, ..Region::default() }, StoreId(1));
+        let route = table.find(b"a").expect("just learned");
+        for prev_kv in [false, true] {
+            let range = |key: &'static str, range_end: &'static str, target: CompareTarget| Compare {
+                key: key.into(),
+                range_end: range_end.into(),
+                target: target.into(),
+                ..Default::default()
+            };
+            let delete = DeleteRangeRequest { key: "m".into(), range_end: "n".into(), prev_kv };
+            let plan = TxnPlan::of(&EvalRequest::Txn(TxnRequest {
+                compare: vec![range("a", "b", CompareTarget::Mod), range("c", "d", CompareTarget::Value)],
+                success: vec![RequestOp { request: Some(request_op::Request::RequestDeleteRange(delete)) }],
+                failure: Vec::new(),
+            }));
+            let pieces = plan.locks.iter().map(|(span, writes)| (Arc::clone(route), span.clone(), *writes));
+            let reads = by_region(pieces, &plan.reads).expect("one region")[0].listing_reads(&plan);
+            assert_eq!(reads.iter().map(|read| read.keys_only).collect::<Vec<_>>(), [true, false, !prev_kv]);
+            assert!(plan.locks_ranges() && reads.iter().all(|read| !read.count_only && read.compare.is_none()));
+        }
     }
 
     #[test]

@@ -16,13 +16,14 @@ use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::ReadBound;
 use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_core::eval::is_separable;
+use braid_world::sabotage;
 use bytes::Bytes;
 use tonic::Status;
 
 use super::TxnAttemptError;
 use super::plan::TxnPlan;
 use super::range_reads;
-use super::two_phase::{committed_but_unread, reachable};
+use super::two_phase::{committed_but_unread, wait_for_range_regions};
 use crate::context::ProxyContext;
 use crate::context::memory_wait::MemoryWait;
 use crate::kv::range::overtaken;
@@ -41,18 +42,28 @@ pub async fn run(
     }
     let writes = txn_writes(txn);
     if writes {
-        reachable(shared, plan, timeouts).await?;
+        wait_for_range_regions(shared, plan, timeouts).await?;
     }
     let own = without_ranges(txn.clone(), &strip_user(&first.start).unwrap_or_default());
     let within = |range: &KeyRange| plan.locks.iter().all(|(span, _)| range.contains_range(span));
     let op = region_request::Op::Txn(own);
     let ask = RegionCall { anchor: &first.start, within, op: &op };
-    let mut answer = match shared.regions.call(ask, timeouts).await {
+    let answer = match shared.regions.call(ask, timeouts).await {
         Ok(region_response::Result::Txn(answer)) => answer,
         Ok(other) => return Err(unexpected(other).into()),
         Err(CallError::Spread | CallError::TooLarge) => return Ok(None),
         Err(CallError::Failed(status)) => return Err(status.into()),
     };
+    read_ranges(shared, txn, answer, timeouts).await.map(Some)
+}
+
+/// Completes `answer`, the response to `txn` [without its ranges](without_ranges).
+pub async fn read_ranges(
+    shared: &ProxyContext,
+    txn: &TxnRequest,
+    mut answer: TxnResponse,
+    timeouts: Timeouts,
+) -> Result<TxnResponse, TxnAttemptError> {
     let revision = answer.header.as_ref().map_or(0, |header| header.revision);
     let mut wait = MemoryWait::default();
     loop {
@@ -60,7 +71,7 @@ pub async fn run(
         path.follow(txn, &mut answer);
         let changed = !path.written.is_empty();
         match path.read(shared, revision, timeouts).await {
-            Ok(()) => return Ok(Some(answer)),
+            Ok(()) => return Ok(answer),
             Err(why) if changed => {
                 wait.after(why, timeouts.deadline).await.map_err(|why| committed_but_unread(revision, &why))?
             }
@@ -107,6 +118,7 @@ impl<'a> ExecutionPath<'a> {
     async fn read(self, shared: &ProxyContext, revision: i64, timeouts: Timeouts) -> Result<(), Status> {
         let Self { written, open } = self;
         let before = revision - i64::from(!written.is_empty());
+        sabotage!(M9, let before = revision);
         let (mut answers, mut reads) = (Vec::with_capacity(open.len()), Vec::with_capacity(open.len()));
         let (mut written, mut later) = (written.into_iter().rev().peekable(), KeySet::default());
         for (at, (request, answer)) in open.into_iter().enumerate().rev() {
@@ -125,7 +137,7 @@ impl<'a> ExecutionPath<'a> {
 }
 
 /// Replaces the ranges in `txn` by others that cost the region of `key` nothing and return the same headers.
-fn without_ranges(mut txn: TxnRequest, key: &Bytes) -> TxnRequest {
+pub fn without_ranges(mut txn: TxnRequest, key: &Bytes) -> TxnRequest {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
             Some(Op::RequestRange(range)) if is_separable(range) => {
@@ -153,7 +165,7 @@ fn names_revision(txn: &TxnRequest) -> bool {
 
 /// Whether `txn` may write keys of one of its ranges both before and after it. For nested transactions, both branches count, one after the
 /// other.
-fn reads_between(txn: &TxnRequest) -> bool {
+pub fn reads_between(txn: &TxnRequest) -> bool {
     [&txn.success, &txn.failure].into_iter().any(|ops| {
         let mut steps = Vec::new();
         add_steps(ops, &mut steps);

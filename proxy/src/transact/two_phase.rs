@@ -1,4 +1,14 @@
-//! One attempt at a transaction: read, attach, lock, decide.
+//! One attempt at a transaction over several regions. [`run`] has the steps:
+//!
+//! 1. Divide the keys by region. A *part* is what one region locks and reads.
+//! 2. Unless the transaction is expected to write, evaluate it at a bound, without locks. If it changes nothing, that is the response
+//!    (rule M1).
+//! 3. Wait for the regions of its ranges, and attach its leases. Both may take long, so they come before the first lock.
+//! 4. If it is small, commit it with a last agent (rule M10). Most transactions end here.
+//! 5. Otherwise lock all parts, and evaluate it on the data under the locks.
+//! 6. If it writes, divide the changes into shares, and send the primary the decision. This is the commit point (rule M4). If not, take a
+//!    bound and release the locks.
+//! 7. Read its ranges (rule M9), and insert the revisions into the response.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -79,94 +89,120 @@ enum Evaluation {
 /// A transaction that was evaluated under its locks, and still holds them.
 struct LockedTxn {
     locks: TxnLocks,
-    taken: Vec<GrantedLock>,
+    /// One for each part.
+    granted: Vec<GrantedLock>,
     bound: ReadBound,
-    outcome: Result<Evaluation, TxnAttemptError>,
 }
 
-/// Runs a transaction. If `again`, an earlier attempt has failed, and guessing is skipped.
+/// Runs a transaction. If `is_retry`, an earlier attempt has failed, and guessing is skipped.
 pub async fn run(
     shared: &Arc<ProxyContext>,
     request: &EvalRequest,
     plan: &TxnPlan,
-    again: bool,
+    is_retry: bool,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, TxnAttemptError> {
     let begun = Instant::now();
-    let mut parts = parts(shared, plan, timeouts).await?;
-    plan::compare(request, &mut parts);
-    let taken_before = match without_locks(shared, request, plan, &parts, again, timeouts).await? {
-        ControlFlow::Break(answer) => return Ok(answer),
+
+    // 1. Divide the keys by region.
+    let mut parts = divide_by_region(shared, plan, timeouts).await?;
+    plan::assign_compares(request, &mut parts);
+
+    // 2. Evaluate without locks.
+    let earlier_bound = match evaluate_without_locks(shared, request, plan, &parts, is_retry, timeouts).await? {
+        ControlFlow::Break(response) => return Ok(response),
         ControlFlow::Continue(bound) => bound,
     };
-    reachable(shared, plan, timeouts).await?;
-    let read_took = begun.elapsed();
-    let known = attach_leases(shared, request, &mut parts, timeouts).await?;
-    let mut held = None;
-    if known.leases().missing.is_empty() {
-        match last_agent::run(shared, request, plan, &parts, timeouts).await? {
-            ControlFlow::Break(answer) => return Ok(answer),
-            ControlFlow::Continue(taken) => held = taken,
-        }
-    }
-    let has_won_race = held.is_some();
-    let LockedTxn { locks, taken, bound, outcome } =
-        Box::pin(with_locks(shared, request, plan, (&parts, held), &known, taken_before, timeouts)).await?;
+
+    // 3. Do what must not happen under locks.
+    wait_for_range_regions(shared, plan, timeouts).await?;
+    let looked = begun.elapsed();
+    let leases = attach_leases(shared, request, &mut parts, timeouts).await?;
+
+    // 4. Commit with a last agent. The winner of a race of compare-and-swaps returns with all its locks instead.
+    let _intent = shared.lock_hints.conflicts.begin(parts.iter().flat_map(|part| &part.ranges));
+    let race_locks = match last_agent::run(shared, request, plan, &parts, &leases, timeouts).await? {
+        ControlFlow::Break(response) => return Ok(response),
+        ControlFlow::Continue(locks) => locks,
+    };
+    let has_won_race = race_locks.is_some();
+
+    // 5. Lock all parts, and evaluate.
+    let (locked, read_set) =
+        Box::pin(lock_and_read(shared, request, plan, (&parts, race_locks), earlier_bound, timeouts)).await?;
+    let evaluation = evaluate_all(shared.budget(), request, plan, read_set, locked.bound, &leases).await;
     if matches!(request, EvalRequest::Txn(_)) && !surely_writes(request) {
-        shared.write_streak.note(matches!(outcome, Ok(Evaluation::Write(..))));
+        shared.write_streak.note(matches!(evaluation, Ok(Evaluation::Write(..))));
     }
-    match outcome {
-        Ok(Evaluation::Write(changes, segments, mut answer)) => {
-            let prepared = async {
-                check_versions(shared, request, &taken, &changes, &segments, timeouts).await?;
-                let writes = segments.expand(changes, &mut answer)?;
-                range_reads::read_historical(shared, request, &mut answer, bound, timeouts.under_locks()).await?;
-                segments.read_previous(shared, &mut answer, timeouts.under_locks()).await.map_err(failed)?;
-                let own = if plan.range_reads.is_empty() { Share::default() } else { writes.clone() };
-                Ok::<_, TxnAttemptError>((own, shares(&taken, writes)?))
-            };
-            let (own, shares) = match prepared.await {
-                Ok(prepared) => prepared,
-                Err(failed) => return locks::end(shared, locks, timeouts).await.and(Err(failed)),
-            };
-            let locked = begun.elapsed();
-            let revision = decide(shared, locks, shares, timeouts).await?;
-            let decided = begun.elapsed();
-            tracing::debug!(regions = taken.len(), looked = ?read_took, ?locked, ?decided, revision, "cross-region transaction");
+
+    // 6 and 7. Decide or release, and complete the response.
+    match evaluation {
+        Ok(Evaluation::Write(changes, segments, mut response)) => {
+            let (regions, locked_after) = (parts.len(), begun.elapsed());
+            let (revision, writes) =
+                commit(shared, request, plan, locked, (changes, segments), &mut response, timeouts).await?;
+            tracing::debug!(regions, ?looked, locked = ?locked_after, decided = ?begun.elapsed(), revision, "cross-region transaction");
             if has_won_race {
                 tokio::time::sleep(WINNER_DELAY).await;
             }
-            complete(shared, request, answer, own, revision, timeouts).await
+            complete_committed(shared, request, response, writes, revision, timeouts).await
         }
         // While everything is locked, nothing that it saw can change, so any current revision is correct (rule M1).
-        Ok(Evaluation::Read(answer)) => {
+        Ok(Evaluation::Read(response)) => {
             let current = read_revision::take(&shared.sequencer, timeouts).await?;
-            sabotage!(M1, let current = bound);
-            locks::end(shared, locks, timeouts).await?;
-            unchanged(shared, request, answer, current, timeouts).await
+            sabotage!(M1, let current = locked.bound);
+            locks::end(shared, locked.locks, timeouts).await?;
+            complete_unchanged(shared, request, response, current, timeouts).await
         }
         Ok(Evaluation::Unattached) => {
-            locks.start_release_all().await;
+            locked.locks.start_release_all().await;
             Err(Status::internal("braid: a transaction uses a lease that it has not requested").into())
         }
         // A missing lease may have been granted before the locks were taken.
         Err(TxnAttemptError::Final(status)) if is_etcd_error(&status, error::LEASE_NOT_FOUND) => {
-            let changed = known.has_changed(shared, timeouts.under_locks()).await;
-            locks::end(shared, locks, timeouts).await?;
-            if changed? { Err(TxnAttemptError::Retry("lease")) } else { Err(status.into()) }
+            let has_changed = leases.has_changed(shared, timeouts.under_locks()).await;
+            locks::end(shared, locked.locks, timeouts).await?;
+            if has_changed? { Err(TxnAttemptError::Retry("lease")) } else { Err(status.into()) }
         }
-        Err(failed) => {
-            locks::end(shared, locks, timeouts).await?;
-            Err(failed)
+        Err(error) => {
+            locks::end(shared, locked.locks, timeouts).await?;
+            Err(error)
         }
     }
+}
+
+/// Step 6: reads what `response` needs from under the locks, and sends the decision. Returns the revision, and the writes that the
+/// transaction's ranges may see.
+async fn commit(
+    shared: &Arc<ProxyContext>,
+    request: &EvalRequest,
+    plan: &TxnPlan,
+    locked: LockedTxn,
+    (changes, segments): (Vec<Change>, DeleteSegments),
+    response: &mut region_response::Result,
+    timeouts: Timeouts,
+) -> Result<(i64, Share), TxnAttemptError> {
+    let LockedTxn { locks, granted, bound } = locked;
+    let prepared = async {
+        check_versions(shared, request, &granted, &changes, &segments, timeouts).await?;
+        let writes = segments.expand(changes, response)?;
+        range_reads::read_historical(shared, request, response, bound, timeouts.under_locks()).await?;
+        segments.read_previous(shared, response, timeouts.under_locks()).await.map_err(retry_if_compacted)?;
+        let visible = if plan.range_reads.is_empty() { Share::default() } else { writes.clone() };
+        Ok::<_, TxnAttemptError>((visible, divide_into_shares(&granted, writes)?))
+    };
+    let (visible, shares) = match prepared.await {
+        Ok(prepared) => prepared,
+        Err(error) => return locks::end(shared, locks, timeouts).await.and(Err(error)),
+    };
+    Ok((decide(shared, locks, shares, timeouts).await?, visible))
 }
 
 /// Rejects a Txn that changes more than the oldest store supports. Any store may become a leader before the wipes end.
 async fn check_versions(
     shared: &ProxyContext,
     request: &EvalRequest,
-    taken: &[GrantedLock],
+    granted: &[GrantedLock],
     changes: &[Change],
     segments: &DeleteSegments,
     timeouts: Timeouts,
@@ -176,7 +212,7 @@ async fn check_versions(
     if is_small || !matches!(request, EvalRequest::Txn(_)) {
         return Ok(());
     }
-    let old = if let Some(lock) = taken.iter().find(|lock| !lock.changes_first) {
+    let old = if let Some(lock) = granted.iter().find(|lock| !lock.changes_first) {
         format!("the leader of region {}", lock.token.region_id)
     } else {
         let routes = shared.placement.get_routes(RouteRequest::default(), timeouts.deadline).await;
@@ -194,19 +230,19 @@ async fn check_versions(
     )))
 }
 
-/// Answers a transaction that changes nothing, unless it is expected to write. Otherwise returns the bound, if it has taken one.
-async fn without_locks(
+/// Step 2: responds to a transaction that changes nothing, unless it is expected to write. Otherwise returns the bound, if it has taken one.
+async fn evaluate_without_locks(
     shared: &Arc<ProxyContext>,
     request: &EvalRequest,
     plan: &TxnPlan,
     parts: &[ParticipantPlan],
-    again: bool,
+    is_retry: bool,
     timeouts: Timeouts,
 ) -> Result<ControlFlow<region_response::Result, Option<ReadBound>>, TxnAttemptError> {
     let writes = match surely_writes(request) {
         // Replicas still have the keys that are being wiped, so a repeated DeleteRange would guess wrong and wait for the lock.
         _ if !plan.writes() || matches!(request, EvalRequest::DeleteRange(_)) => false,
-        sure if sure || again => sure,
+        sure if sure || is_retry => sure,
         _ => {
             shared.write_streak.holds()
                 || is_compared_at_primary(shared, parts)
@@ -217,31 +253,30 @@ async fn without_locks(
         return Ok(ControlFlow::Continue(None));
     }
     let bound = read_revision::take(&shared.sequencer, timeouts).await?;
-    let state = read_unlocked(shared, plan, bound, timeouts).await?;
-    if let Evaluation::Read(answer) =
-        evaluate_all(shared.budget(), request, plan, state, bound, &KnownLeases::default()).await?
+    let read_set = read_unlocked(shared, plan, bound, timeouts).await?;
+    if let Evaluation::Read(response) =
+        evaluate_all(shared.budget(), request, plan, read_set, bound, &KnownLeases::default()).await?
     {
         if matches!(request, EvalRequest::Txn(_)) && plan.writes() {
             shared.write_streak.note(false);
         }
-        return unchanged(shared, request, answer, bound, timeouts).await.map(ControlFlow::Break);
+        return complete_unchanged(shared, request, response, bound, timeouts).await.map(ControlFlow::Break);
     }
     Ok(ControlFlow::Continue(Some(bound)))
 }
 
-/// Takes the locks unless they are `held`, and evaluates the transaction on the data under them.
-async fn with_locks(
+/// Step 5: takes the locks unless they are `held`, and reads the data under them.
+async fn lock_and_read(
     shared: &Arc<ProxyContext>,
     request: &EvalRequest,
     plan: &TxnPlan,
     (parts, held): (&[ParticipantPlan], Option<locks::HeldTxnLocks>),
-    known: &KnownLeases,
-    taken_before: Option<ReadBound>,
+    earlier_bound: Option<ReadBound>,
     timeouts: Timeouts,
-) -> Result<LockedTxn, TxnAttemptError> {
+) -> Result<(LockedTxn, TxnReadSet), TxnAttemptError> {
     // Needed only for the decision.
     let bound = async {
-        match taken_before {
+        match earlier_bound {
             Some(bound) => Ok(bound),
             None if plan.names_revisions => read_revision::take(&shared.sequencer, timeouts).await,
             None => Ok(ReadBound { revision: shared.sequencer.max_seen_revision().1, compacted: 0 }),
@@ -254,46 +289,45 @@ async fn with_locks(
         }
     };
     let (locked, bound) = tokio::join!(locked, bound);
-    let (locks, mut taken) = locked?;
+    let (locks, mut granted) = locked?;
     let timeouts = timeouts.under_locks();
-    let seen =
-        async { Ok::<_, TxnAttemptError>((bound?, fetch_under_locks(shared, parts, &mut taken, timeouts).await?)) };
-    let (bound, state) = match seen.await {
-        Ok(seen) => seen,
-        Err(failed) => {
+    let read =
+        async { Ok::<_, TxnAttemptError>((bound?, fetch_under_locks(shared, parts, &mut granted, timeouts).await?)) };
+    match read.await {
+        Ok((bound, read_set)) => Ok((LockedTxn { locks, granted, bound }, read_set)),
+        Err(error) => {
             locks.start_release_all().await;
-            return Err(failed);
+            Err(error)
         }
-    };
-    let outcome = evaluate_all(shared.budget(), request, plan, state, bound, known).await;
-    Ok(LockedTxn { locks, taken, bound, outcome })
+    }
 }
 
-/// Completes the response of a transaction that has happened at `revision`: inserts that, and reads the ranges that are read apart.
-async fn complete(
+/// Step 7 for a transaction that has committed at `revision`.
+async fn complete_committed(
     shared: &Arc<ProxyContext>,
     request: &EvalRequest,
-    answer: region_response::Result,
+    response: region_response::Result,
     own: Share,
     revision: i64,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, TxnAttemptError> {
-    let mut answer = filled(answer, Some(revision), revision - 1);
+    let mut response = with_revisions(response, Some(revision), revision - 1);
     let (own, before) = (OwnWrites::new(own, revision), ReadBound { revision: revision - 1, compacted: 0 });
     sabotage!(M9, let before = ReadBound { revision, ..before });
     let mut wait = MemoryWait::default();
-    while let Err(why) = range_reads::read_current(shared, request, &mut answer, &own, before, timeouts).await {
+    while let Err(why) = range_reads::read_current(shared, request, &mut response, &own, before, timeouts).await {
         wait.after(why, timeouts.deadline).await.map_err(|why| committed_but_unread(revision, &why))?;
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Whether many transactions are waiting for the primary's keys. Then its region decides, when the lock's turn has come, whether the
 /// transaction changes anything; an earlier guess would be unreliable.
 fn is_compared_at_primary(shared: &ProxyContext, parts: &[ParticipantPlan]) -> bool {
-    let judges = parts.first().filter(|primary| !primary.compares.is_empty());
-    judges.is_some_and(|primary| shared.lock_terms.is_contended(primary.key()))
-        || parts.iter().any(|part| shared.last_agents.is_contended_swap(&part.ranges, &part.compares))
+    let conflicts = &shared.lock_hints.conflicts;
+    let primary = parts.first().filter(|primary| !primary.compares.is_empty());
+    primary.is_some_and(|primary| conflicts.is_contended(&primary.ranges))
+        || parts.iter().any(|part| conflicts.is_racing(&part.ranges, &part.compares))
 }
 
 /// Guesses whether the transaction will change anything, from the data of the nearest replicas, without a bound or a common revision. A
@@ -307,19 +341,19 @@ async fn guess_writes(shared: &ProxyContext, request: &EvalRequest, plan: &TxnPl
         let request = RangeRequest { limit: world::limit(UNLOCKED_KEYS_MAX) as i64, ..planned.request() };
         serializable::nearest(shared, request, &planned.span, timeouts).await
     });
-    let Ok(answers) = try_join_all(reads).await else { return false };
-    if answers.iter().any(|answer| answer.more) {
+    let Ok(responses) = try_join_all(reads).await else { return false };
+    if responses.iter().any(|response| response.more) {
         // Reading all of it would cost more than the locks, whose regions read their own keys.
         return true;
     }
-    let mut state = TxnReadSet::default();
-    let heard = shared.sequencer.max_seen_revision().1;
-    for (planned, answer) in plan.reads.iter().zip(answers) {
-        state.add(planned, answer.kvs, answer.count);
+    let mut read_set = TxnReadSet::default();
+    let max_seen = shared.sequencer.max_seen_revision().1;
+    for (planned, response) in plan.reads.iter().zip(responses) {
+        read_set.add(planned, response.kvs, response.count);
     }
-    let bound = ReadBound { revision: heard, compacted: 0 };
+    let bound = ReadBound { revision: max_seen, compacted: 0 };
     matches!(
-        evaluate_all(shared.budget(), request, plan, state, bound, &KnownLeases::default()).await,
+        evaluate_all(shared.budget(), request, plan, read_set, bound, &KnownLeases::default()).await,
         Ok(Evaluation::Write(..) | Evaluation::Unattached)
     )
 }
@@ -335,50 +369,52 @@ async fn read_unlocked(
         if let ReadKind::Compare(compare) = &planned.kind {
             return range_compare::deciding_key(shared, (planned, compare), bound.revision, timeouts)
                 .await
-                .map_err(failed);
+                .map_err(retry_if_compacted);
         }
         read_at_bound(shared, planned, bound, timeouts).await
     });
     let reads: Vec<_> = reads.collect();
-    let answers: Vec<_> = futures::stream::iter(reads).buffered(UNLOCKED_READS_MAX).try_collect().await?;
-    let mut state = TxnReadSet::default();
-    for (planned, answer) in plan.reads.iter().zip(answers) {
-        state.add(planned, answer.kvs, answer.count);
+    let responses: Vec<_> = futures::stream::iter(reads).buffered(UNLOCKED_READS_MAX).try_collect().await?;
+    let mut read_set = TxnReadSet::default();
+    for (planned, response) in plan.reads.iter().zip(responses) {
+        read_set.add(planned, response.kvs, response.count);
     }
-    Ok(state)
+    Ok(read_set)
 }
 
-/// Everything under the locks in `taken`, in the order of the parts. Regions leave reads that would delay their other work to the
+/// Everything under the locks in `granted`, in the order of the parts. Regions leave reads that would delay their other work to the
 /// coordinator, but never counts. They are done now that the data cannot change.
 async fn fetch_under_locks(
     shared: &ProxyContext,
     parts: &[ParticipantPlan],
-    taken: &mut [GrantedLock],
+    granted: &mut [GrantedLock],
     timeouts: Timeouts,
 ) -> Result<TxnReadSet, TxnAttemptError> {
-    let (mut state, mut left) = (TxnReadSet::default(), Vec::new());
-    for (part, lock) in parts.iter().zip(taken) {
+    let (mut read_set, mut left) = (TxnReadSet::default(), Vec::new());
+    for (part, lock) in parts.iter().zip(granted) {
         let mut found = std::mem::take(&mut lock.data).into_iter();
         for planned in &part.reads {
             match found.next().filter(|data| !data.left) {
-                Some(data) => state.add(planned, data.kvs, data.count),
+                Some(data) => read_set.add(planned, data.kvs, data.count),
                 None => left.push(planned),
             }
         }
     }
     if left.is_empty() {
-        return Ok(state);
+        return Ok(read_set);
     }
     let bound = read_revision::take(&shared.sequencer, timeouts).await?;
     let late: Vec<_> = left.into_iter().map(|planned| read_deferred(shared, planned, bound, timeouts)).collect();
     let mut late = futures::stream::iter(late).buffered(FANOUT);
     while let Some((planned, found)) = late.try_next().await? {
         match found {
-            DeferredReadResult::Compared(compare, judged) => state.add_compare_result(compare, &planned.span, judged),
-            DeferredReadResult::Read(answer) => state.add(planned, answer.kvs, answer.count),
+            DeferredReadResult::Compared(compare, result) => {
+                read_set.add_compare_result(compare, &planned.span, result)
+            }
+            DeferredReadResult::Read(response) => read_set.add(planned, response.kvs, response.count),
         }
     }
-    Ok(state)
+    Ok(read_set)
 }
 
 /// The result of a read that a region has left to the coordinator.
@@ -416,22 +452,26 @@ async fn compare_in_region(
     let any = vec![RequestOp { request: Some(Op::RequestRange(any)) }];
     let op = region_request::Op::Txn(TxnRequest { compare: vec![compare], success: any.clone(), failure: any });
     let within = |range: &KeyRange| range.contains_range(span);
-    let ask = RegionCall { anchor: &span.start, within, op: &op };
-    let answer = match shared.regions.call(ask, timeouts).await {
-        Ok(region_response::Result::Txn(answer)) => answer,
+    let call = RegionCall { anchor: &span.start, within, op: &op };
+    let response = match shared.regions.call(call, timeouts).await {
+        Ok(region_response::Result::Txn(response)) => response,
         Ok(other) => return Err(unexpected(other).into()),
         Err(CallError::Failed(status)) => return Err(status.into()),
         Err(CallError::Spread | CallError::TooLarge) => return Err(TxnAttemptError::Retry("split")),
     };
-    Ok(match answer.responses.first().and_then(|first| first.response.as_ref()) {
+    Ok(match response.responses.first().and_then(|first| first.response.as_ref()) {
         Some(Done::ResponseRange(range)) if range.kvs.is_empty() => RangeCompare::NoKeys,
-        _ if answer.succeeded => RangeCompare::Holds,
+        _ if response.succeeded => RangeCompare::Holds,
         _ => RangeCompare::Fails,
     })
 }
 
-/// Returns when all regions respond whose keys are read after the transaction. Without them, the client could not get a response.
-pub async fn reachable(shared: &ProxyContext, plan: &TxnPlan, timeouts: Timeouts) -> Result<(), TxnAttemptError> {
+/// Step 3: returns when all regions respond whose keys are read after the transaction. Without them, the client could not get a response.
+pub async fn wait_for_range_regions(
+    shared: &ProxyContext,
+    plan: &TxnPlan,
+    timeouts: Timeouts,
+) -> Result<(), TxnAttemptError> {
     for span in &plan.range_reads {
         for (route, _) in shared.regions.split_by_region(span, timeouts).await? {
             shared.regions.ready(&route, timeouts).await?;
@@ -440,17 +480,17 @@ pub async fn reachable(shared: &ProxyContext, plan: &TxnPlan, timeouts: Timeouts
     Ok(())
 }
 
-/// The response of a transaction that changes nothing, evaluated at `bound`.
-async fn unchanged(
+/// Step 7 for a transaction that changes nothing, evaluated at `bound`.
+async fn complete_unchanged(
     shared: &ProxyContext,
     request: &EvalRequest,
-    mut answer: region_response::Result,
+    mut response: region_response::Result,
     bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, TxnAttemptError> {
-    range_reads::read_historical(shared, request, &mut answer, bound, timeouts).await?;
-    match range_reads::read_current(shared, request, &mut answer, &OwnWrites::default(), bound, timeouts).await {
-        Ok(()) => Ok(filled(answer, None, bound.revision)),
+    range_reads::read_historical(shared, request, &mut response, bound, timeouts).await?;
+    match range_reads::read_current(shared, request, &mut response, &OwnWrites::default(), bound, timeouts).await {
+        Ok(()) => Ok(with_revisions(response, None, bound.revision)),
         Err(status) if overtaken(&status, 0) => Err(TxnAttemptError::Retry("compacted")),
         Err(status) => Err(status.into()),
     }
@@ -468,8 +508,8 @@ pub fn committed_but_unread(revision: i64, why: &Status) -> Status {
     error::TIMEOUT.into()
 }
 
-/// What to lock in each region, in key order.
-async fn parts(
+/// Step 1: what to lock in each region, in key order.
+async fn divide_by_region(
     shared: &ProxyContext,
     plan: &TxnPlan,
     timeouts: Timeouts,
@@ -496,17 +536,17 @@ async fn decide(
         DecideError::Answer(other) => unexpected(other).into(),
         DecideError::Unknown(status) => status.into(),
     })?;
-    shared.lock_terms.decided(txn);
+    shared.lock_hints.decided(txn);
     Ok(revision)
 }
 
 /// Divides `writes` into the shares of the locks. Wipes stay in the order of their sub-revisions, which have to rise within an entry.
-fn shares(taken: &[GrantedLock], writes: Share) -> Result<Vec<Share>, Status> {
+fn divide_into_shares(granted: &[GrantedLock], writes: Share) -> Result<Vec<Share>, Status> {
     let empty = |lock: &GrantedLock| Share { key: lock.key.clone(), token: Some(lock.token), ..Share::default() };
-    let mut shares: Vec<Share> = taken.iter().map(empty).collect();
+    let mut shares: Vec<Share> = granted.iter().map(empty).collect();
     // In key order, like the locks.
     let ranges: Vec<(&KeyRange, usize)> =
-        taken.iter().enumerate().flat_map(|(at, lock)| lock.ranges.iter().map(move |range| (range, at))).collect();
+        granted.iter().enumerate().flat_map(|(at, lock)| lock.ranges.iter().map(move |range| (range, at))).collect();
     let lock_of = |key: &[u8]| {
         let behind = ranges.partition_point(|(range, _)| range.start <= key);
         let holding = ranges[..behind].last().filter(|(range, _)| range.contains(key));
@@ -529,21 +569,21 @@ fn shares(taken: &[GrantedLock], writes: Share) -> Result<Vec<Share>, Status> {
     if fits { Ok(shares) } else { Err(too_large()) }
 }
 
-/// Evaluates `request` on `state`. If that may take long, it runs on another thread, because this one serves other
+/// Evaluates `request` on `read_set`. If that may take long, it runs on another thread, because this one serves other
 /// requests.
 async fn evaluate_all(
     budget: &MemoryBudget,
     request: &EvalRequest,
     plan: &TxnPlan,
-    state: TxnReadSet,
+    read_set: TxnReadSet,
     bound: ReadBound,
-    known: &KnownLeases,
+    leases: &KnownLeases,
 ) -> Result<Evaluation, TxnAttemptError> {
-    if plan.reads.len() + state.keys() * plan.range_deletes.max(1) <= EVALUATED_HERE_MAX {
-        return evaluate(budget, request, state, bound, known.leases());
+    if plan.reads.len() + read_set.keys() * plan.range_deletes.max(1) <= EVALUATED_HERE_MAX {
+        return evaluate(budget, request, read_set, bound, leases.leases());
     }
-    let (budget, request, known) = (budget.clone(), request.clone(), known.clone());
-    let evaluated = world::off_thread(move || evaluate(&budget, &request, state, bound, known.leases())).await;
+    let (budget, request, leases) = (budget.clone(), request.clone(), leases.clone());
+    let evaluated = world::off_thread(move || evaluate(&budget, &request, read_set, bound, leases.leases())).await;
     evaluated
         .unwrap_or_else(|why| Err(Status::internal(format!("braid: a transaction was not evaluated: {why}")).into()))
 }
@@ -551,12 +591,13 @@ async fn evaluate_all(
 fn evaluate(
     budget: &MemoryBudget,
     request: &EvalRequest,
-    state: TxnReadSet,
+    read_set: TxnReadSet,
     bound: ReadBound,
     leases: EvalLeases<'_>,
 ) -> Result<Evaluation, TxnAttemptError> {
     // The fetched values are charged already. If they counted against the evaluation, it would wait for its own memory.
-    let tab = RunningCharge::for_write(budget, request.encoded_len() + state.value_bytes() / budget::WRITE_COPIES);
+    let charge =
+        RunningCharge::for_write(budget, request.encoded_len() + read_set.value_bytes() / budget::WRITE_COPIES);
     let context = EvalContext {
         max_seen_revision: bound.revision,
         max_seen_is_fresh: true,
@@ -566,20 +607,20 @@ fn evaluate(
         records_read_max: RECORDS_READ_MAX,
         leases,
         defers_ranges: true,
-        tab: Some(&tab),
+        tab: Some(&charge),
     };
     let overlay = Overlay::default();
-    let mut evaluated = eval::evaluate(request, &OverlayView { overlay: &overlay, base: &state }, &context);
+    let mut evaluated = eval::evaluate(request, &OverlayView { overlay: &overlay, base: &read_set }, &context);
     if let Ok(EvalOutcome::Read { response, .. } | EvalOutcome::Write { response, .. }) = &mut evaluated {
-        tab.settle().attach_to_result(response);
+        charge.settle().attach_to_result(response);
     }
     match evaluated {
-        Ok(EvalOutcome::TooLarge) if tab.lacked().is_some_and(|bytes| budget.may_fit(bytes)) => {
+        Ok(EvalOutcome::TooLarge) if charge.lacked().is_some_and(|bytes| budget.may_fit(bytes)) => {
             Err(budget.shortage().into())
         }
-        Ok(EvalOutcome::TooLarge) if tab.lacked().is_some() => Err(budget.rejection().into()),
+        Ok(EvalOutcome::TooLarge) if charge.lacked().is_some() => Err(budget.rejection().into()),
         Ok(EvalOutcome::Read { response, .. }) => Ok(Evaluation::Read(response)),
-        Ok(EvalOutcome::Write { changes, response, .. }) => Ok(Evaluation::Write(changes, state.segments, response)),
+        Ok(EvalOutcome::Write { changes, response, .. }) => Ok(Evaluation::Write(changes, read_set.segments, response)),
         Ok(EvalOutcome::Fail { error, .. }) => Err(error.into()),
         Ok(EvalOutcome::TooLarge) => Err(too_large().into()),
         Ok(EvalOutcome::Wait(WaitFor::Lease(_))) => Ok(Evaluation::Unattached),
@@ -594,10 +635,10 @@ fn evaluate(
 }
 
 /// Inserts the revisions into a response.
-fn filled(mut answer: region_response::Result, own: Option<i64>, before: i64) -> region_response::Result {
-    let nothing = |seq| unreachable!("nothing was in flight, and yet the answer names {seq}");
-    eval::fill(&mut answer, &nothing, own, before);
-    answer
+fn with_revisions(mut response: region_response::Result, own: Option<i64>, before: i64) -> region_response::Result {
+    let nothing = |seq| unreachable!("nothing was in flight, and yet the response names {seq}");
+    eval::fill(&mut response, &nothing, own, before);
+    response
 }
 
 async fn read_at_bound(
@@ -606,10 +647,10 @@ async fn read_at_bound(
     bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, TxnAttemptError> {
-    snapshot(shared, &planned.request(), &planned.span, bound, timeouts).await.map_err(failed)
+    snapshot(shared, &planned.request(), &planned.span, bound, timeouts).await.map_err(retry_if_compacted)
 }
 
 /// Converts the error of a read at a bound.
-fn failed(status: Status) -> TxnAttemptError {
+fn retry_if_compacted(status: Status) -> TxnAttemptError {
     if overtaken(&status, 0) { TxnAttemptError::Retry("compacted") } else { status.into() }
 }

@@ -17,7 +17,7 @@
 //!
 //! Meanwhile, the primary gets signs of life. The caller finds out what changes under the locks, and ends with [`TxnLocks::decide`].
 //!
-//! Small transactions on single keys try [`LastAgents::commit`] first, which leaves one region unlocked.
+//! Small transactions try [`LastAgentCommit`] first, which leaves one region unlocked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,13 +40,15 @@ use crate::deadline::Timeouts;
 use crate::regions::{CallError, RegionCall, RegionClient};
 
 mod acquire;
+mod conflicts;
 mod hints;
 mod last_agent;
 #[cfg(test)]
 mod tests;
 use acquire::LockAcquisition;
+pub use conflicts::{ConflictTable, WriteIntent};
 pub use hints::LockHints;
-pub use last_agent::{LastAgentOutcome, LastAgents};
+pub use last_agent::{LastAgentCommit, LastAgentOutcome};
 
 /// Pause between signs of life: a sixth of the time that a primary waits for one.
 const HOLD_INTERVAL: Duration = Duration::from_millis(500);
@@ -152,9 +154,11 @@ enum LockAttempt {
         lock: GrantedLock,
         /// These transactions have been decided, but may still hold other locks.
         happened: Vec<TxnId>,
+        /// See [`LockResponse::contended`].
+        contended: Vec<u32>,
     },
-    /// Another transaction's lock is in the way.
-    Conflict,
+    /// Another request is in the way: see [`LockResponse::contended`].
+    Conflict(Vec<u32>),
     /// The transaction would change nothing.
     Fails,
     /// These leases are not attached to it.
@@ -180,11 +184,11 @@ impl TxnLocks {
     /// Locks all `parts`, which are in key order; at least one.
     pub async fn take(
         regions: &Arc<RegionClient>,
-        terms: &LockHints,
+        hints: &LockHints,
         parts: &[RegionLockSpec],
         timeouts: Timeouts,
     ) -> Result<(Self, Vec<GrantedLock>), AcquireLocksError> {
-        LockAcquisition::new(regions, terms, parts, timeouts).run().await
+        LockAcquisition::new(regions, hints, parts, timeouts).run().await
     }
 
     fn new(regions: &Arc<RegionClient>, parts: &[RegionLockSpec]) -> Self {
@@ -213,8 +217,8 @@ impl TxnLocks {
     ///
     /// # Errors
     /// The primary does not answer.
-    pub async fn are_held(&self, terms: &LockHints, timeouts: Timeouts) -> Result<bool, Status> {
-        if !self.early && terms.passed_since(self.begun).is_some_and(|passed| passed < LOCK_LIFETIME_MIN) {
+    pub async fn are_held(&self, hints: &LockHints, timeouts: Timeouts) -> Result<bool, Status> {
+        if !self.early && hints.passed_since(self.begun).is_some_and(|passed| passed < LOCK_LIFETIME_MIN) {
             return Ok(true);
         }
         let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(self.txn), ..OutcomeRequest::default() });
@@ -236,7 +240,7 @@ impl TxnLocks {
             shares[..=own].rotate_right(1);
         }
         let asked = std::mem::take(&mut self.requested_keys);
-        self.in_doubt = self.only_lock_of_primary(&shares);
+        self.in_doubt = shares.first().and_then(|own| own.token);
         let op = region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares, last_agent: None });
         let region_call = RegionCall { anchor: &self.primary, within: |_: &_| true, op: &op };
         let why = match self.regions.call(region_call, timeouts).await {
@@ -252,15 +256,6 @@ impl TxnLocks {
         (self.requested_keys, self.in_doubt) = (asked, None);
         self.start_release_all().await;
         Err(why)
-    }
-
-    /// The primary's lock, unless its region may have another one: a store before 0.1.0 would release that one with it.
-    fn only_lock_of_primary(&self, shares: &[Share]) -> Option<LockToken> {
-        let (primary, route) = (shares.first()?.token?, self.regions.router.find_cached(&self.primary)?);
-        let is_beside = |other: &Share| {
-            route.range.contains(&other.key) || other.token.is_some_and(|other| other.region_id == primary.region_id)
-        };
-        (!shares[1..].iter().any(is_beside)).then_some(primary)
     }
 
     /// Releases everything, and waits until that is done.
@@ -324,18 +319,21 @@ impl TxnLocks {
         let within = |range: &KeyRange| part.lies_in(range);
         let region_call = RegionCall { anchor: part.key(), within, op: &op };
         match self.regions.call(region_call, timeouts).await {
-            Ok(region_response::Result::Lock(LockResponse { conflict: true, .. })) => Ok(LockAttempt::Conflict),
+            Ok(region_response::Result::Lock(LockResponse { conflict: true, contended, .. })) => {
+                Ok(LockAttempt::Conflict(contended))
+            }
             Ok(region_response::Result::Lock(LockResponse { fails: true, .. })) => Ok(LockAttempt::Fails),
             Ok(region_response::Result::Lock(LockResponse {
                 token: Some(token),
                 data,
                 decided,
                 changes_first,
+                contended,
                 ..
             })) => {
                 let ranges = part.ranges.iter().map(key_range).collect();
                 let lock = GrantedLock { key: part.key().clone(), ranges, token, data, changes_first };
-                Ok(LockAttempt::Taken { lock, happened: decided })
+                Ok(LockAttempt::Taken { lock, happened: decided, contended })
             }
             Ok(region_response::Result::Lock(LockResponse { unattached, .. })) if !unattached.is_empty() => {
                 Ok(LockAttempt::Unattached(unattached))

@@ -6,8 +6,9 @@ use braid_judges::seeds;
 use braid_simulation::faults::{FaultScenario, MissingDataDir, PartialFailure, SimFaultKind};
 use braid_simulation::log_coverage::LogCoverage;
 use braid_simulation::presets::{
-    crashed_founders, flooded, long_outage, long_work, moved_server, moving_pods, no_data_dirs, partitioned_follower,
-    restarts, reused_ids, saturated, scale_in, slow_move, small_disks, with_fault_scenario, with_partial_failure,
+    contended_keys, crashed_founders, flooded, long_outage, long_work, moved_server, moving_pods, no_data_dirs,
+    partitioned_follower, restarts, reused_ids, saturated, scale_in, slow_move, small_disks, with_fault_scenario,
+    with_partial_failure,
 };
 use braid_simulation::server::FREE_BYTES_MIN;
 use braid_simulation::{SimSetup, run, subprocess};
@@ -19,6 +20,24 @@ fn no_seed_finds_anything() {
         let report = run(SimSetup::of(seed));
         assert!(report.is_ok(), "{report}");
     });
+}
+
+#[test]
+fn last_agents_commit_ranges_and_retry_after_conflicts_and_aborts() {
+    const PATHS: [&str; 3] = [
+        "committed a transaction with ranges at its last agent",
+        "retrying a transaction whose lock had a conflict",
+        "retrying a transaction that its last agent has aborted",
+    ];
+    let reached = subprocess::results(&[1, 2, 3, 4], |seed| {
+        let seen = LogCoverage::listen();
+        let report = run(contended_keys(SimSetup::of(*seed)));
+        assert!(report.is_ok(), "{report}");
+        PATHS.into_iter().filter(|path| seen.has(path)).collect::<Vec<_>>().join("; ")
+    });
+    for path in PATHS {
+        assert!(reached.iter().any(|paths| paths.contains(path)), "no seed has logged {path:?}");
+    }
 }
 
 /// A calm cluster by `seed`, in which each of these servers (number, from, to in milliseconds) is without its directory.

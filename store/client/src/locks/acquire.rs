@@ -3,6 +3,9 @@
 use std::slice;
 use std::sync::Arc;
 
+use braid_proto::etcd::etcdserverpb::Compare;
+use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use braid_proto::key::strip_user;
 use braid_proto::pb::TxnId;
 use futures::future::join_all;
 
@@ -15,7 +18,7 @@ use crate::regions::RegionClient;
 /// Locks that are being taken.
 pub struct LockAcquisition<'a> {
     regions: &'a Arc<RegionClient>,
-    terms: &'a LockHints,
+    hints: &'a LockHints,
     parts: &'a [RegionLockSpec],
     timeouts: Timeouts,
     locks: TxnLocks,
@@ -36,18 +39,18 @@ enum TryLocksOutcome {
 impl<'a> LockAcquisition<'a> {
     pub fn new(
         regions: &'a Arc<RegionClient>,
-        terms: &'a LockHints,
+        hints: &'a LockHints,
         parts: &'a [RegionLockSpec],
         timeouts: Timeouts,
     ) -> Self {
         let locks = TxnLocks::new(regions, parts);
-        terms.sample_clocks(locks.begun);
-        Self { regions, terms, parts, timeouts, locks, taken: Vec::new(), decided_txns: terms.recently_decided() }
+        hints.sample_clocks(locks.begun);
+        Self { regions, hints, parts, timeouts, locks, taken: Vec::new(), decided_txns: hints.recently_decided() }
     }
 
     pub async fn run(mut self) -> Result<(TxnLocks, Vec<GrantedLock>), AcquireLocksError> {
         let primary = &self.parts[0];
-        let parallel = self.terms.parallel_term(primary.region, primary.key()).filter(|_| self.parts.len() > 1);
+        let parallel = self.hints.parallel_term(primary).filter(|_| self.parts.len() > 1);
         if parallel.is_some() {
             match self.try_rest(parallel).await? {
                 TryLocksOutcome::All => return Ok((self.locks, self.taken)),
@@ -87,7 +90,7 @@ impl<'a> LockAcquisition<'a> {
                         false => self.taken.push(lock),
                     }
                 }
-                LockAttempt::Conflict => conflicts = true,
+                LockAttempt::Conflict(_) => conflicts = true,
                 LockAttempt::Fails => fails = true,
                 LockAttempt::Unattached(leases) => missing.push(UnattachedLeases { part: at, leases }),
             }
@@ -122,11 +125,10 @@ impl<'a> LockAcquisition<'a> {
             if at == 0 {
                 // If the leader's term has changed, that was why the first attempt was rejected.
                 let refused = parallel.is_some_and(|(term, _)| term == lock.token.term);
-                match refused || !happened.is_empty() {
-                    true => self.terms.record_conflict(part.key()),
-                    false => self.terms.record_no_conflict(part.key()),
+                if refused || !happened.is_empty() {
+                    self.hints.conflicts.record_lock_conflict(&part.ranges, &[]);
                 }
-                self.terms.learn(lock.token);
+                self.hints.learn(lock.token);
             }
             self.decided_txns.extend(happened);
             self.taken.push(lock);
@@ -138,30 +140,21 @@ impl<'a> LockAcquisition<'a> {
                 AcquireLocksError::Unattached(vec![UnattachedLeases { part: at, leases }])
             }
             LockAttempt::Fails => {
-                self.terms.record_conflict(self.parts[0].key());
+                self.hints.conflicts.record_compares(part, false);
                 AcquireLocksError::Again(FAILS)
             }
             // An earlier copy of the request may have arrived after all, and its lock may be in the way.
-            LockAttempt::Conflict | LockAttempt::Taken { .. } => {
+            LockAttempt::Conflict(_) | LockAttempt::Taken { .. } => {
                 let why = self.release_and_fail(AcquireLocksError::Again("conflict")).await;
                 if at > 0 {
-                    Box::pin(self.wait_without_locks(part)).await?;
+                    let part = RegionLockSpec { attaches: Vec::new(), ..part.clone() };
+                    Box::pin(wait_until_free(self.regions, &part, self.timeouts)).await?;
                 }
                 return Err(why);
             }
         };
         self.locks.requested_keys.pop();
         Err(self.release_and_fail(why).await)
-    }
-
-    /// Waits until the keys of `part` are free, without holding any lock meanwhile.
-    async fn wait_without_locks(&self, part: &RegionLockSpec) -> Result<(), AcquireLocksError> {
-        let part = RegionLockSpec { reads: Vec::new(), attaches: Vec::new(), compares: Vec::new(), ..part.clone() };
-        let mut alone = TxnLocks::new(self.regions, slice::from_ref(&part));
-        alone.requested_keys.push(part.key().clone());
-        alone.request_lock(&part, LockWaitPolicy::Wait, self.timeouts).await?;
-        alone.start_release_all().await;
-        Ok(())
     }
 
     /// Releases everything, and starts again under another id.
@@ -186,5 +179,32 @@ impl<'a> LockAcquisition<'a> {
     }
 }
 
+/// Waits for the locks and barriers that are in the way of `part`, without taking a lock. Its request queues like any other, and has a
+/// compare that always fails.
+pub async fn wait_until_free(
+    regions: &Arc<RegionClient>,
+    part: &RegionLockSpec,
+    timeouts: Timeouts,
+) -> Result<(), AcquireLocksError> {
+    let never = Compare {
+        key: strip_user(part.key()).unwrap_or_default(),
+        target: CompareTarget::Version.into(),
+        result: CompareResult::Less.into(),
+        target_union: Some(TargetUnion::Version(0)),
+        ..Compare::default()
+    };
+    let probe = RegionLockSpec { reads: Vec::new(), compares: vec![never], ..part.clone() };
+    let mut locks = TxnLocks::new(regions, slice::from_ref(&probe));
+    locks.requested_keys.push(probe.key().clone());
+    let response = locks.request_lock(&probe, LockWaitPolicy::Wait, timeouts).await?;
+    if !matches!(response, LockAttempt::Taken { .. }) {
+        locks.requested_keys.clear();
+    }
+    locks.start_release_all().await;
+    if matches!(response, LockAttempt::Unattached(_)) { Err(AcquireLocksError::Again(UNATTACHED)) } else { Ok(()) }
+}
+
+/// Why a transaction must attach its leases again.
+pub const UNATTACHED: &str = "unattached";
 /// Why a transaction must be evaluated again before it locks anything.
 pub const FAILS: &str = "compare";

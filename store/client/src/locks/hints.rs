@@ -1,66 +1,94 @@
-//! What a process remembers about regions in which it has locked primaries. These are guesses: a wrong one costs a round trip. And how
+//! What a process remembers about keys, leaders and its own transactions. These are guesses: a wrong one costs a round trip. And how
 //! quickly its cycle counter runs, which is measured.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use braid_proto::id::RegionId;
-use braid_proto::pb::{LockToken, TxnId};
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::{HoldResponse, LockToken, TxnId};
+use braid_world::batch;
 use braid_world::clocks::{DualClockTime, cycles::CycleRate};
-use bytes::Bytes;
 use dashmap::DashMap;
 use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::RegionLockSpec;
+use super::conflicts::ConflictTable;
 
 #[derive(Debug, Default)]
 pub struct LockHints {
-    /// The last lock of a primary that a region's leader has granted to this process: its term and its number in that term.
-    terms: DashMap<RegionId, (u64, u64)>,
-    /// Primary keys that several transactions want, and how many more locks without contention it takes until that is forgotten.
-    contended_keys: DashMap<Bytes, u32>,
+    pub conflicts: ConflictTable,
+    leaders: DashMap<RegionId, KnownLeader>,
+    /// When each store last responded as a last agent.
+    responses: DashMap<StoreId, Instant>,
     /// The last transactions of this process that were decided. A client that was told so may return before all of their locks are gone.
     decided: Mutex<VecDeque<TxnId>>,
     /// Of the cycle counter.
     rate: Mutex<CycleRate>,
 }
 
-/// How many locks in a row must meet no other transaction at a key before the key counts as free. Contention may pause between two locks of
-/// one client, and trying everything at once then costs the others more than this client saves.
-const UNCONTENDED_AFTER: u32 = 16;
-/// How many contended keys are remembered. If there are more, all are forgotten; those that matter are soon noticed again.
-const CONTENDED_KEYS_MAX: usize = 4_096;
+/// The leader of a region.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct KnownLeader {
+    /// Its term, and the newest seq that it has named.
+    pub token: Option<LockToken>,
+    /// What it can do as a last agent, and when it said so. `None`: it was not asked.
+    pub support: Option<(LastAgentSupport, Instant)>,
+}
+
+/// The transactions that a leader can evaluate as a last agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum LastAgentSupport {
+    /// It is older than 0.5.0.
+    Nothing,
+    /// It is 0.5.0, and must not be sent a range.
+    SingleKeys,
+    Ranges,
+}
+
 /// How many transactions are remembered. Their locks are gone within milliseconds, and every lock that is tried names them all.
 const DECIDED_TXNS_MAX: usize = 16;
 
 impl LockHints {
-    /// The term in which the primary `key` of `region` may be locked at the same time as the others, and the newest known lock of its
-    /// leader.
-    pub(super) fn parallel_term(&self, region: RegionId, key: &Bytes) -> Option<(u64, u64)> {
-        let term = self.terms.get(&region).map(|term| *term);
-        term.filter(|_| !self.is_contended(key))
+    /// The term in which `primary` may be locked at the same time as the others, and the newest known seq of its leader.
+    pub(super) fn parallel_term(&self, primary: &RegionLockSpec) -> Option<(u64, u64)> {
+        let token = self.leader(primary.region).token?;
+        (!self.conflicts.is_contended(&primary.ranges)).then_some((token.term, token.seq))
     }
 
-    /// Whether several transactions want to lock the primary `key`, as far as is known.
-    pub fn is_contended(&self, key: &Bytes) -> bool {
-        !self.contended_keys.is_empty() && self.contended_keys.contains_key(key)
+    pub(super) fn leader(&self, region: RegionId) -> KnownLeader {
+        self.leaders.get(&region).map(|known| *known).unwrap_or_default()
     }
 
-    /// Another transaction was in the way at the primary `key`.
-    pub(super) fn record_conflict(&self, key: &Bytes) {
-        if self.contended_keys.len() >= CONTENDED_KEYS_MAX {
-            self.contended_keys.clear();
+    /// A region's leader has granted the lock `token` of a primary.
+    pub(super) fn learn(&self, token: LockToken) {
+        let mut known = self.leaders.entry(RegionId(token.region_id)).or_default();
+        // The new leader may be of another version.
+        if known.token.is_some_and(|known| known.term != token.term) {
+            known.support = None;
         }
-        self.contended_keys.insert(key.clone(), UNCONTENDED_AFTER);
+        known.token = Some(token);
     }
 
-    /// No other transaction was in the way there.
-    pub(super) fn record_no_conflict(&self, key: &Bytes) {
-        if self.contended_keys.is_empty() {
-            return;
-        }
-        self.contended_keys.remove_if_mut(key, |_, left| {
-            *left -= 1;
-            *left == 0
-        });
+    /// The leader of `region`, or of the one that has its keys now, has said who it is.
+    pub(super) fn learn_leader(&self, region: RegionId, response: HoldResponse) -> KnownLeader {
+        let support = match response.leader {
+            None => LastAgentSupport::Nothing,
+            Some(_) if response.evaluates_ranges => LastAgentSupport::Ranges,
+            Some(_) => LastAgentSupport::SingleKeys,
+        };
+        let known = KnownLeader { token: response.leader, support: Some((support, batch::now())) };
+        self.leaders.insert(response.leader.map_or(region, |leader| RegionId(leader.region_id)), known);
+        known
+    }
+
+    /// `store` has responded as a last agent.
+    pub(super) fn record_response(&self, store: StoreId) {
+        self.responses.insert(store, batch::now());
+    }
+
+    pub(super) fn last_response(&self, store: StoreId) -> Option<Instant> {
+        self.responses.get(&store).map(|at| *at)
     }
 
     /// `txn`, whose coordinator is in this process, was decided.
@@ -85,10 +113,5 @@ impl LockHints {
     /// The time since `moment`, even if this machine stood still; `None`: it cannot be known.
     pub(super) fn passed_since(&self, moment: DualClockTime) -> Option<Duration> {
         self.rate.lock().passed(moment, DualClockTime::now())
-    }
-
-    /// A region's leader has granted the lock `token` of a primary.
-    pub(super) fn learn(&self, token: LockToken) {
-        self.terms.insert(RegionId(token.region_id), (token.term, token.seq));
     }
 }

@@ -1,32 +1,36 @@
 //! The coordinator's side of last-agent commit (rule M10): locks all regions but one, and has that one evaluate and decide.
 //!
-//! The last agent is the region whose keys have last met another transaction's lock, or else the first one. If keys in two regions are
-//! contended, transactions have to take turns, and the caller locks all regions in key order.
+//! 1. Choose the last agent by the [conflicts](super::conflicts) of the keys, and learn its leader's term.
+//! 2. Try the locks of the other regions at once. After a conflict, release them, and start again by waiting for the one that was in the
+//!    way. The transaction holds no lock while it waits, so it delays no other key and cannot be part of a deadlock.
+//! 3. Send the last agent the transaction, with the data under the locks.
+//! 4. If that aborts it, release the locks, wait until its keys are free, and start again. So a merge or a slow transaction delays the
+//!    others only while it lasts. If they locked the hot key instead, their queue would keep itself alive.
 //!
-//! A contended compare-and-swap has one winner, so there is nothing to batch. It locks the contended region first, where the losers get
-//! their responses without writing anything.
+//! Compare-and-swaps that race for one key have one winner, so there is nothing to batch. They lock that key's region first, where the
+//! losers get their responses without writing anything.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::etcd::etcdserverpb::compare::{CompareResult, TargetUnion};
-use braid_proto::etcd::etcdserverpb::{Compare, TxnRequest, TxnResponse, response_op::Response};
-use braid_proto::id::{RegionId, StoreId};
-use braid_proto::key::{KeyRange, user_key};
+use braid_proto::etcd::etcdserverpb::{TxnRequest, TxnResponse, response_op::Response};
+use braid_proto::id::StoreId;
+use braid_proto::key::KeyRange;
 use braid_proto::pb::{
-    DecideRequest, HoldRequest, LastAgent, LockRange, LockToken, OutcomeRequest, Participant, Share, TxnId,
-    outcome_response, region_request, region_response,
+    DecideRequest, HoldRequest, LastAgent, OutcomeRequest, Participant, Share, TxnId, outcome_response, region_request,
+    region_response,
 };
 use braid_world::batch;
 use bytes::Bytes;
-use dashmap::DashMap;
 use futures::future::{join_all, try_join};
-use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::acquire::FAILS;
+use super::acquire::{FAILS, UNATTACHED, wait_until_free};
+use super::conflicts::LastAgentChoice;
+use super::hints::{KnownLeader, LastAgentSupport};
 use super::{
     AcquireLocksError, GrantedLock, LockAttempt, LockHints, LockWaitPolicy, RELEASE_TIMEOUT, RegionLockSpec, TxnLocks,
     release,
@@ -35,48 +39,29 @@ use crate::deadline::Timeouts;
 use crate::lost_region;
 use crate::regions::{CallError, RegionCall, RegionClient};
 
-/// Enough to find the contended region, and then its new leader.
-const ATTEMPTS_MAX: usize = 3;
+/// After this many attempts, the transaction locks all regions in key order, where it cannot starve. Each attempt but the first begins
+/// with a wait.
+const ATTEMPTS_MAX: usize = 6;
 /// The maximum size of the data under the locks, which is sent on to the last agent.
 const LOCKED_BYTES_MAX: usize = 1 << 20;
-/// A key counts as contended for this long after a conflict.
-const CONTENDED_FOR: Duration = Duration::from_secs(2);
-/// If more keys have had conflicts, all are forgotten. Those that matter soon have another one.
-const CONFLICTS_MAX: usize = 4_096;
-/// Conflicts of longer keys are remembered by a prefix.
-const KEY_BYTES_MAX: usize = 1_024;
 /// A store that has not responded for this long must do so before it gets a decision.
 const RESPONSIVE_FOR: Duration = Duration::from_millis(100);
-/// How long until a region whose leader is older than 0.5.0 is asked again.
+/// How long until a region whose leader is too old is asked again.
 const UNSUPPORTED_FOR: Duration = Duration::from_secs(10);
 
-/// What a process remembers to choose last agents. A wrong guess costs an attempt.
-#[derive(Debug, Default)]
-pub struct LastAgents {
-    leaders: DashMap<RegionId, KnownLeader>,
-    /// The keys of the last agent that was chosen last.
-    previous: Mutex<Vec<LockRange>>,
-    /// When each store last responded as a last agent.
-    responses: DashMap<StoreId, Instant>,
-    /// When a lock request with this key last met another lock.
-    conflicts: DashMap<Box<[u8]>, Instant>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct KnownLeader {
-    /// `None`: it cannot be a last agent.
-    token: Option<LockToken>,
-    heard_at: Instant,
-}
-
-impl KnownLeader {
-    fn is_newer_than(&self, age: Duration) -> bool {
-        batch::now() < self.heard_at + age
-    }
+/// A transaction that reads no history, and whose keys are all in `parts`.
+pub struct LastAgentCommit<'a> {
+    pub regions: &'a Arc<RegionClient>,
+    pub hints: &'a LockHints,
+    pub txn: &'a TxnRequest,
+    pub parts: &'a [RegionLockSpec],
+    /// Whether it compares or deletes a range. Then the reads of the parts list all keys of their ranges.
+    pub has_ranges: bool,
+    pub timeouts: Timeouts,
 }
 
 pub enum LastAgentOutcome {
-    /// It has won a contended compare-and-swap, and locked all regions. The caller evaluates and decides it.
+    /// It has won a race of compare-and-swaps, and locked all regions. The caller evaluates and decides it.
     Locked(Box<(TxnLocks, Vec<GrantedLock>)>),
     Committed(TxnResponse),
     Unchanged(TxnResponse),
@@ -88,118 +73,220 @@ pub enum LastAgentOutcome {
     Unknown(Status),
 }
 
-impl LastAgents {
-    /// Runs `txn`, which names only single keys, all of them in `parts`.
-    pub async fn commit(
-        &self,
-        regions: &Arc<RegionClient>,
-        terms: &LockHints,
-        (txn, parts): (&TxnRequest, &[RegionLockSpec]),
-        timeouts: Timeouts,
-    ) -> Result<LastAgentOutcome, AcquireLocksError> {
-        let mut rejected_by = None;
+/// How an attempt ends. Unless it is done, it has released its locks.
+enum AttemptEnd {
+    Done(LastAgentOutcome),
+    /// Another request was in the way in the part with this index.
+    Conflict(usize),
+    /// The last agent has aborted it.
+    Aborted,
+}
+
+/// The locks of all parts but one in key order, or the index of the first part with a conflict.
+type ParticipantLocks = Result<Vec<GrantedLock>, usize>;
+
+impl LastAgentCommit<'_> {
+    pub async fn run(&self) -> Result<LastAgentOutcome, AcquireLocksError> {
+        let (mut conflict, mut reason) = (None, "contended");
         for _ in 0..ATTEMPTS_MAX {
-            let Some(index) = self.choose(parts) else { break };
-            let own = &parts[index];
+            let Some(choice) = self.hints.conflicts.choose(self.parts) else {
+                return Ok(LastAgentOutcome::Declined("contended"));
+            };
             // A last agent compares one commit later than a lock does, so it would lose every race against writes within its region.
-            if self.is_contended_swap(&own.ranges, &own.compares) {
-                return Box::pin(self.lock_contended_first(regions, terms, (txn, parts), index, timeouts)).await;
+            if choice.is_racing {
+                return Box::pin(self.lock_race_first(choice.agent)).await;
             }
-            let known = self.leaders.get(&own.region).map(|known| *known);
-            let known = match known.filter(|known| known.token.is_some() || known.is_newer_than(UNSUPPORTED_FOR)) {
-                Some(known) => known,
-                None => self.query_leader(regions, own, timeouts).await?,
-            };
-            let Some(leader) = known.token else { return Ok(LastAgentOutcome::Declined("old_leader")) };
-            if rejected_by == Some((leader.region_id, leader.term)) {
-                return Ok(LastAgentOutcome::Declined("aborted"));
-            }
-            let mut locks = TxnLocks::new(regions, &parts[index..]);
-            locks.has_last_agent = true;
-            // The hot region batches these anyway, so waiting for others would only add latency.
-            locks.is_urgent = own.deferrable && self.repeats_a_write(own);
-            let others = without(parts, index);
-            // A decision that goes to a lost region leaves the locks in doubt until that region returns.
-            let responds = async {
-                if known.is_newer_than(RESPONSIVE_FOR) || self.is_responsive(regions, own) {
-                    Ok(known)
-                } else {
-                    self.query_leader(regions, own, timeouts).await
+            let contended = conflict.take().filter(|index| *index != choice.agent).or(choice.contended);
+            match self.attempt(LastAgentChoice { contended, ..choice }).await? {
+                AttemptEnd::Done(outcome) => return Ok(outcome),
+                // The region is frozen for a merge, or it is older than 0.6.0 and has a lock that may last. The caller pauses.
+                AttemptEnd::Conflict(index) if contended == Some(index) => {
+                    Box::pin(wait_until_free(self.regions, &self.parts[index], self.timeouts)).await?;
+                    return Err(AcquireLocksError::Again("conflict"));
                 }
-            };
-            let happened = terms.recently_decided();
-            let locked = try_join(self.lock_all(&mut locks, &others, &happened, timeouts), responds).await;
-            let participants = match locked.map(|(granted, _)| participants(&others, granted)) {
-                Ok(Some(participants)) => participants,
-                Ok(None) => {
-                    locks.start_release_all().await;
-                    return Ok(LastAgentOutcome::Declined("large"));
+                AttemptEnd::Conflict(index) => {
+                    tracing::debug!("retrying a transaction whose lock had a conflict");
+                    conflict = Some(index);
+                    reason = "contended";
                 }
-                Err(why) => {
-                    locks.start_release_all().await;
-                    match why {
-                        AcquireLocksError::Again(CONFLICT) => continue,
-                        why => return Err(why),
+                AttemptEnd::Aborted => {
+                    reason = "aborted";
+                    metrics::counter!("braid_proxy_spread_retries_total", "reason" => reason).increment(1);
+                    tracing::debug!("retrying a transaction that its last agent has aborted");
+                    let own = &self.parts[choice.agent];
+                    Box::pin(wait_until_free(self.regions, own, self.timeouts)).await?;
+                    if self.query_leader(own).await?.token.is_some_and(|leader| leader.region_id != own.region.0) {
+                        // A merge or a split has given the keys to another region, so the parts are outdated.
+                        return Err(AcquireLocksError::Again("split"));
                     }
                 }
-            };
-            let sent = LastAgent {
-                txn: Some(txn.clone()),
-                leader: Some(leader),
-                ranges: own.ranges.clone(),
-                attaches: own.attaches.clone(),
-                participants,
-                deferrable: own.deferrable && !locks.is_urgent,
-            };
-            if let Some(outcome) = decide(locks, terms, own, sent, timeouts).await? {
-                if matches!(outcome, LastAgentOutcome::Committed(_) | LastAgentOutcome::Unchanged(_)) {
-                    self.note_response(regions, own);
-                }
-                if matches!(outcome, LastAgentOutcome::Unchanged(_)) && swaps(&own.ranges, &own.compares) {
-                    self.note_conflict(own);
-                }
-                return Ok(outcome);
             }
-            self.leaders.remove(&own.region);
-            rejected_by = Some((leader.region_id, leader.term));
         }
-        Ok(LastAgentOutcome::Declined("contended"))
+        Ok(LastAgentOutcome::Declined(reason))
     }
 
-    /// Whether a transaction with these keys and compares in one region races others for the next version of a key.
-    pub fn is_contended_swap(&self, ranges: &[LockRange], compares: &[Compare]) -> bool {
-        self.last_conflict(ranges).is_some_and(|at| batch::now() < at + CONTENDED_FOR) && swaps(ranges, compares)
+    /// Steps 1 to 3.
+    async fn attempt(&self, choice: LastAgentChoice) -> Result<AttemptEnd, AcquireLocksError> {
+        let own = &self.parts[choice.agent];
+        let needed = if self.has_ranges { LastAgentSupport::Ranges } else { LastAgentSupport::SingleKeys };
+        let mut known = self.hints.leader(own.region);
+        if known.support.is_none_or(|(support, at)| support < needed && !is_within(UNSUPPORTED_FOR, at)) {
+            known = self.query_leader(own).await?;
+        }
+        let (leader, asked_at) = match (known.token, known.support) {
+            (Some(leader), Some((support, at))) if support >= needed => (leader, at),
+            _ => return Ok(AttemptEnd::Done(LastAgentOutcome::Declined("old_leader"))),
+        };
+        let mut locks = TxnLocks::new(self.regions, slice::from_ref(own));
+        locks.has_last_agent = true;
+        // The hot region batches these anyway, so waiting for others would only add latency.
+        locks.is_urgent = choice.is_hot;
+        // A decision that goes to a lost region leaves the locks in doubt until that region returns.
+        let responds = async {
+            if !is_within(RESPONSIVE_FOR, asked_at) && !self.is_responsive(own) {
+                self.query_leader(own).await?;
+            }
+            Ok::<_, AcquireLocksError>(())
+        };
+        let locked = try_join(self.lock_participants(&mut locks, choice), responds).await;
+        let end = match locked {
+            Ok((Ok(granted), ())) => match self.participants(choice.agent, granted) {
+                Some(participants) => {
+                    let sent = LastAgent {
+                        txn: Some(self.txn.clone()),
+                        leader: Some(leader),
+                        ranges: own.ranges.clone(),
+                        attaches: own.attaches.clone(),
+                        participants,
+                        deferrable: own.deferrable && !choice.is_hot,
+                    };
+                    let outcome = decide(locks, self.hints, own, sent, self.timeouts).await?;
+                    outcome.iter().for_each(|outcome| self.record_outcome(choice.agent, outcome));
+                    return Ok(outcome.map_or(AttemptEnd::Aborted, AttemptEnd::Done));
+                }
+                None => Ok(AttemptEnd::Done(LastAgentOutcome::Declined("large"))),
+            },
+            Ok((Err(index), ())) => Ok(AttemptEnd::Conflict(index)),
+            Err(why) => Err(why),
+        };
+        locks.start_release_all().await;
+        end
     }
 
-    /// Waits for the lock of one part, which becomes the primary. The others are only tried, because they may have lower keys.
-    async fn lock_contended_first(
+    /// Step 2: waits for the lock of the contended part, if there is one, and then tries the others.
+    async fn lock_participants(
         &self,
-        regions: &Arc<RegionClient>,
-        terms: &LockHints,
-        (txn, parts): (&TxnRequest, &[RegionLockSpec]),
-        index: usize,
-        timeouts: Timeouts,
-    ) -> Result<LastAgentOutcome, AcquireLocksError> {
-        let (own, mut locks) = (&parts[index], TxnLocks::new(regions, &parts[index..]));
+        locks: &mut TxnLocks,
+        choice: LastAgentChoice,
+    ) -> Result<ParticipantLocks, AcquireLocksError> {
+        let mut rest: Vec<usize> = (0..self.parts.len()).filter(|index| *index != choice.agent).collect();
+        let happened = self.hints.recently_decided();
+        let try_once = LockWaitPolicy::Try { happened: &happened, parallel: None };
+        let Some(first) = choice.contended else { return self.lock(locks, &rest, try_once).await };
+        let position = rest.partition_point(|index| *index < first);
+        rest.remove(position);
+        let waited = match self.lock(locks, &[first], LockWaitPolicy::Wait).await? {
+            Ok(waited) => waited,
+            Err(index) => return Ok(Err(index)),
+        };
+        Ok(self.lock(locks, &rest, try_once).await?.map(|mut granted| {
+            granted.splice(position..position, waited);
+            granted
+        }))
+    }
+
+    /// Requests the locks of the parts at `indexes` at once. The caller releases `locks` if this does not return all of them.
+    async fn lock(
+        &self,
+        locks: &mut TxnLocks,
+        indexes: &[usize],
+        policy: LockWaitPolicy<'_>,
+    ) -> Result<ParticipantLocks, AcquireLocksError> {
+        let held = locks.requested_keys.len();
+        locks.requested_keys.extend(indexes.iter().map(|index| self.parts[*index].key().clone()));
+        let requests = indexes.iter().map(|index| locks.request_lock(&self.parts[*index], policy, self.timeouts));
+        let responses: Vec<LockAttempt> = join_all(requests).await.into_iter().collect::<Result<_, _>>()?;
+        locks.requested_keys.truncate(held);
+        let (mut granted, mut conflict, mut failure) = (Vec::with_capacity(indexes.len()), None, None);
+        for (&index, response) in indexes.iter().zip(responses) {
+            let part = &self.parts[index];
+            match response {
+                LockAttempt::Taken { lock, contended, .. } => {
+                    self.hints.conflicts.record_writers(&part.ranges, &contended);
+                    locks.requested_keys.push(part.key().clone());
+                    granted.push(lock);
+                }
+                LockAttempt::Conflict(contended) => {
+                    metrics::counter!("braid_proxy_lock_conflicts_total").increment(1);
+                    self.hints.conflicts.record_lock_conflict(&part.ranges, &contended);
+                    conflict = conflict.or(Some(index));
+                }
+                LockAttempt::Fails => {
+                    self.hints.conflicts.record_compares(part, false);
+                    failure = Some(FAILS);
+                }
+                LockAttempt::Unattached(_) => failure = Some(UNATTACHED),
+            }
+        }
+        match failure {
+            Some(reason) => Err(AcquireLocksError::Again(reason)),
+            None => Ok(conflict.map_or(Ok(granted), Err)),
+        }
+    }
+
+    /// What the last agent has to know of the locks of the other parts. `None`: that is too much.
+    fn participants(&self, agent: usize, granted: Vec<GrantedLock>) -> Option<Vec<Participant>> {
+        let is_complete = granted.iter().flat_map(|lock| &lock.data).all(|data| !data.left);
+        let others = self.parts[..agent].iter().chain(&self.parts[agent + 1..]);
+        let participants = others.zip(granted).map(|(part, lock)| Participant {
+            token: Some(lock.token),
+            ranges: part.ranges.clone(),
+            attaches: part.attaches.clone(),
+            kvs: lock.data.into_iter().flat_map(|data| data.kvs).collect(),
+        });
+        let participants: Vec<Participant> = participants.collect();
+        let fits = is_complete && participants.iter().map(Participant::encoded_len).sum::<usize>() <= LOCKED_BYTES_MAX;
+        fits.then_some(participants)
+    }
+
+    fn record_outcome(&self, agent: usize, outcome: &LastAgentOutcome) {
+        let (LastAgentOutcome::Committed(response) | LastAgentOutcome::Unchanged(response)) = outcome else { return };
+        if let Some(store) = leader_store(self.regions, &self.parts[agent]) {
+            self.hints.record_response(store);
+        }
+        // The compares of the other parts have held under their locks.
+        for (index, part) in self.parts.iter().enumerate() {
+            self.hints.conflicts.record_compares(part, index != agent || response.succeeded);
+        }
+    }
+
+    /// Waits for the lock of the part at `index`, which becomes the primary. The others are only tried, because they may have lower keys.
+    async fn lock_race_first(&self, index: usize) -> Result<LastAgentOutcome, AcquireLocksError> {
+        if self.has_ranges {
+            // The caller evaluates ranges on counts, not on lists of their keys.
+            return Ok(LastAgentOutcome::Declined("swap"));
+        }
+        let own = &self.parts[index];
+        let mut locks = TxnLocks::new(self.regions, slice::from_ref(own));
         locks.requested_keys.push(own.key().clone());
-        (locks.is_urgent, locks.returns_failed_txn) = (true, txn.failure.is_empty());
-        let lost = match locks.request_lock(own, LockWaitPolicy::Wait, timeouts).await {
-            Ok(LockAttempt::Taken { lock, mut happened }) => {
+        locks.is_urgent = true;
+        locks.returns_failed_txn = self.txn.failure.is_empty();
+        let lost = match locks.request_lock(own, LockWaitPolicy::Wait, self.timeouts).await {
+            Ok(LockAttempt::Taken { lock, mut happened, .. }) => {
+                self.hints.conflicts.record_compares(own, true);
                 locks.returns_failed_txn = false;
                 locks.start_heartbeat();
-                happened.extend(terms.recently_decided());
-                return match self.lock_all(&mut locks, &without(parts, index), &happened, timeouts).await {
-                    Ok(mut granted) => {
+                happened.extend(self.hints.recently_decided());
+                let try_once = LockWaitPolicy::Try { happened: &happened, parallel: None };
+                let others: Vec<usize> = (0..self.parts.len()).filter(|other| *other != index).collect();
+                return match self.lock(&mut locks, &others, try_once).await {
+                    Ok(Ok(mut granted)) => {
                         granted.insert(index, lock);
                         Ok(LastAgentOutcome::Locked(Box::new((locks, granted))))
                     }
-                    Err(why) => {
+                    failed => {
                         locks.start_release_all().await;
-                        if matches!(why, AcquireLocksError::Again(CONFLICT)) {
-                            Ok(LastAgentOutcome::Declined("contended"))
-                        } else {
-                            Err(why)
-                        }
+                        failed.map(|_| LastAgentOutcome::Declined("contended"))
                     }
                 };
             }
@@ -207,160 +294,44 @@ impl LastAgents {
                 Ok(LastAgentOutcome::Unchanged(response))
             }
             Ok(LockAttempt::Fails) => Err(AcquireLocksError::Again(FAILS)),
-            Ok(LockAttempt::Conflict) => return Err(AcquireLocksError::Again(CONFLICT)),
-            Ok(LockAttempt::Unattached(_)) => return Err(AcquireLocksError::Again("unattached")),
+            Ok(LockAttempt::Conflict(_)) => return Err(AcquireLocksError::Again("conflict")),
+            Ok(LockAttempt::Unattached(_)) => return Err(AcquireLocksError::Again(UNATTACHED)),
             Err(why) => return Err(why),
         };
         locks.requested_keys.clear();
-        self.note_conflict(own);
+        self.hints.conflicts.record_compares(own, false);
         lost
     }
 
-    /// Whether `part` writes a key of the previous transaction's last agent.
-    fn repeats_a_write(&self, part: &RegionLockSpec) -> bool {
-        let previous = std::mem::replace(&mut *self.previous.lock(), part.ranges.clone());
-        part.ranges
-            .iter()
-            .any(|range| range.exclusive && previous.binary_search_by(|other| other.start.cmp(&range.start)).is_ok())
+    fn is_responsive(&self, part: &RegionLockSpec) -> bool {
+        let responded = leader_store(self.regions, part).and_then(|store| self.hints.last_response(store));
+        responded.is_some_and(|at| is_within(RESPONSIVE_FOR, at))
     }
 
-    fn is_responsive(&self, regions: &RegionClient, part: &RegionLockSpec) -> bool {
-        let responded = leader_store(regions, part).and_then(|store| self.responses.get(&store).map(|at| *at));
-        responded.is_some_and(|at| batch::now() < at + RESPONSIVE_FOR)
-    }
-
-    fn note_response(&self, regions: &RegionClient, part: &RegionLockSpec) {
-        if let Some(store) = leader_store(regions, part) {
-            self.responses.insert(store, batch::now());
-        }
-    }
-
-    fn last_conflict(&self, ranges: &[LockRange]) -> Option<Instant> {
-        keys_of(ranges).filter_map(|key| self.conflicts.get(key).map(|at| *at)).max()
-    }
-
-    /// The index of the last agent. `None`: several parts are contended.
-    fn choose(&self, parts: &[RegionLockSpec]) -> Option<usize> {
-        let conflicts: Vec<_> = parts
-            .iter()
-            .enumerate()
-            .filter_map(|(index, part)| Some((self.last_conflict(&part.ranges)?, index)))
-            .collect();
-        let contended = conflicts.iter().filter(|(at, _)| batch::now() < *at + CONTENDED_FOR).count();
-        (contended <= 1).then(|| conflicts.iter().max().map_or(0, |(_, index)| *index))
-    }
-
-    fn note_conflict(&self, part: &RegionLockSpec) {
-        if self.conflicts.len() >= CONFLICTS_MAX {
-            self.conflicts.clear();
-        }
-        for key in keys_of(&part.ranges) {
-            self.conflicts.insert(key.into(), batch::now());
-        }
-    }
-
-    async fn query_leader(
-        &self,
-        regions: &RegionClient,
-        part: &RegionLockSpec,
-        timeouts: Timeouts,
-    ) -> Result<KnownLeader, AcquireLocksError> {
+    async fn query_leader(&self, part: &RegionLockSpec) -> Result<KnownLeader, AcquireLocksError> {
         let op = region_request::Op::Hold(HoldRequest::default());
         let region_call = RegionCall { anchor: part.key(), within: |range: &KeyRange| part.lies_in(range), op: &op };
-        let leader = match Box::pin(regions.call(region_call, timeouts)).await {
-            Ok(region_response::Result::Hold(answer)) => answer.leader,
-            Ok(other) => return Err(AcquireLocksError::Answer(other)),
-            Err(CallError::Spread | CallError::TooLarge) => return Err(AcquireLocksError::Again("split")),
-            Err(CallError::Failed(status)) => return Err(AcquireLocksError::Failed(status)),
-        };
-        let known = KnownLeader { token: leader, heard_at: batch::now() };
-        self.leaders.insert(leader.map_or(part.region, |leader| RegionId(leader.region_id)), known);
-        Ok(known)
-    }
-
-    /// Tries all `parts` at once, and waits only for transactions that have committed. After an error, the caller releases `locks`.
-    async fn lock_all(
-        &self,
-        locks: &mut TxnLocks,
-        parts: &[&RegionLockSpec],
-        happened: &[TxnId],
-        timeouts: Timeouts,
-    ) -> Result<Vec<GrantedLock>, AcquireLocksError> {
-        let held = locks.requested_keys.len();
-        locks.requested_keys.extend(parts.iter().map(|part| part.key().clone()));
-        let asked = parts
-            .iter()
-            .map(|part| locks.request_lock(part, LockWaitPolicy::Try { happened, parallel: None }, timeouts));
-        let answers: Vec<LockAttempt> = join_all(asked).await.into_iter().collect::<Result<_, _>>()?;
-        locks.requested_keys.truncate(held);
-        let (mut granted, mut failure) = (Vec::with_capacity(parts.len()), None);
-        for (part, answer) in parts.iter().zip(answers) {
-            match answer {
-                LockAttempt::Taken { lock, .. } => {
-                    locks.requested_keys.push(part.key().clone());
-                    granted.push(lock);
-                }
-                LockAttempt::Conflict => {
-                    metrics::counter!("braid_proxy_lock_conflicts_total").increment(1);
-                    self.note_conflict(part);
-                    failure = failure.or(Some(CONFLICT));
-                }
-                LockAttempt::Fails => {
-                    if swaps(&part.ranges, &part.compares) {
-                        self.note_conflict(part);
-                    }
-                    failure = Some(FAILS);
-                }
-                LockAttempt::Unattached(_) => failure = Some("unattached"),
-            }
+        match Box::pin(self.regions.call(region_call, self.timeouts)).await {
+            Ok(region_response::Result::Hold(response)) => Ok(self.hints.learn_leader(part.region, response)),
+            Ok(other) => Err(AcquireLocksError::Answer(other)),
+            Err(CallError::Spread | CallError::TooLarge) => Err(AcquireLocksError::Again("split")),
+            Err(CallError::Failed(status)) => Err(AcquireLocksError::Failed(status)),
         }
-        if let Some(reason) = failure { Err(AcquireLocksError::Again(reason)) } else { Ok(granted) }
     }
 }
 
-const CONFLICT: &str = "conflict";
+fn is_within(age: Duration, at: Instant) -> bool {
+    batch::now() < at + age
+}
 
 fn leader_store(regions: &RegionClient, part: &RegionLockSpec) -> Option<StoreId> {
     regions.router.find_cached(part.key())?.leader()
 }
 
-fn without(parts: &[RegionLockSpec], index: usize) -> Vec<&RegionLockSpec> {
-    parts[..index].iter().chain(&parts[index + 1..]).collect()
-}
-
-/// What the last agent has to know of the locks of `parts`. `None`: that is too much.
-fn participants(parts: &[&RegionLockSpec], granted: Vec<GrantedLock>) -> Option<Vec<Participant>> {
-    let is_complete = granted.iter().flat_map(|lock| &lock.data).all(|data| !data.left);
-    let participants = parts.iter().zip(granted).map(|(part, lock)| Participant {
-        token: Some(lock.token),
-        ranges: part.ranges.clone(),
-        attaches: part.attaches.clone(),
-        kvs: lock.data.into_iter().flat_map(|data| data.kvs).collect(),
-    });
-    let participants: Vec<Participant> = participants.collect();
-    let fits = is_complete && participants.iter().map(Participant::encoded_len).sum::<usize>() <= LOCKED_BYTES_MAX;
-    fits.then_some(participants)
-}
-
-/// Whether a key that is written must equal a version that exists.
-fn swaps(ranges: &[LockRange], compares: &[Compare]) -> bool {
-    compares.iter().filter(|compare| compare.result() == CompareResult::Equal).any(|compare| {
-        let key = user_key(&compare.key);
-        matches!(
-            compare.target_union,
-            Some(TargetUnion::ModRevision(1..) | TargetUnion::Version(1..) | TargetUnion::Value(_))
-        ) && ranges.iter().any(|range| range.exclusive && range.start == key)
-    })
-}
-
-fn keys_of(ranges: &[LockRange]) -> impl Iterator<Item = &[u8]> {
-    ranges.iter().map(|range| &range.start[..range.start.len().min(KEY_BYTES_MAX)])
-}
-
 /// Sends the decision. `None`: the last agent has aborted the transaction.
 async fn decide(
     mut locks: TxnLocks,
-    terms: &LockHints,
+    hints: &LockHints,
     own: &RegionLockSpec,
     sent: LastAgent,
     timeouts: Timeouts,
@@ -373,7 +344,7 @@ async fn decide(
     let region_call = RegionCall { anchor: own.key(), within: |range: &KeyRange| own.lies_in(range), op: &op };
     let outcome = match locks.regions.call(region_call, timeouts).await {
         Ok(region_response::Result::Txn(response)) if has_written(&response) => {
-            terms.decided(locks.txn);
+            hints.decided(locks.txn);
             return Ok(Some(LastAgentOutcome::Committed(response)));
         }
         Ok(region_response::Result::Txn(response)) => Ok(Some(LastAgentOutcome::Unchanged(response))),

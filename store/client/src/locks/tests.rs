@@ -5,12 +5,16 @@ use std::collections::VecDeque;
 
 use braid_placement_client::PlacementClient;
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::pb::{OutcomeResponse, Peer, Region, RegionEpoch, RegionRequest, RegionResponse, ReleaseResponse};
+use braid_proto::pb::{
+    HoldResponse, OutcomeResponse, Peer, Region, RegionEpoch, RegionRequest, RegionResponse, ReleaseResponse,
+};
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_world::clocks::MonotonicTime;
 use parking_lot::Mutex;
 
 use super::*;
+
+mod last_agent;
 
 /// A region's answer to a lock request.
 enum ScriptedLockResponse {
@@ -30,6 +34,12 @@ struct Script {
     lines: VecDeque<ScriptedLockResponse>,
     /// The answer to a decision; `None`: there is none.
     decision: Option<DecideResponse>,
+    /// The next responses of last agents.
+    last_agent: VecDeque<region_response::Result>,
+    /// Whether the leaders are newer than 0.5.0.
+    evaluates_ranges: bool,
+    /// The region that has absorbed the one that is asked for its leader.
+    merged_into: Option<u64>,
     asked: Vec<String>,
     txns: Vec<TxnId>,
 }
@@ -72,6 +82,20 @@ impl RegionService for Store {
                 script.asked.push(format!("r{region} release{one}"));
                 region_response::Result::Release(ReleaseResponse {})
             }
+            region_request::Op::Hold(_) => {
+                let region_id = script.merged_into.unwrap_or(region);
+                let leader = Some(LockToken { region_id, term: 4 + script.elections, seq: 1 });
+                let evaluates_ranges = script.evaluates_ranges;
+                region_response::Result::Hold(HoldResponse { over: true, leader, evaluates_ranges })
+            }
+            region_request::Op::Decide(DecideRequest { last_agent: Some(sent), .. }) => {
+                let locks: Vec<u64> =
+                    sent.participants.iter().map(|lock| lock.token.expect("a token").region_id).collect();
+                script
+                    .asked
+                    .push(format!("r{region} decide in {} with {locks:?}", sent.leader.expect("a leader").term));
+                script.last_agent.pop_front().expect("a response")
+            }
             region_request::Op::Decide(_) => {
                 let Some(decision) = script.decision else { return Box::pin(std::future::pending()) };
                 region_response::Result::Decide(decision)
@@ -88,7 +112,7 @@ impl RegionService for Store {
 
 struct World {
     regions: Arc<RegionClient>,
-    terms: LockHints,
+    hints: LockHints,
     store: Arc<Store>,
 }
 
@@ -108,7 +132,7 @@ impl World {
             peers: vec![Peer::voter(id + 10, 1)],
         };
         regions.router.learn(vec![region(1, "", "m"), region(2, "m", "t"), region(3, "t", "")]);
-        Self { regions, terms: LockHints::default(), store }
+        Self { regions, hints: LockHints::default(), store }
     }
 
     /// Locks two regions, each with leases.
@@ -117,7 +141,7 @@ impl World {
     }
 
     async fn take_parts(&self, parts: &[RegionLockSpec]) -> Result<(TxnLocks, Vec<GrantedLock>), AcquireLocksError> {
-        TxnLocks::take(&self.regions, &self.terms, parts, timeouts()).await
+        TxnLocks::take(&self.regions, &self.hints, parts, timeouts()).await
     }
 
     /// Locks all three regions, and returns what they were asked.
@@ -262,9 +286,9 @@ async fn who_has_happened_is_waited_for_everywhere() {
 async fn who_has_happened_here_is_waited_for_at_once() {
     let world = World::new([]);
     world.take_all([]).await;
-    world.terms.decided(OTHER);
+    world.hints.decided(OTHER);
     assert_eq!(world.take_all([]).await, ["r1 lock in 4 behind 1", "r2 lock behind 1", "r3 lock behind 1"]);
-    (0..100).for_each(|_| world.terms.decided(OTHER));
+    (0..100).for_each(|_| world.hints.decided(OTHER));
     assert_eq!(world.take_all([]).await[1], "r2 lock behind 16");
 }
 
@@ -281,7 +305,7 @@ async fn what_is_locked_behind_somebody_is_given_back() {
 }
 
 /// If several transactions want one primary, nothing is locked at the same time as the primary, until the contention is over.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_wanted_primary_is_locked_first() {
     let world = World::new([]);
     world.take_all([ScriptedLockResponse::Locked]).await;
@@ -292,12 +316,9 @@ async fn a_wanted_primary_is_locked_first() {
         .await;
     assert_eq!(asked, [&alone[..], &["r2 release", "r1 lock wait", "r2 lock", "r3 lock"]].concat());
     let in_turn = ["r1 lock wait", "r2 lock", "r3 lock"];
-    let mut locks = 0;
-    while world.take_all([]).await == in_turn {
-        locks += 1;
-        assert!(locks < 100, "the key never counts as free");
-    }
-    assert!(locks > 1, "one lock without contention is not enough");
+    assert_eq!(world.take_all([]).await, in_turn);
+    assert_eq!(world.take_all([]).await, in_turn, "one lock without contention is not enough");
+    tokio::time::advance(2 * conflicts::HALF_LIFE).await;
     assert_eq!(world.take_all([]).await, alone);
 }
 
@@ -332,7 +353,7 @@ async fn primary_lock_is_checked_only_if_it_may_have_expired() {
             // The cycle counter is so quick that what it counts during the test takes no time.
             let sample_clocks = |second: u64| {
                 world
-                    .terms
+                    .hints
                     .sample_clocks(DualClockTime { at: MonotonicTime(second * 1_000_000_000), cycles: second << 50 })
             };
             (0..9).for_each(sample_clocks);
@@ -342,7 +363,7 @@ async fn primary_lock_is_checked_only_if_it_may_have_expired() {
             .await
             .expect("both are locked");
         world.asked();
-        let stand = locks.are_held(&world.terms, timeouts()).await.expect("answered");
+        let stand = locks.are_held(&world.hints, timeouts()).await.expect("answered");
         let expected: &[&str] = if has_clocks && !early { &[] } else { &["r1 outcome"] };
         assert_eq!(stand, expected.is_empty());
         assert_eq!(world.asked(), expected);
@@ -377,13 +398,13 @@ async fn an_aborted_transaction_releases_everything() {
 /// The decision may have arrived, so the other locks must stay. The second pair of locks is in one region.
 #[tokio::test]
 async fn a_decision_that_is_dropped_releases_only_the_primary() {
-    for (second, released) in [(part(2, "n", &[]), &["r1 release one"][..]), (part(1, "b", &[]), &[])] {
+    for second in [part(2, "n", &[]), part(1, "b", &[])] {
         let world = World::new([]);
         let (locks, taken) = world.take_parts(&[part(1, "a", &[]), second]).await.expect("both are locked");
         world.asked();
         assert!(futures::poll!(Box::pin(locks.decide(shares(&taken), timeouts()))).is_pending());
         // A task releases it, and this runtime runs all others before it returns to the test.
         tokio::task::yield_now().await;
-        assert_eq!(world.asked(), released);
+        assert_eq!(world.asked(), ["r1 release one"]);
     }
 }

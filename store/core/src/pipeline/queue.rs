@@ -100,10 +100,15 @@ impl<R> ParkedCommand<R> {
     }
 }
 
+/// Whether `request` waits for the first lock of its transaction, which holds no other meanwhile.
+pub fn is_first_lock(request: &LockRequest) -> bool {
+    request.wait && (request.last_agent || request.ranges.first().is_some_and(|first| first.start == request.primary))
+}
+
 /// The request, if `command` waits for the first lock of its transaction.
 fn first_lock(command: &Command) -> Option<&LockRequest> {
     let Command::Lock(lock) = command else { return None };
-    (lock.wait && lock.ranges.first().is_some_and(|first| first.start == lock.primary)).then_some(lock)
+    is_first_lock(lock).then_some(lock)
 }
 
 /// A write in flight that work may wait for.

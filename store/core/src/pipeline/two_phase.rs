@@ -239,7 +239,8 @@ impl<R, W> Evaluator<'_, R, W> {
                         self.park(QueuedCommand { to, command: Command::Lock(request), ..head }, wanted)
                     }
                     LockAdmission::Conflict => {
-                        let conflict = LockResponse { conflict: true, ..LockResponse::default() };
+                        let contended = self.contended_ranges(&request, &wanted, true);
+                        let conflict = LockResponse { conflict: true, contended, ..LockResponse::default() };
                         self.reply(to, region_response::Result::Lock(conflict));
                     }
                     LockAdmission::Cancelled => {}

@@ -6,6 +6,7 @@ use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::sleep;
 
@@ -64,17 +65,31 @@ fn draw(random: &mut Random, (key, other): (&str, &str), newest: i64, label: &st
     let get = |key: &str| RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
     let compare = vec![near_future(random, key, newest)];
     let success = vec![op(Op::RequestPut(put(key, 0)))];
-    match random.below(10) {
+    match random.below(12) {
         // As in a hot directory: the key in the other region is rarely contended.
-        8 | 9 => {
+        8.. => {
             let inode = format!("{other}/{}", random.below(8));
             let version = Some(TargetUnion::Version(1 + random.below(2).cast_signed()));
-            let compare = match random.below(4) {
+            let mut compare = match random.below(4) {
                 0 => compare,
                 1 => Vec::new(),
                 _ => vec![Compare { key: key.to_owned().into(), target_union: version, ..Compare::default() }],
             };
-            let success = vec![op(Op::RequestPut(put(key, 0))), op(Op::RequestPut(put(&inode, 1)))];
+            let mut success = vec![op(Op::RequestPut(put(key, 0))), op(Op::RequestPut(put(&inode, 1)))];
+            let (start, range_end) = (Bytes::from(format!("{other}/")), Bytes::from(format!("{other}0")));
+            match random.below(8) {
+                // An unlink.
+                0 | 1 => {
+                    let prev_kv = random.below(2) == 0;
+                    success[1] = op(Op::RequestDeleteRange(DeleteRangeRequest { key: start, range_end, prev_kv }));
+                }
+                2 => compare.push(Compare { key: start, range_end, ..unchanged(other, newest) }),
+                3 => {
+                    let list = RangeRequest { key: start, range_end, ..RangeRequest::default() };
+                    success.insert(1 + random.below(2) as usize, op(Op::RequestRange(list)));
+                }
+                _ => {}
+            }
             let failure = (random.below(2) == 0).then(|| op(Op::RequestRange(get(&inode)))).into_iter().collect();
             KvOpRequest::Txn(TxnRequest { compare, success, failure })
         }

@@ -10,6 +10,7 @@
 
 use std::cell::LazyCell;
 use std::ops::ControlFlow;
+use std::slice;
 
 use braid_common::budget::{MemoryCharge, kv_bytes};
 use braid_proto::etcd::etcdserverpb::{TxnRequest, TxnResponse};
@@ -28,13 +29,15 @@ use crate::eval::{self, EFFECT_BYTES_MAX, EvalContext, EvalOutcome, EvalRequest,
 use crate::pipeline::Command;
 use crate::pipeline::barrier::Barrier;
 use crate::pipeline::evaluate::Evaluator;
-use crate::pipeline::queue::{ParkPosition, ParkedCommand};
+use crate::pipeline::queue::{ParkPosition, ParkedCommand, is_first_lock};
 use crate::pipeline::responses::{busy, too_large};
 use crate::pipeline::unproposed::{EvaluatedItem, Urgency};
 use crate::view::{Damaged, OverlayView};
 
 /// The maximum size of the data in a lock's response, in bytes. The coordinator reads the rest by itself.
 const LOCK_READ_BYTES_MAX: usize = 32 << 20;
+/// The [`ReadBudget`] for ranges whose keys are sent on to a last agent. Beyond it, the transaction locks all its regions.
+const LAST_AGENT_RECORDS_MAX: usize = 1_024;
 
 /// What happens to a lock request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +93,7 @@ impl<R, W> Evaluator<'_, R, W> {
         match clear {
             true if self.comes_too_late(request) => LockAdmission::Conflict,
             true => LockAdmission::Grant,
-            false if request.wait && first == Some(&request.primary) => LockAdmission::Park,
+            false if is_first_lock(request) => LockAdmission::Park,
             false if is_stalled(wanted) => LockAdmission::Conflict,
             false if request.wait => LockAdmission::Park,
             // The transaction may hold locks that others wait for, so waiting for these others could cause a deadlock. It waits neither for
@@ -104,6 +107,30 @@ impl<R, W> Evaluator<'_, R, W> {
                 if soon { LockAdmission::Park } else { LockAdmission::Conflict }
             }
         }
+    }
+
+    /// See [`LockResponse::contended`]. Locks and parked requests can only be in the way of a request that `has_conflict`.
+    pub(super) fn contended_ranges(
+        &self,
+        request: &LockRequest,
+        wanted: &[(KeyRange, bool)],
+        has_conflict: bool,
+    ) -> Vec<u32> {
+        if !request.last_agent || request.wait {
+            return Vec::new();
+        }
+        let (locks, overlay, queue) = (&self.leader_state.locks, &self.leader_state.overlay, &self.leader_state.queue);
+        // A share in flight usually belongs to the same client's previous transaction.
+        let is_written =
+            |span: &KeyRange| overlay.touches(span).is_some_and(|seq| !locks.any(|lock| lock.ended == Some(seq)));
+        let parked = LazyCell::new(|| {
+            AccessSet::of(&queue.parked().flat_map(|parked| parked.accesses.iter().cloned()).collect::<Vec<_>>())
+        });
+        let is_wanted = |access: &[(KeyRange, bool)]| locks.conflict_with(access) || parked.conflicts_with(access);
+        let indexed = (0_u32..).zip(wanted);
+        let contended = indexed
+            .filter(|&(_, access)| is_written(&access.0) || (has_conflict && is_wanted(slice::from_ref(access))));
+        contended.map(|(index, _)| index).collect()
     }
 
     /// Whether this is a primary's lock that was requested together with the others, and a participant may have been told that there is no
@@ -170,6 +197,7 @@ impl<R, W> Evaluator<'_, R, W> {
             }
         };
         let decided = if request.wait { self.decided_before(wanted) } else { Vec::new() };
+        let contended = self.contended_ranges(&request, wanted, false);
         let seq = self.cross_term.next_seq();
         let token = LockToken { region_id: self.cross_term.region.id, term: self.leader_state.term().0, seq };
         let row = StoredLock {
@@ -201,6 +229,7 @@ impl<R, W> Evaluator<'_, R, W> {
             decided,
             returnable: true,
             changes_first: true,
+            contended,
             ..LockResponse::default()
         };
         let response = region_response::Result::Lock(response);
@@ -262,7 +291,8 @@ impl<R, W> Evaluator<'_, R, W> {
             }
         }
         let (mut data, mut bytes) = (Vec::with_capacity(request.reads.len()), 0);
-        let budget = ReadBudget::new(eval::eval_records_max());
+        let records_max = if request.last_agent { LAST_AGENT_RECORDS_MAX } else { usize::MAX };
+        let budget = ReadBudget::new(records_max.min(eval::eval_records_max()));
         for read in &request.reads {
             if bytes <= LOCK_READ_BYTES_MAX || read.count_only {
                 let mut found = read_span(&view, read, &budget)?;

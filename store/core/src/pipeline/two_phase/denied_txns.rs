@@ -35,7 +35,13 @@ impl DeniedTxns {
     /// Forgets all transactions. Any transaction may have been declared over before item `seq`.
     pub fn forget(&mut self, seq: u64) {
         self.txns.clear();
-        self.forgotten = Some(seq);
+        self.forgotten = Some(self.allowed_seq(seq));
+    }
+
+    /// The seq to tell a coordinator while `seq` is the newest. It is allowed until transactions are forgotten again, even if the region
+    /// has written nothing since the last time.
+    pub fn allowed_seq(&self, seq: u64) -> u64 {
+        self.forgotten.map_or(seq, |forgotten| seq.max(forgotten + 1))
     }
 
     pub fn contains(&self, txn: TxnId) -> bool {

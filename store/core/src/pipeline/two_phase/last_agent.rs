@@ -1,11 +1,12 @@
 //! Last-agent commit (rule M10). The coordinator has locked all other regions, and this one evaluates the transaction like a local one: on
 //! its writes in flight, without a lock. So any number of transactions on a hot key share one entry.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
 
 use braid_common::budget::{MemoryCharge, RunningCharge};
 use braid_proto::key::{KeyRange, user_key};
+use braid_proto::key_set::within;
 use braid_proto::pb::{
     Change, DecideResponse, LastAgent, LockRow, LockToken, Share, StoredLock, TxnId, region_response,
 };
@@ -19,9 +20,10 @@ use crate::pipeline::Command;
 use crate::pipeline::barrier::Barrier;
 use crate::pipeline::evaluate::Evaluator;
 use crate::pipeline::queue::{AwaitedWrite, QueuedCommand};
+use crate::pipeline::responses::too_large;
 use crate::pipeline::unproposed::{EvaluatedItem, RevisionSource, Urgency};
 use crate::record::Record;
-use crate::view::{BaseView, Damaged, FoundRecord, OverlayView, Visit};
+use crate::view::{BaseView, Damaged, FoundRecord, OverlayView, Visit, merge};
 
 /// A transaction that its last agent is asked to decide.
 #[derive(Debug)]
@@ -42,7 +44,7 @@ pub struct LastAgentTxn {
     /// The locked ranges in key order, each with the index of its share.
     locked: Vec<(KeyRange, usize)>,
     /// The live keys in them.
-    records: HashMap<Bytes, Record>,
+    records: BTreeMap<Bytes, Record>,
     deferrable: bool,
 }
 
@@ -62,7 +64,7 @@ impl LastAgentTxn {
             attaches: sent.attaches,
             shares: Vec::new(),
             locked: Vec::new(),
-            records: HashMap::new(),
+            records: BTreeMap::new(),
             deferrable: sent.deferrable,
         };
         for (index, participant) in sent.participants.into_iter().enumerate() {
@@ -73,6 +75,11 @@ impl LastAgentTxn {
             decision.leases.extend(participant.attaches);
         }
         decision
+    }
+
+    /// Whether it has locked only keys below those in this region. Then it waits here in key order, like a lock request.
+    pub(super) fn is_in_key_order(&self) -> bool {
+        self.locked.iter().all(|(range, _)| range.start < self.primary)
     }
 
     /// The index of the share with `key`. `None`: the key belongs to this region.
@@ -113,6 +120,8 @@ impl<R, W> Evaluator<'_, R, W> {
             tab: Some(&tab),
             leases,
             max_seen_revision: self.max_seen_revision,
+            effect_changes_max: eval::entry_changes_max(),
+            records_read_max: eval::eval_records_max(),
             ..EvalContext::default()
         };
         let base = LastAgentView { base: self.base, decision };
@@ -137,9 +146,8 @@ impl<R, W> Evaluator<'_, R, W> {
             EvalOutcome::Wait(WaitFor::Revision(seq)) => self.block(head, AwaitedWrite::Revision(seq)),
             EvalOutcome::Wait(WaitFor::Applied(seq)) => self.block(head, AwaitedWrite::Applied(seq)),
             // The coordinator handles these under locks.
-            EvalOutcome::Wait(WaitFor::Bound | WaitFor::Lease(_)) | EvalOutcome::TooLarge => {
-                self.reply(head.to, LastAgentTxn::OVER)
-            }
+            EvalOutcome::TooLarge => self.reject(head.to, too_large()),
+            EvalOutcome::Wait(WaitFor::Bound | WaitFor::Lease(_)) => self.reply(head.to, LastAgentTxn::OVER),
         }
         Ok(())
     }
@@ -206,10 +214,27 @@ impl<R, W> Evaluator<'_, R, W> {
     }
 }
 
-/// The applied data of this region, and the keys under the transaction's locks. Only single keys can be read.
+/// The applied data of this region, and the keys under the transaction's locks. History cannot be read.
 struct LastAgentView<'a> {
     base: &'a dyn BaseView,
     decision: &'a LastAgentTxn,
+}
+
+impl LastAgentView<'_> {
+    /// Scans the parts of `range` that belong to this region.
+    fn scan_own(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
+        let mut flow = ControlFlow::Continue(());
+        for (span, _) in &self.decision.accesses {
+            let own = span.intersect(range);
+            if flow.is_continue() && !own.is_empty() {
+                self.base.scan(&own, &mut |key, record| {
+                    flow = visit(key, record);
+                    flow
+                })?;
+            }
+        }
+        Ok(())
+    }
 }
 
 impl BaseView for LastAgentView<'_> {
@@ -225,14 +250,8 @@ impl BaseView for LastAgentView<'_> {
     }
 
     fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
-        if range.is_empty() {
-            return Ok(());
-        }
-        assert!(range.is_single(), "a last agent reads the range {range:?}");
-        if let Some(record) = self.get(&range.start)? {
-            _ = visit(&range.start, &record);
-        }
-        Ok(())
+        let locked = within(&self.decision.records, range).map(|(key, record)| (key, Some(record)));
+        merge(locked, &mut |visit| self.scan_own(range, visit), visit)
     }
 
     fn count(&self, range: &KeyRange, except: &[&[u8]]) -> Result<u64, Damaged> {

@@ -11,7 +11,8 @@ use crate::pipeline::{Command, Effect, Pipeline};
 impl<R, W> Pipeline<R, W> {
     /// What a coordinator has to know before it makes this leader its last agent (rule M10).
     pub fn leader_token(&self) -> Option<LockToken> {
-        Some(LockToken { region_id: self.cross_term.region.id, term: self.leading()?.0, seq: self.cross_term.seq })
+        let seq = self.state.leader_state()?.leader_term.denied.allowed_seq(self.cross_term.seq);
+        Some(LockToken { region_id: self.cross_term.region.id, term: self.leading()?.0, seq })
     }
 
     /// [`Self::outcome`] for a `question`, which may be about a transaction whose last agent is this region.
@@ -20,13 +21,20 @@ impl<R, W> Pipeline<R, W> {
         if let Some(leader_state) =
             self.state.leader_state_mut().filter(|leader_state| leader_state.locks.record(txn).is_none())
         {
-            // A decision waits out of key order, so it may be part of a deadlock. Not with a read, which passes its
-            // locks, or behind a transaction that has committed.
-            let ends_soon = |decision: &LastAgentTxn| {
+            // A decision that waits out of key order may be part of a deadlock. Not if only reads meet its locks, which pass them, or
+            // behind a transaction that has committed.
+            let may_wait = |decision: &LastAgentTxn| {
                 question.expects_decision
-                    && leader_state.locks.all_conflicting(&decision.accesses, |lock| lock.commit_revision.is_some())
+                    && (question.blocks_nothing
+                        || decision.is_in_key_order()
+                        || leader_state
+                            .locks
+                            .all_conflicting(&decision.accesses, |lock| lock.commit_revision.is_some()))
             };
-            let is_aborted = |command: &Command| matches!(command, Command::LastAgent(decision) if decision.txn == txn && !ends_soon(decision));
+            let is_aborted = |command: &Command| match command {
+                Command::LastAgent(decision) => decision.txn == txn && !may_wait(decision),
+                _ => false,
+            };
             let aborted = match question.read_at {
                 0 => leader_state.queue.evict_parked(|parked| is_aborted(&parked.queued.command)),
                 _ => Vec::new(),
@@ -42,6 +50,13 @@ impl<R, W> Pipeline<R, W> {
     /// Whether the coordinator of this lock still has time to send its last agent the decision.
     pub fn expects_decision(&self, token: LockToken) -> bool {
         self.lock(token).is_some_and(|lock| lock.has_last_agent && lock.age < UNRESPONSIVE_TICKS_MAX)
+    }
+
+    /// Whether no request and no barrier waits for this lock.
+    pub fn blocks_nothing(&self, token: LockToken) -> bool {
+        let (Some(leader_state), Some(lock)) = (self.state.leader_state(), self.lock(token)) else { return false };
+        let mut accesses = leader_state.queue.parked().flat_map(|parked| &parked.accesses);
+        leader_state.barrier.is_none() && !accesses.any(|(span, writes)| lock.conflicts_with(span, *writes))
     }
 
     /// See [`Effect::PollTxnStatus`]. For older locks, the questions at ticks suffice.

@@ -184,6 +184,83 @@ fn parked_decision_yields_to_writers_of_its_locked_keys() {
 }
 
 #[test]
+fn parked_decision_survives_questions_while_nothing_waits_for_its_locks() {
+    let (mut agent, mut other) = (PipelineFixture::leading(10), PipelineFixture::leading(10));
+    agent.locked(1, lock(OTHER, "hot", &["hot"], true));
+    let (token, _) = other.locked(1, participant_lock(M, &["z"], false));
+    agent.work(2, decision(M, create(&agent)));
+    let mut ask = |other: &PipelineFixture| {
+        let blocks_nothing = other.pipeline.blocks_nothing(token);
+        let question =
+            OutcomeRequest { txn: Some(M), expects_decision: true, blocks_nothing, ..OutcomeRequest::default() };
+        agent.pipeline.resolve(&question, &mut agent.effects)
+    };
+    assert_eq!(ask(&other), TxnOutcome::Undecided);
+    other.submit(2, put("z", "1"));
+    assert_eq!(ask(&other), TxnOutcome::Over);
+}
+
+#[test]
+fn decision_that_waits_in_key_order_is_not_aborted() {
+    let mut script = PipelineFixture::leading(10);
+    script.locked(1, lock(OTHER, "hot", &["hot"], true));
+    let participants =
+        vec![Participant { token: Some(ELSEWHERE), ranges: exclusive(&["a"]), ..Participant::default() }];
+    script.work(2, decision(M, LastAgent { participants, ..create(&script) }));
+    assert_eq!(
+        [true, false].map(|expects| resolve(&mut script, 0, expects)),
+        [TxnOutcome::Undecided, TxnOutcome::Over]
+    );
+}
+
+/// A lock of `txn`, whose last agent has "hot".
+fn participant_lock(txn: TxnId, keys: &[&str], wait: bool) -> Command {
+    let Command::Lock(request) = lock(txn, "hot", keys, wait) else { unreachable!() };
+    Command::Lock(LockRequest { last_agent: true, ..request })
+}
+
+#[test]
+fn lock_response_names_only_contended_keys() {
+    let mut script = PipelineFixture::leading(10);
+    let (token, _) = script.locked(1, participant_lock(M, &["b"], false));
+    script.work(2, participant_lock(OTHER, &["a", "b", "c"], false));
+    let response = script.lock_answer(2).expect("a conflict");
+    assert_eq!((response.conflict, response.contended), (true, vec![1]));
+    script.work(3, commit(20, share(token, "b", vec![change("b", "new", 0)], vec![0])));
+    script.submit(4, put("c", "1"));
+    script.work(5, participant_lock(OTHER, &["a", "b", "c"], false));
+    script.number(40);
+    let response = script.lock_answer(5).expect("granted");
+    assert_eq!((response.conflict, response.contended), (false, vec![2]), "a put counts, and a share does not");
+}
+
+#[test]
+fn first_lock_for_a_last_agent_waits_for_an_overdue_lock() {
+    let mut script = PipelineFixture::leading(10);
+    script.locked(1, participant_lock(OTHER, &["z"], false));
+    (0..OVERDUE_TICKS).for_each(|_| script.tick());
+    script.work(2, participant_lock(M, &["z"], true));
+    assert!(script.lock_answer(2).is_none());
+    script.work(3, Command::Release(OTHER));
+    script.settle();
+    assert!(script.lock_answer(2).expect("granted").token.is_some());
+}
+
+#[test]
+fn last_agent_decides_right_after_a_merge_but_not_with_an_earlier_token() {
+    let mut script = PipelineFixture::leading(10);
+    for id in 1..=2 {
+        let earlier = create(&script);
+        script.pipeline.absorb(script.pipeline.region().clone(), Vec::new(), &mut script.effects);
+        script.work(id, decision(M, earlier));
+        assert_eq!(script.answers(), [format!("{id} {OVER}")]);
+    }
+    script.work(3, decision(M, create(&script)));
+    script.number(40);
+    assert_eq!(script.answers(), ["3 txn true @41"]);
+}
+
+#[test]
 fn parked_decision_goes_before_lock_requests() {
     let mut script = PipelineFixture::leading(10);
     script.locked(1, lock(OTHER, "hot", &["hot"], true));
