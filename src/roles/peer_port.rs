@@ -43,10 +43,10 @@ impl DeferredStore {
 
 /// Maximum size of a message between processes. A list of ten thousand regions takes a few MiB.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Maximum size of a frame of requests to a store.
+/// Maximum size of a frame of requests to a store, or of an order to follow a range.
 const REQUESTS_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
-// A client's largest request can follow others of up to a MiB.
-const _: () = assert!(braid_proto::validate::REQUEST_BYTES_MAX + (4 << 20) <= REQUESTS_BYTES_MAX);
+// A client's largest request can follow others of up to a MiB, and the order for a watch of one key contains that key twice.
+const _: () = assert!(2 * braid_proto::validate::REQUEST_BYTES_MAX + (4 << 20) <= REQUESTS_BYTES_MAX);
 /// How long peers may take to finish. When the cluster port stops, all parts behind it have stopped, so this is only for responses that are
 /// being sent.
 const GRACE: Duration = Duration::from_millis(200);
@@ -60,7 +60,7 @@ fn region_store(service: RegionStoreService) -> RegionStoreServer<RegionStoreSer
 /// The watch service for a store's regions, with its message limits. What it sends has none: one transaction can delete many large values,
 /// which are sent together, and rejecting that message would end all watches of a proxy here.
 fn region_watch(service: RegionWatchService) -> RegionWatchServer<RegionWatchService> {
-    RegionWatchServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(usize::MAX)
+    RegionWatchServer::new(service).max_decoding_message_size(REQUESTS_BYTES_MAX).max_encoding_message_size(usize::MAX)
 }
 
 pub struct PeerPort {
