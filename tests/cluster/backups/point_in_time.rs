@@ -299,7 +299,7 @@ async fn prefix_restore_tells_values_with_the_same_crc_apart(cluster: &TestClust
 fn backups_of_every_format_verify_and_restore() {
     let _turn = acquire_permit();
     for (format, hashes) in [(1, 2), (2, 1)] {
-        let dest = format!("proxy/backup/archive/tests/format-{format}");
+        let dest = format!("src/tools/backup/archive/tests/format-{format}");
         let verified = says(&mut command(&["backup", "verify", "--level", "hash", &dest]));
         assert_eq!(verified.matches("the same hash as in the cluster").count(), hashes, "{verified}");
         branch(&[&dest], &[], |server| {

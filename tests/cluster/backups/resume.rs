@@ -63,7 +63,7 @@ fn restored_history_with_gaps_is_not_backed_up_incrementally() {
     says(&mut command(&["backup", "create", &dest, "--endpoints", url]));
     says(&mut command(&[
         "restore",
-        "proxy/backup/archive/tests/format-2",
+        "src/tools/backup/archive/tests/format-2",
         "--mark-compacted",
         "--bump-revision",
         "10",
@@ -119,7 +119,7 @@ fn region_that_starts_at_the_first_possible_key_repeats_no_keys() {
 
 #[test]
 fn verify_resumes_at_a_file_and_reports_what_it_skips() {
-    const FIXTURE: &str = "proxy/backup/archive/tests/format-2";
+    const FIXTURE: &str = "src/tools/backup/archive/tests/format-2";
     const FULL: &str = "f73c49d8ae82a701/20270101T194834Z-7-full";
     let dir = tempfile::tempdir().expect("a temporary directory");
     let dest = dir.path().display().to_string();

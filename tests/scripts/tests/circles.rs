@@ -46,12 +46,12 @@ fn circles_are_found_through_groups_folders_and_exports() {
     assert_eq!(circles, ["abc"]);
 }
 
-/// The files below `dir` in `src`, with their paths from there, apart from tests.
+/// The files below `dir` in `src`, with their paths from there, apart from tests and nested crates.
 fn sources(src: &Path, dir: &Path) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
     for entry in fs::read_dir(src.join(dir)).unwrap() {
         let path = dir.join(entry.unwrap().file_name());
-        if path.file_stem().is_some_and(|stem| stem == "tests") {
+        if path.file_stem().is_some_and(|stem| stem == "tests") || src.join(&path).join("Cargo.toml").exists() {
             continue;
         }
         if src.join(&path).is_dir() {

@@ -30,7 +30,7 @@ fn seeds() -> Vec<Vec<u8>> {
         names.map(|((after, revision), time)| BackupName { cluster: 1, revision, after, time }.to_string()).collect();
     let mut seeds = vec![[&[NAMES], names.join("\n").as_bytes()].concat()];
     for fixtures in ["format-1", "format-1-steps", "format-2"] {
-        add_seeds(&Path::new("proxy/backup/archive/tests").join(fixtures), &mut seeds);
+        add_seeds(&Path::new("src/tools/backup/archive/tests").join(fixtures), &mut seeds);
     }
     seeds
 }

@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn the_console_marks_the_same_counts() {
         let line = format!("const COUNTED_BYTES_MAX = {} << 20;", COUNTED_BYTES_MAX >> 20);
-        assert!(include_str!("../../../../proxy/console/regions.js").contains(&line));
+        assert!(include_str!("../../../../../proxy/console/regions.js").contains(&line));
     }
 
     #[test]

@@ -275,7 +275,8 @@ mod tests {
 
     #[test]
     fn resumed_restore_sorts_only_the_remaining_values_of_a_snapshot() {
-        let saved = EtcdSnapshot::open(Path::new("../tests/fixtures/etcd-3.7.1.snapshot"), false).expect("a snapshot");
+        let saved = EtcdSnapshot::open(Path::new("../../../proxy/tests/fixtures/etcd-3.7.1.snapshot"), false)
+            .expect("a snapshot");
         let sorted = |start: &'static str| -> Vec<RevisionedChange> {
             sort_snapshot(&saved, &start.into()).and_then(Iterator::collect).expect("readable")
         };
