@@ -206,35 +206,35 @@ async fn judged(
     objects: KubernetesObjects,
     stage: Option<DisturbedCluster<'_>>,
 ) -> anyhow::Result<ControlPlaneReport> {
-    let shared = Arc::new(ControlPlaneContext::new(endpoints, objects, plan.event_ttl));
-    let servers = (0..plan.api_servers).map(|number| ApiServer::new(Arc::clone(&shared), number % endpoints.len()));
-    let plane = ControlPlaneRun { plan, shared: &shared, servers: servers.collect::<anyhow::Result<_>>()?, stage };
+    let context = Arc::new(ControlPlaneContext::new(endpoints, objects, plan.event_ttl));
+    let servers = (0..plan.api_servers).map(|number| ApiServer::new(Arc::clone(&context), number % endpoints.len()));
+    let plane = ControlPlaneRun { plan, context: &context, servers: servers.collect::<anyhow::Result<_>>()?, stage };
     let report = tokio::select! {
-        violation = shared.violation() => Err(violation),
+        violation = context.violation() => Err(violation),
         report = plane.live(pids) => report,
     };
     // The last event may have been wrong, and a list that is wrong fails without saying why.
-    shared.check().and(report)
+    context.check().and(report)
 }
 
 /// A control plane during a run.
 struct ControlPlaneRun<'a, 'b> {
     plan: &'a ControlPlanePlan,
-    shared: &'a ControlPlaneContext,
+    context: &'a ControlPlaneContext,
     servers: Arc<[ApiServer]>,
     stage: Option<DisturbedCluster<'b>>,
 }
 
 impl ControlPlaneRun<'_, '_> {
     async fn live(mut self, pids: &[u32]) -> anyhow::Result<ControlPlaneReport> {
-        let (plan, shared, begin) = (self.plan, self.shared, Instant::now());
+        let (plan, context, begin) = (self.plan, self.context, Instant::now());
         self.start().await?;
-        let (start_seconds, first_lists) = (begin.elapsed().as_secs_f64(), shared.records.take());
-        let life = SteadyLoad::start(Arc::clone(&self.servers), &shared.objects, plan.compaction);
+        let (start_seconds, first_lists) = (begin.elapsed().as_secs_f64(), context.records.take());
+        let life = SteadyLoad::start(Arc::clone(&self.servers), &context.objects, plan.compaction);
         sleep(plan.warmup).await;
-        shared.records.take();
+        context.records.take();
         let (used, memory) = observe(pids, plan.duration).await?;
-        let mut tallies = vec![shared.records.take()];
+        let mut tallies = vec![context.records.take()];
         tallies[0].merge(&first_lists);
         let mut outcomes = Vec::new();
         for &disturbance in &plan.disturbances {
@@ -242,16 +242,16 @@ impl ControlPlaneRun<'_, '_> {
             let begin = Instant::now();
             outcomes.push((disturbance, self.disturb(disturbance).await, begin.elapsed()));
             // Calls that it has held up must not count for the next one.
-            shared.await_calls(plan.deadline()).await;
+            context.await_calls(plan.deadline()).await;
             sleep(plan.rest).await;
-            tallies.push(shared.records.take());
+            tallies.push(context.records.take());
         }
         let left = life.end().await?;
         for resource in Resource::ALL {
             try_join_all(self.servers.iter().map(|server| server.complete(resource))).await?;
         }
         // What was in progress at the end counts too, or the slowest requests would be missing.
-        tallies[outcomes.len()].merge(&shared.records.take());
+        tallies[outcomes.len()].merge(&context.records.take());
         let mut objectives = Objectives::of(&tallies.iter().collect::<Vec<&ApiStats>>());
         objectives.call.iter_mut().for_each(|call| call.met &= left.unfinished == 0);
         let disturbed = outcomes.into_iter().zip(&tallies[1..]);
@@ -260,7 +260,7 @@ impl ControlPlaneRun<'_, '_> {
         let seconds = plan.duration.as_secs_f64();
         Ok(ControlPlaneReport {
             nodes: plan.nodes,
-            objects: Resource::ALL.map(|resource| (resource.name(), shared.objects.count(resource))).into(),
+            objects: Resource::ALL.map(|resource| (resource.name(), context.objects.count(resource))).into(),
             start_seconds,
             seconds,
             steady: ClientSummary::of(&tallies[0]),
@@ -278,7 +278,7 @@ impl ControlPlaneRun<'_, '_> {
     async fn start(&self) -> anyhow::Result<()> {
         let starts = try_join_all(self.servers.iter().map(ApiServer::start));
         timeout_at(self.plan.deadline(), starts).await.with_context(|| {
-            let pages = self.shared.records.take().requests().remove("list page").unwrap_or_default();
+            let pages = self.context.records.take().requests().remove("list page").unwrap_or_default();
             format!(
                 "the API servers have not started in time: {} pages, errors {:?}",
                 pages.latency.count, pages.errors
@@ -287,9 +287,9 @@ impl ControlPlaneRun<'_, '_> {
         for resource in Resource::ALL {
             let stamps = locked(&self.servers[0].cache(resource)).stamps.clone();
             let missing =
-                (0..self.shared.objects.count(resource)).filter(|&number| !stamps.get(number).exists()).count();
+                (0..self.context.objects.count(resource)).filter(|&number| !stamps.get(number).exists()).count();
             ensure!(missing == 0, "WRONG: a list lacks {missing} of the {} that were loaded", resource.name());
-            self.shared.ledger.begin(resource, stamps);
+            self.context.ledger.begin(resource, stamps);
         }
         Ok(())
     }
@@ -303,7 +303,7 @@ impl ControlPlaneRun<'_, '_> {
                 timeout_at(deadline, self.servers[0].start()).await.context("it has not ended in time")??;
                 Ok("an API server has listed everything".to_owned())
             }
-            Disturbance::SplitMerge => stage?.split_and_merge(&self.shared.objects, deadline).await,
+            Disturbance::SplitMerge => stage?.split_and_merge(&self.context.objects, deadline).await,
             Disturbance::Backup => stage?.back_up(deadline).await,
             Disturbance::Kill => stage?.kill(self.plan.rest, deadline).await,
             Disturbance::Replace => stage?.replace(deadline).await,

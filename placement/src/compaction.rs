@@ -55,8 +55,12 @@ pub enum CompactionFailure {
 }
 
 /// Raises the compacted revision to `revision`. Returns the newest revision.
-pub async fn compact(shared: &PlacementContext, term: Term, revision: Revision) -> Result<Revision, CompactionFailure> {
-    let bound = shared.sequencer.read_revision();
+pub async fn compact(
+    context: &PlacementContext,
+    term: Term,
+    revision: Revision,
+) -> Result<Revision, CompactionFailure> {
+    let bound = context.sequencer.read_revision();
     let newest = match bound.refusal {
         None => Revision(bound.base),
         Some(Refusal::NotLeader(_)) => return Err(CompactionFailure::NotLeader),
@@ -66,15 +70,15 @@ pub async fn compact(shared: &PlacementContext, term: Term, revision: Revision) 
     };
     let refused = |error| Err(CompactionFailure::Judged { newest, error });
     // Checked in the same order as in etcd.
-    if !shared.replica.read(|state| state.marks().may_compact(revision)) {
+    if !context.replica.read(|state| state.marks().may_compact(revision)) {
         return refused(error::COMPACTED);
     }
     if revision > newest {
         return refused(error::FUTURE_REVISION);
     }
     let (sender, receiver) = oneshot::channel();
-    let sequencer = Arc::clone(&shared.sequencer);
-    shared.replica.propose_then(
+    let sequencer = Arc::clone(&context.sequencer);
+    context.replica.propose_then(
         term,
         Op::Compact(Compact { revision: revision.0 }),
         Box::new(move |result| {
@@ -92,7 +96,7 @@ pub async fn compact(shared: &PlacementContext, term: Term, revision: Revision) 
             metrics::counter!("braid_compactions_total").increment(1);
             tracing::info!(%revision, "compacted");
             let text = || format!("the history before revision {} was compacted", revision.0);
-            shared.event_log.record(event(term, Kind::Compaction), text);
+            context.event_log.record(event(term, Kind::Compaction), text);
             Ok(newest)
         }
         // Another compaction was faster.
@@ -109,20 +113,20 @@ pub async fn compact(shared: &PlacementContext, term: Term, revision: Revision) 
 
 /// Waits until every live store has discarded the history below `revision`. Returns false if this member no longer leads in `term`. There
 /// is no time limit: callers set their own.
-pub async fn await_dropped(shared: &PlacementContext, term: Term, revision: Revision) -> bool {
+pub async fn await_dropped(context: &PlacementContext, term: Term, revision: Revision) -> bool {
     // Every heartbeat wakes this task. It looks at all stores only when the one that it waits for is done.
     let mut awaited: Option<StoreId> = None;
     loop {
-        let news = shared.auth_notifiers.notified();
-        if shared.leader_term() != Some(term) {
+        let news = context.auth_notifiers.notified();
+        if context.leader_term() != Some(term) {
             return false;
         }
         let now = Instant::now();
         {
-            let mut leader_cache = shared.leader_cache(term);
+            let mut leader_cache = context.leader_cache(term);
             leader_cache.drop_below = leader_cache.drop_below.max(revision.0);
             let liveness = &leader_cache.liveness;
-            awaited = shared.replica.read(|state| {
+            awaited = context.replica.read(|state| {
                 let is_busy = |id: &StoreId| {
                     let is_present = state.store(*id).is_some_and(|record| record.removed.is_none());
                     is_present && !liveness.has_dropped(*id, revision.0) && liveness.is_up(*id, now)
@@ -139,7 +143,7 @@ pub async fn await_dropped(shared: &PlacementContext, term: Term, revision: Revi
 
 /// Compacts automatically according to `mode` while this member leads, checking every `tick`. A follower samples the newest revision as
 /// well: otherwise nothing would be compacted if leaders change more often than once per window.
-pub async fn run_auto_compaction(shared: &PlacementContext, mode: AutoCompaction, tick: Duration) {
+pub async fn run_auto_compaction(context: &PlacementContext, mode: AutoCompaction, tick: Duration) {
     if mode == AutoCompaction::Off {
         return std::future::pending().await;
     }
@@ -149,19 +153,19 @@ pub async fn run_auto_compaction(shared: &PlacementContext, mode: AutoCompaction
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let sequencer = shared.sequencer.status();
+        let sequencer = context.sequencer.status();
         // A follower knows the last revision at the time when the last window was requested. That may be lower, and then more history is
         // kept.
         let newest = match sequencer.serving {
             true => sequencer.revision,
-            false => shared.replica.read(|state| state.window().given),
+            false => context.replica.read(|state| state.window().given),
         };
         let Some(boundary) = compactor.tick(begin.elapsed(), newest.0) else { continue };
-        let Some(term) = shared.leader_term().filter(|_| sequencer.serving) else { continue };
-        if must_wait(shared, term) {
+        let Some(term) = context.leader_term().filter(|_| sequencer.serving) else { continue };
+        if must_wait(context, term) {
             continue;
         }
-        match compact(shared, term, Revision(boundary)).await {
+        match compact(context, term, Revision(boundary)).await {
             // A client or the previous leader may have compacted at the same revision. That counts as done.
             Ok(_) | Err(CompactionFailure::Judged { error: error::COMPACTED, .. }) => {
                 compactor.compacted(boundary, begin.elapsed());
@@ -175,9 +179,9 @@ pub async fn run_auto_compaction(shared: &PlacementContext, mode: AutoCompaction
 
 /// Whether nothing may be compacted automatically now. Backups and other clusters' changes can only be taken above the compacted revision.
 /// An empty cluster may be about to get some, and its newest revision rises with every change of placement's leader.
-fn must_wait(shared: &PlacementContext, term: Term) -> bool {
+fn must_wait(context: &PlacementContext, term: Term) -> bool {
     // As in etcd, where `CORRUPT` forbids compactions, too.
-    let is_closed = shared.replica.read(|state| state.member_list().alarms.iter().any(alarm::closes));
-    let leader_cache = shared.leader_cache(term);
+    let is_closed = context.replica.read(|state| state.member_list().alarms.iter().any(alarm::closes));
+    let leader_cache = context.leader_cache(term);
     is_closed || !leader_cache.is_used || leader_cache.liveness.is_restoring(Instant::now())
 }

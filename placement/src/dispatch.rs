@@ -267,8 +267,8 @@ impl OperatorDispatcher {
             let led = beat.leaders.iter().filter_map(|report| report.region.as_ref().map(Region::region_id)).collect();
             self.planner.map_mut().leads_only(store, &led, now_ms);
         }
-        for news in beat.leaders.into_iter().filter_map(ReportedRegion::of) {
-            self.queue.extend(self.planner.on_region_report(news, now_ms));
+        for reported in beat.leaders.into_iter().filter_map(ReportedRegion::of) {
+            self.queue.extend(self.planner.on_region_report(reported, now_ms));
         }
         let unled = beat.unled;
         sabotage!(K2, let unled = Vec::new());
@@ -361,13 +361,14 @@ impl OperatorDispatcher {
         }
         settings.config.learning = learning;
         (self.settings, self.kept, self.copies, self.surge_voters) = (settings, kept.clone(), copies, surge_voters);
-        self.configure(self.planner.config().namesakes.clone());
+        self.configure(self.planner.config().replaced_stores.clone());
     }
 
     /// Applies the settings to the planner, together with the surge, and the stores that replace others of the same name.
-    fn configure(&mut self, namesakes: ReplacedStores) {
+    fn configure(&mut self, replaced_stores: ReplacedStores) {
         let replicas = self.settings.config.replicas.max(self.surge_voters);
-        let configured = self.planner.configure(PlannerConfig { replicas, namesakes, ..self.settings.config.clone() });
+        let configured =
+            self.planner.configure(PlannerConfig { replicas, replaced_stores, ..self.settings.config.clone() });
         configured.unwrap_or_else(|error| panic!("validated settings cannot be used: {error}"));
     }
 

@@ -35,12 +35,12 @@ const RETRY: Duration = Duration::from_secs(1);
 const REPLICAS: &str = "replicas";
 
 /// Does what a new cluster needs, and returns when there is nothing left to do.
-pub async fn run(shared: &PlacementContext, term: Term) {
+pub async fn run(context: &PlacementContext, term: Term) {
     let begun = Instant::now();
     loop {
         // Created before the step, so that no report that arrives during the step is missed.
-        let news = shared.auth_notifiers.notified();
-        match step(shared, term, begun.elapsed()).await {
+        let news = context.auth_notifiers.notified();
+        match step(context, term, begun.elapsed()).await {
             Ok(InitStep::Complete) => return,
             Ok(InitStep::Next) => continue,
             Ok(InitStep::Waits) => {}
@@ -59,45 +59,45 @@ enum InitStep {
 }
 
 /// One step of the leader, which has `waited` this long since its term began.
-async fn step(shared: &PlacementContext, term: Term, waited: Duration) -> Result<InitStep, CommitError> {
-    let (founded, begun, started) = shared
+async fn step(context: &PlacementContext, term: Term, waited: Duration) -> Result<InitStep, CommitError> {
+    let (founded, begun, started) = context
         .replica
         .read(|state| (state.cluster_id().is_valid(), state.first_regions().len() > 0, state.regions_started()));
     match (founded, begun, started) {
         (false, _, _) => {
-            let paused = shared.setup.paused.clone();
-            let found = FoundCluster { cluster_id: shared.cluster_id.0, paused, proxy: None };
-            shared.commit(term, Op::FoundCluster(found)).await.map(|_| InitStep::Next)
+            let paused = context.setup.paused.clone();
+            let found = FoundCluster { cluster_id: context.cluster_id.0, paused, proxy: None };
+            context.commit(term, Op::FoundCluster(found)).await.map(|_| InitStep::Next)
         }
-        (true, false, _) => begin_regions(shared, term, waited).await,
-        (true, true, false) => start_regions(shared, term).await,
+        (true, false, _) => begin_regions(context, term, waited).await,
+        (true, true, false) => start_regions(context, term).await,
         (true, true, true) => Ok(InitStep::Complete),
     }
 }
 
 /// What the cluster is waiting for before all its regions can be used; empty if they can.
-pub fn waiting_for(shared: &PlacementContext, term: Term) -> String {
-    let (begun, started) = shared.replica.read(|state| (state.first_regions().len(), state.regions_started()));
+pub fn waiting_for(context: &PlacementContext, term: Term) -> String {
+    let (begun, started) = context.replica.read(|state| (state.first_regions().len(), state.regions_started()));
     match (begun, started) {
-        (0, _) => format!("{} of {} stores have joined", stores_up(shared, term).len(), shared.plan.replicas),
+        (0, _) => format!("{} of {} stores have joined", stores_up(context, term).len(), context.plan.replicas),
         (_, true) => String::new(),
-        (regions, false) => match leaderless(shared, term).len() {
+        (regions, false) => match leaderless(context, term).len() {
             0 => String::new(),
             leaderless => format!("{leaderless} of {regions} initial regions have no leader yet"),
         },
     }
 }
 
-async fn begin_regions(shared: &PlacementContext, term: Term, waited: Duration) -> Result<InitStep, CommitError> {
-    let stores = stores_up(shared, term);
-    let plan = plan_after(shared, stores.len(), waited);
+async fn begin_regions(context: &PlacementContext, term: Term, waited: Duration) -> Result<InitStep, CommitError> {
+    let stores = stores_up(context, term);
+    let plan = plan_after(context, stores.len(), waited);
     if bootstrap::stores_missing(&plan, stores.len()) > 0 {
         return Ok(InitStep::Waits);
     }
-    keep_replicas(shared, term).await?;
-    let first_id = shared.allocate(term, bootstrap::ids_needed(&plan)).await?;
-    let own = stores.iter().find(|store| store.peer_addr == shared.plan.own_addr).map(|store| StoreId(store.id));
-    let (view, config) = scheduler_view(shared, term, &stores);
+    keep_replicas(context, term).await?;
+    let first_id = context.allocate(term, bootstrap::ids_needed(&plan)).await?;
+    let own = stores.iter().find(|store| store.peer_addr == context.plan.own_addr).map(|store| StoreId(store.id));
+    let (view, config) = scheduler_view(context, term, &stores);
     let regions = bootstrap::first_regions(&plan, view, &config, own, first_id);
     tracing::info!(
         regions = regions.len(),
@@ -105,8 +105,8 @@ async fn begin_regions(shared: &PlacementContext, term: Term, waited: Duration) 
         replicas = plan.replicas,
         "bootstrapping the cluster"
     );
-    shared.commit(term, Op::FirstRegions(FirstRegions { regions: regions.clone() })).await?;
-    let mut leader_cache = shared.leader_cache(term);
+    context.commit(term, Op::FirstRegions(FirstRegions { regions: regions.clone() })).await?;
+    let mut leader_cache = context.leader_cache(term);
     for region in regions {
         leader_cache.dispatch.learn(region);
     }
@@ -115,8 +115,8 @@ async fn begin_regions(shared: &PlacementContext, term: Term, waited: Duration) 
 
 /// The plan after the leader has `waited` this long, with `stores` up. At first it is the whole one. Later, the default number of replicas
 /// is enough, or more if there are stores for them.
-fn plan_after(shared: &PlacementContext, stores: usize, waited: Duration) -> BootstrapPlan {
-    let (plan, setup) = (&shared.plan, &shared.setup);
+fn plan_after(context: &PlacementContext, stores: usize, waited: Duration) -> BootstrapPlan {
+    let (plan, setup) = (&context.plan, &context.setup);
     let replicas = match waited < setup.stores_wait_max {
         true => plan.replicas,
         false => plan.replicas.min(stores.max(setup.defaults.config.replicas)),
@@ -125,25 +125,25 @@ fn plan_after(shared: &PlacementContext, stores: usize, waited: Duration) -> Boo
 }
 
 /// Makes the plan's number of replicas a setting of the cluster if it is more than the default. A setting that is there already stays.
-async fn keep_replicas(shared: &PlacementContext, term: Term) -> Result<(), CommitError> {
+async fn keep_replicas(context: &PlacementContext, term: Term) -> Result<(), CommitError> {
     // The leader's own default may already be this number, because it has the flag.
-    if shared.plan.replicas <= PlannerConfig::default().replicas {
+    if context.plan.replicas <= PlannerConfig::default().replicas {
         return Ok(());
     }
-    let turn = shared.lock_changes().await.map_err(CommitError::Refused)?;
-    if shared.replica.read(|state| state.scheduling().settings.contains_key(REPLICAS)) {
+    let turn = context.lock_changes().await.map_err(CommitError::Refused)?;
+    if context.replica.read(|state| state.scheduling().settings.contains_key(REPLICAS)) {
         return Ok(());
     }
-    let settings = HashMap::from([(REPLICAS.to_owned(), shared.plan.replicas.to_string())]);
+    let settings = HashMap::from([(REPLICAS.to_owned(), context.plan.replicas.to_string())]);
     let set = SetScheduling { settings, ..SetScheduling::default() };
-    shared.commit_locked(turn, term, Op::SetScheduling(set)).await.map(drop)
+    context.commit_locked(turn, term, Op::SetScheduling(set)).await.map(drop)
 }
 
 /// The stores as schedulers see them, and the schedulers' configuration.
-fn scheduler_view(shared: &PlacementContext, term: Term, stores: &[Store]) -> (RegionMap, PlannerConfig) {
-    shared.resync(term);
-    let records: Vec<StoreRecord> = stores.iter().filter_map(|store| shared.record(StoreId(store.id))).collect();
-    let leader_cache = shared.leader_cache(term);
+fn scheduler_view(context: &PlacementContext, term: Term, stores: &[Store]) -> (RegionMap, PlannerConfig) {
+    context.resync(term);
+    let records: Vec<StoreRecord> = stores.iter().filter_map(|store| context.record(StoreId(store.id))).collect();
+    let leader_cache = context.leader_cache(term);
     let settings = leader_cache.dispatch.settings();
     let mut view = RegionMap::new(settings.location_labels.clone());
     for record in records {
@@ -157,29 +157,30 @@ fn scheduler_view(shared: &PlacementContext, term: Term, stores: &[Store]) -> (R
     (view, settings.config.clone())
 }
 
-async fn start_regions(shared: &PlacementContext, term: Term) -> Result<InitStep, CommitError> {
-    let leaderless = leaderless(shared, term);
+async fn start_regions(context: &PlacementContext, term: Term) -> Result<InitStep, CommitError> {
+    let leaderless = leaderless(context, term);
     if leaderless.is_empty() {
         tracing::info!("all initial regions have a leader");
-        return shared.commit(term, Op::RegionsStarted(RegionsStarted {})).await.map(|_| InitStep::Next);
+        return context.commit(term, Op::RegionsStarted(RegionsStarted {})).await.map(|_| InitStep::Next);
     }
     for leads in [false, true] {
-        join_all(by_store(&leaderless, leads).into_iter().map(|(store, regions)| create(shared, store, regions))).await;
+        join_all(by_store(&leaderless, leads).into_iter().map(|(store, regions)| create(context, store, regions)))
+            .await;
     }
     Ok(InitStep::Waits)
 }
 
 /// The stores that send heartbeats. No other store gets a region before the cluster has started.
-fn stores_up(shared: &PlacementContext, term: Term) -> Vec<Store> {
-    let (stores, now) = (shared.stores(), Instant::now());
-    let leader_cache = shared.leader_cache(term);
+fn stores_up(context: &PlacementContext, term: Term) -> Vec<Store> {
+    let (stores, now) = (context.stores(), Instant::now());
+    let leader_cache = context.leader_cache(term);
     stores.into_iter().filter(|store| leader_cache.liveness.is_heartbeating(StoreId(store.id), now)).collect()
 }
 
 /// The first regions that have no leader, as far as this leader knows.
-fn leaderless(shared: &PlacementContext, term: Term) -> Vec<Region> {
-    let regions: Vec<Region> = shared.replica.read(|state| state.first_regions().cloned().collect());
-    let leader_cache = shared.leader_cache(term);
+fn leaderless(context: &PlacementContext, term: Term) -> Vec<Region> {
+    let regions: Vec<Region> = context.replica.read(|state| state.first_regions().cloned().collect());
+    let leader_cache = context.leader_cache(term);
     let is_led = |region: &Region| {
         leader_cache.map().get(region.region_id()).is_some_and(|known| known.reported.leader.is_valid())
     };
@@ -198,10 +199,10 @@ fn by_store(regions: &[Region], leads: bool) -> BTreeMap<StoreId, Vec<Region>> {
 }
 
 /// Sends the order to one store. If that fails, it is repeated in the next round, until the region has a leader.
-async fn create(shared: &PlacementContext, id: StoreId, regions: Vec<Region>) {
-    let Some(store) = shared.store(id) else { return };
-    let request = CreateRegionsRequest { cluster_id: shared.cluster_id.0, regions };
-    match shared.orders.create_regions(&store, request, CREATE_TIMEOUT).await {
+async fn create(context: &PlacementContext, id: StoreId, regions: Vec<Region>) {
+    let Some(store) = context.store(id) else { return };
+    let request = CreateRegionsRequest { cluster_id: context.cluster_id.0, regions };
+    match context.orders.create_regions(&store, request, CREATE_TIMEOUT).await {
         Ok(answer) if answer.failed.is_empty() => {}
         Ok(answer) => tracing::warn!(store = %id, why = answer.failed, "store failed to create its initial regions"),
         // Usually the store is still starting.

@@ -102,7 +102,7 @@ fn next_step(me: &MemberFolder, others: &[(u64, MemberStatusResult)], new: bool)
 
 /// Keeps the member in the group for as long as it is polled. `new`: the group may be created.
 pub async fn maintain(
-    shared: Arc<PlacementContext>,
+    context: Arc<PlacementContext>,
     host: Arc<Host>,
     gate: Arc<InboundFilter>,
     group: Region,
@@ -111,26 +111,26 @@ pub async fn maintain(
     let id = group.region_id();
     let mut log = WaitLog::default();
     if host.handle(id).is_none() {
-        begin_if_due(&shared, &host, &gate, &group, new, &mut log).await;
+        begin_if_due(&context, &host, &gate, &group, new, &mut log).await;
     }
     loop {
         let takes_part = async {
-            while shared.active_peer_id(&host).is_some() {
-                shared.has_taken_part.send_replace(true);
+            while context.active_peer_id(&host).is_some() {
+                context.has_taken_part.send_replace(true);
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
         let joins = async {
             takes_part.await;
-            rejoin(&shared, &host, &gate, id, &mut log).await;
+            rejoin(&context, &host, &gate, id, &mut log).await;
             // This member may not have applied its promotion yet.
-            if shared.active_peer_id(&host).is_none() {
+            if context.active_peer_id(&host).is_none() {
                 tokio::time::sleep(JOIN_PAUSE).await;
             }
         };
         tokio::select! {
             biased;
-            () = stale_member::wait_until_outdated(&shared) => stale_member::retire_peer(&shared, &host, &gate).await,
+            () = stale_member::wait_until_outdated(&context) => stale_member::retire_peer(&context, &host, &gate).await,
             () = joins => {}
         }
     }
@@ -138,7 +138,7 @@ pub async fn maintain(
 
 /// Creates the group together with the others, unless a group exists that was created without this directory.
 async fn begin_if_due(
-    shared: &Arc<PlacementContext>,
+    context: &Arc<PlacementContext>,
     host: &Arc<Host>,
     gate: &InboundFilter,
     group: &Region,
@@ -146,16 +146,16 @@ async fn begin_if_due(
     log: &mut WaitLog,
 ) {
     loop {
-        match next_step(&shared.member_dir.own(), &fetch_all_statuses(shared).await, new) {
-            MembershipStep::Begin(company) => match begin(shared, host, company, group).await {
+        match next_step(&context.member_dir.own(), &fetch_all_statuses(context).await, new) {
+            MembershipStep::Begin(company) => match begin(context, host, company, group).await {
                 Ok(()) => {
                     gate.open(local_peer_id(host, group.region_id()));
                     tracing::info!("bootstrapping the placement group with the other members");
-                    return campaign_first(shared, host, group).await;
+                    return campaign_first(context, host, group).await;
                 }
                 Err(why) => log.log(format!("the placement group cannot be created: {why}")),
             },
-            MembershipStep::Join => return shared.member_dir.hears_of_group(),
+            MembershipStep::Join => return context.member_dir.hears_of_group(),
             MembershipStep::Wait(silent) if silent.is_empty() => log.log(
                 "no member has the placement data, although --initial-cluster-state or this data directory indicates that the cluster \
                  exists: restore the members' data directories, for example by mounting their disks"
@@ -164,7 +164,7 @@ async fn begin_if_due(
             MembershipStep::Wait(silent) => log.log(format!(
                 "the cluster bootstraps when all members of --initial-cluster are up; a member with an empty data directory waits for all \
                  of them, or for one that has already bootstrapped; {}",
-                named(shared, &silent)
+                named(context, &silent)
             )),
         }
         tokio::time::sleep(PAUSE).await;
@@ -176,17 +176,17 @@ fn local_peer_id(host: &Host, group: RegionId) -> u64 {
     host.handle(group).map_or(0, |handle| handle.peer().id)
 }
 
-async fn fetch_all_statuses(shared: &PlacementContext) -> Vec<(u64, MemberStatusResult)> {
-    let ask = |member| async move { (member, shared.fetch_member_status(member).await) };
-    join_all(others(shared).into_iter().map(|member| ask(member.id))).await
+async fn fetch_all_statuses(context: &PlacementContext) -> Vec<(u64, MemberStatusResult)> {
+    let ask = |member| async move { (member, context.fetch_member_status(member).await) };
+    join_all(others(context).into_iter().map(|member| ask(member.id))).await
 }
 
-fn others(shared: &PlacementContext) -> Vec<MemberConfig> {
-    shared.members().into_iter().filter(|member| member.id != shared.member).collect()
+fn others(context: &PlacementContext) -> Vec<MemberConfig> {
+    context.members().into_iter().filter(|member| member.id != context.member).collect()
 }
 
-fn named(shared: &PlacementContext, silent: &[(u64, String)]) -> String {
-    let others = others(shared);
+fn named(context: &PlacementContext, silent: &[(u64, String)]) -> String {
+    let others = others(context);
     let named = silent.iter().filter_map(|(id, why)| {
         let member = others.iter().find(|member| member.id == *id)?;
         Some(format!("{} ({}): {why}", member.name, member.peer_addr))
@@ -195,32 +195,32 @@ fn named(shared: &PlacementContext, silent: &[(u64, String)]) -> String {
 }
 
 async fn begin(
-    shared: &Arc<PlacementContext>,
+    context: &Arc<PlacementContext>,
     host: &Arc<Host>,
     company: Vec<MemberFolder>,
     group: &Region,
 ) -> Result<(), String> {
-    let (shared, host, group) = (Arc::clone(shared), Arc::clone(host), group.clone());
+    let (context, host, group) = (Arc::clone(context), Arc::clone(host), group.clone());
     let begun = world::off_thread(move || {
-        shared.member_dir.save_founders(company).map_err(|error| error.to_string())?;
+        context.member_dir.save_founders(company).map_err(|error| error.to_string())?;
         // CRASH: the directories are recorded, but the group is not created. Safe: the member asks again.
         host.create_regions(vec![group])?;
         // CRASH: the group is created, but its peer has not sent anything. Safe: the next start records that the directory is used.
-        shared.member_dir.mark_used().map_err(|error| error.to_string())
+        context.member_dir.mark_used().map_err(|error| error.to_string())
     });
     begun.await.unwrap_or_else(|error| Err(error.to_string()))
 }
 
 /// The first peer of a new group campaigns as soon as the others have created theirs. Otherwise all would wait for an election timeout,
 /// because the others have missed its first vote requests.
-async fn campaign_first(shared: &PlacementContext, host: &Host, group: &Region) {
-    if group.peers.first().is_none_or(|peer| peer.store_id != shared.member) {
+async fn campaign_first(context: &PlacementContext, host: &Host, group: &Region) {
+    if group.peers.first().is_none_or(|peer| peer.store_id != context.member) {
         return;
     }
     let Some(handle) = host.handle(group.region_id()) else { return };
     while handle.leader().is_none() {
         let begun = |(_, says): &(u64, MemberStatusResult)| says.as_ref().is_ok_and(|says| says.peer_id != 0);
-        if fetch_all_statuses(shared).await.iter().all(begun) {
+        if fetch_all_statuses(context).await.iter().all(begun) {
             return handle.campaign();
         }
         tokio::time::sleep(PAUSE).await;
@@ -229,7 +229,7 @@ async fn campaign_first(shared: &PlacementContext, host: &Host, group: &Region) 
 
 /// Asks the leader for a peer with a vote: a new one, or the local one if it is a learner.
 async fn rejoin(
-    shared: &Arc<PlacementContext>,
+    context: &Arc<PlacementContext>,
     host: &Arc<Host>,
     gate: &InboundFilter,
     group: RegionId,
@@ -243,14 +243,14 @@ async fn rejoin(
         }
         _ => tracing::info!(peer = %PeerId(peer_id), "requesting to join the placement group as a voter"),
     }
-    while let Err(error) = mark(shared, peer_id).await {
+    while let Err(error) = mark(context, peer_id).await {
         log.log(format!("waiting to rejoin: cannot write to the data directory: {error}"));
         tokio::time::sleep(JOIN_PAUSE).await;
     }
     loop {
         gate.admit_only(peer_id);
-        match ask_leader(shared, peer_id).await {
-            Some(answer) if answer.removed => is_removed(shared).await,
+        match ask_leader(context, peer_id).await {
+            Some(answer) if answer.removed => is_removed(context).await,
             Some(answer) if answer.joined && local_peer_id(host, group) == peer_id => break,
             Some(answer) if answer.peer_id != 0 => peer_id = answer.peer_id,
             Some(answer) if !answer.waits.is_empty() => log.log(format!("waiting to rejoin: {}", answer.waits)),
@@ -263,44 +263,44 @@ async fn rejoin(
         }
         tokio::time::sleep(JOIN_PAUSE).await;
     }
-    shared.removed.send_replace(false);
+    context.removed.send_replace(false);
     tracing::info!(peer = %PeerId(peer_id), "rejoined the placement group");
     gate.open(peer_id);
 }
 
 /// Records what the directory is from now on, before any other member relies on it. Whether it is used need not be recorded yet: a
 /// directory in this state proves nothing to others until the new peer exists.
-async fn mark(shared: &Arc<PlacementContext>, peer_id: u64) -> std::io::Result<()> {
-    let shared = Arc::clone(shared);
+async fn mark(context: &Arc<PlacementContext>, peer_id: u64) -> std::io::Result<()> {
+    let context = Arc::clone(context);
     let marked = world::off_thread(move || {
         if peer_id == 0 {
-            shared.member_dir.has_no_peer(random_run_id())?;
+            context.member_dir.has_no_peer(random_run_id())?;
         }
-        shared.member_dir.mark_replacement()
+        context.member_dir.mark_replacement()
     });
     marked.await.map_err(std::io::Error::other).flatten()
 }
 
 /// Notes that the member is removed, and pauses. It is taken back if placement had only forgotten its store.
-async fn is_removed(shared: &PlacementContext) {
-    if !shared.removed.send_replace(true) {
+async fn is_removed(context: &PlacementContext) {
+    if !context.removed.send_replace(true) {
         tracing::warn!("this member has been removed from the cluster; let its process run until it exits");
     }
     tokio::time::sleep(REPEAT).await;
 }
 
 /// Asks the leader of the newest generation for the next step of this member, whose peer is `peer_id`.
-async fn ask_leader(shared: &PlacementContext, peer_id: u64) -> Option<JoinResponse> {
-    let (cluster_id, member_id) = (shared.cluster_id.0, shared.member);
-    let me = shared.founders.iter().find(|member| member.id == member_id);
+async fn ask_leader(context: &PlacementContext, peer_id: u64) -> Option<JoinResponse> {
+    let (cluster_id, member_id) = (context.cluster_id.0, context.member);
+    let me = context.founders.iter().find(|member| member.id == member_id);
     let name = me.map(|me| me.name.clone()).unwrap_or_default();
-    let dropped = if peer_id == 0 { lost_changes::summary(shared) } else { None };
+    let dropped = if peer_id == 0 { lost_changes::summary(context) } else { None };
     let request = JoinRequest { cluster_id, member_id, peer_id, name, has_lost: false, dropped };
-    for member in others(shared) {
-        let Some(answer) = shared.member_client.join(&member, request.clone()).await else { continue };
+    for member in others(context) {
+        let Some(answer) = context.member_client.join(&member, request.clone()).await else { continue };
         let Some(header) = &answer.header else { continue };
-        shared.generations.observe(Generation(header.generation));
-        if !header.refused && !shared.generations.is_past(Generation(header.generation)) {
+        context.generations.observe(Generation(header.generation));
+        if !header.refused && !context.generations.is_past(Generation(header.generation)) {
             return Some(answer);
         }
     }

@@ -114,7 +114,7 @@ impl Default for PlacementTuning {
 /// A running placement member.
 pub struct PlacementDriver {
     host: Arc<Host>,
-    shared: Arc<PlacementContext>,
+    context: Arc<PlacementContext>,
     gate: Arc<InboundFilter>,
     planning: PlanningThread,
     leader: JoinHandle<()>,
@@ -157,7 +157,7 @@ impl PlacementDriver {
         let replica = PlacementReplica::new(config.member_id, random_run_id());
         let sequencer = LocalSequencer::new(config.cluster_id, Arc::clone(&replica));
         let member_dir = open_member_dir(&config).await?;
-        let shared = Arc::new(PlacementContext::new(
+        let context = Arc::new(PlacementContext::new(
             config.cluster_id,
             config.member_id,
             config.members.clone(),
@@ -172,15 +172,15 @@ impl PlacementDriver {
             others,
             generations,
         ));
-        force_new_cluster::announce(&shared)?;
-        let observed = Arc::downgrade(&shared);
+        force_new_cluster::announce(&context)?;
+        let observed = Arc::downgrade(&context);
         replica.set_observer(Box::new(move |role| {
-            if let Some(shared) = observed.upgrade() {
-                observe(&shared, role);
+            if let Some(context) = observed.upgrade() {
+                observe(&context, role);
             }
         }));
         let host = Arc::new(open_host(&config, PlacementStateMachine(Arc::clone(&replica)), transport, tuning).await?);
-        shared.host.get_or_init(|| Arc::downgrade(&host));
+        context.host.get_or_init(|| Arc::downgrade(&host));
         let founded = replica.read(|state| state.cluster_id());
         if founded.is_valid() && founded != config.cluster_id {
             return Err(PlacementError::Config(format!(
@@ -190,11 +190,11 @@ impl PlacementDriver {
             )));
         }
         let gate = Arc::new(InboundFilter::new(host.inbound()));
-        shared.generations.observe(shared.generation());
-        let keeping = begin(&config, &shared, &host, &gate).await?;
+        context.generations.observe(context.generation());
+        let keeping = begin(&config, &context, &host, &gate).await?;
         let planning = PlanningThread::start();
-        let leader = tokio::spawn(lead_when_elected(Arc::clone(&shared), planning.clone(), config.auto_compaction));
-        Ok(Self { host, shared, gate, planning, leader, keeping })
+        let leader = tokio::spawn(lead_when_elected(Arc::clone(&context), planning.clone(), config.auto_compaction));
+        Ok(Self { host, context, gate, planning, leader, keeping })
     }
 
     /// Makes the member the only one of its group, if that was requested ([`force_new_cluster::record_request`]). Its services must be
@@ -207,33 +207,33 @@ impl PlacementDriver {
         &self,
         stop: impl Future<Output = ()>,
     ) -> Result<ControlFlow<()>, PlacementError> {
-        force_new_cluster::execute_request(&self.shared, &self.host, stop).await
+        force_new_cluster::execute_request(&self.context, &self.host, stop).await
     }
 
     /// Adds its services to `routes`, which must be served on the peer port.
     pub fn add_to(&self, routes: Routes) -> Routes {
-        let shared = || Arc::clone(&self.shared);
-        let placement = PlacementServer::new(PlacementService::new(shared()));
-        let admin = AdminServer::new(AuditedAdmin(AdminService::new(shared())));
-        let knows = shared();
+        let context = || Arc::clone(&self.context);
+        let placement = PlacementServer::new(PlacementService::new(context()));
+        let admin = AdminServer::new(AuditedAdmin(AdminService::new(context())));
+        let knows = context();
         routes
             .add_service(RelayService::new(move |address| knows.has_process_at(address)))
-            .add_service(self.planning.serve(MembersServer::new(MembersService::new(shared()))))
+            .add_service(self.planning.serve(MembersServer::new(MembersService::new(context()))))
             .add_service(self.planning.serve(
                 // Stores before 0.1.0 report all their regions in one message.
                 placement.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX),
             ))
-            .add_service(self.shared.last_hour.thread().serve(InsightServer::new(PlacementService::new(shared()))))
-            .add_service(self.planning.serve(ComparisonServer::new(PlacementService::new(shared()))))
-            .add_service(self.planning.serve(BackupStateServer::new(PlacementService::new(shared()))))
-            .add_service(SequencerServer::new(SequencerService::new(Arc::clone(&self.shared.sequencer))))
-            .add_service(self.planning.serve(UsersServer::new(PlacementService::new(shared()))))
+            .add_service(self.context.last_hour.thread().serve(InsightServer::new(PlacementService::new(context()))))
+            .add_service(self.planning.serve(ComparisonServer::new(PlacementService::new(context()))))
+            .add_service(self.planning.serve(BackupStateServer::new(PlacementService::new(context()))))
+            .add_service(SequencerServer::new(SequencerService::new(Arc::clone(&self.context.sequencer))))
+            .add_service(self.planning.serve(UsersServer::new(PlacementService::new(context()))))
             .add_service(self.planning.serve(admin.max_encoding_message_size(MESSAGE_BYTES_MAX)))
     }
 
     /// The sequencer, for the store and proxy of the same process.
     pub fn revision_service(&self) -> Arc<dyn InProcessSequencer> {
-        Arc::clone(&self.shared.sequencer) as Arc<dyn InProcessSequencer>
+        Arc::clone(&self.context.sequencer) as Arc<dyn InProcessSequencer>
     }
 
     /// The receiver of raft messages for this member.
@@ -243,22 +243,22 @@ impl PlacementDriver {
 
     /// The proxies in the clients' member list, as far as this member knows.
     pub fn proxies(&self) -> Vec<ProxyMember> {
-        self.shared.replica.read(|state| state.proxies().cloned().collect())
+        self.context.replica.read(|state| state.proxies().cloned().collect())
     }
 
     /// The list of members, once it has been changed, and its later changes.
     pub fn member_list(&self) -> watch::Receiver<Roll> {
-        self.shared.replica.member_list()
+        self.context.replica.member_list()
     }
 
     /// Resolves when the member has been removed from the cluster.
     pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
-        is_set(self.shared.removed.subscribe())
+        is_set(self.context.removed.subscribe())
     }
 
     /// Resolves with the reason when the member has to end, because placement's group was recovered without it.
     pub fn left_behind(&self) -> impl Future<Output = &'static str> + Send + use<> {
-        let mut why = self.shared.left_behind.subscribe();
+        let mut why = self.context.left_behind.subscribe();
         async move {
             let why = why.wait_for(Option::is_some).await.ok().and_then(|why| *why);
             match why {
@@ -271,22 +271,22 @@ impl PlacementDriver {
     /// Says that the group has existed, even if the member's directory is empty. Then no other member creates it again. Must be called
     /// before the member's services are served.
     pub fn has_existed(&self) {
-        self.shared.member_dir.hears_of_group();
+        self.context.member_dir.hears_of_group();
     }
 
     /// Tells whether the member knows that the group has been created.
     pub fn is_founded(&self) -> impl Fn() -> bool + Send + Sync + use<> {
-        let shared = Arc::downgrade(&self.shared);
-        move || shared.upgrade().is_some_and(|shared| shared.member_dir.status().knows_group)
+        let context = Arc::downgrade(&self.context);
+        move || context.upgrade().is_some_and(|context| context.member_dir.status().knows_group)
     }
 
     /// Resolves when the member takes part in the group, or has done so since it was opened.
     pub fn takes_part(&self) -> impl Future<Output = ()> + Send + use<> {
-        is_set(self.shared.has_taken_part.subscribe())
+        is_set(self.context.has_taken_part.subscribe())
     }
 
     pub fn leads(&self) -> bool {
-        self.shared.leader_term().is_some()
+        self.context.leader_term().is_some()
     }
 
     /// Prepares the shutdown of a server: transfers leadership, and accepts it no more. If no member takes over, the sequencer keeps
@@ -294,31 +294,35 @@ impl PlacementDriver {
     pub async fn drain(&self) -> Option<String> {
         self.host.begin_drain();
         let handle = self.host.handle(REGION)?;
-        let role = *self.shared.replica.role().borrow();
+        let role = *self.context.replica.role().borrow();
         if let PlacementRole::Leads(term) = role {
             let mut heirs = handle.region().peers.clone();
             heirs.retain(|peer| !peer.learner && self.host.can_transfer_to(peer.store_id));
             let deadline = tokio::time::Instant::now() + DRAIN_TIMEOUT;
             for successor in heirs {
                 let peer = PeerId(successor.id);
-                let given =
-                    self.shared.sequencer.transfer_leader_with_cause(LeaderCause::Stopping, term, peer, Duration::ZERO);
+                let given = self.context.sequencer.transfer_leader_with_cause(
+                    LeaderCause::Stopping,
+                    term,
+                    peer,
+                    Duration::ZERO,
+                );
                 match tokio::time::timeout_at(deadline, given).await {
                     // A slow transfer continues in the background.
-                    Ok(Ok(Ok(()))) | Err(_) => return Some(self.shared.addr_of(successor.store_id)),
+                    Ok(Ok(Ok(()))) | Err(_) => return Some(self.context.addr_of(successor.store_id)),
                     Ok(ended) => tracing::debug!(?ended, %peer, "failed to transfer placement leadership to a member"),
                 }
             }
         }
-        handle.leader().map(|leader| self.shared.addr_of(leader.store_id))
+        handle.leader().map(|leader| self.context.addr_of(leader.store_id))
     }
 
     /// Stops: records the last revision, transfers leadership if possible, and closes the directory. Without a majority that could do the
     /// first two, it gives up after a moment and stops anyway.
     pub async fn shutdown(mut self) {
-        let role = *self.shared.replica.role().borrow();
+        let role = *self.context.replica.role().borrow();
         if let PlacementRole::Leads(term) = role {
-            match tokio::time::timeout(RECORD_TIMEOUT, self.shared.sequencer.hand_over()).await {
+            match tokio::time::timeout(RECORD_TIMEOUT, self.context.sequencer.hand_over()).await {
                 Ok(()) => self.transfer_leadership(term).await,
                 Err(_) => tracing::warn!(
                     "the placement group did not record the last revision; the next sequencer will skip some"
@@ -347,7 +351,7 @@ impl PlacementDriver {
         let region = handle.region();
         let silent = handle.report().map(|report| report.down_peers).unwrap_or_default();
         let others =
-            region.peers.iter().filter(|peer| peer.store_id != self.shared.member && !silent.contains(&peer.id));
+            region.peers.iter().filter(|peer| peer.store_id != self.context.member && !silent.contains(&peer.id));
         for other in others {
             let (sender, receiver) = oneshot::channel();
             handle.transfer_leader_with_cause(
@@ -451,7 +455,7 @@ fn own_file(config: &PlacementConfig, error: &std::io::Error) -> PlacementError 
 /// task does so. That task also keeps the member in the group.
 async fn begin(
     config: &PlacementConfig,
-    shared: &Arc<PlacementContext>,
+    context: &Arc<PlacementContext>,
     host: &Arc<Host>,
     gate: &Arc<InboundFilter>,
 ) -> Result<JoinHandle<()>, PlacementError> {
@@ -470,23 +474,23 @@ async fn begin(
         created.unwrap_or_else(|error| Err(error.to_string())).map_err(PlacementError::Create)?;
     }
     let own = {
-        let (shared, host) = (Arc::clone(shared), Arc::clone(host));
+        let (context, host) = (Arc::clone(context), Arc::clone(host));
         let added = config.added;
         world::off_thread(move || match host.handle(REGION) {
-            Some(_) => shared.member_dir.mark_used(),
-            None if added => shared.member_dir.is_first(),
-            None => shared.member_dir.has_no_peer(random_run_id()),
+            Some(_) => context.member_dir.mark_used(),
+            None if added => context.member_dir.is_first(),
+            None => context.member_dir.has_no_peer(random_run_id()),
         })
     };
     own.await.map_err(std::io::Error::other).flatten().map_err(|error| own_file(config, &error))?;
-    if let Some(peer) = shared.active_peer_id(host) {
+    if let Some(peer) = context.active_peer_id(host) {
         gate.open(peer);
     }
     if alone && let Some(handle) = host.handle(REGION) {
         // No other member can lead. Without this, the first election would wait for its timeout.
         handle.campaign();
     }
-    let keep = membership::maintain(Arc::clone(shared), Arc::clone(host), Arc::clone(gate), group, config.new);
+    let keep = membership::maintain(Arc::clone(context), Arc::clone(host), Arc::clone(gate), group, config.new);
     Ok(tokio::spawn(keep))
 }
 
@@ -507,45 +511,45 @@ fn group(members: &[MemberConfig]) -> Region {
 }
 
 /// Reacts to a new role of this member, on the thread that learns of it, so that nothing can happen in between.
-fn observe(shared: &PlacementContext, role: PlacementRole) {
+fn observe(context: &PlacementContext, role: PlacementRole) {
     match role {
-        PlacementRole::Leads(term) if shared.may_lead() => shared.sequencer.begin(term),
+        PlacementRole::Leads(term) if context.may_lead() => context.sequencer.begin(term),
         PlacementRole::Leads(_) => {}
         PlacementRole::Follows(term, leader) => {
-            let addr = leader.filter(|leader| *leader != shared.member).map(|leader| shared.addr_of(leader));
-            shared.sequencer.step_down(term, addr.unwrap_or_default());
+            let addr = leader.filter(|leader| *leader != context.member).map(|leader| context.addr_of(leader));
+            context.sequencer.step_down(term, addr.unwrap_or_default());
         }
     }
 }
 
 /// Does a leader's work while this member leads, and stops in the middle of it when it no longer does.
-async fn lead_when_elected(shared: Arc<PlacementContext>, planning: PlanningThread, auto: AutoCompaction) {
+async fn lead_when_elected(context: Arc<PlacementContext>, planning: PlanningThread, auto: AutoCompaction) {
     tokio::select! {
         biased;
-        () = tick_sequencer(&shared) => {}
-        _ = planning.run::<()>(Box::pin(plan_when_elected(Arc::clone(&shared), auto))) => {}
+        () = tick_sequencer(&context) => {}
+        _ = planning.run::<()>(Box::pin(plan_when_elected(Arc::clone(&context), auto))) => {}
     }
 }
 
 /// The part of that work which must not wait for planning.
-async fn tick_sequencer(shared: &PlacementContext) {
-    let mut roles = shared.replica.role();
+async fn tick_sequencer(context: &PlacementContext) {
+    let mut roles = context.replica.role();
     while roles.wait_for(|role| matches!(role, PlacementRole::Leads(_))).await.is_ok() {
-        shared.sequencer.tick();
+        context.sequencer.tick();
         tokio::time::sleep(TICK).await;
     }
 }
 
-async fn plan_when_elected(shared: Arc<PlacementContext>, auto: AutoCompaction) {
+async fn plan_when_elected(context: Arc<PlacementContext>, auto: AutoCompaction) {
     tokio::select! {
         biased;
-        () = take_roles(&shared) => {}
-        () = compaction::run_auto_compaction(&shared, auto, TICK) => unreachable!("automatic compaction never returns"),
+        () = take_roles(&context) => {}
+        () = compaction::run_auto_compaction(&context, auto, TICK) => unreachable!("automatic compaction never returns"),
     }
 }
 
-async fn take_roles(shared: &PlacementContext) {
-    let mut roles = shared.replica.role();
+async fn take_roles(context: &PlacementContext) {
+    let mut roles = context.replica.role();
     let leads = metrics::gauge!("braid_placement_is_leader");
     loop {
         let role = *roles.borrow_and_update();
@@ -557,12 +561,12 @@ async fn take_roles(shared: &PlacementContext) {
                     // When its term has ended, a leader must not do anything else.
                     biased;
                     changed = roles.changed() => changed,
-                    () = lead(shared, term) => unreachable!("a leader works until its term ends"),
+                    () = lead(context, term) => unreachable!("a leader works until its term ends"),
                 }
             }
             PlacementRole::Follows(term, leader) => {
                 let fetch = async move {
-                    tokio::join!(replicate::follow(shared, leader), force_new_cluster::report_loss(shared, leader))
+                    tokio::join!(replicate::follow(context, leader), force_new_cluster::report_loss(context, leader))
                 };
                 let leader = leader.map(|leader| format!("{leader:016x}"));
                 tracing::info!(%term, leader, "became placement follower");
@@ -579,28 +583,28 @@ async fn take_roles(shared: &PlacementContext) {
     }
 }
 
-async fn lead(shared: &PlacementContext, term: Term) {
-    force_new_cluster::compensate_loss(shared, term).await;
+async fn lead(context: &PlacementContext, term: Term) {
+    force_new_cluster::compensate_loss(context, term).await;
     tokio::join!(
-        force_new_cluster::keep_compensating(shared, term),
-        stale_member::probe_stores(shared, term),
-        maintain_event_log(shared, term),
-        init_cluster::run(shared, term),
-        dispatch::run::run(shared, term),
-        membership::leave::run(shared, term),
-        membership::change::end_surges(shared, term),
-        crate::service::admin::unsafe_recovery::run_unattended(shared, term),
-        users::renew_keys(shared, term)
+        force_new_cluster::keep_compensating(context, term),
+        stale_member::probe_stores(context, term),
+        maintain_event_log(context, term),
+        init_cluster::run(context, term),
+        dispatch::run::run(context, term),
+        membership::leave::run(context, term),
+        membership::change::end_surges(context, term),
+        crate::service::admin::unsafe_recovery::run_unattended(context, term),
+        users::renew_keys(context, term)
     );
 }
 
-async fn maintain_event_log(shared: &PlacementContext, term: Term) {
-    observe::elected(shared, term);
+async fn maintain_event_log(context: &PlacementContext, term: Term) {
+    observe::elected(context, term);
     let continued = async {
         // Another member may know more of the previous leader's work.
         let mut copies = replicate::EventLogReplicator::default();
-        copies.update(shared).await;
-        tokio::join!(copies.keep_updated(shared), replica_check::run(shared, term));
+        copies.update(context).await;
+        tokio::join!(copies.keep_updated(context), replica_check::run(context, term));
     };
-    tokio::join!(observe::run(shared, term), continued);
+    tokio::join!(observe::run(context, term), continued);
 }

@@ -48,33 +48,33 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Takes a proxy's heartbeat in `term`. The caller adds the header to the response, and the information about placement's group.
 pub async fn on_heartbeat(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     beat: ProxyHeartbeatRequest,
 ) -> ProxyHeartbeatResponse {
-    shared.event_log.record_backup(term, &beat);
+    context.event_log.record_backup(term, &beat);
     let myself = member(&beat);
-    let is_removed = shared.replica.read(|state| is_off_member_list(state.member_list(), &myself));
+    let is_removed = context.replica.read(|state| is_off_member_list(state.member_list(), &myself));
     if beat.has_stopped {
         let stopped = ClusterEvent { member_id: beat.member_id, ..event(term, Kind::ProxyStopped) };
-        shared.event_log.record(stopped, || format!("proxy {} was stopped", beat.name));
-    } else if !is_removed && is_news(shared, &myself) {
-        list(shared, term, myself, false).await;
+        context.event_log.record(stopped, || format!("proxy {} was stopped", beat.name));
+    } else if !is_removed && is_news(context, &myself) {
+        list(context, term, myself, false).await;
     }
     let not_removed = match beat.remove_member {
         0 => None,
-        id => remove(shared, term, id).await.err(),
+        id => remove(context, term, id).await.err(),
     };
     let not_led = match beat.lead_member {
         0 => None,
-        id => move_leader(shared, term, id).await.err(),
+        id => move_leader(context, term, id).await.err(),
     };
     let gone = {
-        let (members, mut leader_cache, now) = (shared.members(), shared.leader_cache(term), Instant::now());
+        let (members, mut leader_cache, now) = (context.members(), context.leader_cache(term), Instant::now());
         if !is_removed {
             leader_cache.liveness.on_proxy_heartbeat(&beat, now);
         }
-        shared.replica.read(|state| {
+        context.replica.read(|state| {
             let may_go = |proxy: &&ProxyMember| members.iter().all(|member| member.id != proxy.member_id);
             forgotten(state.proxies().filter(may_go), &leader_cache.liveness, now).cloned()
         })
@@ -82,14 +82,14 @@ pub async fn on_heartbeat(
     // One at a time is enough: the next heartbeat handles the next one.
     if let Some(gone) = gone {
         tracing::info!(name = gone.name, "removing a stopped proxy from the member list");
-        list(shared, term, gone, true).await;
+        list(context, term, gone, true).await;
     }
     let process = ProcessRef { name: &beat.name, peer_urls: &beat.peer_urls };
-    let new = shared.replica.read(|state| state.listed_member(beat.member_id).filter(|member| member.is_new).cloned());
-    let response = respond(shared, term, &process);
+    let new = context.replica.read(|state| state.listed_member(beat.member_id).filter(|member| member.is_new).cloned());
+    let response = respond(context, term, &process);
     let is_ready = response.readiness.as_ref().is_some_and(|readiness| readiness.known() == Known::Ready);
     if let Some(new) = new.filter(|_| is_ready) {
-        let marked = tokio::time::timeout(COMMIT_TIMEOUT, change::mark_ready(shared, term, &new)).await;
+        let marked = tokio::time::timeout(COMMIT_TIMEOUT, change::mark_ready(context, term, &new)).await;
         if !matches!(marked, Ok(Ok(()))) {
             tracing::debug!(?marked, "failed to record that a new member is ready; its next heartbeat repeats that");
         }
@@ -98,34 +98,34 @@ pub async fn on_heartbeat(
 }
 
 /// What the proxy in `process` is told about the cluster.
-fn respond(shared: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> ProxyHeartbeatResponse {
+fn respond(context: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> ProxyHeartbeatResponse {
     if !process.peer_urls.is_empty() {
         // The stores' state must not be older than the heartbeat.
-        shared.resync(term);
+        context.resync(term);
     }
-    let (leader_cache, now) = (shared.leader_cache(term), Instant::now());
-    let readiness = shared.replica.read(|state| readiness::evaluate(state, &leader_cache, process, now));
+    let (leader_cache, now) = (context.leader_cache(term), Instant::now());
+    let readiness = context.replica.read(|state| readiness::evaluate(state, &leader_cache, process, now));
     let up: Vec<ProxyMember> =
         leader_cache.liveness.proxies(now).into_iter().map(|heard| heard.member.clone()).collect();
     let mut members: BTreeMap<u64, ProxyMember> =
-        shared.replica.read(|state| state.proxies().map(|proxy| (proxy.member_id, proxy.clone())).collect());
+        context.replica.read(|state| state.proxies().map(|proxy| (proxy.member_id, proxy.clone())).collect());
     members.extend(up.iter().map(|proxy| (proxy.member_id, proxy.clone())));
     // A new leader may not have heard from its own proxy yet.
-    let serves = members.contains_key(&shared.member)
-        && leader_cache.liveness.proxy_unresponsive_for(shared.member, now) < PROXY_DOWN;
-    let leader_member = if serves { shared.member } else { advertised_leader(shared.member, &up) };
-    let (members, alarms) = shared.replica.read(|state| {
-        (with_member_list(state.member_list(), members, shared.has_peer_tls), state.member_list().alarms.clone())
+    let serves = members.contains_key(&context.member)
+        && leader_cache.liveness.proxy_unresponsive_for(context.member, now) < PROXY_DOWN;
+    let leader_member = if serves { context.member } else { advertised_leader(context.member, &up) };
+    let (members, alarms) = context.replica.read(|state| {
+        (with_member_list(state.member_list(), members, context.has_peer_tls), state.member_list().alarms.clone())
     });
     ProxyHeartbeatResponse {
         members,
         is_whole: true,
         alarms,
-        placement: shared.addresses(),
-        given_up: shared.given_up_addresses(),
+        placement: context.addresses(),
+        given_up: context.given_up_addresses(),
         leader_member,
-        stores: shared.replica.read(|state| stores_size(state, &leader_cache, now)),
-        full: shared
+        stores: context.replica.read(|state| stores_size(state, &leader_cache, now)),
+        full: context
             .replica
             .read(|state| full_stores(state.present_stores().map(|record| &record.store), &leader_cache.liveness, now)),
         blocked: leader_cache.quotas.blocked_prefixes(),
@@ -166,25 +166,25 @@ fn with_member_list(
 }
 
 /// Removes the proxy of a server that has left the cluster from the list.
-pub async fn forget(shared: &PlacementContext, term: Term, id: u64) {
-    if let Some(proxy) = shared.replica.read(|state| state.proxy(id).cloned()) {
-        list(shared, term, proxy, true).await;
+pub async fn forget(context: &PlacementContext, term: Term, id: u64) {
+    if let Some(proxy) = context.replica.read(|state| state.proxy(id).cloned()) {
+        list(context, term, proxy, true).await;
     }
 }
 
 /// Whether the proxy is not in the list with its current data, and there is room for it.
-fn is_news(shared: &PlacementContext, proxy: &ProxyMember) -> bool {
-    shared.replica.read(|state| match state.proxy(proxy.member_id) {
+fn is_news(context: &PlacementContext, proxy: &ProxyMember) -> bool {
+    context.replica.read(|state| match state.proxy(proxy.member_id) {
         Some(known) => known != proxy,
         None => state.cluster_id().is_valid() && state.proxies().len() < PROXIES_KEPT_MAX,
     })
 }
 
 /// Has placement's group add a proxy to the list, or remove it. Returns whether that was committed in time.
-async fn list(shared: &PlacementContext, term: Term, proxy: ProxyMember, gone: bool) -> bool {
+async fn list(context: &PlacementContext, term: Term, proxy: ProxyMember, gone: bool) -> bool {
     let listed = ProxyListed { member: Some(proxy), gone };
     let op = Op::FoundCluster(FoundCluster { proxy: Some(listed), ..Default::default() });
-    match tokio::time::timeout(COMMIT_TIMEOUT, shared.commit(term, op)).await {
+    match tokio::time::timeout(COMMIT_TIMEOUT, context.commit(term, op)).await {
         Ok(Ok(_)) => true,
         Ok(Err(error)) => {
             tracing::debug!(%error, "a change of the member list was not committed");
@@ -201,23 +201,23 @@ async fn list(shared: &PlacementContext, term: Term, proxy: ProxyMember, gone: b
 ///
 /// # Errors
 /// The error for the client.
-pub async fn remove(shared: &PlacementContext, term: Term, id: u64) -> Result<(), EtcdError> {
+pub async fn remove(context: &PlacementContext, term: Term, id: u64) -> Result<(), EtcdError> {
     let refused = |code: Code, message: String| EtcdError { code: code.into(), message };
-    let Some(proxy) = shared.replica.read(|state| state.proxy(id).cloned()) else {
+    let Some(proxy) = context.replica.read(|state| state.proxy(id).cloned()) else {
         return Err(error::MEMBER_NOT_FOUND.into());
     };
     let name = &proxy.name;
-    if shared.members().iter().any(|member| member.id == id) {
+    if context.members().iter().any(|member| member.id == id) {
         let why = format!(
             "braid: {name} is a member of the placement group, and this server's version is too old to remove it"
         );
         return Err(refused(Code::FailedPrecondition, why));
     }
-    if shared.leader_cache(term).liveness.proxy_unresponsive_for(id, Instant::now()) < PROXY_DOWN {
+    if context.leader_cache(term).liveness.proxy_unresponsive_for(id, Instant::now()) < PROXY_DOWN {
         let why = format!("braid: {name} sent a heartbeat within the last {} s: stop it first", PROXY_DOWN.as_secs());
         return Err(refused(Code::FailedPrecondition, why));
     }
-    match list(shared, term, proxy, true).await {
+    match list(context, term, proxy, true).await {
         true => Ok(()),
         false => Err(error::TIMEOUT.into()),
     }
@@ -227,14 +227,14 @@ pub async fn remove(shared: &PlacementContext, term: Term, id: u64) -> Result<()
 ///
 /// # Errors
 /// The error for the client.
-pub async fn move_leader(shared: &PlacementContext, term: Term, member: u64) -> Result<(), EtcdError> {
-    if member == shared.member {
+pub async fn move_leader(context: &PlacementContext, term: Term, member: u64) -> Result<(), EtcdError> {
+    if member == context.member {
         return Ok(());
     }
-    let region = shared.replica.handle().ok_or(error::NO_LEADER)?.region();
+    let region = context.replica.handle().ok_or(error::NO_LEADER)?.region();
     let successor = region.peers.iter().find(|peer| peer.store_id == member && !peer.learner);
     let successor = PeerId(successor.ok_or(error::BAD_LEADER_TRANSFEREE)?.id);
-    let given = shared.sequencer.transfer_leader(term, successor, HANDOVER_TIMEOUT).await;
+    let given = context.sequencer.transfer_leader(term, successor, HANDOVER_TIMEOUT).await;
     match given.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(()) => {
             tracing::info!("transferred placement leadership at a client's request");

@@ -247,7 +247,7 @@ fn waits(config: &PlannerConfig, region: &RegionView, stores: &ServerStores) -> 
     let mut voters = region.voter_stores();
     voters.retain(|id| !stores.lost.contains(id));
     voters.extend(stores.own.first());
-    config.namesakes.may_vote(region, &voters).err()
+    config.replaced_stores.may_vote(region, &voters).err()
 }
 
 /// Whether the replica on `store` lacks data that its region needs there.

@@ -43,14 +43,14 @@ const DIFFERENCES_MAX: usize = 100;
 const KEY_BYTES_MAX: usize = 1_024;
 
 /// Compares replicas for as long as it is polled.
-pub async fn run(shared: &PlacementContext, term: Term) {
-    let comparer = ReplicaComparer::new(shared, term);
-    tokio::join!(make_passes(&comparer), recheck(&comparer), keep_gauges(shared));
+pub async fn run(context: &PlacementContext, term: Term) {
+    let comparer = ReplicaComparer::new(context, term);
+    tokio::join!(make_passes(&comparer), recheck(&comparer), keep_gauges(context));
 }
 
 /// What `health` says about passes.
-pub fn summary(shared: &PlacementContext) -> ReplicaCheck {
-    let (check, is_off) = (shared.event_log.check(), shared.setup.replica_check.is_off());
+pub fn summary(context: &PlacementContext) -> ReplicaCheck {
+    let (check, is_off) = (context.event_log.check(), context.setup.replica_check.is_off());
     ReplicaCheck {
         is_off,
         is_running: check.running.is_some() && !is_off,
@@ -60,12 +60,12 @@ pub fn summary(shared: &PlacementContext) -> ReplicaCheck {
 }
 
 async fn make_passes(comparer: &ReplicaComparer<'_>) {
-    let (event_log, schedule) = (&comparer.shared.event_log, comparer.shared.setup.replica_check);
+    let (event_log, schedule) = (&comparer.context.event_log, comparer.context.setup.replica_check);
     while !schedule.is_off() {
         sleep(TICK).await;
         let (check, now_ms) = (event_log.check(), world::unix_ms());
         let occasions = CheckTriggers {
-            opened_ms: comparer.shared.opened_ms,
+            opened_ms: comparer.context.opened_ms,
             started_ms: event_log.last(Kind::StoreRestarted).map(|event| event.at_ms),
             compacted_ms: event_log.last(Kind::Compaction).map(|event| event.at_ms),
         };
@@ -79,16 +79,16 @@ async fn make_passes(comparer: &ReplicaComparer<'_>) {
 }
 
 async fn make_pass(comparer: &ReplicaComparer<'_>, mut pass: CheckPass) {
-    let (shared, term) = (comparer.shared, comparer.term);
-    let at_once = (shared.stores().len() / 3).clamp(1, REGIONS_AT_ONCE_MAX);
+    let (context, term) = (comparer.context, comparer.term);
+    let at_once = (context.stores().len() / 3).clamp(1, REGIONS_AT_ONCE_MAX);
     let (mut next, mut under_way) = (Some(pass.next_key.clone()), FuturesOrdered::new());
     // The pace counts from here: time without a leader says nothing about the rate that the data needs.
     let (resumed_ms, done_before) = (world::unix_ms(), pass.regions);
     loop {
-        shared.event_log.change_check(term, |check| check.running = Some(pass.clone()));
-        if let Some(period) = shared.setup.replica_check.interval {
+        context.event_log.change_check(term, |check| check.running = Some(pass.clone()));
+        if let Some(period) = context.setup.replica_check.interval {
             let used = Duration::from_millis(world::unix_ms().saturating_sub(resumed_ms)).div_duration_f64(period);
-            let regions = shared.leader_cache(term).map().regions().len().max(1);
+            let regions = context.leader_cache(term).map().regions().len().max(1);
             comparer.pace.lock().note_progress(used, ((pass.regions - done_before) as f64 / regions as f64).min(1.0));
         }
         while under_way.len() < at_once
@@ -102,42 +102,42 @@ async fn make_pass(comparer: &ReplicaComparer<'_>, mut pass: CheckPass) {
         pass.next_key = end;
         pass.regions += 1;
         let is_forgotten =
-            !outcome.differences.is_empty() && shared.event_log.check().differences.len() == DIFFERENCES_MAX;
+            !outcome.differences.is_empty() && context.event_log.check().differences.len() == DIFFERENCES_MAX;
         pass.skipped_regions += u64::from(outcome.is_partial || is_forgotten);
-        outcome.differences.into_iter().for_each(|difference| report(shared, term, difference, outcome.is_partial));
+        outcome.differences.into_iter().for_each(|difference| report(context, term, difference, outcome.is_partial));
     }
     comparer.pace.lock().note_progress(0.0, 0.0);
-    end_pass(shared, term, CheckPass { ended_ms: world::unix_ms(), ..pass });
+    end_pass(context, term, CheckPass { ended_ms: world::unix_ms(), ..pass });
 }
 
-fn end_pass(shared: &PlacementContext, term: Term, pass: CheckPass) {
+fn end_pass(context: &PlacementContext, term: Term, pass: CheckPass) {
     let (seconds, regions) = (pass.ended_ms.saturating_sub(pass.began_ms) / 1_000, pass.regions);
     let text = match pass.skipped_regions {
         0 => format!("the replicas of all regions were compared in {seconds} s"),
         skipped => format!("replicas were compared in {seconds} s, but not all in {skipped} of {regions} regions"),
     };
     tracing::info!("{text}");
-    shared.event_log.change_check(term, |check| {
+    context.event_log.change_check(term, |check| {
         if pass.skipped_regions == 0 {
             check.full_pass_ended_ms = pass.ended_ms;
         }
         (check.running, check.last) = (None, Some(pass));
     });
-    shared.event_log.record(event(term, Kind::ReplicasCompared), || text);
+    context.event_log.record(event(term, Kind::ReplicasCompared), || text);
 }
 
 /// Remembers a difference, and announces it if it is new.
-fn report(shared: &PlacementContext, term: Term, difference: ReplicaDifference, is_partial: bool) {
-    if !shared.event_log.change_check(term, |check| remember(&mut check.differences, &difference, is_partial)) {
+fn report(context: &PlacementContext, term: Term, difference: ReplicaDifference, is_partial: bool) {
+    if !context.event_log.change_check(term, |check| remember(&mut check.differences, &difference, is_partial)) {
         return;
     }
     let ReplicaDifference { region_id, stores, .. } = difference;
-    let name = |id: StoreId| id.with_name(&shared.record(id).map(|record| record.name).unwrap_or_default());
+    let name = |id: StoreId| id.with_name(&context.record(id).map(|record| record.name).unwrap_or_default());
     let names: Vec<String> = stores.iter().copied().map(StoreId).map(name).collect();
     let text = format!("the replicas of {} differ, on {}", RegionId(region_id), names.join(", "));
     tracing::error!("{text}");
     let store_id = if let [only] = stores[..] { only } else { 0 };
-    shared.event_log.record(ClusterEvent { region_id, store_id, ..event(term, Kind::ReplicasDiffer) }, || text);
+    context.event_log.record(ClusterEvent { region_id, store_id, ..event(term, Kind::ReplicasDiffer) }, || text);
 }
 
 /// Adds `found` to `known`, which has one entry for each region. Keys in doubt never become fewer. Returns whether it was news.
@@ -166,24 +166,27 @@ fn shortened(key: &[u8]) -> Bytes {
 
 /// Forgets differences that are gone, usually because the bad replica was replaced.
 async fn recheck(comparer: &ReplicaComparer<'_>) {
-    let (shared, term) = (comparer.shared, comparer.term);
+    let (context, term) = (comparer.context, comparer.term);
     loop {
-        sleep(shared.setup.replica_check.interval.unwrap_or(RECHECK).clamp(TICK, RECHECK)).await;
-        for known in shared.event_log.check().differences {
+        sleep(context.setup.replica_check.interval.unwrap_or(RECHECK).clamp(TICK, RECHECK)).await;
+        for known in context.event_log.check().differences {
             let outcome = comparer.compare(KeyRange { start: known.start.clone(), end: known.end.clone() }).await;
             if !outcome.is_partial && outcome.differences.iter().all(|found| found.region_id != known.region_id) {
                 tracing::info!(region = %RegionId(known.region_id), "the replicas of a region no longer differ");
-                shared.event_log.change_check(term, |check| check.differences.retain(|other| *other != known));
+                context.event_log.change_check(term, |check| check.differences.retain(|other| *other != known));
             }
-            outcome.differences.into_iter().for_each(|difference| report(shared, term, difference, outcome.is_partial));
+            outcome
+                .differences
+                .into_iter()
+                .for_each(|difference| report(context, term, difference, outcome.is_partial));
         }
     }
 }
 
-async fn keep_gauges(shared: &PlacementContext) {
+async fn keep_gauges(context: &PlacementContext) {
     let gauges = ReplicaCheckGauges;
     loop {
-        let check = shared.event_log.check();
+        let check = context.event_log.check();
         gauges.set(check.differences.len(), check.full_pass_ended_ms);
         sleep(TICK).await;
     }

@@ -42,10 +42,10 @@ pub enum PlacementRole {
 }
 
 impl PlacementRole {
-    /// Whether `news` is about a later moment. Within a term a leader may become a follower, but not the other way round. So the order is
+    /// Whether `role` is about a later moment. Within a term a leader may become a follower, but not the other way round. So the order is
     /// correct even if two threads report at the same time.
-    fn precedes(self, news: PlacementRole) -> bool {
-        match (self, news) {
+    fn precedes(self, role: PlacementRole) -> bool {
+        match (self, role) {
             (PlacementRole::Leads(known) | PlacementRole::Follows(known, _), PlacementRole::Leads(term)) => {
                 term > known
             }
@@ -177,13 +177,13 @@ impl PlacementReplica {
         }
     }
 
-    fn take_role(&self, news: PlacementRole) {
+    fn take_role(&self, role: PlacementRole) {
         self.role.send_if_modified(|known| {
-            let is_news = *known != news && known.precedes(news);
+            let is_news = *known != role && known.precedes(role);
             if is_news {
-                *known = news;
+                *known = role;
                 if let Some(observer) = self.observer.get() {
-                    observer(news);
+                    observer(role);
                 }
             }
             is_news
@@ -330,8 +330,8 @@ mod tests {
         replica.set_observer(Box::new(move |role| log.lock().push(role)));
         let (leads, follows) =
             (|term| PlacementRole::Leads(Term(term)), |term| PlacementRole::Follows(Term(term), Some(2)));
-        for news in [follows(4), leads(5), leads(5), follows(5), leads(5), follows(4), follows(7), leads(6), leads(8)] {
-            replica.take_role(news);
+        for role in [follows(4), leads(5), leads(5), follows(5), leads(5), follows(4), follows(7), leads(6), leads(8)] {
+            replica.take_role(role);
         }
         assert_eq!(*seen.lock(), [follows(4), leads(5), follows(5), follows(7), leads(8)]);
         assert_eq!(*replica.role().borrow(), leads(8));

@@ -54,29 +54,29 @@ pub enum AuthChangeError {
 
 /// Changes users or roles. When this returns, every proxy uses the change. The same holds for a refusal: to a client whose first attempt
 /// was not answered, "not granted" means that the right is gone.
-pub async fn change(shared: &Arc<PlacementContext>, term: Term, change: Change) -> Result<(), AuthChangeError> {
-    let was_enabled = shared.replica.read(|state| state.users().is_enabled());
+pub async fn change(context: &Arc<PlacementContext>, term: Term, change: Change) -> Result<(), AuthChangeError> {
+    let was_enabled = context.replica.read(|state| state.users().is_enabled());
     let enables = matches!(change, Change::Enable(_));
     if enables && !was_enabled {
-        proxies_know(shared, term).await?;
-        if shared.replica.read(|state| state.users().token_keys().is_empty()) {
-            commit(shared, term, Change::TokenKey(random_key())).await?;
+        proxies_know(context, term).await?;
+        if context.replica.read(|state| state.users().token_keys().is_empty()) {
+            commit(context, term, Change::TokenKey(random_key())).await?;
         }
     }
-    let committed = commit(shared, term, change).await;
+    let committed = commit(context, term, change).await;
     let version = match &committed {
         Ok(version) => *version,
-        Err(AuthChangeError::Judged(_)) => shared.replica.read(|state| state.users().version()),
+        Err(AuthChangeError::Judged(_)) => context.replica.read(|state| state.users().version()),
         Err(_) => return committed.map(drop),
     };
     // While authentication is off, no proxy uses it.
-    let is_used = was_enabled || shared.replica.read(|state| state.users().is_enabled());
+    let is_used = was_enabled || context.replica.read(|state| state.users().is_enabled());
     sabotage!(A1, let is_used = false);
     if is_used {
-        await_propagation(shared, term, version).await;
+        await_propagation(context, term, version).await;
     }
     committed?;
-    match enables.then(|| unconfirmed_proxy(shared, term, version)).flatten() {
+    match enables.then(|| unconfirmed_proxy(context, term, version)).flatten() {
         Some(name) => Err(AuthChangeError::Unconfirmed(format!(
             "authentication is enabled, but {name} has not confirmed it and serves unauthenticated clients until it reaches placement: \
              stop it, or repeat this command as root to check again"
@@ -86,10 +86,10 @@ pub async fn change(shared: &Arc<PlacementContext>, term: Term, change: Change) 
 }
 
 /// Returns the version that contains the change.
-async fn commit(shared: &PlacementContext, term: Term, change: Change) -> Result<u64, AuthChangeError> {
+async fn commit(context: &PlacementContext, term: Term, change: Change) -> Result<u64, AuthChangeError> {
     let op = Op::ChangeUsers(UserChange { change: Some(change) });
-    let decided = tokio::time::timeout(COMMIT_TIMEOUT, shared.replica.propose(term, op)).await;
-    shared.users.changed.send_replace(());
+    let decided = tokio::time::timeout(COMMIT_TIMEOUT, context.replica.propose(term, op)).await;
+    context.users.changed.send_replace(());
     match decided {
         Ok(Ok(PlacementApplyResult::Users(result))) => result.map_err(AuthChangeError::Judged),
         Ok(Ok(other)) => Err(AuthChangeError::Unknown(format!("a change of users returned {other:?}"))),
@@ -102,23 +102,23 @@ async fn commit(shared: &PlacementContext, term: Term, change: Change) -> Result
 }
 
 /// Waits until no proxy uses a version older than `version`.
-async fn await_propagation(shared: &PlacementContext, term: Term, version: u64) {
-    let mut followed = shared.users.followed.subscribe();
-    while let Some(until) = behind(shared, term, version) {
+async fn await_propagation(context: &PlacementContext, term: Term, version: u64) {
+    let mut followed = context.users.followed.subscribe();
+    while let Some(until) = behind(context, term, version) {
         _ = timeout_at(until, followed.changed()).await;
     }
 }
 
 /// Until when some proxy may use an older version than `version`; `None`: none does.
-pub(crate) fn behind(shared: &PlacementContext, term: Term, version: u64) -> Option<Instant> {
-    shared.followers(term).behind(version, Instant::now())
+pub(crate) fn behind(context: &PlacementContext, term: Term, version: u64) -> Option<Instant> {
+    context.followers(term).behind(version, Instant::now())
 }
 
 /// Proxies before 0.1.0, and those that do not reach placement, would continue to serve everyone.
-async fn proxies_know(shared: &PlacementContext, term: Term) -> Result<(), AuthChangeError> {
-    let mut followed = shared.users.followed.subscribe();
+async fn proxies_know(context: &PlacementContext, term: Term) -> Result<(), AuthChangeError> {
+    let mut followed = context.users.followed.subscribe();
     let until = Instant::now() + WAIT;
-    while let Some(why) = non_following_proxy_advice(shared, term) {
+    while let Some(why) = non_following_proxy_advice(context, term) {
         if timeout_at(until, followed.changed()).await.is_err() {
             return Err(AuthChangeError::NotYet(why));
         }
@@ -127,8 +127,8 @@ async fn proxies_know(shared: &PlacementContext, term: Term) -> Result<(), AuthC
 }
 
 /// What to do about a proxy that was active recently, but does not follow users and roles.
-fn non_following_proxy_advice(shared: &PlacementContext, term: Term) -> Option<String> {
-    let (leader_cache, now) = (shared.leader_cache(term), Instant::now());
+fn non_following_proxy_advice(context: &PlacementContext, term: Term) -> Option<String> {
+    let (leader_cache, now) = (context.leader_cache(term), Instant::now());
     // Every proxy that is up sends its next request within this time. If it takes longer, the caller waits for it.
     let lately = now - HOLD;
     let cut_off = |name: &str| {
@@ -140,7 +140,7 @@ fn non_following_proxy_advice(shared: &PlacementContext, term: Term) -> Option<S
     };
     let heard = leader_cache.liveness.proxies(now).into_iter().find_map(|proxy| {
         let (id, name) = (proxy.member.member_id, &proxy.member.name);
-        let followers = shared.followers(term);
+        let followers = context.followers(term);
         match (followers.follows(id), followers.has_requested(id, lately)) {
             (false, _) => Some(format!(
                 "{name} serves clients but does not enforce authentication: upgrade it, or stop it, and try again"
@@ -154,32 +154,32 @@ fn non_following_proxy_advice(shared: &PlacementContext, term: Term) -> Option<S
         let proxy = state.proxies().find(|proxy| leader_cache.liveness.may_be_up_unheard(proxy.member_id, now));
         proxy.map(|proxy| cut_off(&proxy.name))
     };
-    heard.or_else(|| shared.replica.read(unheard))
+    heard.or_else(|| context.replica.read(unheard))
 }
 
 /// A proxy that was active recently and has not confirmed that it has `version`.
-fn unconfirmed_proxy(shared: &PlacementContext, term: Term, version: u64) -> Option<String> {
-    let leader_cache = shared.leader_cache(term);
+fn unconfirmed_proxy(context: &PlacementContext, term: Term, version: u64) -> Option<String> {
+    let leader_cache = context.leader_cache(term);
     let up = leader_cache.liveness.proxies(Instant::now());
-    let ignorant = up.into_iter().find(|proxy| !shared.followers(term).has(proxy.member.member_id, version));
+    let ignorant = up.into_iter().find(|proxy| !context.followers(term).has(proxy.member.member_id, version));
     ignorant.map(|proxy| proxy.member.name.clone())
 }
 
 /// Records which version a proxy uses, and answers when there is a newer one.
-pub async fn follow(shared: &PlacementContext, term: Term, request: &FollowUsersRequest) -> FollowUsersResponse {
+pub async fn follow(context: &PlacementContext, term: Term, request: &FollowUsersRequest) -> FollowUsersResponse {
     if request.at_once {
         let (version, news) =
-            shared.replica.read(|state| (state.users().version(), updates_since(state.users(), request.version)));
+            context.replica.read(|state| (state.users().version(), updates_since(state.users(), request.version)));
         return FollowUsersResponse { version, decide_ms: 0, ..news.unwrap_or_default() };
     }
     let deadline = Instant::now() + HOLD;
-    let mut changed = shared.users.changed.subscribe();
+    let mut changed = context.users.changed.subscribe();
     // Recorded before the state is read: a change that is not in this answer waits for this proxy.
-    let newest = shared.replica.read(|state| state.users().version());
-    let version = shared.followers(term).on_request(request, newest, Instant::now());
-    shared.users.followed.send_replace(());
+    let newest = context.replica.read(|state| state.users().version());
+    let version = context.followers(term).on_request(request, newest, Instant::now());
+    context.users.followed.send_replace(());
     loop {
-        let news = shared.replica.read(|state| updates_since(state.users(), version));
+        let news = context.replica.read(|state| updates_since(state.users(), version));
         if let Some(news) = news {
             return news;
         }
@@ -205,14 +205,14 @@ fn updates_since(book: &AuthStore, version: Option<u64>) -> Option<FollowUsersRe
 }
 
 /// Creates a new key for tokens when the last one is old.
-pub async fn renew_keys(shared: &PlacementContext, term: Term) {
+pub async fn renew_keys(context: &PlacementContext, term: Term) {
     loop {
         tokio::time::sleep(KEY_CHECK_INTERVAL).await;
-        let is_due = shared.replica.read(|state| {
+        let is_due = context.replica.read(|state| {
             let since = state.users().token_keys().last().map_or(0, |key| key.since_ms);
             state.users().is_enabled() && world::unix_ms().saturating_sub(since) > KEY_LIFE.as_millis() as u64
         });
-        if is_due && let Err(why) = commit(shared, term, Change::TokenKey(random_key())).await {
+        if is_due && let Err(why) = commit(context, term, Change::TokenKey(random_key())).await {
             tracing::warn!(?why, "failed to rotate the token signing key; still using the old one");
         }
     }

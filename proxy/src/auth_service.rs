@@ -25,23 +25,23 @@ use crate::auth::{Caller, LOG_TARGET, RightsAge};
 use crate::context::ProxyContext;
 
 pub struct AuthService {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
 }
 
 impl AuthService {
-    pub fn new(shared: Arc<ProxyContext>) -> Self {
-        Self { shared }
+    pub fn new(context: Arc<ProxyContext>) -> Self {
+        Self { context }
     }
 
     async fn header(&self) -> Option<ResponseHeader> {
-        self.shared.header(self.shared.revision().await)
+        self.context.header(self.context.revision().await)
     }
 
     /// Has the placement group make a change.
     async fn change(&self, change: Change, timeouts: Timeouts) -> Result<Option<ResponseHeader>, Status> {
-        self.shared.must_be_open().await?;
+        self.context.must_be_open().await?;
         let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
-        let answer = self.shared.placement.change_users(request, timeouts.deadline).await;
+        let answer = self.context.placement.change_users(request, timeouts.deadline).await;
         let answer = answer.map_err(|error| match error {
             ClientError::Refused(status) if status.code() == Code::FailedPrecondition => {
                 if status.metadata().contains_key(TOOK_EFFECT) {
@@ -62,12 +62,12 @@ impl AuthService {
 
     /// Reads from the book after this proxy has caught up.
     async fn read_auth_store<T>(&self, timeouts: Timeouts, reader: impl FnOnce(&AuthStore) -> T) -> Result<T, Status> {
-        self.shared.auth.catch_up(&self.shared.placement, timeouts).await?;
-        Ok(self.shared.auth.read(reader))
+        self.context.auth.catch_up(&self.context.placement, timeouts).await?;
+        Ok(self.context.auth.read(reader))
     }
 
     async fn hashed(&self, password: String) -> Result<String, Status> {
-        let hash = self.shared.auth.passwords().hash(password).await?;
+        let hash = self.context.auth.passwords().hash(password).await?;
         Ok(STANDARD.encode(hash))
     }
 
@@ -77,9 +77,9 @@ impl AuthService {
         request: &Request<impl Sync>,
         is_own: impl FnOnce(&AuthStore, &str) -> bool,
     ) -> Result<Timeouts, Status> {
-        let timeouts = self.shared.timeouts(request.metadata());
-        let caller: Caller = self.shared.caller(request, RightsAge::Newest, timeouts).await?;
-        if !caller.name().is_some_and(|name| self.shared.auth.read(|auth_store| is_own(auth_store, name))) {
+        let timeouts = self.context.timeouts(request.metadata());
+        let caller: Caller = self.context.caller(request, RightsAge::Newest, timeouts).await?;
+        if !caller.name().is_some_and(|name| self.context.auth.read(|auth_store| is_own(auth_store, name))) {
             caller.require_root()?;
         }
         Ok(timeouts)
@@ -94,7 +94,7 @@ macro_rules! changes {
             Self: 'f,
         {
             Box::pin(async move {
-                let timeouts = self.shared.require_root(&request).await?;
+                let timeouts = self.context.require_root(&request).await?;
                 let header = self.change(Change::$change(request.into_inner()), timeouts).await?;
                 Ok(Response::new($response { header }))
             })
@@ -117,7 +117,7 @@ impl EtcdAuth for AuthService {
     }
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
-        let timeouts = self.shared.timeouts(request.metadata());
+        let timeouts = self.context.timeouts(request.metadata());
         let reader = |auth_store: &AuthStore| (auth_store.is_enabled(), auth_store.revision());
         let (enabled, auth_revision) = self.read_auth_store(timeouts, reader).await?;
         Ok(Response::new(AuthStatusResponse { header: self.header().await, enabled, auth_revision }))
@@ -127,8 +127,8 @@ impl EtcdAuth for AuthService {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
-        let timeouts = self.shared.timeouts(request.metadata());
-        let auth = &self.shared.auth;
+        let timeouts = self.context.timeouts(request.metadata());
+        let auth = &self.context.auth;
         // etcd's clients never ask for a limited token. They would take it for a full one.
         let is_limited = match request.metadata().contains_key(DIAGNOSIS_LOGIN) {
             true => auth.wait_until_loaded().await.map(|()| !auth.knows(RightsAge::Newest))?,
@@ -145,7 +145,7 @@ impl EtcdAuth for AuthService {
     }
 
     async fn user_add(&self, request: Request<AuthUserAddRequest>) -> Result<Response<AuthUserAddResponse>, Status> {
-        let timeouts = self.shared.require_root(&request).await?;
+        let timeouts = self.context.require_root(&request).await?;
         let mut add = request.into_inner();
         let password = std::mem::take(&mut add.password);
         if !add.options.is_some_and(|options| options.no_password) && !add.name.is_empty() {
@@ -160,7 +160,7 @@ impl EtcdAuth for AuthService {
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        let timeouts = self.shared.require_root(&request).await?;
+        let timeouts = self.context.require_root(&request).await?;
         let mut change = request.into_inner();
         let password = std::mem::take(&mut change.password);
         if !password.is_empty() {
@@ -178,7 +178,7 @@ impl EtcdAuth for AuthService {
     }
 
     async fn user_list(&self, request: Request<AuthUserListRequest>) -> Result<Response<AuthUserListResponse>, Status> {
-        let timeouts = self.shared.require_root(&request).await?;
+        let timeouts = self.context.require_root(&request).await?;
         let users = self.read_auth_store(timeouts, AuthStore::user_names).await?;
         Ok(Response::new(AuthUserListResponse { header: self.header().await, users }))
     }
@@ -193,7 +193,7 @@ impl EtcdAuth for AuthService {
     }
 
     async fn role_list(&self, request: Request<AuthRoleListRequest>) -> Result<Response<AuthRoleListResponse>, Status> {
-        let timeouts = self.shared.require_root(&request).await?;
+        let timeouts = self.context.require_root(&request).await?;
         let roles = self.read_auth_store(timeouts, AuthStore::role_names).await?;
         Ok(Response::new(AuthRoleListResponse { header: self.header().await, roles }))
     }

@@ -70,13 +70,13 @@ pub(crate) fn timeouts() -> Timeouts {
 }
 
 /// Makes a backup and sends it. Stops if the client disconnects.
-pub fn serve(shared: Arc<ProxyContext>) -> SnapshotResponses {
+pub fn serve(context: Arc<ProxyContext>) -> SnapshotResponses {
     let (responses, sent) = mpsc::channel(ANSWERS_READY);
     tokio::spawn(async move {
         let made = tokio::select! {
             biased;
             () = responses.closed() => return,
-            made = make(&shared, responses.clone()) => made,
+            made = make(&context, responses.clone()) => made,
         };
         if let Err(why) = made {
             tracing::warn!(why = why.message(), "backup failed");
@@ -100,63 +100,63 @@ pub(crate) fn without_retry(why: Status) -> Status {
 
 /// Fails during a restore or a move from etcd, or if that was not completed: a backup would have only a part of the keys. And `braid
 /// backup follow` would watch the regions, which then reject the rest of the restore.
-async fn must_be_whole(shared: &ProxyContext) -> Result<(), Status> {
-    shared.must_be_open().await?;
-    if shared.heartbeater.status().restoring { Err(alarms::RESTORING.into()) } else { Ok(()) }
+async fn must_be_whole(context: &ProxyContext) -> Result<(), Status> {
+    context.must_be_open().await?;
+    if context.heartbeater.status().restoring { Err(alarms::RESTORING.into()) } else { Ok(()) }
 }
 
-async fn make(shared: &ProxyContext, responses: mpsc::Sender<Result<SnapshotResponse, Status>>) -> Result<(), Status> {
+async fn make(context: &ProxyContext, responses: mpsc::Sender<Result<SnapshotResponse, Status>>) -> Result<(), Status> {
     // With the code UNAVAILABLE, etcd's clients would repeat the request for ever.
-    must_be_whole(shared).await.map_err(|why| Status::failed_precondition(why.message()))?;
-    let _charge = shared.budget().take(run_bytes(shared) + MERGE_BYTES)?;
+    must_be_whole(context).await.map_err(|why| Status::failed_precondition(why.message()))?;
+    let _charge = context.budget().take(run_bytes(context) + MERGE_BYTES)?;
     let leaderless = async {
         // After a restart of the whole cluster, the first election may still be running.
-        if !shared.heartbeater.status().has_response() {
+        if !context.heartbeater.status().has_response() {
             tokio::time::sleep(lost_after()).await;
         }
-        shared.heartbeater.leaderless().await;
+        context.heartbeater.leaderless().await;
     };
     let bound = tokio::select! {
         biased;
-        bound = read_revision::take(&shared.sequencer, timeouts()) => bound?,
+        bound = read_revision::take(&context.sequencer, timeouts()) => bound?,
         () = leaderless => return Err(error::NO_LEADER.into()),
     };
-    shared.heartbeater.begin_backup(bound.revision);
+    context.heartbeater.begin_backup(bound.revision);
     let read = async {
         // Leases and users have no revisions, so they are read as close to the bound as possible.
-        let (leases, users) = (leases(shared, HashSet::new()).await?, users(shared).await?);
-        Ok::<_, Status>((leases, users, collect(shared, bound).await?))
+        let (leases, users) = (leases(context, HashSet::new()).await?, users(context).await?);
+        Ok::<_, Status>((leases, users, collect(context, bound).await?))
     };
     let (mut leases, users, spooled) = tokio::select! {
         biased;
         read = read => read?,
-        never = history_hold::keep(shared, bound.revision, false) => match never {},
+        never = history_hold::keep(context, bound.revision, false) => match never {},
     };
     for id in spooled.leases() {
         leases.entry(id as u64).or_insert(ENDED_TTL);
     }
-    let member = shared.config.member_id;
+    let member = context.config.member_id;
     let compacted = bound.compacted.max(spooled.floor());
     if compacted > bound.revision {
         return Err(overtaken(bound.revision, compacted));
     }
     let contents = SnapshotFileMetadata { revision: bound.revision, compacted, leases, users, member };
-    let header = shared.header(bound.revision);
+    let header = context.header(bound.revision);
     let written = at_low_priority(move || snapshot_file::send(contents, spooled, header, &responses)).await;
     written.flatten().map_err(|error| not_spooled(&error))
 }
 
 /// How much of a backup is sorted in memory at a time.
-fn run_bytes(shared: &ProxyContext) -> usize {
-    RUN_BYTES.min(shared.budget().limit() / 8)
+fn run_bytes(context: &ProxyContext) -> usize {
+    RUN_BYTES.min(context.budget().limit() / 8)
 }
 
 /// Reads everything into a spool.
-async fn collect(shared: &ProxyContext, bound: ReadBound) -> Result<Spooled, Status> {
+async fn collect(context: &ProxyContext, bound: ReadBound) -> Result<Spooled, Status> {
     let (sender, mut read) = mpsc::channel(PAGES_READY);
     let pages = PageSink { sender, block_compacted: None };
     let mut spool =
-        Spool::new(shared.config.spool.clone().unwrap_or_else(std::env::temp_dir)).with_runs_of(run_bytes(shared));
+        Spool::new(context.config.spool.clone().unwrap_or_else(std::env::temp_dir)).with_runs_of(run_bytes(context));
     let spooling = at_low_priority(move || {
         while let Some(page) = read.blocking_recv() {
             spool.add(page.versions)?;
@@ -164,7 +164,7 @@ async fn collect(shared: &ProxyContext, bound: ReadBound) -> Result<Spooled, Sta
         spool.finish()
     });
     let reading = async {
-        let floor = versions(shared, KeyRange::user(b"", &[0]), bound.revision, &pages).await;
+        let floor = versions(context, KeyRange::user(b"", &[0]), bound.revision, &pages).await;
         drop(pages);
         floor
     };
@@ -183,15 +183,15 @@ struct PageSink {
 
 /// Reads all versions in `span`. Returns the revision up to which compaction has removed some.
 fn versions<'a>(
-    shared: &'a ProxyContext,
+    context: &'a ProxyContext,
     span: KeyRange,
     revision: i64,
     pages: &'a PageSink,
 ) -> BoxFuture<'a, Result<i64, Status>> {
     Box::pin(async move {
-        let found = shared.regions.split_by_region(&span, timeouts()).await?;
+        let found = context.regions.split_by_region(&span, timeouts()).await?;
         let read: Vec<_> =
-            found.into_iter().map(|(_, piece)| read_piece(shared, piece, None, revision, pages)).collect();
+            found.into_iter().map(|(_, piece)| read_piece(context, piece, None, revision, pages)).collect();
         stream::iter(read).buffer_unordered(FANOUT).try_fold(0, async |floor, next| Ok(i64::max(floor, next))).await
     })
 }
@@ -199,7 +199,7 @@ fn versions<'a>(
 /// The same for `piece`, which belonged to a single region when it was looked up. `before` applies to its first key: only older versions
 /// are read.
 async fn read_piece(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     mut piece: KeyRange,
     mut before: Option<VersionPlace>,
     revision: i64,
@@ -217,13 +217,13 @@ async fn read_piece(
             block_compacted: pages.block_compacted,
         });
         let within = |range: &KeyRange| range.contains_range(&piece);
-        let ask = RegionCall { anchor: &piece.start, within, op: &op };
-        let page = match shared.regions.call(ask, timeouts().reporting_lost_regions().prolongable()).await {
+        let region_call = RegionCall { anchor: &piece.start, within, op: &op };
+        let page = match context.regions.call(region_call, timeouts().reporting_lost_regions().prolongable()).await {
             Ok(region_response::Result::Versions(page)) => page,
             Ok(other) => return Err(unexpected(other)),
             Err(CallError::Failed(status)) => return Err(status),
             Err(CallError::Spread | CallError::TooLarge) => {
-                return read_in_order(shared, piece, before, revision, pages).await.map(|it| it.max(floor));
+                return read_in_order(context, piece, before, revision, pages).await.map(|it| it.max(floor));
             }
         };
         floor = floor.max(page.floor);
@@ -242,7 +242,7 @@ async fn read_piece(
 
 /// Reads one region after the other, so that versions arrive in key order. `before` is as in [`read_piece`].
 fn read_in_order<'a>(
-    shared: &'a ProxyContext,
+    context: &'a ProxyContext,
     piece: KeyRange,
     before: Option<VersionPlace>,
     revision: i64,
@@ -250,10 +250,10 @@ fn read_in_order<'a>(
 ) -> BoxFuture<'a, Result<i64, Status>> {
     Box::pin(async move {
         let mut floor = 0;
-        let found = shared.regions.split_by_region(&piece, timeouts()).await?;
+        let found = context.regions.split_by_region(&piece, timeouts()).await?;
         for (_, part) in found {
             let before = before.filter(|_| part.start == piece.start);
-            floor = floor.max(read_piece(shared, part, before, revision, pages).await?);
+            floor = floor.max(read_piece(context, part, before, revision, pages).await?);
         }
         Ok(floor)
     })
@@ -261,8 +261,8 @@ fn read_in_order<'a>(
 
 /// All leases with their TTLs. `used` are the leases of keys in the backup, including those that have ended since the bound,
 /// because otherwise their keys would stay for ever.
-async fn leases(shared: &ProxyContext, used: HashSet<i64>) -> Result<BTreeMap<u64, i64>, Status> {
-    let responses = list::list_in(shared, all_leases(), timeouts()).await?;
+async fn leases(context: &ProxyContext, used: HashSet<i64>) -> Result<BTreeMap<u64, i64>, Status> {
+    let responses = list::list_in(context, all_leases(), timeouts()).await?;
     let listed = responses.into_iter().flat_map(|response| response.leases);
     let mut all: BTreeMap<u64, i64> = used.into_iter().map(|id| (id as u64, ENDED_TTL)).collect();
     all.extend(listed.map(|lease| (lease.id as u64, lease.ttl)));
@@ -270,11 +270,11 @@ async fn leases(shared: &ProxyContext, used: HashSet<i64>) -> Result<BTreeMap<u6
 }
 
 /// The current users and roles.
-pub(crate) async fn users(shared: &ProxyContext) -> Result<AuthStore, Status> {
+pub(crate) async fn users(context: &ProxyContext) -> Result<AuthStore, Status> {
     let request = FollowUsersRequest { at_once: true, ..FollowUsersRequest::default() };
     let timeouts = timeouts();
     let mut auth_store = AuthStore::default();
-    let response = shared.placement.follow_users(request, timeouts.deadline).await;
+    let response = context.placement.follow_users(request, timeouts.deadline).await;
     let response = response.map_err(|_| Status::from(read_revision::no_leader(timeouts)))?;
     for row in &response.rows {
         let name = AuthRowKey::from_key(&row.name);

@@ -30,19 +30,19 @@ use crate::heartbeat::ClusterStatus;
 use crate::metrics::member_metrics;
 
 pub struct ClusterService {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
 }
 
 impl ClusterService {
-    pub fn new(shared: Arc<ProxyContext>) -> Self {
-        Self { shared }
+    pub fn new(context: Arc<ProxyContext>) -> Self {
+        Self { context }
     }
 }
 
 impl ClusterService {
     /// The current member list from placement.
     async fn fetch_members(&self, timeouts: Timeouts) -> Result<Arc<ClusterStatus>, Status> {
-        self.shared.heartbeater.fetch_status(timeouts.deadline).await.map_err(|why| {
+        self.context.heartbeater.fetch_status(timeouts.deadline).await.map_err(|why| {
             tracing::debug!(%why, "cannot get the member list");
             Status::from(error::TIMEOUT)
         })
@@ -55,26 +55,26 @@ impl Cluster for ClusterService {
     /// linearizable one: clients before 3.5 cannot ask for it, and list the members to see what they have just changed elsewhere. Clients
     /// take the list to be complete, so a proxy that only knows itself returns no list.
     async fn member_list(&self, request: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
-        let timeouts = self.shared.timeouts(request.metadata());
-        let status = match request.get_ref().linearizable || !self.shared.heartbeater.status().knows_others() {
+        let timeouts = self.context.timeouts(request.metadata());
+        let status = match request.get_ref().linearizable || !self.context.heartbeater.status().knows_others() {
             true => self.fetch_members(timeouts).await?,
-            false => self.shared.heartbeater.fresh_or_last_status().await,
+            false => self.context.heartbeater.fresh_or_last_status().await,
         };
-        self.shared.caller(&request, RightsAge::Any, timeouts).await?;
-        Ok(Response::new(MemberListResponse { header: self.shared.header(0), members: listed(&status) }))
+        self.context.caller(&request, RightsAge::Any, timeouts).await?;
+        Ok(Response::new(MemberListResponse { header: self.context.header(0), members: listed(&status) }))
     }
 
     /// Adds a member, which joins when its process is started.
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
-        let timeouts = self.shared.require_root(&request).await?;
+        let timeouts = self.context.require_root(&request).await?;
         let MemberAddRequest { peer_ur_ls: peer_urls, is_learner: learner } = request.into_inner();
-        let id = members::change(&self.shared, Change::Add(AddMember { peer_urls, learner }), timeouts).await?;
+        let id = members::change(&self.context, Change::Add(AddMember { peer_urls, learner }), timeouts).await?;
         let status = self.fetch_members(timeouts).await?;
         // Tools build `--initial-cluster` from this list, so it omits proxies.
         let members: Vec<Member> =
             status.members.iter().filter(|known| !known.peer_urls.is_empty()).map(member).collect();
         let member = members.iter().find(|member| member.id == id).cloned();
-        Ok(Response::new(MemberAddResponse { header: self.shared.header(0), member, members }))
+        Ok(Response::new(MemberAddResponse { header: self.context.header(0), member, members }))
     }
 
     /// Returns when the member can be switched off.
@@ -82,33 +82,33 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        self.shared.require_root(&request).await?;
+        self.context.require_root(&request).await?;
         let (timeouts, id) = (members::removal_timeout(request.metadata()), request.get_ref().id);
-        members::change(&self.shared, Change::Remove(id), timeouts).await?;
-        let status = self.fetch_members(self.shared.timeouts(request.metadata())).await?;
-        Ok(Response::new(MemberRemoveResponse { header: self.shared.header(0), members: listed(&status) }))
+        members::change(&self.context, Change::Remove(id), timeouts).await?;
+        let status = self.fetch_members(self.context.timeouts(request.metadata())).await?;
+        Ok(Response::new(MemberRemoveResponse { header: self.context.header(0), members: listed(&status) }))
     }
 
     async fn member_update(
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        let timeouts = self.shared.require_root(&request).await?;
+        let timeouts = self.context.require_root(&request).await?;
         let MemberUpdateRequest { id: member_id, peer_ur_ls: peer_urls } = request.into_inner();
-        members::change(&self.shared, Change::Update(UpdateMember { member_id, peer_urls }), timeouts).await?;
+        members::change(&self.context, Change::Update(UpdateMember { member_id, peer_urls }), timeouts).await?;
         let members = listed(&*self.fetch_members(timeouts).await?);
-        Ok(Response::new(MemberUpdateResponse { header: self.shared.header(0), members }))
+        Ok(Response::new(MemberUpdateResponse { header: self.context.header(0), members }))
     }
 
     async fn member_promote(
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let timeouts = self.shared.require_root(&request).await?;
-        members::change(&self.shared, Change::Promote(request.get_ref().id), timeouts).await?;
+        let timeouts = self.context.require_root(&request).await?;
+        members::change(&self.context, Change::Promote(request.get_ref().id), timeouts).await?;
         member_metrics::promoted();
         let members = listed(&*self.fetch_members(timeouts).await?);
-        Ok(Response::new(MemberPromoteResponse { header: self.shared.header(0), members }))
+        Ok(Response::new(MemberPromoteResponse { header: self.context.header(0), members }))
     }
 }
 

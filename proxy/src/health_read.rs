@@ -26,27 +26,27 @@ const OTHERS_MAX: usize = 16;
 ///
 /// # Errors
 /// The error of the first read, if the others do not succeed either.
-pub async fn read(shared: &ProxyContext, request: RangeRequest, timeouts: Timeouts) -> Result<(), Status> {
-    let mut first = std::pin::pin!(range(shared, request.clone(), timeouts));
+pub async fn read(context: &ProxyContext, request: RangeRequest, timeouts: Timeouts) -> Result<(), Status> {
+    let mut first = std::pin::pin!(range(context, request.clone(), timeouts));
     if let Ok(response) = tokio::time::timeout(ALONE, &mut first).await {
         return response.map(|_| ());
     }
     tokio::select! {
         biased;
         response = first => response.map(|_| ()),
-        () = others(shared, &request, timeouts) => Ok(()),
+        () = others(context, &request, timeouts) => Ok(()),
     }
 }
 
 /// Returns when a key of some region has been read.
-async fn others(shared: &ProxyContext, request: &RangeRequest, timeouts: Timeouts) {
-    if let Ok(pieces) = shared.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts).await {
+async fn others(context: &ProxyContext, request: &RangeRequest, timeouts: Timeouts) {
+    if let Ok(pieces) = context.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts).await {
         // Healthy regions come first.
         let (well, troubled): (Vec<_>, Vec<_>) = pieces.iter().partition(|(route, _)| !route.health.has_outage());
         let firsts = well.into_iter().chain(troubled).map(|(_, piece)| user_range(piece).0).take(OTHERS_MAX);
         // etcd does not accept the empty key.
         let keys = firsts.map(|key| if key.is_empty() { Bytes::from_static(&[0]) } else { key });
-        let reads = keys.map(|key| range(shared, RangeRequest { key, ..request.clone() }, timeouts));
+        let reads = keys.map(|key| range(context, RangeRequest { key, ..request.clone() }, timeouts));
         let mut reads: FuturesUnordered<_> = reads.collect();
         while let Some(response) = reads.next().await {
             if response.is_ok() {

@@ -33,7 +33,7 @@ use checks::{LIVE, READY};
 mod checks;
 
 /// Adds the HTTP pages to `router`, and handles all unknown paths.
-pub fn add_to(router: Router, shared: Arc<ProxyContext>) -> Router {
+pub fn add_to(router: Router, context: Arc<ProxyContext>) -> Router {
     let http = Router::new()
         .route("/version", any(version))
         .route("/health", any(health))
@@ -44,7 +44,7 @@ pub fn add_to(router: Router, shared: Arc<ProxyContext>) -> Router {
         .route_layer(from_fn(as_etcd))
         .route("/metrics", get(metrics))
         .route("/debug/vars", get(vars))
-        .with_state(shared);
+        .with_state(context);
     router.merge(http).fallback(not_found)
 }
 
@@ -71,11 +71,11 @@ async fn version() -> Response {
     ([(CONTENT_TYPE, "application/json")], versions).into_response()
 }
 
-async fn health(State(shared): State<Arc<ProxyContext>>, RawQuery(query): RawQuery) -> Response {
+async fn health(State(context): State<Arc<ProxyContext>>, RawQuery(query): RawQuery) -> Response {
     let serializable = query_values(query.as_deref(), "serializable").any(|value| value == "true");
-    let status = shared.heartbeater.status();
+    let status = context.heartbeater.status();
     let is_excluded = |alarm: &str| query_values(query.as_deref(), "exclude").any(|name| name == alarm);
-    let raised = alarms::raised(&status, shared.config.member_id);
+    let raised = alarms::raised(&status, context.config.member_id);
     let alarm = raised.iter().map(|alarm| alarm.alarm().as_str_name()).find(|alarm| !is_excluded(alarm));
     let reason = if let Some(alarm) = alarm {
         Some(format!("ALARM {alarm}"))
@@ -84,7 +84,7 @@ async fn health(State(shared): State<Arc<ProxyContext>>, RawQuery(query): RawQue
     } else if !serializable && status.restoring {
         Some("RESTORING A BACKUP".to_owned())
     } else {
-        read(&shared, serializable).await.err().map(|status| format!("RANGE ERROR:{}", status.message()))
+        read(&context, serializable).await.err().map(|status| format!("RANGE ERROR:{}", status.message()))
     };
     member_metrics::was_healthy(reason.is_none());
     // JSON with the content type of plain text, like etcd.
@@ -97,36 +97,36 @@ async fn health(State(shared): State<Arc<ProxyContext>>, RawQuery(query): RawQue
     }
 }
 
-async fn livez(State(shared): State<Arc<ProxyContext>>, RawQuery(query): RawQuery) -> Response {
-    LIVE.all_but_well(&shared, query.as_deref()).await
+async fn livez(State(context): State<Arc<ProxyContext>>, RawQuery(query): RawQuery) -> Response {
+    LIVE.all_but_well(&context, query.as_deref()).await
 }
 
 async fn livez_check(
-    State(shared): State<Arc<ProxyContext>>,
+    State(context): State<Arc<ProxyContext>>,
     Path(check): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response {
-    LIVE.one(&shared, &check, query.as_deref()).await
+    LIVE.one(&context, &check, query.as_deref()).await
 }
 
-async fn readyz(State(shared): State<Arc<ProxyContext>>, RawQuery(query): RawQuery) -> Response {
-    READY.all(&shared, query.as_deref()).await
+async fn readyz(State(context): State<Arc<ProxyContext>>, RawQuery(query): RawQuery) -> Response {
+    READY.all(&context, query.as_deref()).await
 }
 
 async fn readyz_check(
-    State(shared): State<Arc<ProxyContext>>,
+    State(context): State<Arc<ProxyContext>>,
     Path(check): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response {
-    READY.one(&shared, &check, query.as_deref()).await
+    READY.one(&context, &check, query.as_deref()).await
 }
 
 /// The variables that Go programs publish at this path, as far as braid has them.
-async fn vars(State(shared): State<Arc<ProxyContext>>) -> Response {
-    let (status, myself) = (shared.heartbeater.status(), shared.config.member_id);
+async fn vars(State(context): State<Arc<ProxyContext>>) -> Response {
+    let (status, myself) = (context.heartbeater.status(), context.config.member_id);
     let leader = status.leader();
     let vars = json!({
-        "cmdline": shared.config.command_line,
+        "cmdline": context.config.command_line,
         "raft.status": {
             "id": format!("{myself:x}"),
             "lead": format!("{leader:x}"),
@@ -139,13 +139,13 @@ async fn vars(State(shared): State<Arc<ProxyContext>>) -> Response {
     ([(CONTENT_TYPE, "application/json; charset=utf-8")], vars.to_string()).into_response()
 }
 
-async fn metrics(State(shared): State<Arc<ProxyContext>>) -> Response {
-    metrics::gauge!("braid_proxy_queued").set(shared.admission.waiting() as f64);
-    metrics::gauge!("braid_proxy_queued_bytes").set(shared.inbox.held() as f64);
-    let resting = shared.resting.count();
-    metrics::gauge!("braid_proxy_in_flight").set((shared.in_flight.count() + resting) as f64);
+async fn metrics(State(context): State<Arc<ProxyContext>>) -> Response {
+    metrics::gauge!("braid_proxy_queued").set(context.admission.waiting() as f64);
+    metrics::gauge!("braid_proxy_queued_bytes").set(context.inbox.held() as f64);
+    let resting = context.resting.count();
+    metrics::gauge!("braid_proxy_in_flight").set((context.in_flight.count() + resting) as f64);
     metrics::gauge!("braid_proxy_resting").set(resting as f64);
-    ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], (shared.config.metrics)()).into_response()
+    ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], (context.config.metrics)()).into_response()
 }
 
 /// Unknown services get a gRPC response, all other unknown paths an HTTP one.
@@ -161,7 +161,7 @@ fn no_page() -> Response {
 }
 
 /// Reads a key like a client.
-async fn read(shared: &ProxyContext, serializable: bool) -> Result<(), Status> {
+async fn read(context: &ProxyContext, serializable: bool) -> Result<(), Status> {
     let request = RangeRequest {
         key: Bytes::from_static(HEALTH_KEY),
         limit: 1,
@@ -169,7 +169,7 @@ async fn read(shared: &ProxyContext, serializable: bool) -> Result<(), Status> {
         serializable,
         ..Default::default()
     };
-    Box::pin(health_read::read(shared, request, shared.own_timeouts())).await
+    Box::pin(health_read::read(context, request, context.own_timeouts())).await
 }
 
 /// The values of a parameter. They are simple words here, so percent-encoding is not supported.

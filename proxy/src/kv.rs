@@ -53,30 +53,30 @@ pub fn server(kv: Arc<KvService>, bytes_max: usize) -> KvServer<KvService> {
 }
 
 pub struct KvService {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     operations: OperationMetrics,
 }
 
 impl KvService {
-    pub fn new(shared: Arc<ProxyContext>) -> Self {
-        Self { shared, operations: OperationMetrics::default() }
+    pub fn new(context: Arc<ProxyContext>) -> Self {
+        Self { context, operations: OperationMetrics::default() }
     }
 
     async fn may_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<AllowedRequest, Status> {
         let range = request.get_ref();
         let rights = if range.serializable { RightsAge::Known } else { RightsAge::Newest };
-        if let Err(why) = self.shared.may_read((!range.serializable).then_some(timeouts)).await
+        if let Err(why) = self.context.may_read((!range.serializable).then_some(timeouts)).await
             && !((range.keys_only || range.count_only) && request.metadata().contains_key(PARTIAL_DATA))
         {
             return Err(why);
         }
-        let caller = self.shared.caller(request, rights, timeouts).await?;
+        let caller = self.context.caller(request, rights, timeouts).await?;
         caller.authorize(|| validate::range(range).map(|()| RequiredPermissions::range(range)))
     }
 
     /// If a key is attached to a lease, all keys of that lease end with it. So the caller must be allowed to write those, too.
     async fn may_attach(&self, caller: &Caller, asked: &AllowedRequest, timeouts: Timeouts) -> Result<(), Status> {
-        lease::permissions::may_all(&self.shared, caller, Access::Write, asked.leases(), timeouts).await
+        lease::permissions::may_all(&self.context, caller, Access::Write, asked.leases(), timeouts).await
     }
 
     async fn try_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<RangeResponse, Status> {
@@ -88,14 +88,14 @@ impl KvService {
         };
         if is_probe {
             // A rejection is the correct response to a probe.
-            Box::pin(ready::probe(&self.shared)).await.inspect_err(|_| annotate::discard())?;
+            Box::pin(ready::probe(&self.context)).await.inspect_err(|_| annotate::discard())?;
         }
         let Some(asked) = asked else {
             // A probe must not take the servers out of a restore, and gets none of its data.
-            let header = self.shared.header(Box::pin(self.shared.revision()).await);
+            let header = self.context.header(Box::pin(self.context.revision()).await);
             return Ok(RangeResponse { header, ..RangeResponse::default() });
         };
-        let answer = range::range(&self.shared, request.get_ref().clone(), timeouts.reporting_shortage()).await?;
+        let answer = range::range(&self.context, request.get_ref().clone(), timeouts.reporting_shortage()).await?;
         asked.recheck().and(Ok(answer))
     }
 
@@ -104,47 +104,47 @@ impl KvService {
         let mut reread = ReadRetry::default();
         let mut answer = loop {
             let demand = CallDemand::range(request.get_ref());
-            let admitted = self.shared.admit(&mut request, demand).await?;
+            let admitted = self.context.admit(&mut request, demand).await?;
             let begun = batch::now();
             let answer = self.try_range(&request, admitted.timeouts).await;
             if reread.is_final(&answer) {
                 break answer.inspect(|_| admitted.finish())?;
             }
             drop(admitted);
-            Box::pin(reread.wait(&self.shared, answer.err(), begun, request.metadata_mut())).await?;
+            Box::pin(reread.wait(&self.context, answer.err(), begun, request.metadata_mut())).await?;
         };
         if request.get_ref().keys_only {
             forget_leases(request.get_ref(), &mut answer.kvs);
         }
-        answer.header = self.shared.complete_header(answer.header);
+        answer.header = self.context.complete_header(answer.header);
         self.operations.add(OperationCount::RANGE);
         annotate::range_response(&answer);
-        Ok(large_response::response(answer, Done::ResponseRange, false, self.shared.budget()))
+        Ok(large_response::response(answer, Done::ResponseRange, false, self.context.budget()))
     }
 
     async fn serve_put(&self, mut request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let size = request.get_ref().encoded_len();
         annotate::write(&request.get_ref().key, &Bytes::new(), size);
         let demand = CallDemand::write(&request.get_ref().key, size);
-        let mut admitted = self.shared.admit(&mut request, demand).await?;
+        let mut admitted = self.context.admit(&mut request, demand).await?;
         let timeouts = admitted.timeouts;
-        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
         let put = request.get_ref();
         let asked = caller.authorize(|| validate::put(put).map(|()| RequiredPermissions::put(put)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
-        let _changing = self.shared.may_change(|| true, timeouts).await?;
-        self.shared.heartbeater.with_blocked(|blocked| blocked.check_put(&put.key))?;
-        self.shared.watch_starts.wait_for_bounds().await;
+        let _changing = self.context.may_change(|| true, timeouts).await?;
+        self.context.heartbeater.with_blocked(|blocked| blocked.check_put(&put.key))?;
+        self.context.watch_starts.wait_for_bounds().await;
         audit::write(|record| record.key("put", &put.key, b""));
         // Frees the headers before the wait, so that the next call reuses their memory.
-        let put = put::PreparedPut::new(&self.shared, request.into_inner(), size)?;
-        let attempt = |timeouts| put.send(&self.shared, timeouts);
-        let mut answer = admitted.memory.write(&self.shared, timeouts, attempt).await?;
+        let put = put::PreparedPut::new(&self.context, request.into_inner(), size)?;
+        let attempt = |timeouts| put.send(&self.context, timeouts);
+        let mut answer = admitted.memory.write(&self.context, timeouts, attempt).await?;
         admitted.finish();
         audit::written(answer.header.as_ref());
         self.operations.add(OperationCount::PUT);
-        answer.header = self.shared.complete_header(answer.header);
-        Ok(large_response::response(answer, Done::ResponsePut, true, self.shared.budget()))
+        answer.header = self.context.complete_header(answer.header);
+        Ok(large_response::response(answer, Done::ResponsePut, true, self.context.budget()))
     }
 
     async fn serve_delete_range(
@@ -154,23 +154,23 @@ impl KvService {
         let size = request.get_ref().encoded_len();
         annotate::write(&request.get_ref().key, &request.get_ref().range_end, size);
         let demand = CallDemand::write(&request.get_ref().key, size);
-        let mut admitted = self.shared.admit(&mut request, demand).await?;
+        let mut admitted = self.context.admit(&mut request, demand).await?;
         let timeouts = admitted.timeouts;
-        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
         let delete = request.get_ref();
         let _asked =
             caller.authorize(|| validate::delete_range(delete).map(|()| RequiredPermissions::delete_range(delete)))?;
-        let _changing = self.shared.may_change(|| false, timeouts).await?;
-        self.shared.watch_starts.wait_for_bounds().await;
+        let _changing = self.context.may_change(|| false, timeouts).await?;
+        self.context.watch_starts.wait_for_bounds().await;
         audit::write(|record| record.key("delete", &delete.key, &delete.range_end));
-        let attempt = |timeouts| delete_range::delete_range(&self.shared, delete.clone(), timeouts);
-        let mut answer = admitted.memory.write(&self.shared, timeouts, attempt).await?;
+        let attempt = |timeouts| delete_range::delete_range(&self.context, delete.clone(), timeouts);
+        let mut answer = admitted.memory.write(&self.context, timeouts, attempt).await?;
         admitted.finish();
         annotate::delete_response(&answer);
         audit::written(answer.header.as_ref());
         self.operations.add(OperationCount::DELETE);
-        answer.header = self.shared.complete_header(answer.header);
-        Ok(large_response::response(answer, Done::ResponseDeleteRange, true, self.shared.budget()))
+        answer.header = self.context.complete_header(answer.header);
+        Ok(large_response::response(answer, Done::ResponseDeleteRange, true, self.context.budget()))
     }
 
     async fn try_txn(
@@ -180,22 +180,22 @@ impl KvService {
         admitted: &mut Admitted,
     ) -> Result<TxnResponse, Status> {
         let timeouts = range_timeouts(request, admitted.timeouts, reads_pages(request.get_ref()));
-        let caller = self.shared.caller(request, RightsAge::Newest, timeouts).await?;
-        let (txn, ops_max) = (request.get_ref(), self.shared.config.max_txn_ops);
+        let caller = self.context.caller(request, RightsAge::Newest, timeouts).await?;
+        let (txn, ops_max) = (request.get_ref(), self.context.config.max_txn_ops);
         let asked = caller.authorize(|| validate::txn(txn, ops_max).map(|()| RequiredPermissions::txn(txn)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
         let _changing = match is_write {
-            true => Some(self.shared.may_change(|| eval::EvalRequest::Txn(txn.clone()).has_puts(), timeouts).await?),
-            false => self.shared.may_read(Some(timeouts)).await.map(|()| None)?,
+            true => Some(self.context.may_change(|| eval::EvalRequest::Txn(txn.clone()).has_puts(), timeouts).await?),
+            false => self.context.may_read(Some(timeouts)).await.map(|()| None)?,
         };
-        self.shared.heartbeater.with_blocked(|blocked| blocked.check_txn(txn))?;
-        self.shared.watch_starts.wait_for_bounds().await;
+        self.context.heartbeater.with_blocked(|blocked| blocked.check_txn(txn))?;
+        self.context.watch_starts.wait_for_bounds().await;
         if is_write {
             audit::write(|record| audit::describe_txn(record, txn, None));
         }
-        let attempt = |timeouts| txn::txn(&self.shared, txn.clone(), timeouts);
+        let attempt = |timeouts| txn::txn(&self.context, txn.clone(), timeouts);
         let mut answer = match is_write {
-            true => admitted.memory.write(&self.shared, timeouts, attempt).await?,
+            true => admitted.memory.write(&self.context, timeouts, attempt).await?,
             false => attempt(timeouts.reporting_shortage()).await?,
         };
         if is_write {
@@ -214,19 +214,19 @@ impl KvService {
         let mut reread = ReadRetry::default();
         let mut answer = loop {
             let demand = CallDemand::txn(request.get_ref(), size);
-            let mut admitted = self.shared.admit(&mut request, demand).await?;
+            let mut admitted = self.context.admit(&mut request, demand).await?;
             let begun = batch::now();
             let answer = self.try_txn(&request, is_write, &mut admitted).await;
             if is_write || reread.is_final(&answer) {
                 break answer.inspect(|_| admitted.finish())?;
             }
             drop(admitted);
-            Box::pin(reread.wait(&self.shared, answer.err(), begun, request.metadata_mut())).await?;
+            Box::pin(reread.wait(&self.context, answer.err(), begun, request.metadata_mut())).await?;
         };
         annotate::txn_response(&answer);
         self.operations.add_txn(&answer);
-        answer.header = self.shared.complete_header(answer.header);
-        Ok(large_response::response(answer, Done::ResponseTxn, is_write, self.shared.budget()))
+        answer.header = self.context.complete_header(answer.header);
+        Ok(large_response::response(answer, Done::ResponseTxn, is_write, self.context.budget()))
     }
 }
 
@@ -248,24 +248,24 @@ impl Kv for KvService {
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         annotate::read(&request.get_ref().key, &request.get_ref().range_end);
         let demand = CallDemand::range(request.get_ref());
-        let admitted = self.shared.admit(&mut request, demand).await?;
+        let admitted = self.context.admit(&mut request, demand).await?;
         let timeouts = range_timeouts(&request, admitted.timeouts, !request.get_ref().serializable);
         let asked = self.may_range(&request, timeouts).await?;
-        let shared = Arc::clone(&self.shared);
+        let context = Arc::clone(&self.context);
         let (unsent, wait_max) =
             (CallOrigin::with(|origin| Arc::clone(&origin.client.unsent)), timeouts.client_deadline() - batch::now());
         // Boxed: it needs much space, also while it waits.
-        let first = Box::pin(range_stream::range_stream(Arc::clone(&shared), request.into_inner(), timeouts));
+        let first = Box::pin(range_stream::range_stream(Arc::clone(&context), request.into_inner(), timeouts));
         // A client that does not read keeps no slot.
         let admitted = unsent.as_ref().is_none_or(|unsent| unsent.allows_large_read()).then_some(admitted);
-        let stream = retry_until_fits(&shared, unsent.as_deref(), timeouts.client_deadline(), first).await??;
+        let stream = retry_until_fits(&context, unsent.as_deref(), timeouts.client_deadline(), first).await??;
         admitted.into_iter().for_each(Admitted::finish);
         let stream =
-            futures::stream::try_unfold((stream, shared, unsent), move |(mut stream, shared, unsent)| async move {
-                let chunk = retry_until_fits(&shared, unsent.as_deref(), batch::now() + wait_max, stream.next())
+            futures::stream::try_unfold((stream, context, unsent), move |(mut stream, context, unsent)| async move {
+                let chunk = retry_until_fits(&context, unsent.as_deref(), batch::now() + wait_max, stream.next())
                     .await?
                     .transpose()?;
-                Ok::<_, Status>(chunk.map(|chunk| (chunk, (stream, shared, unsent))))
+                Ok::<_, Status>(chunk.map(|chunk| (chunk, (stream, context, unsent))))
             });
         self.operations.add(OperationCount::RANGE);
         let count = annotate::chunk_counter();
@@ -294,11 +294,11 @@ impl Kv for KvService {
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
-        let timeouts = self.shared.require_root(&request).await?;
+        let timeouts = self.context.require_root(&request).await?;
         // Nobody has to wait for it, because it changes no key.
-        drop(self.shared.may_change(|| false, timeouts).await?);
+        drop(self.context.may_change(|| false, timeouts).await?);
         let (metadata, _, request) = request.into_parts();
         let _wait = trace::wait(RequestPhase::Network);
-        compact::compact(&self.shared, request, &metadata).await.map(Response::new)
+        compact::compact(&self.context, request, &metadata).await.map(Response::new)
     }
 }

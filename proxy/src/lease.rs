@@ -50,14 +50,14 @@ use keep_alive::KeepAlives;
 use keep_alive_auth::AuthorizedKeepAlives;
 
 pub struct LeaseService {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     stopped: watch::Receiver<bool>,
 }
 
 impl LeaseService {
     /// Creates the service. Its streams end when `stopped` becomes true.
-    pub fn new(shared: Arc<ProxyContext>, stopped: watch::Receiver<bool>) -> Self {
-        Self { shared, stopped }
+    pub fn new(context: Arc<ProxyContext>, stopped: watch::Receiver<bool>) -> Self {
+        Self { context, stopped }
     }
 }
 
@@ -69,11 +69,11 @@ impl Lease for LeaseService {
         &self,
         mut request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        let admitted = self.shared.admit(&mut request, CallDemand::of(CallClass::Write)).await?;
+        let admitted = self.context.admit(&mut request, CallDemand::of(CallClass::Write)).await?;
         let timeouts = admitted.timeouts;
-        self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
-        let _changing = self.shared.may_change(|| true, timeouts).await?;
-        grant::grant(&self.shared, request.into_inner(), timeouts)
+        self.context.caller(&request, RightsAge::Newest, timeouts).await?;
+        let _changing = self.context.may_change(|| true, timeouts).await?;
+        grant::grant(&self.context, request.into_inner(), timeouts)
             .await
             .inspect(|_| admitted.finish())
             .map(Response::new)
@@ -83,36 +83,36 @@ impl Lease for LeaseService {
         &self,
         mut request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let admitted = self.shared.admit(&mut request, CallDemand::of(CallClass::Write)).await?;
+        let admitted = self.context.admit(&mut request, CallDemand::of(CallClass::Write)).await?;
         let timeouts = admitted.timeouts.reporting_lost_regions();
-        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
         audit::with(|record| _ = record.text("lease", format!("{:016x}", request.get_ref().id)));
         let _writing = caller.begin_write();
         let reading = timeouts.reading(request.metadata());
-        permissions::may_all(&self.shared, &caller, Access::Write, &[request.get_ref().id], reading).await?;
+        permissions::may_all(&self.context, &caller, Access::Write, &[request.get_ref().id], reading).await?;
         let timeouts = Timeouts { deadline: reading.renewed().deadline, ..timeouts };
-        let _changing = self.shared.may_change(|| false, timeouts).await?;
-        self.shared.watch_starts.wait_for_bounds().await;
+        let _changing = self.context.may_change(|| false, timeouts).await?;
+        self.context.watch_starts.wait_for_bounds().await;
         audit::write(|_| {});
-        let revision = revoke(&self.shared, request.get_ref().id, timeouts).await?;
+        let revision = revoke(&self.context, request.get_ref().id, timeouts).await?;
         audit::write(|record| record.revision = Some(revision));
         admitted.finish();
-        Ok(Response::new(LeaseRevokeResponse { header: self.shared.header(revision) }))
+        Ok(Response::new(LeaseRevokeResponse { header: self.context.header(revision) }))
     }
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let require_leader = self.shared.timeouts(request.metadata()).require_leader;
-        if require_leader && !self.shared.heartbeater.has_leader().await {
+        let require_leader = self.context.timeouts(request.metadata()).require_leader;
+        if require_leader && !self.context.heartbeater.has_leader().await {
             return Err(error::NO_LEADER.into());
         }
-        self.shared.may_read(None).await?;
-        let ticket = self.shared.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
+        self.context.may_read(None).await?;
+        let ticket = self.context.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let credentials = UserCredentials::of(&request);
-        let requests = AuthorizedKeepAlives::new(request.into_inner(), Arc::clone(&self.shared), credentials);
-        Ok(Response::new(keep_alive::open(&self.shared, requests, require_leader, self.stopped.clone(), ticket)))
+        let requests = AuthorizedKeepAlives::new(request.into_inner(), Arc::clone(&self.context), credentials);
+        Ok(Response::new(keep_alive::open(&self.context, requests, require_leader, self.stopped.clone(), ticket)))
     }
 
     async fn lease_time_to_live(
@@ -120,15 +120,15 @@ impl Lease for LeaseService {
         mut request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let class = if request.get_ref().keys { CallClass::Scan } else { CallClass::Get };
-        let admitted = self.shared.admit(&mut request, CallDemand::of(class)).await?;
+        let admitted = self.context.admit(&mut request, CallDemand::of(class)).await?;
         let timeouts = admitted.timeouts.reporting_lost_regions();
-        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
         let reading = timeouts.reading(request.metadata());
-        self.shared.may_read(Some(timeouts)).await?;
+        self.context.may_read(Some(timeouts)).await?;
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let state = state(&self.shared, id, false, timeouts).await?;
+        let state = state(&self.context, id, false, timeouts).await?;
         // The lease's region only knows the revisions that it was involved in; other regions may have returned newer ones (rule R5).
-        let header = self.shared.header(read_revision::take(&self.shared.sequencer, timeouts).await?.revision);
+        let header = self.context.header(read_revision::take(&self.context.sequencer, timeouts).await?.revision);
         if state.granted_ttl == 0 {
             admitted.finish();
             return Ok(Response::new(LeaseTimeToLiveResponse {
@@ -141,7 +141,7 @@ impl Lease for LeaseService {
         }
         let LeaseStateResponse { granted_ttl, ttl, ranges, .. } = state;
         let keys = match keys {
-            true => keys::of_lease(&self.shared, id, ranges, &[], reading).await?,
+            true => keys::of_lease(&self.context, id, ranges, &[], reading).await?,
             false => Vec::new(),
         };
         caller.may_all(Access::Read, keys.iter().map(|key| &key[..]))?;
@@ -153,14 +153,14 @@ impl Lease for LeaseService {
         &self,
         mut request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let admitted = self.shared.admit(&mut request, CallDemand::of(CallClass::Scan)).await?;
+        let admitted = self.context.admit(&mut request, CallDemand::of(CallClass::Scan)).await?;
         let timeouts = admitted.timeouts.reporting_lost_regions();
-        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
-        self.shared.may_read(Some(timeouts)).await?;
-        let list = list::list(&self.shared, timeouts).await?;
+        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
+        self.context.may_read(Some(timeouts)).await?;
+        let list = list::list(&self.context, timeouts).await?;
         if !caller.is_root() {
             let ids: Vec<i64> = list.leases.iter().map(|lease| lease.id).collect();
-            permissions::may_all(&self.shared, &caller, Access::Read, &ids, timeouts.reading(request.metadata()))
+            permissions::may_all(&self.context, &caller, Access::Read, &ids, timeouts.reading(request.metadata()))
                 .await?;
         }
         admitted.finish();
@@ -172,9 +172,9 @@ impl Lease for LeaseService {
 ///
 /// A revocation with an unknown outcome is not retried: if the first one is late, it could hit a lease that was granted again with the same
 /// id.
-async fn revoke(shared: &ProxyContext, id: i64, timeouts: Timeouts) -> Result<i64, Status> {
+async fn revoke(context: &ProxyContext, id: i64, timeouts: Timeouts) -> Result<i64, Status> {
     let op = region_request::Op::RevokeLease(RevokeLeaseRequest { id });
-    match call_lease_region(shared, id, &op, timeouts).await? {
+    match call_lease_region(context, id, &op, timeouts).await? {
         region_response::Result::RevokeLease(response) => Ok(response.revision),
         other => Err(unexpected(other)),
     }
@@ -185,13 +185,13 @@ async fn revoke(shared: &ProxyContext, id: i64, timeouts: Timeouts) -> Result<i6
 /// # Errors
 /// The region does not respond in time.
 pub async fn state(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     id: i64,
     at_once: bool,
     timeouts: Timeouts,
 ) -> Result<LeaseStateResponse, Status> {
     let op = region_request::Op::LeaseState(LeaseStateRequest { id, at_once });
-    match call_lease_region(shared, id, &op, timeouts).await? {
+    match call_lease_region(context, id, &op, timeouts).await? {
         region_response::Result::LeaseState(state) => Ok(state),
         other => Err(unexpected(other)),
     }
@@ -199,14 +199,14 @@ pub async fn state(
 
 /// Sends a request to the region that holds the record of lease `id`.
 pub(crate) async fn call_lease_region(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     id: i64,
     op: &region_request::Op,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     let anchor = inline_lease_key(id);
-    let ask = RegionCall { anchor: &anchor, within: |_: &KeyRange| true, op };
-    shared.regions.call(ask, timeouts).await.map_err(|failed| match failed {
+    let region_call = RegionCall { anchor: &anchor, within: |_: &KeyRange| true, op };
+    context.regions.call(region_call, timeouts).await.map_err(|failed| match failed {
         CallError::Failed(status) => status,
         CallError::Spread | CallError::TooLarge => Status::internal("braid: a lease cannot belong to two regions"),
     })

@@ -64,7 +64,7 @@ use braid_store_client::locks::LockHints;
 
 /// A running proxy. It serves clients wherever [`Proxy::serve`] is called.
 pub struct Proxy {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     watches: Arc<WatchShards>,
     client_service: ClientService,
     stop: watch::Sender<bool>,
@@ -90,7 +90,7 @@ impl Proxy {
         let request_share = MemoryBudget::new(regions.budget().limit() / 2);
         let in_flight = InFlightLimit::new(config.max_in_flight);
         let admission = admission(&config, Arc::clone(&regions), Arc::clone(&in_flight));
-        let shared = Arc::new(ProxyContext {
+        let context = Arc::new(ProxyContext {
             regions,
             lock_hints: LockHints::default(),
             write_streak: Default::default(),
@@ -117,23 +117,23 @@ impl Proxy {
         });
         let (stop, stopped) = watch::channel(false);
         let watches = WatchShards::start(
-            shared.config.watch_shards,
-            &shared.regions,
-            &shared.sequencer,
-            shared.config.cluster_id,
+            context.config.watch_shards,
+            &context.regions,
+            &context.sequencer,
+            context.config.cluster_id,
         );
         let source = Arc::clone(&watches);
-        shared.heartbeater.set_held_back(move || source.held_back());
-        let watch = WatchService::of(&shared, Arc::clone(&watches) as Arc<dyn EventSource>, stopped.clone());
+        context.heartbeater.set_held_back(move || source.held_back());
+        let watch = WatchService::of(&context, Arc::clone(&watches) as Arc<dyn EventSource>, stopped.clone());
         let recipes =
-            RecipeContext::new(Arc::clone(&shared), Arc::clone(&watches) as Arc<dyn EventSource>, stopped.clone());
-        let front = client_service(&shared, placement, watch, recipes, stopped.clone());
-        let beating = Arc::clone(&shared);
+            RecipeContext::new(Arc::clone(&context), Arc::clone(&watches) as Arc<dyn EventSource>, stopped.clone());
+        let front = client_service(&context, placement, watch, recipes, stopped.clone());
+        let beating = Arc::clone(&context);
         let heartbeat = tokio::spawn(async move { beating.heartbeater.run(stopped).await });
-        let (auth, placement) = (Arc::clone(&shared.auth), Arc::clone(&shared.placement));
-        let following = tokio::spawn(auth.follow(placement, shared.config.cluster_id, shared.config.member_id));
-        let reporting = tokio::spawn(report(Arc::clone(&shared), front.call_metrics()));
-        Self { shared, watches, client_service: front, stop, heartbeat, following, reporting }
+        let (auth, placement) = (Arc::clone(&context.auth), Arc::clone(&context.placement));
+        let following = tokio::spawn(auth.follow(placement, context.config.cluster_id, context.config.member_id));
+        let reporting = tokio::spawn(report(Arc::clone(&context), front.call_metrics()));
+        Self { context, watches, client_service: front, stop, heartbeat, following, reporting }
     }
 
     /// The memory for incoming and queued requests, which a proxy takes in addition to a budget of `budget_bytes`.
@@ -146,11 +146,11 @@ impl Proxy {
     ///
     /// Boxed, because a future is compiled in the crate that polls it.
     pub fn serve(&self, arrivals: BoxFuture<'static, ClientAcceptor>, grace: Duration) -> BoxFuture<'static, ()> {
-        let (client_service, mut stopped, terms) =
-            (self.client_service.clone(), self.stop.subscribe(), self.shared.config.connections);
+        let (client_service, mut stopped, config) =
+            (self.client_service.clone(), self.stop.subscribe(), self.context.config.connections);
         Box::pin(async move {
             let stop = async move { _ = stopped.wait_for(|stop| *stop).await };
-            serve(client_service, terms, arrivals.await, stop, grace).await;
+            serve(client_service, config, arrivals.await, stop, grace).await;
         })
     }
 
@@ -160,9 +160,9 @@ impl Proxy {
         stream: S,
     ) -> impl Future<Output = ()> + Send + use<S> {
         let client_service = self.client_service.for_client("this process".to_owned());
-        let (graceful, terms) = (GracefulShutdown::new(), self.shared.config.connections);
+        let (graceful, config) = (GracefulShutdown::new(), self.context.config.connections);
         async move {
-            serve_client(stream, client_service, terms, graceful.watcher()).await;
+            serve_client(stream, client_service, config, graceful.watcher()).await;
             // Dropping it earlier would end the connection.
             drop(graceful);
         }
@@ -170,17 +170,17 @@ impl Proxy {
 
     /// Only the HTTP pages (`/health`, `/version`, `/metrics`, ...), for ports without clients.
     pub fn pages(&self) -> Router {
-        http::add_to(Router::new(), Arc::clone(&self.shared)).with_state(())
+        http::add_to(Router::new(), Arc::clone(&self.context)).with_state(())
     }
 
     /// Number of requests in progress, including idle streams.
     pub fn in_flight(&self) -> usize {
-        self.shared.in_flight.count() + self.shared.resting.count()
+        self.context.in_flight.count() + self.context.resting.count()
     }
 
     /// Number of requests that wait for their turn.
     pub fn queued(&self) -> usize {
-        self.shared.admission.waiting()
+        self.context.admission.waiting()
     }
 
     /// Stops the heartbeat and everything that [`Proxy::serve`] has started. Wait for that to return.
@@ -202,12 +202,12 @@ impl Drop for Proxy {
     }
 }
 
-async fn report(shared: Arc<ProxyContext>, calls: Arc<CallMetrics>) {
-    let reporter = Reporter { store_id: 0, member_id: shared.config.member_id, name: shared.config.name.clone() };
+async fn report(context: Arc<ProxyContext>, calls: Arc<CallMetrics>) {
+    let reporter = Reporter { store_id: 0, member_id: context.config.member_id, name: context.config.name.clone() };
     // In a server, the store reports the vitals of the process.
-    let mut meter = shared.config.peer_urls.is_empty().then(|| ProcessSampler::start("proxy"));
+    let mut meter = context.config.peer_urls.is_empty().then(|| ProcessSampler::start("proxy"));
     let take = || {
-        let (slow_requests, load) = shared.requests.take();
+        let (slow_requests, load) = context.requests.take();
         InsightStep {
             calls: calls.recent.take(),
             slow_requests,
@@ -216,7 +216,7 @@ async fn report(shared: Arc<ProxyContext>, calls: Arc<CallMetrics>) {
             ..InsightStep::default()
         }
     };
-    report_steps(Arc::clone(&shared.placement), shared.config.cluster_id, reporter, take).await;
+    report_steps(Arc::clone(&context.placement), context.config.cluster_id, reporter, take).await;
 }
 
 /// Admission control that acts on this process's CPU and memory for calls, and on what the stores report.
@@ -233,40 +233,40 @@ fn admission(config: &ProxyConfig, regions: Arc<RegionClient>, in_flight: Arc<In
 }
 
 fn client_service(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     placement: Arc<PlacementClient>,
     watch: WatchService,
     recipes: Arc<RecipeContext>,
     stopped: watch::Receiver<bool>,
 ) -> ClientService {
-    let kv = Arc::new(KvService::new(Arc::clone(shared)));
-    let lease = LeaseServer::new(LeaseService::new(Arc::clone(shared), stopped)).accept_compressed(GZIP);
-    ClientService::new(kv, lease, other_services(shared, placement, watch, recipes), Arc::clone(shared))
+    let kv = Arc::new(KvService::new(Arc::clone(context)));
+    let lease = LeaseServer::new(LeaseService::new(Arc::clone(context), stopped)).accept_compressed(GZIP);
+    ClientService::new(kv, lease, other_services(context, placement, watch, recipes), Arc::clone(context))
 }
 
 /// All services except KV and Lease.
 fn other_services(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     placement: Arc<PlacementClient>,
     watch: WatchService,
     recipes: Arc<RecipeContext>,
 ) -> Router {
-    let cluster = ClusterServer::new(ClusterService::new(Arc::clone(shared))).accept_compressed(GZIP);
-    let bytes_max = shared.config.receive_bytes_max();
+    let cluster = ClusterServer::new(ClusterService::new(Arc::clone(context))).accept_compressed(GZIP);
+    let bytes_max = context.config.receive_bytes_max();
     let lock = LockServer::new(LockService::new(Arc::clone(&recipes))).max_decoding_message_size(bytes_max);
     let election = ElectionServer::new(ElectionService::new(recipes)).max_decoding_message_size(bytes_max);
     let routes = Routes::new(cluster)
-        .add_service(MaintenanceServer::new(MaintenanceService::new(Arc::clone(shared))).accept_compressed(GZIP))
-        .add_service(AuthServer::new(AuthService::new(Arc::clone(shared))).accept_compressed(GZIP))
+        .add_service(MaintenanceServer::new(MaintenanceService::new(Arc::clone(context))).accept_compressed(GZIP))
+        .add_service(AuthServer::new(AuthService::new(Arc::clone(context))).accept_compressed(GZIP))
         .add_service(watch)
         .add_service(lock.accept_compressed(GZIP))
         .add_service(election.accept_compressed(GZIP))
-        .add_service(AdminServer::new(AdminForwarder::new(Arc::clone(shared), placement)).accept_compressed(GZIP))
-        .add_service(InspectServer::new(InspectService::new(Arc::clone(shared))).accept_compressed(GZIP))
-        .add_service(BundleServer::new(BundleService::new(Arc::clone(shared))).accept_compressed(GZIP))
-        .add_service(ArchivalServer::new(ArchivalService::new(Arc::clone(shared))).accept_compressed(GZIP))
+        .add_service(AdminServer::new(AdminForwarder::new(Arc::clone(context), placement)).accept_compressed(GZIP))
+        .add_service(InspectServer::new(InspectService::new(Arc::clone(context))).accept_compressed(GZIP))
+        .add_service(BundleServer::new(BundleService::new(Arc::clone(context))).accept_compressed(GZIP))
+        .add_service(ArchivalServer::new(ArchivalService::new(Arc::clone(context))).accept_compressed(GZIP))
         .add_service(
-            RestorationServer::new(RestoreService::new(Arc::clone(shared)))
+            RestorationServer::new(RestoreService::new(Arc::clone(context)))
                 .max_decoding_message_size(PART_BYTES_MAX)
                 .accept_compressed(GZIP),
         )
@@ -274,5 +274,5 @@ fn other_services(
         .add_service(
             HealthServer::new(HealthService::from_health_reporter(HealthReporter::new())).accept_compressed(GZIP),
         );
-    http::add_to(routes.into_axum_router().merge(console::routes()), Arc::clone(shared)).with_state(())
+    http::add_to(routes.into_axum_router().merge(console::routes()), Arc::clone(context)).with_state(())
 }

@@ -13,29 +13,29 @@ pub const HEALTH_KEY: &[u8] = b"health";
 ///
 /// # Errors
 /// What is missing.
-pub async fn takes_part(shared: &ProxyContext) -> Result<(), String> {
-    if shared.heartbeater.status().is_learner(shared.config.member_id) {
+pub async fn takes_part(context: &ProxyContext) -> Result<(), String> {
+    if context.heartbeater.status().is_learner(context.config.member_id) {
         return Err("not supported for learner".to_owned());
     }
-    has_caught_up(shared).await
+    has_caught_up(context).await
 }
 
 /// The same, except that a learner needs no vote.
 ///
 /// # Errors
 /// What is missing.
-pub async fn has_caught_up(shared: &ProxyContext) -> Result<(), String> {
-    if let Some(member) = &shared.config.member {
+pub async fn has_caught_up(context: &ProxyContext) -> Result<(), String> {
+    if let Some(member) = &context.config.member {
         member().await?;
     }
-    has_data(shared).await
+    has_data(context).await
 }
 
-async fn has_data(shared: &ProxyContext) -> Result<(), String> {
-    match shared.heartbeater.status().has_data() {
+async fn has_data(context: &ProxyContext) -> Result<(), String> {
+    match context.heartbeater.status().has_data() {
         Ok(()) => Ok(()),
         // It may have the data by now, so placement is queried.
-        Err(_) => shared.heartbeater.fresh_or_last_status().await.has_data(),
+        Err(_) => context.heartbeater.fresh_or_last_status().await.has_data(),
     }
 }
 
@@ -48,6 +48,6 @@ pub fn is_probe(request: &RangeRequest) -> bool {
 ///
 /// # Errors
 /// The server lacks data.
-pub async fn probe(shared: &ProxyContext) -> Result<(), Status> {
-    has_data(shared).await.map_err(|why| Status::unavailable(format!("braid: {why}")))
+pub async fn probe(context: &ProxyContext) -> Result<(), Status> {
+    has_data(context).await.map_err(|why| Status::unavailable(format!("braid: {why}")))
 }

@@ -65,7 +65,7 @@ struct RecipeCaller {
 
 /// What both services need.
 pub struct RecipeContext {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     source: Arc<dyn EventSource>,
     stopped: watch::Receiver<bool>,
     names: AtomicU64,
@@ -73,13 +73,13 @@ pub struct RecipeContext {
 
 impl RecipeContext {
     /// Recipes that receive events from `source`. Waiting callers are notified when `stopped` becomes true.
-    pub fn new(shared: Arc<ProxyContext>, source: Arc<dyn EventSource>, stopped: watch::Receiver<bool>) -> Arc<Self> {
-        Arc::new(Self { shared, source, stopped, names: AtomicU64::new(NAMES) })
+    pub fn new(context: Arc<ProxyContext>, source: Arc<dyn EventSource>, stopped: watch::Receiver<bool>) -> Arc<Self> {
+        Arc::new(Self { context, source, stopped, names: AtomicU64::new(NAMES) })
     }
 
     /// The timeout of a single step. Only the caller limits the time for waiting in a queue.
     fn timeouts(&self, by: &RecipeCaller) -> Timeouts {
-        Timeouts { require_leader: by.require_leader, ..Timeouts::within(self.shared.config.request_timeout) }
+        Timeouts { require_leader: by.require_leader, ..Timeouts::within(self.context.config.request_timeout) }
     }
 
     /// The caller's lease, or a new one that is not renewed.
@@ -88,31 +88,31 @@ impl RecipeContext {
             return Ok(lease);
         }
         let (request, timeouts) = (LeaseGrantRequest { ttl: LEASE_TTL, id: 0 }, self.timeouts(by));
-        let _changing = self.shared.may_change(|| true, timeouts).await?;
-        Ok(grant::grant(&self.shared, request, timeouts).await?.id)
+        let _changing = self.context.may_change(|| true, timeouts).await?;
+        Ok(grant::grant(&self.context, request, timeouts).await?.id)
     }
 
     /// Identifies the caller of a request.
     async fn identify<T: Sync>(&self, request: &Request<T>) -> Result<RecipeCaller, Status> {
-        let timeouts = self.shared.timeouts(request.metadata());
+        let timeouts = self.context.timeouts(request.metadata());
         let (credentials, require_leader) = (UserCredentials::of(request), timeouts.require_leader);
-        let caller = self.shared.auth.caller(&credentials, RightsAge::Newest, timeouts).await?;
+        let caller = self.context.auth.caller(&credentials, RightsAge::Newest, timeouts).await?;
         Ok(RecipeCaller { credentials, caller, require_leader, audit: AuditContext::current() })
     }
 
     /// Fails unless the caller may do this. If authentication was off when it started to wait, it is identified now.
     async fn authorize(&self, needs: RequiredPermissions, by: &RecipeCaller) -> Result<AllowedRequest, Status> {
-        if self.shared.auth.is_off() {
+        if self.context.auth.is_off() {
             return Caller::ANYBODY.authorize(|| Ok(needs));
         }
         let timeouts = self.timeouts(by);
         let caller = match by.caller.is_anybody() {
-            true => self.shared.auth.caller(&by.credentials, RightsAge::Newest, timeouts).await?,
+            true => self.context.auth.caller(&by.credentials, RightsAge::Newest, timeouts).await?,
             false => by.caller.clone(),
         };
-        self.shared.auth.heard(RightsAge::Newest, timeouts).await?;
+        self.context.auth.heard(RightsAge::Newest, timeouts).await?;
         let asked = caller.authorize(|| Ok(needs))?;
-        lease::permissions::may_all(&self.shared, &caller, Access::Write, asked.leases(), timeouts).await?;
+        lease::permissions::may_all(&self.context, &caller, Access::Write, asked.leases(), timeouts).await?;
         Ok(asked)
     }
 
@@ -124,23 +124,24 @@ impl RecipeContext {
         by: &RecipeCaller,
     ) -> Result<TxnResponse, Status> {
         let size = request.encoded_len();
-        let received = self.shared.receive(size)?;
-        let _charge = self.shared.budget().take_for_write(size, self.timeouts(by).deadline).await?;
+        let received = self.context.receive(size)?;
+        let _charge = self.context.budget().take_for_write(size, self.timeouts(by).deadline).await?;
         drop(received);
         let _asked = self.authorize(RequiredPermissions::txn(&request), by).await?;
         let timeouts = self.timeouts(by);
-        let _changing = self.shared.may_change(|| eval::EvalRequest::Txn(request.clone()).has_puts(), timeouts).await?;
-        self.shared.heartbeater.with_blocked(|blocked| blocked.check_txn(&request))?;
+        let _changing =
+            self.context.may_change(|| eval::EvalRequest::Txn(request.clone()).has_puts(), timeouts).await?;
+        self.context.heartbeater.with_blocked(|blocked| blocked.check_txn(&request))?;
         let audited = by.audit.begin_txn(&request);
-        let result = txn::txn(&self.shared, request, timeouts).await;
+        let result = txn::txn(&self.context, request, timeouts).await;
         audited.end(&result, rejection);
         result
     }
 
     async fn range(&self, request: RangeRequest, by: &RecipeCaller) -> Result<RangeResponse, Status> {
         let asked = self.authorize(RequiredPermissions::range(&request), by).await?;
-        self.shared.may_read(Some(self.timeouts(by))).await?;
-        let answer = range::range(&self.shared, request, self.timeouts(by)).await?;
+        self.context.may_read(Some(self.timeouts(by))).await?;
+        let answer = range::range(&self.context, request, self.timeouts(by)).await?;
         asked.recheck()?;
         Ok(answer)
     }
@@ -175,9 +176,9 @@ impl RecipeContext {
 
     /// Follows the events of a range after revision `after`, which comes from a response.
     async fn follow(&self, key: &[u8], range_end: &[u8], after: i64, by: &RecipeCaller) -> Result<LocalWatch, Status> {
-        if self.shared.sequencer.max_seen_revision().1 < after {
+        if self.context.sequencer.max_seen_revision().1 < after {
             // A source must not be asked for revisions that this process has not heard of.
-            read_revision::take(&self.shared.sequencer, self.timeouts(by)).await?;
+            read_revision::take(&self.context.sequencer, self.timeouts(by)).await?;
         }
         let id = SubscriptionId(self.names.fetch_add(1, Ordering::Relaxed));
         let wanted = SubscriptionSpec { range: KeyRange::user(key, range_end), start: after + 1, prev_kv: false };

@@ -108,7 +108,7 @@ impl ClientLoadRecorder {
 #[derive(Default)]
 pub struct CallRecording {
     trace: Option<RequestTrace>,
-    notes: Option<CallAnnotations>,
+    annotations: Option<CallAnnotations>,
     /// The console's requests do not count as load, or they would top the list that it shows. Slow and failed ones are recorded.
     is_console: bool,
 }
@@ -116,29 +116,29 @@ pub struct CallRecording {
 impl CallRecording {
     /// Begins to record `call`. Without a `meter` it is only traced, for admission control.
     pub fn begin(meter: Option<&Arc<ClientLoadRecorder>>, call: &MeasuredCall, is_console: bool) -> Self {
-        let notes = meter.map(|meter| CallAnnotations::new(Arc::clone(meter), call.name().1));
-        Self { trace: Some(RequestTrace::new(call.begun())), notes, is_console }
+        let annotations = meter.map(|meter| CallAnnotations::new(Arc::clone(meter), call.name().1));
+        Self { trace: Some(RequestTrace::new(call.begun())), annotations, is_console }
     }
 
     /// Runs a part of the call.
     pub fn enter<T>(&mut self, work: impl FnOnce() -> T) -> T {
-        let Self { trace, notes, .. } = self;
+        let Self { trace, annotations, .. } = self;
         if trace.is_none() {
             return work();
         }
-        trace::enter(trace, || annotate::enter(notes, work))
+        trace::enter(trace, || annotate::enter(annotations, work))
     }
 
     /// The call has ended with `code` and `message`, or its stream of responses begins.
     pub fn end(&mut self, call: &MeasuredCall, code: Code, message: &str) {
-        let (Some(trace), Some(notes)) = (self.trace.take(), self.notes.take()) else { return };
+        let (Some(trace), Some(annotations)) = (self.trace.take(), self.annotations.take()) else { return };
         let took_us = if call.is_mostly_idle() { 0 } else { trace.elapsed_us() };
-        call.observe_request(notes.is_write, code, took_us);
+        call.observe_request(annotations.is_write, code, took_us);
         call.explain(code, message, || Failure {
-            client: notes.meter.host.clone(),
-            user: cut_text(notes.user.as_deref().unwrap_or_default()),
-            prefix: Bytes::copy_from_slice(load::prefix(&notes.key)),
-            is_mistake: notes.is_over_quota,
+            client: annotations.meter.host.clone(),
+            user: cut_text(annotations.user.as_deref().unwrap_or_default()),
+            prefix: Bytes::copy_from_slice(load::prefix(&annotations.key)),
+            is_mistake: annotations.is_over_quota,
             store_id: trace.longest.map_or(0, |(_, _, store)| store.0),
             ..Failure::default()
         });
@@ -147,42 +147,43 @@ impl CallRecording {
         }
         let usage = RequestUsage {
             requests: 1,
-            keys: notes.response.keys,
-            further_puts: notes.response.puts.saturating_sub(1),
-            bytes: notes.request_bytes + notes.response.bytes,
+            keys: annotations.response.keys,
+            further_puts: annotations.response.puts.saturating_sub(1),
+            bytes: annotations.request_bytes + annotations.response.bytes,
             took_us,
-            scan_us: if notes.range_end.is_empty() { 0 } else { trace.phases.read_us },
-            is_write: notes.is_write,
-            is_conflict: notes.is_write && (notes.has_failed_comparison || trace.phases.lock_us > took_us / 2),
+            scan_us: if annotations.range_end.is_empty() { 0 } else { trace.phases.read_us },
+            is_write: annotations.is_write,
+            is_conflict: annotations.is_write
+                && (annotations.has_failed_comparison || trace.phases.lock_us > took_us / 2),
             is_watch: false,
         };
         if !self.is_console {
-            notes.count(&usage);
+            annotations.count(&usage);
         }
-        let requests = &notes.meter.requests;
+        let requests = &annotations.meter.requests;
         if took_us > requests.slow_us_min {
-            let details = || details(&notes, &trace, took_us, code);
-            requests.slowest.lock().offer(&notes.meter.host, notes.method, took_us, details);
+            let details = || details(&annotations, &trace, took_us, code);
+            requests.slowest.lock().offer(&annotations.meter.host, annotations.method, took_us, details);
         }
     }
 }
 
-fn details(notes: &CallAnnotations, trace: &RequestTrace, took_us: u64, code: Code) -> SlowRequest {
+fn details(annotations: &CallAnnotations, trace: &RequestTrace, took_us: u64, code: Code) -> SlowRequest {
     let (region_id, store_id) = trace.longest.map_or((0, 0), |(_, region, store)| (region.0, store.0));
     SlowRequest {
         unix_ms: MonotonicTime::monotonic().0 / 1_000_000,
         phases: Some(fit(&trace.phases, took_us, RequestPhase::Proxy)),
         code: code_name(code).to_owned(),
-        user: cut_text(notes.user.as_deref().unwrap_or_default()),
+        user: cut_text(annotations.user.as_deref().unwrap_or_default()),
         // Copies, because the keys share their memory with the values of the request.
-        key: Bytes::copy_from_slice(cut(&notes.key)),
-        range_end: Bytes::copy_from_slice(cut(&notes.range_end)),
-        is_key_cut: notes.key.len().max(notes.range_end.len()) > NAME_BYTES_MAX,
+        key: Bytes::copy_from_slice(cut(&annotations.key)),
+        range_end: Bytes::copy_from_slice(cut(&annotations.range_end)),
+        is_key_cut: annotations.key.len().max(annotations.range_end.len()) > NAME_BYTES_MAX,
         region_id,
         store_id,
         region_requests: trace.region_requests,
-        response_keys: notes.response.keys,
-        response_bytes: notes.response.bytes,
+        response_keys: annotations.response.keys,
+        response_bytes: annotations.response.bytes,
         ..SlowRequest::default()
     }
 }

@@ -94,21 +94,21 @@ const WRITTEN: &str = "braid: there were writes to the cluster during the restor
                        directories, and keep clients disconnected until the restore completes";
 
 pub struct RestoreService {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     /// Held for [`REPORT_INTERVAL`]. The limit on requests in flight bounds its queue.
     report_turn: Mutex<()>,
 }
 
 impl RestoreService {
-    pub fn new(shared: Arc<ProxyContext>) -> Self {
-        Self { shared, report_turn: Mutex::default() }
+    pub fn new(context: Arc<ProxyContext>) -> Self {
+        Self { context, report_turn: Mutex::default() }
     }
 
     /// Restores everything that a client sends.
     async fn receive(&self, mut parts: Streaming<RestorePart>) -> Result<RestoreDone, Status> {
-        let mut restoring = RestoreSession::begin(&self.shared).await?;
-        let _restores = self.shared.heartbeater.restores();
-        self.shared.heartbeater.fresh_or_last_status().await;
+        let mut restoring = RestoreSession::begin(&self.context).await?;
+        let _restores = self.context.heartbeater.restores();
+        self.context.heartbeater.fresh_or_last_status().await;
         loop {
             let part = tokio::select! {
                 biased;
@@ -116,11 +116,11 @@ impl RestoreService {
                     restoring.on_part_sent(sent).await?;
                     continue;
                 }
-                part = parts.message(), if restoring.lanes.has_room(restoring.shared.budget().limit()) => part?,
+                part = parts.message(), if restoring.lanes.has_room(restoring.context.budget().limit()) => part?,
             };
             let Some(part) = part else { return Err(Status::aborted("braid: the backup is incomplete")) };
             if !part.cuts.is_empty() {
-                pre_split::split_at_keys(&self.shared.placement, &part.cuts).await;
+                pre_split::split_at_keys(&self.context.placement, &part.cuts).await;
             }
             if !part.txns.is_empty() {
                 restoring.close().await?;
@@ -131,7 +131,7 @@ impl RestoreService {
             restoring.settings.extend(part.settings);
             if let Some(end) = part.end {
                 restoring.wait_for_delivery().await?;
-                must_be_unwritten(&self.shared, restoring.begun).await?;
+                must_be_unwritten(&self.context, restoring.begun).await?;
                 return restoring.end(end).await;
             }
         }
@@ -149,30 +149,30 @@ impl Restoration for RestoreService {
         &self,
         request: Request<BeginRestoreRequest>,
     ) -> Result<Response<BeginRestoreResponse>, Status> {
-        self.shared.require_root(&request).await?;
-        resumable::begin(&self.shared, request.into_inner()).await.map(Response::new)
+        self.context.require_root(&request).await?;
+        resumable::begin(&self.context, request.into_inner()).await.map(Response::new)
     }
 
     async fn load_restore(
         &self,
         request: Request<LoadRestoreRequest>,
     ) -> Result<Response<LoadRestoreResponse>, Status> {
-        self.shared.require_root(&request).await?;
-        resumable::load(&self.shared, request.into_inner()).await?;
+        self.context.require_root(&request).await?;
+        resumable::load(&self.context, request.into_inner()).await?;
         Ok(Response::new(LoadRestoreResponse {}))
     }
 
     async fn get_restore(&self, request: Request<GetRestoreRequest>) -> Result<Response<GetRestoreResponse>, Status> {
-        self.shared.require_root(&request).await?;
-        resumable::get(&self.shared).await.map(Response::new)
+        self.context.require_root(&request).await?;
+        resumable::get(&self.context).await.map(Response::new)
     }
 
     async fn compact_restore(
         &self,
         request: Request<CompactRestoreRequest>,
     ) -> Result<Response<CompactRestoreResponse>, Status> {
-        self.shared.require_root(&request).await?;
-        Box::pin(resumable::compact(&self.shared, &request.into_inner().source)).await?;
+        self.context.require_root(&request).await?;
+        Box::pin(resumable::compact(&self.context, &request.into_inner().source)).await?;
         Ok(Response::new(CompactRestoreResponse {}))
     }
 
@@ -180,13 +180,13 @@ impl Restoration for RestoreService {
         &self,
         request: Request<ListRestoredRequest>,
     ) -> Result<Response<ListRestoredResponse>, Status> {
-        self.shared.require_root(&request).await?;
-        Box::pin(resumable::list(&self.shared, request.into_inner())).await.map(Response::new)
+        self.context.require_root(&request).await?;
+        Box::pin(resumable::list(&self.context, request.into_inner())).await.map(Response::new)
     }
 
     async fn report_standby(&self, request: Request<StandbyReport>) -> Result<Response<ReportStandbyResponse>, Status> {
-        self.shared.require_root(&request).await?;
-        resumable::report(&self.shared, request.into_inner()).await?;
+        self.context.require_root(&request).await?;
+        resumable::report(&self.context, request.into_inner()).await?;
         Ok(Response::new(ReportStandbyResponse {}))
     }
 
@@ -194,17 +194,17 @@ impl Restoration for RestoreService {
         &self,
         request: Request<Streaming<FinishRestoreRequest>>,
     ) -> Result<Response<RestoreDone>, Status> {
-        self.shared.require_root(&request).await?;
-        let restored = Box::pin(resumable::finish(&self.shared, request.into_inner())).await?;
-        self.shared.heartbeater.fresh_or_last_status().await;
+        self.context.require_root(&request).await?;
+        let restored = Box::pin(resumable::finish(&self.context, request.into_inner())).await?;
+        self.context.heartbeater.fresh_or_last_status().await;
         Ok(Response::new(restored))
     }
 
     async fn restore(&self, request: Request<Streaming<RestorePart>>) -> Result<Response<RestoreDone>, Status> {
-        self.shared.require_root(&request).await?;
+        self.context.require_root(&request).await?;
         let restored = Box::pin(self.receive(request.into_inner())).await?;
         // Placement hears at once that it is done.
-        self.shared.heartbeater.fresh_or_last_status().await;
+        self.context.heartbeater.fresh_or_last_status().await;
         Ok(Response::new(restored))
     }
 
@@ -212,8 +212,8 @@ impl Restoration for RestoreService {
         &self,
         request: Request<ReportRestoreRequest>,
     ) -> Result<Response<ReportRestoreResponse>, Status> {
-        let timeouts = self.shared.timeouts(request.metadata());
-        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+        let timeouts = self.context.timeouts(request.metadata());
+        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
         let ReportRestoreRequest { key, range_end, revision, puts, deletes, succeeded } = request.into_inner();
         // A restore reads the whole range, but needs write permission only for the keys that differ.
         _ = caller.authorize(|| Ok(RequiredPermissions::read(&key, &range_end)))?;
@@ -233,10 +233,10 @@ impl Restoration for RestoreService {
         &self,
         request: Request<Streaming<RestoreStep>>,
     ) -> Result<Response<Self::RestoreStepsStream>, Status> {
-        self.shared.require_root(&request).await?;
-        let (shared, mut steps) = (Arc::clone(&self.shared), request.into_inner());
+        self.context.require_root(&request).await?;
+        let (context, mut steps) = (Arc::clone(&self.context), request.into_inner());
         let (responses, sent) = mpsc::channel(ANSWERS_READY);
-        let before = shared.sequencer.max_seen_revision().1;
+        let before = context.sequencer.max_seen_revision().1;
         audit::with(|record| _ = record.display("revision_before", before));
         tokio::spawn(async move {
             let taken = async {
@@ -244,8 +244,8 @@ impl Restoration for RestoreService {
                 while let Some(RestoreStep { part, again }) = steps.message().await? {
                     let restoring = match &mut restoring {
                         Some(begun) => begun,
-                        None if again => restoring.insert(RestoreSession::again(&shared)),
-                        None => restoring.insert(RestoreSession::begin(&shared).await?),
+                        None if again => restoring.insert(RestoreSession::again(&context)),
+                        None => restoring.insert(RestoreSession::begin(&context).await?),
                     };
                     let done = restoring.step(part.unwrap_or_default()).await?;
                     if responses.send(Ok(done)).await.is_err() {
@@ -268,7 +268,7 @@ impl Restoration for RestoreService {
 }
 
 struct RestoreSession<'s> {
-    shared: &'s Arc<ProxyContext>,
+    context: &'s Arc<ProxyContext>,
     /// Whether parts may have been received before.
     again: bool,
     /// The sequencer's epoch and newest revision at the start.
@@ -293,20 +293,20 @@ struct SentPart {
 
 impl<'s> RestoreSession<'s> {
     /// Starts in an empty cluster.
-    async fn begin(shared: &'s Arc<ProxyContext>) -> Result<Self, Status> {
-        let begun = must_be_empty(shared, Watches::Reject).await?;
-        resumable::clear(shared).await?;
-        if shared.heartbeater.status().alarms.contains(&UNFINISHED_RESTORE) {
+    async fn begin(context: &'s Arc<ProxyContext>) -> Result<Self, Status> {
+        let begun = must_be_empty(context, Watches::Reject).await?;
+        resumable::clear(context).await?;
+        if context.heartbeater.status().alarms.contains(&UNFINISHED_RESTORE) {
             // An earlier restore ended before any key had arrived.
-            mark_unfinished(shared, MembersChange::Lower).await?;
+            mark_unfinished(context, MembersChange::Lower).await?;
         }
-        Ok(Self { begun, again: false, ..Self::again(shared) })
+        Ok(Self { begun, again: false, ..Self::again(context) })
     }
 
     /// Continues in a cluster that has received some parts.
-    fn again(shared: &'s Arc<ProxyContext>) -> Self {
+    fn again(context: &'s Arc<ProxyContext>) -> Self {
         Self {
-            shared,
+            context,
             again: true,
             begun: (0, 0),
             is_closed: false,
@@ -324,11 +324,11 @@ impl<'s> RestoreSession<'s> {
         if self.is_closed {
             return Ok(());
         }
-        mark_unfinished(self.shared, MembersChange::Raise).await?;
+        mark_unfinished(self.context, MembersChange::Raise).await?;
         self.is_closed = true;
         let timeouts = timeouts();
         // This proxy hears of it now, the others with their next heartbeats.
-        let heard = self.shared.heartbeater.fetch_status(timeouts.deadline).await;
+        let heard = self.context.heartbeater.fetch_status(timeouts.deadline).await;
         heard.map(drop).map_err(|why| placement_unavailable(why, timeouts))
     }
 
@@ -337,13 +337,13 @@ impl<'s> RestoreSession<'s> {
         self.wait_for_delivery().await?;
         // Clients that send separate steps also send the keys of leases, so this is only needed for the current call.
         self.ranges.clear();
-        let mut revision = self.shared.sequencer.max_seen_revision().1;
+        let mut revision = self.context.sequencer.max_seen_revision().1;
         if let Some(end) = part.end {
             revision = self.make_visible(end).await?;
         }
         self.grant_all(part.leases).await?;
         if !part.users.is_empty() {
-            users::restore(self.shared, &part.users).await?;
+            users::restore(self.context, &part.users).await?;
         }
         Ok(RestoreDone { revision, ..RestoreDone::default() })
     }
@@ -362,7 +362,7 @@ impl<'s> RestoreSession<'s> {
         while let Some(ReadyRestoreBatch { lane, load, again }) = self.lanes.next() {
             let RestoreBatch { txns, by_key, once_more } = load;
             let request = RestoreRequest { txns, again: self.again || again, by_key, once_more };
-            self.in_flight.spawn(put_in(Arc::clone(&self.shared.regions), lane, request, self.again));
+            self.in_flight.spawn(put_in(Arc::clone(&self.context.regions), lane, request, self.again));
         }
     }
 
@@ -399,7 +399,7 @@ impl<'s> RestoreSession<'s> {
                 let (key, lease) = change.kv.as_ref().map(|kv| (kv.key.clone(), kv.lease)).unwrap_or_default();
                 let route = match last.take().filter(|route| route.range.contains(&key)) {
                     Some(route) => route,
-                    None => self.shared.regions.find(&key, timeouts()).await?,
+                    None => self.context.regions.find(&key, timeouts()).await?,
                 };
                 if lease != 0 {
                     let range = LeaseRange { start: route.range.start.clone(), end: route.range.end.clone() };
@@ -418,14 +418,14 @@ impl<'s> RestoreSession<'s> {
     /// Completes a restore in one call, and makes the data visible.
     async fn end(self, end: RestoreEnd) -> Result<RestoreDone, Status> {
         // Before the data: otherwise everyone could read and change it until authentication is on.
-        users::restore(self.shared, &self.users).await?;
+        users::restore(self.context, &self.users).await?;
         let revision = self.continue_above_reads(end).await?;
         self.open(revision).await
     }
 
     /// Like [`Self::make_visible`], at a revision that nothing was read at.
     async fn continue_above_reads(&self, end: RestoreEnd) -> Result<i64, Status> {
-        let bound = read_revision::take(&self.shared.sequencer, timeouts()).await?;
+        let bound = read_revision::take(&self.context.sequencer, timeouts()).await?;
         self.make_visible(RestoreEnd { revision: end.revision.max(bound.revision + 1), ..end }).await
     }
 
@@ -435,9 +435,9 @@ impl<'s> RestoreSession<'s> {
         let granted = leases.len() as u64;
         self.grant_all(leases).await?;
         let settings = std::mem::take(&mut self.settings);
-        let not_set = until_known(false, |_| settings::set(self.shared, settings.clone(), timeouts())).await?;
+        let not_set = until_known(false, |_| settings::set(self.context, settings.clone(), timeouts())).await?;
         if self.is_closed {
-            mark_unfinished(self.shared, MembersChange::Lower).await?;
+            mark_unfinished(self.context, MembersChange::Lower).await?;
         }
         tracing::info!(revision, ?not_set, "restored a backup");
         Ok(RestoreDone { revision, not_set, leases: granted, leases_without_ttl: 0 })
@@ -445,11 +445,11 @@ impl<'s> RestoreSession<'s> {
 
     /// Makes the data visible to reads. Returns the newest revision.
     async fn make_visible(&self, end: RestoreEnd) -> Result<i64, Status> {
-        let before = read_revision::take(&self.shared.sequencer, timeouts()).await?.revision;
+        let before = read_revision::take(&self.context.sequencer, timeouts()).await?.revision;
         // If this is repeated, the newest revision is `end.revision` already.
         let revision = if before > end.revision { before + 1 } else { end.revision };
-        until_known(false, |_| skip_to(&self.shared.sequencer, revision)).await?;
-        let newest = read_revision::take(&self.shared.sequencer, timeouts()).await?;
+        until_known(false, |_| skip_to(&self.context.sequencer, revision)).await?;
+        let newest = read_revision::take(&self.context.sequencer, timeouts()).await?;
         if end.compacted > newest.compacted {
             self.compact(end.compacted).await?;
         }
@@ -463,7 +463,7 @@ impl<'s> RestoreSession<'s> {
     /// `again`: an earlier request may have done it. The same applies to the other changes.
     async fn compact_once(&self, revision: i64, again: bool) -> Result<(), Status> {
         let timeouts = timeouts();
-        let response = self.shared.placement.compact(CompactRequest { revision }, timeouts.deadline).await;
+        let response = self.context.placement.compact(CompactRequest { revision }, timeouts.deadline).await;
         match response.map_err(|error| placement_unavailable(error, timeouts))?.error {
             Some(error) if again && error.message == error::COMPACTED.message => Ok(()),
             Some(error) => Err(error.into()),
@@ -482,7 +482,7 @@ impl<'s> RestoreSession<'s> {
             let key = user_key(&key);
             let is_known = |range: &LeaseRange| range.start <= key && (range.end.is_empty() || key < range.end);
             if !ranges.iter().any(is_known) {
-                let route = self.shared.regions.find(&key, timeouts()).await?;
+                let route = self.context.regions.find(&key, timeouts()).await?;
                 ranges.push(LeaseRange { start: route.range.start.clone(), end: route.range.end.clone() });
             }
         }
@@ -492,7 +492,7 @@ impl<'s> RestoreSession<'s> {
     }
 
     async fn grant_once(&self, id: i64, op: &region_request::Op, again: bool) -> Result<(), Status> {
-        match lease::call_lease_region(self.shared, id, op, timeouts()).await? {
+        match lease::call_lease_region(self.context, id, op, timeouts()).await? {
             region_response::Result::GrantLease(_) => Ok(()),
             region_response::Result::Error(error) if again && error.message == error::LEASE_EXISTS.message => Ok(()),
             other => Err(unexpected(other)),
@@ -501,14 +501,14 @@ impl<'s> RestoreSession<'s> {
 }
 
 /// Fails unless the cluster is new. Returns the sequencer's epoch and newest revision.
-async fn must_be_empty(shared: &Arc<ProxyContext>, watches: Watches) -> Result<(u64, i64), Status> {
+async fn must_be_empty(context: &Arc<ProxyContext>, watches: Watches) -> Result<(u64, i64), Status> {
     let timeouts = timeouts();
-    let bound = read_revision::take(&shared.sequencer, timeouts).await?;
-    let begun = (shared.sequencer.max_seen_revision().0, bound.revision);
-    let keys = loaded_keys::count(shared).await?;
+    let bound = read_revision::take(&context.sequencer, timeouts).await?;
+    let begun = (context.sequencer.max_seen_revision().0, bound.revision);
+    let keys = loaded_keys::count(context).await?;
     let leases: usize =
-        list::list_in(shared, all_leases(), timeouts).await?.iter().map(|response| response.leases.len()).sum();
-    let users = crate::backup::users(shared).await?.user_names().len();
+        list::list_in(context, all_leases(), timeouts).await?.iter().map(|response| response.leases.len()).sum();
+    let users = crate::backup::users(context).await?.user_names().len();
     // At the first revision there is nothing yet that a compaction could discard.
     let is_compacted = bound.compacted > Revision::INITIAL.0;
     if keys > 0 || leases > 0 || users > 0 || is_compacted {
@@ -520,15 +520,15 @@ async fn must_be_empty(shared: &Arc<ProxyContext>, watches: Watches) -> Result<(
             if is_compacted { ", and earlier history was compacted" } else { "" }
         )));
     }
-    leftover_check::must_be_blank(shared, bound.revision, watches).await?;
+    leftover_check::must_be_blank(context, bound.revision, watches).await?;
     Ok(begun)
 }
 
 /// Fails if a client has written since [`must_be_empty`] returned these.
-async fn must_be_unwritten(shared: &ProxyContext, (epoch, revision): (u64, i64)) -> Result<(), Status> {
-    let bound = read_revision::take(&shared.sequencer, timeouts()).await?;
+async fn must_be_unwritten(context: &ProxyContext, (epoch, revision): (u64, i64)) -> Result<(), Status> {
+    let bound = read_revision::take(&context.sequencer, timeouts()).await?;
     // A new sequencer starts above the previous one, even if there were no writes.
-    if shared.sequencer.max_seen_revision().0 == epoch && bound.revision != revision {
+    if context.sequencer.max_seen_revision().0 == epoch && bound.revision != revision {
         return Err(Status::aborted(WRITTEN));
     }
     Ok(())
@@ -564,8 +564,8 @@ async fn put_in(
     let mut op = region_request::Op::Restore(request);
     let mut attempt = 1;
     loop {
-        let ask = RegionCall { anchor: &anchor, within, op: &op };
-        let asked = regions.call(ask, timeouts().reporting_lost_regions()).await;
+        let region_call = RegionCall { anchor: &anchor, within, op: &op };
+        let asked = regions.call(region_call, timeouts().reporting_lost_regions()).await;
         let region_request::Op::Restore(request) = &mut op else { unreachable!("built above") };
         match asked {
             Ok(region_response::Result::Restore(_)) => return Ok(SentPart { lane, left: None }),
@@ -612,8 +612,8 @@ where
 }
 
 /// Has placement store that a restore is unfinished, or that none is.
-async fn mark_unfinished(shared: &ProxyContext, change: fn(RaisedAlarm) -> MembersChange) -> Result<(), Status> {
-    until_confirmed(|| members::change(shared, change(UNFINISHED_RESTORE), timeouts())).await
+async fn mark_unfinished(context: &ProxyContext, change: fn(RaisedAlarm) -> MembersChange) -> Result<(), Status> {
+    until_confirmed(|| members::change(context, change(UNFINISHED_RESTORE), timeouts())).await
 }
 
 /// Makes a change of placement's alarms, and repeats it if placement has not confirmed it: the second time changes nothing. If the last one

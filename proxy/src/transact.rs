@@ -79,19 +79,19 @@ impl From<EtcdError> for TxnAttemptError {
 /// # Errors
 /// The same as etcd's.
 pub async fn run(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: EvalRequest,
     mut timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     if matches!(&request, EvalRequest::Txn(txn) if !txn_writes(txn)) {
         // It takes no locks, so it can end with its client.
-        return Box::pin(attempts(shared, &request, timeouts.reporting_lost_regions())).await;
+        return Box::pin(attempts(context, &request, timeouts.reporting_lost_regions())).await;
     }
     let request = Arc::new(request);
     loop {
         // Also the first time: a region may have let it wait for a large delete, before it found it too large.
         timeouts = timeouts.prolonged();
-        match in_a_task(shared, Arc::clone(&request), timeouts.restarting()).await {
+        match in_a_task(context, Arc::clone(&request), timeouts.restarting()).await {
             // Nothing has happened. The region says so only every few seconds, which is the pause.
             Err(status) if status.message() == LARGE_DELETE_RUNNING => {}
             ended => return ended,
@@ -115,19 +115,20 @@ impl Drop for ChargeHandover<'_> {
 }
 
 async fn in_a_task(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: Arc<EvalRequest>,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     // Counted in addition to its request, which ends when the client disconnects, while this goes on.
-    let ticket = shared.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
+    let ticket = context.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
     let size = if let EvalRequest::Txn(txn) = &*request { txn.encoded_len() } else { 0 };
     let charge = Arc::new(OnceLock::new());
-    let _handover = ChargeHandover { budget: shared.budget(), bytes: size * WRITE_COPIES, to: Arc::downgrade(&charge) };
-    let shared = Arc::clone(shared);
+    let _handover =
+        ChargeHandover { budget: context.budget(), bytes: size * WRITE_COPIES, to: Arc::downgrade(&charge) };
+    let context = Arc::clone(context);
     let work = tokio::spawn(trace::traced(move || async move {
         let _tickets = (ticket, charge);
-        Box::pin(attempts(&shared, &request, timeouts.reporting_lost_regions())).await
+        Box::pin(attempts(&context, &request, timeouts.reporting_lost_regions())).await
     }));
     let _wait = trace::wait(RequestPhase::Network);
     let (result, waits) =
@@ -141,26 +142,26 @@ async fn in_a_task(
 /// # Errors
 /// The same as etcd's.
 pub async fn delete(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: EvalRequest,
     timeouts: Timeouts,
 ) -> Result<DeleteRangeResponse, Status> {
-    match run(shared, request, timeouts).await? {
+    match run(context, request, timeouts).await? {
         region_response::Result::DeleteRange(response) => Ok(response),
         other => Err(unexpected(other)),
     }
 }
 
 async fn attempts(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: &EvalRequest,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     metrics::counter!("braid_proxy_spread_txns_total").increment(1);
-    let _entered = shared.txn_concurrency.enter();
+    let _entered = context.txn_concurrency.enter();
     let mut attempt = 0;
     loop {
-        match single_region_or_two_phase(shared, request, attempt > 0, timeouts).await {
+        match single_region_or_two_phase(context, request, attempt > 0, timeouts).await {
             Ok(response) => return Ok(response),
             Err(TxnAttemptError::Final(status)) => return Err(status),
             Err(TxnAttemptError::Retry(_)) if timeouts.is_over() => return Err(error::TIMEOUT.into()),
@@ -180,18 +181,18 @@ async fn attempts(
 
 /// One attempt at a request.
 async fn single_region_or_two_phase(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: &EvalRequest,
     again: bool,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, TxnAttemptError> {
     let plan = TxnPlan::of(request);
     if let EvalRequest::Txn(txn) = request
-        && let Some(response) = single_region::run(shared, txn, &plan, timeouts).await?
+        && let Some(response) = single_region::run(context, txn, &plan, timeouts).await?
     {
         return Ok(region_response::Result::Txn(response));
     }
-    Box::pin(two_phase::run(shared, request, &plan, again, timeouts)).await
+    Box::pin(two_phase::run(context, request, &plan, again, timeouts)).await
 }
 
 /// The error for a transaction that names too much. ResourceExhausted, as gRPC uses for messages that are too large: a retry

@@ -285,8 +285,8 @@ mod tests {
             db.flush_cf(latest).expect("flushed");
         }
         let (stop, stopped) = watch::channel(false);
-        let flow = tokio::spawn(run(Arc::clone(&store.host), Arc::clone(&store.shared.flow), stopped));
-        until("puts are slowed down", async || store.shared.flow.pace.is_limited()).await;
+        let flow = tokio::spawn(run(Arc::clone(&store.host), Arc::clone(&store.context.flow), stopped));
+        until("puts are slowed down", async || store.context.flow.pace.is_limited()).await;
 
         // More than can get through while a put waits.
         let bytes = 1 << 20;
@@ -301,7 +301,7 @@ mod tests {
         assert!(rejected > 0 && rejected < puts, "{rejected} of {puts} were refused");
 
         db.compact_range_cf(latest, None::<&[u8]>, None::<&[u8]>);
-        until("it has caught up", async || !store.shared.flow.pace.is_limited()).await;
+        until("it has caught up", async || !store.context.flow.pace.is_limited()).await;
         assert!(is_put(&store.put(1, "at once", 1).await));
         stop.send(true).expect("it runs");
         flow.await.expect("ended");

@@ -442,9 +442,9 @@ pub async fn wait_for(region: &Arc<RegionPeer>, wanted: i64, timeouts: Timeouts)
 async fn call_leader(region: &RegionPeer, at_least: i64, timeouts: Timeouts) -> Option<region_response::Result> {
     let anchor = region.handle().region().start.clone();
     let op = frontier_request(region, at_least);
-    let ask = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
+    let region_call = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
     let cluster = &region.context().cluster;
-    let response = cluster.call(ask, timeouts).await.ok()?;
+    let response = cluster.call(region_call, timeouts).await.ok()?;
     // A replica that was removed before a merge may not know of either. The index in the answer is one of another log then, and may be
     // lower than what is applied here.
     let answered = cluster.router.find_cached(&anchor)?;
@@ -490,7 +490,7 @@ mod tests {
     /// A store with region 1 at version 1. The rest of the cluster knows that its keys are in region `id` at version 2, led by store 2.
     fn behind(id: u64) -> TestStore {
         let test_store = TestStore::open(1);
-        let cluster = &test_store.shared.cluster;
+        let cluster = &test_store.context.cluster;
         cluster.add_local(StoreId(2), Arc::new(LeaderAtVersion2));
         let epoch = Some(RegionEpoch { conf_ver: 1, version: 2 });
         cluster.router.learn(vec![Region { id, epoch, peers: vec![Peer::voter(9, 2)], ..Region::default() }]);
@@ -519,7 +519,7 @@ mod tests {
     #[tokio::test]
     async fn a_replica_that_has_missed_a_handover_hears_from_the_new_leader() {
         let test_store = behind(1);
-        test_store.shared.cluster.add_local(StoreId(3), Arc::new(FormerLeader));
+        test_store.context.cluster.add_local(StoreId(3), Arc::new(FormerLeader));
         let region = test_store.regions.get(RegionId(1)).expect("just created");
         let max_seen_revision = query_once(&region, StoreId(3), WANTED).await;
         assert!(matches!(max_seen_revision, Some(region_response::Result::Frontier(_))), "{max_seen_revision:?}");

@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(stored_at(), second);
         let third = put(0..3).await;
         assert_eq!(stored_at(), second);
-        store.shared.boundary.raise_value(region.data().max_applied() - 1);
+        store.context.boundary.raise_value(region.data().max_applied() - 1);
         assert_eq!(stored_at(), third);
         drop((region, db));
         store.close().await;

@@ -41,7 +41,7 @@ fn revoke_timeout(elections: ElectionTiming) -> Duration {
 pub struct Revocations {
     permits: Semaphore,
     large: Semaphore,
-    terms: LockHints,
+    hints: LockHints,
 }
 
 impl Default for Revocations {
@@ -49,7 +49,7 @@ impl Default for Revocations {
         Self {
             permits: Semaphore::new(REVOCATIONS_MAX),
             large: Semaphore::new(revoke::LARGE_MAX),
-            terms: LockHints::default(),
+            hints: LockHints::default(),
         }
     }
 }
@@ -192,16 +192,16 @@ pub async fn register(region: Weak<RegionPeer>, request: u64, id: i64, range: Ke
     let range = LeaseRange { start: range.start, end: range.end };
     let op = region_request::Op::RegisterLease(RegisterLeaseRequest { id, range: Some(range) });
     let anchor = lease_key(id);
-    let ask = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
-    let registered = match cluster.call(ask, Timeouts::within(election_timing::plus_elections(REGISTER_TIMEOUT))).await
-    {
-        Ok(region_response::Result::RegisterLease(response)) if response.found => RegisterOutcome::Found,
-        Ok(region_response::Result::RegisterLease(_)) => RegisterOutcome::Missing,
-        other => {
-            tracing::debug!(?other, lease = id, "the lease's region did not confirm whether the lease exists");
-            RegisterOutcome::NoResponse
-        }
-    };
+    let region_call = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
+    let registered =
+        match cluster.call(region_call, Timeouts::within(election_timing::plus_elections(REGISTER_TIMEOUT))).await {
+            Ok(region_response::Result::RegisterLease(response)) if response.found => RegisterOutcome::Found,
+            Ok(region_response::Result::RegisterLease(_)) => RegisterOutcome::Missing,
+            other => {
+                tracing::debug!(?other, lease = id, "the lease's region did not confirm whether the lease exists");
+                RegisterOutcome::NoResponse
+            }
+        };
     if let Some(region) = region.upgrade() {
         region.with_pipeline(|pipeline, effects| pipeline.on_lease_registered(id, request, registered, effects));
     }
@@ -246,11 +246,11 @@ pub fn revoked(
 pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) {
     let Some(peer) = region.upgrade() else { return };
     let (wake, over) = oneshot::channel();
-    let reign = peer.with_pipeline(|pipeline, effects| {
+    let leader_state_id = peer.with_pipeline(|pipeline, effects| {
         pipeline.wait_lease(id, wake, effects);
         pipeline.leader_state_id()
     });
-    let Some(reign) = reign else { return };
+    let Some(leader_state_id) = leader_state_id else { return };
     let (cluster, context) = (Arc::clone(&peer.context().cluster), Arc::clone(&peer.context().hooks.revocations));
     drop(peer);
     let range = |range: LeaseRange| KeyRange { start: range.start, end: range.end };
@@ -259,7 +259,7 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
         let _turn = context.permits.acquire().await;
         let timeouts = Timeouts::within(revoke_timeout(election_timing::current())).reporting_lost_regions();
         let confirm = || is_revoking(Weak::clone(&region), id).boxed();
-        revoke::delete_lease_keys(&cluster, &context.terms, &context.large, id, &ranges, &confirm, timeouts).await
+        revoke::delete_lease_keys(&cluster, &context.hints, &context.large, id, &ranges, &confirm, timeouts).await
     };
     let ended = tokio::select! {
         biased;
@@ -268,7 +268,7 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
     };
     let Some(peer) = region.upgrade() else { return };
     peer.with_pipeline(|pipeline, effects| match ended {
-        _ if pipeline.leader_state_id() != Some(reign) => {}
+        _ if pipeline.leader_state_id() != Some(leader_state_id) => {}
         Ok(revision) => pipeline.on_lease_keys_deleted(id, revision, effects),
         Err(why) => {
             tracing::debug!(%why, lease = id, region = %peer.id(), "the keys of a lease are not deleted yet");

@@ -410,7 +410,7 @@ mod tests {
     async fn an_event_publishes_how_busy_the_lock_of_its_region_was() {
         let store = TestStore::open(1);
         until("the region is open", async || store.regions.get(RegionId(1)).is_some()).await;
-        let (region, peak) = (store.regions.get(RegionId(1)).expect("the region"), &store.shared.busy_peak);
+        let (region, peak) = (store.regions.get(RegionId(1)).expect("the region"), &store.context.busy_peak);
         let start = Instant::now() - WINDOW;
         let mut time = BusyTime::new(start);
         time.add(start, start + WINDOW / 2, peak);

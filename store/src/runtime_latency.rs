@@ -41,7 +41,7 @@ mod tests {
     async fn a_runtime_that_is_kept_busy_shows_for_as_long_as_there_are_requests() {
         let (store, begun) = (TestStore::open(1), Instant::now());
         let (stop, stopped) = watch::channel(false);
-        let samples = tokio::spawn(run(Arc::clone(&store.host), Arc::clone(&store.shared), stopped));
+        let samples = tokio::spawn(run(Arc::clone(&store.host), Arc::clone(&store.context), stopped));
         for has_requests in [true, false] {
             while if has_requests { store.host.pace().wait_ms < 100 } else { store.host.pace().wait_ms > 0 } {
                 if has_requests {

@@ -69,7 +69,7 @@ impl InProcessSequencer for Counter {
 pub struct TestStore {
     pub host: Arc<Host>,
     pub regions: Arc<RegionRegistry>,
-    pub shared: Arc<StoreContext>,
+    pub context: Arc<StoreContext>,
     _dir: TempDir,
 }
 
@@ -125,7 +125,7 @@ impl TestStore {
         let host = Host::open(config, machine, Arc::new(NoOtherStores)).expect("a host");
         context.space.attach(&host);
         host.create_regions(created).expect("created");
-        Self { host: Arc::new(host), regions, shared: context, _dir: dir }
+        Self { host: Arc::new(host), regions, context, _dir: dir }
     }
 
     /// Puts a value of this many bytes at a key of a region. The put is already in the queue when this returns.

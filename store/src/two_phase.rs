@@ -56,8 +56,8 @@ pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, rev
         let Some(term) = region.with_pipeline(|pipeline, _| pipeline.leading()) else { return };
         let cluster = Arc::clone(&region.context().cluster);
         drop(region);
-        let ask = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
-        let response = cluster.call(ask, Timeouts::within(DELIVER_TIMEOUT)).await;
+        let region_call = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
+        let response = cluster.call(region_call, Timeouts::within(DELIVER_TIMEOUT)).await;
         let Some(region) = record.upgrade() else { return };
         if region.with_pipeline(|pipeline, _| pipeline.leading()) != Some(term) {
             return;
@@ -96,8 +96,8 @@ pub async fn check_txn_status(region: &RegionPeer, request: TxnStatusQuery) -> b
         expects_decision: pipeline.expects_decision(token),
         blocks_nothing: pipeline.blocks_nothing(token),
     }));
-    let ask = RegionCall { anchor: &primary, within: |_: &_| true, op: &op };
-    let response = region.context().cluster.call(ask, Timeouts::within(TXN_STATUS_TIMEOUT)).await;
+    let region_call = RegionCall { anchor: &primary, within: |_: &_| true, op: &op };
+    let response = region.context().cluster.call(region_call, Timeouts::within(TXN_STATUS_TIMEOUT)).await;
     let Ok(region_response::Result::Outcome(response)) = response else {
         tracing::debug!(region = %region.id(), answer = ?response, "the transaction's primary region is not responding");
         return false;

@@ -40,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The server.
 pub struct ApiServer {
-    shared: Arc<ControlPlaneContext>,
+    context: Arc<ControlPlaneContext>,
     /// The number of its own endpoint.
     home: usize,
     /// Connections to each endpoint: for transactions, for gets, and for rare calls.
@@ -55,18 +55,18 @@ pub struct ApiServer {
 
 impl ApiServer {
     /// A server that has not been started. `home` is the number of its own endpoint.
-    pub fn new(shared: Arc<ControlPlaneContext>, home: usize) -> anyhow::Result<Self> {
+    pub fn new(context: Arc<ControlPlaneContext>, home: usize) -> anyhow::Result<Self> {
         let lines = |path| {
-            shared
+            context
                 .endpoints
                 .iter()
                 .map(|address| light_client::LightChannel::new(address, path))
                 .collect::<anyhow::Result<_>>()
         };
         let (txns, gets) = (lines(light_client::TXN)?, lines(light_client::RANGE)?);
-        let channels = shared.endpoints.iter().map(EndpointAddress::channel_lazy).collect();
+        let channels = context.endpoints.iter().map(EndpointAddress::channel_lazy).collect();
         let (events, caches, ready) = Default::default();
-        Ok(Self { shared, home, txns, gets, channels, events, caches, ready })
+        Ok(Self { context, home, txns, gets, channels, events, caches, ready })
     }
 
     /// Starts it, or restarts it: drops its caches and watches, and waits until it has listed all resources, all at once.
@@ -75,7 +75,7 @@ impl ApiServer {
         let (mut caches, mut lists) = (Caches::default(), Vec::new());
         for resource in Resource::ALL {
             let (cache, (filled, list)) = (Arc::clone(&caches.all[resource as usize]), oneshot::channel());
-            caches.reflectors.spawn(Reflector::new(Arc::clone(&self.shared), resource, cache, self.home).run(filled));
+            caches.reflectors.spawn(Reflector::new(Arc::clone(&self.context), resource, cache, self.home).run(filled));
             lists.push(list);
         }
         *locked(&self.caches) = caches;
@@ -95,19 +95,19 @@ impl ApiServer {
 
     /// Waits until a cache has everything that was written. Fails if it has not, and has stopped moving.
     pub async fn complete(&self, resource: Resource) -> anyhow::Result<()> {
-        let (cache, expire) = (self.cache(resource), self.shared.may_expire(resource));
+        let (cache, expire) = (self.cache(resource), self.context.may_expire(resource));
         let (mut revision, mut moved) = (0, Instant::now());
         loop {
             {
                 let cache = locked(&cache);
-                let Some((number, written)) = self.shared.ledger.difference(resource, &cache.stamps, expire) else {
+                let Some((number, written)) = self.context.ledger.difference(resource, &cache.stamps, expire) else {
                     return Ok(());
                 };
                 if cache.revision != revision {
                     (revision, moved) = (cache.revision, Instant::now());
                 }
                 if moved.elapsed() > ATTEMPT_TIMEOUT {
-                    let (key, cached) = (self.shared.objects.key(resource, number), cache.stamps.get(number));
+                    let (key, cached) = (self.context.objects.key(resource, number), cache.stamps.get(number));
                     ensure!(revision > 0, "an API server cannot list {} at the end", resource.name());
                     bail!(
                         "LOST: {} has {written}, but a cache at revision {revision} has {cached}",
@@ -138,18 +138,18 @@ impl ApiServer {
 
     /// Reads a pod, which must be as it was last written.
     pub async fn get_pod(&self, number: u64) {
-        let (due, known) = (Instant::now(), self.shared.ledger.claim(Resource::Pod, number).await);
-        let get = RangeRequest { key: self.shared.objects.key(Resource::Pod, number), ..RangeRequest::default() };
+        let (due, known) = (Instant::now(), self.context.ledger.claim(Resource::Pod, number).await);
+        let get = RangeRequest { key: self.context.objects.key(Resource::Pod, number), ..RangeRequest::default() };
         if let Some(AttemptResponse { answer, .. }) =
             self.send::<RangeResponse>(ApiRequestKind::PodGet, &self.gets, &get).await
         {
-            self.shared.records.add(ApiRequestKind::PodGet, due.elapsed());
+            self.context.records.add(ApiRequestKind::PodGet, due.elapsed());
             let (read, key) = (stamp_of(answer.kvs.first()), get.key.escape_ascii());
             if read != known && (read.exists() || known.exists()) {
-                self.shared.report_violation(&anyhow::anyhow!("WRONG: {key} has {known}, but a get has found {read}"));
+                self.context.report_violation(&anyhow::anyhow!("WRONG: {key} has {known}, but a get has found {read}"));
             }
         }
-        self.shared.ledger.release(Resource::Pod, number, known);
+        self.context.ledger.release(Resource::Pod, number, known);
     }
 
     /// Compacts at this interval, until it is dropped. As in API servers, a compaction that fails is left to the next time.
@@ -158,7 +158,7 @@ impl ApiServer {
         let mut compactor = loop {
             match within(ApiServerCompactor::start(&mut unlimited(self.channels[attempts.endpoint()].clone()))).await {
                 Ok(compactor) => break compactor,
-                Err(status) => self.shared.records.add_failure(ApiRequestKind::Compaction, &status),
+                Err(status) => self.context.records.add_failure(ApiRequestKind::Compaction, &status),
             }
             attempts.on_failure().await;
         };
@@ -166,13 +166,13 @@ impl ApiServer {
         loop {
             let (begin, mut kv) = (Instant::now(), unlimited(self.channels[attempts.endpoint()].clone()));
             match within(compactor.compact(&mut kv)).await {
-                Ok(true) => self.shared.records.add(ApiRequestKind::Compaction, begin.elapsed()),
-                Ok(false) => self.shared.records.add_conflict(ApiRequestKind::Compaction),
+                Ok(true) => self.context.records.add(ApiRequestKind::Compaction, begin.elapsed()),
+                Ok(false) => self.context.records.add_conflict(ApiRequestKind::Compaction),
                 Err(status) if WriteFailure::of(&status) == WriteFailure::NotSent => {
                     attempts.on_failure().await;
                     continue;
                 }
-                Err(status) => self.shared.records.add_failure(ApiRequestKind::Compaction, &status),
+                Err(status) => self.context.records.add_failure(ApiRequestKind::Compaction, &status),
             }
             attempts.on_success();
             sleep(interval).await;
@@ -180,12 +180,12 @@ impl ApiServer {
     }
 
     async fn write(&self, request: ApiRequestKind, resource: Resource, number: u64, write: ObjectWrite, due: Instant) {
-        let ControlPlaneContext { objects, ledger, records, .. } = &*self.shared;
+        let ControlPlaneContext { objects, ledger, records, .. } = &*self.context;
         let before = ledger.claim(resource, number).await;
         let (begin, key) = (Instant::now(), objects.key(resource, number));
         let (value, change) = match write {
             ObjectWrite::Put { age, lease } if !before.deleted => {
-                let value = objects.values.value(resource, number, age, begin - self.shared.begin);
+                let value = objects.values.value(resource, number, age, begin - self.context.begin);
                 let put = PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() };
                 (Some(value), Change::RequestPut(put))
             }
@@ -204,7 +204,7 @@ impl ApiServer {
         }
         match outcome(before, value.as_ref(), &answered) {
             Ok(after) => ledger.release(resource, number, after),
-            Err(error) => self.shared.report_violation(&error.context(key.escape_ascii().to_string())),
+            Err(error) => self.context.report_violation(&error.context(key.escape_ascii().to_string())),
         }
     }
 
@@ -215,7 +215,7 @@ impl ApiServer {
         lines: &[light_client::LightChannel],
         request: &impl Message,
     ) -> Option<AttemptResponse<A>> {
-        let _in_progress = self.shared.begin_call();
+        let _in_progress = self.context.begin_call();
         let (mut attempts, mut repeated) = (self.attempts(), false);
         loop {
             let attempt = timeout(ATTEMPT_TIMEOUT, lines[attempts.endpoint()].call(request)).await;
@@ -223,7 +223,7 @@ impl ApiServer {
                 Ok(answer) => return Some(AttemptResponse { answer, repeated }),
                 Err(LightCallError::NotSent) => {}
                 Err(LightCallError::Failed(status)) => {
-                    self.shared.records.add_failure(kind, &status);
+                    self.context.records.add_failure(kind, &status);
                     if WriteFailure::of(&status) == WriteFailure::Refused {
                         return None;
                     }
@@ -236,13 +236,13 @@ impl ApiServer {
 
     /// The etcd lease for the next event.
     async fn event_lease(&self) -> i64 {
-        let ttl = (self.shared.event_ttl + LEASE_REUSE).as_secs().cast_signed();
+        let ttl = (self.context.event_ttl + LEASE_REUSE).as_secs().cast_signed();
         let (mut current, mut attempts) = (self.events.lock().await, self.attempts());
         loop {
             let mut leases = LeaseConnection::new(self.channels[attempts.endpoint()].clone());
             match within(current.next(&mut leases, ttl)).await {
                 Ok(lease) => return lease,
-                Err(status) => self.shared.records.add_failure(ApiRequestKind::EventCreate, &status),
+                Err(status) => self.context.records.add_failure(ApiRequestKind::EventCreate, &status),
             }
             attempts.on_failure().await;
         }

@@ -34,7 +34,7 @@ const PAGE: i64 = 10_000;
 
 /// The reflector.
 pub struct Reflector {
-    shared: Arc<ControlPlaneContext>,
+    context: Arc<ControlPlaneContext>,
     resource: Resource,
     cache: Arc<Mutex<Cache>>,
     channels: Vec<AuthChannel>,
@@ -45,16 +45,16 @@ pub struct Reflector {
 
 impl Reflector {
     /// For an empty cache. It begins at the endpoint `home`.
-    pub fn new(shared: Arc<ControlPlaneContext>, resource: Resource, cache: Arc<Mutex<Cache>>, home: usize) -> Self {
-        let channels: Vec<_> = shared.endpoints.iter().map(EndpointAddress::channel_lazy).collect();
+    pub fn new(context: Arc<ControlPlaneContext>, resource: Resource, cache: Arc<Mutex<Cache>>, home: usize) -> Self {
+        let channels: Vec<_> = context.endpoints.iter().map(EndpointAddress::channel_lazy).collect();
         let attempts = ApiCallAttempts::new(home, channels.len());
-        Self { shared, resource, cache, channels, attempts, listed: Duration::ZERO }
+        Self { context, resource, cache, channels, attempts, listed: Duration::ZERO }
     }
 
     /// Runs until it finds a violation. `filled` is told when the first list is complete.
     pub async fn run(mut self, filled: oneshot::Sender<()>) {
         if let Err(error) = self.list_and_watch(filled).await {
-            self.shared.report_violation(&error.context(format!("an API server's cache of {}", self.resource.name())));
+            self.context.report_violation(&error.context(format!("an API server's cache of {}", self.resource.name())));
         }
     }
 
@@ -64,7 +64,7 @@ impl Reflector {
         let _ = filled.send(());
         loop {
             let why = self.watch().await?;
-            self.shared.records.add_relist(why);
+            self.context.records.add_relist(why);
             *locked(&self.cache) = Cache::default();
             self.attempts.on_failure().await;
             self.fill().await?;
@@ -80,8 +80,8 @@ impl Reflector {
             }
         };
         *locked(&self.cache) = cache;
-        self.shared.records.add(ApiRequestKind::List, begin.elapsed());
-        self.listed = self.shared.begin.elapsed();
+        self.context.records.add(ApiRequestKind::List, begin.elapsed());
+        self.listed = self.context.begin.elapsed();
         Ok(())
     }
 
@@ -89,7 +89,7 @@ impl Reflector {
     async fn list(&mut self) -> anyhow::Result<Option<Cache>> {
         let prefix = Bytes::from_static(self.resource.prefix().as_bytes());
         let mut request = RangeRequest { limit: PAGE, ..range(prefix.clone(), prefix_end(&prefix)) };
-        let (acknowledged, mut stamps, mut left) = (self.shared.ledger.revision(), ObjectStates::default(), 0);
+        let (acknowledged, mut stamps, mut left) = (self.context.ledger.revision(), ObjectStates::default(), 0);
         loop {
             let Some(page) = self.page(&request).await else { return Ok(None) };
             if request.revision == 0 {
@@ -124,13 +124,13 @@ impl Reflector {
             let mut kv = unlimited(self.channels[self.attempts.endpoint()].clone());
             let status = match within(kv.range(request.clone())).await {
                 Ok(page) => {
-                    self.shared.records.add(ApiRequestKind::ListPage, begin.elapsed());
+                    self.context.records.add(ApiRequestKind::ListPage, begin.elapsed());
                     self.attempts.on_success();
                     return Some(page.into_inner());
                 }
                 Err(status) => status,
             };
-            self.shared.records.add_failure(ApiRequestKind::ListPage, &status);
+            self.context.records.add_failure(ApiRequestKind::ListPage, &status);
             if WriteFailure::of(&status) == WriteFailure::Refused {
                 return None;
             }
@@ -178,7 +178,7 @@ impl Reflector {
                 Err(error) if error.is::<HeaderAhead>() => return Err(error.context("WRONG")),
                 Err(error) => {
                     if !error.is::<Cancelled>() {
-                        self.shared.records.add_resumed_watch();
+                        self.context.records.add_resumed_watch();
                     }
                     return Ok(Some(error));
                 }
@@ -189,7 +189,7 @@ impl Reflector {
     /// Takes a response. Breaks at an event that lacks its `prev_kv`.
     fn take(&self, message: &WatchMessage) -> anyhow::Result<ControlFlow<()>> {
         let (now, mut cache, mut events) =
-            (self.shared.begin.elapsed(), locked(&self.cache), message.events().peekable());
+            (self.context.begin.elapsed(), locked(&self.cache), message.events().peekable());
         if events.peek().is_none() {
             cache.on_progress(message.head().map_err(Status::from)?.revision);
         }
@@ -210,14 +210,14 @@ impl Reflector {
             return cache.on_event(number, event);
         }
         let (number, written) = self.identify(event.key, event.value)?;
-        self.shared.records.add_event(now.saturating_sub(written.max(self.listed)));
+        self.context.records.add_event(now.saturating_sub(written.max(self.listed)));
         cache.on_event(number, event)
     }
 
     /// The number of an object, and when its value was written.
     fn identify(&self, key: &[u8], value: &[u8]) -> anyhow::Result<(u64, Duration)> {
         let number = number_of(self.resource, key).context("WRONG: nobody has written this key")?;
-        let written = self.shared.objects.values.written(self.resource, number, value);
+        let written = self.context.objects.values.written(self.resource, number, value);
         Ok((number, written.context("WRONG: nobody has written this value")?))
     }
 }

@@ -84,7 +84,7 @@ pub struct PlannerConfig {
     /// Operators that one scheduler may start in one round.
     pub plans_per_round: usize,
     /// Which stores replace which. This is not a setting: it follows from the stores' names and from which of them respond.
-    pub namesakes: ReplacedStores,
+    pub replaced_stores: ReplacedStores,
     /// Stores that get a learner of every region. This is not a setting: their servers await their promotion.
     pub learning: BTreeSet<StoreId>,
 }
@@ -124,7 +124,7 @@ impl Default for PlannerConfig {
             regions_per_store_min: 8,
             space_reserve: 0.1,
             plans_per_round: 16,
-            namesakes: ReplacedStores::default(),
+            replaced_stores: ReplacedStores::default(),
             learning: BTreeSet::new(),
         }
     }
@@ -134,7 +134,7 @@ impl PlannerConfig {
     /// Whether the replicas of a store are rebuilt elsewhere: it has been unresponsive for too long, was removed, or another store has its
     /// name.
     pub fn should_replace_store(&self, store: &StoreView, now_ms: u64) -> bool {
-        let replaced = !store.is_up() && self.namesakes.replaced.contains_key(&store.id);
+        let replaced = !store.is_up() && self.replaced_stores.replaced.contains_key(&store.id);
         replaced || store.is_lost(now_ms, self.store_down_ms_max)
     }
 

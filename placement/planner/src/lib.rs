@@ -160,10 +160,10 @@ impl Planner {
     }
 
     /// Processes the report of a region's leader. Returns the next order if there is one.
-    pub fn on_region_report(&mut self, news: ReportedRegion, now_ms: u64) -> Option<OperatorOrder> {
-        let id = news.region.region_id();
+    pub fn on_region_report(&mut self, reported: ReportedRegion, now_ms: u64) -> Option<OperatorOrder> {
+        let id = reported.region.region_id();
         let was_reported = self.map.region(id).is_some() && !self.map.index().unconfirmed.contains(&id);
-        let covered = self.map.on_leader_report(news, now_ms)?;
+        let covered = self.map.on_leader_report(reported, now_ms)?;
         self.end_covered_operators(&covered, id, now_ms);
         if self.operators.active().len() == 0 {
             return None;

@@ -212,8 +212,8 @@ impl RegionMap {
 impl RegionMap {
     /// Adds a region that the cluster started with.
     pub fn begin_with(&mut self, region: Region) {
-        let news = ReportedRegion { region, ..ReportedRegion::default() };
-        self.place(news, ReportSource::Beginning, 0);
+        let reported = ReportedRegion { region, ..ReportedRegion::default() };
+        self.place(reported, ReportSource::Beginning, 0);
     }
 
     /// Prepares a heartbeat; call this before anything else in it is used. If a full report has several parts, only the last one is `full`
@@ -244,13 +244,17 @@ impl RegionMap {
     /// Processes a leader's report. Returns `None` if something newer is known: a higher epoch of the same region, a higher term in the
     /// same epoch, or a region with some of the same keys and a version that is not lower. Otherwise returns the regions about which
     /// nothing is known any more, because this one has all their keys.
-    pub fn on_leader_report(&mut self, news: ReportedRegion, now_ms: u64) -> Option<Vec<RegionId>> {
-        match self.regions.get(&news.region.region_id()).is_some_and(|known| known.differs_only_in_amounts(&news)) {
+    pub fn on_leader_report(&mut self, reported: ReportedRegion, now_ms: u64) -> Option<Vec<RegionId>> {
+        match self
+            .regions
+            .get(&reported.region.region_id())
+            .is_some_and(|known| known.differs_only_in_amounts(&reported))
+        {
             true => {
-                self.measure(news, now_ms);
+                self.measure(reported, now_ms);
                 Some(Vec::new())
             }
-            false => self.place(news, ReportSource::Leader, now_ms),
+            false => self.place(reported, ReportSource::Leader, now_ms),
         }
     }
 
@@ -260,12 +264,12 @@ impl RegionMap {
         let region = replica.region?;
         let id = region.region_id();
         let known = self.get(id);
-        let news = match known {
+        let reported = match known {
             Some(known) => known.reported.with(region),
             None => ReportedRegion { joint: region.is_joint(), region, ..ReportedRegion::default() },
         };
-        let is_news = known.is_none_or(|known| !known.is_counted() || known.reported.age() < news.age());
-        if is_news { self.place(news, ReportSource::Replica, now_ms) } else { None }
+        let is_news = known.is_none_or(|known| !known.is_counted() || known.reported.age() < reported.age());
+        if is_news { self.place(reported, ReportSource::Replica, now_ms) } else { None }
     }
 
     /// Processes the report of a peer that has lost data. It counts as down if its region has no leader that could say so.
@@ -274,9 +278,9 @@ impl RegionMap {
         let Some(known) = replica.region.as_ref().and_then(|region| self.region(region.region_id())) else { return };
         let has_leader = self.store(known.leader_store()).is_some_and(StoreView::is_up);
         if !has_leader && known.reported.region.peer(peer).is_some() && !known.reported.down.contains(&peer) {
-            let (id, mut news) = (known.id(), known.reported.clone());
-            news.down.push(peer);
-            self.change_region(id, |region| region.update(news, now_ms));
+            let (id, mut reported) = (known.id(), known.reported.clone());
+            reported.down.push(peer);
+            self.change_region(id, |region| region.update(reported, now_ms));
         }
     }
 
@@ -295,14 +299,14 @@ impl RegionMap {
     /// as [`RegionMap::on_leader_report`], and also `None` if exactly this is already known.
     pub fn learn(&mut self, region: Region, now_ms: u64) -> Option<Vec<RegionId>> {
         let Some(known) = self.get(region.region_id()) else {
-            let news = ReportedRegion { joint: region.is_joint(), region, ..ReportedRegion::default() };
-            return self.place(news, ReportSource::Store, now_ms);
+            let reported = ReportedRegion { joint: region.is_joint(), region, ..ReportedRegion::default() };
+            return self.place(reported, ReportSource::Store, now_ms);
         };
         if known.reported.region == region {
             return None;
         }
-        let news = known.reported.with(region);
-        self.place(news, ReportSource::Store, now_ms)
+        let reported = known.reported.with(region);
+        self.place(reported, ReportSource::Store, now_ms)
     }
 
     /// A store says who leads a region; an invalid id means nobody. This is only a hint, and the next report overrides it. Returns whether
@@ -313,8 +317,8 @@ impl RegionMap {
         if known.reported.leader == leader || (leader.is_valid() && !is_peer) {
             return false;
         }
-        let news = known.reported.led_by(leader);
-        self.change_region(id, |region| region.update(news, now_ms));
+        let reported = known.reported.led_by(leader);
+        self.change_region(id, |region| region.update(reported, now_ms));
         true
     }
 
@@ -387,39 +391,39 @@ impl RegionMap {
     }
 
     /// Checks news, and replaces what it makes outdated.
-    fn place(&mut self, mut news: ReportedRegion, source: ReportSource, now_ms: u64) -> Option<Vec<RegionId>> {
+    fn place(&mut self, mut reported: ReportedRegion, source: ReportSource, now_ms: u64) -> Option<Vec<RegionId>> {
         // A key of a decoded message keeps that message's whole buffer in memory.
-        for key in [&mut news.region.start, &mut news.region.end] {
+        for key in [&mut reported.region.start, &mut reported.region.end] {
             *key = key.to_vec().into();
         }
-        let (id, range) = (news.region.region_id(), news.region.range());
-        self.newest_id = news.region.peers.iter().map(|peer| peer.id).fold(self.newest_id.max(id.0), u64::max);
+        let (id, range) = (reported.region.region_id(), reported.region.range());
+        self.newest_id = reported.region.peers.iter().map(|peer| peer.id).fold(self.newest_id.max(id.0), u64::max);
         // Leftover replicas of a region that was merged into another one prove nothing.
         if range.is_empty() || self.ended.target(id).is_some() {
             return None;
         }
-        if self.get(id).is_some_and(|known| known.reported.age() > news.age()) {
+        if self.get(id).is_some_and(|known| known.reported.age() > reported.age()) {
             return None;
         }
         let others: Vec<&RegionView> = self.overlapping(&range).filter(|other| other.id() != id).collect();
-        if others.iter().any(|other| other.reported.version() >= news.version()) {
+        if others.iter().any(|other| other.reported.version() >= reported.version()) {
             return None;
         }
         let others: Vec<RegionId> = others.into_iter().map(RegionView::id).collect();
         let covered = others.into_iter().filter(|other| !self.trim_overlap(*other, &range, now_ms)).collect();
         let region = match self.unlink(id) {
             Some(mut region) => {
-                self.removed.compare(&region.reported.region, &news.region, now_ms);
-                self.note_changes(&region, &news);
-                self.count_moves(&region.reported.region, &news, now_ms);
+                self.removed.compare(&region.reported.region, &reported.region, now_ms);
+                self.note_changes(&region, &reported);
+                self.count_moves(&region.reported.region, &reported, now_ms);
                 // A replica without a leader may know more than the last report, but may itself be outdated.
-                let is_hint = source == ReportSource::Replica && region.reported.region != news.region;
+                let is_hint = source == ReportSource::Replica && region.reported.region != reported.region;
                 region.source = if is_hint { source } else { region.source.max(source) };
-                region.update(news, now_ms);
+                region.update(reported, now_ms);
                 region.cut = false;
                 region
             }
-            None => RegionView::new(news, source, now_ms),
+            None => RegionView::new(reported, source, now_ms),
         };
         self.link(region);
         Some(covered)

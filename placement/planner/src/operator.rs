@@ -571,7 +571,7 @@ fn check_change(
         return Err(format!("only {well} of {voters} voters would be healthy, which is not a quorum"));
     }
     // Since the plan was made, another store may have disappeared, and come back without its directory.
-    config.namesakes.may_vote(region, &[&staying[..], promote].concat())
+    config.replaced_stores.may_vote(region, &[&staying[..], promote].concat())
 }
 
 fn check_merge(source: &RegionView, target: &RegionView) -> Result<(), String> {

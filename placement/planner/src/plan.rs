@@ -181,7 +181,7 @@ impl OperatorPlan {
             }
         }
         if self.steps.iter().any(OperatorStep::changes_voters) {
-            config.namesakes.may_vote(region, &self.goal.stores)?;
+            config.replaced_stores.may_vote(region, &self.goal.stores)?;
         }
         // A move that is resumed has passed the limits before.
         let is_resumed = map.interrupted.contains_key(&self.region);

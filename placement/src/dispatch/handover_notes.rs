@@ -37,13 +37,13 @@ impl OperatorDispatcher {
 }
 
 /// Stores the notes if they have changed.
-pub async fn save(shared: &PlacementContext, term: Term) -> Result<(), CommitError> {
+pub async fn save(context: &PlacementContext, term: Term) -> Result<(), CommitError> {
     let change = {
-        let leader_cache = shared.leader_cache(term);
-        shared.replica.read(|state| leader_cache.dispatch.unsaved_notes(state.scheduling()))
+        let leader_cache = context.leader_cache(term);
+        context.replica.read(|state| leader_cache.dispatch.unsaved_notes(state.scheduling()))
     };
     let Some(change) = change else { return Ok(()) };
-    shared.commit(term, Op::SetScheduling(change)).await.map(drop)
+    context.commit(term, Op::SetScheduling(change)).await.map(drop)
 }
 
 fn stored(kept: &SchedulingRecord) -> impl Iterator<Item = &String> {

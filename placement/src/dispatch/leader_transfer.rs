@@ -13,31 +13,31 @@ use braid_proto::pb::{Peer, Store};
 use crate::context::PlacementContext;
 
 /// Hands over if another member is in a better position. Must be called repeatedly: a failed handover is repeated after a pause.
-pub fn check(shared: &PlacementContext, term: Term) {
-    let Some(handle) = shared.replica.handle() else { return };
+pub fn check(context: &PlacementContext, term: Term) {
+    let Some(handle) = context.replica.handle() else { return };
     let Some(report) = handle.report() else { return };
     let mut peers = handle.region().peers.clone();
     peers.retain(|peer| !report.down_peers.contains(&peer.id) && !report.catching_up.contains(&peer.id));
-    let members = shared.members();
-    let stores = shared.stores();
+    let members = context.members();
+    let stores = context.stores();
     let successor = {
-        let leader_cache = shared.leader_cache(term);
+        let leader_cache = context.leader_cache(term);
         let map = leader_cache.map();
-        let colocated = |member| map.store(at(&shared.addr_of(member), &stores, map)?);
+        let colocated = |member| map.store(at(&context.addr_of(member), &stores, map)?);
         let planner = leader_cache.dispatch.planner();
         let named = members.iter().filter(|member| planner.config().leader_members.contains(&member.name));
         let named: Vec<u64> =
             named.filter(|_| !planner.is_paused(SchedulerKind::Zones)).map(|member| member.id).collect();
-        choose_successor(&peers, shared.member, &named, colocated).map(|peer| peer.id)
+        choose_successor(&peers, context.member, &named, colocated).map(|peer| peer.id)
     };
     if let Some(successor) = successor {
-        shared.sequencer.offer_leadership(term, PeerId(successor));
+        context.sequencer.offer_leadership(term, PeerId(successor));
     }
 }
 
 /// The store in the process of this leader, if there is one.
-pub fn colocated_store(shared: &PlacementContext, map: &RegionMap) -> Option<StoreId> {
-    at(&shared.addr_of(shared.member), &shared.stores(), map)
+pub fn colocated_store(context: &PlacementContext, map: &RegionMap) -> Option<StoreId> {
+    at(&context.addr_of(context.member), &context.stores(), map)
 }
 
 /// The store in the process that listens at `addr`, if there is one. A server that has lost its directory has a new store at the address of

@@ -38,7 +38,7 @@ impl SchedulingMetrics {
             let count = operators.active().filter(|operator| operator.plan.by == by).count();
             gauge!("braid_placement_operators", "by" => name).set(count as f64);
         }
-        let replaced = &dispatch.planner.config().namesakes.replaced;
+        let replaced = &dispatch.planner.config().replaced_stores.replaced;
         let name = |store: &StoreView| match replaced.contains_key(&store.id) {
             true => "replaced",
             false => name(&store.state),

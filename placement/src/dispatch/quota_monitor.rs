@@ -22,16 +22,16 @@ pub struct QuotaMonitor {
 }
 
 /// Brings the leader's quotas up to date.
-pub fn update(shared: &PlacementContext, leader_cache: &mut LeaderCache) {
+pub fn update(context: &PlacementContext, leader_cache: &mut LeaderCache) {
     let LeaderCache { quotas, dispatch, .. } = leader_cache;
-    shared.replica.read(|state| quotas.update(&state.scheduling().settings, dispatch.planner().map(), Instant::now()));
+    context.replica.read(|state| quotas.update(&state.scheduling().settings, dispatch.planner().map(), Instant::now()));
 }
 
 impl QuotaMonitor {
     /// Must be called about once a second.
-    pub fn tick(&mut self, shared: &PlacementContext, term: Term) {
-        let mut leader_cache = shared.leader_cache(term);
-        update(shared, &mut leader_cache);
+    pub fn tick(&mut self, context: &PlacementContext, term: Term) {
+        let mut leader_cache = context.leader_cache(term);
+        update(context, &mut leader_cache);
         let evaluations = leader_cache.quotas.evaluations();
         if std::mem::replace(&mut self.evaluations, evaluations) == evaluations {
             return;
@@ -50,7 +50,7 @@ impl QuotaMonitor {
         }
         before.keys().for_each(|prefix| set_gauges(prefix, &Quota::default()));
         if !changed.is_empty() {
-            record_events(&shared.event_log, term, &changed);
+            record_events(&context.event_log, term, &changed);
         }
     }
 }

@@ -120,7 +120,7 @@ impl OperatorDispatcher {
     ) -> impl Iterator<Item = (StoreId, StoreId)> {
         let config = self.planner.config();
         let silence_max = Duration::from_millis(config.store_down_ms_max.max(config.store_proven_ms_min));
-        let replaced = config.namesakes.replaced.iter().map(|(old, new)| (*old, *new));
+        let replaced = config.replaced_stores.replaced.iter().map(|(old, new)| (*old, *new));
         replaced.filter(move |(old, _)| liveness.unresponsive_across_terms(*old, now) > silence_max)
     }
 

@@ -23,37 +23,37 @@ use crate::state::PlacementState;
 const ORDERS_MAX: usize = 64;
 
 /// Runs the schedulers for as long as it is polled.
-pub async fn run(shared: &PlacementContext, term: Term) {
-    tokio::join!(run_checks(shared, term), send_orders(shared, term));
+pub async fn run(context: &PlacementContext, term: Term) {
+    tokio::join!(run_checks(context, term), send_orders(context, term));
 }
 
-async fn run_checks(shared: &PlacementContext, term: Term) {
+async fn run_checks(context: &PlacementContext, term: Term) {
     let metrics = SchedulingMetrics::new();
     let mut quotas = QuotaMonitor::default();
-    let mut ticks = tokio::time::interval(shared.setup.tick);
+    let mut ticks = tokio::time::interval(context.setup.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         // Nothing moves before the cluster has its regions.
-        if shared.replica.read(PlacementState::regions_started)
-            && let Err(error) = id_pool::refill(shared, term).await
+        if context.replica.read(PlacementState::regions_started)
+            && let Err(error) = id_pool::refill(context, term).await
         {
             tracing::debug!(%error, "failed to allocate peer and region ids");
         }
         let began = Instant::now();
-        let dispensable = schedule(shared, term, &metrics);
-        quotas.tick(shared, term);
+        let dispensable = schedule(context, term, &metrics);
+        quotas.tick(context, term);
         leave_time(&mut ticks, began.elapsed());
         if let Some(dispensable) = dispensable {
-            remove(shared, term, dispensable).await;
+            remove(context, term, dispensable).await;
         }
-        if let Err(error) = handover_notes::save(shared, term).await {
+        if let Err(error) = handover_notes::save(context, term).await {
             tracing::debug!(%error, "failed to persist scheduler state for the next leader");
         }
-        super::leader_transfer::check(shared, term);
-        shared.work.notify_one();
+        super::leader_transfer::check(context, term);
+        context.work.notify_one();
         // An operator may have ended just because of the time. Wakes the tasks that are waiting for that.
-        shared.auth_notifiers.notify_waiters();
+        context.auth_notifiers.notify_waiters();
     }
 }
 
@@ -66,41 +66,41 @@ fn leave_time(ticks: &mut Interval, took: Duration) {
 }
 
 /// Runs the schedulers once. Returns a store that can be removed.
-fn schedule(shared: &PlacementContext, term: Term, metrics: &SchedulingMetrics) -> Option<RemoveStore> {
-    let mut guard = shared.leader_cache(term);
+fn schedule(context: &PlacementContext, term: Term, metrics: &SchedulingMetrics) -> Option<RemoveStore> {
+    let mut guard = context.leader_cache(term);
     let leader_cache = &mut *guard;
-    shared.replica.read(|state| leader_cache.dispatch.sync(state, &leader_cache.liveness, &shared.setup.defaults));
-    let neighbour = super::leader_transfer::colocated_store(shared, leader_cache.dispatch.planner.map());
+    context.replica.read(|state| leader_cache.dispatch.sync(state, &leader_cache.liveness, &context.setup.defaults));
+    let neighbour = super::leader_transfer::colocated_store(context, leader_cache.dispatch.planner.map());
     leader_cache.dispatch.planner.map_mut().set_colocated_with_leader(neighbour);
     leader_cache.dispatch.tick();
     leader_cache.heat.maybe_sample(leader_cache.dispatch.planner().map(), leader_cache.dispatch.now_ms());
     let now = Instant::now();
     metrics.set(&mut leader_cache.dispatch, &leader_cache.liveness.backups, now);
-    let standby = shared.replica.read(backup_state::standby);
-    metrics.set_standby(standby.as_ref(), standby.is_some() && shared.replica.read(backup_state::keys_differ));
+    let standby = context.replica.read(backup_state::standby);
+    metrics.set_standby(standby.as_ref(), standby.is_some() && context.replica.read(backup_state::keys_differ));
     leader_cache.dispatch.removable_store(&leader_cache.liveness, now)
 }
 
-async fn remove(shared: &PlacementContext, term: Term, dispensable: RemoveStore) {
+async fn remove(context: &PlacementContext, term: Term, dispensable: RemoveStore) {
     let (id, why) = (StoreId(dispensable.store_id), dispensable.why.clone());
-    match shared.commit(term, Op::RemoveStore(dispensable)).await {
+    match context.commit(term, Op::RemoveStore(dispensable)).await {
         Ok(_) => tracing::info!(store = %id, why, "store removed"),
         Err(error) => tracing::debug!(store = %id, %error, "failed to remove an obsolete store"),
     }
 }
 
-async fn send_orders(shared: &PlacementContext, term: Term) {
+async fn send_orders(context: &PlacementContext, term: Term) {
     let mut under_way = FuturesUnordered::new();
     loop {
         while under_way.len() < ORDERS_MAX {
-            let Some(order) = shared.leader_cache(term).dispatch.next_order() else { break };
-            under_way.push(send(shared, term, order));
+            let Some(order) = context.leader_cache(term).dispatch.next_order() else { break };
+            under_way.push(send(context, term, order));
         }
         tokio::select! {
             // Continues with orders in progress before it sends new ones. Each iteration looks for new orders anyway.
             biased;
             Some(()) = under_way.next() => {}
-            () = shared.work.notified() => {}
+            () = context.work.notified() => {}
         }
     }
 }

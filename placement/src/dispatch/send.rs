@@ -22,27 +22,27 @@ const ATTEMPT: Duration = Duration::from_secs(12);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sends an order, and passes the answer to the planner.
-pub async fn send(shared: &PlacementContext, term: Term, order: OperatorOrder) {
+pub async fn send(context: &PlacementContext, term: Term, order: OperatorOrder) {
     let answer = tokio::select! {
         biased;
-        answer = call_store(shared, term, &order) => answer,
-        why = leader_change(shared, term, &order) => OrderResponse::RetryNow(why),
+        answer = call_store(context, term, &order) => answer,
+        why = leader_change(context, term, &order) => OrderResponse::RetryNow(why),
     };
     {
-        let mut leader_cache = shared.leader_cache(term);
+        let mut leader_cache = context.leader_cache(term);
         leader_cache.dispatch.on_order_response(&order, answer);
         log_result(&leader_cache.dispatch, &order);
     }
-    shared.work.notify_one();
-    shared.auth_notifiers.notify_waiters();
+    context.work.notify_one();
+    context.auth_notifiers.notify_waiters();
 }
 
 /// Waits until another store leads the order's region. A hung leader would otherwise block the operator until its connection fails.
-async fn leader_change(shared: &PlacementContext, term: Term, order: &OperatorOrder) -> String {
+async fn leader_change(context: &PlacementContext, term: Term, order: &OperatorOrder) -> String {
     let id = order.region.region_id();
     loop {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
-        let leader = shared.leader_cache(term).map().region(id).map(RegionView::leader_store);
+        let leader = context.leader_cache(term).map().region(id).map(RegionView::leader_store);
         if leader.is_some_and(|leader| leader.is_valid() && leader != order.leader) {
             return format!("the leader of {id} has changed");
         }
@@ -58,33 +58,33 @@ fn log_result(dispatch: &OperatorDispatcher, order: &OperatorOrder) {
     }
 }
 
-async fn call_store(shared: &PlacementContext, term: Term, order: &OperatorOrder) -> OrderResponse {
+async fn call_store(context: &PlacementContext, term: Term, order: &OperatorOrder) -> OrderResponse {
     // A removed store also leads regions, as long as they depend on it.
-    let Some(leader) = shared.record(order.leader).map(|record| record.as_seen()) else {
+    let Some(leader) = context.record(order.leader).map(|record| record.as_seen()) else {
         return OrderResponse::RetryLater(format!("{} is not a store of this cluster", order.leader));
     };
     let given = match &order.step {
         OperatorStep::AddLearner { store, peer } => {
-            if let Err(why) = shared.bind_id(term, *store).await {
+            if let Err(why) = context.bind_id(term, *store).await {
                 return OrderResponse::RetryLater(why.to_string());
             }
-            change_peers(shared, &leader, order, Change::AddLearner(Peer::learner(peer.0, store.0))).await
+            change_peers(context, &leader, order, Change::AddLearner(Peer::learner(peer.0, store.0))).await
         }
         OperatorStep::ChangePeers { promote, demote } => {
             let ids = |stores: &[StoreId]| stores.iter().map(|store| store.0).collect();
             let voters = ChangeVoters { promote: ids(promote), demote: ids(demote) };
-            change_peers(shared, &leader, order, Change::Voters(voters)).await
+            change_peers(context, &leader, order, Change::Voters(voters)).await
         }
-        OperatorStep::RemovePeer { store } => change_peers(shared, &leader, order, Change::RemoveStore(store.0)).await,
-        OperatorStep::TransferLeader { store } => transfer(shared, &leader, order, *store).await,
+        OperatorStep::RemovePeer { store } => change_peers(context, &leader, order, Change::RemoveStore(store.0)).await,
+        OperatorStep::TransferLeader { store } => transfer(context, &leader, order, *store).await,
         OperatorStep::Split { at, child, child_peers } => {
             let request = split_request(&order.region, at, *child, child_peers);
-            shared.orders.split_region(&leader, request, ATTEMPT).await.map(halves)
+            context.orders.split_region(&leader, request, ATTEMPT).await.map(halves)
         }
         OperatorStep::Merge { .. } => {
             let (region_id, epoch, target) = (order.region.id, order.region.epoch, order.target.clone());
             let request = MergeRegionRequest { region_id, epoch, target };
-            let answer = shared.orders.merge_region(&leader, request, ATTEMPT).await;
+            let answer = context.orders.merge_region(&leader, request, ATTEMPT).await;
             answer.map(|answer| region(answer.refusal, answer.region, answer.failed))
         }
     };
@@ -95,26 +95,26 @@ async fn call_store(shared: &PlacementContext, term: Term, order: &OperatorOrder
 }
 
 async fn change_peers(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader: &Store,
     order: &OperatorOrder,
     change: Change,
 ) -> Result<OrderResponse, OrderError> {
     let (region_id, epoch) = (order.region.id, order.region.epoch);
     let request = ChangePeersRequest { region_id, epoch, change: Some(change) };
-    let answer = shared.orders.change_peers(leader, request, ATTEMPT).await?;
+    let answer = context.orders.change_peers(leader, request, ATTEMPT).await?;
     Ok(region(answer.refusal, answer.region, answer.failed))
 }
 
 async fn transfer(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader: &Store,
     order: &OperatorOrder,
     to: StoreId,
 ) -> Result<OrderResponse, OrderError> {
     let (region_id, epoch) = (order.region.id, order.region.epoch);
     let request = TransferLeaderRequest { region_id, epoch, to_store: to.0 };
-    let answer = shared.orders.transfer_leader(leader, request, ATTEMPT).await?;
+    let answer = context.orders.transfer_leader(leader, request, ATTEMPT).await?;
     Ok(match answer.refusal {
         Some(refusal) => OrderResponse::Rejected(refusal),
         None if answer.failed.is_empty() => OrderResponse::Leads(to),

@@ -41,7 +41,7 @@ impl OperatorDispatcher {
             }
         });
         let found = ReplacedStores::among(named, self.settings.config.store_proven_ms_min);
-        let known = &self.planner.config().namesakes;
+        let known = &self.planner.config().replaced_stores;
         if found == *known {
             return;
         }

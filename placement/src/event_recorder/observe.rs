@@ -20,29 +20,29 @@ use crate::state::PlacementState;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Records that this member leads.
-pub fn elected(shared: &PlacementContext, term: Term) {
-    let member = shared.members().into_iter().find(|member| member.id == shared.member);
+pub fn elected(context: &PlacementContext, term: Term) {
+    let member = context.members().into_iter().find(|member| member.id == context.member);
     let name = member.map(|member| member.name).unwrap_or_default();
-    shared.event_log.record(event(term, Kind::PlacementLeader), || format!("{name} became placement leader"));
+    context.event_log.record(event(term, Kind::PlacementLeader), || format!("{name} became placement leader"));
 }
 
 /// Records that a store has registered. It does so at each start, and may repeat it.
-pub fn registered(shared: &PlacementContext, term: Term, id: StoreId, request: &RegisterStoreRequest) {
-    if shared.leader_cache(term).registered_lives.insert(id, request.life) == Some(request.life) {
+pub fn registered(context: &PlacementContext, term: Term, id: StoreId, request: &RegisterStoreRequest) {
+    if context.leader_cache(term).registered_lives.insert(id, request.life) == Some(request.life) {
         return;
     }
     let (kind, what) =
         if request.store_id == 0 { (Kind::StoreJoined, "joined") } else { (Kind::StoreRestarted, "started") };
     let how = if request.has_crashed { " after an unclean shutdown" } else { "" };
     let text = || format!("{} has {what}{how}, with version {}", id.with_name(&request.name), request.version);
-    shared.event_log.record(ClusterEvent { is_warning: request.has_crashed, ..store_event(term, kind, id) }, text);
+    context.event_log.record(ClusterEvent { is_warning: request.has_crashed, ..store_event(term, kind, id) }, text);
 }
 
 /// Observes the leader's memory for as long as it is polled.
-pub async fn run(shared: &PlacementContext, term: Term) {
-    let mut observer = shared.replica.read(|state| EventObserver::new(&shared.event_log, term, state));
+pub async fn run(context: &PlacementContext, term: Term) {
+    let mut observer = context.replica.read(|state| EventObserver::new(&context.event_log, term, state));
     loop {
-        observer.observe(shared);
+        observer.observe(context);
         sleep(INTERVAL).await;
     }
 }
@@ -74,10 +74,10 @@ impl<'a> EventObserver<'a> {
         Self { event_log, term, stores, full, proxies: BTreeMap::new(), late: BTreeSet::new() }
     }
 
-    fn observe(&mut self, shared: &PlacementContext) {
-        let (mut leader_cache, now) = (shared.leader_cache(self.term), Instant::now());
+    fn observe(&mut self, context: &PlacementContext) {
+        let (mut leader_cache, now) = (context.leader_cache(self.term), Instant::now());
         let changes = leader_cache.dispatch.take_changes();
-        shared.replica.read(|state| {
+        context.replica.read(|state| {
             self.observe_stores(state, &leader_cache.liveness, now);
             self.observe_space(state, &leader_cache.liveness);
             self.observe_proxies(state, &leader_cache.liveness, now);
@@ -87,7 +87,7 @@ impl<'a> EventObserver<'a> {
         let details: Vec<_> = changes.iter().map(|(region, change)| detail(planner, *region, change)).collect();
         drop(leader_cache);
         for ((region, change), detail) in changes.into_iter().zip(details) {
-            shared.replica.read(|state| self.record_change(state, region, change, detail));
+            context.replica.read(|state| self.record_change(state, region, change, detail));
         }
     }
 

@@ -33,33 +33,33 @@ struct EventLogProgress {
 
 impl EventLogReplicator {
     /// Updates all copies once. The first call also fetches what the other members have.
-    pub async fn update(&mut self, shared: &PlacementContext) {
+    pub async fn update(&mut self, context: &PlacementContext) {
         let mut updates = Vec::new();
-        for member in shared.members().into_iter().filter(|member| member.id != shared.member) {
+        for member in context.members().into_iter().filter(|member| member.id != context.member) {
             let copy = self.0.get(&member.id).copied().unwrap_or_default();
-            updates.push(async move { (member.id, copy.update(shared, &member).await) });
+            updates.push(async move { (member.id, copy.update(context, &member).await) });
         }
         self.0 = join_all(updates).await.into_iter().collect();
     }
 
     /// Updates the copies for as long as it is polled.
-    pub async fn keep_updated(mut self, shared: &PlacementContext) {
+    pub async fn keep_updated(mut self, context: &PlacementContext) {
         loop {
-            if timeout(PAUSE, shared.event_log.recorded.notified()).await.is_ok() {
+            if timeout(PAUSE, context.event_log.recorded.notified()).await.is_ok() {
                 sleep(PAUSE_MIN).await;
             }
-            self.update(shared).await;
+            self.update(context).await;
         }
     }
 }
 
 impl EventLogProgress {
-    async fn update(self, shared: &PlacementContext, member: &MemberConfig) -> Self {
-        let versions = Some(shared.event_log.versions());
+    async fn update(self, context: &PlacementContext, member: &MemberConfig) -> Self {
+        let versions = Some(context.event_log.versions());
         if self.versions == versions || self.retry_at.is_some_and(|at| Instant::now() < at) {
             return self;
         }
-        match exchange(shared, member, self.versions.map(|(events, _)| events)).await {
+        match exchange(context, member, self.versions.map(|(events, _)| events)).await {
             true => Self { versions, ..Self::default() },
             false => Self {
                 failures: self.failures + 1,
@@ -71,12 +71,12 @@ impl EventLogProgress {
 }
 
 /// Fetches the chronicle of `leader`, which does not know whether this member has restarted. Never returns.
-pub async fn follow(shared: &PlacementContext, leader: Option<u64>) {
-    if let Some(leader) = leader.filter(|leader| *leader != shared.member) {
+pub async fn follow(context: &PlacementContext, leader: Option<u64>) {
+    if let Some(leader) = leader.filter(|leader| *leader != context.member) {
         for failures in 0..u32::MAX {
-            let member = shared.members().into_iter().find(|member| member.id == leader);
+            let member = context.members().into_iter().find(|member| member.id == leader);
             if let Some(member) = member
-                && exchange(shared, &member, None).await
+                && exchange(context, &member, None).await
             {
                 break;
             }
@@ -87,10 +87,10 @@ pub async fn follow(shared: &PlacementContext, leader: Option<u64>) {
 }
 
 /// Sends `member` the events after `version`. Without one, both send everything. Returns whether it has answered.
-async fn exchange(shared: &PlacementContext, member: &MemberConfig, version: Option<u64>) -> bool {
-    let ours = shared.event_log.copy_after(version.unwrap_or(0));
-    let ours = ChronicleCopy { cluster_id: shared.cluster_id.0, wants_all: version.is_none(), ..ours };
-    let Some(theirs) = shared.member_client.send_events(member, ours).await else { return false };
-    shared.event_log.merge(theirs);
+async fn exchange(context: &PlacementContext, member: &MemberConfig, version: Option<u64>) -> bool {
+    let ours = context.event_log.copy_after(version.unwrap_or(0));
+    let ours = ChronicleCopy { cluster_id: context.cluster_id.0, wants_all: version.is_none(), ..ours };
+    let Some(theirs) = context.member_client.send_events(member, ours).await else { return false };
+    context.event_log.merge(theirs);
     true
 }

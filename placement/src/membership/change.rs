@@ -73,23 +73,23 @@ fn rejected(why: String) -> MemberListChangeError {
 
 /// Does what a client requests. Returns the id of a new member, otherwise 0.
 pub async fn change(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     request: ChangeMembersRequest,
 ) -> Result<u64, MemberListChangeError> {
     let client_timeout = Duration::from_millis(request.patience_ms.into()).min(LEAVE_TIMEOUT_MAX);
     let (strict, learners_max) = (!request.unchecked, request.learners_max as usize);
     match request.change {
-        Some(Change::Add(new)) => return add(shared, term, new, strict, learners_max).await,
-        Some(Change::Remove(id)) => remove(shared, term, id, strict, Instant::now() + client_timeout).await?,
-        Some(Change::Promote(id)) => promote(shared, term, id, strict, client_timeout).await?,
-        Some(Change::Update(update)) => move_to(shared, term, update).await?,
-        Some(Change::Keep(id)) => cancel_removal(shared, term, id).await?,
+        Some(Change::Add(new)) => return add(context, term, new, strict, learners_max).await,
+        Some(Change::Remove(id)) => remove(context, term, id, strict, Instant::now() + client_timeout).await?,
+        Some(Change::Promote(id)) => promote(context, term, id, strict, client_timeout).await?,
+        Some(Change::Update(update)) => move_to(context, term, update).await?,
+        Some(Change::Keep(id)) => cancel_removal(context, term, id).await?,
         Some(Change::Raise(alarm)) => {
             if alarm == UNFINISHED_RESTORE {
-                shared.leader_cache(term).liveness.note_restore(Instant::now());
+                context.leader_cache(term).liveness.note_restore(Instant::now());
             }
-            edit(shared, term, |member_list| {
+            edit(context, term, |member_list| {
                 if !member_list.alarms.contains(&alarm) && member_list.alarms.len() < ALARMS_MAX {
                     member_list.alarms.push(alarm);
                     member_list.alarms.sort_unstable_by_key(|alarm| (alarm.member_id, alarm.kind));
@@ -104,7 +104,7 @@ pub async fn change(
                 true => meant == UNFINISHED_RESTORE,
                 false => [0, alarm.member_id].contains(&meant.member_id) && [0, alarm.kind].contains(&meant.kind),
             };
-            edit(shared, term, |member_list| {
+            edit(context, term, |member_list| {
                 member_list.alarms.retain(|alarm| !is_meant(alarm));
                 Ok(())
             })
@@ -125,22 +125,22 @@ pub async fn change(
 /// # Errors
 /// See [`MemberListChangeError`]. If `change` returns an error, nothing is committed.
 pub async fn edit<T>(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     change: impl FnOnce(&mut Roll) -> Result<T, MemberListChangeError>,
 ) -> Result<T, MemberListChangeError> {
-    let turn = shared.lock_changes().await.map_err(MemberListChangeError::NotDone)?;
-    let before = shared.replica.read(|state| state.member_list().clone());
+    let turn = context.lock_changes().await.map_err(MemberListChangeError::NotDone)?;
+    let before = context.replica.read(|state| state.member_list().clone());
     let mut member_list = before.clone();
     let changed = change(&mut member_list)?;
     if member_list == before {
         return Ok(changed);
     }
     let alarms = member_list.alarms.clone();
-    match timeout(TIMEOUT, shared.commit_locked(turn, term, Op::SetRoll(member_list))).await {
+    match timeout(TIMEOUT, context.commit_locked(turn, term, Op::SetRoll(member_list))).await {
         Ok(Ok(_)) => {
-            admin_changes::alarms_set(&shared.event_log, term, &before.alarms, &alarms);
-            shared.resync(term);
+            admin_changes::alarms_set(&context.event_log, term, &before.alarms, &alarms);
+            context.resync(term);
             Ok(changed)
         }
         Ok(Err(error)) => Err(error.into()),
@@ -151,54 +151,54 @@ pub async fn edit<T>(
 }
 
 /// Creates the first member list of a cluster whose members have never changed.
-pub fn initial_member_list(shared: &PlacementContext, member_list: &mut Roll) {
+pub fn initial_member_list(context: &PlacementContext, member_list: &mut Roll) {
     if !member_list.members.is_empty() {
         return;
     }
-    let scheme = if shared.has_peer_tls { "https" } else { "http" };
+    let scheme = if context.has_peer_tls { "https" } else { "http" };
     let member = |member: &MemberConfig| {
-        let heard = shared.replica.read(|state| state.proxy(member.id).map(|proxy| proxy.peer_urls.clone()));
+        let heard = context.replica.read(|state| state.proxy(member.id).map(|proxy| proxy.peer_urls.clone()));
         let peer_urls =
             heard.filter(|urls| !urls.is_empty()).unwrap_or(vec![format!("{scheme}://{}", member.peer_addr)]);
         RollMember { id: member.id, name: member.name.clone(), peer_urls, ..Default::default() }
     };
-    member_list.members = shared.founders.iter().map(member).collect();
+    member_list.members = context.founders.iter().map(member).collect();
     member_list.members.sort_unstable_by_key(|member| member.id);
-    member_list.replicas_max = shared.replicas_max as u32;
+    member_list.replicas_max = context.replicas_max as u32;
 }
 
 /// The voters that respond now, including this member.
-async fn active(shared: &PlacementContext, member_list: &Roll) -> Vec<u64> {
+async fn active(context: &PlacementContext, member_list: &Roll) -> Vec<u64> {
     let voters = member_list.members.iter().filter(|member| !member.learner).map(|member| member.id);
     let asked =
-        join_all(voters.map(async |id| (id, id == shared.member || shared.fetch_member_status(id).await.is_ok())));
+        join_all(voters.map(async |id| (id, id == context.member || context.fetch_member_status(id).await.is_ok())));
     asked.await.into_iter().filter(|(_, answers)| *answers).map(|(id, _)| id).collect()
 }
 
-fn begun(shared: &PlacementContext) -> Roll {
-    let mut member_list = shared.replica.read(|state| state.member_list().clone());
-    initial_member_list(shared, &mut member_list);
+fn begun(context: &PlacementContext) -> Roll {
+    let mut member_list = context.replica.read(|state| state.member_list().clone());
+    initial_member_list(context, &mut member_list);
     member_list
 }
 
 /// The same, if the client wants etcd's checks.
-async fn active_if(strict: bool, shared: &PlacementContext, member_list: &Roll) -> Option<Vec<u64>> {
-    if strict { Some(active(shared, member_list).await) } else { None }
+async fn active_if(strict: bool, context: &PlacementContext, member_list: &Roll) -> Option<Vec<u64>> {
+    if strict { Some(active(context, member_list).await) } else { None }
 }
 
 async fn add(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     new: AddMember,
     strict: bool,
     learners_max: usize,
 ) -> Result<u64, MemberListChangeError> {
     let url = member_list::peer_url(&new.peer_urls)?;
-    let active = active_if(strict, shared, &begun(shared)).await;
+    let active = active_if(strict, context, &begun(context)).await;
     let id = world::random_u64().max(1);
     let member = RollMember { id, peer_urls: vec![url.clone()], learner: new.learner, ..Default::default() };
-    edit(shared, term, |member_list| {
-        initial_member_list(shared, member_list);
+    edit(context, term, |member_list| {
+        initial_member_list(context, member_list);
         if let Some(active) = &active {
             member_list::may_add(member_list, new.learner, active).inspect_err(|why| log_rejected(*why, active))?;
         }
@@ -207,7 +207,7 @@ async fn add(
                 "a cluster supports at most {MEMBERS_MAX} members; for more capacity and throughput, add `braid store` and `braid proxy`"
             )));
         }
-        replica_surge::maybe_start(shared, term, member_list, id);
+        replica_surge::maybe_start(context, term, member_list, id);
         Ok(member_list::add(member_list, member, learners_max)?)
     })
     .await?;
@@ -216,10 +216,10 @@ async fn add(
 }
 
 /// Ends each surge when it is due, for as long as it is polled.
-pub async fn end_surges(shared: &PlacementContext, term: Term) {
+pub async fn end_surges(context: &PlacementContext, term: Term) {
     loop {
-        let why = replica_surge::wait_for_end(shared, term).await;
-        let ended = edit(shared, term, |member_list| {
+        let why = replica_surge::wait_for_end(context, term).await;
+        let ended = edit(context, term, |member_list| {
             member_list.surge = false;
             Ok(())
         });
@@ -236,36 +236,36 @@ fn log_rejected(why: EtcdStatus, active: &[u64]) {
 }
 
 async fn remove(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     id: u64,
     strict: bool,
     deadline: Instant,
 ) -> Result<(), MemberListChangeError> {
-    let member_list = begun(shared);
+    let member_list = begun(context);
     let Some(member) = member_list.members.iter().find(|member| member.id == id) else {
-        return proxies::remove(shared, term, id).await.map_err(MemberListChangeError::Judged);
+        return proxies::remove(context, term, id).await.map_err(MemberListChangeError::Judged);
     };
     if !member.leaves {
-        let active = active_if(strict, shared, &member_list).await;
+        let active = active_if(strict, context, &member_list).await;
         let may_leave = |member_list: &Roll| {
             let judged = member_list::may_remove(member_list, id, active.as_deref());
             judged.inspect_err(|why| log_rejected(*why, active.as_deref().unwrap_or_default()))
         };
         may_leave(&member_list)?;
         if let Err(why) =
-            leave::reject_loss(shared, term, member, deadline.min(Instant::now() + REGION_REPORTS_TIMEOUT)).await
+            leave::reject_loss(context, term, member, deadline.min(Instant::now() + REGION_REPORTS_TIMEOUT)).await
         {
             tracing::warn!(name = member.name, why, "member removal rejected");
             return Err(rejected(format!("cannot remove {}: {why}", member.name)));
         }
-        if id == shared.member {
-            return Err(hand_over(shared, term)
+        if id == context.member {
+            return Err(hand_over(context, term)
                 .await
                 .map_or_else(MemberListChangeError::from, |()| MemberListChangeError::NotLeader));
         }
-        edit(shared, term, |member_list| {
-            initial_member_list(shared, member_list);
+        edit(context, term, |member_list| {
+            initial_member_list(context, member_list);
             // Again, because other members may have begun to leave.
             may_leave(member_list)?;
             member_list::find(member_list, id)?.leaves = true;
@@ -275,12 +275,12 @@ async fn remove(
         tracing::info!(name = member.name, member = format!("{id:016x}"), "a member is being removed");
     }
     // Another member may lead by now and remove it. This one learns of that as well.
-    let mut member_list = shared.replica.member_list();
+    let mut member_list = context.replica.member_list();
     let gone = member_list.wait_for(|member_list| member_list.members.iter().all(|member| member.id != id));
     match timeout_at(deadline, gone).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(_)) => Err(MemberListChangeError::Unknown("this member is stopping".to_owned())),
-        Err(_) => Err(leave::can_be_spared(shared, term, member).map_or_else(
+        Err(_) => Err(leave::can_be_spared(context, term, member).map_or_else(
             |why| {
                 let (name, id) = (&member.name, member.id);
                 let message = format!(
@@ -295,19 +295,19 @@ async fn remove(
 }
 
 /// Cancels a removal that has not ended yet.
-async fn cancel_removal(shared: &PlacementContext, term: Term, id: u64) -> Result<(), MemberListChangeError> {
+async fn cancel_removal(context: &PlacementContext, term: Term, id: u64) -> Result<(), MemberListChangeError> {
     // Held so that the peer does not end meanwhile.
-    let _not_now = shared.joining.lock().await;
-    let member_list = begun(shared);
+    let _not_now = context.joining.lock().await;
+    let member_list = begun(context);
     let member = member_list.members.iter().find(|member| member.id == id).ok_or(error::MEMBER_NOT_FOUND)?;
     if !member.leaves {
         return Err(rejected(format!("{} is not being removed", member.name)));
     }
-    let group = shared.peer().ok_or(error::NO_LEADER)?.region();
+    let group = context.peer().ok_or(error::NO_LEADER)?.region();
     if group.peer_on(StoreId(id)).is_none() {
         return Err(rejected(format!("{} has already left the placement group; add it again", member.name)));
     }
-    edit(shared, term, |member_list| {
+    edit(context, term, |member_list| {
         member_list::find(member_list, id)?.leaves = false;
         Ok(())
     })
@@ -320,13 +320,13 @@ async fn cancel_removal(shared: &PlacementContext, term: Term, id: u64) -> Resul
 ///
 /// # Errors
 /// No other member has taken over.
-pub async fn hand_over(shared: &PlacementContext, term: Term) -> Result<(), EtcdStatus> {
-    let member_list = begun(shared);
-    let mut heirs = active(shared, &member_list).await;
-    heirs.retain(|id| *id != shared.member);
+pub async fn hand_over(context: &PlacementContext, term: Term) -> Result<(), EtcdStatus> {
+    let member_list = begun(context);
+    let mut heirs = active(context, &member_list).await;
+    heirs.retain(|id| *id != context.member);
     heirs.sort_by_key(|id| member_list.members.iter().any(|member| member.id == *id && member.leaves));
     for successor in heirs {
-        if proxies::move_leader(shared, term, successor).await.is_ok() {
+        if proxies::move_leader(context, term, successor).await.is_ok() {
             return Ok(());
         }
     }
@@ -336,7 +336,7 @@ pub async fn hand_over(shared: &PlacementContext, term: Term) -> Result<(), Etcd
 /// Makes a learner a voter once it has the log, and its store has its replicas. The store has been getting them since its start,
 /// without votes. If they are not complete in time for `client_timeout`, the client gets an error, and nothing depends on the learner.
 async fn promote(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     id: u64,
     strict: bool,
@@ -344,26 +344,26 @@ async fn promote(
 ) -> Result<(), MemberListChangeError> {
     let reserve = election_timing::plus_round_trips(PROMOTION_TIME).min(client_timeout / 2);
     let deadline = Instant::now() + (client_timeout - reserve);
-    let member = &member_list::learner(&mut begun(shared), id)?.clone();
-    let handle = shared.peer().ok_or(error::NO_LEADER)?;
+    let member = &member_list::learner(&mut begun(context), id)?.clone();
+    let handle = context.peer().ok_or(error::NO_LEADER)?;
     let in_sync = || {
         let peer = handle.region().peer_on(StoreId(id)).map(|peer| peer.id);
         peer.filter(|peer| !handle.report().unwrap_or_default().catching_up.contains(peer))
     };
     // A process may serve clients before its member is admitted, because the leader admits one at a time.
     let runs =
-        shared.replica.read(|state| state.proxy(id).is_some() || !member_list::stores_of(state, member).is_empty());
+        context.replica.read(|state| state.proxy(id).is_some() || !member_list::stores_of(state, member).is_empty());
     if !runs && !member_list::is_started(member) {
         return Err(error::LEARNER_NOT_READY.into());
     }
     let may_promote = |member_list: &Roll| if strict { member_list::may_promote(member_list) } else { Ok(()) };
-    may_promote(&begun(shared))?;
+    may_promote(&begun(context))?;
     let peer_id = loop {
-        let says = shared.fetch_member_status(id).await;
+        let says = context.fetch_member_status(id).await;
         // The member may have ended since the last check, or be back with an empty directory and another peer.
         let why = match (says, in_sync()) {
             (Err(why), _) => why,
-            (Ok(says), Some(peer)) if says.peer_id == peer => match missing_data(shared, term, member) {
+            (Ok(says), Some(peer)) if says.peer_id == peer => match missing_data(context, term, member) {
                 None => break peer,
                 Some(why) => why,
             },
@@ -374,11 +374,11 @@ async fn promote(
             return Err(error::LEARNER_NOT_READY.into());
         }
         // Small regions are copied in less time than a tick takes, and may first need a voter on a server that has just joined.
-        shared.leader_cache(term).dispatch.start_repairs();
-        shared.work.notify_one();
+        context.leader_cache(term).dispatch.start_repairs();
+        context.work.notify_one();
         sleep(CHECK_INTERVAL).await;
     };
-    edit(shared, term, |member_list| {
+    edit(context, term, |member_list| {
         // Again, because other members may have been added.
         may_promote(member_list)?;
         let member = member_list::find(member_list, id)?;
@@ -388,18 +388,18 @@ async fn promote(
     .await?;
     // The member would request its vote itself as soon as it has read this entry.
     let request = JoinRequest {
-        cluster_id: shared.cluster_id.0,
+        cluster_id: context.cluster_id.0,
         member_id: id,
         peer_id,
         name: member.name.clone(),
         ..JoinRequest::default()
     };
-    let answer = join::join(shared, term, request).await;
+    let answer = join::join(context, term, request).await;
     if !answer.joined {
         return Err(MemberListChangeError::Unknown(format!("it is not a voter yet: {}", answer.waits)));
     }
     // Its replicas get their votes now. That copies nothing, and continues if the client cannot wait for it.
-    while readiness_of(shared, term, member).known() != Known::Ready && Instant::now() + CHECK_INTERVAL < deadline {
+    while readiness_of(context, term, member).known() != Known::Ready && Instant::now() + CHECK_INTERVAL < deadline {
         sleep(CHECK_INTERVAL).await;
     }
     Ok(())
@@ -410,11 +410,11 @@ async fn promote(
 /// # Errors
 /// See [`edit`].
 pub async fn mark_ready(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     ready: &RollMember,
 ) -> Result<(), MemberListChangeError> {
-    edit(shared, term, |member_list| {
+    edit(context, term, |member_list| {
         let member = member_list::find(member_list, ready.id)?;
         // It may have been promoted since it was found ready.
         member.is_new &= member.learner != ready.learner;
@@ -424,16 +424,16 @@ pub async fn mark_ready(
 }
 
 /// What the store of a learner lacks, or why that is not known.
-fn missing_data(shared: &PlacementContext, term: Term, member: &RollMember) -> Option<String> {
-    let readiness = readiness_of(shared, term, member);
+fn missing_data(context: &PlacementContext, term: Term, member: &RollMember) -> Option<String> {
+    let readiness = readiness_of(context, term, member);
     (readiness.known() != Known::Ready).then_some(readiness.why)
 }
 
 /// What the probes of a member's process are told.
-fn readiness_of(shared: &PlacementContext, term: Term, member: &RollMember) -> Readiness {
-    shared.resync(term);
-    let leader_cache = shared.leader_cache(term);
-    shared.replica.read(|state| {
+fn readiness_of(context: &PlacementContext, term: Term, member: &RollMember) -> Readiness {
+    context.resync(term);
+    let leader_cache = context.leader_cache(term);
+    context.replica.read(|state| {
         let serves = |id: u64| state.proxy(id).is_some();
         if !serves(member.id) && state.member_list().members.iter().any(|other| serves(other.id)) {
             return Readiness { why: "its server does not serve clients yet".to_owned(), ..Readiness::default() };
@@ -443,12 +443,12 @@ fn readiness_of(shared: &PlacementContext, term: Term, member: &RollMember) -> R
     })
 }
 
-async fn move_to(shared: &PlacementContext, term: Term, update: UpdateMember) -> Result<(), MemberListChangeError> {
+async fn move_to(context: &PlacementContext, term: Term, update: UpdateMember) -> Result<(), MemberListChangeError> {
     let url = member_list::peer_url(&update.peer_urls)?;
     let id = update.member_id;
-    let before = shared.replica.read(|state| state.proxy(id).map(|proxy| proxy.peer_urls.clone()));
-    edit(shared, term, |member_list| {
-        initial_member_list(shared, member_list);
+    let before = context.replica.read(|state| state.proxy(id).map(|proxy| proxy.peer_urls.clone()));
+    edit(context, term, |member_list| {
+        initial_member_list(context, member_list);
         member_list::find(member_list, id)?;
         member_list::reject_known_url(member_list, id, std::slice::from_ref(&url))?;
         let member = member_list::find(member_list, id)?;

@@ -26,18 +26,18 @@ struct DirTrust<'a> {
 
 /// Why the old peer of `joiner` must stay for now. `says` is what `joiner` says about itself.
 pub async fn rejection_reason(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     group: &Region,
     joiner: StoreId,
     says: &MemberResponse,
 ) -> Option<String> {
     let votes = |member: &&MemberConfig| group.peer_on(StoreId(member.id)).is_some_and(|peer| !peer.learner);
-    let members = shared.members();
+    let members = context.members();
     let others = members.iter().filter(|member| member.id != joiner.0).filter(votes);
-    let asked = join_all(others.map(async |member| match member.id == shared.member {
-        true => (member, Ok(shared.own_status())),
-        false => (member, shared.fetch_member_status(member.id).await),
+    let asked = join_all(others.map(async |member| match member.id == context.member {
+        true => (member, Ok(context.own_status())),
+        false => (member, context.fetch_member_status(member.id).await),
     }));
     // If a member's directory has another peer than the group, or none, that member's vote is not available.
     let has_its_vote = |(member, says): &(&MemberConfig, MemberResponse)| {
@@ -46,26 +46,26 @@ pub async fn rejection_reason(
     let answers = asked.await.into_iter().filter_map(|(member, says)| Some((member, says.ok()?))).filter(has_its_vote);
     let itself = members.iter().find(|member| member.id == joiner.0).map(|member| (member, says.clone()));
     // One setting applies to all directories: how long it takes to notice that a disk is not mounted.
-    let proven_ms = shared.leader_cache(term).dispatch.settings().config.store_proven_ms_min;
+    let proven_ms = context.leader_cache(term).dispatch.settings().config.store_proven_ms_min;
     let lasting = Duration::from_millis(proven_ms);
     let mut folders = Vec::new();
     for (member, says) in answers.chain(itself) {
         let age = Duration::from_secs(says.young_seconds.into());
         let has_lasted = age.is_zero() || age >= lasting;
-        let proven = has_lasted || (age >= OLD_STORE_SILENT && is_given_up(shared, term, &member.name));
+        let proven = has_lasted || (age >= OLD_STORE_SILENT && is_given_up(context, term, &member.name));
         folders.push(DirTrust { name: &member.name, proven });
     }
     // No majority depends on learners.
-    let voters = members.iter().filter(|member| !shared.is_learner(member.id)).count();
+    let voters = members.iter().filter(|member| !context.is_learner(member.id)).count();
     weigh(voters, &folders, lasting)
 }
 
 /// Whether the old directory of a member is known to be lost, because the store in it was removed. A store that may still be needed is
 /// removed only by an administrator.
-fn is_given_up(shared: &PlacementContext, term: Term, name: &str) -> bool {
-    let (leader_cache, now) = (shared.leader_cache(term), Instant::now());
+fn is_given_up(context: &PlacementContext, term: Term, name: &str) -> bool {
+    let (leader_cache, now) = (context.leader_cache(term), Instant::now());
     let speaks = |id: StoreId| leader_cache.liveness.is_heartbeating(id, now);
-    shared.replica.read(|state| {
+    context.replica.read(|state| {
         let same = state.stores().filter(|record| record.name == name);
         all_are_known(same.map(|record| (record.removed.is_some(), speaks(StoreId(record.store.id)))))
     })

@@ -105,34 +105,34 @@ fn unusable(dir: &Path, error: &io::Error) -> PlacementError {
 ///
 /// # Errors
 /// The directory cannot be read or written.
-pub(crate) fn announce(shared: &PlacementContext) -> Result<(), PlacementError> {
-    let dir = shared.member_dir.dir();
+pub(crate) fn announce(context: &PlacementContext) -> Result<(), PlacementError> {
+    let dir = context.member_dir.dir();
     let is_forced = read(dir).map_err(|error| unusable(dir, &error))?.as_deref() == Some(WANTED);
-    shared.is_forced.store(is_forced, Ordering::Relaxed);
+    context.is_forced.store(is_forced, Ordering::Relaxed);
     // It may be the only member already, which leads as soon as it opens.
-    shared.has_lost_entries.send_replace(is_forced);
+    context.has_lost_entries.send_replace(is_forced);
     if dir.join(ACCEPT_LOSS).exists() || dir.join(LOST).exists() {
-        note_loss(shared)?;
+        note_loss(context)?;
     }
     Ok(())
 }
 
-fn note_loss(shared: &PlacementContext) -> Result<(), PlacementError> {
-    let dir = shared.member_dir.dir();
+fn note_loss(context: &PlacementContext) -> Result<(), PlacementError> {
+    let dir = context.member_dir.dir();
     durable::replace(dir, LOST, &format!("{LOST}.tmp"), b"").map_err(|error| unusable(dir, &error))?;
-    shared.has_lost_entries.send_replace(true);
+    context.has_lost_entries.send_replace(true);
     Ok(())
 }
 
 /// Removes the note that entries are lost: a leader has made up for them.
-fn clear_loss_marker(shared: &PlacementContext) {
-    let dir = shared.member_dir.dir();
+fn clear_loss_marker(context: &PlacementContext) {
+    let dir = context.member_dir.dir();
     if dir.join(LOST).exists()
         && let Err(error) = fs::remove_file(dir.join(LOST)).and_then(|()| durable::sync_dir(dir))
     {
         tracing::warn!(%error, file = LOST, "cannot remove this file, so the next start skips revisions again");
     }
-    shared.has_lost_entries.send_replace(false);
+    context.has_lost_entries.send_replace(false);
 }
 
 /// Fulfils the announced request, if there is one, before anything relies on the member. Breaks if `stop` has come while it asked the
@@ -141,11 +141,11 @@ fn clear_loss_marker(shared: &PlacementContext) {
 /// # Errors
 /// The group has its majority, or the member has no replica of it, or the directory cannot be read or written.
 pub(crate) async fn execute_request(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     host: &Host,
     stop: impl Future<Output = ()>,
 ) -> Result<ControlFlow<()>, PlacementError> {
-    if !shared.is_forced.load(Ordering::Relaxed) {
+    if !context.is_forced.load(Ordering::Relaxed) {
         return Ok(ControlFlow::Continue(()));
     }
     let refused = |why: &str| PlacementError::RecoveryRefused(why.to_owned());
@@ -154,29 +154,29 @@ pub(crate) async fn execute_request(
     })?;
     if !is_alone(&handle) {
         // The others may still elect it.
-        shared.has_lost_entries.send_replace(shared.member_dir.dir().join(LOST).exists());
+        context.has_lost_entries.send_replace(context.member_dir.dir().join(LOST).exists());
         tokio::select! {
             biased;
             () = stop => return Ok(ControlFlow::Break(())),
-            heard = probe_members(shared, host, &handle) => heard.map_err(|why| refused(&why))?,
+            heard = probe_members(context, host, &handle) => heard.map_err(|why| refused(&why))?,
         }
-        if shared.members().iter().all(|member| member.id != shared.member) {
+        if context.members().iter().all(|member| member.id != context.member) {
             return Err(refused(REMOVED));
         }
-        if let Some(summary) = lost_changes::summary(shared) {
-            shared.forced_from.get_or_init(|| summary);
+        if let Some(summary) = lost_changes::summary(context) {
+            context.forced_from.get_or_init(|| summary);
         }
-        note_loss(shared)?;
-        become_sole_member(shared, &handle).await.map_err(|why| refused(&why))?;
+        note_loss(context)?;
+        become_sole_member(context, &handle).await.map_err(|why| refused(&why))?;
     }
-    _ = shared.has_lost_entries.subscribe().wait_for(|has_lost| !has_lost).await;
+    _ = context.has_lost_entries.subscribe().wait_for(|has_lost| !has_lost).await;
     tracing::warn!(
         "this member is now the only one of the placement group; keep all surviving servers running with their data directories so that \
          they rejoin"
     );
-    let dir = shared.member_dir.dir();
+    let dir = context.member_dir.dir();
     write(dir, DONE).map_err(|error| unusable(dir, &error))?;
-    shared.is_forced.store(false, Ordering::Relaxed);
+    context.is_forced.store(false, Ordering::Relaxed);
     Ok(ControlFlow::Continue(()))
 }
 
@@ -187,16 +187,16 @@ fn is_alone(handle: &PeerHandle) -> bool {
 }
 
 /// Asks the other members for a while. Fails as soon as their answers forbid the request.
-pub(crate) async fn probe_members(shared: &PlacementContext, host: &Host, handle: &PeerHandle) -> Result<(), String> {
+pub(crate) async fn probe_members(context: &PlacementContext, host: &Host, handle: &PeerHandle) -> Result<(), String> {
     let begun = Instant::now();
     while !is_alone(handle) && begun.elapsed() < host.election_max() * LISTENS {
         let voters = handle.region().peers.iter().filter(|peer| !peer.learner).map(|peer| peer.store_id).collect();
         let ask = |member: MemberConfig| async move {
-            Some((shared.fetch_member_status(member.id).await.ok()?, member.name))
+            Some((context.fetch_member_status(member.id).await.ok()?, member.name))
         };
-        let others = shared.members().into_iter().filter(|member| member.id != shared.member);
+        let others = context.members().into_iter().filter(|member| member.id != context.member);
         let answers: Vec<_> = join_all(others.map(ask)).await.into_iter().flatten().collect();
-        if let Some(why) = rejection_reason(&shared.own_status(), &voters, &answers).filter(|_| !is_alone(handle)) {
+        if let Some(why) = rejection_reason(&context.own_status(), &voters, &answers).filter(|_| !is_alone(handle)) {
             return Err(why);
         }
         tokio::time::sleep(PAUSE).await;
@@ -238,7 +238,7 @@ fn rejection_reason(
     ))
 }
 
-async fn become_sole_member(shared: &PlacementContext, handle: &PeerHandle) -> Result<(), String> {
+async fn become_sole_member(context: &PlacementContext, handle: &PeerHandle) -> Result<(), String> {
     while !is_alone(handle) {
         let conf_ver = handle.region().region_epoch().conf_ver + RECOVERY_JUMP;
         let (sender, receiver) = oneshot::channel();
@@ -248,10 +248,10 @@ async fn become_sole_member(shared: &PlacementContext, handle: &PeerHandle) -> R
             Ok(Ok(())) => break,
             ended => tracing::info!(?ended, "--force-new-cluster is pending: the group still has other members"),
         }
-        if shared.peer().is_none() {
+        if context.peer().is_none() {
             return Err(REMOVED.to_owned());
         }
-        if !is_alone(handle) && shared.hears_leader() {
+        if !is_alone(handle) && context.hears_leader() {
             return Err("the cluster has quorum; start without the flag".to_owned());
         }
         tokio::time::sleep(PAUSE).await;
@@ -274,84 +274,84 @@ async fn campaign(handle: &PeerHandle) {
 }
 
 /// If entries are lost, the leader of `term` makes up for them, and only then begins to work. The only member also begins a generation.
-pub(crate) async fn compensate_loss(shared: &PlacementContext, term: Term) {
+pub(crate) async fn compensate_loss(context: &PlacementContext, term: Term) {
     // If it has joined a recovered leader of 0.2.0, only its state knows the generation that callers will ask for.
-    shared.generations.observe(shared.generation());
-    if !*shared.has_lost_entries.borrow() {
+    context.generations.observe(context.generation());
+    if !*context.has_lost_entries.borrow() {
         return;
     }
-    shared.sequencer.step_down(term, String::new());
-    while let Err(error) = commit_entries(shared, term).await {
+    context.sequencer.step_down(term, String::new());
+    while let Err(error) = commit_entries(context, term).await {
         tracing::warn!(%error, "failed to recover from lost placement log entries; will retry");
         tokio::time::sleep(PAUSE * 10).await;
     }
-    shared.generations.observe(shared.generation());
-    clear_loss_marker(shared);
-    if shared.leads(term) && shared.may_lead() {
-        shared.sequencer.begin(term);
+    context.generations.observe(context.generation());
+    clear_loss_marker(context);
+    if context.leads(term) && context.may_lead() {
+        context.sequencer.begin(term);
     }
 }
 
 /// Starts the sequencer of `term` after each loss, and makes up for those that followers report, for as long as it is polled.
-pub(crate) async fn keep_compensating(shared: &PlacementContext, term: Term) {
+pub(crate) async fn keep_compensating(context: &PlacementContext, term: Term) {
     loop {
-        await_store_reports(shared, term).await;
-        _ = shared.has_lost_entries.subscribe().wait_for(|has_lost| *has_lost).await;
-        compensate_loss(shared, term).await;
+        await_store_reports(context, term).await;
+        _ = context.has_lost_entries.subscribe().wait_for(|has_lost| *has_lost).await;
+        compensate_loss(context, term).await;
     }
 }
 
 /// The leader takes a follower's loss for its own. Returns when that is made up for.
-pub(crate) async fn compensate_for_another(shared: &PlacementContext) {
-    shared.has_lost_entries.send_replace(true);
-    _ = shared.has_lost_entries.subscribe().wait_for(|has_lost| !has_lost).await;
+pub(crate) async fn compensate_for_another(context: &PlacementContext) {
+    context.has_lost_entries.send_replace(true);
+    _ = context.has_lost_entries.subscribe().wait_for(|has_lost| !has_lost).await;
 }
 
 /// If entries are lost, asks `leader` to make up for them until it has.
-pub(crate) async fn report_loss(shared: &PlacementContext, leader: Option<u64>) {
+pub(crate) async fn report_loss(context: &PlacementContext, leader: Option<u64>) {
     let mut backoff = REPORT_BACKOFF;
     // A request to continue alone is rejected beside a leader.
-    while *shared.has_lost_entries.borrow() && !shared.is_forced.load(Ordering::Relaxed) {
-        if let Some(leader) = super::others(shared).into_iter().find(|member| Some(member.id) == leader) {
-            let (cluster_id, member_id) = (shared.cluster_id.0, shared.member);
+    while *context.has_lost_entries.borrow() && !context.is_forced.load(Ordering::Relaxed) {
+        if let Some(leader) = super::others(context).into_iter().find(|member| Some(member.id) == leader) {
+            let (cluster_id, member_id) = (context.cluster_id.0, context.member);
             // With the id of its peer, a leader of 0.2.0 changes nothing.
-            let peer_id = shared.peer().map_or(0, |handle| handle.peer().id);
+            let peer_id = context.peer().map_or(0, |handle| handle.peer().id);
             let request = JoinRequest { cluster_id, member_id, peer_id, has_lost: true, ..Default::default() };
             if peer_id != 0
-                && shared.member_client.join(&leader, request).await.is_some_and(|answer| answer.is_made_up_for)
+                && context.member_client.join(&leader, request).await.is_some_and(|answer| answer.is_made_up_for)
             {
-                return clear_loss_marker(shared);
+                return clear_loss_marker(context);
             }
         }
         tokio::time::sleep(backoff.advance()).await;
     }
 }
 
-async fn commit_entries(shared: &PlacementContext, term: Term) -> Result<(), CommitError> {
-    let is_alone = shared.peer().is_some_and(|handle| is_alone(&handle));
+async fn commit_entries(context: &PlacementContext, term: Term) -> Result<(), CommitError> {
+    let is_alone = context.peer().is_some_and(|handle| is_alone(&handle));
     sabotage!(
         G2,
-        if shared.members().len() == 1 {
+        if context.members().len() == 1 {
             return Ok(());
         }
     );
-    let members = shared.members();
-    let rank = shared.peer().map_or(0, |handle| handle.peer().id);
-    let generation = next_generation(shared.generations.newest().max(shared.generation()), world::unix_ms(), rank);
-    let (mut ops, mut member_list) = shared.replica.read(|state| {
+    let members = context.members();
+    let rank = context.peer().map_or(0, |handle| handle.peer().id);
+    let generation = next_generation(context.generations.newest().max(context.generation()), world::unix_ms(), rank);
+    let (mut ops, mut member_list) = context.replica.read(|state| {
         let epoch = if is_alone { generation.first_epoch() } else { state.window().epoch.0 + EPOCHS_LOST };
         (compensation_ops(state, epoch), state.member_list().clone())
     });
     if is_alone && members.len() > 1 {
-        change::initial_member_list(shared, &mut member_list);
-        keep_only(&mut member_list, shared.member);
+        change::initial_member_list(context, &mut member_list);
+        keep_only(&mut member_list, context.member);
         ops.push(Op::SetRoll(member_list));
     }
     for op in ops {
-        shared.commit(term, op).await?;
+        context.commit(term, op).await?;
     }
-    let name = members.iter().find(|member| member.id == shared.member).map_or("", |member| &member.name);
-    shared.event_log.record(event(term, Kind::Recovery), || match is_alone {
+    let name = members.iter().find(|member| member.id == context.member).map_or("", |member| &member.name);
+    context.event_log.record(event(term, Kind::Recovery), || match is_alone {
         true => format!("placement was recovered from the state of {name}, which became its only member"),
         false => "placement was recovered after a member had lost log entries".to_owned(),
     });
@@ -368,18 +368,18 @@ fn next_generation(known: Generation, unix_ms: u64, rank: u64) -> Generation {
 
 /// After lost entries, lets the sequencer of `term` start once every store has reported its newest revision or is unresponsive (rule G2).
 /// It waits for one store at least: that of a server opens after its member, and nothing is served without any.
-async fn await_store_reports(shared: &PlacementContext, term: Term) {
-    while shared.replica.read(|state| state.window().follows_a_loss()) {
-        let (stores, now) = (shared.stores(), Instant::now());
+async fn await_store_reports(context: &PlacementContext, term: Term) {
+    while context.replica.read(|state| state.window().follows_a_loss()) {
+        let (stores, now) = (context.stores(), Instant::now());
         let are_heard = {
-            let leader_cache = shared.leader_cache(term);
+            let leader_cache = context.leader_cache(term);
             let ids = || stores.iter().map(|store| StoreId(store.id));
             let is_heard = |id| leader_cache.liveness.stats(id).is_some();
             (stores.is_empty() || ids().any(is_heard))
                 && ids().all(|id| is_heard(id) || !leader_cache.liveness.is_up(id, now))
         };
         if are_heard {
-            shared.sequencer.on_all_stores_reported();
+            context.sequencer.on_all_stores_reported();
         }
         tokio::time::sleep(PAUSE).await;
     }

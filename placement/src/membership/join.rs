@@ -69,35 +69,35 @@ fn rejection_reason(request: &JoinRequest, says: &MemberStatusResult) -> Option<
 }
 
 /// Does the next steps for a member, as far as possible. Called by the leader of `term`, for one member at a time.
-pub async fn join(shared: &PlacementContext, term: Term, request: JoinRequest) -> JoinResponse {
+pub async fn join(context: &PlacementContext, term: Term, request: JoinRequest) -> JoinResponse {
     if request.has_lost {
-        force_new_cluster::compensate_for_another(shared).await;
+        force_new_cluster::compensate_for_another(context).await;
         return JoinResponse { is_made_up_for: true, ..Default::default() };
     }
-    lost_changes::report(shared, term, &request);
+    lost_changes::report(context, term, &request);
     let member = StoreId(request.member_id);
-    let Some(handle) = shared.peer() else { return waits("the placement group is not bootstrapped".to_owned()) };
-    let _one_at_a_time = shared.joining.lock().await;
-    if let Some(refusal) = check_in(shared, term, &request).await {
+    let Some(handle) = context.peer() else { return waits("the placement group is not bootstrapped".to_owned()) };
+    let _one_at_a_time = context.joining.lock().await;
+    if let Some(refusal) = check_in(context, term, &request).await {
         return refusal;
     }
-    if let Some(why) = rejection_reason(&request, &shared.fetch_member_status(member.0).await) {
+    if let Some(why) = rejection_reason(&request, &context.fetch_member_status(member.0).await) {
         return waits(why);
     }
     let deadline = Instant::now() + TIMEOUT;
     let mut added = 0;
     loop {
         let group = handle.region();
-        let change = match next(&group, member, request.peer_id, added, shared.is_learner(member.0)) {
+        let change = match next(&group, member, request.peer_id, added, context.is_learner(member.0)) {
             JoinStep::Added(peer_id) => return JoinResponse { peer_id, ..Default::default() },
             JoinStep::Joined(peer_id) => return JoinResponse { peer_id, joined: true, ..Default::default() },
             JoinStep::Change(change) => change,
         };
         if removes_voter(&change) {
             // Checked each time: since the last attempt the old directory may have come back, and with it the peer that would be removed.
-            let says = shared.fetch_member_status(member.0).await;
+            let says = context.fetch_member_status(member.0).await;
             let why = match rejection_reason(&request, &says) {
-                None => dir_trust::rejection_reason(shared, term, &group, member, &says.unwrap_or_default()).await,
+                None => dir_trust::rejection_reason(context, term, &group, member, &says.unwrap_or_default()).await,
                 why => why,
             };
             if let Some(why) = why {
@@ -124,18 +124,18 @@ pub async fn join(shared: &PlacementContext, term: Term, request: JoinRequest) -
 }
 
 /// Looks a member up in the member list, and stores its name at its first start. Returns a response if the member may not join now.
-async fn check_in(shared: &PlacementContext, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
+async fn check_in(context: &PlacementContext, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
     let id = request.member_id;
-    match shared.replica.read(|state| (state.member_list().members.is_empty(), state.listed_member(id).cloned())) {
+    match context.replica.read(|state| (state.member_list().members.is_empty(), state.listed_member(id).cloned())) {
         (true, _) => None,
-        (false, None) => readmit(shared, term, request).await,
+        (false, None) => readmit(context, term, request).await,
         (false, Some(known)) if known.leaves => Some(waits("the member is being removed".to_owned())),
         (false, Some(known)) if known.name.is_empty() => {
             // From now on the member counts as started.
-            let named = change::edit(shared, term, |member_list| {
+            let named = change::edit(context, term, |member_list| {
                 let member = member_list::find(member_list, id)?;
                 (member.name, member.is_new) = (request.name.clone(), true);
-                replica_surge::maybe_start(shared, term, member_list, id);
+                replica_surge::maybe_start(context, term, member_list, id);
                 Ok(())
             });
             if let Err(why) = named.await {
@@ -150,17 +150,17 @@ async fn check_in(shared: &PlacementContext, term: Term, request: &JoinRequest) 
 
 /// Puts a server back on the member list that `--force-new-cluster` has taken off it, because regions may depend on its store. Returns a
 /// response if the member may not join now.
-async fn readmit(shared: &PlacementContext, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
-    let is_recovered = shared.generation() > Generation::FIRST;
-    let found = shared.replica.read(|state| survivor(state, request)).filter(|_| is_recovered);
+async fn readmit(context: &PlacementContext, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
+    let is_recovered = context.generation() > Generation::FIRST;
+    let found = context.replica.read(|state| survivor(state, request)).filter(|_| is_recovered);
     let Some(member) = found else { return Some(JoinResponse { removed: true, ..Default::default() }) };
     let peer_addr = address(&member.peer_urls[0]).to_owned();
     if let Err(why) =
-        shared.member_client.get_status(&MemberConfig { id: member.id, name: member.name.clone(), peer_addr }).await
+        context.member_client.get_status(&MemberConfig { id: member.id, name: member.name.clone(), peer_addr }).await
     {
         return Some(waits(format!("the member does not respond at the address of its store: {why}")));
     }
-    if let Err(why) = change::edit(shared, term, |member_list| Ok(member_list::add(member_list, member, 0)?)).await {
+    if let Err(why) = change::edit(context, term, |member_list| Ok(member_list::add(member_list, member, 0)?)).await {
         return Some(waits(format!("it cannot be readmitted: {why:?}")));
     }
     tracing::info!(name = request.name, "surviving server rejoined after --force-new-cluster");

@@ -35,21 +35,21 @@ const REPEAT: Duration = Duration::from_secs(10);
 
 /// Removes the members that are leaving, for as long as it is polled. Each one goes as soon as it is no longer needed; one that is still
 /// needed does not delay the others.
-pub async fn run(shared: &PlacementContext, term: Term) {
-    let (mut logged_at, mut rolls) = (Instant::now(), shared.replica.member_list());
+pub async fn run(context: &PlacementContext, term: Term) {
+    let (mut logged_at, mut rolls) = (Instant::now(), context.replica.member_list());
     loop {
         // Marked as seen before it is read, so that no change is missed. The client that requested the change may have gone.
         rolls.borrow_and_update();
         let leave = |state: &PlacementState| {
             state.member_list().members.iter().filter(|member| member.leaves).cloned().collect()
         };
-        let leaving: Vec<RollMember> = shared.replica.read(leave);
+        let leaving: Vec<RollMember> = context.replica.read(leave);
         let (mut waits, mut interval) = (Vec::new(), CHECK_INTERVAL);
         for member in &leaving {
-            if start_voter_removals(shared, term, member) {
+            if start_voter_removals(context, term, member) {
                 interval = VOTER_REMOVAL_INTERVAL;
             }
-            if let Err(why) = remove_member(shared, term, member).await {
+            if let Err(why) = remove_member(context, term, member).await {
                 waits.push(format!("{}: {why}", member.name));
             }
         }
@@ -65,34 +65,34 @@ pub async fn run(shared: &PlacementContext, term: Term) {
 }
 
 /// Removes a member, if that harms no region.
-async fn remove_member(shared: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
-    can_be_spared(shared, term, member)?;
-    if member.id == shared.member {
-        return change::hand_over(shared, term).await.map_err(|why| why.message.to_owned());
+async fn remove_member(context: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
+    can_be_spared(context, term, member)?;
+    if member.id == context.member {
+        return change::hand_over(context, term).await.map_err(|why| why.message.to_owned());
     }
-    end_peer(shared, term, member).await?;
-    for store in shared.replica.read(|state| member_list::stores_of(state, member)) {
+    end_peer(context, term, member).await?;
+    for store in context.replica.read(|state| member_list::stores_of(state, member)) {
         let why = "its server was removed from the cluster".to_owned();
-        shared.commit(term, Op::RemoveStore(RemoveStore { store_id: store.0, why })).await.map_err(text)?;
+        context.commit(term, Op::RemoveStore(RemoveStore { store_id: store.0, why })).await.map_err(text)?;
     }
-    let edited = change::edit(shared, term, |member_list| {
+    let edited = change::edit(context, term, |member_list| {
         member_list.members.retain(|other| other.id != member.id);
         member_list.alarms.retain(|alarm| alarm.member_id != member.id);
         Ok(())
     });
     edited.await.map_err(|failed: MemberListChangeError| format!("{failed:?}"))?;
     // CRASH: the member is off the member list, but still among the proxies. Safe: lists omit servers that are not on the member list.
-    proxies::forget(shared, term, member.id).await;
+    proxies::forget(context, term, member.id).await;
     tracing::info!(name = member.name, member = format!("{:016x}", member.id), "a member has left the cluster");
     Ok(())
 }
 
 /// Returns whether any voter removals are due. At the schedulers' usual pace, a hundred would outlast etcdctl's default timeout.
-fn start_voter_removals(shared: &PlacementContext, term: Term, member: &RollMember) -> bool {
-    shared.resync(term);
-    let stores = shared.replica.read(|state| member_list::stores_of(state, member));
-    let are_due = shared.leader_cache(term).dispatch.start_voter_removals(&stores);
-    shared.work.notify_one();
+fn start_voter_removals(context: &PlacementContext, term: Term, member: &RollMember) -> bool {
+    context.resync(term);
+    let stores = context.replica.read(|state| member_list::stores_of(state, member));
+    let are_due = context.leader_cache(term).dispatch.start_voter_removals(&stores);
+    context.work.notify_one();
     are_due
 }
 
@@ -105,13 +105,13 @@ fn text(error: CommitError) -> String {
 ///
 /// # Errors
 /// What the member is waiting for.
-pub fn can_be_spared(shared: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
-    let (stores, gone) = shared.replica.read(|state| (member_list::stores_of(state, member), leaving_stores(state)));
+pub fn can_be_spared(context: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
+    let (stores, gone) = context.replica.read(|state| (member_list::stores_of(state, member), leaving_stores(state)));
     if stores.is_empty() {
         return Ok(());
     }
-    shared.resync(term);
-    let leader_cache = shared.leader_cache(term);
+    context.resync(term);
+    let leader_cache = context.leader_cache(term);
     leader_cache.dispatch.can_spare(&stores, &gone).map_err(|needed| match needed {
         RemovalBlocker::By(regions) => format!("{} has too few replicas elsewhere", regions[0]),
         RemovalBlocker::Unknown(why) => why,
@@ -134,16 +134,16 @@ pub fn leaving_stores(state: &PlacementState) -> BTreeSet<StoreId> {
 /// # Errors
 /// What prevents the removal, and what to do.
 pub async fn reject_loss(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     member: &RollMember,
     deadline: Instant,
 ) -> Result<(), String> {
     loop {
-        let news = shared.auth_notifiers.notified();
-        shared.resync(term);
-        let stores = shared.replica.read(|state| member_list::stores_of(state, member));
-        let answer = shared.leader_cache(term).dispatch.can_empty(&stores);
+        let news = context.auth_notifiers.notified();
+        context.resync(term);
+        let stores = context.replica.read(|state| member_list::stores_of(state, member));
+        let answer = context.leader_cache(term).dispatch.can_empty(&stores);
         match answer {
             Ok(()) => return Ok(()),
             Err(RemovalBlocker::By(stuck)) => {
@@ -162,14 +162,14 @@ pub async fn reject_loss(
 }
 
 /// Takes the vote of a member's peer, and ends the peer, unless the removal was cancelled or the member is needed again.
-async fn end_peer(shared: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
-    let _one_at_a_time = shared.joining.lock().await;
-    if !shared.replica.read(|state| state.listed_member(member.id).is_some_and(|member| member.leaves)) {
+async fn end_peer(context: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
+    let _one_at_a_time = context.joining.lock().await;
+    if !context.replica.read(|state| state.listed_member(member.id).is_some_and(|member| member.leaves)) {
         return Err("its removal was cancelled".to_owned());
     }
     // Again, because other members may have been admitted first, which takes seconds, and stores may have failed meanwhile.
-    can_be_spared(shared, term, member)?;
-    let (member, handle) = (StoreId(member.id), shared.peer().ok_or("the placement group is not bootstrapped")?);
+    can_be_spared(context, term, member)?;
+    let (member, handle) = (StoreId(member.id), context.peer().ok_or("the placement group is not bootstrapped")?);
     loop {
         let group = handle.region();
         let change = match group.peer_on(member) {

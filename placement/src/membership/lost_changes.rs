@@ -17,21 +17,21 @@ use crate::event_log::event;
 use crate::state::PlacementState;
 
 /// Summarizes this member's state, which outlasts its peer until the next one opens. `None`: it has no state.
-pub fn summary(shared: &PlacementContext) -> Option<StateSummary> {
-    let applied_index = shared.replica.handle()?.applied_index();
-    shared.replica.read(|state| state.cluster_id().is_valid().then(|| summarize(state, applied_index)))
+pub fn summary(context: &PlacementContext) -> Option<StateSummary> {
+    let applied_index = context.replica.handle()?.applied_index();
+    context.replica.read(|state| state.cluster_id().is_valid().then(|| summarize(state, applied_index)))
 }
 
 /// Records an event if the member that sends `request` had changes that the leader of `term` lacks.
-pub fn report(shared: &PlacementContext, term: Term, request: &JoinRequest) {
-    let Some(dropped) = request.dropped.filter(|dropped| dropped.generation < shared.generation().0) else { return };
-    let lost = summary(shared).map(|current| lost(&dropped, &current, shared.forced_from.get())).unwrap_or_default();
+pub fn report(context: &PlacementContext, term: Term, request: &JoinRequest) {
+    let Some(dropped) = request.dropped.filter(|dropped| dropped.generation < context.generation().0) else { return };
+    let lost = summary(context).map(|current| lost(&dropped, &current, context.forced_from.get())).unwrap_or_default();
     if lost.is_empty() {
         return;
     }
     let text =
         format!("--force-new-cluster has dropped the state of {}, which had {}", request.name, lost.join(" and "));
-    if shared.event_log.record_once(event(term, Kind::ChangesDropped), text.clone()) {
+    if context.event_log.record_once(event(term, Kind::ChangesDropped), text.clone()) {
         tracing::warn!("{text}");
     }
 }

@@ -23,9 +23,9 @@ use crate::state::PlacementState;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts a surge for the member `new`, if there are so few other servers that each has all data.
-pub fn maybe_start(shared: &PlacementContext, term: Term, member_list: &mut Roll, new: u64) {
-    let leader_cache = shared.leader_cache(term);
-    let starts = shared.replica.read(|state| {
+pub fn maybe_start(context: &PlacementContext, term: Term, member_list: &mut Roll, new: u64) {
+    let leader_cache = context.leader_cache(term);
+    let starts = context.replica.read(|state| {
         let others = member_list.members.iter().filter(|member| member.id != new && member_list::holds_copies(member));
         let servers = others.filter(|member| !member_list::stores_of(state, member).is_empty()).count();
         let wanted = member_list::replicas_set(state).unwrap_or(member_list.replicas_max as usize);
@@ -35,20 +35,20 @@ pub fn maybe_start(shared: &PlacementContext, term: Term, member_list: &mut Roll
 }
 
 /// Waits until there is a surge that should end, and returns the reason. A new leader starts the wait again.
-pub async fn wait_for_end(shared: &PlacementContext, term: Term) -> &'static str {
-    let mut rolls = shared.replica.member_list();
+pub async fn wait_for_end(context: &PlacementContext, term: Term) -> &'static str {
+    let mut rolls = context.replica.member_list();
     _ = rolls.wait_for(|member_list| member_list.surge).await;
-    let (wanted, mut idle_since) = (shared.replica.read(member_list::replicas_wanted), Instant::now());
+    let (wanted, mut idle_since) = (context.replica.read(member_list::replicas_wanted), Instant::now());
     loop {
         let has_changed = timeout(CHECK_INTERVAL, rolls.changed()).await.is_ok();
-        let leader_cache = shared.leader_cache(term);
-        if let Some(why) = shared.replica.read(|state| obstacle(state, state.member_list(), &leader_cache.dispatch)) {
+        let leader_cache = context.leader_cache(term);
+        if let Some(why) = context.replica.read(|state| obstacle(state, state.member_list(), &leader_cache.dispatch)) {
             return why;
         }
-        if shared.replica.read(member_list::replicas_wanted) != wanted {
+        if context.replica.read(member_list::replicas_wanted) != wanted {
             return "the replication factor was changed";
         }
-        let has_learner = shared.replica.read(|state| has_learner(state, &leader_cache.dispatch));
+        let has_learner = context.replica.read(|state| has_learner(state, &leader_cache.dispatch));
         if has_changed || has_learner || is_copying(&leader_cache.dispatch) {
             idle_since = Instant::now();
         } else if idle_since.elapsed()

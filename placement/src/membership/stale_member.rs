@@ -37,21 +37,21 @@ const FIND_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const BACKOFF: Backoff = Backoff::from_millis(1_000, 4_000);
 
 /// Resolves when the member is outdated.
-pub(super) async fn wait_until_outdated(shared: &PlacementContext) {
+pub(super) async fn wait_until_outdated(context: &PlacementContext) {
     let mut unanswered = 0;
     loop {
-        let news = shared.generations.after(shared.generations.newest());
-        if shared.is_outdated() {
+        let news = context.generations.after(context.generations.newest());
+        if context.is_outdated() {
             return;
         }
         let ask = async {
             sleep(BACKOFF.after(unanswered)).await;
-            let given_up = shared.given_up_addresses();
-            let counts = |member: &u64| !given_up.contains(&shared.addr_of(*member));
-            let members: Vec<u64> = unheard(shared).into_iter().filter(counts).collect();
+            let given_up = context.given_up_addresses();
+            let counts = |member: &u64| !given_up.contains(&context.addr_of(*member));
+            let members: Vec<u64> = unheard(context).into_iter().filter(counts).collect();
             let asked = members.into_iter().map(async |member| {
-                let says = shared.fetch_member_status(member).await.unwrap_or_default();
-                shared.generations.observe(Generation(says.generation));
+                let says = context.fetch_member_status(member).await.unwrap_or_default();
+                context.generations.observe(Generation(says.generation));
             });
             if join_all(asked).await.is_empty() { 0 } else { unanswered + 1 }
         };
@@ -64,10 +64,10 @@ pub(super) async fn wait_until_outdated(shared: &PlacementContext) {
 }
 
 /// The members that may have gone on without this one.
-fn unheard(shared: &PlacementContext) -> Vec<u64> {
-    let Some(handle) = shared.peer() else { return Vec::new() };
-    if !shared.hears_leader() {
-        return others(shared).into_iter().map(|member| member.id).collect();
+fn unheard(context: &PlacementContext) -> Vec<u64> {
+    let Some(handle) = context.peer() else { return Vec::new() };
+    if !context.hears_leader() {
+        return others(context).into_iter().map(|member| member.id).collect();
     }
     let down = handle.report().unwrap_or_default().down_peers;
     handle.region().peers.iter().filter(|peer| down.contains(&peer.id)).map(|peer| peer.store_id).collect()
@@ -75,61 +75,61 @@ fn unheard(shared: &PlacementContext) -> Vec<u64> {
 
 /// Asks the stores that do not report to the leader of `term`, for as long as it is polled. After two recoveries, neither placement may
 /// have a member that knows the other.
-pub async fn probe_stores(shared: &PlacementContext, term: Term) {
+pub async fn probe_stores(context: &PlacementContext, term: Term) {
     let mut backoff = BACKOFF;
     loop {
         sleep(backoff.advance()).await;
         let silent: Vec<Store> = {
-            let (leader_cache, now) = (shared.leader_cache(term), Instant::now());
-            shared.replica.read(|state| {
+            let (leader_cache, now) = (context.leader_cache(term), Instant::now());
+            context.replica.read(|state| {
                 let is_silent = |record: &&StoreRecord| !leader_cache.liveness.is_up(StoreId(record.store.id), now);
                 state.present_stores().filter(is_silent).map(StoreRecord::as_seen).collect()
             })
         };
         let answers =
-            join_all(silent.iter().map(|store| shared.orders.ping(store, plus_round_trips(BACKOFF.pause())))).await;
-        if answers.iter().flatten().any(|says| has_given_up(says, shared)) {
-            shared.left_behind.send_replace(Some(GIVEN_UP));
+            join_all(silent.iter().map(|store| context.orders.ping(store, plus_round_trips(BACKOFF.pause())))).await;
+        if answers.iter().flatten().any(|says| has_given_up(says, context)) {
+            context.left_behind.send_replace(Some(GIVEN_UP));
         }
     }
 }
 
 /// Asks a store at its registered address, after a heartbeat in its name has `claimed` a newer generation. The heartbeat proves nothing: it
 /// may come from a copy of the store's directory, on which a recovery is rehearsed.
-pub async fn confirm(shared: &PlacementContext, store: StoreId, claimed: Generation) {
-    if let Some(store) = shared.store(store).filter(|_| claimed > shared.generations.newest()) {
-        shared.orders.ping(&store, plus_round_trips(BACKOFF.pause())).await;
+pub async fn confirm(context: &PlacementContext, store: StoreId, claimed: Generation) {
+    if let Some(store) = context.store(store).filter(|_| claimed > context.generations.newest()) {
+        context.orders.ping(&store, plus_round_trips(BACKOFF.pause())).await;
     }
 }
 
 /// Whether the member that `says` this belongs to an older placement that works, and has given up this server. It will not give way.
-fn has_given_up(says: &MemberResponse, shared: &PlacementContext) -> bool {
-    let works = says.takes_part && says.has_leader && Generation(says.generation) < shared.generation();
+fn has_given_up(says: &MemberResponse, context: &PlacementContext) -> bool {
+    let works = says.takes_part && says.has_leader && Generation(says.generation) < context.generation();
     works
-        && shared.replica.read(|state| {
+        && context.replica.read(|state| {
             let own =
-                state.listed_member(shared.member).map(|me| member_list::stores_of(state, me)).unwrap_or_default();
+                state.listed_member(context.member).map(|me| member_list::stores_of(state, me)).unwrap_or_default();
             own.iter().any(|store| says.given_up.contains(&store.0))
         })
 }
 
 /// Returns when the member is no longer outdated: its peer has ended, or it has been recovered itself.
-pub(super) async fn retire_peer(shared: &PlacementContext, host: &Host, gate: &InboundFilter) {
+pub(super) async fn retire_peer(context: &PlacementContext, host: &Host, gate: &InboundFilter) {
     tracing::warn!("the placement group was recovered without this member, which has stopped using its stale replica");
     gate.admit_only(0);
     let mut answered = Instant::now();
-    while let Some(handle) = shared.peer().filter(|_| shared.is_outdated()) {
+    while let Some(handle) = context.peer().filter(|_| context.is_outdated()) {
         let epoch = handle.region().region_epoch();
-        let makes_up = *shared.has_lost_entries.borrow() && handle.region().peers.len() == 1;
-        if makes_up || shared.is_forced.load(Ordering::Relaxed) {
+        let makes_up = *context.has_lost_entries.borrow() && handle.region().peers.len() == 1;
+        if makes_up || context.is_forced.load(Ordering::Relaxed) {
             answered = Instant::now();
-        } else if shared.is_outdated() {
-            shared.sequencer.step_down(handle.term(), String::new());
+        } else if context.is_outdated() {
+            context.sequencer.step_down(handle.term(), String::new());
             // Once it leads, it has applied its whole log, which may have a recovery of its own.
-            let knows_nobody = others(shared).is_empty() && shared.leads(handle.term());
-            match ask_leader(shared, 0).await {
+            let knows_nobody = others(context).is_empty() && context.leads(handle.term());
+            match ask_leader(context, 0).await {
                 Some(answer) if answer.removed => {
-                    is_removed(shared).await;
+                    is_removed(context).await;
                     answered = Instant::now();
                 }
                 // Otherwise this copy has been through a recovery that the other has not, and is ahead of it in terms and peer ids.
@@ -137,14 +137,14 @@ pub(super) async fn retire_peer(shared: &PlacementContext, host: &Host, gate: &I
                     host.destroy_peer(REGION, PeerId(handle.peer().id), epoch);
                 }
                 _ if knows_nobody || answered.elapsed() > plus_elections(FIND_LEADER_TIMEOUT) => {
-                    shared.left_behind.send_replace(Some(LEFT_BEHIND));
+                    context.left_behind.send_replace(Some(LEFT_BEHIND));
                 }
                 _ => {}
             }
         }
         sleep(JOIN_PAUSE).await;
     }
-    if let Some(peer) = shared.active_peer_id(host) {
+    if let Some(peer) = context.active_peer_id(host) {
         gate.open(peer);
     }
 }

@@ -146,7 +146,7 @@ impl Group {
 
     /// The member that leads, has its lease, and has a serving sequencer.
     async fn leader(&self) -> &PlacementDriver {
-        let serves = |member: &&PlacementDriver| member.leads() && member.shared.sequencer.status().serving;
+        let serves = |member: &&PlacementDriver| member.leads() && member.context.sequencer.status().serving;
         eventually("a leader", async || self.members.values().find(serves)).await
     }
 
@@ -218,11 +218,11 @@ impl Group {
 
 impl PlacementDriver {
     fn id(&self) -> u64 {
-        self.shared.member
+        self.context.member
     }
 
     fn service(&self) -> PlacementService {
-        PlacementService::new(Arc::clone(&self.shared))
+        PlacementService::new(Arc::clone(&self.context))
     }
 
     async fn register(&self, request: RegisterStoreRequest) -> RegisterStoreResponse {

@@ -23,9 +23,10 @@ fn map(stores: u64, peers: &[i64], change: impl FnOnce(&mut ReportedRegion)) -> 
         peers: peers.iter().map(peer).collect(),
         ..Region::default()
     };
-    let mut news = ReportedRegion { leader: PeerId(region.peers[0].id), region, keys: 5, ..ReportedRegion::default() };
-    change(&mut news);
-    map.on_leader_report(news, 0);
+    let mut reported =
+        ReportedRegion { leader: PeerId(region.peers[0].id), region, keys: 5, ..ReportedRegion::default() };
+    change(&mut reported);
+    map.on_leader_report(reported, 0);
     map
 }
 
@@ -43,7 +44,7 @@ fn as_it_is(_: &mut ReportedRegion) {}
 
 #[test]
 fn a_server_lacks_what_it_has_lost_and_no_other_does() {
-    let lost = map(4, &[1, 2, 3], |news| news.down = vec![PeerId(73)]);
+    let lost = map(4, &[1, 2, 3], |reported| reported.down = vec![PeerId(73)]);
     assert_eq!(lacking(&lost, Some((3, 4))), [4]);
     assert_eq!(lacking(&lost, None), [3], "no other store has replaced it");
     assert_eq!(lacking(&map(4, &[1, 2, -4], as_it_is), Some((3, 4))), [4], "its new replica is being added");
@@ -52,9 +53,9 @@ fn a_server_lacks_what_it_has_lost_and_no_other_does() {
 
 #[test]
 fn a_replica_that_lacks_data_counts_and_one_that_moves_for_balance_does_not() {
-    let behind = |news: &mut ReportedRegion| news.catching_up = vec![PeerId(72)];
+    let behind = |reported: &mut ReportedRegion| reported.catching_up = vec![PeerId(72)];
     assert_eq!(lacking(&map(3, &[1, 2, 3], behind), None), [2]);
-    let empty = |news: &mut ReportedRegion| (news.catching_up, news.keys) = (vec![PeerId(72)], 0);
+    let empty = |reported: &mut ReportedRegion| (reported.catching_up, reported.keys) = (vec![PeerId(72)], 0);
     assert_eq!(lacking(&map(3, &[1, 2, 3], empty), None), [0; 0], "there is no data to lack");
     assert_eq!(lacking(&map(4, &[1, 2, 3, -4], as_it_is), None), [0; 0]);
     let mut leaderless = map(3, &[1, 2, 3], behind);
@@ -64,7 +65,7 @@ fn a_replica_that_lacks_data_counts_and_one_that_moves_for_balance_does_not() {
 
 #[test]
 fn only_a_new_server_waits_for_a_replica_that_replaces_that_of_another_store() {
-    let rebuilding = map(4, &[1, 2, 3, -4], |news| news.down = vec![PeerId(73)]);
+    let rebuilding = map(4, &[1, 2, 3, -4], |reported| reported.down = vec![PeerId(73)]);
     let stores = ServerStores { own: vec![StoreId(4)], lost: Vec::new() };
     let lacks = |is_new| missing_data(&rebuilding, &PlannerConfig::default(), &stores, is_new).is_some();
     assert_eq!((lacks(true), lacks(false)), (true, false));
@@ -103,7 +104,10 @@ fn rebuild_of_a_removed_store_is_awaited_only_if_it_can_finish() {
     assert!(is_awaited(map(4, &[1, 2, 3], as_it_is)));
     assert!(!is_awaited(map(5, &[1, 2, 3, 4], as_it_is)), "it has three other voters");
     assert!(!is_awaited(map(3, &[1, 2, 3], as_it_is)), "no store is left");
-    assert!(!is_awaited(map(4, &[1, 2, 3], |news| news.down = vec![PeerId(72), PeerId(73)])), "it has no quorum");
+    assert!(
+        !is_awaited(map(4, &[1, 2, 3], |reported| reported.down = vec![PeerId(72), PeerId(73)])),
+        "it has no quorum"
+    );
 }
 
 /// A process that starts with an empty directory and another name is heard before its predecessor counts as unresponsive.

@@ -61,7 +61,7 @@ pub struct ComparisonOutcome {
 }
 
 pub struct ReplicaComparer<'a> {
-    pub shared: &'a PlacementContext,
+    pub context: &'a PlacementContext,
     /// The term in which it leads.
     pub term: Term,
     /// Limits its requests.
@@ -164,32 +164,32 @@ impl ComparisonAttempt {
 
 impl<'a> ReplicaComparer<'a> {
     /// Compares in the background, for the leader of `term`.
-    pub fn new(shared: &'a PlacementContext, term: Term) -> Self {
-        Self { shared, term, pace: Mutex::default(), older: Mutex::default(), deadline: None }
+    pub fn new(context: &'a PlacementContext, term: Term) -> Self {
+        Self { context, term, pace: Mutex::default(), older: Mutex::default(), deadline: None }
     }
 
     /// Compares for an administrator, who waits until `deadline`.
-    pub fn on_request(shared: &'a PlacementContext, term: Term, deadline: Instant) -> Self {
-        Self { deadline: Some(deadline), ..Self::new(shared, term) }
+    pub fn on_request(context: &'a PlacementContext, term: Term, deadline: Instant) -> Self {
+        Self { deadline: Some(deadline), ..Self::new(context, term) }
     }
 
     /// Whether the regions are known. In the background, no restore or migration may fill them either.
     pub fn may_compare(&self) -> bool {
-        let is_ready = self.shared.leader_cache(self.term).dispatch.ready().is_ok();
+        let is_ready = self.context.leader_cache(self.term).dispatch.ready().is_ok();
         is_ready && (self.deadline.is_some() || !self.is_filled())
     }
 
     fn is_filled(&self) -> bool {
         let fills = [alarm::UNFINISHED_RESTORE, alarm::UNFINISHED_MOVE];
         let is_marked =
-            self.shared.replica.read(|state| fills.iter().any(|fill| state.member_list().alarms.contains(fill)));
-        is_marked || self.shared.leader_cache(self.term).liveness.is_restoring(Instant::now())
+            self.context.replica.read(|state| fills.iter().any(|fill| state.member_list().alarms.contains(fill)));
+        is_marked || self.context.leader_cache(self.term).liveness.is_restoring(Instant::now())
     }
 
     /// The part of `keys` in their first region, or in the gap before it.
     pub fn first_part(&self, keys: &KeyRange) -> KeyRange {
         let first = self
-            .shared
+            .context
             .leader_cache(self.term)
             .map()
             .overlapping(keys)
@@ -278,8 +278,8 @@ impl<'a> ReplicaComparer<'a> {
     pub async fn newest_window(&self) -> ComparedRevisions {
         loop {
             if self.may_compare() {
-                let boundary = self.shared.replica.read(|state| state.marks().boundary());
-                let bound = self.shared.sequencer.read_revision();
+                let boundary = self.context.replica.read(|state| state.marks().boundary());
+                let bound = self.context.sequencer.read_revision();
                 if bound.refusal.is_none() {
                     return ComparedRevisions { boundary, revision: bound.base };
                 }
@@ -330,12 +330,12 @@ impl<'a> ReplicaComparer<'a> {
 
     /// The region that has `key`, and its peers in the order of their stores, without learners that are still being filled.
     fn replicas_at(&self, key: &[u8]) -> Option<(Region, Vec<Peer>)> {
-        let leader_cache = self.shared.leader_cache(self.term);
-        let news = &leader_cache.map().at(key)?.reported;
-        let mut peers = news.region.peers.clone();
-        peers.retain(|peer| !(peer.learner && news.catching_up.contains(&PeerId(peer.id))));
+        let leader_cache = self.context.leader_cache(self.term);
+        let reported = &leader_cache.map().at(key)?.reported;
+        let mut peers = reported.region.peers.clone();
+        peers.retain(|peer| !(peer.learner && reported.catching_up.contains(&PeerId(peer.id))));
         peers.sort_by_key(|peer| peer.store_id);
-        Some((news.region.clone(), peers))
+        Some((reported.region.clone(), peers))
     }
 
     async fn wait_for_turn(&self, stores: &[u64]) {
@@ -354,7 +354,7 @@ impl<'a> ReplicaComparer<'a> {
         events: EventsBalance,
         retries: u32,
     ) -> Result<HashedPiece, PieceHashError> {
-        let is_up = || self.shared.leader_cache(self.term).liveness.is_up(id, Instant::now());
+        let is_up = || self.context.leader_cache(self.term).liveness.is_up(id, Instant::now());
         let silent = async {
             while is_up() {
                 sleep(TICK).await;
@@ -405,16 +405,16 @@ impl<'a> ReplicaComparer<'a> {
 
     /// Keeps compactions from overtaking a long hash, which would then start again.
     async fn hold_history(&self, id: StoreId, attempt: &ComparisonAttempt) {
-        let Some(store) = self.shared.store(id) else { return };
+        let Some(store) = self.context.store(id) else { return };
         let hold = VersionsRequest { revision: attempt.window.boundary, hold: true, ..VersionsRequest::default() };
         let request = self.request(&attempt.region, region_request::Op::Versions(hold), 0);
-        _ = self.shared.orders.query_replica(&store, self.shared.cluster_id, request).await;
+        _ = self.context.orders.query_replica(&store, self.context.cluster_id, request).await;
     }
 
     /// The hash of one replica, without what differs between equal replicas.
     async fn fetch_hash(&self, id: StoreId, request: RegionRequest) -> Result<HashedPiece, PieceHashError> {
         const OLDER: PieceHashError = PieceHashError::Lasting("the store runs version 0.1.0");
-        let store = self.shared.store(id).ok_or(PieceHashError::Lasting("the store was removed"))?;
+        let store = self.context.store(id).ok_or(PieceHashError::Lasting("the store was removed"))?;
         if self.older.lock().get(&id) == Some(&store.version) {
             return Err(OLDER);
         }
@@ -422,7 +422,7 @@ impl<'a> ReplicaComparer<'a> {
             return Err(PieceHashError::Lasting(TIME_IS_OVER));
         }
         let region = request.region_id;
-        let answer = self.shared.orders.query_replica(&store, self.shared.cluster_id, request).await;
+        let answer = self.context.orders.query_replica(&store, self.context.cluster_id, request).await;
         let why = match answer.map(|answer| answer.result) {
             Ok(Some(region_response::Result::HashedPiece(piece))) => {
                 self.pace.lock().charge(id.0, piece.read_bytes, Instant::now());

@@ -23,14 +23,14 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Compares the replicas of the region `only`, or of all regions if that is invalid. Replicas that have not answered by the `deadline`
 /// are listed without a hash. `None`: this member no longer leads in `term`.
 pub async fn check(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     only: RegionId,
     deadline: Instant,
 ) -> Option<RegionCheckResponse> {
-    let comparer = ReplicaComparer::on_request(shared, term, deadline);
+    let comparer = ReplicaComparer::on_request(context, term, deadline);
     let deposed = async {
-        while shared.leads(term) {
+        while context.leads(term) {
             sleep(TICK).await;
         }
     };
@@ -54,7 +54,7 @@ async fn check_regions(
     }
     let mut rest = Some(KeyRange::default());
     if only.is_valid() {
-        let leader_cache = comparer.shared.leader_cache(comparer.term);
+        let leader_cache = comparer.context.leader_cache(comparer.term);
         rest = Some(leader_cache.map().region(only).ok_or(NO_SUCH_REGION)?.reported.region.range());
     }
     let mut parts = Vec::new();

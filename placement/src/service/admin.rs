@@ -36,12 +36,12 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(8);
 type AdminFailure = String;
 
 pub struct AdminService {
-    shared: Arc<PlacementContext>,
+    context: Arc<PlacementContext>,
 }
 
 impl AdminService {
-    pub fn new(shared: Arc<PlacementContext>) -> Self {
-        Self { shared }
+    pub fn new(context: Arc<PlacementContext>) -> Self {
+        Self { context }
     }
 }
 
@@ -53,10 +53,10 @@ fn not_committed(error: CommitError) -> AdminFailure {
 }
 
 /// Asks `leader` for the cluster's health. `None`: no answer. The call names the cluster, so it is not passed on again.
-async fn health_at(shared: &PlacementContext, leader: &MemberState) -> Option<HealthResponse> {
+async fn health_at(context: &PlacementContext, leader: &MemberState) -> Option<HealthResponse> {
     let mut request = Request::new(HealthRequest {});
-    request.metadata_mut().insert(CLUSTER_KEY, shared.cluster_id.to_string().parse().expect("an id is ASCII"));
-    let link = Process::at(&leader.peer_addr).link().to(Callee::Member(shared.cluster_id, leader.member_id));
+    request.metadata_mut().insert(CLUSTER_KEY, context.cluster_id.to_string().parse().expect("an id is ASCII"));
+    let link = Process::at(&leader.peer_addr).link().to(Callee::Member(context.cluster_id, leader.member_id));
     let mut client = AdminClient::new(link);
     let answer = timeout(election_timing::plus_round_trips(HEALTH_TIMEOUT), Box::pin(client.health(request))).await;
     Some(answer.ok()?.ok()?.into_inner())
@@ -64,11 +64,11 @@ async fn health_at(shared: &PlacementContext, leader: &MemberState) -> Option<He
 
 /// Responds with the leader's result. Another member only returns the leader's address.
 macro_rules! answer {
-    ($self:ident, $response:ident, |$shared:ident, $term:ident, $answer:ident| $do:expr) => {{
-        let (header, term) = $self.shared.header();
+    ($self:ident, $response:ident, |$context:ident, $term:ident, $answer:ident| $do:expr) => {{
+        let (header, term) = $self.context.header();
         let mut $answer = $response { header: Some(header), ..Default::default() };
         if let Some($term) = term {
-            let $shared = &*$self.shared;
+            let $context = &*$self.context;
             $do;
         }
         Ok(Response::new($answer))
@@ -78,9 +78,9 @@ macro_rules! answer {
 /// The same for a question about the last hour.
 macro_rules! recent {
     ($self:ident, $response:ident, $question:expr) => {{
-        let (header, term) = $self.shared.header();
+        let (header, term) = $self.context.header();
         let found = match term {
-            Some(term) => insight::query_view(&$self.shared, term, $question).await?,
+            Some(term) => insight::query_view(&$self.context, term, $question).await?,
             None => $response::default(),
         };
         Ok(Response::new($response { header: Some(header), ..found }))
@@ -90,12 +90,12 @@ macro_rules! recent {
 #[tonic::async_trait]
 impl Admin for AdminService {
     async fn store_list(&self, _: Request<StoreListRequest>) -> Result<Response<StoreListResponse>, Status> {
-        answer!(self, StoreListResponse, |shared, term, answer| answer.stores = stores::list(shared, term))
+        answer!(self, StoreListResponse, |context, term, answer| answer.stores = stores::list(context, term))
     }
 
     async fn store_set(&self, request: Request<StoreSetRequest>) -> Result<Response<StoreSetResponse>, Status> {
-        answer!(self, StoreSetResponse, |shared, term, answer| {
-            answer.failed = stores::set(shared, term, request.into_inner()).await.err().unwrap_or_default();
+        answer!(self, StoreSetResponse, |context, term, answer| {
+            answer.failed = stores::set(context, term, request.into_inner()).await.err().unwrap_or_default();
         })
     }
 
@@ -103,15 +103,15 @@ impl Admin for AdminService {
         &self,
         request: Request<StoreRemoveRequest>,
     ) -> Result<Response<StoreRemoveResponse>, Status> {
-        answer!(self, StoreRemoveResponse, |shared, term, answer| {
-            answer.failed = stores::remove(shared, term, request.into_inner()).await.err().unwrap_or_default();
+        answer!(self, StoreRemoveResponse, |context, term, answer| {
+            answer.failed = stores::remove(context, term, request.into_inner()).await.err().unwrap_or_default();
         })
     }
 
     async fn region_list(&self, request: Request<RegionListRequest>) -> Result<Response<RegionListResponse>, Status> {
-        answer!(self, RegionListResponse, |shared, term, answer| {
-            answer.regions = regions::list(shared, term, &request.into_inner());
-            let (leader_cache, now) = (shared.leader_cache(term), Instant::now());
+        answer!(self, RegionListResponse, |context, term, answer| {
+            answer.regions = regions::list(context, term, &request.into_inner());
+            let (leader_cache, now) = (context.leader_cache(term), Instant::now());
             for state in &mut answer.regions {
                 unresponsive::correct(state, |store| leader_cache.liveness.is_up(store, now));
             }
@@ -119,8 +119,8 @@ impl Admin for AdminService {
     }
 
     async fn region_split(&self, request: Request<AdminSplitRequest>) -> Result<Response<AdminSplitResponse>, Status> {
-        answer!(self, AdminSplitResponse, |shared, term, answer| {
-            match regions::split(shared, term, request.into_inner()).await {
+        answer!(self, AdminSplitResponse, |context, term, answer| {
+            match regions::split(context, term, request.into_inner()).await {
                 Ok((left, right)) => (answer.left, answer.right) = (Some(left), Some(right)),
                 Err(failed) => answer.failed = failed,
             }
@@ -131,16 +131,16 @@ impl Admin for AdminService {
         &self,
         request: Request<AdminTransferLeaderRequest>,
     ) -> Result<Response<AdminTransferLeaderResponse>, Status> {
-        answer!(self, AdminTransferLeaderResponse, |shared, term, answer| {
+        answer!(self, AdminTransferLeaderResponse, |context, term, answer| {
             let AdminTransferLeaderRequest { region_id, to_store } = request.into_inner();
-            let moved = regions::transfer_leader(shared, term, RegionId(region_id), StoreId(to_store)).await;
+            let moved = regions::transfer_leader(context, term, RegionId(region_id), StoreId(to_store)).await;
             answer.failed = moved.err().unwrap_or_default();
         })
     }
 
     async fn region_plan(&self, request: Request<RegionPlanRequest>) -> Result<Response<RegionPlanResponse>, Status> {
-        answer!(self, RegionPlanResponse, |shared, term, answer| {
-            match regions::plan(shared, term, request.into_inner()).await {
+        answer!(self, RegionPlanResponse, |context, term, answer| {
+            match regions::plan(context, term, request.into_inner()).await {
                 Ok(operator) => answer.operator = Some(operator),
                 Err(failed) => answer.failed = failed,
             }
@@ -148,8 +148,8 @@ impl Admin for AdminService {
     }
 
     async fn scatter(&self, request: Request<ScatterRequest>) -> Result<Response<ScatterResponse>, Status> {
-        answer!(self, ScatterResponse, |shared, term, answer| {
-            match regions::scatter(shared, term, &request.into_inner()) {
+        answer!(self, ScatterResponse, |context, term, answer| {
+            match regions::scatter(context, term, &request.into_inner()) {
                 Ok(scattered) => (answer.regions, answer.said) = (scattered.moving as u32, scattered.message),
                 Err(failed) => answer.failed = failed,
             }
@@ -160,8 +160,8 @@ impl Admin for AdminService {
         &self,
         _: Request<SchedulerListRequest>,
     ) -> Result<Response<SchedulerListResponse>, Status> {
-        answer!(self, SchedulerListResponse, |shared, term, answer| {
-            (answer.schedulers, answer.settings) = schedulers::list(shared, term);
+        answer!(self, SchedulerListResponse, |context, term, answer| {
+            (answer.schedulers, answer.settings) = schedulers::list(context, term);
         })
     }
 
@@ -169,14 +169,14 @@ impl Admin for AdminService {
         &self,
         request: Request<SchedulerSetRequest>,
     ) -> Result<Response<SchedulerSetResponse>, Status> {
-        answer!(self, SchedulerSetResponse, |shared, term, answer| {
-            answer.failed = schedulers::set(shared, term, request.into_inner()).await.err().unwrap_or_default();
+        answer!(self, SchedulerSetResponse, |context, term, answer| {
+            answer.failed = schedulers::set(context, term, request.into_inner()).await.err().unwrap_or_default();
         })
     }
 
     async fn quota_list(&self, _: Request<QuotaListRequest>) -> Result<Response<QuotaListResponse>, Status> {
-        answer!(self, QuotaListResponse, |shared, term, answer| {
-            answer = QuotaListResponse { header: answer.header, ..quotas::list(shared, term).await };
+        answer!(self, QuotaListResponse, |context, term, answer| {
+            answer = QuotaListResponse { header: answer.header, ..quotas::list(context, term).await };
         })
     }
 
@@ -184,8 +184,8 @@ impl Admin for AdminService {
         &self,
         request: Request<OperatorListRequest>,
     ) -> Result<Response<OperatorListResponse>, Status> {
-        answer!(self, OperatorListResponse, |shared, term, answer| {
-            answer.operators = schedulers::operators(shared, term, &request.into_inner());
+        answer!(self, OperatorListResponse, |context, term, answer| {
+            answer.operators = schedulers::operators(context, term, &request.into_inner());
         })
     }
 
@@ -193,8 +193,8 @@ impl Admin for AdminService {
         &self,
         request: Request<OperatorCancelRequest>,
     ) -> Result<Response<OperatorCancelResponse>, Status> {
-        answer!(self, OperatorCancelResponse, |shared, term, answer| {
-            match schedulers::cancel(shared, term, RegionId(request.into_inner().region_id)) {
+        answer!(self, OperatorCancelResponse, |context, term, answer| {
+            match schedulers::cancel(context, term, RegionId(request.into_inner().region_id)) {
                 Ok(cancelled) => answer.cancelled = cancelled as u32,
                 Err(failed) => answer.failed = failed,
             }
@@ -202,16 +202,16 @@ impl Admin for AdminService {
     }
 
     async fn balance(&self, _: Request<BalanceRequest>) -> Result<Response<BalanceResponse>, Status> {
-        answer!(self, BalanceResponse, |shared, term, answer| {
-            shared.resync(term);
-            let found = balance::balance(&shared.leader_cache(term).dispatch, &shared.setup.paused);
+        answer!(self, BalanceResponse, |context, term, answer| {
+            context.resync(term);
+            let found = balance::balance(&context.leader_cache(term).dispatch, &context.setup.paused);
             answer = BalanceResponse { header: answer.header, ..found };
         })
     }
 
     async fn recover(&self, request: Request<RecoverRequest>) -> Result<Response<RecoverResponse>, Status> {
-        answer!(self, RecoverResponse, |shared, term, answer| {
-            match unsafe_recovery::recover(shared, term, &request.into_inner()).await {
+        answer!(self, RecoverResponse, |context, term, answer| {
+            match unsafe_recovery::recover(context, term, &request.into_inner()).await {
                 Ok(found) => answer = RecoverResponse { header: answer.header, ..found },
                 Err(failed) => answer.failed = failed,
             }
@@ -219,36 +219,36 @@ impl Admin for AdminService {
     }
 
     async fn health(&self, request: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
-        let (shared, asked) = (&*self.shared, Instant::now());
-        let members = members::list_when_led(shared).await;
-        let guards = health::access_lists::fetch(shared, &members).await;
-        let recent = health::RecentReports::fetch(&self.shared).await?;
-        let (header, term) = shared.header();
+        let (context, asked) = (&*self.context, Instant::now());
+        let members = members::list_when_led(context).await;
+        let guards = health::access_lists::fetch(context, &members).await;
+        let recent = health::RecentReports::fetch(&self.context).await?;
+        let (header, term) = context.header();
         let Some(term) = term else {
             let Some(leader) = members.iter().find(|member| member.leads) else {
-                return Ok(Response::new(members::without_leader(shared, members)));
+                return Ok(Response::new(members::without_leader(context, members)));
             };
             // Processes of the cluster go to the leader themselves. A command may be able to reach only this port.
             let is_command = !request.metadata().contains_key(CLUSTER_KEY);
-            let answer = if is_command { health_at(shared, leader).await } else { None };
+            let answer = if is_command { health_at(context, leader).await } else { None };
             return Ok(Response::new(
                 answer.unwrap_or_else(|| HealthResponse { header: Some(header), ..Default::default() }),
             ));
         };
         let check = || {
-            shared.resync(term);
-            health::findings(shared, term, &members, &guards, &recent)
+            context.resync(term);
+            health::findings(context, term, &members, &guards, &recent)
         };
         let found = health::settled(asked, check).await;
         // Another member may lead by now.
-        let header = shared.header().0;
-        let replica_check = Some(crate::replica_check::summary(shared));
+        let header = context.header().0;
+        let replica_check = Some(crate::replica_check::summary(context));
         Ok(Response::new(HealthResponse { header: Some(header), members, replica_check, ..found }))
     }
 
     async fn heat(&self, _: Request<HeatRequest>) -> Result<Response<HeatResponse>, Status> {
-        answer!(self, HeatResponse, |shared, term, answer| {
-            let leader_cache = shared.leader_cache(term);
+        answer!(self, HeatResponse, |context, term, answer| {
+            let leader_cache = context.leader_cache(term);
             answer.looks = leader_cache.heat.samples(leader_cache.map(), leader_cache.dispatch.now_ms());
         })
     }
@@ -269,7 +269,7 @@ impl Admin for AdminService {
     }
 
     async fn events(&self, request: Request<EventsRequest>) -> Result<Response<EventsResponse>, Status> {
-        let events = self.shared.event_log.events(0);
+        let events = self.context.event_log.events(0);
         recent!(self, EventsResponse, move |answers| answers.events(request.get_ref(), events))
     }
 
@@ -278,6 +278,6 @@ impl Admin for AdminService {
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        Ok(Response::new(super::placement::status(&self.shared)))
+        Ok(Response::new(super::placement::status(&self.context)))
     }
 }

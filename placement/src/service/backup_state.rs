@@ -26,20 +26,20 @@ impl PlacementService {
         term: Term,
         edit: impl FnOnce(&mut StoredBackupState, &PlacementState),
     ) -> Result<(), Status> {
-        let turn = self.shared.lock_changes().await.map_err(Status::unavailable)?;
-        let command = self.shared.replica.read(|state| {
+        let turn = self.context.lock_changes().await.map_err(Status::unavailable)?;
+        let command = self.context.replica.read(|state| {
             let mut stored = backup_state::load(state.scheduling());
             edit(&mut stored, state);
             backup_state::save(state.scheduling(), &stored)
         });
         let Some(command) = command else { return Ok(()) };
-        let committed = self.shared.commit_locked(turn, term, Op::SetScheduling(command)).await;
+        let committed = self.context.commit_locked(turn, term, Op::SetScheduling(command)).await;
         committed.map(drop).map_err(|error| Status::unavailable(error.to_string()))
     }
 
     async fn close_for_restore(&self, term: Term) -> Result<(), Status> {
         let raise = Some(change_members_request::Change::Raise(UNFINISHED_RESTORE));
-        match change::change(&self.shared, term, ChangeMembersRequest { change: raise, ..Default::default() }).await {
+        match change::change(&self.context, term, ChangeMembersRequest { change: raise, ..Default::default() }).await {
             Ok(_) => Ok(()),
             Err(MemberListChangeError::Judged(error)) => Err(error.into()),
             Err(MemberListChangeError::NotLeader) => Err(Status::unavailable("the placement leader has changed")),
@@ -51,18 +51,18 @@ impl PlacementService {
 }
 
 /// Tells an unfinished restore that a recovery may lose what it has loaded.
-pub(super) async fn note_recovery(shared: &PlacementContext, term: Term) -> Result<(), String> {
-    if !shared.replica.read(is_unfinished) {
+pub(super) async fn note_recovery(context: &PlacementContext, term: Term) -> Result<(), String> {
+    if !context.replica.read(is_unfinished) {
         return Ok(());
     }
-    let turn = shared.lock_changes().await?;
-    let command = shared.replica.read(|state| {
+    let turn = context.lock_changes().await?;
+    let command = context.replica.read(|state| {
         let mut stored = backup_state::load(state.scheduling());
         stored.restore.iter_mut().for_each(checkpoint::on_recovery);
         backup_state::save(state.scheduling(), &stored)
     });
     let Some(command) = command else { return Ok(()) };
-    shared.commit_locked(turn, term, Op::SetScheduling(command)).await.map(drop).map_err(|error| error.to_string())
+    context.commit_locked(turn, term, Op::SetScheduling(command)).await.map(drop).map_err(|error| error.to_string())
 }
 
 fn is_unfinished(state: &PlacementState) -> bool {
@@ -75,14 +75,14 @@ impl BackupState for PlacementService {
         &self,
         request: Request<HoldHistoryRequest>,
     ) -> Result<Response<HoldHistoryResponse>, Status> {
-        let ((header, term), request) = (self.shared.header(), request.into_inner());
+        let ((header, term), request) = (self.context.header(), request.into_inner());
         if let Some(term) = term {
             let now_ms = world::unix_ms();
             self.edit_backup_state(term, |stored, _| backup_state::hold(&mut stored.holds, request, now_ms)).await?;
         }
         let is_old =
             |record: &StoreRecord| matches!(record.store.version.get(..4), Some("0.1." | "0.2." | "0.3." | "0.4."));
-        let has_old_stores = self.shared.replica.read(|state| state.present_stores().any(is_old));
+        let has_old_stores = self.context.replica.read(|state| state.present_stores().any(is_old));
         Ok(Response::new(HoldHistoryResponse { header: Some(header), has_old_stores }))
     }
 
@@ -90,7 +90,7 @@ impl BackupState for PlacementService {
         &self,
         request: Request<DestinationHoldRequest>,
     ) -> Result<Response<DestinationHoldResponse>, Status> {
-        let ((header, term), request) = (self.shared.header(), request.into_inner());
+        let ((header, term), request) = (self.context.header(), request.into_inner());
         if let Some(term) = term.filter(|_| request.change.is_some()) {
             let now_ms = world::unix_ms();
             self.edit_backup_state(term, |stored, _| {
@@ -98,7 +98,7 @@ impl BackupState for PlacementService {
             })
             .await?;
         }
-        let history_id = self.shared.replica.read(|state| backup_state::history_id(state, header.generation));
+        let history_id = self.context.replica.read(|state| backup_state::history_id(state, header.generation));
         Ok(Response::new(DestinationHoldResponse { header: Some(header), history_id }))
     }
 
@@ -106,9 +106,9 @@ impl BackupState for PlacementService {
         &self,
         request: Request<CheckpointRestoreRequest>,
     ) -> Result<Response<CheckpointRestoreResponse>, Status> {
-        let (header, term) = self.shared.header();
+        let (header, term) = self.context.header();
         if let Some((term, change)) = term.zip(request.into_inner().change) {
-            self.shared.leader_cache(term).liveness.note_restore(Instant::now());
+            self.context.leader_cache(term).liveness.note_restore(Instant::now());
             let begins = matches!(change, Change::Begin(_));
             let fills = begins || matches!(change, Change::Clear(_));
             self.edit_backup_state(term, |stored, state| {
@@ -134,7 +134,7 @@ impl BackupState for PlacementService {
             }
         }
         let read = |state: &PlacementState| (backup_state::load(state.scheduling()).restore, is_unfinished(state));
-        let (checkpoint, is_unfinished) = self.shared.replica.read(read);
+        let (checkpoint, is_unfinished) = self.context.replica.read(read);
         Ok(Response::new(CheckpointRestoreResponse { header: Some(header), checkpoint, is_unfinished }))
     }
 }

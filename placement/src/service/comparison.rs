@@ -23,9 +23,9 @@ impl Comparison for PlacementService {
         let CompareReplicasRequest { region_id, patience_ms: timeout_ms } = request.into_inner();
         let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(TIMEOUT_MAX);
         loop {
-            let (header, term) = self.shared.header();
+            let (header, term) = self.context.header();
             let check = match term {
-                Some(term) => on_request::check(&self.shared, term, RegionId(region_id), deadline).await,
+                Some(term) => on_request::check(&self.context, term, RegionId(region_id), deadline).await,
                 None => None,
             };
             if check.is_some() || term.is_none() {

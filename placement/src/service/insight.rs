@@ -19,13 +19,13 @@ use crate::state::PlacementState;
 #[tonic::async_trait]
 impl Insight for PlacementService {
     async fn report(&self, request: Request<InsightReportRequest>) -> Result<Response<InsightReportResponse>, Status> {
-        let (shared, report) = (&self.shared, request.into_inner());
-        let (theirs, ours) = (ClusterId(report.cluster_id), shared.cluster_id);
+        let (context, report) = (&self.context, request.into_inner());
+        let (theirs, ours) = (ClusterId(report.cluster_id), context.cluster_id);
         if theirs != ours {
             return Err(Status::failed_precondition(format!("the report is from cluster {theirs}, this is {ours}")));
         }
-        let (header, term) = shared.header();
-        let response = term.map(|term| shared.last_hour.with(term, |view, now_ms| view.add(&report, now_ms)));
+        let (header, term) = context.header();
+        let response = term.map(|term| context.last_hour.with(term, |view, now_ms| view.add(&report, now_ms)));
         Ok(Response::new(InsightReportResponse { header: Some(header), ..response.unwrap_or_default() }))
     }
 }
@@ -35,11 +35,11 @@ impl Insight for PlacementService {
 /// # Errors
 /// The process is stopping.
 pub async fn query_view<T: Send + 'static>(
-    shared: &Arc<PlacementContext>,
+    context: &Arc<PlacementContext>,
     term: Term,
     question: impl FnOnce(InsightQueries<'_>) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let (leader, expected) = (Arc::clone(shared), shared.replica.read(reporters));
+    let (leader, expected) = (Arc::clone(context), context.replica.read(reporters));
     let job = async move {
         let slow = slow_stores(leader.leader_cache(term).map());
         leader.last_hour.with(term, |view, now_ms| {
@@ -47,7 +47,7 @@ pub async fn query_view<T: Send + 'static>(
             question(InsightQueries { view, expected: &expected, now_ms })
         })
     };
-    let answer = shared.last_hour.thread().run::<T>(Box::pin(job)).await;
+    let answer = context.last_hour.thread().run::<T>(Box::pin(job)).await;
     answer.ok_or_else(|| Status::unavailable("this placement member is stopping"))
 }
 

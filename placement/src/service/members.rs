@@ -15,17 +15,17 @@ use crate::membership::change::{self, MemberListChangeError};
 use crate::membership::join;
 
 pub struct MembersService {
-    shared: Arc<PlacementContext>,
+    context: Arc<PlacementContext>,
 }
 
 impl MembersService {
-    pub fn new(shared: Arc<PlacementContext>) -> Self {
-        Self { shared }
+    pub fn new(context: Arc<PlacementContext>) -> Self {
+        Self { context }
     }
 
     /// Rejects a member of another cluster.
     fn admit(&self, theirs: u64) -> Result<(), Status> {
-        let (theirs, ours) = (ClusterId(theirs), self.shared.cluster_id);
+        let (theirs, ours) = (ClusterId(theirs), self.context.cluster_id);
         if theirs == ours {
             return Ok(());
         }
@@ -40,25 +40,25 @@ impl MembersService {
 impl Members for MembersService {
     async fn get_member(&self, request: Request<MemberRequest>) -> Result<Response<MemberResponse>, Status> {
         self.admit(request.into_inner().cluster_id)?;
-        Ok(Response::new(self.shared.own_status()))
+        Ok(Response::new(self.context.own_status()))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.cluster_id)?;
-        let (header, term) = self.shared.header();
+        let (header, term) = self.context.header();
         let answer = match term {
-            Some(term) => join::join(&self.shared, term, request).await,
+            Some(term) => join::join(&self.context, term, request).await,
             None => JoinResponse::default(),
         };
-        let conf_ver = self.shared.peer().map_or(0, |handle| handle.region().region_epoch().conf_ver);
+        let conf_ver = self.context.peer().map_or(0, |handle| handle.region().region_epoch().conf_ver);
         Ok(Response::new(JoinResponse { header: Some(header), conf_ver, ..answer }))
     }
 
     async fn share_chronicle(&self, request: Request<ChronicleCopy>) -> Result<Response<ChronicleCopy>, Status> {
         let copy = request.into_inner();
         self.admit(copy.cluster_id)?;
-        Ok(Response::new(self.shared.event_log.merge(copy)))
+        Ok(Response::new(self.context.event_log.merge(copy)))
     }
 
     async fn change_members(
@@ -67,14 +67,14 @@ impl Members for MembersService {
     ) -> Result<Response<ChangeMembersResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.cluster_id)?;
-        let (header, term) = self.shared.header();
+        let (header, term) = self.context.header();
         let mut answer = ChangeMembersResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
-        match change::change(&self.shared, term, request).await {
+        match change::change(&self.context, term, request).await {
             Ok(member_id) => answer.member_id = member_id,
             Err(MemberListChangeError::Judged(error)) => answer.error = Some(error),
             Err(MemberListChangeError::NotLeader) => {
-                let not_leader = self.shared.leader_addr();
+                let not_leader = self.context.leader_addr();
                 answer.header = Some(PlacementHeader { not_leader, refused: true, ..Default::default() });
             }
             Err(MemberListChangeError::NotDone(why)) => return Err(Status::unavailable(why)),

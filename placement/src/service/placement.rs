@@ -38,7 +38,7 @@ const ADMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A store registers with the name of another one. If that one still sends heartbeats after this time, it is alive.
 const NAME_CONFLICT_GRACE: Duration = Duration::from_millis(1_500);
 /// How often that is checked.
-const NAMESAKE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const SAME_NAME_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Why a store has to register again, with another member.
 const LEADER_CHANGED: &str = "the placement leader has changed";
 /// Why a store has to register again, later.
@@ -46,16 +46,16 @@ const NO_MAJORITY: &str = "the placement group has not responded in time; is a m
 
 /// Also implements the `Users`, `BackupState`, `Comparison` and `Insight` services.
 pub struct PlacementService {
-    pub(super) shared: Arc<PlacementContext>,
+    pub(super) context: Arc<PlacementContext>,
 }
 
 impl PlacementService {
-    pub fn new(shared: Arc<PlacementContext>) -> Self {
-        Self { shared }
+    pub fn new(context: Arc<PlacementContext>) -> Self {
+        Self { context }
     }
 
     async fn admit(&self, term: Term, request: &RegisterStoreRequest) -> Result<StoreId, RegisterFailure> {
-        let ours = self.shared.cluster_id;
+        let ours = self.context.cluster_id;
         if request.cluster_id != 0 && request.cluster_id != ours.0 {
             return Err(RegisterFailure::Rejected(format!(
                 "the store's data directory belongs to cluster {}, this is cluster {ours}; point it at its own cluster's placement",
@@ -67,11 +67,11 @@ impl PlacementService {
             return Err(RegisterFailure::Rejected(format!("the store must have {what}")));
         }
         let id = StoreId(request.store_id);
-        if let Some(removed) = self.shared.record(id).filter(|record| record.removed.is_some()) {
+        if let Some(removed) = self.context.record(id).filter(|record| record.removed.is_some()) {
             return self.readmit_removed(term, &removed, request).map(|id| self.joined(term, id));
         }
         if self.is_member(id) {
-            let bound = tokio::time::timeout(ADMIT_TIMEOUT, self.shared.bind_id(term, id)).await;
+            let bound = tokio::time::timeout(ADMIT_TIMEOUT, self.context.bind_id(term, id)).await;
             let bound = bound.map_err(|_| RegisterFailure::Retry(NO_MAJORITY.to_owned()))?;
             bound.map_err(|error| RegisterFailure::Retry(error.to_string()))?;
         }
@@ -83,28 +83,29 @@ impl PlacementService {
             version: request.version.clone(),
             replaces: Vec::new(),
         };
-        if self.shared.record(id).is_some_and(|known| known.store.peer_addr != request.peer_addr) && request.life != 0 {
+        if self.context.record(id).is_some_and(|known| known.store.peer_addr != request.peer_addr) && request.life != 0
+        {
             self.wait_for_sole_process(term, id, request.life).await?;
         }
         // Held until this store counts as up.
-        let turn = match self.shared.record(id).is_some_and(|known| known.name == request.name) {
+        let turn = match self.context.record(id).is_some_and(|known| known.name == request.name) {
             true => None,
             false => Some(self.claim_name(term, &admit, request).await?),
         };
         // Both stores use the same path on a disk, so only one of them can be there.
-        for namesake in self.shared.replica.read(|state| state.same_name_stores(&admit)) {
-            self.shared.leader_cache(term).liveness.forget_size(namesake);
+        for store in self.context.replica.read(|state| state.same_name_stores(&admit)) {
+            self.context.leader_cache(term).liveness.forget_size(store);
         }
-        if let Some(known) = self.shared.replica.read(|state| state.is_known(&admit)) {
+        if let Some(known) = self.context.replica.read(|state| state.is_known(&admit)) {
             // No entry of the log confirms this answer, and another member may have begun to lead during the waits above.
-            if self.shared.leader_term() != Some(term) {
+            if self.context.leader_term() != Some(term) {
                 return Err(RegisterFailure::Retry(LEADER_CHANGED.to_owned()));
             }
             return Ok(self.joined(term, known));
         }
         let op = match self.is_forgotten(id, request.cluster_id) {
             true => {
-                self.shared.members_know(|says| says.knows_readmission).await.map_err(RegisterFailure::Retry)?;
+                self.context.members_know(|says| says.knows_readmission).await.map_err(RegisterFailure::Retry)?;
                 Op::ReadmitStore(admit)
             }
             false => Op::AdmitStore(admit),
@@ -114,13 +115,13 @@ impl PlacementService {
 
     /// Whether a store has joined, and is not removed.
     fn is_member(&self, id: StoreId) -> bool {
-        self.shared.replica.read(|state| state.store(id).is_some_and(|record| record.removed.is_none()))
+        self.context.replica.read(|state| state.store(id).is_some_and(|record| record.removed.is_none()))
     }
 
     /// Whether a store of this cluster may have joined after the copy was made from which placement has continued.
     fn is_forgotten(&self, id: StoreId, cluster_id: u64) -> bool {
-        let is_ours = id.is_valid() && cluster_id == self.shared.cluster_id.0;
-        is_ours && self.shared.generation() > Generation::FIRST && self.shared.record(id).is_none()
+        let is_ours = id.is_valid() && cluster_id == self.context.cluster_id.0;
+        is_ours && self.context.generation() > Generation::FIRST && self.context.record(id).is_none()
     }
 
     /// Has placement's group admit the store `id` by `op`. Then it counts as up. `turn` is that of its name.
@@ -131,12 +132,12 @@ impl PlacementService {
         op: Op,
         turn: Option<OwnedMutexGuard<()>>,
     ) -> Result<StoreId, RegisterFailure> {
-        let ours = self.shared.cluster_id;
+        let ours = self.context.cluster_id;
         let (sender, receiver) = oneshot::channel();
         // The turn comes back with the decision. If nobody waits for the decision any more, the turn ends with it, and not before: the next
         // store of this name must find this one.
         let decided = move |result| _ = sender.send((result, turn));
-        self.shared.replica.propose_then(term, op, Box::new(decided));
+        self.context.replica.propose_then(term, op, Box::new(decided));
         let Ok(received) = tokio::time::timeout(ADMIT_TIMEOUT, receiver).await else {
             return Err(RegisterFailure::Retry(NO_MAJORITY.to_owned()));
         };
@@ -144,7 +145,7 @@ impl PlacementService {
         match decided {
             Ok(PlacementApplyResult::Store(id)) => Ok(self.joined(term, id)),
             // The store was removed at this very moment. The next attempt finds out whether it is still needed.
-            Ok(PlacementApplyResult::Refused(why)) if self.shared.record(id).is_some() => {
+            Ok(PlacementApplyResult::Refused(why)) if self.context.record(id).is_some() => {
                 Err(RegisterFailure::Retry(why))
             }
             Ok(PlacementApplyResult::Refused(_)) => Err(RegisterFailure::Rejected(format!(
@@ -158,23 +159,23 @@ impl PlacementService {
 
     /// From now on the store counts as up. Returns its id.
     fn joined(&self, term: Term, id: StoreId) -> StoreId {
-        let mut leader_cache = self.shared.leader_cache(term);
+        let mut leader_cache = self.context.leader_cache(term);
         leader_cache.liveness.store_joined(id, Instant::now());
         leader_cache.overview.invalidate();
-        self.shared.auth_notifiers.notify_waiters();
+        self.context.auth_notifiers.notify_waiters();
         id
     }
 
     /// Why a store is rejected forever: it was removed, and no region depends on it any more.
     fn permanent_rejection(&self, term: Term, id: StoreId) -> Option<String> {
-        let why = self.shared.record(id)?.removed?;
-        if self.shared.replica.read(|state| state.is_given_up(id)) {
+        let why = self.context.record(id)?.removed?;
+        if self.context.replica.read(|state| state.is_given_up(id)) {
             return Some(format!(
                 "{id} was permanently removed and its regions were recovered from other replicas, so it can never rejoin; stop the \
                  process, and start it with another --data-dir to join as a new store"
             ));
         }
-        (!self.shared.leader_cache(term).dispatch.may_need(id)).then(|| {
+        (!self.context.leader_cache(term).dispatch.may_need(id)).then(|| {
             format!(
                 "{id} has been removed from the cluster ({why}) and can never rejoin, because no region depends on its data; stop the \
                  process, and start it with another --data-dir to join as a new store"
@@ -205,8 +206,8 @@ impl PlacementService {
 
     /// Adds what the store `id`, which has this version of the addresses, is told about the cluster.
     fn describe(&self, term: Term, id: StoreId, stores_version: u64, answer: &mut StoreHeartbeatResponse) {
-        let (mut leader_cache, now) = (self.shared.leader_cache(term), Instant::now());
-        self.shared.replica.read(|state| {
+        let (mut leader_cache, now) = (self.context.leader_cache(term), Instant::now());
+        self.context.replica.read(|state| {
             leader_cache.refresh_overview(state, now);
             answer.readiness = crate::readiness::of_store(state, &leader_cache, id, now);
             (answer.stores, answer.stores_version) = leader_cache.stores_since(state, stores_version);
@@ -227,11 +228,11 @@ impl PlacementService {
     ) -> Result<OwnedMutexGuard<()>, RegisterFailure> {
         let mut outlived = BTreeSet::new();
         loop {
-            let turn = self.shared.lock_changes().await.map_err(RegisterFailure::Retry)?;
-            let namesakes = self.shared.replica.read(|state| state.same_name_stores(admit));
+            let turn = self.context.lock_changes().await.map_err(RegisterFailure::Retry)?;
+            let same_name = self.context.replica.read(|state| state.same_name_stores(admit));
             // One that was unresponsive may have come back while this store waited for its turn.
-            let is_up = |id| self.shared.leader_cache(term).liveness.is_up(id, Instant::now());
-            let next = namesakes.into_iter().find(|id| !outlived.contains(id) || is_up(*id));
+            let is_up = |id| self.context.leader_cache(term).liveness.is_up(id, Instant::now());
+            let next = same_name.into_iter().find(|id| !outlived.contains(id) || is_up(*id));
             let Some(next) = next else { return Ok(turn) };
             drop(turn);
             self.outlive(term, next, request).await?;
@@ -250,9 +251,9 @@ impl PlacementService {
             )));
         }
         loop {
-            let news = self.shared.auth_notifiers.notified();
+            let news = self.context.auth_notifiers.notified();
             let (heard_at, up) = {
-                let leader_cache = self.shared.leader_cache(term);
+                let leader_cache = self.context.leader_cache(term);
                 (leader_cache.liveness.last_seen_at(old), leader_cache.liveness.is_up(old, Instant::now()))
             };
             // Heartbeats that were in transit when the new store registered may still arrive.
@@ -265,32 +266,32 @@ impl PlacementService {
                 tracing::info!(store = %old, name, "replacing an unresponsive store with an empty one of the same name");
                 return Ok(());
             }
-            if self.shared.leader_term() != Some(term) {
+            if self.context.leader_term() != Some(term) {
                 return Err(RegisterFailure::Retry(LEADER_CHANGED.to_owned()));
             }
             // Within seconds it either responds again or counts as silent.
-            _ = tokio::time::timeout(NAMESAKE_POLL_INTERVAL, news).await;
+            _ = tokio::time::timeout(SAME_NAME_POLL_INTERVAL, news).await;
         }
     }
 
     /// A store, or a copy of it, has moved to another address. Others look for it there only once no other process speaks for it.
     async fn wait_for_sole_process(&self, term: Term, id: StoreId, life: u64) -> Result<(), RegisterFailure> {
         loop {
-            let is_alone = self.shared.leader_cache(term).liveness.is_sole_process(id, life, Instant::now());
+            let is_alone = self.context.leader_cache(term).liveness.is_sole_process(id, life, Instant::now());
             match is_alone {
                 Some(true) => return Ok(()),
                 Some(false) => return Err(RegisterFailure::Rejected(self.copy_of(id))),
-                None if self.shared.leader_term() != Some(term) => {
+                None if self.context.leader_term() != Some(term) => {
                     return Err(RegisterFailure::Retry(LEADER_CHANGED.to_owned()));
                 }
-                None => tokio::time::sleep(NAMESAKE_POLL_INTERVAL).await,
+                None => tokio::time::sleep(SAME_NAME_POLL_INTERVAL).await,
             }
         }
     }
 
     /// The error for a process whose directory is a copy of another one's.
     fn copy_of(&self, id: StoreId) -> String {
-        let addr = self.shared.record(id).map(|record| record.store.peer_addr).unwrap_or_default();
+        let addr = self.context.record(id).map(|record| record.store.peer_addr).unwrap_or_default();
         format!(
             "another process is running {id} at {addr}, so this data directory is a copy; only one process may use a store's data \
              directory or a copy of it"
@@ -300,7 +301,7 @@ impl PlacementService {
     /// Takes the heartbeat of a known store.
     fn on_store_heartbeat(&self, term: Term, mut beat: StoreHeartbeatRequest, answer: &mut StoreHeartbeatResponse) {
         let (id, stats) = (StoreId(beat.store_id), beat.stats);
-        let (mut leader_cache, now) = (self.shared.leader_cache(term), Instant::now());
+        let (mut leader_cache, now) = (self.context.leader_cache(term), Instant::now());
         match leader_cache.liveness.check_incarnation(&beat, now) {
             IncarnationVerdict::Accepted => {}
             IncarnationVerdict::Late => return,
@@ -320,27 +321,27 @@ impl PlacementService {
         }
         if let Some(stats) = stats {
             // Restores and migrations load keys before the sequencer moves beyond them.
-            let is_closed = self.shared.replica.read(|state| state.member_list().alarms.iter().any(alarm::closes));
+            let is_closed = self.context.replica.read(|state| state.member_list().alarms.iter().any(alarm::closes));
             let loads = is_closed || leader_cache.liveness.is_restoring(now);
             let held = if loads { 0 } else { stats.newest_revision };
-            let followed = if beat.followed == 0 { self.shared.generation() } else { Generation(beat.followed) };
+            let followed = if beat.followed == 0 { self.context.generation() } else { Generation(beat.followed) };
             // Before the store counts as heard (rule G2).
-            self.shared.sequencer.on_store_revision(Revision(held.max(stats.heard_revision)), followed);
+            self.context.sequencer.on_store_revision(Revision(held.max(stats.heard_revision)), followed);
         }
         leader_cache.is_used |= !beat.unused;
         leader_cache.dispatch.begin_heartbeat(&mut beat);
         answer.want_full = leader_cache.liveness.on_store_heartbeat(&beat, now) == HeartbeatOutcome::WantFull;
         answer.drop_below = leader_cache.drop_below;
-        super::admin::unsafe_recovery::on_heartbeat(&self.shared, &mut leader_cache, &mut beat, answer);
+        super::admin::unsafe_recovery::on_heartbeat(&self.context, &mut leader_cache, &mut beat, answer);
         answer.quotas = leader_cache.quotas.on_store_report(id, beat.quotas.take(), now);
         answer.gone = leader_cache.dispatch.on_region_reports(beat);
         answer.doubted = leader_cache.dispatch.suspected_merged();
         answer.move_bytes_per_second = leader_cache.dispatch.move_rate();
         if leader_cache.dispatch.has_orders() {
-            self.shared.work.notify_one();
+            self.context.work.notify_one();
         }
         drop(leader_cache);
-        self.shared.auth_notifiers.notify_waiters();
+        self.context.auth_notifiers.notify_waiters();
     }
 }
 
@@ -356,13 +357,13 @@ impl Placement for PlacementService {
         request: Request<RegisterStoreRequest>,
     ) -> Result<Response<RegisterStoreResponse>, Status> {
         let request = request.into_inner();
-        let (header, term) = self.shared.header();
+        let (header, term) = self.context.header();
         let Some(term) = term else {
             return Ok(Response::new(RegisterStoreResponse { header: Some(header), ..Default::default() }));
         };
         let answer = match self.admit(term, &request).await {
             Ok(id) => {
-                observe::registered(&self.shared, term, id, &request);
+                observe::registered(&self.context, term, id, &request);
                 RegisterStoreResponse { header: Some(header), store_id: id.0, failed: String::new() }
             }
             Err(RegisterFailure::Rejected(failed)) => {
@@ -378,15 +379,15 @@ impl Placement for PlacementService {
         request: Request<StoreHeartbeatRequest>,
     ) -> Result<Response<StoreHeartbeatResponse>, Status> {
         let beat = request.into_inner();
-        if beat.cluster_id == self.shared.cluster_id.0 && Generation(beat.generation) > self.shared.generation() {
-            stale_member::confirm(&self.shared, StoreId(beat.store_id), Generation(beat.generation)).await;
-            let header = Some(PlacementHeader { refused: true, ..self.shared.header().0 });
+        if beat.cluster_id == self.context.cluster_id.0 && Generation(beat.generation) > self.context.generation() {
+            stale_member::confirm(&self.context, StoreId(beat.store_id), Generation(beat.generation)).await;
+            let header = Some(PlacementHeader { refused: true, ..self.context.header().0 });
             return Ok(Response::new(StoreHeartbeatResponse { header, ..Default::default() }));
         }
-        let (header, term) = self.shared.header();
+        let (header, term) = self.context.header();
         let mut answer = StoreHeartbeatResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
-        let ours = self.shared.cluster_id;
+        let ours = self.context.cluster_id;
         let id = StoreId(beat.store_id);
         if let Some(why) = self.permanent_rejection(term, id).filter(|_| beat.cluster_id == ours.0) {
             answer.failed = why;
@@ -399,22 +400,22 @@ impl Placement for PlacementService {
             );
             return Ok(Response::new(answer));
         }
-        if beat.cluster_id != ours.0 || self.shared.record(id).is_none() {
+        if beat.cluster_id != ours.0 || self.context.record(id).is_none() {
             let theirs = ClusterId(beat.cluster_id);
             answer.failed = format!("{id} of cluster {theirs} is not a store of this cluster, {ours}");
             return Ok(Response::new(answer));
         }
         // A store has saved an unbound id if it, or the leader at that time, was of version 0.1.0 (508803b). If this fails, the next
         // heartbeat repeats it.
-        if let Some(binding) = self.shared.binding(id).filter(|_| self.is_member(id)) {
-            self.shared.replica.propose_then(term, binding, Box::new(drop));
+        if let Some(binding) = self.context.binding(id).filter(|_| self.is_member(id)) {
+            self.context.replica.propose_then(term, binding, Box::new(drop));
         }
         let stores_version = beat.stores_version;
         self.on_store_heartbeat(term, beat, &mut answer);
         self.describe(term, id, stores_version, &mut answer);
-        answer.placement = self.shared.addresses();
-        answer.given_up = self.shared.given_up_addresses();
-        self.shared.replica.read(|state| {
+        answer.placement = self.context.addresses();
+        answer.given_up = self.context.given_up_addresses();
+        self.context.replica.read(|state| {
             answer.compacted = state.marks().boundary();
             let holds = backup_state::load(state.scheduling()).holds;
             answer.held = Some(backup_state::held_revisions(&holds, world::unix_ms()));
@@ -427,54 +428,54 @@ impl Placement for PlacementService {
         request: Request<ProxyHeartbeatRequest>,
     ) -> Result<Response<ProxyHeartbeatResponse>, Status> {
         let beat = request.into_inner();
-        let (header, term) = self.shared.header();
+        let (header, term) = self.context.header();
         let Some(term) = term else {
             return Ok(Response::new(ProxyHeartbeatResponse { header: Some(header), ..Default::default() }));
         };
-        if beat.cluster_id != 0 && beat.cluster_id != self.shared.cluster_id.0 {
-            let (theirs, ours) = (ClusterId(beat.cluster_id), self.shared.cluster_id);
+        if beat.cluster_id != 0 && beat.cluster_id != self.context.cluster_id.0 {
+            let (theirs, ours) = (ClusterId(beat.cluster_id), self.context.cluster_id);
             return Err(Status::failed_precondition(format!("the proxy belongs to cluster {theirs}, this is {ours}")));
         }
-        let answer = proxies::on_heartbeat(&self.shared, term, beat).await;
+        let answer = proxies::on_heartbeat(&self.context, term, beat).await;
         Ok(Response::new(ProxyHeartbeatResponse {
             // The request may have waited, so that another member leads by now.
-            header: Some(self.shared.header().0),
+            header: Some(self.context.header().0),
             raft_term: term.0,
-            raft_index: self.shared.replica.handle().map_or(0, |handle| handle.applied_index()),
+            raft_index: self.context.replica.handle().map_or(0, |handle| handle.applied_index()),
             ..answer
         }))
     }
 
     async fn get_routes(&self, request: Request<RouteRequest>) -> Result<Response<RouteResponse>, Status> {
         let request = request.into_inner();
-        let (header, term) = self.shared.header();
+        let (header, term) = self.context.header();
         let mut answer = RouteResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
         let limit = (request.limit.max(1) as usize).min(ROUTES_MAX);
-        answer.routes = self.shared.leader_cache(term).map().routes(&request.key, limit);
+        answer.routes = self.context.leader_cache(term).map().routes(&request.key, limit);
         (answer.stores, answer.stores_version) = {
-            let mut leader_cache = self.shared.leader_cache(term);
-            self.shared.replica.read(|state| {
+            let mut leader_cache = self.context.leader_cache(term);
+            self.context.replica.read(|state| {
                 leader_cache.refresh_overview(state, Instant::now());
                 leader_cache.stores_since(state, request.stores_version)
             })
         };
-        answer.not_ready = init_cluster::waiting_for(&self.shared, term);
+        answer.not_ready = init_cluster::waiting_for(&self.context, term);
         Ok(Response::new(answer))
     }
 
     async fn compact(&self, request: Request<CompactRequest>) -> Result<Response<CompactResponse>, Status> {
         let revision = Revision(request.into_inner().revision);
-        let (header, term) = self.shared.header();
+        let (header, term) = self.context.header();
         let mut answer = CompactResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
-        match compaction::compact(&self.shared, term, revision).await {
+        match compaction::compact(&self.context, term, revision).await {
             Ok(newest) => answer.revision = newest.0,
             Err(CompactionFailure::Judged { newest, error }) => {
                 (answer.revision, answer.error) = (newest.0, Some(error.into()))
             }
             Err(CompactionFailure::NotLeader) => {
-                let not_leader = self.shared.leader_addr();
+                let not_leader = self.context.leader_addr();
                 answer.header = Some(PlacementHeader { not_leader, refused: true, ..Default::default() });
             }
             Err(CompactionFailure::NotYet(why)) => return Err(Status::unavailable(why)),
@@ -488,59 +489,59 @@ impl Placement for PlacementService {
         request: Request<AwaitDroppedRequest>,
     ) -> Result<Response<AwaitDroppedResponse>, Status> {
         let revision = Revision(request.into_inner().revision);
-        let (mut header, term) = self.shared.header();
+        let (mut header, term) = self.context.header();
         if let Some(term) = term
-            && !compaction::await_dropped(&self.shared, term, revision).await
+            && !compaction::await_dropped(&self.context, term, revision).await
         {
-            header = self.shared.header().0;
+            header = self.context.header().0;
             header.refused = true;
         }
         Ok(Response::new(AwaitDroppedResponse { header: Some(header) }))
     }
 
     async fn get_status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        Ok(Response::new(status(&self.shared)))
+        Ok(Response::new(status(&self.context)))
     }
 }
 
 /// The state of placement as its leader sees it.
-pub fn status(shared: &PlacementContext) -> StatusResponse {
-    let (header, term) = shared.header();
+pub fn status(context: &PlacementContext) -> StatusResponse {
+    let (header, term) = context.header();
     let Some(term) = term else {
         return StatusResponse { header: Some(header), ..Default::default() };
     };
-    let sequencer = shared.sequencer.status();
+    let sequencer = context.sequencer.status();
     let waiting_for = match &sequencer.behind {
         Some(why) => why.clone(),
-        None => init_cluster::waiting_for(shared, term),
+        None => init_cluster::waiting_for(context, term),
     };
-    answer_status(header, term, shared, &sequencer, waiting_for)
+    answer_status(header, term, context, &sequencer, waiting_for)
 }
 
 fn answer_status(
     header: PlacementHeader,
     term: Term,
-    shared: &PlacementContext,
+    context: &PlacementContext,
     sequencer: &crate::sequencer::SequencerStatus,
     waiting_for: String,
 ) -> StatusResponse {
     StatusResponse {
         header: Some(header),
-        bootstrapped: shared.replica.read(crate::state::PlacementState::regions_started),
-        leader_member: shared.member,
-        leader_name: shared
+        bootstrapped: context.replica.read(crate::state::PlacementState::regions_started),
+        leader_member: context.member,
+        leader_name: context
             .members()
             .into_iter()
-            .find(|me| me.id == shared.member)
+            .find(|me| me.id == context.member)
             .map(|me| me.name)
             .unwrap_or_default(),
         term: term.0,
-        applied_index: shared.replica.handle().map_or(0, |handle| handle.applied_index()),
+        applied_index: context.replica.handle().map_or(0, |handle| handle.applied_index()),
         revision: sequencer.revision.0,
         window_end: sequencer.window_end.0,
         sequencer_epoch: sequencer.epoch.0,
-        compacted: shared.replica.read(|state| state.marks().boundary()),
-        compacted_before: shared.replica.read(crate::state::PlacementState::compacted_before),
+        compacted: context.replica.read(|state| state.marks().boundary()),
+        compacted_before: context.replica.read(crate::state::PlacementState::compacted_before),
         waiting_for,
     }
 }

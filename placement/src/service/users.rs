@@ -19,10 +19,10 @@ impl Users for PlacementService {
         let change = request.into_inner().change.and_then(|change| change.change);
         let change =
             change.ok_or_else(|| Status::invalid_argument("this version does not support the requested change"))?;
-        let (header, term) = self.shared.header();
+        let (header, term) = self.context.header();
         let mut answer = ChangeUsersResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
-        match users::change(&self.shared, term, change).await {
+        match users::change(&self.context, term, change).await {
             Ok(()) => {}
             Err(AuthChangeError::Judged(error)) => answer.error = Some(error.into()),
             Err(AuthChangeError::NotYet(why)) => return Err(Status::failed_precondition(format!("braid: {why}"))),
@@ -42,13 +42,13 @@ impl Users for PlacementService {
         request: Request<FollowUsersRequest>,
     ) -> Result<Response<FollowUsersResponse>, Status> {
         let request = request.into_inner();
-        let (header, term) = self.shared.header();
-        if request.cluster_id != 0 && request.cluster_id != self.shared.cluster_id.0 {
-            let (theirs, ours) = (ClusterId(request.cluster_id), self.shared.cluster_id);
+        let (header, term) = self.context.header();
+        if request.cluster_id != 0 && request.cluster_id != self.context.cluster_id.0 {
+            let (theirs, ours) = (ClusterId(request.cluster_id), self.context.cluster_id);
             return Err(Status::failed_precondition(format!("the proxy belongs to cluster {theirs}, this is {ours}")));
         }
         let answer = match term {
-            Some(term) => users::follow(&self.shared, term, &request).await,
+            Some(term) => users::follow(&self.context, term, &request).await,
             None => FollowUsersResponse::default(),
         };
         Ok(Response::new(FollowUsersResponse { header: Some(header), ..answer }))

@@ -409,15 +409,15 @@ mod tests {
     fn keys_are_counted_until_they_are_dropped() {
         let budget = MemoryBudget::new(8 * MIB);
         let kv = KeyValue { key: "k".into(), value: vec![0; 4_096 - 1 - KEY_BYTES].into(), ..KeyValue::default() };
-        let (tab, mut kvs) = (RunningCharge::new(&budget), vec![kv.clone(); 256]);
-        assert!(kvs.iter().all(|kv| tab.add(kv_bytes(kv))));
-        tab.settle().attach_to_keys(&mut kvs);
+        let (running_charge, mut kvs) = (RunningCharge::new(&budget), vec![kv.clone(); 256]);
+        assert!(kvs.iter().all(|kv| running_charge.add(kv_bytes(kv))));
+        running_charge.settle().attach_to_keys(&mut kvs);
         assert!(kvs.iter().all(|paid| *paid == kv));
         assert_eq!(budget.held(), MIB);
         kvs.truncate(64);
         assert_eq!(budget.held(), MIB / 4);
-        assert!(!tab.set(7 * MIB) && !tab.set(0), "a tab that has found no room stays so");
+        assert!(!running_charge.set(7 * MIB) && !running_charge.set(0), "a tab that has found no room stays so");
         drop(kvs);
-        assert_eq!((tab.lacked(), budget.held()), (Some(7 * MIB), 0));
+        assert_eq!((running_charge.lacked(), budget.held()), (Some(7 * MIB), 0));
     }
 }

@@ -33,13 +33,13 @@ const PARTS_MAX: usize = 64;
 const PLACE_BYTES_MAX: usize = 1_024;
 
 pub struct ArchivalService {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     pollers: Pollers,
 }
 
 impl ArchivalService {
-    pub fn new(shared: Arc<ProxyContext>) -> Self {
-        Self { shared, pollers: Pollers::default() }
+    pub fn new(context: Arc<ProxyContext>) -> Self {
+        Self { context, pollers: Pollers::default() }
     }
 }
 
@@ -54,10 +54,10 @@ impl Archival for ArchivalService {
         &self,
         request: Request<KeepHistoryRequest>,
     ) -> Result<Response<Self::KeepHistoryStream>, Status> {
-        self.shared.require_root(&request).await?;
-        must_be_whole(&self.shared).await?;
-        let shared = Arc::clone(&self.shared);
-        let bound = read_revision::take(&shared.sequencer, timeouts()).await?;
+        self.context.require_root(&request).await?;
+        must_be_whole(&self.context).await?;
+        let context = Arc::clone(&self.context);
+        let bound = read_revision::take(&context.sequencer, timeouts()).await?;
         let KeepHistoryRequest { revision, resumable, release, all_cuts } = request.into_inner();
         let revision = if revision == 0 { bound.revision } else { revision };
         if revision < 0 || revision > bound.revision {
@@ -67,14 +67,14 @@ impl Archival for ArchivalService {
             )));
         }
         if resumable || release {
-            history_hold::send(&shared, HoldHistoryRequest { revision, resumable, release }).await;
+            history_hold::send(&context, HoldHistoryRequest { revision, resumable, release }).await;
         }
         let response = KeepHistoryResponse {
-            cluster_id: shared.config.cluster_id.0,
+            cluster_id: context.config.cluster_id.0,
             revision,
             newest: bound.revision,
             compacted: bound.compacted,
-            cuts: cuts(&shared, if resumable || all_cuts { usize::MAX } else { PARTS_MAX }).await?,
+            cuts: cuts(&context, if resumable || all_cuts { usize::MAX } else { PARTS_MAX }).await?,
         };
         let (responses, sent) = mpsc::channel(1);
         _ = responses.try_send(Ok(response));
@@ -82,7 +82,7 @@ impl Archival for ArchivalService {
             tokio::select! {
                 biased;
                 () = responses.closed() => {}
-                never = history_hold::keep(&shared, revision, resumable) => match never {},
+                never = history_hold::keep(&context, revision, resumable) => match never {},
             }
         });
         Ok(Response::new(ReceiverStream::new(sent).boxed()))
@@ -92,13 +92,13 @@ impl Archival for ArchivalService {
         &self,
         request: Request<ReadVersionsRequest>,
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
-        self.shared.require_root(&request).await?;
+        self.context.require_root(&request).await?;
         let ReadVersionsRequest { revision, start, end, ordered, block_compacted } = request.into_inner();
         if start.is_empty() {
-            self.shared.heartbeater.begin_backup(revision);
+            self.context.heartbeater.begin_backup(revision);
         }
         let end = if end.is_empty() { Bytes::from_static(&[0]) } else { end };
-        let shared = Arc::clone(&self.shared);
+        let context = Arc::clone(&self.context);
         let (responses, sent) = mpsc::channel(PAGES_READY);
         tokio::spawn(async move {
             let (sender, mut read) = mpsc::channel(1);
@@ -115,8 +115,8 @@ impl Archival for ArchivalService {
             let reading = async {
                 let span = KeyRange::user(&start, &end);
                 let floor = match ordered {
-                    true => read_in_order(&shared, span, None, revision, &pages).await,
-                    false => versions(&shared, span, revision, &pages).await,
+                    true => read_in_order(&context, span, None, revision, &pages).await,
+                    false => versions(&context, span, revision, &pages).await,
                 };
                 drop(pages);
                 floor
@@ -136,22 +136,22 @@ impl Archival for ArchivalService {
     }
 
     async fn read_others(&self, request: Request<ReadOthersRequest>) -> Result<Response<RestorePart>, Status> {
-        self.shared.require_root(&request).await?;
+        self.context.require_root(&request).await?;
         let used = request.into_inner().leases.into_iter().collect();
-        let leases = leases(&self.shared, used).await?;
+        let leases = leases(&self.context, used).await?;
         let leases =
             leases.into_iter().map(|(id, ttl)| RestoredLease { id: id as i64, ttl, ..Default::default() }).collect();
-        let users = super::auth_changes::changes(&users(&self.shared).await?);
-        let settings = settings::read(&self.shared, timeouts()).await?;
+        let users = super::auth_changes::changes(&users(&self.context).await?);
+        let settings = settings::read(&self.context, timeouts()).await?;
         audit::with(|record| self.pollers.log_only_first(record));
         Ok(Response::new(RestorePart { leases, users, settings, ..RestorePart::default() }))
     }
 
     async fn followed(&self, request: Request<FollowedRequest>) -> Result<Response<FollowedResponse>, Status> {
-        self.shared.require_root(&request).await?;
+        self.context.require_root(&request).await?;
         let backup = request.into_inner().backup.unwrap_or_default();
         check_destination_name(&backup.place)?;
-        self.shared.heartbeater.followed(backup);
+        self.context.heartbeater.followed(backup);
         Ok(Response::new(FollowedResponse {}))
     }
 
@@ -159,14 +159,14 @@ impl Archival for ArchivalService {
         &self,
         request: Request<DestinationHoldRequest>,
     ) -> Result<Response<DestinationHoldResponse>, Status> {
-        self.shared.require_root(&request).await?;
+        self.context.require_root(&request).await?;
         let request = request.into_inner();
         check_destination_name(&request.destination)?;
         if let Some(Change::Begin(revision @ ..1) | Change::Saved(revision @ ..1)) = request.change {
             return Err(Status::invalid_argument(format!("braid: cannot hold revision {revision}: the first is 1")));
         }
         let timeouts = timeouts();
-        match self.shared.placement.hold_for_destination(request, timeouts.deadline).await {
+        match self.context.placement.hold_for_destination(request, timeouts.deadline).await {
             Ok(response) => Ok(Response::new(DestinationHoldResponse { header: None, ..response })),
             Err(error) => Err(read_revision::placement_unavailable(error, timeouts)),
         }
@@ -183,8 +183,8 @@ fn check_destination_name(name: &str) -> Result<(), Status> {
 }
 
 /// The start keys of regions, or only some of them if there would be too many parts.
-async fn cuts(shared: &ProxyContext, parts_max: usize) -> Result<Vec<Bytes>, Status> {
-    let found = shared.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts()).await?;
+async fn cuts(context: &ProxyContext, parts_max: usize) -> Result<Vec<Bytes>, Status> {
+    let found = context.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts()).await?;
     let in_each = found.len().div_ceil(parts_max).max(1);
     let starts = found.iter().skip(in_each).step_by(in_each).filter_map(|(_, piece)| strip_user(&piece.start));
     // As the end of a part, the first possible key would mean that it has no end.

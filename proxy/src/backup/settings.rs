@@ -15,8 +15,8 @@ const REPLICAS: &str = "replicas";
 ///
 /// # Errors
 /// Placement did not respond in time.
-pub async fn read(shared: &ProxyContext, timeouts: Timeouts) -> Result<Vec<RestoredSetting>, Status> {
-    let response = shared.placement.scheduler_list(SchedulerListRequest {}, timeouts.deadline).await;
+pub async fn read(context: &ProxyContext, timeouts: Timeouts) -> Result<Vec<RestoredSetting>, Status> {
+    let response = context.placement.scheduler_list(SchedulerListRequest {}, timeouts.deadline).await;
     let settings = response.map_err(|error| placement_unavailable(error, timeouts))?.settings.into_iter();
     let changed = settings.filter(|setting| setting.value != setting.default_value && setting.name != REPLICAS);
     Ok(changed.map(|setting| RestoredSetting { name: setting.name, value: setting.value }).collect())
@@ -27,14 +27,14 @@ pub async fn read(shared: &ProxyContext, timeouts: Timeouts) -> Result<Vec<Resto
 /// # Errors
 /// Placement did not respond in time.
 pub async fn set(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     settings: Vec<RestoredSetting>,
     timeouts: Timeouts,
 ) -> Result<Vec<String>, Status> {
     let take = async |settings: &[RestoredSetting]| {
         let settings = settings.iter().map(|setting| (setting.name.clone(), setting.value.clone())).collect();
         let request = SchedulerSetRequest { settings, ..Default::default() };
-        let response = shared.placement.scheduler_set(request, timeouts.deadline).await;
+        let response = context.placement.scheduler_set(request, timeouts.deadline).await;
         response.map(|response| response.failed).map_err(|error| placement_unavailable(error, timeouts))
     };
     // Some settings are only valid together with others.

@@ -15,13 +15,13 @@ use redact::Redact as _;
 mod redact;
 
 pub struct AdminForwarder {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     placement: Arc<PlacementClient>,
 }
 
 impl AdminForwarder {
-    pub fn new(shared: Arc<ProxyContext>, placement: Arc<PlacementClient>) -> Self {
-        Self { shared, placement }
+    pub fn new(context: Arc<ProxyContext>, placement: Arc<PlacementClient>) -> Self {
+        Self { context, placement }
     }
 }
 
@@ -30,38 +30,38 @@ macro_rules! hand_on {
     // Rights are placement's to say, and so nobody would be told why it has no leader. Then those count that are known here, and
     // before any are, anybody is told who of placement's members is missing.
     (diagnosis: $self:ident, $request:ident, $method:ident) => {{
-        let shared = &$self.shared;
-        let timeouts = shared.timeouts($request.metadata());
+        let context = &$self.context;
+        let timeouts = context.timeouts($request.metadata());
         let credentials = UserCredentials::of(&$request);
-        let mut caller = shared.caller(&$request, RightsAge::Any, timeouts).await?;
+        let mut caller = context.caller(&$request, RightsAge::Any, timeouts).await?;
         caller.require_admin()?;
         let mut answer =
             $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(admin_error)?;
         let is_led = answer.header.as_ref().is_some_and(|header| header.leader != 0);
         if is_led || answer.members.iter().any(|member| member.leads) {
-            shared.auth.heard(RightsAge::Newest, timeouts).await?;
-            caller = shared.auth.caller(&credentials, RightsAge::Any, timeouts).await?;
+            context.auth.heard(RightsAge::Newest, timeouts).await?;
+            caller = context.auth.caller(&credentials, RightsAge::Any, timeouts).await?;
             caller.require_admin()?;
         }
         answer.redact(&caller);
         Ok(Response::new(answer))
     }};
     (recent: $self:ident, $request:ident, $method:ident) => {{
-        let timeouts = $self.shared.timeouts($request.metadata());
-        let caller = $self.shared.caller(&$request, RightsAge::Newest, timeouts).await?;
+        let timeouts = $self.context.timeouts($request.metadata());
+        let caller = $self.context.caller(&$request, RightsAge::Newest, timeouts).await?;
         caller.require_admin()?;
         let mut answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(no_hour)?;
         answer.redact(&caller);
         Ok(Response::new(answer))
     }};
     (order: $self:ident, $request:ident, $method:ident) => {{
-        let timeouts = $self.shared.require_admin(&$request).await?;
+        let timeouts = $self.context.require_admin(&$request).await?;
         let answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(admin_error)?;
         audit::with(|record| record.end_order(&answer.failed));
         Ok(Response::new(answer))
     }};
     ($kind:ident: $self:ident, $request:ident, $method:ident) => {{
-        let timeouts = $self.shared.require_admin(&$request).await?;
+        let timeouts = $self.context.require_admin(&$request).await?;
         let answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await;
         answer.map(Response::new).map_err(admin_error)
     }};

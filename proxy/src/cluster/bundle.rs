@@ -26,19 +26,19 @@ use crate::context::ProxyContext;
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 pub struct BundleService {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
 }
 
 impl BundleService {
-    pub fn new(shared: Arc<ProxyContext>) -> Self {
-        Self { shared }
+    pub fn new(context: Arc<ProxyContext>) -> Self {
+        Self { context }
     }
 
     async fn require_root(&self, request: &Request<DescribeRequest>, timeouts: Timeouts) -> Result<(), Status> {
-        let (auth, DescribeRequest { user, password, .. }) = (&self.shared.auth, request.get_ref());
+        let (auth, DescribeRequest { user, password, .. }) = (&self.context.auth, request.get_ref());
         auth.wait_until_loaded().await?;
         if user.is_empty() || auth.is_off() {
-            return self.shared.caller(request, RightsAge::Known, timeouts).await?.require_root();
+            return self.context.caller(request, RightsAge::Known, timeouts).await?.require_root();
         }
         auth.caller_by_password(user, password.clone()).await?.require_root()
     }
@@ -47,7 +47,7 @@ impl BundleService {
     fn known(&self, listed: Option<Vec<StoreState>>) -> Vec<KnownProcess> {
         let at = |name: String, peer_addr: String| KnownProcess { name, peer_addr, ..KnownProcess::default() };
         let mut known = Vec::new();
-        for member in self.shared.heartbeater.status().members.clone() {
+        for member in self.context.heartbeater.status().members.clone() {
             let peer = member.peer_urls.first().and_then(|url| host_port(url).ok());
             known.push(KnownProcess {
                 name: member.name,
@@ -56,7 +56,7 @@ impl BundleService {
                 client_urls: member.client_urls,
             });
         }
-        let regions = &self.shared.regions;
+        let regions = &self.context.regions;
         match listed {
             Some(listed) => {
                 let there = listed.into_iter().filter(|state| state.state != "removed");
@@ -67,12 +67,12 @@ impl BundleService {
             }
             None => known.extend(regions.addresses().into_iter().map(|(id, addr)| at(id.to_string(), addr))),
         }
-        known.extend(self.shared.placement.endpoints().into_iter().map(|address| at(String::new(), address)));
+        known.extend(self.context.placement.endpoints().into_iter().map(|address| at(String::new(), address)));
         known
     }
 
     async fn describe_own(&self, request: &DescribeRequest, timeouts: Timeouts) -> DescribeResponse {
-        let ProxyContext { config, placement, .. } = &*self.shared;
+        let ProxyContext { config, placement, .. } = &*self.context;
         let mut own = DescribeResponse { member_id: config.member_id, ..(config.describe)(request.log_bytes_max) };
         if request.with_cluster {
             // Without a leader this time runs out, and the response must still arrive.
@@ -89,7 +89,7 @@ impl BundleService {
     /// Asks all members at once. Without a leader, placement's client can spend all its time on one that hangs.
     async fn health_by_any_member(&self, deadline: Instant) -> Option<HealthResponse> {
         let mut asked = JoinSet::new();
-        for address in self.shared.placement.endpoints() {
+        for address in self.context.placement.endpoints() {
             let request = self.with_cluster_id(HealthRequest {});
             asked.spawn(async move {
                 let mut client = AdminClient::new(PoolPeer::at(&address).link());
@@ -108,7 +108,7 @@ impl BundleService {
     /// A request that processes of other clusters reject.
     fn with_cluster_id<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        let cluster = self.shared.config.cluster_id.to_string().parse().expect("an id is ASCII");
+        let cluster = self.context.config.cluster_id.to_string().parse().expect("an id is ASCII");
         request.metadata_mut().insert(CLUSTER_KEY, cluster);
         request
     }
@@ -131,7 +131,7 @@ impl BundleService {
 #[tonic::async_trait]
 impl Bundle for BundleService {
     async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
-        self.require_root(&request, self.shared.timeouts(request.metadata())).await?;
+        self.require_root(&request, self.context.timeouts(request.metadata())).await?;
         let (timeouts, request) = (Timeouts::of(request.metadata(), TIMEOUT_MAX), request.get_ref());
         match request.peer_addr.is_empty() {
             true => Ok(Response::new(self.describe_own(request, timeouts).await)),

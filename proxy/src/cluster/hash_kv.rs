@@ -47,7 +47,7 @@ const NEVER_COMPACTED: i64 = -1;
 /// # Errors
 /// The same as etcd's.
 pub async fn hash_kv(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: HashKvRequest,
     metadata: &MetadataMap,
 ) -> Result<HashKvResponse, Status> {
@@ -56,18 +56,18 @@ pub async fn hash_kv(
     let timeouts = for_one_step(overall);
     let mut attempt = 0;
     loop {
-        let bound = read_revision::take(&shared.sequencer, shared.timeouts(metadata)).await?;
+        let bound = read_revision::take(&context.sequencer, context.timeouts(metadata)).await?;
         let revision = bound.read_at(request.revision)?;
         let compact_revision = match bound.compacted {
             0 => NEVER_COMPACTED,
             // Only if the client names the revision. Others use the newest one, to learn what is compacted.
-            compacted if compacted == request.revision => compacted_before(shared, compacted, timeouts).await?,
+            compacted if compacted == request.revision => compacted_before(context, compacted, timeouts).await?,
             compacted => compacted,
         };
         let hashed = tokio::select! {
             biased;
-            hashed = hash(shared, KeyRange::user(b"", &[0]), revision, overall) => hashed,
-            never = history_hold::keep(shared, revision, false) => match never {},
+            hashed = hash(context, KeyRange::user(b"", &[0]), revision, overall) => hashed,
+            never = history_hold::keep(context, revision, false) => match never {},
         };
         match hashed {
             Ok(hash) => {
@@ -90,8 +90,8 @@ fn for_one_step(overall: Timeouts) -> Timeouts {
 
 /// The revision that was compacted before `compacted`, the newest compacted one. Builds before 0.1.0 did not record it; then it is
 /// `compacted` itself, as in an etcd that has been restarted since.
-async fn compacted_before(shared: &ProxyContext, compacted: i64, timeouts: Timeouts) -> Result<i64, Status> {
-    let status = shared.placement.get_status(StatusRequest {}, timeouts.deadline).await;
+async fn compacted_before(context: &ProxyContext, compacted: i64, timeouts: Timeouts) -> Result<i64, Status> {
+    let status = context.placement.get_status(StatusRequest {}, timeouts.deadline).await;
     let status = status.map_err(|error| match error {
         ClientError::Refused(status) => status,
         ClientError::Unreachable { .. } => error::TIMEOUT.into(),
@@ -104,15 +104,15 @@ async fn compacted_before(shared: &ProxyContext, compacted: i64, timeouts: Timeo
 }
 
 fn hash(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     span: KeyRange,
     revision: i64,
     timeouts: Timeouts,
 ) -> BoxFuture<'_, Result<RangeHash, Status>> {
     Box::pin(async move {
-        let pieces = shared.regions.split_by_region(&span, for_one_step(timeouts)).await?;
+        let pieces = context.regions.split_by_region(&span, for_one_step(timeouts)).await?;
         let asked: Vec<_> =
-            pieces.into_iter().map(|(_, piece)| hash_piece(shared, piece, revision, timeouts)).collect();
+            pieces.into_iter().map(|(_, piece)| hash_piece(context, piece, revision, timeouts)).collect();
         let hashes = futures::stream::iter(asked).buffered(FANOUT);
         hashes.try_fold(RangeHash::default(), |whole, next| async move { Ok(whole.then(next)) }).await
     })
@@ -120,7 +120,7 @@ fn hash(
 
 /// The hash of `piece`, which belonged to a single region when it was looked up.
 async fn hash_piece(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     piece: KeyRange,
     revision: i64,
     timeouts: Timeouts,
@@ -135,11 +135,11 @@ async fn hash_piece(
         audit: None,
     });
     let within = |range: &KeyRange| range.contains_range(&piece);
-    let ask = RegionCall { anchor: &piece.start, within, op: &op };
-    match shared.regions.call(ask, for_one_step(timeouts)).await {
+    let region_call = RegionCall { anchor: &piece.start, within, op: &op };
+    match context.regions.call(region_call, for_one_step(timeouts)).await {
         Ok(region_response::Result::Hash(hash)) => Ok(hash.into()),
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
-        Err(CallError::Spread | CallError::TooLarge) => hash(shared, piece, revision, timeouts).await,
+        Err(CallError::Spread | CallError::TooLarge) => hash(context, piece, revision, timeouts).await,
     }
 }

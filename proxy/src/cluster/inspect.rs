@@ -19,12 +19,12 @@ use crate::cluster::members;
 use crate::context::ProxyContext;
 
 pub struct InspectService {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
 }
 
 impl InspectService {
-    pub fn new(shared: Arc<ProxyContext>) -> Self {
-        Self { shared }
+    pub fn new(context: Arc<ProxyContext>) -> Self {
+        Self { context }
     }
 }
 
@@ -34,15 +34,15 @@ impl Inspect for InspectService {
         &self,
         request: Request<RegionCheckRequest>,
     ) -> Result<Response<RegionCheckResponse>, Status> {
-        self.shared.require_admin(&request).await?;
+        self.context.require_admin(&request).await?;
         let timeouts = Timeouts::of(request.metadata(), HASHING_MAX);
         let region_id = request.into_inner().region_id;
-        match self.shared.placement.compare_replicas(region_id, timeouts.deadline).await.map_err(admin_error) {
+        match self.context.placement.compare_replicas(region_id, timeouts.deadline).await.map_err(admin_error) {
             Ok(response) => Ok(Response::new(response.check.unwrap_or_default())),
             Err(status) if status.code() == Code::Unimplemented => {
                 let request = RegionListRequest { region_id, ..RegionListRequest::default() };
                 let listed =
-                    self.shared.placement.region_list(request, timeouts.deadline).await.map_err(admin_error)?;
+                    self.context.placement.region_list(request, timeouts.deadline).await.map_err(admin_error)?;
                 Ok(Response::new(not_compared(listed.regions)))
             }
             Err(status) => Err(status),
@@ -53,8 +53,8 @@ impl Inspect for InspectService {
         &self,
         request: Request<CancelRemovalRequest>,
     ) -> Result<Response<CancelRemovalResponse>, Status> {
-        let timeouts = self.shared.require_admin(&request).await?;
-        members::change(&self.shared, Change::Keep(request.into_inner().member_id), timeouts).await?;
+        let timeouts = self.context.require_admin(&request).await?;
+        members::change(&self.context, Change::Keep(request.into_inner().member_id), timeouts).await?;
         Ok(Response::new(CancelRemovalResponse {}))
     }
 }

@@ -32,18 +32,18 @@ mod defragment;
 mod downgrade;
 
 pub struct MaintenanceService {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
 }
 
 impl MaintenanceService {
-    pub fn new(shared: Arc<ProxyContext>) -> Self {
-        Self { shared }
+    pub fn new(context: Arc<ProxyContext>) -> Self {
+        Self { context }
     }
 
     /// Identifies the caller, whoever it is.
     async fn caller<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
-        let timeouts = self.shared.timeouts(request.metadata());
-        self.shared.caller(request, RightsAge::Any, timeouts).await
+        let timeouts = self.context.timeouts(request.metadata());
+        self.context.caller(request, RightsAge::Any, timeouts).await
     }
 }
 
@@ -54,17 +54,17 @@ impl Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         match request.get_ref().action() {
             AlarmAction::Get => _ = self.caller(&request).await?,
-            AlarmAction::Activate | AlarmAction::Deactivate => _ = self.shared.require_root(&request).await?,
+            AlarmAction::Activate | AlarmAction::Deactivate => _ = self.context.require_root(&request).await?,
         }
-        let timeouts = self.shared.timeouts(request.metadata());
+        let timeouts = self.context.timeouts(request.metadata());
         let request = request.into_inner();
         let meant = RaisedAlarm { member_id: request.member_id, kind: request.alarm };
         match request.action() {
             AlarmAction::Activate if request.alarm() == AlarmType::None => {}
             AlarmAction::Activate => {
-                members::change(&self.shared, Change::Raise(meant), timeouts).await?;
-                _ = self.shared.heartbeater.fresh_or_last_status().await;
-                let header = self.shared.header(self.shared.revision().await);
+                members::change(&self.context, Change::Raise(meant), timeouts).await?;
+                _ = self.context.heartbeater.fresh_or_last_status().await;
+                let header = self.context.header(self.context.revision().await);
                 let alarms = vec![AlarmMember { member_id: meant.member_id, alarm: meant.kind }];
                 return Ok(Response::new(AlarmResponse { header, alarms }));
             }
@@ -73,39 +73,39 @@ impl Maintenance for MaintenanceService {
         let status = async {
             match request.action() {
                 // As in etcd, this fails without placement: an alarm that is missing from an old list could have been raised since.
-                AlarmAction::Get => self.shared.heartbeater.fetch_status(timeouts.leader_deadline()).await,
+                AlarmAction::Get => self.context.heartbeater.fetch_status(timeouts.leader_deadline()).await,
                 AlarmAction::Activate | AlarmAction::Deactivate => {
-                    Ok(self.shared.heartbeater.fresh_or_last_status().await)
+                    Ok(self.context.heartbeater.fresh_or_last_status().await)
                 }
             }
         };
-        let (status, revision) = tokio::join!(status, self.shared.revision());
+        let (status, revision) = tokio::join!(status, self.context.revision());
         let status = status.map_err(|why| placement_unavailable(why, timeouts))?;
-        let mut raised = alarms::raised(&status, self.shared.config.member_id);
+        let mut raised = alarms::raised(&status, self.context.config.member_id);
         raised.retain(|alarm| alarms::is_meant(&request, alarm));
         let forbids = raised.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
         if request.action() == AlarmAction::Get && forbids {
             // Whoever finds this alarm in the list can rely on it: no change that was let in earlier is confirmed after that.
-            let ended = timeout_at(timeouts.deadline, self.shared.changing.closed()).await;
+            let ended = timeout_at(timeouts.deadline, self.context.changing.closed()).await;
             ended.map_err(|_| Status::from(error::TIMEOUT))?;
         }
         if request.action() == AlarmAction::Deactivate {
             // Only placement knows all alarms: this server may not have heard of the newest yet.
-            members::change(&self.shared, Change::Lower(meant), timeouts).await?;
-            _ = self.shared.heartbeater.fresh_or_last_status().await;
+            members::change(&self.context, Change::Lower(meant), timeouts).await?;
+            _ = self.context.heartbeater.fresh_or_last_status().await;
         }
-        Ok(Response::new(AlarmResponse { header: self.shared.header(revision), alarms: raised }))
+        Ok(Response::new(AlarmResponse { header: self.context.header(revision), alarms: raised }))
     }
 
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         self.caller(&request).await?;
         // Queries placement instead of using the last known state, because the caller may want to know whether a stopped leader has a
         // successor.
-        let (status, revision) = tokio::join!(self.shared.heartbeater.fresh_or_last_status(), self.shared.revision());
+        let (status, revision) = tokio::join!(self.context.heartbeater.fresh_or_last_status(), self.context.revision());
         let leader = status.leader();
         let mut errors = if leader == 0 { vec![error::NO_LEADER.message.to_owned()] } else { Vec::new() };
-        errors.extend(alarms::raised(&status, self.shared.config.member_id).iter().map(alarms::text));
-        let (bytes, capacity) = match &self.shared.config.database {
+        errors.extend(alarms::raised(&status, self.context.config.member_id).iter().map(alarms::text));
+        let (bytes, capacity) = match &self.context.config.database {
             Some(read_database) => {
                 let database = read_database();
                 (database.bytes, database.capacity_bytes)
@@ -117,7 +117,7 @@ impl Maintenance for MaintenanceService {
         let raft_index = status.raft_index + revision.unsigned_abs();
         let db_size = number(bytes.max(EMPTY_BYTES));
         Ok(Response::new(StatusResponse {
-            header: self.shared.header(revision),
+            header: self.context.header(revision),
             version: ETCD_VERSION.to_owned(),
             db_size,
             leader,
@@ -127,7 +127,7 @@ impl Maintenance for MaintenanceService {
             errors,
             // Free space inside files is reclaimed in the background, so there is nothing to defragment.
             db_size_in_use: db_size,
-            is_learner: status.is_learner(self.shared.config.member_id),
+            is_learner: status.is_learner(self.context.config.member_id),
             storage_version: STORAGE_VERSION.to_owned(),
             db_size_quota: number(capacity),
             downgrade_info: Some(DowngradeInfo::default()),
@@ -135,44 +135,44 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
-        self.shared.require_root(&request).await?;
-        defragment::run(&self.shared.heartbeater, request.metadata()).await?;
+        self.context.require_root(&request).await?;
+        defragment::run(&self.context.heartbeater, request.metadata()).await?;
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        self.shared.require_root(&request).await?;
+        self.context.require_root(&request).await?;
         let (metadata, ..) = request.into_parts();
-        let all = hash_kv::hash_kv(&self.shared, HashKvRequest::default(), &metadata).await?;
-        Ok(Response::new(HashResponse { header: self.shared.complete_header(all.header), hash: all.hash }))
+        let all = hash_kv::hash_kv(&self.context, HashKvRequest::default(), &metadata).await?;
+        Ok(Response::new(HashResponse { header: self.context.complete_header(all.header), hash: all.hash }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        self.shared.require_root(&request).await?;
+        self.context.require_root(&request).await?;
         let (metadata, _, request) = request.into_parts();
-        let mut response = hash_kv::hash_kv(&self.shared, request, &metadata).await?;
-        response.header = self.shared.complete_header(response.header);
+        let mut response = hash_kv::hash_kv(&self.context, request, &metadata).await?;
+        response.header = self.context.complete_header(response.header);
         Ok(Response::new(response))
     }
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.shared.require_root(&request).await.map_err(backup::without_retry)?;
-        Ok(Response::new(backup::serve(Arc::clone(&self.shared))))
+        self.context.require_root(&request).await.map_err(backup::without_retry)?;
+        Ok(Response::new(backup::serve(Arc::clone(&self.context))))
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
-        let timeouts = self.shared.require_root(&request).await?;
-        if self.shared.heartbeater.fresh_or_last_status().await.leader() != self.shared.config.member_id {
+        let timeouts = self.context.require_root(&request).await?;
+        if self.context.heartbeater.fresh_or_last_status().await.leader() != self.context.config.member_id {
             return Err(error::NOT_LEADER.into());
         }
-        self.shared.heartbeater.hand_over(request.get_ref().target_id, timeouts.deadline).await?;
+        self.context.heartbeater.hand_over(request.get_ref().target_id, timeouts.deadline).await?;
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 
     async fn downgrade(&self, request: Request<DowngradeRequest>) -> Result<Response<DowngradeResponse>, Status> {
-        self.shared.require_root(&request).await?;
+        self.context.require_root(&request).await?;
         downgrade::validate(request.get_ref())?;
-        let header = self.shared.header(self.shared.revision().await);
+        let header = self.context.header(self.context.revision().await);
         Ok(Response::new(DowngradeResponse { header, version: CLUSTER_VERSION.to_owned() }))
     }
 }

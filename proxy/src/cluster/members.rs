@@ -24,15 +24,15 @@ pub fn removal_timeout(metadata: &MetadataMap) -> Timeouts {
 ///
 /// # Errors
 /// The error for the client.
-pub async fn change(shared: &ProxyContext, change: Change, timeouts: Timeouts) -> Result<u64, Status> {
+pub async fn change(context: &ProxyContext, change: Change, timeouts: Timeouts) -> Result<u64, Status> {
     let request = ChangeMembersRequest {
-        cluster_id: shared.config.cluster_id.0,
+        cluster_id: context.config.cluster_id.0,
         patience_ms: timeouts.left_ms(),
-        unchecked: !shared.config.strict_reconfig_check,
-        learners_max: shared.config.max_learners,
+        unchecked: !context.config.strict_reconfig_check,
+        learners_max: context.config.max_learners,
         change: Some(change),
     };
-    let response = shared.placement.change_members(request, timeouts.deadline).await.map_err(|error| match error {
+    let response = context.placement.change_members(request, timeouts.deadline).await.map_err(|error| match error {
         ClientError::Refused(status) if status.code() == Code::FailedPrecondition => status,
         why => {
             tracing::debug!(%why, "cannot change members or alarms");

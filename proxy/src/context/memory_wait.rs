@@ -36,11 +36,11 @@ impl RequestMemory {
     ///
     /// # Errors
     /// There was no room by `deadline`.
-    pub async fn take(shared: &ProxyContext, bytes: usize, deadline: Instant) -> Result<Self, Status> {
+    pub async fn take(context: &ProxyContext, bytes: usize, deadline: Instant) -> Result<Self, Status> {
         // A request that is larger than the share takes most of it.
-        let share = shared.request_share.take_for_write(bytes.min(shared.request_share.limit() / 5), deadline);
-        let share = share.await.map_err(|_| shared.budget().shortage())?;
-        let budget = shared.budget();
+        let share = context.request_share.take_for_write(bytes.min(context.request_share.limit() / 5), deadline);
+        let share = share.await.map_err(|_| context.budget().shortage())?;
+        let budget = context.budget();
         let mut charge = budget.take_for_write(bytes, deadline).await?;
         // A transaction must be able to read the values that it replaces. The share admits only one such request at a time.
         if bytes * WRITE_COPIES > budget.limit() / 2 {
@@ -55,7 +55,7 @@ impl RequestMemory {
     /// That of the last attempt.
     pub async fn write<T, Attempt: Future<Output = Result<T, Status>>>(
         &mut self,
-        shared: &ProxyContext,
+        context: &ProxyContext,
         timeouts: Timeouts,
         attempt: impl Fn(Timeouts) -> Attempt,
     ) -> Result<T, Status> {
@@ -65,10 +65,10 @@ impl RequestMemory {
                 Err(status) if is_shortage(&status) => status,
                 answer => return answer,
             };
-            let _queued = shared.inbox.take_anyway(self.bytes);
+            let _queued = context.inbox.take_anyway(self.bytes);
             drop(std::mem::take(&mut self.charges));
             wait.after(shortage, timeouts.deadline).await?;
-            *self = Self::take(shared, self.bytes, timeouts.deadline).await?;
+            *self = Self::take(context, self.bytes, timeouts.deadline).await?;
         }
     }
 }
@@ -99,7 +99,7 @@ impl MemoryWait {
 /// Turns a shortage into a final refusal if the read's own parts exceed the budget, which no single store can tell. The caller has released
 /// them, and `parts` reads them again one at a time. Any other `status` is returned unchanged.
 pub async fn refuse_if_too_large(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     status: Status,
     mut parts: BoxStream<'_, Result<RangeResponse, Status>>,
     timeouts: Timeouts,
@@ -107,10 +107,10 @@ pub async fn refuse_if_too_large(
     if !is_shortage(&status) {
         return status;
     }
-    let Ok(_measuring) = shared.measuring.try_lock() else { return status };
+    let Ok(_measuring) = context.measuring.try_lock() else { return status };
     // Abandoned scans need a moment to release their memory.
     sleep(BACKOFF.pause()).await;
-    let (budget, now, mut bytes) = (shared.budget(), Instant::now(), 0);
+    let (budget, now, mut bytes) = (context.budget(), Instant::now(), 0);
     if budget.is_tight() {
         return status;
     }

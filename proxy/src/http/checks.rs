@@ -56,62 +56,62 @@ impl HealthCheck {
         }
     }
 
-    async fn run(self, shared: &ProxyContext) -> Result<(), String> {
+    async fn run(self, context: &ProxyContext) -> Result<(), String> {
         let message = |status: Status| status.message().to_owned();
         match self {
-            Self::DataCorruption => match shared.config.database.as_ref().map_or(0, |read| read().damaged_regions) {
+            Self::DataCorruption => match context.config.database.as_ref().map_or(0, |read| read().damaged_regions) {
                 0 => Ok(()),
                 damaged => {
                     let regions = counted(damaged, "region is", "regions are");
                     Err(format!("{regions} damaged in this process's store; see its log"))
                 }
             },
-            Self::SerializableRead => read(shared, true).await.map_err(message),
+            Self::SerializableRead => read(context, true).await.map_err(message),
             Self::LinearizableRead => {
-                read(shared, false).await.map_err(message)?;
-                shared.config.database.as_ref().and_then(|read| read().unfit).map_or(Ok(()), |why| Err(why.to_owned()))
+                read(context, false).await.map_err(message)?;
+                context.config.database.as_ref().and_then(|read| read().unfit).map_or(Ok(()), |why| Err(why.to_owned()))
             }
-            Self::NonLearner => ready::takes_part(shared).await,
-            Self::CaughtUp => ready::has_caught_up(shared).await,
+            Self::NonLearner => ready::takes_part(context).await,
+            Self::CaughtUp => ready::has_caught_up(context).await,
         }
     }
 }
 
 impl HealthEndpoint {
     /// Runs all checks except those that `query` excludes.
-    pub async fn all(&self, shared: &ProxyContext, query: Option<&str>) -> Response {
-        let (lines, well) = self.run_checks(shared, query).await;
+    pub async fn all(&self, context: &ProxyContext, query: Option<&str>) -> Response {
+        let (lines, well) = self.run_checks(context, query).await;
         page(&lines, well, query)
     }
 
     /// The same, but always reports success, for a probe whose failure leads to a restart.
-    pub async fn all_but_well(&self, shared: &ProxyContext, query: Option<&str>) -> Response {
-        let lines = if is_verbose(query) { self.run_checks(shared, query).await.0 } else { String::new() };
+    pub async fn all_but_well(&self, context: &ProxyContext, query: Option<&str>) -> Response {
+        let lines = if is_verbose(query) { self.run_checks(context, query).await.0 } else { String::new() };
         page(&lines, true, query)
     }
 
-    pub async fn one(&self, shared: &ProxyContext, name: &str, query: Option<&str>) -> Response {
+    pub async fn one(&self, context: &ProxyContext, name: &str, query: Option<&str>) -> Response {
         let Some(check) = self.checks.iter().chain(self.extra).find(|check| check.name() == name) else {
             return no_page();
         };
-        let (line, well) = self.run(shared, *check).await;
+        let (line, well) = self.run(context, *check).await;
         page(&line, well, query)
     }
 
     /// Runs the checks. Returns a line for each, and whether all have succeeded.
-    async fn run_checks(&self, shared: &ProxyContext, query: Option<&str>) -> (String, bool) {
+    async fn run_checks(&self, context: &ProxyContext, query: Option<&str>) -> (String, bool) {
         let excluded: Vec<&str> = query_values(query, "exclude").collect();
         let (mut lines, mut all_well) = (String::new(), true);
         for check in self.checks.iter().filter(|check| !excluded.contains(&check.name())) {
-            let (line, well) = self.run(shared, *check).await;
+            let (line, well) = self.run(context, *check).await;
             lines.push_str(&line);
             all_well &= well;
         }
         (lines, all_well)
     }
 
-    async fn run(&self, shared: &ProxyContext, check: HealthCheck) -> (String, bool) {
-        let (name, found) = (check.name(), Box::pin(check.run(shared)).await);
+    async fn run(&self, context: &ProxyContext, check: HealthCheck) -> (String, bool) {
+        let (name, found) = (check.name(), Box::pin(check.run(context)).await);
         member_metrics::checked(self.name, name, found.is_ok());
         match found {
             Ok(()) => (format!("[+]{name} ok\n"), true),

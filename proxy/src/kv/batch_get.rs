@@ -25,23 +25,23 @@ use crate::store_response::unexpected;
 /// # Errors
 /// The revision has been compacted, or a region did not respond in time.
 pub async fn get_all(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     ranges: &[&RangeRequest],
     revision: i64,
     timeouts: Timeouts,
 ) -> Result<Vec<Option<RangeResponse>>, Status> {
     let mut regions = BTreeMap::new();
     for (at, get) in ranges.iter().enumerate().filter(|(_, get)| get.range_end.is_empty() && get.revision == 0) {
-        let route = shared.regions.find(&user_key(&get.key), timeouts).await?;
+        let route = context.regions.find(&user_key(&get.key), timeouts).await?;
         regions.entry(route.region).or_insert(GetsInRegion { route, places: Vec::new() }).places.push(at);
     }
     let mut stores: BTreeMap<_, Vec<GetsInRegion>> = BTreeMap::new();
     for part in regions.into_values() {
-        stores.entry(shared.regions.likely_leader(&part.route, 0)).or_default().push(part);
+        stores.entry(context.regions.likely_leader(&part.route, 0)).or_default().push(part);
     }
     // A key that is alone costs less as a plain read.
     stores.retain(|_, parts| parts.len() > 1 || parts[0].places.len() > 1);
-    let gets = BatchGet { shared, ranges, revision, timeouts: timeouts.reporting_lost_regions() };
+    let gets = BatchGet { context, ranges, revision, timeouts: timeouts.reporting_lost_regions() };
     let asked: Vec<_> = stores.values().map(|parts| gets.of_store(parts)).collect();
     let answers = try_join_all(asked).await?;
     let mut all = vec![None; ranges.len()];
@@ -62,7 +62,7 @@ struct GetsInRegion {
 }
 
 struct BatchGet<'a> {
-    shared: &'a ProxyContext,
+    context: &'a ProxyContext,
     ranges: &'a [&'a RangeRequest],
     revision: i64,
     timeouts: Timeouts,
@@ -83,11 +83,11 @@ impl BatchGet<'_> {
         let op = region_request::Op::Read(read);
         // The parts name epochs, so the request is not repeated on a newer route.
         let within = |_: &KeyRange| {
-            let (now, then) = (self.shared.regions.router.find_cached(&anchor), &parts[0].route);
+            let (now, then) = (self.context.regions.router.find_cached(&anchor), &parts[0].route);
             now.is_some_and(|now| (now.region, now.epoch) == (then.region, then.epoch))
         };
         let served =
-            match self.shared.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.timeouts).await {
+            match self.context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.timeouts).await {
                 Ok(region_response::Result::Together(answer)) => answer.responses,
                 Ok(region_response::Result::Range(_)) | Err(CallError::Spread | CallError::TooLarge) => Vec::new(),
                 Ok(other) => return Err(unexpected(other)),
@@ -117,7 +117,7 @@ impl BatchGet<'_> {
         let op = region_request::Op::Txn(self.txn(part));
         let region_request::Op::Txn(txn) = &op else { unreachable!("built above") };
         let (anchor, within) = (user_key(&self.ranges[part.places[0]].key), |range: &KeyRange| txn_within(txn, range));
-        self.shared.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.timeouts).await
+        self.context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.timeouts).await
     }
 
     fn txn(&self, part: &GetsInRegion) -> TxnRequest {

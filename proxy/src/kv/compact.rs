@@ -23,24 +23,24 @@ const PHYSICAL_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// # Errors
 /// The same as etcd's.
 pub async fn compact(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: CompactionRequest,
     metadata: &MetadataMap,
 ) -> Result<CompactionResponse, Status> {
-    let timeouts = shared.timeouts(metadata);
+    let timeouts = context.timeouts(metadata);
     let CompactionRequest { revision, physical } = request;
-    let response = shared.placement.compact(CompactRequest { revision }, timeouts.deadline).await;
+    let response = context.placement.compact(CompactRequest { revision }, timeouts.deadline).await;
     let response = response.map_err(|error| failed(error, timeouts))?;
     if let Some(error) = response.error {
         return Err(error.into());
     }
-    shared.seen.note_compacted(revision);
+    context.seen.note_compacted(revision);
     if physical {
         let timeouts = Timeouts::of(metadata, PHYSICAL_MAX);
-        let wait = shared.placement.await_dropped(AwaitDroppedRequest { revision }, timeouts.deadline);
+        let wait = context.placement.await_dropped(AwaitDroppedRequest { revision }, timeouts.deadline);
         wait.await.map_err(|error| failed(error, timeouts))?;
     }
-    Ok(CompactionResponse { header: shared.header(response.revision) })
+    Ok(CompactionResponse { header: context.header(response.revision) })
 }
 
 fn failed(error: ClientError, timeouts: Timeouts) -> Status {

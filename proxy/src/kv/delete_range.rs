@@ -22,28 +22,28 @@ use braid_store_client::regions::{CallError, RegionCall};
 /// # Errors
 /// The same as etcd's.
 pub async fn delete_range(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: DeleteRangeRequest,
     timeouts: Timeouts,
 ) -> Result<DeleteRangeResponse, Status> {
     validate::delete_range(&request)?;
-    validate::size(&request, shared.config.max_request_bytes)?;
+    validate::size(&request, context.config.max_request_bytes)?;
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
-        let revision = read_revision::take(&shared.sequencer, timeouts).await?.revision;
+        let revision = read_revision::take(&context.sequencer, timeouts).await?.revision;
         let header = Some(ResponseHeader { revision, ..Default::default() });
         return Ok(DeleteRangeResponse { header, ..Default::default() });
     }
     let op = region_request::Op::DeleteRange(request);
     let within = |range: &KeyRange| range.contains_range(&span);
-    let ask = RegionCall { anchor: &span.start, within, op: &op };
-    match shared.regions.call(ask, timeouts).await {
+    let region_call = RegionCall { anchor: &span.start, within, op: &op };
+    match context.regions.call(region_call, timeouts).await {
         Ok(region_response::Result::DeleteRange(response)) => Ok(response),
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
         Err(CallError::Spread | CallError::TooLarge) => {
             let region_request::Op::DeleteRange(request) = op else { unreachable!("built above") };
-            transact::delete(shared, EvalRequest::DeleteRange(request), timeouts).await
+            transact::delete(context, EvalRequest::DeleteRange(request), timeouts).await
         }
     }
 }

@@ -23,9 +23,9 @@ impl PreparedPut {
     ///
     /// # Errors
     /// The same as etcd's.
-    pub fn new(shared: &ProxyContext, request: PutRequest, size: usize) -> Result<Self, Status> {
+    pub fn new(context: &ProxyContext, request: PutRequest, size: usize) -> Result<Self, Status> {
         validate::put(&request)?;
-        if size > shared.config.max_request_bytes {
+        if size > context.config.max_request_bytes {
             return Err(error::REQUEST_TOO_LARGE.into());
         }
         Ok(Self { anchor: user_key(&request.key), op: region_request::Op::Put(request) })
@@ -35,9 +35,9 @@ impl PreparedPut {
     ///
     /// # Errors
     /// The same as etcd's.
-    pub async fn send(&self, shared: &ProxyContext, timeouts: Timeouts) -> Result<PutResponse, Status> {
-        let ask = RegionCall { anchor: &self.anchor, within: |_: &_| true, op: &self.op };
-        match shared.regions.call(ask, timeouts).await {
+    pub async fn send(&self, context: &ProxyContext, timeouts: Timeouts) -> Result<PutResponse, Status> {
+        let region_call = RegionCall { anchor: &self.anchor, within: |_: &_| true, op: &self.op };
+        match context.regions.call(region_call, timeouts).await {
             Ok(region_response::Result::Put(response)) => Ok(response),
             Ok(other) => Err(unexpected(other)),
             Err(CallError::Failed(status)) => Err(status),

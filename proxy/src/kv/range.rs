@@ -52,14 +52,14 @@ type RoutedRange = (Arc<Route>, KeyRange);
 /// # Errors
 /// The same as etcd's.
 pub async fn range(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     mut request: RangeRequest,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     validate::range(&request)?;
     if request.serializable {
         // Boxed, like the code below: each case needs its own space, and most requests need none of it.
-        match Box::pin(serializable::range(shared, &request, timeouts)).await {
+        match Box::pin(serializable::range(context, &request, timeouts)).await {
             // The replicas have not reached this revision. Whether it is in the future is for the leaders to decide. Or the replicas lag so
             // far that what they could return has been compacted.
             Err(status) if is_etcd_error(&status, error::FUTURE_REVISION) || overtaken(&status, request.revision) => {
@@ -70,28 +70,28 @@ pub async fn range(
     }
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
-        let bound = read_revision::take(&shared.sequencer, timeouts).await?;
+        let bound = read_revision::take(&context.sequencer, timeouts).await?;
         bound.read_at(request.revision)?;
         let header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
         return Ok(RangeResponse { header, ..Default::default() });
     }
-    let is_busy = shared.in_flight.count() >= shared.config.follower_reads_from;
+    let is_busy = context.in_flight.count() >= context.config.follower_reads_from;
     // One request to the sequencer serves all gets of a busy proxy. Otherwise every store would send its own.
     if is_busy
         && request.range_end.is_empty()
         && request.revision <= 0
-        && !shared.regions.has_local()
+        && !context.regions.has_local()
         && let Some(bound) =
-            shared.get_bounds.take(|| read_revision::request(&shared.sequencer), timeouts.deadline).await
+            context.get_bounds.take(|| read_revision::request(&context.sequencer), timeouts.deadline).await
     {
-        match read_region(shared, &span, request, ReadPoint { read_at: bound.revision, floor: 0 }, timeouts).await {
+        match read_region(context, &span, request, ReadPoint { read_at: bound.revision, floor: 0 }, timeouts).await {
             Ok(response) => return Ok(response),
             Err((CallError::Failed(status), _)) if !overtaken(&status, 0) => return Err(status),
             Err((_, unanswered)) => request = unanswered,
         }
     }
     if is_busy
-        && let Some(response) = shared.regions.try_follower_read(&span, &request, timeouts)
+        && let Some(response) = context.regions.try_follower_read(&span, &request, timeouts)
         && let Ok(response) = timeout_at(timeouts.deadline, response).await
     {
         match response.result {
@@ -102,11 +102,11 @@ pub async fn range(
             _ => {}
         }
     }
-    match read_region(shared, &span, request, ReadPoint::default(), timeouts).await {
+    match read_region(context, &span, request, ReadPoint::default(), timeouts).await {
         Ok(response) => Ok(response),
         Err((CallError::Failed(status), _)) => Err(status),
         Err((CallError::Spread | CallError::TooLarge, request)) => {
-            Box::pin(at_a_bound(shared, &request, &span, timeouts)).await
+            Box::pin(at_a_bound(context, &request, &span, timeouts)).await
         }
     }
 }
@@ -118,15 +118,15 @@ pub(crate) fn is_etcd_error(status: &Status, error: EtcdStatus) -> bool {
 
 /// Reads one snapshot of a range over several regions.
 async fn at_a_bound(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &RangeRequest,
     span: &KeyRange,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let mut attempt = 0;
     loop {
-        let bound = read_revision::take(&shared.sequencer, timeouts.renewed()).await?;
-        match snapshot(shared, request, span, bound, timeouts).await {
+        let bound = read_revision::take(&context.sequencer, timeouts.renewed()).await?;
+        match snapshot(context, request, span, bound, timeouts).await {
             Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, timeouts.renewed()).await?,
             response => return response,
         }
@@ -155,7 +155,7 @@ pub(crate) async fn back_off(attempt: &mut u32, timeouts: Timeouts) -> Result<()
 /// # Errors
 /// The revision is in the future or compacted, or a region did not respond in time.
 pub(crate) async fn snapshot(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &RangeRequest,
     span: &KeyRange,
     bound: ReadBound,
@@ -163,7 +163,7 @@ pub(crate) async fn snapshot(
 ) -> Result<RangeResponse, Status> {
     let read_at = bound.read_at(request.revision)?;
     let part = RangeRequest { revision: read_at, serializable: false, ..for_each_region(request) };
-    let response = spread_out(shared, part, span.clone(), is_continued(request), timeouts).await?;
+    let response = spread_out(context, part, span.clone(), is_continued(request), timeouts).await?;
     let mut response = merge(request, [response]);
     response.header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
     Ok(response)
@@ -175,15 +175,15 @@ pub(crate) async fn snapshot(
 /// # Errors
 /// The revision is compacted, or a region did not respond in time.
 pub(crate) async fn next_keys(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: RangeRequest,
     span: &mut KeyRange,
     timeouts: Timeouts,
 ) -> Result<Vec<KeyValue>, Status> {
     while !span.is_empty() {
-        let route = shared.regions.find(&span.start, timeouts).await?;
+        let route = context.regions.find(&span.start, timeouts).await?;
         let piece = span.intersect(&route.range);
-        let response = read_piece(shared, piece.clone(), request.clone(), timeouts.reporting_lost_regions()).await?;
+        let response = read_piece(context, piece.clone(), request.clone(), timeouts.reporting_lost_regions()).await?;
         span.start = match response.kvs.last() {
             Some(last) if response.more => KeyRange::single(user_key(&last.key)).end,
             _ => piece.end,
@@ -203,7 +203,7 @@ pub(super) fn is_continued(request: &RangeRequest) -> bool {
 /// Asks every region of `span` for its part of `request`, which has an explicit revision, and combines the parts. If it
 /// [`is_continued`], counts at that revision are reused.
 pub(super) fn spread_out(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: RangeRequest,
     span: KeyRange,
     is_continued: bool,
@@ -211,25 +211,25 @@ pub(super) fn spread_out(
 ) -> BoxFuture<'_, Result<RangeResponse, Status>> {
     let timeouts = timeouts.reporting_lost_regions();
     Box::pin(async move {
-        let pieces = shared.regions.split_by_region(&span, timeouts).await?;
+        let pieces = context.regions.split_by_region(&span, timeouts).await?;
         if let [first, rest @ ..] = &pieces[..]
             && !rest.is_empty()
             && !request.count_only
             && ends_early(&request)
         {
-            return page(shared, &request, &first.1, rest, is_continued, timeouts).await;
+            return page(context, &request, &first.1, rest, is_continued, timeouts).await;
         }
         let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| (piece, request.clone())).collect();
         if request.limit <= 0 && asked.len() > 1 {
-            let parts: Result<Vec<_>, _> = read_parallel(shared, asked.clone(), timeouts).try_collect().await;
+            let parts: Result<Vec<_>, _> = read_parallel(context, asked.clone(), timeouts).try_collect().await;
             return match parts {
                 Ok(parts) => Ok(merge(&request, parts)),
                 Err(status) => {
-                    Err(refuse_if_too_large(shared, status, read_sequential(shared, asked, timeouts), timeouts).await)
+                    Err(refuse_if_too_large(context, status, read_sequential(context, asked, timeouts), timeouts).await)
                 }
             };
         }
-        let mut responses = read_parallel(shared, asked, timeouts);
+        let mut responses = read_parallel(context, asked, timeouts);
         let mut parts = Vec::new();
         while let Some(response) = responses.try_next().await? {
             parts.push(response);
@@ -243,7 +243,7 @@ pub(super) fn spread_out(
 
 /// A limited read in key order. `count` comes from the counts; keys are only read where they are needed.
 async fn page(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &RangeRequest,
     first: &KeyRange,
     rest: &[RoutedRange],
@@ -251,12 +251,12 @@ async fn page(
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     // The first region is always asked, and notices if the revision has been compacted.
-    let keys = Box::pin(read_piece(shared, first.clone(), request.clone(), timeouts));
-    let (mut whole, (counted, from)) = try_join(keys, counts(shared, request, rest, is_continued, timeouts)).await?;
+    let keys = Box::pin(read_piece(context, first.clone(), request.clone(), timeouts));
+    let (mut whole, (counted, from)) = try_join(keys, counts(context, request, rest, is_continued, timeouts)).await?;
     whole.count += counted[from..].iter().map(|(_, count)| count).sum::<i64>();
     let behind: Vec<_> = counted[from..].iter().filter(|(_, count)| *count > 0).collect();
     if has_filters(request) {
-        return continue_filtered(shared, request, whole, &behind, timeouts).await;
+        return continue_filtered(context, request, whole, &behind, timeouts).await;
     }
     let (mut wanted, mut missing) = (request.limit - whole.kvs.len() as i64, Vec::new());
     for (piece, count) in behind {
@@ -267,13 +267,15 @@ async fn page(
         wanted -= limit;
         missing.push((piece.clone(), RangeRequest { limit, ..request.clone() }));
     }
-    let parts: Result<Vec<RangeResponse>, _> = read_parallel(shared, missing.clone(), timeouts).try_collect().await;
+    let parts: Result<Vec<RangeResponse>, _> = read_parallel(context, missing.clone(), timeouts).try_collect().await;
     match parts {
         Ok(parts) => whole.kvs.extend(parts.into_iter().flat_map(|part| part.kvs)),
         Err(status) => {
             drop(whole);
             missing.push((first.clone(), request.clone()));
-            return Err(refuse_if_too_large(shared, status, read_sequential(shared, missing, timeouts), timeouts).await);
+            return Err(
+                refuse_if_too_large(context, status, read_sequential(context, missing, timeouts), timeouts).await
+            );
         }
     }
     whole.more = whole.count > request.limit;
@@ -283,7 +285,7 @@ async fn page(
 /// Continues a page with filters until a key beyond its limit passes. Counts do not say where that is, so each step asks twice as many
 /// pieces as the one before.
 async fn continue_filtered(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &RangeRequest,
     mut whole: RangeResponse,
     mut behind: &[&(KeyRange, i64)],
@@ -294,7 +296,7 @@ async fn continue_filtered(
         let (next, rest) = behind.split_at(behind.len().min(at_once));
         let part = RangeRequest { limit: (request.limit - whole.kvs.len() as i64).max(1), ..request.clone() };
         let mut responses =
-            read_parallel(shared, next.iter().map(|(piece, _)| (piece.clone(), part.clone())).collect(), timeouts);
+            read_parallel(context, next.iter().map(|(piece, _)| (piece.clone(), part.clone())).collect(), timeouts);
         while !whole.more
             && let Some(response) = responses.try_next().await?
         {
@@ -307,66 +309,66 @@ async fn continue_filtered(
 
 /// The counts of `pieces` at the revision of `request`, and the position of the first one.
 async fn counts(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &RangeRequest,
     pieces: &[RoutedRange],
     is_continued: bool,
     timeouts: Timeouts,
 ) -> Result<(CountedRanges, usize), Status> {
     let all = KeyRange { start: pieces[0].1.start.clone(), end: pieces[pieces.len() - 1].1.end.clone() };
-    if is_continued && let Some(known) = shared.page_counts.find(request.revision, &all) {
+    if is_continued && let Some(known) = context.page_counts.find(request.revision, &all) {
         return Ok(known);
     }
     // Only a restore adds keys to a revision that can be read already.
-    let is_final = !shared.heartbeater.status().alarms.contains(&UNFINISHED_RESTORE);
+    let is_final = !context.heartbeater.status().alarms.contains(&UNFINISHED_RESTORE);
     let count = RangeRequest { count_only: true, ..request.clone() };
     let responses =
-        read_parallel(shared, pieces.iter().map(|(_, piece)| (piece.clone(), count.clone())).collect(), timeouts);
+        read_parallel(context, pieces.iter().map(|(_, piece)| (piece.clone(), count.clone())).collect(), timeouts);
     let responses: Vec<RangeResponse> = responses.try_collect().await?;
     let counted: CountedRanges =
         pieces.iter().zip(responses).map(|((_, piece), response)| (piece.clone(), response.count)).collect();
     if is_final {
-        shared.page_counts.keep(request.revision, Arc::clone(&counted));
+        context.page_counts.keep(request.revision, Arc::clone(&counted));
     }
     Ok((counted, 0))
 }
 
 /// Asks for several pieces in parallel. The responses are in the order of the pieces.
 fn read_parallel(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     asked: Vec<(KeyRange, RangeRequest)>,
     timeouts: Timeouts,
 ) -> BoxStream<'_, Result<RangeResponse, Status>> {
-    let ask = move |(piece, request)| read_piece(shared, piece, request, timeouts);
+    let ask = move |(piece, request)| read_piece(context, piece, request, timeouts);
     futures::stream::iter(asked).map(ask).buffered(FANOUT).boxed()
 }
 
 /// The same, one piece at a time.
 fn read_sequential(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     asked: Vec<(KeyRange, RangeRequest)>,
     timeouts: Timeouts,
 ) -> BoxStream<'_, Result<RangeResponse, Status>> {
-    let ask = move |(piece, request)| read_piece(shared, piece, request, timeouts);
+    let ask = move |(piece, request)| read_piece(context, piece, request, timeouts);
     futures::stream::iter(asked).then(ask).boxed()
 }
 
 /// Reads a [`snapshot`] of each span, one at a time.
 pub(crate) fn snapshots_in_turn(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     asked: Vec<(KeyRange, RangeRequest)>,
     bound: ReadBound,
     timeouts: Timeouts,
 ) -> BoxStream<'_, Result<RangeResponse, Status>> {
     let read = move |(span, request): (KeyRange, RangeRequest)| async move {
-        snapshot(shared, &request, &span, bound, timeouts).await
+        snapshot(context, &request, &span, bound, timeouts).await
     };
     futures::stream::iter(asked).then(read).boxed()
 }
 
 /// Asks for one piece, which may have been split into several regions in the meantime.
 async fn read_piece(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     span: KeyRange,
     request: RangeRequest,
     timeouts: Timeouts,
@@ -374,11 +376,11 @@ async fn read_piece(
     let (key, range_end) = user_range(&span);
     let at = ReadPoint { read_at: request.revision, floor: request.revision };
     let request = RangeRequest { key, range_end, ..request };
-    match read_region(shared, &span, request, at, timeouts).await {
+    match read_region(context, &span, request, at, timeouts).await {
         Ok(response) => Ok(response),
         Err((CallError::Failed(status), _)) => Err(status),
         Err((CallError::Spread | CallError::TooLarge, request)) => {
-            spread_out(shared, request, span, false, timeouts).await
+            spread_out(context, request, span, false, timeouts).await
         }
     }
 }
@@ -394,7 +396,7 @@ pub(super) struct ReadPoint {
 
 /// Asks one region. Returns the request if its range, `span`, is spread over several.
 pub(super) async fn read_region(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     span: &KeyRange,
     request: RangeRequest,
     ReadPoint { read_at, floor }: ReadPoint,
@@ -402,8 +404,8 @@ pub(super) async fn read_region(
 ) -> Result<RangeResponse, (CallError, RangeRequest)> {
     let op = region_request::Op::Read(ReadRequest { range: Some(request), read_at, floor, ..ReadRequest::default() });
     let within = |range: &KeyRange| range.contains_range(span);
-    let ask = RegionCall { anchor: &span.start, within, op: &op };
-    let failed = match shared.regions.call(ask, timeouts).await {
+    let region_call = RegionCall { anchor: &span.start, within, op: &op };
+    let failed = match context.regions.call(region_call, timeouts).await {
         Ok(region_response::Result::Range(response)) => return Ok(response),
         Ok(other) => CallError::Failed(unexpected(other)),
         Err(failed) => failed,

@@ -50,7 +50,7 @@ type Messages = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 /// # Errors
 /// The same as etcd's before the first chunk.
 pub async fn range_stream(
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     request: RangeRequest,
     timeouts: Timeouts,
 ) -> Result<Messages, Status> {
@@ -66,21 +66,21 @@ pub async fn range_stream(
     if has_filters(&request) {
         return Err(Status::unimplemented("RangeStream does not support revision filters"));
     }
-    let ticket = shared.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
+    let ticket = context.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
     if !by_key || request.serializable {
         let mut wait = MemoryWait::default();
         let mut response = loop {
-            match range(&shared, request.clone(), timeouts.reporting_shortage()).await {
+            match range(&context, request.clone(), timeouts.reporting_shortage()).await {
                 Ok(response) => break response,
                 Err(status) => wait.after(status, timeouts.deadline).await?,
             }
         };
         forget_leases(&request, &mut response.kvs);
-        return Ok(cut(RangeResponse { header: shared.complete_header(response.header), ..response }, ticket));
+        return Ok(cut(RangeResponse { header: context.complete_header(response.header), ..response }, ticket));
     }
     let mut attempt = 0;
     let (first, walk) = loop {
-        match Box::pin(RangeStreamCursor::begin(&shared, &request, timeouts.renewed())).await {
+        match Box::pin(RangeStreamCursor::begin(&context, &request, timeouts.renewed())).await {
             Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, timeouts.renewed()).await?,
             begun => break begun?,
         }
@@ -105,7 +105,7 @@ fn cut(whole: RangeResponse, ticket: InFlightPermit) -> Messages {
 
 /// A stream in progress.
 struct RangeStreamCursor {
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     /// Has an explicit revision.
     request: RangeRequest,
     /// The part that has not been sent yet.
@@ -123,22 +123,22 @@ struct RangeStreamCursor {
 impl RangeStreamCursor {
     /// Starts at a bound taken now. Returns the stream with its first message.
     async fn begin(
-        shared: &Arc<ProxyContext>,
+        context: &Arc<ProxyContext>,
         request: &RangeRequest,
         timeouts: Timeouts,
     ) -> Result<(RangeStreamResponse, Self), Status> {
         let span = KeyRange::user(&request.key, &request.range_end);
-        let bound = read_revision::take(&shared.sequencer, timeouts).await?;
+        let bound = read_revision::take(&context.sequencer, timeouts).await?;
         let request = RangeRequest { revision: bound.read_at(request.revision)?, ..request.clone() };
         let count = RangeRequest { count_only: true, ..request.clone() };
-        let count = snapshot(shared, &count, &span, bound, timeouts).await?.count;
+        let count = snapshot(context, &count, &span, bound, timeouts).await?.count;
         let left = match request.limit {
             _ if request.count_only => 0,
             ..=0 => count,
             limit => limit.min(count),
         };
-        let shared = Arc::clone(shared);
-        let mut walk = Self { shared, request, span, bound, count, left, chunk: FIRST_CHUNK, ended: false };
+        let context = Arc::clone(context);
+        let mut walk = Self { context, request, span, bound, count, left, chunk: FIRST_CHUNK, ended: false };
         let first = walk.next().await?.unwrap_or_default();
         Ok((first, walk))
     }
@@ -151,7 +151,7 @@ impl RangeStreamCursor {
         let mut response = if self.left > 0 { self.fetch().await? } else { RangeResponse::default() };
         if self.left <= 0 {
             self.ended = true;
-            response.header = self.shared.header(self.bound.revision);
+            response.header = self.context.header(self.bound.revision);
             response.more = !self.request.count_only && self.request.limit > 0 && self.count > self.request.limit;
             response.count = self.count;
         }
@@ -165,8 +165,8 @@ impl RangeStreamCursor {
         // A chunk can span several regions. It is complete before it is sent, so it can still be read again if a compaction overtakes it.
         while (kvs.len() as i64) < wanted && !self.span.is_empty() {
             let request = RangeRequest { limit: wanted - kvs.len() as i64, ..self.request.clone() };
-            let timeouts = Timeouts::within(self.shared.config.request_timeout).reporting_shortage();
-            match next_keys(&self.shared, request, &mut self.span, timeouts).await {
+            let timeouts = Timeouts::within(self.context.config.request_timeout).reporting_shortage();
+            match next_keys(&self.context, request, &mut self.span, timeouts).await {
                 Ok(mut next) => kvs.append(&mut next),
                 // These keys may be much larger than those before.
                 Err(status) if budget::is_rejection(&status) && wanted > 1 => {
@@ -194,7 +194,7 @@ impl RangeStreamCursor {
 
     /// Adjusts the number of keys so that chunks approach the maximum size of a request.
     fn adapt(&mut self, bytes: usize) {
-        let target = self.shared.config.max_request_bytes;
+        let target = self.context.config.max_request_bytes;
         if bytes > target {
             self.chunk = (self.chunk / bytes.div_ceil(target.max(1)) as i64).max(1);
         } else if bytes < target / 2 {

@@ -54,26 +54,26 @@ impl ReadRetry {
     /// The client's deadline has passed, or waiting would not help.
     pub async fn wait(
         &mut self,
-        shared: &ProxyContext,
+        context: &ProxyContext,
         shortage: Option<Status>,
         begun: Instant,
         metadata: &mut MetadataMap,
     ) -> Result<(), Status> {
-        let (_wait, budget) = (trace::wait(RequestPhase::Throttle), shared.budget());
+        let (_wait, budget) = (trace::wait(RequestPhase::Throttle), context.budget());
         let now = Instant::now();
         let (first_begun, deadline) =
-            *self.span.get_or_insert_with(|| (begun, shared.timeouts(metadata).client_deadline() - (now - begun)));
+            *self.span.get_or_insert_with(|| (begun, context.timeouts(metadata).client_deadline() - (now - begun)));
         self.first_of_proxy = None;
         let was_alone = std::mem::take(&mut self.was_alone);
         let has_room = match (&shortage, CallOrigin::with(|origin| Arc::clone(&origin.client.unsent))) {
-            _ if shared.in_flight.is_nearly_full() => false,
+            _ if context.in_flight.is_nearly_full() => false,
             (Some(_), _) => {
                 // Others may keep their memory, and still leave room for this read.
                 let retry_at = now + (now - first_begun).clamp(PAUSE_MIN, PAUSE_MAX);
-                (!was_alone || self.pause(shared, now - begun, deadline).await)
-                    && self.take_turn(shared, retry_at, deadline).await
+                (!was_alone || self.pause(context, now - begun, deadline).await)
+                    && self.take_turn(context, retry_at, deadline).await
             }
-            (None, Some(unsent)) if shared.may_park() => {
+            (None, Some(unsent)) if context.may_park() => {
                 self.first_of_connection = wait_in(&unsent.reads, deadline, || unsent.allows_large_read()).await;
                 self.first_of_connection.is_some()
             }
@@ -88,10 +88,10 @@ impl ReadRetry {
     }
 
     /// Pauses after an attempt that was alone, and `took` so long. Returns false if the read gives up.
-    async fn pause(&mut self, shared: &ProxyContext, took: Duration, deadline: Instant) -> bool {
+    async fn pause(&mut self, context: &ProxyContext, took: Duration, deadline: Instant) -> bool {
         let pause = self.spent_alone.clamp(PAUSE_MIN, PAUSE_MAX);
         self.spent_alone += took + pause;
-        if self.spent_alone >= shared.config.request_timeout || Instant::now() + pause + took >= deadline {
+        if self.spent_alone >= context.config.request_timeout || Instant::now() + pause + took >= deadline {
             return false;
         }
         sleep(pause).await;
@@ -99,12 +99,12 @@ impl ReadRetry {
     }
 
     /// Waits for the turn, and then until others hold little or `retry_at` has passed. Returns false at `deadline`.
-    async fn take_turn(&mut self, shared: &ProxyContext, retry_at: Instant, deadline: Instant) -> bool {
-        let others_hold_little = || shared.budget().held() <= shared.budget().limit() / 4;
+    async fn take_turn(&mut self, context: &ProxyContext, retry_at: Instant, deadline: Instant) -> bool {
+        let others_hold_little = || context.budget().held() <= context.budget().limit() / 4;
         // The read with the turn may be stuck, for example at an unresponsive store. Then this one tries without it.
-        let until = deadline.min(Instant::now() + shared.config.request_timeout);
+        let until = deadline.min(Instant::now() + context.config.request_timeout);
         self.first_of_proxy =
-            wait_in(&shared.rereads, until, || others_hold_little() || Instant::now() > retry_at).await;
+            wait_in(&context.rereads, until, || others_hold_little() || Instant::now() > retry_at).await;
         self.was_alone = self.first_of_proxy.is_some() && others_hold_little();
         Instant::now() < deadline
     }
@@ -115,14 +115,14 @@ impl ReadRetry {
 /// # Errors
 /// The client has not read its earlier responses by `deadline`.
 pub async fn retry_until_fits<T>(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     unsent: Option<&UnsentTracker>,
     deadline: Instant,
     read: impl Future<Output = T>,
 ) -> Result<T, Status> {
-    let (budget, mut _first) = (shared.budget(), None);
+    let (budget, mut _first) = (context.budget(), None);
     if let Some(unsent) = unsent.filter(|_| budget.held() > budget.limit() / 8) {
-        let deadline = if shared.may_park() || unsent.allows_large_read() { deadline } else { Instant::now() };
+        let deadline = if context.may_park() || unsent.allows_large_read() { deadline } else { Instant::now() };
         _first = Some(
             wait_in(&unsent.reads, deadline, || unsent.allows_large_read()).await.ok_or_else(|| budget.rejection())?,
         );

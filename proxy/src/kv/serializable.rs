@@ -31,12 +31,16 @@ const FANOUT: usize = 64;
 ///
 /// # Errors
 /// The same as etcd's; also "future" for a revision that the replicas have not reached yet.
-pub async fn range(shared: &ProxyContext, request: &RangeRequest, timeouts: Timeouts) -> Result<RangeResponse, Status> {
+pub async fn range(
+    context: &ProxyContext,
+    request: &RangeRequest,
+    timeouts: Timeouts,
+) -> Result<RangeResponse, Status> {
     // A `revision` above the floor is left to the leaders. A filter would silently get older data.
     let filter = RevisionFilter::of(request).map(RevisionFilter::seen_revision).fold(0, i64::max);
-    let floor = shared.seen.floor_naming(&shared.sequencer, filter, timeouts.deadline).await;
+    let floor = context.seen.floor_naming(&context.sequencer, filter, timeouts.deadline).await;
     sabotage!(N7, let floor = floor.max(request.revision));
-    if is_compacted(request.revision, shared.seen.compacted()) {
+    if is_compacted(request.revision, context.seen.compacted()) {
         return Err(error::COMPACTED.into());
     }
     let span = KeyRange::user(&request.key, &request.range_end);
@@ -45,7 +49,7 @@ pub async fn range(shared: &ProxyContext, request: &RangeRequest, timeouts: Time
         read_at(request, revision)?;
         return Ok(RangeResponse { header: header(revision), ..RangeResponse::default() });
     }
-    covering(shared, request, &span, floor, timeouts).await
+    covering(context, request, &span, floor, timeouts).await
 }
 
 /// The response of the nearest replicas to `request`, whose keys are `span`, however old their data is. Used for guesses.
@@ -53,43 +57,43 @@ pub async fn range(shared: &ProxyContext, request: &RangeRequest, timeouts: Time
 /// # Errors
 /// None of them responds in time.
 pub async fn nearest(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: RangeRequest,
     span: &KeyRange,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
-    covering(shared, &RangeRequest { serializable: true, ..request }, span, 0, timeouts).await
+    covering(context, &RangeRequest { serializable: true, ..request }, span, 0, timeouts).await
 }
 
 async fn covering(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &RangeRequest,
     span: &KeyRange,
     floor: i64,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
-    match read_region(shared, span, request.clone(), ReadPoint { read_at: 0, floor }, timeouts).await {
+    match read_region(context, span, request.clone(), ReadPoint { read_at: 0, floor }, timeouts).await {
         Ok(response) => Ok(response),
         Err((CallError::Failed(status), _)) => Err(status),
-        Err((CallError::Spread | CallError::TooLarge, _)) => spread(shared, request, span, floor, timeouts).await,
+        Err((CallError::Spread | CallError::TooLarge, _)) => spread(context, request, span, floor, timeouts).await,
     }
 }
 
 async fn spread(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &RangeRequest,
     span: &KeyRange,
     floor: i64,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     if floor > 0 && request.revision <= floor {
-        match snapshot(shared, request, span, floor, timeouts).await {
+        match snapshot(context, request, span, floor, timeouts).await {
             Err(status) if is_etcd_error(&status, error::FUTURE_REVISION) => {}
             response => return response,
         }
     }
-    let frontier = min_frontier(shared, span, timeouts).await?;
-    snapshot(shared, request, span, frontier, timeouts).await
+    let frontier = min_frontier(context, span, timeouts).await?;
+    snapshot(context, request, span, frontier, timeouts).await
 }
 
 /// The revision at which `request` reads from replicas that have reached `newest`. Stores check for compaction themselves.
@@ -99,7 +103,7 @@ fn read_at(request: &RangeRequest, newest: i64) -> Result<i64, Status> {
 
 /// Reads from replicas at the revision in `request`, or otherwise at `newest`. Fails if that is lower.
 async fn snapshot(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &RangeRequest,
     span: &KeyRange,
     newest: i64,
@@ -107,28 +111,28 @@ async fn snapshot(
 ) -> Result<RangeResponse, Status> {
     let revision = read_at(request, newest)?;
     let part = RangeRequest { revision, ..for_each_region(request) };
-    let response = spread_out(shared, part, span.clone(), is_continued(request), timeouts).await?;
+    let response = spread_out(context, part, span.clone(), is_continued(request), timeouts).await?;
     Ok(RangeResponse { header: header(newest), ..merge(request, [response]) })
 }
 
 /// The lowest frontier of the regions in `span`.
-async fn min_frontier(shared: &ProxyContext, span: &KeyRange, timeouts: Timeouts) -> Result<i64, Status> {
-    let pieces = shared.regions.split_by_region(span, timeouts).await?;
-    let asked: Vec<_> = pieces.iter().map(|(_, piece)| frontier(shared, piece, timeouts)).collect();
+async fn min_frontier(context: &ProxyContext, span: &KeyRange, timeouts: Timeouts) -> Result<i64, Status> {
+    let pieces = context.regions.split_by_region(span, timeouts).await?;
+    let asked: Vec<_> = pieces.iter().map(|(_, piece)| frontier(context, piece, timeouts)).collect();
     let frontiers: Vec<i64> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
     frontiers.into_iter().min().ok_or_else(|| Status::internal("braid: no region contains the range"))
 }
 
 /// The lowest frontier of replicas of the regions in `piece`, which was a single region when it was looked up.
-async fn frontier(shared: &ProxyContext, piece: &KeyRange, timeouts: Timeouts) -> Result<i64, Status> {
+async fn frontier(context: &ProxyContext, piece: &KeyRange, timeouts: Timeouts) -> Result<i64, Status> {
     let op = region_request::Op::Frontier(FrontierRequest::default());
     let within = |range: &KeyRange| range.contains_range(piece);
-    let ask = RegionCall { anchor: &piece.start, within, op: &op };
-    match shared.regions.call(ask, timeouts).await {
+    let region_call = RegionCall { anchor: &piece.start, within, op: &op };
+    match context.regions.call(region_call, timeouts).await {
         Ok(region_response::Result::Frontier(FrontierResponse { revision, .. })) => Ok(revision),
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
-        Err(CallError::Spread | CallError::TooLarge) => Box::pin(min_frontier(shared, piece, timeouts)).await,
+        Err(CallError::Spread | CallError::TooLarge) => Box::pin(min_frontier(context, piece, timeouts)).await,
     }
 }
 

@@ -37,9 +37,9 @@ const FANOUT: usize = 16;
 ///
 /// # Errors
 /// The same as etcd's. It is also rejected if transactions are nested too deeply.
-pub async fn txn(shared: &Arc<ProxyContext>, request: TxnRequest, timeouts: Timeouts) -> Result<TxnResponse, Status> {
-    validate::txn(&request, shared.config.max_txn_ops)?;
-    validate::size(&request, shared.config.max_request_bytes)?;
+pub async fn txn(context: &Arc<ProxyContext>, request: TxnRequest, timeouts: Timeouts) -> Result<TxnResponse, Status> {
+    validate::txn(&request, context.config.max_txn_ops)?;
+    validate::size(&request, context.config.max_request_bytes)?;
     if !validate::has_levels_at_most(TXN_LEVELS_MAX, &request) {
         return Err(nested_too_deeply());
     }
@@ -47,15 +47,15 @@ pub async fn txn(shared: &Arc<ProxyContext>, request: TxnRequest, timeouts: Time
     let op = region_request::Op::Txn(request);
     let region_request::Op::Txn(request) = &op else { unreachable!("built above") };
     let within = |range: &KeyRange| txn_within(request, range);
-    match shared.regions.call(RegionCall { anchor: &anchor, within, op: &op }, timeouts).await {
+    match context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, timeouts).await {
         Ok(region_response::Result::Txn(answer)) => Ok(answer),
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
         Err(CallError::Spread | CallError::TooLarge) => match reads(request) {
-            Some(reads) => at_a_bound(shared, &reads, timeouts).await,
+            Some(reads) => at_a_bound(context, &reads, timeouts).await,
             None => {
                 let region_request::Op::Txn(request) = op else { unreachable!("built above") };
-                match transact::run(shared, EvalRequest::Txn(request), timeouts).await? {
+                match transact::run(context, EvalRequest::Txn(request), timeouts).await? {
                     region_response::Result::Txn(answer) => Ok(answer),
                     other => Err(unexpected(other)),
                 }
@@ -96,20 +96,20 @@ fn reads(txn: &TxnRequest) -> Option<Vec<&RangeRequest>> {
 
 /// Reads all ranges at one bound.
 async fn at_a_bound(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     ranges: &[&RangeRequest],
     timeouts: Timeouts,
 ) -> Result<TxnResponse, Status> {
     let mut attempt = 0;
     loop {
-        let bound = read_revision::take(&shared.sequencer, timeouts).await?;
-        match read_all(shared, ranges, bound, timeouts).await {
+        let bound = read_revision::take(&context.sequencer, timeouts).await?;
+        match read_all(context, ranges, bound, timeouts).await {
             Err((status, asked)) if overtaken(&status, asked) => back_off(&mut attempt, timeouts).await?,
             Err((status, _)) => {
                 let asked =
                     ranges.iter().map(|&range| (KeyRange::user(&range.key, &range.range_end), range.clone())).collect();
-                let parts = snapshots_in_turn(shared, asked, bound, timeouts);
-                return Err(refuse_if_too_large(shared, status, parts, timeouts).await);
+                let parts = snapshots_in_turn(context, asked, bound, timeouts);
+                return Err(refuse_if_too_large(context, status, parts, timeouts).await);
             }
             Ok(responses) => {
                 let header = header(bound);
@@ -121,7 +121,7 @@ async fn at_a_bound(
 
 /// Reads all ranges. An error comes with the revision that its range has named.
 async fn read_all(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     ranges: &[&RangeRequest],
     bound: ReadBound,
     timeouts: Timeouts,
@@ -134,9 +134,9 @@ async fn read_all(
         }
     }
     let mut answers =
-        batch_get::get_all(shared, ranges, bound.revision, timeouts).await.map_err(|status| (status, 0))?;
+        batch_get::get_all(context, ranges, bound.revision, timeouts).await.map_err(|status| (status, 0))?;
     let open = ranges.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
-    let reads: Vec<_> = open.map(|(range, _)| read(shared, range, bound, timeouts)).collect();
+    let reads: Vec<_> = open.map(|(range, _)| read(context, range, bound, timeouts)).collect();
     let read: Vec<_> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await?;
     answers.iter_mut().filter(|answer| answer.is_none()).zip(read).for_each(|(open, answer)| *open = Some(answer));
     let op = |answer| response_op::Response::ResponseRange(RangeResponse { header: header(bound), ..answer });
@@ -144,13 +144,13 @@ async fn read_all(
 }
 
 async fn read(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     range: &RangeRequest,
     bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, (Status, i64)> {
     let span = KeyRange::user(&range.key, &range.range_end);
-    snapshot(shared, range, &span, bound, timeouts).await.map_err(|status| (status, range.revision))
+    snapshot(context, range, &span, bound, timeouts).await.map_err(|status| (status, range.revision))
 }
 
 fn header(bound: ReadBound) -> Option<ResponseHeader> {

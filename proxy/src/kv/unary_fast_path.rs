@@ -117,7 +117,7 @@ where
     let (head, _) = request.into_parts();
     let asked = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, message);
     Ok(match Q::dispatch(asked, &kv).await {
-        Ok(answer) => http_response(answer, kv.shared.budget()),
+        Ok(answer) => http_response(answer, kv.context.budget()),
         Err(status) => status.into_http(),
     })
 }
@@ -185,8 +185,8 @@ where
     B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
     B::Error: Into<BoxError> + Send + 'static,
 {
-    let (shared, request) = (Arc::clone(&kv.shared), request.map(|rest| ReplayedBody { read, rest }));
-    memory_charge::call(super::server(kv, bytes_max), request, &shared).await
+    let (context, request) = (Arc::clone(&kv.context), request.map(|rest| ReplayedBody { read, rest }));
+    memory_charge::call(super::server(kv, bytes_max), request, &context).await
 }
 
 /// A body that starts with what was already read.

@@ -46,7 +46,7 @@ pub fn ttl_min() -> i64 {
 /// # Errors
 /// The same as etcd's.
 pub async fn grant(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: LeaseGrantRequest,
     timeouts: Timeouts,
 ) -> Result<LeaseGrantResponse, Status> {
@@ -57,13 +57,13 @@ pub async fn grant(
     let mut attempt = 0;
     loop {
         let (id, within) = match request.id {
-            0 => generate_id(shared, attempt, timeouts),
+            0 => generate_id(context, attempt, timeouts),
             chosen => (chosen, timeouts.reporting_lost_regions()),
         };
         let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges: Vec::new() });
-        let status = match call_lease_region(shared, id, &op, within).await {
+        let status = match call_lease_region(context, id, &op, within).await {
             Ok(region_response::Result::GrantLease(response)) => {
-                let header = shared.header(response.revision);
+                let header = context.header(response.revision);
                 return Ok(LeaseGrantResponse { header, id, ttl, error: String::new() });
             }
             Ok(other) => unexpected(other),
@@ -79,21 +79,21 @@ pub async fn grant(
 }
 
 /// A positive id in a healthy region, if one can be found, and how long to wait for that region.
-fn generate_id(shared: &Arc<ProxyContext>, attempt: u32, timeouts: Timeouts) -> (i64, Timeouts) {
+fn generate_id(context: &Arc<ProxyContext>, attempt: u32, timeouts: Timeouts) -> (i64, Timeouts) {
     let now = Instant::now();
     let deadline = timeouts.deadline.min(now + ATTEMPT.after(attempt));
     let elsewhere = Timeouts { deadline, lost_after: Some(LEFT_AFTER), ..timeouts };
     for _ in 0..DRAWS_MAX {
         let id = random();
         // A region is also tried if nothing is known about it. Otherwise only the first ones would ever get leases.
-        let Some(route) = shared.regions.router.find_cached(&inline_lease_key(id)) else { return (id, elsewhere) };
+        let Some(route) = context.regions.router.find_cached(&inline_lease_key(id)) else { return (id, elsewhere) };
         if !route.health.has_outage() {
             return (id, if holds_all(&route) { timeouts } else { elsewhere });
         }
         if route.health.may_check(now) {
             // A response shows that it is healthy again.
-            let shared = Arc::clone(shared);
-            tokio::spawn(async move { state(&shared, id, true, Timeouts::within(CHECK_TIMEOUT)).await });
+            let context = Arc::clone(context);
+            tokio::spawn(async move { state(&context, id, true, Timeouts::within(CHECK_TIMEOUT)).await });
         }
     }
     // No region is healthy, so wait for whichever has the id.

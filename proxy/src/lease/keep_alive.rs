@@ -47,13 +47,13 @@ pub type KeepAlives = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>
 /// Answers `requests`. The stream counts as one request in progress while it exists, because it has only one query per region, however many
 /// leases are waiting.
 pub fn open(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Send + Unpin + 'static,
     require_leader: bool,
     stopped: watch::Receiver<bool>,
     ticket: InFlightPermit,
 ) -> KeepAlives {
-    let asking = Arc::clone(shared);
+    let asking = Arc::clone(context);
     Box::pin(KeepAliveStream {
         requests: Some(requests),
         queues: RenewalQueues::default(),
@@ -63,9 +63,9 @@ pub fn open(
         lives_until: Instant::now(),
         heard: Instant::now(),
         failed: None,
-        over: wait_for_end(Arc::clone(shared), require_leader, stopped).boxed(),
+        over: wait_for_end(Arc::clone(context), require_leader, stopped).boxed(),
         ended: false,
-        shared: Arc::clone(shared),
+        context: Arc::clone(context),
         _ticket: ticket,
     })
 }
@@ -78,18 +78,18 @@ enum RenewalResult {
 }
 
 /// Sends a query to the region of its leases.
-async fn send_query(shared: Arc<ProxyContext>, question: RenewalQuery) -> RenewalResult {
+async fn send_query(context: Arc<ProxyContext>, question: RenewalQuery) -> RenewalResult {
     // `require_leader` determines when the stream ends, not which error a single region causes.
-    let timeout = shared.config.request_timeout;
+    let timeout = context.config.request_timeout;
     let timeouts = Timeouts { lost_after: Some(timeout), ..Timeouts::within(timeout) };
     match question {
         RenewalQuery::Batch(region, ids) => {
-            let (ids, response) = renew_batch(&shared, ids, timeouts).await;
+            let (ids, response) = renew_batch(&context, ids, timeouts).await;
             RenewalResult::Batch(region, ids, response)
         }
         RenewalQuery::Single(id) => {
             let op = region_request::Op::KeepLease(KeepLeaseRequest { id, ids: Vec::new() });
-            let response = call_lease_region(&shared, id, &op, timeouts).await.and_then(kept);
+            let response = call_lease_region(&context, id, &op, timeouts).await.and_then(kept);
             RenewalResult::Single(id, response)
         }
     }
@@ -97,7 +97,7 @@ async fn send_query(shared: Arc<ProxyContext>, question: RenewalQuery) -> Renewa
 
 /// Asks one region to renew `ids`, of which there is at least one, and returns them.
 async fn renew_batch(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     ids: Vec<i64>,
     timeouts: Timeouts,
 ) -> (Vec<i64>, Result<KeepLeaseResponse, CallError>) {
@@ -105,8 +105,8 @@ async fn renew_batch(
     let (first, last) = (keys.clone().min().unwrap_or_default(), keys.max().unwrap_or_default());
     let op = region_request::Op::KeepLease(KeepLeaseRequest { id: 0, ids });
     let within = |range: &KeyRange| range.contains(&last);
-    let ask = RegionCall { anchor: &first, within, op: &op };
-    let response = shared.regions.call(ask, timeouts).await;
+    let region_call = RegionCall { anchor: &first, within, op: &op };
+    let response = context.regions.call(region_call, timeouts).await;
     let response = response.and_then(|response| kept(response).map_err(CallError::Failed));
     let region_request::Op::KeepLease(KeepLeaseRequest { ids, .. }) = op else { unreachable!("built above") };
     (ids, response)
@@ -120,10 +120,10 @@ fn kept(response: region_response::Result) -> Result<KeepLeaseResponse, Status> 
 }
 
 /// Waits for a reason to end the stream: the proxy stops, or the client requires a leader and there is none.
-async fn wait_for_end(shared: Arc<ProxyContext>, require_leader: bool, mut stopped: watch::Receiver<bool>) -> Status {
+async fn wait_for_end(context: Arc<ProxyContext>, require_leader: bool, mut stopped: watch::Receiver<bool>) -> Status {
     let leaderless = async {
         match require_leader {
-            true => shared.heartbeater.leaderless().await,
+            true => context.heartbeater.leaderless().await,
             false => std::future::pending().await,
         }
     };
@@ -157,7 +157,7 @@ struct KeepAliveStream<R, A, F> {
     failed: Option<Status>,
     over: BoxFuture<'static, Status>,
     ended: bool,
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     _ticket: InFlightPermit,
 }
 
@@ -174,7 +174,7 @@ where
                 Poll::Pending => break,
                 Poll::Ready(Some(request)) => {
                     let id = request?.id;
-                    if !self.queues.request(id, || region_of(&self.shared, id)) {
+                    if !self.queues.request(id, || region_of(&self.context, id)) {
                         given_up(1);
                     }
                 }
@@ -199,7 +199,7 @@ where
             }
             RenewalResult::Batch(region, ids, Err(CallError::Spread | CallError::TooLarge)) => {
                 self.queues.on_batch_done(region);
-                ids.into_iter().for_each(|id| self.queues.requeue(id, region_of(&self.shared, id)));
+                ids.into_iter().for_each(|id| self.queues.requeue(id, region_of(&self.context, id)));
                 Ok(())
             }
             RenewalResult::Batch(region, ids, Err(CallError::Failed(why))) => {
@@ -219,8 +219,8 @@ where
     }
 
     fn respond(&mut self, id: i64, ttl: i64, revision: i64) {
-        let requests = self.queues.settle(id, || region_of(&self.shared, id));
-        self.responses.push_back((LeaseKeepAliveResponse { header: self.shared.header(revision), id, ttl }, requests));
+        let requests = self.queues.settle(id, || region_of(&self.context, id));
+        self.responses.push_back((LeaseKeepAliveResponse { header: self.context.header(revision), id, ttl }, requests));
         self.heard = Instant::now();
         if let Ok(seconds) = u64::try_from(ttl) {
             self.lives_until = self.lives_until.max(self.heard + Duration::from_secs(seconds));
@@ -229,12 +229,12 @@ where
 
     /// No region has answered for these leases.
     fn give_up(&mut self, ids: &[i64], why: Status) -> Result<(), Status> {
-        let requests = ids.iter().map(|id| u64::from(self.queues.settle(*id, || region_of(&self.shared, *id)))).sum();
+        let requests = ids.iter().map(|id| u64::from(self.queues.settle(*id, || region_of(&self.context, *id)))).sum();
         given_up(requests);
         tracing::debug!(leases = ids.len(), %why, "abandoning keep-alives");
         let harms_nobody = self.queries.is_empty() && Instant::now() >= self.lives_until;
-        let silent = self.heard.elapsed() >= self.shared.config.request_timeout;
-        let cut_off = silent && self.shared.heartbeater.status().leader() == 0;
+        let silent = self.heard.elapsed() >= self.context.config.request_timeout;
+        let cut_off = silent && self.context.heartbeater.status().leader() == 0;
         if harms_nobody || cut_off {
             return Err(why);
         }
@@ -297,8 +297,8 @@ where
 }
 
 /// The region that holds a lease, as far as this process knows.
-fn region_of(shared: &ProxyContext, id: i64) -> RegionId {
-    shared.regions.router.find_cached(&inline_lease_key(id)).map_or(RegionId::INVALID, |route| route.region)
+fn region_of(context: &ProxyContext, id: i64) -> RegionId {
+    context.regions.router.find_cached(&inline_lease_key(id)).map_or(RegionId::INVALID, |route| route.region)
 }
 
 /// Counts requests that are not answered.

@@ -40,7 +40,7 @@ const KNOWN_MAX: usize = 1 << 16;
 /// The allowed requests of a stream.
 pub struct AuthorizedKeepAlives<R> {
     requests: R,
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     credentials: UserCredentials,
     leases: HashMap<i64, LeaseAccess>,
     /// Leases to check.
@@ -78,17 +78,17 @@ enum LeaseCheckError {
 
 impl<R> AuthorizedKeepAlives<R> {
     /// Checks `requests`, which were made with these credentials.
-    pub fn new(requests: R, shared: Arc<ProxyContext>, credentials: UserCredentials) -> Self {
+    pub fn new(requests: R, context: Arc<ProxyContext>, credentials: UserCredentials) -> Self {
         let (leases, next, ready) = (HashMap::new(), VecDeque::new(), VecDeque::new());
-        Self { requests, shared, credentials, leases, next, checks: FuturesUnordered::new(), ready, ended: false }
+        Self { requests, context, credentials, leases, next, checks: FuturesUnordered::new(), ready, ended: false }
     }
 
     /// Allows a request, or lets it wait for a check.
     fn on_request(&mut self, id: i64) {
-        if self.shared.auth.is_off() {
+        if self.context.auth.is_off() {
             return self.ready.push_back((id, 1));
         }
-        let rights = self.shared.auth.knows(RightsAge::Newest).then(|| self.shared.auth.version());
+        let rights = self.context.auth.knows(RightsAge::Newest).then(|| self.context.auth.version());
         if self.leases.len() >= KNOWN_MAX && !self.leases.contains_key(&id) {
             self.leases.retain(|_, known| known.is_being_checked);
             if self.leases.len() >= KNOWN_MAX {
@@ -109,8 +109,8 @@ impl<R> AuthorizedKeepAlives<R> {
         while self.checks.len() < CHECKS_MAX
             && let Some(id) = self.next.pop_front()
         {
-            let (shared, credentials) = (Arc::clone(&self.shared), self.credentials.clone());
-            self.checks.push(check_lease(shared, credentials, id).boxed());
+            let (context, credentials) = (Arc::clone(&self.context), self.credentials.clone());
+            self.checks.push(check_lease(context, credentials, id).boxed());
         }
     }
 
@@ -147,13 +147,13 @@ impl<R> AuthorizedKeepAlives<R> {
     }
 }
 
-async fn check_lease(shared: Arc<ProxyContext>, credentials: UserCredentials, id: i64) -> CheckResult {
+async fn check_lease(context: Arc<ProxyContext>, credentials: UserCredentials, id: i64) -> CheckResult {
     // The time limit is for each page of the lease's keys.
-    let timeouts = Timeouts::within(shared.config.request_timeout).reading(&MetadataMap::new());
-    let version = shared.auth.version();
-    let found = match shared.auth.caller(&credentials, RightsAge::Newest, timeouts).await {
+    let timeouts = Timeouts::within(context.config.request_timeout).reading(&MetadataMap::new());
+    let version = context.auth.version();
+    let found = match context.auth.caller(&credentials, RightsAge::Newest, timeouts).await {
         Ok(caller) => {
-            super::permissions::may_all(&shared, &caller, Access::Write, &[id], timeouts).await.map_err(|why| {
+            super::permissions::may_all(&context, &caller, Access::Write, &[id], timeouts).await.map_err(|why| {
                 let is_no = why.code() == Code::PermissionDenied;
                 if is_no { LeaseCheckError::Final(why) } else { LeaseCheckError::Open(why) }
             })

@@ -34,7 +34,7 @@ const KEY_BYTES: usize = 128;
 /// # Errors
 /// A region does not respond in time, or there is no memory for the keys.
 pub async fn of_lease(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     id: i64,
     ranges: Vec<LeaseRange>,
     skipped: &[KeyRange],
@@ -43,7 +43,7 @@ pub async fn of_lease(
     let paid = &ListCharge::default();
     let asked: Vec<_> = ranges
         .into_iter()
-        .map(|range| keys_in(shared, paid, id, KeyRange { start: range.start, end: range.end }, skipped, timeouts))
+        .map(|range| keys_in(context, paid, id, KeyRange { start: range.start, end: range.end }, skipped, timeouts))
         .collect();
     let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
     let mut keys: Vec<Bytes> = found.into_iter().flatten().collect();
@@ -53,7 +53,7 @@ pub async fn of_lease(
 
 /// The keys in all regions that overlap `span`.
 fn keys_in<'a>(
-    shared: &'a ProxyContext,
+    context: &'a ProxyContext,
     paid: &'a ListCharge,
     id: i64,
     span: KeyRange,
@@ -61,9 +61,9 @@ fn keys_in<'a>(
     timeouts: Timeouts,
 ) -> BoxFuture<'a, Result<Vec<Bytes>, Status>> {
     Box::pin(async move {
-        let pieces = shared.regions.split_by_region(&span, timeouts).await?;
+        let pieces = context.regions.split_by_region(&span, timeouts).await?;
         let asked: Vec<_> =
-            pieces.into_iter().map(|(_, piece)| keys_of_piece(shared, paid, id, piece, skipped, timeouts)).collect();
+            pieces.into_iter().map(|(_, piece)| keys_of_piece(context, paid, id, piece, skipped, timeouts)).collect();
         let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
         Ok(found.into_iter().flatten().collect())
     })
@@ -71,7 +71,7 @@ fn keys_in<'a>(
 
 /// The keys of `piece`, which was a single region when it was looked up.
 async fn keys_of_piece(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     paid: &ListCharge,
     id: i64,
     piece: KeyRange,
@@ -81,11 +81,11 @@ async fn keys_of_piece(
     if skipped.iter().any(|range| range.contains_range(&piece)) {
         return Ok(Vec::new());
     }
-    match list(shared, paid, id, &piece, skipped, timeouts).await {
+    match list(context, paid, id, &piece, skipped, timeouts).await {
         Ok(region_response::Result::AttachedKeys(response)) if response.keys.is_empty() && response.count > 0 => {
             let mut attempt = 0;
             loop {
-                match read(shared, id, &response, &piece, timeouts).await {
+                match read(context, id, &response, &piece, timeouts).await {
                     Err(status) if overtaken(&status, 0) => back_off(&mut attempt, timeouts).await?,
                     keys => return keys,
                 }
@@ -97,13 +97,13 @@ async fn keys_of_piece(
         }
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
-        Err(CallError::Spread | CallError::TooLarge) => keys_in(shared, paid, id, piece, skipped, timeouts).await,
+        Err(CallError::Spread | CallError::TooLarge) => keys_in(context, paid, id, piece, skipped, timeouts).await,
     }
 }
 
 /// The response of the region of `piece`, with the keys of all its pages.
 async fn list(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     paid: &ListCharge,
     id: i64,
     piece: &KeyRange,
@@ -116,12 +116,12 @@ async fn list(
     loop {
         let op = region_request::Op::AttachedKeys(AttachedKeysRequest { lease: id, close: false, after: Some(after) });
         let within = |range: &KeyRange| range.contains_range(piece);
-        let mut page = match shared.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts).await?
-        {
-            region_response::Result::AttachedKeys(page) if page.is_page => page,
-            other => return Ok(other),
-        };
-        paid.add(shared, page.keys.iter().map(|key| 2 * key.len() + KEY_BYTES).sum()).map_err(CallError::Failed)?;
+        let mut page =
+            match context.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts).await? {
+                region_response::Result::AttachedKeys(page) if page.is_page => page,
+                other => return Ok(other),
+            };
+        paid.add(context, page.keys.iter().map(|key| 2 * key.len() + KEY_BYTES).sum()).map_err(CallError::Failed)?;
         keys.append(&mut page.keys);
         if !page.more {
             return Ok(region_response::Result::AttachedKeys(AttachedKeysResponse { keys, ..page }));
@@ -132,7 +132,7 @@ async fn list(
 
 /// Reads from the first to the last key of a response, limited to `piece`.
 async fn read(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     id: i64,
     response: &AttachedKeysResponse,
     piece: &KeyRange,
@@ -142,7 +142,7 @@ async fn read(
     end.put_slice(&response.last);
     end.put_u8(0);
     let mut span = KeyRange { start: response.first.clone(), end: end.freeze() }.intersect(piece);
-    let bound = read_revision::take(&shared.sequencer, timeouts).await?;
+    let bound = read_revision::take(&context.sequencer, timeouts).await?;
     let mut keys = Vec::new();
     while !span.is_empty() {
         let (key, range_end) = user_range(&span);
@@ -154,7 +154,7 @@ async fn read(
             keys_only: true,
             ..RangeRequest::default()
         };
-        let kvs = next_keys(shared, request, &mut span, timeouts).await?;
+        let kvs = next_keys(context, request, &mut span, timeouts).await?;
         if kvs.is_empty() {
             break;
         }

@@ -24,30 +24,30 @@ const LEASE_BYTES: usize = 96;
 ///
 /// # Errors
 /// A region does not respond in time, or there is no memory for the list.
-pub async fn list(shared: &ProxyContext, timeouts: Timeouts) -> Result<LeaseLeasesResponse, Status> {
+pub async fn list(context: &ProxyContext, timeouts: Timeouts) -> Result<LeaseLeasesResponse, Status> {
     // Taken first: if this fails, this proxy is cut off, and no region should be blamed.
-    let bound = read_revision::take(&shared.sequencer, timeouts).await?;
-    let responses = list_in(shared, all_leases(), timeouts).await?;
+    let bound = read_revision::take(&context.sequencer, timeouts).await?;
+    let responses = list_in(context, all_leases(), timeouts).await?;
     let mut leases: Vec<ListedLease> = responses.into_iter().flat_map(|response| response.leases).collect();
     leases.sort_unstable_by_key(|lease| (lease.left_ms, lease.id));
     let leases = leases.into_iter().map(|lease| LeaseStatus { id: lease.id }).collect();
-    Ok(LeaseLeasesResponse { header: shared.header(bound.revision), leases })
+    Ok(LeaseLeasesResponse { header: context.header(bound.revision), leases })
 }
 
 /// The responses of all regions that overlap `span`.
 pub fn list_in(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     span: KeyRange,
     timeouts: Timeouts,
 ) -> BoxFuture<'_, Result<Vec<ListLeasesResponse>, Status>> {
     Box::pin(async move {
-        let pieces = shared.regions.split_by_region(&span, timeouts).await?;
-        let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| list_piece(shared, piece, timeouts)).collect();
+        let pieces = context.regions.split_by_region(&span, timeouts).await?;
+        let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| list_piece(context, piece, timeouts)).collect();
         let responses = futures::stream::iter(asked).buffer_unordered(FANOUT);
         let paid = &ListCharge::default();
         responses
             .try_fold(Vec::new(), |mut all, next| async move {
-                paid.add(shared, next.iter().map(|response| response.leases.len() * LEASE_BYTES).sum())?;
+                paid.add(context, next.iter().map(|response| response.leases.len() * LEASE_BYTES).sum())?;
                 all.extend(next);
                 Ok(all)
             })
@@ -57,14 +57,14 @@ pub fn list_in(
 
 /// The leases of `piece`, which was a single region when it was looked up.
 async fn list_piece(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     piece: KeyRange,
     timeouts: Timeouts,
 ) -> Result<Vec<ListLeasesResponse>, Status> {
     let op = region_request::Op::ListLeases(ListLeasesRequest {});
     let within = |range: &KeyRange| range.contains_range(&piece);
-    let ask = RegionCall { anchor: &piece.start, within, op: &op };
-    match shared.regions.call(ask, timeouts).await {
+    let region_call = RegionCall { anchor: &piece.start, within, op: &op };
+    match context.regions.call(region_call, timeouts).await {
         Ok(region_response::Result::ListLeases(mut response)) => {
             // If the region has grown since, other regions return some of its leases too.
             response.leases.retain(|lease| piece.contains(&inline_lease_key(lease.id)));
@@ -72,6 +72,6 @@ async fn list_piece(
         }
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
-        Err(CallError::Spread | CallError::TooLarge) => list_in(shared, piece, timeouts).await,
+        Err(CallError::Spread | CallError::TooLarge) => list_in(context, piece, timeouts).await,
     }
 }

@@ -15,9 +15,9 @@ impl ListCharge {
     ///
     /// # Errors
     /// There is no room.
-    pub fn add(&self, shared: &ProxyContext, more: usize) -> Result<(), Status> {
+    pub fn add(&self, context: &ProxyContext, more: usize) -> Result<(), Status> {
         let (bytes, charge) = &mut *self.0.lock();
         *bytes += more;
-        if shared.budget().resize(charge, *bytes) { Ok(()) } else { Err(shared.budget().rejection().into()) }
+        if context.budget().resize(charge, *bytes) { Ok(()) } else { Err(context.budget().rejection().into()) }
     }
 }

@@ -19,7 +19,7 @@ const AT_ONCE: usize = 16;
 /// # Errors
 /// Permission is denied, or a region does not respond in time.
 pub async fn may_all(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     caller: &Caller,
     access: Access,
     leases: &[i64],
@@ -28,21 +28,21 @@ pub async fn may_all(
     if leases.is_empty() || caller.is_root() {
         return Ok(());
     }
-    let asked: Vec<_> = leases.iter().map(|id| may(shared, caller, access, *id, timeouts)).collect();
+    let asked: Vec<_> = leases.iter().map(|id| may(context, caller, access, *id, timeouts)).collect();
     stream::iter(asked).buffer_unordered(AT_ONCE).try_collect().await
 }
 
 async fn may(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     caller: &Caller,
     access: Access,
     id: i64,
     timeouts: Timeouts,
 ) -> Result<(), Status> {
-    let state = state(shared, id, true, timeouts).await?;
+    let state = state(context, id, true, timeouts).await?;
     if state.granted_ttl == 0 || state.ranges.is_empty() {
         return Ok(());
     }
-    let keys = keys::of_lease(shared, id, state.ranges, &caller.permitted(access), timeouts).await?;
+    let keys = keys::of_lease(context, id, state.ranges, &caller.permitted(access), timeouts).await?;
     caller.may_all(access, keys.iter().map(|key| &key[..]))
 }

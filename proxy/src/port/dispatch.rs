@@ -87,7 +87,7 @@ struct Services {
     kv: Arc<KvService>,
     lease: LeaseServer<LeaseService>,
     rest: Router,
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
 }
 
 /// What to do with a connection after HTTP has ended on it: serve a websocket.
@@ -108,12 +108,12 @@ type PendingResponse = Pin<Box<dyn Future<Output = Result<Response<Body>, Infall
 
 impl ClientService {
     /// Sends KV calls to `kv`, Lease calls to `lease`, and everything else to `rest`, within the limits.
-    pub fn new(kv: Arc<KvService>, lease: LeaseServer<LeaseService>, rest: Router, shared: Arc<ProxyContext>) -> Self {
-        let client = ClientInFlight::new(&shared.config, shared.budget(), String::new());
-        let call_metrics = Arc::new(CallMetrics::new().with_series(shared.config.record_requests));
+    pub fn new(kv: Arc<KvService>, lease: LeaseServer<LeaseService>, rest: Router, context: Arc<ProxyContext>) -> Self {
+        let client = ClientInFlight::new(&context.config, context.budget(), String::new());
+        let call_metrics = Arc::new(CallMetrics::new().with_series(context.config.record_requests));
         let turns = Arc::new(Semaphore::new(Handle::current().metrics().num_workers()));
         let (services, budget, next) =
-            (Arc::new(Services { kv, lease, rest, shared }), Default::default(), UpgradeSlot::default());
+            (Arc::new(Services { kv, lease, rest, context }), Default::default(), UpgradeSlot::default());
         Self {
             services,
             call_metrics,
@@ -145,11 +145,11 @@ impl ClientService {
 
     /// Counts a new connection from `from`. `None`: there are too many, and the caller must close it.
     pub(super) fn begin_connection(&self, from: &str) -> Option<InFlightPermit> {
-        let permit = self.services.shared.connections.begin();
+        let permit = self.services.context.connections.begin();
         if permit.is_none() {
             metrics::counter!("braid_connections_refused_total").increment(1);
             if limits_reached::reached(ClientBound::Connections) {
-                let max = self.services.shared.config.max_connections;
+                let max = self.services.context.config.max_connections;
                 tracing::warn!(from, max, "rejected a connection: the memory allows no more; add memory or proxies");
             }
         }
@@ -158,10 +158,10 @@ impl ClientService {
 
     /// A copy for a new connection from `from`.
     pub fn for_client(&self, from: String) -> Self {
-        let meter = self.services.shared.requests.meter(&from);
+        let meter = self.services.context.requests.meter(&from);
         Self {
             remote: RemoteCaller { address: from.as_str().into(), user: None },
-            client: ClientInFlight::new(&self.services.shared.config, self.services.shared.budget(), from),
+            client: ClientInFlight::new(&self.services.context.config, self.services.context.budget(), from),
             meter,
             ..self.clone()
         }
@@ -171,7 +171,7 @@ impl ClientService {
     /// identify users.
     pub fn with_tls_caller(mut self, caller: Option<CommonName>) -> Self {
         self.remote.user = caller.as_ref().map(|name| Arc::clone(&name.0));
-        let caller = caller.filter(|_| self.services.shared.config.auth.by_certificate);
+        let caller = caller.filter(|_| self.services.context.config.auth.by_certificate);
         Self { caller, is_secure: true, ..self }
     }
 
@@ -197,8 +197,8 @@ impl ClientService {
         B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
         B::Error: Into<BoxError> + Send + 'static,
     {
-        let (shared, counted) =
-            (&self.services.shared, self.call_metrics.start(request.uri().path(), request.headers()));
+        let (context, counted) =
+            (&self.services.context, self.call_metrics.start(request.uri().path(), request.headers()));
         let place = match self.acquire_permits(&counted) {
             Ok(place) => place,
             Err(status) => {
@@ -222,7 +222,7 @@ impl ClientService {
             .then(|| self.begin_audit(&counted, request.uri().path(), request.headers()));
         let answer = self.services.call(request, counted.received(), !counted.streams());
         let recording = CallRecording::begin(self.meter.as_ref(), &counted, is_console);
-        let call = Some(DispatchedCall { counted, permits: Some(place), slow: shared.config.slow_call });
+        let call = Some(DispatchedCall { counted, permits: Some(place), slow: context.config.slow_call });
         ClientServiceFuture { call, recording, record, origin, response: answer }
     }
 
@@ -234,7 +234,7 @@ impl ClientService {
         };
         // Long-lived streams identify their user only after the response has begun.
         let user = (has_file() && call.is_mostly_idle())
-            .then(|| self.services.shared.auth.known_user(headers, self.caller.as_ref()));
+            .then(|| self.services.context.auth.known_user(headers, self.caller.as_ref()));
         let user = user.flatten().or_else(|| self.remote.user.clone());
         Box::new(AuditRecord::new("client", method, RemoteCaller { address: Arc::clone(&self.remote.address), user }))
     }
@@ -248,19 +248,19 @@ impl ClientService {
     /// Checks the limits for a call. The limit per client is checked before the common one.
     fn acquire_permits(&self, call: &call_metrics::MeasuredCall) -> Result<CallPermits, Status> {
         let of_client = self.client.begin(call.is_mostly_idle())?;
-        let shared = &self.services.shared;
-        if call.is_mostly_idle() && !self.client.may_rest(&shared.resting) {
+        let context = &self.services.context;
+        if call.is_mostly_idle() && !self.client.may_rest(&context.resting) {
             return Err(error::TOO_MANY_REQUESTS.into());
         }
         let of_all = match (call.is_mostly_idle(), call.streams()) {
             // Its service counts a stream among the idle ones when it starts. Until then, it takes any free place.
-            (true, true) => shared.in_flight.begin().or_else(|| shared.resting.begin_with_reserve()),
-            (true, false) => shared.resting.begin_with_reserve(),
-            (false, _) => shared.in_flight.begin(),
+            (true, true) => context.in_flight.begin().or_else(|| context.resting.begin_with_reserve()),
+            (true, false) => context.resting.begin_with_reserve(),
+            (false, _) => context.in_flight.begin(),
         };
         let of_all = of_all.ok_or_else(|| match call.is_mostly_idle() {
             true => too_many(ClientBound::Resting),
-            false if shared.lacks_leader() => error::NO_LEADER.into(),
+            false if context.lacks_leader() => error::NO_LEADER.into(),
             false => too_many(ClientBound::Requests),
         })?;
         Ok(CallPermits { of_client, _of_all: of_all })
@@ -268,7 +268,7 @@ impl ClientService {
 
     /// Handles requests over HTTP/1, and those that are not gRPC calls.
     async fn http(self, mut request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-        let config = &self.services.shared.config;
+        let config = &self.services.context.config;
         if !self.is_secure
             && let Some(refusal) = config.origin_policy.rejection(&request)
         {
@@ -282,7 +282,7 @@ impl ClientService {
         }
         let reader = config.origin_policy.allowed_origin(pages, request.headers());
         let is_json = config.origin_policy.gateway && matches!(pages, BrowserAccess::Own | BrowserAccess::Allowed);
-        let (receive_bytes_max, budget) = (config.receive_bytes_max(), self.services.shared.budget().clone());
+        let (receive_bytes_max, budget) = (config.receive_bytes_max(), self.services.context.budget().clone());
         // Browsers present the client's certificate for any page that sends a request. So such requests need a token.
         let client_service = if is_from_browser(request.headers()) { self.without_caller() } else { self };
         let mut answer = if request.method() == Method::OPTIONS {
@@ -314,13 +314,13 @@ impl Services {
             }
             None => self.dispatch(request),
         };
-        if !wants_leader || self.shared.heartbeater.status().leader() != 0 {
+        if !wants_leader || self.context.heartbeater.status().leader() != 0 {
             return answer;
         }
         // Without a leader of placement there are no revision numbers.
-        let shared = Arc::clone(&self.shared);
+        let context = Arc::clone(&self.context);
         Box::pin(async move {
-            match shared.heartbeater.has_leader().await {
+            match context.heartbeater.has_leader().await {
                 true => answer.await,
                 false => Ok(Status::from(error::NO_LEADER).into_http()),
             }
@@ -334,19 +334,19 @@ impl Services {
         B::Error: Into<BoxError> + Send + 'static,
     {
         if let Some(method) = request.uri().path().strip_prefix(KV) {
-            let (kv, bytes_max) = (Arc::clone(&self.kv), self.shared.config.receive_bytes_max());
+            let (kv, bytes_max) = (Arc::clone(&self.kv), self.context.config.receive_bytes_max());
             return match method {
                 "Range" => in_place(|| unary_fast_path::handle::<RangeRequest, B>(kv, request, bytes_max)),
                 "Put" => in_place(|| unary_fast_path::handle::<PutRequest, B>(kv, request, bytes_max)),
                 "Txn" => in_place(|| unary_fast_path::handle::<TxnRequest, B>(kv, request, bytes_max)),
                 "DeleteRange" => in_place(|| unary_fast_path::handle::<DeleteRangeRequest, B>(kv, request, bytes_max)),
-                _ => memory_charge::call(kv::server(kv, bytes_max), request, &self.shared),
+                _ => memory_charge::call(kv::server(kv, bytes_max), request, &self.context),
             };
         }
         if request.uri().path().starts_with(LEASE) {
-            return memory_charge::call(self.lease.clone(), request, &self.shared);
+            return memory_charge::call(self.lease.clone(), request, &self.context);
         }
-        memory_charge::call(self.rest.clone(), request, &self.shared)
+        memory_charge::call(self.rest.clone(), request, &self.context)
     }
 }
 
@@ -358,19 +358,19 @@ fn in_place<F: Future>(future: impl FnOnce() -> F) -> Pin<Box<F>> {
 impl load_shed::ShedPolicy for ClientService {
     fn is_under_pressure(&self) -> bool {
         let is_flood = self.client.score().is_flood(Instant::now());
-        is_flood && self.services.shared.is_overloaded()
+        is_flood && self.services.context.is_overloaded()
     }
 
     fn rejects(&self, path: &str, headers: &HeaderMap) -> bool {
         if !self.call_metrics.is_queued(path) {
             return false;
         }
-        let (shared, now, is_range) = (&self.services.shared, Instant::now(), path.strip_prefix(KV) == Some("Range"));
-        let (flow, mut score) = (shared.flow(&self.client, headers, self.caller.as_ref()), self.client.score());
-        let allowed = timeout_of(headers).unwrap_or(Duration::MAX).min(shared.config.request_timeout);
+        let (context, now, is_range) = (&self.services.context, Instant::now(), path.strip_prefix(KV) == Some("Range"));
+        let (flow, mut score) = (context.flow(&self.client, headers, self.caller.as_ref()), self.client.score());
+        let allowed = timeout_of(headers).unwrap_or(Duration::MAX).min(context.config.request_timeout);
         let is_old = self.budget.behind_since().is_some_and(|since| now - since > allowed / BACKLOG_SHARE);
         let room = || {
-            shared.admission.room(flow, score.stretch(now), if is_range { CallClass::Get } else { CallClass::Write })
+            context.admission.room(flow, score.stretch(now), if is_range { CallClass::Get } else { CallClass::Write })
         };
         if !is_old && self.budget.count_call((flow, is_range), room) {
             return false;
@@ -384,7 +384,7 @@ impl load_shed::ShedPolicy for ClientService {
     }
 
     fn may_rest(&self) -> bool {
-        let is_queueing = || self.client.requests() > BURST && self.services.shared.admission.waiting() > BURST;
+        let is_queueing = || self.client.requests() > BURST && self.services.context.admission.waiting() > BURST;
         self.budget.behind_since().is_none() && (self.is_under_pressure() || is_queueing())
     }
 
@@ -405,7 +405,7 @@ impl hyper::service::Service<Request<Incoming>> for ClientService {
         }
         if let Some(refusal) = request_filter::rejection(PortKind::Clients, &request) {
             let to_console =
-                console::redirect_from_root(&request).filter(|_| self.services.shared.config.origin_policy.gateway);
+                console::redirect_from_root(&request).filter(|_| self.services.context.config.origin_policy.gateway);
             let answer = to_console.map_or(refusal, |redirect| redirect.map(Body::new));
             return ClientServiceFuture::plain(None, Box::pin(std::future::ready(Ok(answer))));
         }

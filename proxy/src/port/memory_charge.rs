@@ -29,7 +29,7 @@ const RESTORE: &str = "/braid.Restoration/";
 pub fn call<S, B, A>(
     mut service: S,
     request: Request<B>,
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
 ) -> BoxFuture<'static, Result<Response<tonic::body::Body>, Infallible>>
 where
     S: Service<Request<axum::body::Body>, Response = Response<A>, Error = Infallible, Future: Send + 'static>,
@@ -38,13 +38,13 @@ where
     A: Body<Data = Bytes> + Unpin + Send + 'static,
     A::Error: Into<BoxError>,
 {
-    let bytes_max = if request.uri().path().starts_with(RESTORE) { 0 } else { shared.config.receive_bytes_max() };
-    let (budget, timeout) = (shared.budget().clone(), shared.config.request_timeout);
+    let bytes_max = if request.uri().path().starts_with(RESTORE) { 0 } else { context.config.receive_bytes_max() };
+    let (budget, timeout) = (context.budget().clone(), context.config.request_timeout);
     let receiving = |body| {
-        let (shared, prefixes) = (Arc::clone(shared), GrpcPrefixScanner::default());
+        let (context, prefixes) = (Arc::clone(context), GrpcPrefixScanner::default());
         axum::body::Body::new(ChargedRequestBody {
             body,
-            shared,
+            context,
             bytes_max,
             prefixes,
             paid: None,
@@ -61,7 +61,7 @@ where
 /// The body of a request.
 struct ChargedRequestBody<B> {
     body: B,
-    shared: Arc<ProxyContext>,
+    context: Arc<ProxyContext>,
     /// No message costs more than one of this size. Longer ones get another error.
     bytes_max: usize,
     prefixes: GrpcPrefixScanner,
@@ -107,7 +107,7 @@ where
                 return Poll::Ready(Some(Err(refused.into())));
             }
             if let Some(length) = incomplete.filter(|_| begins) {
-                me.paid = Some(me.shared.receive(length.min(me.bytes_max)));
+                me.paid = Some(me.context.receive(length.min(me.bytes_max)));
             }
             if !matches!(me.paid, Some(Err(_))) {
                 return Poll::Ready(frame);

@@ -68,7 +68,7 @@ impl ConnectionConfig {
 /// Serves `client_service` to all `arrivals` until `stop` completes. Running requests then have `grace` to finish.
 pub async fn serve(
     client_service: ClientService,
-    terms: ConnectionConfig,
+    config: ConnectionConfig,
     mut arrivals: ClientAcceptor,
     stop: impl Future<Output = ()>,
     grace: Duration,
@@ -88,14 +88,14 @@ pub async fn serve(
                 let (client_service, watcher) = (client_service.for_client(from), graceful.watcher());
                 match connection {
                     AcceptedStream::Plain(stream) => {
-                        enable_keepalive(&stream, terms);
-                        connections.spawn(serve_client(stream, client_service, terms, watcher).map(release));
+                        enable_keepalive(&stream, config);
+                        connections.spawn(serve_client(stream, client_service, config, watcher).map(release));
                     }
                     AcceptedStream::Secured(accepted) => {
                         let Accepted { stream, common_name } = *accepted;
-                        enable_keepalive(stream.get_ref().0.get_ref(), terms);
+                        enable_keepalive(stream.get_ref().0.get_ref(), config);
                         let client_service = client_service.with_tls_caller(common_name);
-                        connections.spawn(serve_client(stream, client_service, terms, watcher).map(release));
+                        connections.spawn(serve_client(stream, client_service, config, watcher).map(release));
                     }
                 }
             }
@@ -110,8 +110,8 @@ pub async fn serve(
 
 /// Enables TCP keepalive for a client. HTTP/1 has no probes of its own, and its requests may wait for events as long as those of HTTP/2. If
 /// this fails, the client is served anyway; a dead one is detected at the next write.
-fn enable_keepalive(stream: &Socket, terms: ConnectionConfig) {
-    let (Socket::Tcp(stream), Some(probes)) = (stream, terms.tcp_keepalive()) else { return };
+fn enable_keepalive(stream: &Socket, config: ConnectionConfig) {
+    let (Socket::Tcp(stream), Some(probes)) = (stream, config.tcp_keepalive()) else { return };
     if let Err(error) = SockRef::from(stream).set_tcp_keepalive(&probes) {
         tracing::debug!(%error, "cannot enable TCP keepalive for a client");
     }
@@ -124,7 +124,7 @@ async fn refused(error: &io::Error) {
     }
 }
 
-fn builder(executor: ConnectionExecutor, terms: ConnectionConfig) -> Builder<ConnectionExecutor> {
+fn builder(executor: ConnectionExecutor, config: ConnectionConfig) -> Builder<ConnectionExecutor> {
     let mut builder = Builder::new(executor);
     builder
         .http2()
@@ -132,12 +132,12 @@ fn builder(executor: ConnectionExecutor, terms: ConnectionConfig) -> Builder<Con
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_send_buf_size(SEND_BUFFER_BYTES)
-        .max_concurrent_streams(terms.streams_max)
+        .max_concurrent_streams(config.streams_max)
         .max_header_list_size(HEADERS_BYTES_MAX)
         .max_pending_accept_reset_streams(CANCELLED_MAX)
         .max_local_error_reset_streams(STRAY_FRAMES_MAX)
-        .keep_alive_interval(terms.keepalive_interval)
-        .keep_alive_timeout(terms.keepalive_timeout);
+        .keep_alive_interval(config.keepalive_interval)
+        .keep_alive_timeout(config.keepalive_timeout);
     // Clients keep a connection for later requests, so it must not be closed while it is idle.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
     builder
@@ -147,11 +147,11 @@ fn builder(executor: ConnectionExecutor, terms: ConnectionConfig) -> Builder<Con
 pub async fn serve_client(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     client_service: ClientService,
-    terms: ConnectionConfig,
+    config: ConnectionConfig,
     watcher: Watcher,
 ) {
     let (executor, budget) = (ConnectionExecutor::default(), PollBudget::default());
-    let builder = builder(executor.clone(), terms);
+    let builder = builder(executor.clone(), config);
     let (next, turns, client) = (UpgradeSlot::default(), client_service.turns(), client_service.client());
     let client_service = client_service.for_connection(&budget, next.clone());
     let stream = AuthorityRewriteStream::new(ReadLimited::new(stream, budget.clone()));

@@ -49,19 +49,19 @@ impl Election for ElectionService {
         let LeaderKey { key, rev, lease, .. } = leader.ok_or_else(no_key)?;
         let lease = self.0.lease(lease, by).await?;
         let header = proclaim(&self.0, &key, rev, value, lease, by).await?;
-        Ok(Response::new(ProclaimResponse { header: self.0.shared.header(header) }))
+        Ok(Response::new(ProclaimResponse { header: self.0.context.header(header) }))
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
         let by = &self.0.identify(&request).await?;
         let (leader, revision) = self.0.first(&prefix(&request.get_ref().name), by).await?;
         let leader = leader.ok_or_else(|| Status::unknown("election: no leader"))?;
-        Ok(Response::new(LeaderResponse { header: self.0.shared.header(revision), kv: Some(leader) }))
+        Ok(Response::new(LeaderResponse { header: self.0.context.header(revision), kv: Some(leader) }))
     }
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<Self::ObserveStream>, Status> {
         let by = self.0.identify(&request).await?;
-        let ticket = self.0.shared.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
+        let ticket = self.0.context.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let observer = ElectionObserver {
             recipes: Arc::clone(&self.0),
             prefix: prefix(&request.get_ref().name),
@@ -90,7 +90,7 @@ impl Election for ElectionService {
         let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
         let success = vec![op(request_op::Request::RequestDeleteRange(delete))];
         let response = self.0.txn(TxnRequest { compare, success, failure: Vec::new() }, None, by).await?;
-        Ok(Response::new(ResignResponse { header: self.0.shared.complete_header(response.header) }))
+        Ok(Response::new(ResignResponse { header: self.0.context.complete_header(response.header) }))
     }
 }
 
@@ -116,7 +116,7 @@ async fn campaign(
         waited?.ok_or_else(|| Status::unknown("election: session is expired"))?;
     }
     let leader = LeaderKey { name, key: place.key, rev: place.created, lease: place.lease };
-    Ok(CampaignResponse { header: recipes.shared.complete_header(header), leader: Some(leader) })
+    Ok(CampaignResponse { header: recipes.context.complete_header(header), leader: Some(leader) })
 }
 
 /// Sets the value if the leadership is still valid. Returns the revision.
@@ -180,7 +180,7 @@ impl ElectionObserver {
                 },
                 ObserverPhase::Led(follow) => match self.recipes.unless_stopped(follow.next()).await? {
                     Some((revision, event)) if event.r#type == EventType::Put as i32 => {
-                        return Ok(LeaderResponse { header: self.recipes.shared.header(revision), kv: event.kv });
+                        return Ok(LeaderResponse { header: self.recipes.context.header(revision), kv: event.kv });
                     }
                     Some(_) | None => self.phase = ObserverPhase::Read,
                 },
@@ -191,6 +191,6 @@ impl ElectionObserver {
     async fn lead(&mut self, leader: KeyValue, revision: i64) -> Result<LeaderResponse, Status> {
         let follow = self.recipes.follow(&leader.key, b"", revision, &self.by).await?;
         self.phase = ObserverPhase::Led(follow);
-        Ok(LeaderResponse { header: self.recipes.shared.header(revision), kv: Some(leader) })
+        Ok(LeaderResponse { header: self.recipes.context.header(revision), kv: Some(leader) })
     }
 }

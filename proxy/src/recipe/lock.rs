@@ -32,15 +32,15 @@ impl Lock for LockService {
 
     /// Deletes any key, without checking that it belongs to a lock.
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        let timeouts = self.0.shared.timeouts(request.metadata());
+        let timeouts = self.0.context.timeouts(request.metadata());
         let by = self.0.identify(&request).await?;
         let delete = DeleteRangeRequest { key: request.into_inner().key, ..DeleteRangeRequest::default() };
         let _asked = self.0.authorize(RequiredPermissions::delete_range(&delete), &by).await?;
-        let _changing = self.0.shared.may_change(|| false, timeouts).await?;
+        let _changing = self.0.context.may_change(|| false, timeouts).await?;
         audit::write(|record| record.key("delete", &delete.key, b""));
-        let response = delete_range::delete_range(&self.0.shared, delete, timeouts).await?;
+        let response = delete_range::delete_range(&self.0.context, delete, timeouts).await?;
         audit::written(response.header.as_ref());
-        Ok(Response::new(UnlockResponse { header: self.0.shared.complete_header(response.header) }))
+        Ok(Response::new(UnlockResponse { header: self.0.context.complete_header(response.header) }))
     }
 }
 
@@ -48,14 +48,14 @@ async fn lock(recipes: &Arc<RecipeContext>, request: LockRequest, by: &RecipeCal
     annotate::write(&request.name, &Bytes::new(), request.name.len());
     let (place, header) = QueueWaiter::enqueue(recipes, &request.name, request.lease, Bytes::new(), by).await?;
     if place.is_first {
-        return Ok(LockResponse { header: recipes.shared.complete_header(header), key: place.key });
+        return Ok(LockResponse { header: recipes.context.complete_header(header), key: place.key });
     }
     let withdrawal = place.withdrawal();
     match place.wait_for_turn(by).await {
         Ok(header) => {
             withdrawal.keep();
             let header = header.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
-            Ok(LockResponse { header: recipes.shared.complete_header(Some(header)), key: place.key })
+            Ok(LockResponse { header: recipes.context.complete_header(Some(header)), key: place.key })
         }
         Err(status) => {
             withdrawal.now().await;

@@ -50,10 +50,10 @@ impl QueueWaiter {
     ) -> Result<(Self, Option<ResponseHeader>), Status> {
         audit::with(|record| _ = record.text("name", name));
         let lease = recipes.lease(lease, by).await?;
-        let (shared, key) = (&recipes.shared, own_key(&prefix(name), lease));
+        let (context, key) = (&recipes.context, own_key(&prefix(name), lease));
         let (recipes, prefix, by) = (Arc::clone(recipes), prefix(name), by.clone());
         // Counted in addition to its request, which ends when the caller goes away, while this goes on.
-        let ticket = recipes.shared.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
+        let ticket = recipes.context.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         // In a task of its own: a caller that goes away while its key is being put must not leave it behind.
         let taken = tokio::spawn(async move {
             let _ticket = ticket;
@@ -67,7 +67,7 @@ impl QueueWaiter {
             .unwrap_or_else(|error| Err(Status::internal(format!("braid: cannot join the wait queue: {error}"))));
         if taken.as_ref().is_err_and(|status| status.message() == NO_SPACE.message) {
             // That task cannot annotate the call.
-            shared.heartbeater.with_blocked(|blocked| blocked.check_put(&key))?;
+            context.heartbeater.with_blocked(|blocked| blocked.check_put(&key))?;
         }
         let (place, header, withdrawal) = taken?;
         if let Some(withdrawal) = withdrawal {
@@ -179,11 +179,11 @@ impl Drop for WithdrawGuard {
 }
 
 async fn take_back(recipes: &RecipeContext, request: TxnRequest, audit: &AuditContext) {
-    let timeouts = Timeouts::within(recipes.shared.config.request_timeout);
+    let timeouts = Timeouts::within(recipes.context.config.request_timeout);
     let taken = async {
-        let _changing = recipes.shared.may_change(|| false, timeouts).await?;
+        let _changing = recipes.context.may_change(|| false, timeouts).await?;
         let audited = audit.begin_txn(&request);
-        let result = txn::txn(&recipes.shared, request, timeouts).await;
+        let result = txn::txn(&recipes.context, request, timeouts).await;
         audited.end(&result, None);
         result
     };

@@ -44,55 +44,58 @@ pub(super) struct ResponseSize {
 
 /// The call is made by this user.
 pub fn user(name: &Arc<str>) {
-    with(|notes| notes.user = Some(Arc::clone(name)));
+    with(|annotations| annotations.user = Some(Arc::clone(name)));
 }
 
 /// It reads these keys.
 pub fn read(key: &Bytes, range_end: &Bytes) {
-    with(|notes| notes.set_keys(key, range_end));
+    with(|annotations| annotations.set_keys(key, range_end));
 }
 
 /// It writes these keys, with a request of this size.
 pub fn write(key: &Bytes, range_end: &Bytes, bytes: usize) {
-    with(|notes| {
-        notes.set_keys(key, range_end);
-        (notes.is_write, notes.request_bytes) = (true, bytes as u64);
+    with(|annotations| {
+        annotations.set_keys(key, range_end);
+        (annotations.is_write, annotations.request_bytes) = (true, bytes as u64);
     });
 }
 
 /// It is a transaction of this size.
 pub fn txn(txn: &TxnRequest, bytes: usize) {
-    with(|notes| {
-        (notes.is_write, notes.request_bytes) = (txn_writes(txn), bytes as u64);
+    with(|annotations| {
+        (annotations.is_write, annotations.request_bytes) = (txn_writes(txn), bytes as u64);
         let compared = || txn.compare.first().map(|compare| (compare.key.clone(), compare.range_end.clone()));
-        (notes.key, notes.range_end) = first_keys(txn, notes.is_write).or_else(compared).unwrap_or_default();
+        (annotations.key, annotations.range_end) =
+            first_keys(txn, annotations.is_write).or_else(compared).unwrap_or_default();
     });
 }
 
 /// A quota rejects it. Unlike a full store, which gives the same error, that is the client's fault.
 pub fn over_quota() {
-    with(|notes| notes.is_over_quota = true);
+    with(|annotations| annotations.is_over_quota = true);
 }
 
 pub fn range_response(answer: &RangeResponse) {
-    with(|notes| notes.response = ResponseSize::of(&answer.kvs));
+    with(|annotations| annotations.response = ResponseSize::of(&answer.kvs));
 }
 
 pub fn delete_response(answer: &DeleteRangeResponse) {
-    with(|notes| notes.response = ResponseSize::of_delete(answer));
+    with(|annotations| annotations.response = ResponseSize::of_delete(answer));
 }
 
 pub fn txn_response(answer: &TxnResponse) {
-    with(|notes| (notes.response, notes.has_failed_comparison) = (ResponseSize::of_txn(answer), !answer.succeeded));
+    with(|annotations| {
+        (annotations.response, annotations.has_failed_comparison) = (ResponseSize::of_txn(answer), !answer.succeeded)
+    });
 }
 
 /// Returns a function that counts the chunks of its response, which are sent after its recording has ended.
 pub fn chunk_counter() -> impl Fn(&RangeResponse) + Send + 'static {
-    let notes = with(|notes| notes.clone());
+    let annotations = with(|annotations| annotations.clone());
     move |chunk: &RangeResponse| {
-        if let Some(notes) = &notes {
+        if let Some(annotations) = &annotations {
             let ResponseSize { keys, bytes, .. } = ResponseSize::of(&chunk.kvs);
-            notes.count(&RequestUsage { keys, bytes, ..RequestUsage::default() });
+            annotations.count(&RequestUsage { keys, bytes, ..RequestUsage::default() });
         }
     }
 }
@@ -104,12 +107,12 @@ pub fn discard() {
 
 /// The meter of its connection.
 pub fn meter() -> Option<Arc<ClientLoadRecorder>> {
-    with(|notes| Arc::clone(&notes.meter))
+    with(|annotations| Arc::clone(&annotations.meter))
 }
 
-/// Runs `work` with `notes` as the current ones.
-pub(super) fn enter<T>(notes: &mut Option<CallAnnotations>, work: impl FnOnce() -> T) -> T {
-    with_swapped(&CURRENT, notes, work)
+/// Runs `work` with `annotations` as the current ones.
+pub(super) fn enter<T>(annotations: &mut Option<CallAnnotations>, work: impl FnOnce() -> T) -> T {
+    with_swapped(&CURRENT, annotations, work)
 }
 
 impl CallAnnotations {
@@ -179,7 +182,7 @@ fn first_keys(txn: &TxnRequest, of_write: bool) -> Option<(Bytes, Bytes)> {
 }
 
 fn with<T>(change: impl FnOnce(&mut CallAnnotations) -> T) -> Option<T> {
-    CURRENT.with_borrow_mut(|notes| notes.as_mut().map(change))
+    CURRENT.with_borrow_mut(|annotations| annotations.as_mut().map(change))
 }
 
 #[cfg(test)]

@@ -33,14 +33,14 @@ pub enum Watches {
 ///
 /// # Errors
 /// A region has, or had, some keys, is watched, or does not respond in time.
-pub async fn must_be_blank(shared: &Arc<ProxyContext>, revision: i64, watches: Watches) -> Result<(), Status> {
+pub async fn must_be_blank(context: &Arc<ProxyContext>, revision: i64, watches: Watches) -> Result<(), Status> {
     let timeouts = timeouts();
     let mut left = vec![KeyRange::user(&[0], &[0])];
     while let Some(range) = left.pop() {
-        for (_, piece) in shared.regions.split_by_region(&range, timeouts).await? {
+        for (_, piece) in context.regions.split_by_region(&range, timeouts).await? {
             let op = region_request::Op::Restore(nothing(&piece, revision + 1));
             let within = |range: &KeyRange| range.contains_range(&piece);
-            let asked = shared.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts).await;
+            let asked = context.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts).await;
             match asked {
                 Ok(region_response::Result::Restore(_)) => {}
                 Ok(region_response::Result::Error(error)) if error.message.starts_with(NOT_RESTORED) => {

@@ -26,31 +26,31 @@ const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
 pub type LeaseRanges = HashMap<i64, Vec<LeaseRange>>;
 
 /// The number of live keys. Regions keep their counts, so it takes no time for each key.
-pub async fn count(shared: &ProxyContext) -> Result<u64, Status> {
+pub async fn count(context: &ProxyContext) -> Result<u64, Status> {
     let all = RangeRequest { key: UNBOUNDED, range_end: UNBOUNDED, count_only: true, ..RangeRequest::default() };
-    Ok(range(shared, all, timeouts()).await?.count.unsigned_abs())
+    Ok(range(context, all, timeouts()).await?.count.unsigned_abs())
 }
 
 /// The next live keys from `start` on. A page ends with its region, so that it does not have all later regions count their keys.
-pub async fn page(shared: &ProxyContext, start: Bytes) -> Result<ListRestoredResponse, Status> {
+pub async fn page(context: &ProxyContext, start: Bytes) -> Result<ListRestoredResponse, Status> {
     let key = if start.is_empty() { UNBOUNDED } else { start };
-    let end = strip_user(&shared.regions.find(&user_key(&key), timeouts()).await?.range.end).unwrap_or_default();
+    let end = strip_user(&context.regions.find(&user_key(&key), timeouts()).await?.range.end).unwrap_or_default();
     let range_end = if end.is_empty() { UNBOUNDED } else { end.clone() };
     let request = RangeRequest { key, range_end, limit: PAGE_KEYS, keys_only: true, ..RangeRequest::default() };
-    let response = range(shared, request, timeouts()).await?;
+    let response = range(context, request, timeouts()).await?;
     let next = response.kvs.last().filter(|_| response.more).map_or(end, |last| [&last.key[..], &[0]].concat().into());
     Ok(ListRestoredResponse { kvs: response.kvs, next })
 }
 
 /// The leases of the live keys. Nothing may have been read at `revision` before the last key was loaded.
-pub async fn leases(shared: &ProxyContext, revision: i64) -> Result<LeaseRanges, Status> {
-    leases_in(shared, KeyRange::user(b"", &[0]), revision).await
+pub async fn leases(context: &ProxyContext, revision: i64) -> Result<LeaseRanges, Status> {
+    leases_in(context, KeyRange::user(b"", &[0]), revision).await
 }
 
-fn leases_in(shared: &ProxyContext, span: KeyRange, revision: i64) -> BoxFuture<'_, Result<LeaseRanges, Status>> {
+fn leases_in(context: &ProxyContext, span: KeyRange, revision: i64) -> BoxFuture<'_, Result<LeaseRanges, Status>> {
     Box::pin(async move {
-        let pieces = shared.regions.split_by_region(&span, timeouts()).await?;
-        let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| leases_of_piece(shared, piece, revision)).collect();
+        let pieces = context.regions.split_by_region(&span, timeouts()).await?;
+        let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| leases_of_piece(context, piece, revision)).collect();
         let (mut found, mut all) = (stream::iter(asked).buffered(FANOUT), LeaseRanges::new());
         while let Some(next) = found.try_next().await? {
             next.into_iter().for_each(|(lease, ranges)| all.entry(lease).or_default().extend(ranges));
@@ -60,21 +60,21 @@ fn leases_in(shared: &ProxyContext, span: KeyRange, revision: i64) -> BoxFuture<
 }
 
 /// The same for `piece`, which belonged to a single region when it was looked up.
-async fn leases_of_piece(shared: &ProxyContext, piece: KeyRange, revision: i64) -> Result<LeaseRanges, Status> {
+async fn leases_of_piece(context: &ProxyContext, piece: KeyRange, revision: i64) -> Result<LeaseRanges, Status> {
     let (mut found, mut from) = (LeaseRanges::new(), 0);
     loop {
         let (start, end) = (piece.start.clone(), piece.end.clone());
         let ranges = vec![LeaseRange { start: start.clone(), end: end.clone() }];
         let op = region_request::Op::UsedLeases(UsedLeasesRequest { revision, start, end, from });
         let within = |range: &KeyRange| range.contains_range(&piece);
-        match shared.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts()).await {
+        match context.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts()).await {
             Ok(region_response::Result::UsedLeases(page)) => {
                 found.extend(page.leases.into_iter().map(|lease| (lease, ranges.clone())));
                 from = page.next;
             }
             Ok(other) => return Err(unexpected(other)),
             Err(CallError::Failed(status)) => return Err(status),
-            Err(CallError::Spread | CallError::TooLarge) => return leases_in(shared, piece, revision).await,
+            Err(CallError::Spread | CallError::TooLarge) => return leases_in(context, piece, revision).await,
         }
         if from == 0 {
             return Ok(found);

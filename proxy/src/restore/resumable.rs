@@ -36,21 +36,21 @@ const SOURCE_BYTES_MAX: usize = 1_024;
 const CLOSING: Duration = Duration::from_secs(2);
 const OLD_PLACEMENT: &str = "braid: the placement leader is older than 0.6.0";
 
-pub async fn begin(shared: &Arc<ProxyContext>, request: BeginRestoreRequest) -> Result<BeginRestoreResponse, Status> {
+pub async fn begin(context: &Arc<ProxyContext>, request: BeginRestoreRequest) -> Result<BeginRestoreResponse, Status> {
     let BeginRestoreRequest { source, dry_run, standby } = request;
     if source.len() > SOURCE_BYTES_MAX {
         return Err(Status::invalid_argument(format!(
             "braid: the source of a restore can have at most {SOURCE_BYTES_MAX} bytes"
         )));
     }
-    let stored = ask_placement(shared, None).await?;
+    let stored = ask_placement(context, None).await?;
     let mut progress = None;
     if stored.is_unfinished && stored.checkpoint.is_some() {
         progress = usable(unfinished(stored, &source)?)?.progress;
     } else if stored.checkpoint.is_some_and(|last| last.source == source && is_loaded(&last)) {
         return Err(Status::already_exists("braid: this backup was restored into this cluster already"));
     } else {
-        let (begun_epoch, begun_revision) = must_be_empty(shared, Watches::Ignore).await?;
+        let (begun_epoch, begun_revision) = must_be_empty(context, Watches::Ignore).await?;
         if !dry_run {
             let standby =
                 standby.map(|Standby { source_cluster, .. }| Standby { source_cluster, ..Standby::default() });
@@ -61,39 +61,42 @@ pub async fn begin(shared: &Arc<ProxyContext>, request: BeginRestoreRequest) -> 
                 standby,
                 ..RestoreCheckpoint::default()
             };
-            let stored = unfinished(ask_placement(shared, Some(Change::Begin(new))).await?, &source)?;
+            let stored = unfinished(ask_placement(context, Some(Change::Begin(new))).await?, &source)?;
             if standby.is_some() && stored.standby.is_none() {
-                clear(shared).await?;
+                clear(context).await?;
                 return Err(Status::unimplemented(OLD_PLACEMENT));
             }
             // This proxy rejects clients from now on, the others after their next heartbeats.
-            shared.heartbeater.fresh_or_last_status().await;
+            context.heartbeater.fresh_or_last_status().await;
         }
     }
-    Ok(BeginRestoreResponse { progress, bytes_in_flight_max: region_queues::bytes_max(shared.budget().limit()) as u64 })
+    Ok(BeginRestoreResponse {
+        progress,
+        bytes_in_flight_max: region_queues::bytes_max(context.budget().limit()) as u64,
+    })
 }
 
-pub async fn get(shared: &ProxyContext) -> Result<GetRestoreResponse, Status> {
-    let CheckpointRestoreResponse { checkpoint, is_unfinished, .. } = ask_placement(shared, None).await?;
+pub async fn get(context: &ProxyContext) -> Result<GetRestoreResponse, Status> {
+    let CheckpointRestoreResponse { checkpoint, is_unfinished, .. } = ask_placement(context, None).await?;
     Ok(GetRestoreResponse { checkpoint, is_unfinished })
 }
 
-pub async fn load(shared: &Arc<ProxyContext>, request: LoadRestoreRequest) -> Result<(), Status> {
-    let checkpoint = advance(shared, &request.source, request.progress.unwrap_or_default()).await?;
+pub async fn load(context: &Arc<ProxyContext>, request: LoadRestoreRequest) -> Result<(), Status> {
+    let checkpoint = advance(context, &request.source, request.progress.unwrap_or_default()).await?;
     // The request is late, or from a second command.
     if is_loaded(&checkpoint) {
         return Ok(());
     }
-    abort_if_written(shared, &checkpoint).await?;
+    abort_if_written(context, &checkpoint).await?;
     let mut part = request.part.unwrap_or_default();
     // Likewise, and the history that would show it may be compacted.
     let done = progress_of(&checkpoint).revision;
     part.txns.retain(|txn| txn.revision > done);
     if !part.cuts.is_empty() {
-        let _restores = shared.heartbeater.restores();
-        pre_split::split_at_keys(&shared.placement, &part.cuts).await;
+        let _restores = context.heartbeater.restores();
+        pre_split::split_at_keys(&context.placement, &part.cuts).await;
     }
-    let mut restoring = RestoreSession::again(shared);
+    let mut restoring = RestoreSession::again(context);
     restoring.spread(RestoreBatch { txns: internal(part.txns), by_key: part.by_key, once_more: false }).await?;
     match restoring.wait_for_delivery().await {
         // The watch ends when its proxy hears that the cluster is closed.
@@ -102,50 +105,50 @@ pub async fn load(shared: &Arc<ProxyContext>, request: LoadRestoreRequest) -> Re
     }
 }
 
-pub async fn compact(shared: &Arc<ProxyContext>, source: &str) -> Result<(), Status> {
-    let checkpoint = unfinished(ask_placement(shared, None).await?, source)?;
+pub async fn compact(context: &Arc<ProxyContext>, source: &str) -> Result<(), Status> {
+    let checkpoint = unfinished(ask_placement(context, None).await?, source)?;
     let done = progress_of(&checkpoint);
     if done.is_loaded || done.revision == 0 {
         return Ok(());
     }
-    raise_revision(shared, &checkpoint, done.revision).await?;
-    RestoreSession::again(shared).compact(done.revision).await?;
+    raise_revision(context, &checkpoint, done.revision).await?;
+    RestoreSession::again(context).compact(done.revision).await?;
     // A standby finds out now, while there is time to replace it.
     if let Some(expected) = done.keys.filter(|_| checkpoint.standby.is_some() && done.sent <= done.revision) {
-        let keys = loaded_keys::count(shared).await?;
+        let keys = loaded_keys::count(context).await?;
         // Another command may have loaded more meanwhile.
-        if keys != expected && progress_of(&unfinished(ask_placement(shared, None).await?, source)?) == done {
+        if keys != expected && progress_of(&unfinished(ask_placement(context, None).await?, source)?) == done {
             tracing::error!(keys, expected, revision = done.revision, "the standby's keys differ from its backups");
             let finding = Some(Finding::KeysMatch(false));
-            report(shared, StandbyReport { source: source.to_owned(), recoveries: done.recoveries, finding }).await?;
+            report(context, StandbyReport { source: source.to_owned(), recoveries: done.recoveries, finding }).await?;
         }
     }
     Ok(())
 }
 
-pub async fn list(shared: &ProxyContext, request: ListRestoredRequest) -> Result<ListRestoredResponse, Status> {
-    let checkpoint = unfinished(ask_placement(shared, None).await?, &request.source)?;
-    raise_revision(shared, &checkpoint, progress_of(&checkpoint).sent).await?;
-    loaded_keys::page(shared, request.start).await
+pub async fn list(context: &ProxyContext, request: ListRestoredRequest) -> Result<ListRestoredResponse, Status> {
+    let checkpoint = unfinished(ask_placement(context, None).await?, &request.source)?;
+    raise_revision(context, &checkpoint, progress_of(&checkpoint).sent).await?;
+    loaded_keys::page(context, request.start).await
 }
 
-pub async fn report(shared: &ProxyContext, report: StandbyReport) -> Result<(), Status> {
+pub async fn report(context: &ProxyContext, report: StandbyReport) -> Result<(), Status> {
     let source = report.source.clone();
-    unfinished(ask_placement(shared, Some(Change::Report(report))).await?, &source).map(drop)
+    unfinished(ask_placement(context, Some(Change::Report(report))).await?, &source).map(drop)
 }
 
 pub async fn finish(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     mut requests: Streaming<FinishRestoreRequest>,
 ) -> Result<RestoreDone, Status> {
-    let mut restoring = RestoreSession { is_closed: true, ..RestoreSession::again(shared) };
+    let mut restoring = RestoreSession { is_closed: true, ..RestoreSession::again(context) };
     let mut ttls = HashMap::new();
     let (source, end, done, unknown_ttl) = loop {
         let request = requests.message().await?.ok_or_else(|| Status::aborted("braid: the backup is incomplete"))?;
         for LeaseSpan { lease, first, last } in request.spans {
             let span = KeyRange::user(&first, &[&last[..], &[0]].concat());
             let ranges = restoring.ranges.entry(lease).or_default();
-            for (route, _) in shared.regions.split_by_region(&span, timeouts()).await? {
+            for (route, _) in context.regions.split_by_region(&span, timeouts()).await? {
                 ranges.push(LeaseRange { start: route.range.start.clone(), end: route.range.end.clone() });
             }
             ranges.dedup();
@@ -159,38 +162,38 @@ pub async fn finish(
             break (request.source, end, request.progress.unwrap_or_default(), request.unknown_ttl);
         }
     };
-    let stored = ask_placement(shared, None).await?;
+    let stored = ask_placement(context, None).await?;
     if !stored.is_unfinished && stored.checkpoint.as_ref().is_some_and(|last| last.source == source && is_loaded(last))
     {
         // Only the response was lost, and clients may be using the cluster.
-        let revision = read_revision::take(&shared.sequencer, timeouts()).await?.revision;
+        let revision = read_revision::take(&context.sequencer, timeouts()).await?.revision;
         return Ok(RestoreDone { revision, leases: restoring.leases.len() as u64, ..RestoreDone::default() });
     }
-    let checkpoint = end_loading(shared, unfinished(stored, &source)?, &done).await?;
-    let _restores = shared.heartbeater.restores();
+    let checkpoint = end_loading(context, unfinished(stored, &source)?, &done).await?;
+    let _restores = context.heartbeater.restores();
     let revision = restoring.continue_above_reads(end).await?;
     if let Some(expected) = done.keys.filter(|_| !progress_of(&checkpoint).is_counted) {
-        must_have_keys(shared, expected).await?;
-        advance(shared, &source, RestoreProgress { is_counted: true, ..done }).await?;
+        must_have_keys(context, expected).await?;
+        advance(context, &source, RestoreProgress { is_counted: true, ..done }).await?;
     }
     let mut leases_without_ttl = 0;
     if checkpoint.standby.is_some() {
-        restoring.ranges = loaded_keys::leases(shared, revision).await?;
+        restoring.ranges = loaded_keys::leases(context, revision).await?;
         leases_without_ttl = add_attached_leases(&mut restoring, &ttls, unknown_ttl);
     }
-    users::restore(shared, &restoring.users).await?;
+    users::restore(context, &restoring.users).await?;
     Ok(RestoreDone { leases_without_ttl, ..restoring.open(revision).await? })
 }
 
 /// Has placement reject further keys, provided that `done` is all that the cluster has.
 async fn end_loading(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     mut checkpoint: RestoreCheckpoint,
     done: &RestoreProgress,
 ) -> Result<RestoreCheckpoint, Status> {
     if !is_loaded(&checkpoint) {
-        abort_if_written(shared, &checkpoint).await?;
-        checkpoint = advance(shared, &checkpoint.source, RestoreProgress { is_loaded: true, ..done.clone() }).await?;
+        abort_if_written(context, &checkpoint).await?;
+        checkpoint = advance(context, &checkpoint.source, RestoreProgress { is_loaded: true, ..done.clone() }).await?;
     }
     let stored = progress_of(&checkpoint);
     if checkpoint.keys_differ {
@@ -206,8 +209,8 @@ async fn end_loading(
     Ok(checkpoint)
 }
 
-async fn must_have_keys(shared: &ProxyContext, expected: u64) -> Result<(), Status> {
-    match loaded_keys::count(shared).await? {
+async fn must_have_keys(context: &ProxyContext, expected: u64) -> Result<(), Status> {
+    match loaded_keys::count(context).await? {
         keys if keys == expected => Ok(()),
         keys => Err(Status::data_loss(format!(
             "braid: the cluster has {keys} keys, but the backup has {expected}, so it stays closed: start again with \
@@ -229,23 +232,23 @@ fn add_attached_leases(restoring: &mut RestoreSession<'_>, ttls: &HashMap<i64, i
 }
 
 /// Moves the sequencer to `revision` while keys are still being loaded. That ends the check for writes of clients, so a last one is made.
-async fn raise_revision(shared: &ProxyContext, checkpoint: &RestoreCheckpoint, revision: i64) -> Result<(), Status> {
+async fn raise_revision(context: &ProxyContext, checkpoint: &RestoreCheckpoint, revision: i64) -> Result<(), Status> {
     if checkpoint.begun_epoch != 0 {
-        if shared.heartbeater.status().members.len() > 1 {
+        if context.heartbeater.status().members.len() > 1 {
             sleep(CLOSING).await;
         }
-        abort_if_written(shared, checkpoint).await?;
-        let stored = ask_placement(shared, Some(Change::SkipRevisions(checkpoint.source.clone()))).await?;
+        abort_if_written(context, checkpoint).await?;
+        let stored = ask_placement(context, Some(Change::SkipRevisions(checkpoint.source.clone()))).await?;
         if unfinished(stored, &checkpoint.source)?.begun_epoch != 0 {
             return Err(Status::unimplemented(OLD_PLACEMENT));
         }
     }
-    until_known(false, |_| skip_to(&shared.sequencer, revision)).await
+    until_known(false, |_| skip_to(&context.sequencer, revision)).await
 }
 
 /// Keeps an earlier restore from resuming among the keys of another source.
-pub async fn clear(shared: &ProxyContext) -> Result<(), Status> {
-    match ask_placement(shared, Some(Change::Clear(true))).await {
+pub async fn clear(context: &ProxyContext) -> Result<(), Status> {
+    match ask_placement(context, Some(Change::Clear(true))).await {
         // The leader is older than 0.5.0.
         Err(status) if status.code() == Code::Unimplemented => Ok(()),
         cleared => cleared.map(drop),
@@ -253,17 +256,17 @@ pub async fn clear(shared: &ProxyContext) -> Result<(), Status> {
 }
 
 /// Ends the restore for good if a client has written, because the next sequencer could not tell.
-async fn abort_if_written(shared: &ProxyContext, checkpoint: &RestoreCheckpoint) -> Result<(), Status> {
+async fn abort_if_written(context: &ProxyContext, checkpoint: &RestoreCheckpoint) -> Result<(), Status> {
     if checkpoint.begun_epoch == 0 {
         return Ok(());
     }
-    let checked = must_be_unwritten(shared, (checkpoint.begun_epoch, checkpoint.begun_revision)).await;
+    let checked = must_be_unwritten(context, (checkpoint.begun_epoch, checkpoint.begun_revision)).await;
     if checked.as_ref().is_err_and(|status| status.code() == Code::Aborted) {
         // A second command may have moved the sequencer meanwhile.
-        if ask_placement(shared, None).await?.checkpoint.is_some_and(|now| is_loaded(&now) || now.begun_epoch == 0) {
+        if ask_placement(context, None).await?.checkpoint.is_some_and(|now| is_loaded(&now) || now.begun_epoch == 0) {
             return Err(Status::unavailable("braid: another command is restoring the same backup"));
         }
-        clear(shared).await?;
+        clear(context).await?;
     }
     checked
 }
@@ -276,10 +279,10 @@ fn is_loaded(checkpoint: &RestoreCheckpoint) -> bool {
     checkpoint.progress.as_ref().is_some_and(|progress| progress.is_loaded)
 }
 
-async fn advance(shared: &ProxyContext, source: &str, progress: RestoreProgress) -> Result<RestoreCheckpoint, Status> {
+async fn advance(context: &ProxyContext, source: &str, progress: RestoreProgress) -> Result<RestoreCheckpoint, Status> {
     let (recoveries, progress) = (progress.recoveries, Some(progress));
     let reported = RestoreCheckpoint { source: source.to_owned(), progress, ..RestoreCheckpoint::default() };
-    let checkpoint = usable(unfinished(ask_placement(shared, Some(Change::Advance(reported))).await?, source)?)?;
+    let checkpoint = usable(unfinished(ask_placement(context, Some(Change::Advance(reported))).await?, source)?)?;
     if progress_of(&checkpoint).recoveries != recoveries {
         return Err(Status::aborted(
             "braid: regions were recovered during the restore, so its keys have to be loaded again, by braid restore of \
@@ -323,8 +326,8 @@ fn unfinished(stored: CheckpointRestoreResponse, source: &str) -> Result<Restore
     }
 }
 
-async fn ask_placement(shared: &ProxyContext, change: Option<Change>) -> Result<CheckpointRestoreResponse, Status> {
+async fn ask_placement(context: &ProxyContext, change: Option<Change>) -> Result<CheckpointRestoreResponse, Status> {
     let timeouts = timeouts();
-    let asked = shared.placement.checkpoint_restore(CheckpointRestoreRequest { change }, timeouts.deadline).await;
+    let asked = context.placement.checkpoint_restore(CheckpointRestoreRequest { change }, timeouts.deadline).await;
     asked.map_err(|error| placement_unavailable(error, timeouts))
 }

@@ -26,7 +26,7 @@ const REPEATED: [error::EtcdStatus; 4] =
     [error::USER_EXISTS, error::ROLE_EXISTS, error::USER_NOT_FOUND, error::ROLE_NOT_FOUND];
 
 /// `source` has the changes that create them in an empty cluster.
-pub async fn restore(shared: &ProxyContext, source: &[UserChange]) -> Result<(), Status> {
+pub async fn restore(context: &ProxyContext, source: &[UserChange]) -> Result<(), Status> {
     let (mut changes, mut wanted) = (Vec::new(), AuthStore::default());
     for change in source.iter().filter_map(|change| change.change.as_ref()) {
         if let Some(grant) = grants_nothing(change) {
@@ -36,26 +36,26 @@ pub async fn restore(shared: &ProxyContext, source: &[UserChange]) -> Result<(),
         wanted.apply(change.clone())?;
         changes.push(change.clone());
     }
-    let deletes = deletes(&users(shared).await?, &wanted);
+    let deletes = deletes(&users(context).await?, &wanted);
     if !deletes.is_empty() {
-        if shared.must_be_open().await.is_ok() {
+        if context.must_be_open().await.is_ok() {
             return Err(Status::failed_precondition("braid: this cluster is in use: it has other users or roles"));
         }
         tracing::warn!("replacing users and roles that the source does not have");
     }
     for change in deletes.into_iter().chain(changes) {
-        until_known(true, |_| apply(shared, change.clone())).await?;
+        until_known(true, |_| apply(context, change.clone())).await?;
     }
-    if facts(&users(shared).await?) != facts(&wanted) {
+    if facts(&users(context).await?) != facts(&wanted) {
         return Err(Status::unavailable("braid: users or roles were changed while they were restored"));
     }
     Ok(())
 }
 
-async fn apply(shared: &ProxyContext, change: Change) -> Result<(), Status> {
+async fn apply(context: &ProxyContext, change: Change) -> Result<(), Status> {
     let timeouts = timeouts();
     let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
-    let response = until_accepted(|| shared.placement.change_users(request.clone(), timeouts.deadline)).await;
+    let response = until_accepted(|| context.placement.change_users(request.clone(), timeouts.deadline)).await;
     match response.map_err(|error| placement_unavailable(error, timeouts))?.error {
         Some(error) if !REPEATED.iter().any(|repeated| repeated.message == error.message) => Err(error.into()),
         _ => Ok(()),

@@ -78,7 +78,7 @@ impl DeleteSegments {
     /// Replaces the stand-ins among the previous keys in `answer`. Their segments must be locked.
     pub async fn read_previous(
         &self,
-        shared: &ProxyContext,
+        context: &ProxyContext,
         answer: &mut region_response::Result,
         timeouts: Timeouts,
     ) -> Result<(), Status> {
@@ -88,15 +88,15 @@ impl DeleteSegments {
         if spans.is_empty() {
             return Ok(());
         }
-        let (bound, all) = (read_revision::take(&shared.sequencer, timeouts).await?, RangeRequest::default());
-        let reads: Vec<_> = spans.iter().map(|&span| snapshot(shared, &all, span, bound, timeouts)).collect();
+        let (bound, all) = (read_revision::take(&context.sequencer, timeouts).await?, RangeRequest::default());
+        let reads: Vec<_> = spans.iter().map(|&span| snapshot(context, &all, span, bound, timeouts)).collect();
         let found: Result<Vec<RangeResponse>, _> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await;
         let mut found = match found {
             Ok(found) => found.into_iter(),
             Err(status) => {
                 let asked = spans.iter().map(|&span| (span.clone(), all.clone())).collect();
-                let parts = snapshots_in_turn(shared, asked, bound, timeouts);
-                return Err(refuse_if_too_large(shared, status, parts, timeouts).await);
+                let parts = snapshots_in_turn(context, asked, bound, timeouts);
+                return Err(refuse_if_too_large(context, status, parts, timeouts).await);
             }
         };
         for (_, delete) in deletes {

@@ -30,7 +30,7 @@ const RANGE_REGIONS_MAX: usize = 8;
 
 /// Runs `request`, whose `leases` are attached. Continues if it has to be evaluated under locks in all regions, which it may have taken.
 pub async fn run(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &EvalRequest,
     plan: &TxnPlan,
     parts: &[ParticipantPlan],
@@ -42,7 +42,7 @@ pub async fn run(
         return Ok(fall_back(reason, None));
     }
     let (mut specs, brief) =
-        locks::prepare(shared, parts, request.has_puts(), shared.txn_concurrency.is_high(), timeouts).await?;
+        locks::prepare(context, parts, request.has_puts(), context.txn_concurrency.is_high(), timeouts).await?;
     let has_ranges = plan.locks_ranges();
     if has_ranges {
         specs.iter_mut().zip(parts).for_each(|(spec, part)| spec.reads = part.listing_reads(plan));
@@ -50,8 +50,8 @@ pub async fn run(
     let reads_ranges = !plan.range_reads.is_empty();
     let stripped = reads_ranges.then(|| without_ranges(txn.clone(), &strip_user(first.key()).unwrap_or_default()));
     let commit = LastAgentCommit {
-        regions: &shared.regions,
-        hints: &shared.lock_hints,
+        regions: &context.regions,
+        hints: &context.lock_hints,
         txn: stripped.as_ref().unwrap_or(txn),
         parts: &specs,
         has_ranges,
@@ -69,10 +69,10 @@ pub async fn run(
         tracing::debug!("committed a transaction with ranges at its last agent");
     }
     if !surely_writes(request) {
-        shared.write_streak.note(has_committed);
+        context.write_streak.note(has_committed);
     }
     if reads_ranges {
-        response = Box::pin(read_ranges(shared, txn, response, timeouts)).await?;
+        response = Box::pin(read_ranges(context, txn, response, timeouts)).await?;
     }
     Ok(ControlFlow::Break(region_response::Result::Txn(response)))
 }

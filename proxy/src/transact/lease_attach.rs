@@ -43,8 +43,8 @@ impl KnownLeases {
     ///
     /// # Errors
     /// Its region does not respond in time.
-    pub async fn has_changed(&self, shared: &ProxyContext, timeouts: Timeouts) -> Result<bool, TxnAttemptError> {
-        let asked = self.missing.iter().map(|id| lease::state(shared, *id, true, timeouts));
+    pub async fn has_changed(&self, context: &ProxyContext, timeouts: Timeouts) -> Result<bool, TxnAttemptError> {
+        let asked = self.missing.iter().map(|id| lease::state(context, *id, true, timeouts));
         let states = try_join_all(asked).await?;
         Ok(states.iter().any(|state| state.granted_ttl != 0))
     }
@@ -55,14 +55,15 @@ impl KnownLeases {
 /// # Errors
 /// A region does not respond in time, or the regions have changed.
 pub async fn attach_leases(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &EvalRequest,
     parts: &mut [ParticipantPlan],
     timeouts: Timeouts,
 ) -> Result<KnownLeases, TxnAttemptError> {
     let place = |(key, lease): (Bytes, i64)| Some((part_of(parts, &key)?, lease));
     let questions: BTreeSet<(usize, i64)> = named(request).into_iter().filter_map(place).collect();
-    let asked: Vec<_> = questions.iter().map(|(at, lease)| attach_one(shared, &parts[*at], *lease, timeouts)).collect();
+    let asked: Vec<_> =
+        questions.iter().map(|(at, lease)| attach_one(context, &parts[*at], *lease, timeouts)).collect();
     let found: Vec<bool> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
     let mut known = KnownLeases::default();
     for ((at, lease), found) in questions.into_iter().zip(found) {
@@ -80,15 +81,15 @@ pub async fn attach_leases(
 }
 
 async fn attach_one(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     part: &ParticipantPlan,
     id: i64,
     timeouts: Timeouts,
 ) -> Result<bool, TxnAttemptError> {
     let op = region_request::Op::AttachLease(AttachLeaseRequest { id });
     let within = |range: &KeyRange| part.lies_in(range);
-    let ask = RegionCall { anchor: part.key(), within, op: &op };
-    match shared.regions.call(ask, timeouts).await {
+    let region_call = RegionCall { anchor: part.key(), within, op: &op };
+    match context.regions.call(region_call, timeouts).await {
         Ok(region_response::Result::AttachLease(response)) => Ok(response.found),
         Ok(other) => Err(unexpected(other).into()),
         Err(CallError::Spread | CallError::TooLarge) => Err(TxnAttemptError::Retry("split")),

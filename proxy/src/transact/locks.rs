@@ -25,20 +25,20 @@ pub type HeldTxnLocks = (TxnLocks, Vec<GrantedLock>);
 
 /// Locks all `parts`, which are in key order; there must be at least one. `puts` says whether the transaction may put keys.
 pub async fn take(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     parts: &[ParticipantPlan],
     puts: bool,
     timeouts: Timeouts,
 ) -> Result<HeldTxnLocks, TxnAttemptError> {
     // A transaction on a contended key does not wait to be batched: the others that could join it are waiting for its locks.
-    let deferrable = shared.txn_concurrency.is_high() && !shared.lock_hints.conflicts.is_contended(&parts[0].ranges);
-    let (parts, brief) = prepare(shared, parts, puts, deferrable, timeouts).await?;
-    Ok(TxnLocks::take(&shared.regions, &shared.lock_hints, &parts, brief).await?)
+    let deferrable = context.txn_concurrency.is_high() && !context.lock_hints.conflicts.is_contended(&parts[0].ranges);
+    let (parts, brief) = prepare(context, parts, puts, deferrable, timeouts).await?;
+    Ok(TxnLocks::take(&context.regions, &context.lock_hints, &parts, brief).await?)
 }
 
 /// Waits until the regions of `parts` respond. Returns the lock requests, and their timeouts.
 pub async fn prepare(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     parts: &[ParticipantPlan],
     puts: bool,
     deferrable: bool,
@@ -46,7 +46,7 @@ pub async fn prepare(
 ) -> Result<(Vec<locks::RegionLockSpec>, Timeouts), TxnAttemptError> {
     let begun = Instant::now();
     for part in parts {
-        shared.regions.ready(&part.route, timeouts).await?;
+        context.regions.ready(&part.route, timeouts).await?;
     }
     let part = |part: &ParticipantPlan| locks::RegionLockSpec {
         region: part.route.region,
@@ -66,8 +66,8 @@ pub async fn prepare(
 
 /// Releases the locks of a transaction that ends without a decision. Fails if they have not existed until now: then others may have changed
 /// what was read under them.
-pub async fn end(shared: &ProxyContext, locks: TxnLocks, timeouts: Timeouts) -> Result<(), TxnAttemptError> {
-    let stand = locks.are_held(&shared.lock_hints, timeouts).await;
+pub async fn end(context: &ProxyContext, locks: TxnLocks, timeouts: Timeouts) -> Result<(), TxnAttemptError> {
+    let stand = locks.are_held(&context.lock_hints, timeouts).await;
     locks.start_release_all().await;
     if stand? { Ok(()) } else { Err(TxnAttemptError::Retry("over")) }
 }

@@ -23,14 +23,14 @@ const FANOUT: usize = 16;
 
 /// Returns one key of `planned` that decides `compare` at `revision` as all of them do, or none if there are none.
 pub async fn deciding_key(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     (planned, compare): (&PlannedRead, &Compare),
     revision: i64,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let mut reads = Vec::new();
-    for (_, span) in shared.regions.split_by_region(&planned.span, timeouts).await? {
-        reads.push(deciding_key_in(shared, span, RangeRequest { revision, ..planned.request() }, compare, timeouts));
+    for (_, span) in context.regions.split_by_region(&planned.span, timeouts).await? {
+        reads.push(deciding_key_in(context, span, RangeRequest { revision, ..planned.request() }, compare, timeouts));
     }
     let (mut reads, mut found) = (futures::stream::iter(reads).buffered(FANOUT), None);
     while !fails(compare, found.as_ref())
@@ -42,7 +42,7 @@ pub async fn deciding_key(
 }
 
 async fn deciding_key_in(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     mut rest: KeyRange,
     request: RangeRequest,
     compare: &Compare,
@@ -50,7 +50,7 @@ async fn deciding_key_in(
 ) -> Result<Option<KeyValue>, Status> {
     let (mut limit, mut found) = (world::limit(FIRST_KEYS) as i64, None);
     while !rest.is_empty() && !fails(compare, found.as_ref()) {
-        let piece = next_keys(shared, RangeRequest { limit, ..request.clone() }, &mut rest, timeouts).await?;
+        let piece = next_keys(context, RangeRequest { limit, ..request.clone() }, &mut rest, timeouts).await?;
         let bytes = piece.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
         limit = ((piece.len() * PIECE_BYTES / bytes.max(1)) as i64).clamp(1, PIECE_KEYS.min(4 * limit));
         found = piece.iter().find(|kv| fails(compare, Some(*kv))).or(found.as_ref()).or(piece.first()).cloned();

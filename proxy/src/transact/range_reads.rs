@@ -162,14 +162,14 @@ fn find<'a>(txn: &'a TxnRequest, answer: &'a mut TxnResponse, made: &mut usize, 
 /// # Errors
 /// A revision is compacted, or a region did not respond in time.
 pub async fn read_historical(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &EvalRequest,
     answer: &mut region_response::Result,
     bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<(), Status> {
     let named = open(request, answer).into_iter().filter(|open| open.request.revision > 0);
-    read_all(shared, named.collect(), &OwnWrites::default(), bound, timeouts).await
+    read_all(context, named.collect(), &OwnWrites::default(), bound, timeouts).await
 }
 
 /// Reads the other ranges, from the state at the bound and the transaction's own changes.
@@ -177,7 +177,7 @@ pub async fn read_historical(
 /// # Errors
 /// The bound is compacted, or a region did not respond in time.
 pub async fn read_current(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &EvalRequest,
     answer: &mut region_response::Result,
     own: &OwnWrites,
@@ -185,11 +185,11 @@ pub async fn read_current(
     timeouts: Timeouts,
 ) -> Result<(), Status> {
     let unnamed = open(request, answer).into_iter().filter(|open| open.request.revision <= 0);
-    read_all(shared, unnamed.collect(), own, bound, timeouts).await
+    read_all(context, unnamed.collect(), own, bound, timeouts).await
 }
 
 async fn read_all(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     open: Vec<PendingRangeRead<'_>>,
     own: &OwnWrites,
     bound: ReadBound,
@@ -197,12 +197,12 @@ async fn read_all(
 ) -> Result<(), Status> {
     let (asked, answers): (Vec<_>, Vec<_>) =
         open.into_iter().map(|open| ((open.request, open.after), open.response)).unzip();
-    let reads = asked.into_iter().map(|(request, after)| read(shared, request, own, after, bound, timeouts));
+    let reads = asked.into_iter().map(|(request, after)| read(context, request, own, after, bound, timeouts));
     fill(answers, reads.collect()).await
 }
 
 async fn read(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &RangeRequest,
     own: &OwnWrites,
     after: usize,
@@ -212,10 +212,10 @@ async fn read(
     let span = KeyRange::user(&request.key, &request.range_end);
     let (touched, parts) = (own.of(&span, after), own.not_range_deleted(&span, after));
     if touched.0.is_empty() && parts == [span] {
-        return read_at(shared, request, bound, timeouts).await;
+        return read_at(context, request, bound, timeouts).await;
     }
     let wide = touched.widen(request);
-    let reads: Vec<_> = parts.iter().map(|part| snapshot(shared, &wide, part, bound, timeouts)).collect();
+    let reads: Vec<_> = parts.iter().map(|part| snapshot(context, &wide, part, bound, timeouts)).collect();
     let before: Vec<_> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await?;
     Ok(touched.laid_over(request, merge(&wide, before)))
 }
@@ -225,13 +225,17 @@ async fn read(
 /// # Errors
 /// The revision is compacted, or a region did not respond in time.
 pub async fn read_at(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &RangeRequest,
     bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let span = KeyRange::user(&request.key, &request.range_end);
-    if span.is_empty() { Ok(RangeResponse::default()) } else { snapshot(shared, request, &span, bound, timeouts).await }
+    if span.is_empty() {
+        Ok(RangeResponse::default())
+    } else {
+        snapshot(context, request, &span, bound, timeouts).await
+    }
 }
 
 /// Puts the results of `reads` into `answers`, which keep their headers.

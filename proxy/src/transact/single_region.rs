@@ -31,7 +31,7 @@ use crate::store_response::unexpected;
 
 /// Runs `txn`, if it is of this kind.
 pub async fn run(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     txn: &TxnRequest,
     plan: &TxnPlan,
     timeouts: Timeouts,
@@ -42,24 +42,24 @@ pub async fn run(
     }
     let writes = txn_writes(txn);
     if writes {
-        wait_for_range_regions(shared, plan, timeouts).await?;
+        wait_for_range_regions(context, plan, timeouts).await?;
     }
     let own = without_ranges(txn.clone(), &strip_user(&first.start).unwrap_or_default());
     let within = |range: &KeyRange| plan.locks.iter().all(|(span, _)| range.contains_range(span));
     let op = region_request::Op::Txn(own);
-    let ask = RegionCall { anchor: &first.start, within, op: &op };
-    let answer = match shared.regions.call(ask, timeouts).await {
+    let region_call = RegionCall { anchor: &first.start, within, op: &op };
+    let answer = match context.regions.call(region_call, timeouts).await {
         Ok(region_response::Result::Txn(answer)) => answer,
         Ok(other) => return Err(unexpected(other).into()),
         Err(CallError::Spread | CallError::TooLarge) => return Ok(None),
         Err(CallError::Failed(status)) => return Err(status.into()),
     };
-    read_ranges(shared, txn, answer, timeouts).await.map(Some)
+    read_ranges(context, txn, answer, timeouts).await.map(Some)
 }
 
 /// Completes `answer`, the response to `txn` [without its ranges](without_ranges).
 pub async fn read_ranges(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     txn: &TxnRequest,
     mut answer: TxnResponse,
     timeouts: Timeouts,
@@ -70,7 +70,7 @@ pub async fn read_ranges(
         let mut path = ExecutionPath::default();
         path.follow(txn, &mut answer);
         let changed = !path.written.is_empty();
-        match path.read(shared, revision, timeouts).await {
+        match path.read(context, revision, timeouts).await {
             Ok(()) => return Ok(answer),
             Err(why) if changed => {
                 wait.after(why, timeouts.deadline).await.map_err(|why| committed_but_unread(revision, &why))?
@@ -115,7 +115,7 @@ impl<'a> ExecutionPath<'a> {
     }
 
     /// Reads the remaining ranges. `revision` is the transaction's own, or its bound if it has changed nothing.
-    async fn read(self, shared: &ProxyContext, revision: i64, timeouts: Timeouts) -> Result<(), Status> {
+    async fn read(self, context: &ProxyContext, revision: i64, timeouts: Timeouts) -> Result<(), Status> {
         let Self { written, open } = self;
         let before = revision - i64::from(!written.is_empty());
         sabotage!(M9, let before = revision);
@@ -129,7 +129,7 @@ impl<'a> ExecutionPath<'a> {
             // Its header shows whether there was a write before it.
             let seen = answer.header.as_ref().map_or(revision, |header| header.revision);
             let bound = ReadBound { revision: if written_later { before } else { seen }, compacted: 0 };
-            reads.push(range_reads::read_at(shared, request, bound, timeouts));
+            reads.push(range_reads::read_at(context, request, bound, timeouts));
             answers.push(answer);
         }
         range_reads::fill(answers, reads).await

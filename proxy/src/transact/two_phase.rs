@@ -96,7 +96,7 @@ struct LockedTxn {
 
 /// Runs a transaction. If `is_retry`, an earlier attempt has failed, and guessing is skipped.
 pub async fn run(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: &EvalRequest,
     plan: &TxnPlan,
     is_retry: bool,
@@ -105,23 +105,23 @@ pub async fn run(
     let begun = Instant::now();
 
     // 1. Divide the keys by region.
-    let mut parts = divide_by_region(shared, plan, timeouts).await?;
+    let mut parts = divide_by_region(context, plan, timeouts).await?;
     plan::assign_compares(request, &mut parts);
 
     // 2. Evaluate without locks.
-    let earlier_bound = match evaluate_without_locks(shared, request, plan, &parts, is_retry, timeouts).await? {
+    let earlier_bound = match evaluate_without_locks(context, request, plan, &parts, is_retry, timeouts).await? {
         ControlFlow::Break(response) => return Ok(response),
         ControlFlow::Continue(bound) => bound,
     };
 
     // 3. Do what must not happen under locks.
-    wait_for_range_regions(shared, plan, timeouts).await?;
+    wait_for_range_regions(context, plan, timeouts).await?;
     let looked = begun.elapsed();
-    let leases = attach_leases(shared, request, &mut parts, timeouts).await?;
+    let leases = attach_leases(context, request, &mut parts, timeouts).await?;
 
     // 4. Commit with a last agent. The winner of a race of compare-and-swaps returns with all its locks instead.
-    let _intent = shared.lock_hints.conflicts.begin(parts.iter().flat_map(|part| &part.ranges));
-    let race_locks = match last_agent::run(shared, request, plan, &parts, &leases, timeouts).await? {
+    let _intent = context.lock_hints.conflicts.begin(parts.iter().flat_map(|part| &part.ranges));
+    let race_locks = match last_agent::run(context, request, plan, &parts, &leases, timeouts).await? {
         ControlFlow::Break(response) => return Ok(response),
         ControlFlow::Continue(locks) => locks,
     };
@@ -129,10 +129,10 @@ pub async fn run(
 
     // 5. Lock all parts, and evaluate.
     let (locked, read_set) =
-        Box::pin(lock_and_read(shared, request, plan, (&parts, race_locks), earlier_bound, timeouts)).await?;
-    let evaluation = evaluate_all(shared.budget(), request, plan, read_set, locked.bound, &leases).await;
+        Box::pin(lock_and_read(context, request, plan, (&parts, race_locks), earlier_bound, timeouts)).await?;
+    let evaluation = evaluate_all(context.budget(), request, plan, read_set, locked.bound, &leases).await;
     if matches!(request, EvalRequest::Txn(_)) && !surely_writes(request) {
-        shared.write_streak.note(matches!(evaluation, Ok(Evaluation::Write(..))));
+        context.write_streak.note(matches!(evaluation, Ok(Evaluation::Write(..))));
     }
 
     // 6 and 7. Decide or release, and complete the response.
@@ -140,19 +140,19 @@ pub async fn run(
         Ok(Evaluation::Write(changes, segments, mut response)) => {
             let (regions, locked_after) = (parts.len(), begun.elapsed());
             let (revision, writes) =
-                commit(shared, request, plan, locked, (changes, segments), &mut response, timeouts).await?;
+                commit(context, request, plan, locked, (changes, segments), &mut response, timeouts).await?;
             tracing::debug!(regions, ?looked, locked = ?locked_after, decided = ?begun.elapsed(), revision, "cross-region transaction");
             if has_won_race {
                 tokio::time::sleep(WINNER_DELAY).await;
             }
-            complete_committed(shared, request, response, writes, revision, timeouts).await
+            complete_committed(context, request, response, writes, revision, timeouts).await
         }
         // While everything is locked, nothing that it saw can change, so any current revision is correct (rule M1).
         Ok(Evaluation::Read(response)) => {
-            let current = read_revision::take(&shared.sequencer, timeouts).await?;
+            let current = read_revision::take(&context.sequencer, timeouts).await?;
             sabotage!(M1, let current = locked.bound);
-            locks::end(shared, locked.locks, timeouts).await?;
-            complete_unchanged(shared, request, response, current, timeouts).await
+            locks::end(context, locked.locks, timeouts).await?;
+            complete_unchanged(context, request, response, current, timeouts).await
         }
         Ok(Evaluation::Unattached) => {
             locked.locks.start_release_all().await;
@@ -160,12 +160,12 @@ pub async fn run(
         }
         // A missing lease may have been granted before the locks were taken.
         Err(TxnAttemptError::Final(status)) if is_etcd_error(&status, error::LEASE_NOT_FOUND) => {
-            let has_changed = leases.has_changed(shared, timeouts.under_locks()).await;
-            locks::end(shared, locked.locks, timeouts).await?;
+            let has_changed = leases.has_changed(context, timeouts.under_locks()).await;
+            locks::end(context, locked.locks, timeouts).await?;
             if has_changed? { Err(TxnAttemptError::Retry("lease")) } else { Err(status.into()) }
         }
         Err(error) => {
-            locks::end(shared, locked.locks, timeouts).await?;
+            locks::end(context, locked.locks, timeouts).await?;
             Err(error)
         }
     }
@@ -174,7 +174,7 @@ pub async fn run(
 /// Step 6: reads what `response` needs from under the locks, and sends the decision. Returns the revision, and the writes that the
 /// transaction's ranges may see.
 async fn commit(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: &EvalRequest,
     plan: &TxnPlan,
     locked: LockedTxn,
@@ -184,23 +184,23 @@ async fn commit(
 ) -> Result<(i64, Share), TxnAttemptError> {
     let LockedTxn { locks, granted, bound } = locked;
     let prepared = async {
-        check_versions(shared, request, &granted, &changes, &segments, timeouts).await?;
+        check_versions(context, request, &granted, &changes, &segments, timeouts).await?;
         let writes = segments.expand(changes, response)?;
-        range_reads::read_historical(shared, request, response, bound, timeouts.under_locks()).await?;
-        segments.read_previous(shared, response, timeouts.under_locks()).await.map_err(retry_if_compacted)?;
+        range_reads::read_historical(context, request, response, bound, timeouts.under_locks()).await?;
+        segments.read_previous(context, response, timeouts.under_locks()).await.map_err(retry_if_compacted)?;
         let visible = if plan.range_reads.is_empty() { Share::default() } else { writes.clone() };
         Ok::<_, TxnAttemptError>((visible, divide_into_shares(&granted, writes)?))
     };
     let (visible, shares) = match prepared.await {
         Ok(prepared) => prepared,
-        Err(error) => return locks::end(shared, locks, timeouts).await.and(Err(error)),
+        Err(error) => return locks::end(context, locks, timeouts).await.and(Err(error)),
     };
-    Ok((decide(shared, locks, shares, timeouts).await?, visible))
+    Ok((decide(context, locks, shares, timeouts).await?, visible))
 }
 
 /// Rejects a Txn that changes more than the oldest store supports. Any store may become a leader before the wipes end.
 async fn check_versions(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &EvalRequest,
     granted: &[GrantedLock],
     changes: &[Change],
@@ -215,7 +215,7 @@ async fn check_versions(
     let old = if let Some(lock) = granted.iter().find(|lock| !lock.changes_first) {
         format!("the leader of region {}", lock.token.region_id)
     } else {
-        let routes = shared.placement.get_routes(RouteRequest::default(), timeouts.deadline).await;
+        let routes = context.placement.get_routes(RouteRequest::default(), timeouts.deadline).await;
         let routes = routes.map_err(|error| match error {
             ClientError::Refused(status) => status,
             ClientError::Unreachable { .. } => error::TIMEOUT.into(),
@@ -232,7 +232,7 @@ async fn check_versions(
 
 /// Step 2: responds to a transaction that changes nothing, unless it is expected to write. Otherwise returns the bound, if it has taken one.
 async fn evaluate_without_locks(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: &EvalRequest,
     plan: &TxnPlan,
     parts: &[ParticipantPlan],
@@ -244,30 +244,30 @@ async fn evaluate_without_locks(
         _ if !plan.writes() || matches!(request, EvalRequest::DeleteRange(_)) => false,
         sure if sure || is_retry => sure,
         _ => {
-            shared.write_streak.holds()
-                || is_compared_at_primary(shared, parts)
-                || guess_writes(shared, request, plan).await
+            context.write_streak.holds()
+                || is_compared_at_primary(context, parts)
+                || guess_writes(context, request, plan).await
         }
     };
     if writes {
         return Ok(ControlFlow::Continue(None));
     }
-    let bound = read_revision::take(&shared.sequencer, timeouts).await?;
-    let read_set = read_unlocked(shared, plan, bound, timeouts).await?;
+    let bound = read_revision::take(&context.sequencer, timeouts).await?;
+    let read_set = read_unlocked(context, plan, bound, timeouts).await?;
     if let Evaluation::Read(response) =
-        evaluate_all(shared.budget(), request, plan, read_set, bound, &KnownLeases::default()).await?
+        evaluate_all(context.budget(), request, plan, read_set, bound, &KnownLeases::default()).await?
     {
         if matches!(request, EvalRequest::Txn(_)) && plan.writes() {
-            shared.write_streak.note(false);
+            context.write_streak.note(false);
         }
-        return complete_unchanged(shared, request, response, bound, timeouts).await.map(ControlFlow::Break);
+        return complete_unchanged(context, request, response, bound, timeouts).await.map(ControlFlow::Break);
     }
     Ok(ControlFlow::Continue(Some(bound)))
 }
 
 /// Step 5: takes the locks unless they are `held`, and reads the data under them.
 async fn lock_and_read(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: &EvalRequest,
     plan: &TxnPlan,
     (parts, held): (&[ParticipantPlan], Option<locks::HeldTxnLocks>),
@@ -278,21 +278,21 @@ async fn lock_and_read(
     let bound = async {
         match earlier_bound {
             Some(bound) => Ok(bound),
-            None if plan.names_revisions => read_revision::take(&shared.sequencer, timeouts).await,
-            None => Ok(ReadBound { revision: shared.sequencer.max_seen_revision().1, compacted: 0 }),
+            None if plan.names_revisions => read_revision::take(&context.sequencer, timeouts).await,
+            None => Ok(ReadBound { revision: context.sequencer.max_seen_revision().1, compacted: 0 }),
         }
     };
     let locked = async {
         match held {
             Some(held) => Ok(held),
-            None => locks::take(shared, parts, request.has_puts(), timeouts).await,
+            None => locks::take(context, parts, request.has_puts(), timeouts).await,
         }
     };
     let (locked, bound) = tokio::join!(locked, bound);
     let (locks, mut granted) = locked?;
     let timeouts = timeouts.under_locks();
     let read =
-        async { Ok::<_, TxnAttemptError>((bound?, fetch_under_locks(shared, parts, &mut granted, timeouts).await?)) };
+        async { Ok::<_, TxnAttemptError>((bound?, fetch_under_locks(context, parts, &mut granted, timeouts).await?)) };
     match read.await {
         Ok((bound, read_set)) => Ok((LockedTxn { locks, granted, bound }, read_set)),
         Err(error) => {
@@ -304,7 +304,7 @@ async fn lock_and_read(
 
 /// Step 7 for a transaction that has committed at `revision`.
 async fn complete_committed(
-    shared: &Arc<ProxyContext>,
+    context: &Arc<ProxyContext>,
     request: &EvalRequest,
     response: region_response::Result,
     own: Share,
@@ -315,7 +315,7 @@ async fn complete_committed(
     let (own, before) = (OwnWrites::new(own, revision), ReadBound { revision: revision - 1, compacted: 0 });
     sabotage!(M9, let before = ReadBound { revision, ..before });
     let mut wait = MemoryWait::default();
-    while let Err(why) = range_reads::read_current(shared, request, &mut response, &own, before, timeouts).await {
+    while let Err(why) = range_reads::read_current(context, request, &mut response, &own, before, timeouts).await {
         wait.after(why, timeouts.deadline).await.map_err(|why| committed_but_unread(revision, &why))?;
     }
     Ok(response)
@@ -323,8 +323,8 @@ async fn complete_committed(
 
 /// Whether many transactions are waiting for the primary's keys. Then its region decides, when the lock's turn has come, whether the
 /// transaction changes anything; an earlier guess would be unreliable.
-fn is_compared_at_primary(shared: &ProxyContext, parts: &[ParticipantPlan]) -> bool {
-    let conflicts = &shared.lock_hints.conflicts;
+fn is_compared_at_primary(context: &ProxyContext, parts: &[ParticipantPlan]) -> bool {
+    let conflicts = &context.lock_hints.conflicts;
     let primary = parts.first().filter(|primary| !primary.compares.is_empty());
     primary.is_some_and(|primary| conflicts.is_contended(&primary.ranges))
         || parts.iter().any(|part| conflicts.is_racing(&part.ranges, &part.compares))
@@ -332,14 +332,14 @@ fn is_compared_at_primary(shared: &ProxyContext, parts: &[ParticipantPlan]) -> b
 
 /// Guesses whether the transaction will change anything, from the data of the nearest replicas, without a bound or a common revision. A
 /// wrong guess only costs time: if it predicts a write, the transaction is evaluated under its locks, otherwise at a bound.
-async fn guess_writes(shared: &ProxyContext, request: &EvalRequest, plan: &TxnPlan) -> bool {
+async fn guess_writes(context: &ProxyContext, request: &EvalRequest, plan: &TxnPlan) -> bool {
     if plan.reads.len() > UNLOCKED_READS_MAX {
         return true;
     }
     let timeouts = Timeouts::within(GUESS_TIMEOUT).reporting_shortage();
     let reads = plan.reads.iter().map(|planned| async move {
         let request = RangeRequest { limit: world::limit(UNLOCKED_KEYS_MAX) as i64, ..planned.request() };
-        serializable::nearest(shared, request, &planned.span, timeouts).await
+        serializable::nearest(context, request, &planned.span, timeouts).await
     });
     let Ok(responses) = try_join_all(reads).await else { return false };
     if responses.iter().any(|response| response.more) {
@@ -347,31 +347,31 @@ async fn guess_writes(shared: &ProxyContext, request: &EvalRequest, plan: &TxnPl
         return true;
     }
     let mut read_set = TxnReadSet::default();
-    let max_seen = shared.sequencer.max_seen_revision().1;
+    let max_seen = context.sequencer.max_seen_revision().1;
     for (planned, response) in plan.reads.iter().zip(responses) {
         read_set.add(planned, response.kvs, response.count);
     }
     let bound = ReadBound { revision: max_seen, compacted: 0 };
     matches!(
-        evaluate_all(shared.budget(), request, plan, read_set, bound, &KnownLeases::default()).await,
+        evaluate_all(context.budget(), request, plan, read_set, bound, &KnownLeases::default()).await,
         Ok(Evaluation::Write(..) | Evaluation::Unattached)
     )
 }
 
 /// Reads at the bound what decides the outcome of the transaction.
 async fn read_unlocked(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     plan: &TxnPlan,
     bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<TxnReadSet, TxnAttemptError> {
     let reads = plan.reads.iter().map(|planned| async move {
         if let ReadKind::Compare(compare) = &planned.kind {
-            return range_compare::deciding_key(shared, (planned, compare), bound.revision, timeouts)
+            return range_compare::deciding_key(context, (planned, compare), bound.revision, timeouts)
                 .await
                 .map_err(retry_if_compacted);
         }
-        read_at_bound(shared, planned, bound, timeouts).await
+        read_at_bound(context, planned, bound, timeouts).await
     });
     let reads: Vec<_> = reads.collect();
     let responses: Vec<_> = futures::stream::iter(reads).buffered(UNLOCKED_READS_MAX).try_collect().await?;
@@ -385,7 +385,7 @@ async fn read_unlocked(
 /// Everything under the locks in `granted`, in the order of the parts. Regions leave reads that would delay their other work to the
 /// coordinator, but never counts. They are done now that the data cannot change.
 async fn fetch_under_locks(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     parts: &[ParticipantPlan],
     granted: &mut [GrantedLock],
     timeouts: Timeouts,
@@ -403,8 +403,8 @@ async fn fetch_under_locks(
     if left.is_empty() {
         return Ok(read_set);
     }
-    let bound = read_revision::take(&shared.sequencer, timeouts).await?;
-    let late: Vec<_> = left.into_iter().map(|planned| read_deferred(shared, planned, bound, timeouts)).collect();
+    let bound = read_revision::take(&context.sequencer, timeouts).await?;
+    let late: Vec<_> = left.into_iter().map(|planned| read_deferred(context, planned, bound, timeouts)).collect();
     let mut late = futures::stream::iter(late).buffered(FANOUT);
     while let Some((planned, found)) = late.try_next().await? {
         match found {
@@ -425,7 +425,7 @@ enum DeferredReadResult<'a> {
 
 /// Carries out `planned`, whose keys are locked, at a bound taken after the lock.
 async fn read_deferred<'a>(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     planned: &'a PlannedRead,
     bound: ReadBound,
     timeouts: Timeouts,
@@ -433,15 +433,15 @@ async fn read_deferred<'a>(
     if let ReadKind::Compare(compare) = &planned.kind {
         return Ok((
             planned,
-            DeferredReadResult::Compared(compare, compare_in_region(shared, compare, &planned.span, timeouts).await?),
+            DeferredReadResult::Compared(compare, compare_in_region(context, compare, &planned.span, timeouts).await?),
         ));
     }
-    Ok((planned, DeferredReadResult::Read(read_at_bound(shared, planned, bound, timeouts).await?)))
+    Ok((planned, DeferredReadResult::Read(read_at_bound(context, planned, bound, timeouts).await?)))
 }
 
 /// Has the region of `span`, which is locked, evaluate a compare there, outside its pipeline.
 async fn compare_in_region(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     compare: &Compare,
     span: &KeyRange,
     timeouts: Timeouts,
@@ -453,7 +453,7 @@ async fn compare_in_region(
     let op = region_request::Op::Txn(TxnRequest { compare: vec![compare], success: any.clone(), failure: any });
     let within = |range: &KeyRange| range.contains_range(span);
     let call = RegionCall { anchor: &span.start, within, op: &op };
-    let response = match shared.regions.call(call, timeouts).await {
+    let response = match context.regions.call(call, timeouts).await {
         Ok(region_response::Result::Txn(response)) => response,
         Ok(other) => return Err(unexpected(other).into()),
         Err(CallError::Failed(status)) => return Err(status.into()),
@@ -468,13 +468,13 @@ async fn compare_in_region(
 
 /// Step 3: returns when all regions respond whose keys are read after the transaction. Without them, the client could not get a response.
 pub async fn wait_for_range_regions(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     plan: &TxnPlan,
     timeouts: Timeouts,
 ) -> Result<(), TxnAttemptError> {
     for span in &plan.range_reads {
-        for (route, _) in shared.regions.split_by_region(span, timeouts).await? {
-            shared.regions.ready(&route, timeouts).await?;
+        for (route, _) in context.regions.split_by_region(span, timeouts).await? {
+            context.regions.ready(&route, timeouts).await?;
         }
     }
     Ok(())
@@ -482,14 +482,14 @@ pub async fn wait_for_range_regions(
 
 /// Step 7 for a transaction that changes nothing, evaluated at `bound`.
 async fn complete_unchanged(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     request: &EvalRequest,
     mut response: region_response::Result,
     bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, TxnAttemptError> {
-    range_reads::read_historical(shared, request, &mut response, bound, timeouts).await?;
-    match range_reads::read_current(shared, request, &mut response, &OwnWrites::default(), bound, timeouts).await {
+    range_reads::read_historical(context, request, &mut response, bound, timeouts).await?;
+    match range_reads::read_current(context, request, &mut response, &OwnWrites::default(), bound, timeouts).await {
         Ok(()) => Ok(with_revisions(response, None, bound.revision)),
         Err(status) if overtaken(&status, 0) => Err(TxnAttemptError::Retry("compacted")),
         Err(status) => Err(status.into()),
@@ -510,13 +510,13 @@ pub fn committed_but_unread(revision: i64, why: &Status) -> Status {
 
 /// Step 1: what to lock in each region, in key order.
 async fn divide_by_region(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     plan: &TxnPlan,
     timeouts: Timeouts,
 ) -> Result<Vec<ParticipantPlan>, TxnAttemptError> {
     let mut pieces = Vec::new();
     for (span, exclusive) in &plan.locks {
-        let found = shared.regions.split_by_region(span, timeouts).await?;
+        let found = context.regions.split_by_region(span, timeouts).await?;
         pieces.extend(found.into_iter().map(|(route, piece)| (route, piece, *exclusive)));
     }
     by_region(pieces, &plan.reads).ok_or(TxnAttemptError::Retry("split"))
@@ -524,7 +524,7 @@ async fn divide_by_region(
 
 /// Sends the decision to the primary. From then on the transaction belongs to the primary, whatever the response is.
 async fn decide(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     locks: TxnLocks,
     shares: Vec<Share>,
     timeouts: Timeouts,
@@ -536,7 +536,7 @@ async fn decide(
         DecideError::Answer(other) => unexpected(other).into(),
         DecideError::Unknown(status) => status.into(),
     })?;
-    shared.lock_hints.decided(txn);
+    context.lock_hints.decided(txn);
     Ok(revision)
 }
 
@@ -607,7 +607,7 @@ fn evaluate(
         records_read_max: RECORDS_READ_MAX,
         leases,
         defers_ranges: true,
-        tab: Some(&charge),
+        running_charge: Some(&charge),
     };
     let overlay = Overlay::default();
     let mut evaluated = eval::evaluate(request, &OverlayView { overlay: &overlay, base: &read_set }, &context);
@@ -642,12 +642,12 @@ fn with_revisions(mut response: region_response::Result, own: Option<i64>, befor
 }
 
 async fn read_at_bound(
-    shared: &ProxyContext,
+    context: &ProxyContext,
     planned: &PlannedRead,
     bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, TxnAttemptError> {
-    snapshot(shared, &planned.request(), &planned.span, bound, timeouts).await.map_err(retry_if_compacted)
+    snapshot(context, &planned.request(), &planned.span, bound, timeouts).await.map_err(retry_if_compacted)
 }
 
 /// Converts the error of a read at a bound.

@@ -165,17 +165,17 @@ impl WatchService {
         }))
     }
 
-    /// The service of the proxy with this `shared`. Must be called inside a tokio runtime.
-    pub fn of(shared: &Arc<ProxyContext>, source: Arc<dyn EventSource>, stopped: watch::Receiver<bool>) -> Self {
-        let outside = Arc::new(ProxyWatchCluster(Arc::clone(shared)));
-        let (starts, stop) = (Arc::clone(&shared.watch_starts), stopped.clone());
+    /// The service of the proxy with this `context`. Must be called inside a tokio runtime.
+    pub fn of(context: &Arc<ProxyContext>, source: Arc<dyn EventSource>, stopped: watch::Receiver<bool>) -> Self {
+        let outside = Arc::new(ProxyWatchCluster(Arc::clone(context)));
+        let (starts, stop) = (Arc::clone(&context.watch_starts), stopped.clone());
         tokio::spawn(async move { starts.run(stop).await });
         Self::new(
             source,
             outside,
-            WatchStreamConfig::of(&shared.config),
-            Arc::clone(&shared.resting),
-            shared.budget().clone(),
+            WatchStreamConfig::of(&context.config),
+            Arc::clone(&context.resting),
+            context.budget().clone(),
             stopped,
         )
     }
@@ -282,18 +282,18 @@ impl WatchCluster for ProxyWatchCluster {
         headers: &HeaderMap,
         common_name: Option<&CommonName>,
     ) -> BoxFuture<'static, Result<Option<WatchAuthorizer>, Status>> {
-        let shared = Arc::clone(&self.0);
+        let context = Arc::clone(&self.0);
         let metadata = MetadataMap::from_headers(headers.clone());
         let credentials = UserCredentials::new(&metadata, common_name);
         Box::pin(async move {
-            shared.auth.heard(RightsAge::Known, shared.timeouts(&metadata)).await?;
-            Ok(Some(WatchAuthorizer::new(Arc::clone(&shared.auth), credentials)))
+            context.auth.heard(RightsAge::Known, context.timeouts(&metadata)).await?;
+            Ok(Some(WatchAuthorizer::new(Arc::clone(&context.auth), credentials)))
         })
     }
 
     fn may_watch(&self) -> BoxFuture<'static, Result<(), Status>> {
-        let shared = Arc::clone(&self.0);
-        Box::pin(async move { shared.may_read(None).await })
+        let context = Arc::clone(&self.0);
+        Box::pin(async move { context.may_read(None).await })
     }
 
     fn closed(&self) -> BoxFuture<'static, Status> {
@@ -305,12 +305,12 @@ impl WatchCluster for ProxyWatchCluster {
     }
 
     fn require_root(&self, request: tonic::Request<()>) -> BoxFuture<'static, Result<(), Status>> {
-        let shared = Arc::clone(&self.0);
-        Box::pin(async move { shared.require_root(&request).await.map(drop) })
+        let context = Arc::clone(&self.0);
+        Box::pin(async move { context.require_root(&request).await.map(drop) })
     }
 
     fn find_leader(&self) -> BoxFuture<'static, bool> {
-        let shared = Arc::clone(&self.0);
-        Box::pin(async move { shared.heartbeater.has_leader().await })
+        let context = Arc::clone(&self.0);
+        Box::pin(async move { context.heartbeater.has_leader().await })
     }
 }

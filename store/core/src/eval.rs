@@ -167,7 +167,7 @@ pub struct EvalContext<'a> {
     /// caller reads them. Nothing that a transaction does depends on them.
     pub defers_ranges: bool,
     /// Pays for the keys that the response returns, and for the values that are replaced. If it finds no room, the request is too large.
-    pub tab: Option<&'a RunningCharge<'a>>,
+    pub running_charge: Option<&'a RunningCharge<'a>>,
 }
 
 /// What is known about leases. A put with a lease that is in neither list has to wait.
@@ -190,7 +190,7 @@ impl Default for EvalContext<'_> {
             records_read_max: usize::MAX,
             leases: EvalLeases::default(),
             defers_ranges: false,
-            tab: None,
+            running_charge: None,
         }
     }
 }

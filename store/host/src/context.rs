@@ -81,8 +81,8 @@ impl HostContext {
 
     /// The same, once all that the database has now is durable. These notes keep their order.
     pub fn notify_worker_after_sync(&self, region: u64, note: TaskResult) {
-        let notes = self.senders_of(region).task_results.clone();
-        self.after_sync.send(Box::new(move || notes.send(note)));
+        let task_results = self.senders_of(region).task_results.clone();
+        self.after_sync.send(Box::new(move || task_results.send(note)));
     }
 
     pub fn schedule_apply(&self, task: ApplyTask) {

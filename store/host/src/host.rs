@@ -129,7 +129,7 @@ impl Host {
         let wakeup = || one.clone().unwrap_or_default();
         let apply_wakeups: Vec<_> = (0..config.appliers).map(|_| wakeup()).collect();
         let (apply, apply_tasks) = ApplyQueues::new(&apply_wakeups);
-        let (notes, posts) = worker_queues(config.workers, &wakeup, &apply);
+        let (task_results, posts) = worker_queues(config.workers, &wakeup, &apply);
         // The helpers and the log-gc thread block on their queues. Their wakeups are needed only for that task.
         let (helpers, helper_tasks) = wakeup::queue(wakeup());
         let (gc, gc_tasks) = wakeup::queue(wakeup());
@@ -137,7 +137,7 @@ impl Host {
         let (after_sync, unsynced) = wakeup::queue(Arc::clone(&spill_wakeup));
         let spill = (unsynced, spill_wakeup);
         let queues = HostReceivers {
-            task_results: notes,
+            task_results,
             apply: (apply_tasks, apply_wakeups),
             helpers: helper_tasks,
             gc: gc_tasks,
@@ -542,12 +542,12 @@ fn worker_queues(
         let wakeup = wakeup();
         let room = if world::is_simulated() { MAILBOX_CAPACITY_SIMULATED } else { MAILBOX_CAPACITY };
         let mail = Arc::new(WorkerMailbox::new(room, Arc::clone(&wakeup)));
-        let (notes, noted) = wakeup::queue(wakeup);
+        let (task_results, noted) = wakeup::queue(wakeup);
         (
             noted,
             WorkerSenders {
                 mailbox: mail,
-                task_results: notes,
+                task_results,
                 apply: apply.clone(),
                 posted_bytes: Arc::clone(&posted_bytes),
                 slow_log_us: Arc::default(),
@@ -624,8 +624,11 @@ impl HostContext {
     }
 }
 
-fn workers_of(core: &Arc<HostContext>, notes: TaskResultReceivers) -> impl Iterator<Item = RaftWorker> {
-    notes.into_iter().enumerate().map(|(index, notes)| RaftWorker::new(index, Arc::clone(core), notes))
+fn workers_of(core: &Arc<HostContext>, task_results: TaskResultReceivers) -> impl Iterator<Item = RaftWorker> {
+    task_results
+        .into_iter()
+        .enumerate()
+        .map(|(index, task_results)| RaftWorker::new(index, Arc::clone(core), task_results))
 }
 
 fn start_task(core: &Arc<HostContext>, queues: HostReceivers, wakeup: Arc<Wakeup>) -> HostExecutor {

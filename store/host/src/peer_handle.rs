@@ -168,11 +168,11 @@ impl PeerHandle {
     pub(crate) fn detached(region: &Region) -> Self {
         let wakeup = Arc::default();
         let mail = Arc::new(WorkerMailbox::new(1, Arc::clone(&wakeup)));
-        let (notes, _) = crate::wakeup::queue(Arc::clone(&wakeup));
+        let (task_results, _) = crate::wakeup::queue(Arc::clone(&wakeup));
         let (apply, _) = ApplyQueues::new(&[wakeup]);
         let post = WorkerSenders {
             mailbox: mail,
-            task_results: notes,
+            task_results,
             apply,
             posted_bytes: Arc::default(),
             slow_log_us: Arc::default(),

@@ -95,7 +95,7 @@ pub(crate) struct RaftWorker {
 }
 
 impl RaftWorker {
-    pub fn new(index: usize, core: Arc<HostContext>, notes: Receiver<TaskResult>) -> Self {
+    pub fn new(index: usize, core: Arc<HostContext>, task_results: Receiver<TaskResult>) -> Self {
         let mail = Arc::clone(&core.worker_senders[index].mailbox);
         let now = MonotonicTime::monotonic();
         let next_gc = now.plus(core.env.timing.log_gc);
@@ -104,7 +104,7 @@ impl RaftWorker {
             index,
             core,
             mailbox: mail,
-            task_results: notes,
+            task_results,
             peers: RegionMap::default(),
             dirty: RegionSet::default(),
             awake: RegionSet::default(),

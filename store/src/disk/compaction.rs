@@ -122,7 +122,7 @@ impl CompactionWorker {
         done: impl Fn() + Send + Sync + 'static,
     ) -> std::io::Result<Self> {
         let (waiting, state, changed, done) = (Mutex::default(), Mutex::default(), Condvar::new(), Box::new(done));
-        let work =
+        let progress =
             ReclaimProgress { reclaimer: Reclaimer::new(db, Arc::clone(&boundary)), full_at: None, due_since: None };
         let inner = Arc::new(CompactionInner {
             boundary,
@@ -136,10 +136,10 @@ impl CompactionWorker {
         });
         let worker = Arc::clone(&inner);
         if world::is_simulated() {
-            tokio::spawn(worker.run_in_steps(work));
+            tokio::spawn(worker.run_in_steps(progress));
             return Ok(Self { inner, thread: Mutex::default() });
         }
-        let thread = std::thread::Builder::new().name("compaction".to_owned()).spawn(move || worker.run(work))?;
+        let thread = std::thread::Builder::new().name("compaction".to_owned()).spawn(move || worker.run(progress))?;
         Ok(Self { inner, thread: Mutex::new(Some(thread)) })
     }
 
@@ -195,29 +195,29 @@ impl Drop for CompactionWorker {
 }
 
 impl CompactionInner {
-    fn run(&self, mut work: ReclaimProgress) {
+    fn run(&self, mut progress: ReclaimProgress) {
         let (mut notifications, mut resume) = (0, None);
         while self.wait(&mut notifications, resume) {
             // Also during a rest or after a failure, because that may be what frees space.
-            let need = self.raise_boundary(&mut work).inspect_err(failed);
+            let need = self.raise_boundary(&mut progress).inspect_err(failed);
             if need.is_err() {
                 self.pause(RETRY);
             }
             if let Ok(need) = need
                 && resume.is_none_or(|resume| resume <= Instant::now())
             {
-                let rest = self.reclaim_step(&mut work, need).inspect_err(failed).unwrap_or(Some(RETRY));
+                let rest = self.reclaim_step(&mut progress, need).inspect_err(failed).unwrap_or(Some(RETRY));
                 resume = rest.map(|rest| Instant::now() + rest);
             }
         }
     }
 
     /// The same for a simulation, where no thread may wait and every pass is worth it.
-    async fn run_in_steps(self: Arc<Self>, mut work: ReclaimProgress) {
+    async fn run_in_steps(self: Arc<Self>, mut progress: ReclaimProgress) {
         while !self.state.lock().stopped {
-            let freed = self.raise_boundary(&mut work).and_then(|need| {
+            let freed = self.raise_boundary(&mut progress).and_then(|need| {
                 self.reclaim_step(
-                    &mut work,
+                    &mut progress,
                     ReclaimDemand { is_awaited: self.boundary.floor() > self.boundary.dropped(), ..need },
                 )
             });
@@ -263,10 +263,10 @@ impl CompactionInner {
 
     /// Raises the boundary to what has been heard. The floor follows when its time has come, or if somebody waits for that. Returns what
     /// the store needs now.
-    fn raise_boundary(&self, work: &mut ReclaimProgress) -> Result<ReclaimDemand, ReclaimError> {
-        let (want, is_at_quota) = self.space_pressure(&mut work.full_at);
+    fn raise_boundary(&self, progress: &mut ReclaimProgress) -> Result<ReclaimDemand, ReclaimError> {
+        let (want, is_at_quota) = self.space_pressure(&mut progress.full_at);
         if let Some(prefixes) = self.state.lock().full_prefixes.take() {
-            work.reclaimer.prefixes.set(prefixes);
+            progress.reclaimer.prefixes.set(prefixes);
         }
         let let_go = |boundary| self.boundary.raise_floor(boundary).map_err(|damage| damage.0);
         let (heard, now, mut waiting) = (self.state.lock().revisions, Instant::now(), self.waiting.lock());
@@ -285,7 +285,7 @@ impl CompactionInner {
         if want >= SpacePressure::WasFull {
             let_go(self.boundary.get())?;
         }
-        let pressure = if work.reclaimer.prefixes.has_much_history() { SpacePressure::Short } else { want };
+        let pressure = if progress.reclaimer.prefixes.has_much_history() { SpacePressure::Short } else { want };
         let floor_max = floor_max(self.state.lock().held, pressure);
         while let Some((since, boundary)) = waiting.front().copied().filter(|(since, _)| now - *since >= self.grace) {
             let free = self.boundary.up_to_held(boundary.min(floor_max), now);
@@ -301,16 +301,20 @@ impl CompactionInner {
     }
 
     /// Looks for work, and makes one rewrite if it is this store's turn. Returns how long to rest after it.
-    fn reclaim_step(&self, work: &mut ReclaimProgress, need: ReclaimDemand) -> Result<Option<Duration>, ReclaimError> {
-        let (reclaimer, now) = (&mut work.reclaimer, Instant::now());
+    fn reclaim_step(
+        &self,
+        progress: &mut ReclaimProgress,
+        need: ReclaimDemand,
+    ) -> Result<Option<Duration>, ReclaimError> {
+        let (reclaimer, now) = (&mut progress.reclaimer, Instant::now());
         if reclaimer.find_work(need, self.regions().as_deref(), now)? {
             (self.done)();
         }
         if reclaimer.is_idle() {
-            work.due_since = None;
+            progress.due_since = None;
             return Ok(None);
         }
-        let has_turn = now >= *work.due_since.get_or_insert(now) + self.delay;
+        let has_turn = now >= *progress.due_since.get_or_insert(now) + self.delay;
         let rest = match need.pressure {
             SpacePressure::Full | SpacePressure::Stuck => 0,
             SpacePressure::Short | SpacePressure::WasFull => PAUSE_AWAITED,

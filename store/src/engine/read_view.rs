@@ -50,20 +50,20 @@ pub fn quick_records_max() -> usize {
 pub struct ReadView<'a> {
     data: &'a RegionData,
     is_same_region: SameRegionFn<'a>,
-    tab: Option<&'a RunningCharge<'a>>,
+    running_charge: Option<&'a RunningCharge<'a>>,
 }
 
 impl RegionData {
     /// A read view of the content. `still` returns whether that is still the content of the requested region.
     pub fn read_view<'a>(&'a self, still: SameRegionFn<'a>) -> ReadView<'a> {
-        ReadView { data: self, is_same_region: still, tab: None }
+        ReadView { data: self, is_same_region: still, running_charge: None }
     }
 }
 
 impl ReadView<'_> {
-    /// The same view, but `tab` pays for the keys of its answer, which then carry the charge. A read that finds no room is too much.
-    pub fn charged_to<'a>(&'a self, tab: &'a RunningCharge<'a>) -> ReadView<'a> {
-        ReadView { data: self.data, is_same_region: self.is_same_region, tab: Some(tab) }
+    /// The same view, but `running_charge` pays for the keys of its answer, which then carry the charge. A read that finds no room is too much.
+    pub fn charged_to<'a>(&'a self, running_charge: &'a RunningCharge<'a>) -> ReadView<'a> {
+        ReadView { data: self.data, is_same_region: self.is_same_region, running_charge: Some(running_charge) }
     }
 
     /// A snapshot of this moment, for reads that must agree with each other.
@@ -97,10 +97,10 @@ impl ReadView<'_> {
         let counting = self.counting()?;
         let within = LimitedView::new(&counting, scan_limit, revision, counting.is_count_cheap(revision));
         let answer = match gone {
-            [] => eval::read(&within, request, range, revision, self.tab)?,
+            [] => eval::read(&within, request, range, revision, self.running_charge)?,
             _ => {
                 let without = MaskedView { base: &within, deleted: &DeletedRanges::new(gone.to_vec()) };
-                eval::read(&without, request, range, revision, self.tab)?
+                eval::read(&without, request, range, revision, self.running_charge)?
             }
         };
         within.end()?;
@@ -110,11 +110,11 @@ impl ReadView<'_> {
     }
 
     fn paid(&self, mut answer: RangeResponse) -> Result<RangeResponse, EngineReadError> {
-        let Some(tab) = self.tab else { return Ok(answer) };
-        if !tab.set(answer.kvs.iter().map(kv_bytes).sum()) {
+        let Some(running_charge) = self.running_charge else { return Ok(answer) };
+        if !running_charge.set(answer.kvs.iter().map(kv_bytes).sum()) {
             return Err(EngineReadError::LimitExceeded);
         }
-        tab.settle().attach_to_keys(&mut answer.kvs);
+        running_charge.settle().attach_to_keys(&mut answer.kvs);
         Ok(answer)
     }
 
@@ -160,7 +160,7 @@ impl ReadView<'_> {
             max_seen_revision: revision,
             max_seen_is_fresh: true,
             compacted,
-            tab: self.tab,
+            running_charge: self.running_charge,
             ..EvalContext::default()
         };
         let without = MaskedView { base: &within, deleted: gone };
@@ -177,8 +177,8 @@ impl ReadView<'_> {
             EvalOutcome::Read { mut response, .. } => {
                 let nothing = |seq| unreachable!("nothing is in flight, but the answer refers to {seq}");
                 eval::fill(&mut response, &nothing, None, revision);
-                if let Some(tab) = self.tab {
-                    tab.settle().attach_to_result(&mut response);
+                if let Some(running_charge) = self.running_charge {
+                    running_charge.settle().attach_to_result(&mut response);
                 }
                 Ok(response)
             }

@@ -70,7 +70,7 @@ async fn heartbeat(test_store: &TestStore) -> HeartbeatWorker {
     let address = listener.local_addr().expect("bound").to_string();
     let service = PlacementServer::new(WantsFullOnce::default());
     tokio::spawn(Server::builder().add_service(service).serve_with_incoming(TcpListenerStream::new(listener)));
-    let boundary = Arc::clone(&test_store.shared.boundary);
+    let boundary = Arc::clone(&test_store.context.boundary);
     let compaction = CompactionWorker::start(test_store.host.db(), boundary, Duration::ZERO, Duration::ZERO, || {});
     HeartbeatWorker {
         cpu: CpuMeter::default(),
@@ -78,7 +78,7 @@ async fn heartbeat(test_store: &TestStore) -> HeartbeatWorker {
         store_id: StoreId(1),
         host: Arc::clone(&test_store.host),
         regions: Arc::clone(&test_store.regions),
-        context: Arc::clone(&test_store.shared),
+        context: Arc::clone(&test_store.context),
         compaction: Arc::new(compaction.expect("a thread")),
         trigger: Arc::default(),
         rejected: watch::Sender::new(String::new()),

@@ -102,7 +102,7 @@ enum RevokeAttemptError {
 
 struct Revocation<'a> {
     cluster: &'a Arc<RegionClient>,
-    terms: &'a LockHints,
+    hints: &'a LockHints,
     large: &'a Semaphore,
     lease: i64,
     ranges: &'a [KeyRange],
@@ -137,10 +137,10 @@ struct CloseResponses {
 
 /// Deletes all keys of `lease` at one revision. They are in `ranges`, which are in order, do not overlap, and are not empty. Returns a
 /// revision at which no key is left: the one at which they were deleted, if that is known. 0: there are no ranges, and no region was asked.
-/// `terms`: what this store has heard so far. `large`: its [`LARGE_MAX`] turns. `timeouts` are for each step.
+/// `hints`: what this store has heard so far. `large`: its [`LARGE_MAX`] turns. `timeouts` are for each step.
 pub async fn delete_lease_keys(
     cluster: &Arc<RegionClient>,
-    terms: &LockHints,
+    hints: &LockHints,
     large: &Semaphore,
     lease: i64,
     ranges: &[KeyRange],
@@ -150,7 +150,7 @@ pub async fn delete_lease_keys(
     let begun = Instant::now();
     let revocation = Revocation {
         cluster,
-        terms,
+        hints,
         large,
         lease,
         ranges,
@@ -240,7 +240,7 @@ impl Revocation<'_> {
         if parts.is_empty() {
             return Ok(closed.iter().map(|closed| closed.keys.revision).max().unwrap_or_default());
         }
-        let (locks, taken) = TxnLocks::take(self.cluster, self.terms, &parts, self.timeouts().restarting()).await?;
+        let (locks, taken) = TxnLocks::take(self.cluster, self.hints, &parts, self.timeouts().restarting()).await?;
         self.note_progress();
         let shares = match shares(self.lease, &parts, &taken) {
             Ok(shares) => shares,
@@ -343,12 +343,12 @@ impl Revocation<'_> {
         });
         let within = |region: &KeyRange| piece.ranges.iter().all(|range| region.contains_range(range));
         let anchor = &piece.ranges[0].start;
-        let ask = RegionCall { anchor, within, op: &op };
+        let region_call = RegionCall { anchor, within, op: &op };
         sabotage!(L5, {
             let op = region_request::Op::DetachLease(DetachLeaseRequest { lease: self.lease });
             _ = Box::pin(self.cluster.call(RegionCall { anchor, within, op: &op }, timeouts)).await;
         });
-        match self.cluster.call(ask, timeouts).await {
+        match self.cluster.call(region_call, timeouts).await {
             Ok(region_response::Result::AttachedKeys(keys)) if keys.count <= 0 || bounded(&keys) => {
                 self.note_progress();
                 Ok(keys)

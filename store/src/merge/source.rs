@@ -111,8 +111,8 @@ async fn step(
                 target_id: into.0,
                 epoch: Some(frozen.epoch),
             });
-            let ask = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
-            match cluster.call(ask, timeouts).await {
+            let region_call = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
+            match cluster.call(region_call, timeouts).await {
                 Ok(region_response::Result::Absorb(AbsorbResponse { absorbed: true, .. })) => {
                     if let Some(peer) = source.upgrade()
                         && timeout(DESTROY_TIMEOUT, peer.destroyed()).await.is_err()

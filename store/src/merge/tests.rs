@@ -60,7 +60,7 @@ async fn freeze(source: &PeerHandle, target: &PeerHandle) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn merge_rolls_back_if_target_is_gone() {
     let test_store = TestStore::open(3);
-    test_store.shared.cluster.add_local(StoreId(1), Arc::new(LocalRegions::new(Arc::clone(&test_store.regions))));
+    test_store.context.cluster.add_local(StoreId(1), Arc::new(LocalRegions::new(Arc::clone(&test_store.regions))));
     let peers = [1, 2, 3].map(|id| test_store.host.handle(RegionId(id)).expect("just created"));
     until("all regions have leaders", async || peers.iter().all(|peer| peer.lease(peer.term()))).await;
     // As if the store that froze the first one did not know yet that the second one is frozen itself.
@@ -87,7 +87,7 @@ impl RegionService for MergedElsewhere {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_of_a_region_that_was_absorbed_elsewhere_sends_requests_away() {
     let test_store = TestStore::open(2);
-    test_store.shared.cluster.add_local(StoreId(1), Arc::new(MergedElsewhere));
+    test_store.context.cluster.add_local(StoreId(1), Arc::new(MergedElsewhere));
     let peers = [1, 2].map(|id| test_store.host.handle(RegionId(id)).expect("just created"));
     until("both regions have leaders", async || peers.iter().all(|peer| peer.lease(peer.term()))).await;
     let source = test_store.regions.get(RegionId(1)).expect("just created");

@@ -93,13 +93,13 @@ async fn read_at_leader(
         ..ReadRequest::default()
     });
     let holds = |range: &KeyRange| range.contains_range(span);
-    let ask = RegionCall { anchor: &span.start, within: holds, op: &op };
+    let region_call = RegionCall { anchor: &span.start, within: holds, op: &op };
     let cluster = &region.context().cluster;
     if cluster.router.find_cached(&span.start).is_none() {
         // Placement may be the party that is lost.
         cluster.router.learn(vec![(*region.handle().region()).clone()]);
     }
-    let response = cluster.call(ask, timeouts).await.ok()?;
+    let response = cluster.call(region_call, timeouts).await.ok()?;
     Some(RegionResponse { result: Some(response), phases: None })
 }
 
@@ -133,11 +133,11 @@ mod tests {
     #[tokio::test]
     async fn a_replica_finds_its_leader_without_placement() {
         let store = TestStore::open(1);
-        store.shared.cluster.add_local(StoreId(1), Arc::new(LocalRegions::new(Arc::clone(&store.regions))));
+        store.context.cluster.add_local(StoreId(1), Arc::new(LocalRegions::new(Arc::clone(&store.regions))));
         let region = store.regions.get(RegionId(1)).expect("created");
         let (range, span) = (RangeRequest { key: "k".into(), ..RangeRequest::default() }, KeyRange::user(b"k", b""));
         assert!(read_at_leader(&region, &range, 1, &span, Timeouts::within(Duration::from_secs(60))).await.is_some());
-        store.shared.cluster.remove_local(StoreId(1));
+        store.context.cluster.remove_local(StoreId(1));
         store.close().await;
     }
 }

@@ -55,8 +55,9 @@ pub async fn read_or_offload<T: Send + 'static>(
 ) -> Result<T, ScopedReadError> {
     let _wait = trace::wait(RequestPhase::Read);
     let quick = region.with_read_view(asked, |view| {
-        match cache_miss::without_waiting(region, || read(&view.charged_to(&tab(region)), asked.keys, ScanLimit::Quick))
-        {
+        match cache_miss::without_waiting(region, || {
+            read(&view.charged_to(&running_charge(region)), asked.keys, ScanLimit::Quick)
+        }) {
             Ok(found) => found.map(Some),
             Err(WouldBlockReason::Files) => Ok(None),
             Err(WouldBlockReason::Deletes) => Err(EngineReadError::LimitExceeded),
@@ -85,7 +86,12 @@ async fn offload<T: Send + 'static>(
         let (begun, keys) = (Instant::now(), keys.clone());
         let quickly = move |region: &RegionPeer| {
             let asked = RequestScope { epoch, keys: &keys };
-            (region.with_read_view(asked, |view| read(&view.charged_to(&tab(region)), &keys, ScanLimit::Quick)), read)
+            (
+                region.with_read_view(asked, |view| {
+                    read(&view.charged_to(&running_charge(region)), &keys, ScanLimit::Quick)
+                }),
+                read,
+            )
         };
         match cache_miss::from_disk(&region, waits, quickly).await? {
             (Err(ScopedReadError::LimitExceeded), unfinished) => {
@@ -97,7 +103,7 @@ async fn offload<T: Send + 'static>(
     let cancel_guard = CancelGuard::default();
     let waits_on = cancel_guard.is_wanted_fn();
     let slowly = move || {
-        let (asked, tab) = (RequestScope { epoch, keys: &keys }, tab(&region));
+        let (asked, running_charge) = (RequestScope { epoch, keys: &keys }, running_charge(&region));
         let turn = ScanTurn::default();
         let may_continue = || {
             // A simulation has one thread, which must not block.
@@ -106,9 +112,12 @@ async fn offload<T: Send + 'static>(
             }
             waits_on()
         };
-        let found =
-            region.with_read_view(asked, |view| read(&view.charged_to(&tab), &keys, ScanLimit::While(&may_continue)));
-        let (Err(ScopedReadError::LimitExceeded), Some(bytes)) = (&found, tab.lacked()) else { return found };
+        let found = region.with_read_view(asked, |view| {
+            read(&view.charged_to(&running_charge), &keys, ScanLimit::While(&may_continue))
+        });
+        let (Err(ScopedReadError::LimitExceeded), Some(bytes)) = (&found, running_charge.lacked()) else {
+            return found;
+        };
         let budget = region.context().cluster.budget();
         Err(ScopedReadError::from(match budget.may_fit(bytes) {
             true => refusal(busy(WAITING_FOR_MEMORY)),
@@ -118,7 +127,7 @@ async fn offload<T: Send + 'static>(
     spawn_with_timeout(waits, slowly).await?
 }
 
-fn tab(region: &RegionPeer) -> RunningCharge<'_> {
+fn running_charge(region: &RegionPeer) -> RunningCharge<'_> {
     RunningCharge::new(region.context().cluster.budget())
 }
 

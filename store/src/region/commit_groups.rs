@@ -202,9 +202,9 @@ mod tests {
         let (store, begun) = (TestStore::open(50), Instant::now());
         // At first there are no leaders. And on a busy machine, each put may end before the next one comes.
         loop {
-            let before = store.shared.sequencer.progress().0;
+            let before = store.context.sequencer.progress().0;
             let answers = join_all((1..=50).map(|region| store.put(region, "k", 1))).await;
-            let asked = store.shared.sequencer.progress().0 - before;
+            let asked = store.context.sequencer.progress().0 - before;
             if asked <= 2
                 && answers.iter().all(|response| matches!(response.result, Some(region_response::Result::Put(_))))
             {

@@ -12,7 +12,7 @@ const REGIONS: u64 = 600;
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn gather(reports: &mut RegionReporter, scene: &TestStore, full: bool) -> Vec<RegionReport> {
-    reports.gather(&scene.regions, &scene.shared, full)
+    reports.gather(&scene.regions, &scene.context, full)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -31,7 +31,7 @@ async fn busy_regions_are_reported_and_idle_ones_are_not_looked_at() {
     }
     assert_eq!(reports.led(), REGIONS as usize);
     // Then they are quiet.
-    while !scene.shared.active.due_reports().is_empty() || !reports.watched.is_empty() {
+    while !scene.context.active.due_reports().is_empty() || !reports.watched.is_empty() {
         gather(&mut reports, &scene, false);
         assert!(begun.elapsed() < LIMIT, "{:?} do not become quiet", reports.watched);
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -68,8 +68,8 @@ async fn only_the_leader_of_a_region_refuses_for_want_of_room() {
     let leads = TestStore::open(1);
     until("it leads", async || matches!(leads.put(1, "k", 1).await.result, Some(Answer::Put(_)))).await;
     for store in [&subscriptions, &leads] {
-        store.shared.space.refresh(DataSize { headroom: 1 << 60, ..DataSize::default() });
-        assert_eq!(store.shared.space.sizes().1, 0, "nothing is available where puts are refused");
+        store.context.space.refresh(DataSize { headroom: 1 << 60, ..DataSize::default() });
+        assert_eq!(store.context.space.sizes().1, 0, "nothing is available where puts are refused");
     }
     for op in adding() {
         let response = subscriptions.call(1, op.clone()).await;
@@ -80,7 +80,7 @@ async fn only_the_leader_of_a_region_refuses_for_want_of_room() {
     assert!(matches!(leads.call(1, delete()).await.result, Some(Answer::DeleteRange(_))));
 
     for store in [&subscriptions, &leads] {
-        store.shared.space.refresh(DataSize { memory: 1 << 60, ..DataSize::default() });
+        store.context.space.refresh(DataSize { memory: 1 << 60, ..DataSize::default() });
     }
     assert!(says_who_leads(&subscriptions.call(1, delete()).await));
     let waits = leads.call(1, delete()).await.result;

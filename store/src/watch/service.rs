@@ -116,7 +116,7 @@ mod tests {
             (0..100 * ORDERS_PER_TURN).map(move |id| WatchOrder { order: Some(follow(id)), ..Default::default() });
         let orders = futures::stream::iter(orders.map(Ok)).chain(futures::stream::pending());
         let (sender, mut receiver) = mpsc::channel(2);
-        let following = store.shared.hooks.publisher.connect();
+        let following = store.context.hooks.publisher.connect();
         let serving = tokio::spawn(serve_stream(following, WatchOrder::default(), orders, sender));
         let first = receiver.recv().await.expect("an answer").expect("no error");
         assert_eq!(first.news.len() as u64, ORDERS_PER_TURN);

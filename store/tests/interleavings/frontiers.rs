@@ -57,9 +57,9 @@ impl Store {
         promises.begin(heard, Some(()), &self.unrest.take(), true);
         let mut frontier = Frontier::new(heard);
         if promises.is_dirty(REGION) {
-            let calm = !*self.in_flight.lock();
-            frontier = if calm { frontier } else { promises.promised_to_dirty(REGION) };
-            promises.on_checked(REGION, frontier.clone(), calm);
+            let quiescent = !*self.in_flight.lock();
+            frontier = if quiescent { frontier } else { promises.promised_to_dirty(REGION) };
+            promises.on_checked(REGION, frontier.clone(), quiescent);
         }
         assert!(!promises.is_unknown(REGION), "the region is on no list");
         self.sent.lock().push(FeedMsg::Frontier(frontier.revision));
@@ -124,8 +124,8 @@ fn a_stir_without_the_regions_lock_is_never_lost() {
         let check = |promises: &mut PromisedFrontiers<u8, ()>| {
             promises.begin(store.newest.load(Ordering::SeqCst), Some(()), &store.unrest.take(), true);
             if promises.is_dirty(REGION) {
-                let calm = !*store.in_flight.lock() && lease.load(Ordering::Acquire);
-                promises.on_checked(REGION, Frontier::default(), calm);
+                let quiescent = !*store.in_flight.lock() && lease.load(Ordering::Acquire);
+                promises.on_checked(REGION, Frontier::default(), quiescent);
             }
         };
         check(&mut promises);

@@ -155,10 +155,10 @@ async fn puts((world, stop, done, log, at): Run, letter: char) {
 }
 
 async fn raises((world, stop, done, log, at): Run) {
-    let terms = LockHints::default();
+    let hints = LockHints::default();
     while !stop.load(Ordering::SeqCst) {
         sleep(THINK_TIME).await;
-        if let Some((revision, value)) = raise(&world, &terms, &log).await {
+        if let Some((revision, value)) = raise(&world, &hints, &log).await {
             let mut log = log.lock();
             for key in COUNTERS {
                 let twice = log.acknowledged.insert((revision, key.to_owned()), value.clone());
@@ -224,7 +224,7 @@ async fn get_at(world: &ClusterHandle, key: &str, read_at: i64) -> Option<KeyVal
 }
 
 /// Raises both counters in one transaction, wherever they are. `None`: another transaction was in the way, or the outcome is unknown.
-async fn raise(world: &ClusterHandle, terms: &LockHints, log: &Mutex<Log>) -> Option<(i64, String)> {
+async fn raise(world: &ClusterHandle, hints: &LockHints, log: &Mutex<Log>) -> Option<(i64, String)> {
     let timeouts = Timeouts::within(WRITE_TIMEOUT);
     let mut parts: Vec<RegionLockSpec> = Vec::new();
     for key in COUNTERS.map(|key| user_key(key.as_bytes())) {
@@ -252,7 +252,7 @@ async fn raise(world: &ClusterHandle, terms: &LockHints, log: &Mutex<Log>) -> Op
             }
         }
     }
-    let (locks, taken) = match TxnLocks::take(&world.client, terms, &parts, timeouts).await {
+    let (locks, taken) = match TxnLocks::take(&world.client, hints, &parts, timeouts).await {
         Ok(taken) => taken,
         Err(AcquireLocksError::Again(_)) => {
             sleep(POLL_INTERVAL).await;

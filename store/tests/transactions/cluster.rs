@@ -301,8 +301,8 @@ impl ClusterHandle {
 
     /// Asks the region of an internal key until it answers. The request must be one that can be repeated.
     pub async fn ask(&self, anchor: &[u8], op: region_request::Op, timeout: Duration) -> region_response::Result {
-        let ask = RegionCall { anchor, within: |_: &_| true, op: &op };
-        let asked = self.client.call(ask, Timeouts::within(timeout)).await;
+        let region_call = RegionCall { anchor, within: |_: &_| true, op: &op };
+        let asked = self.client.call(region_call, Timeouts::within(timeout)).await;
         asked.unwrap_or_else(|why| panic!("no answer about {anchor:?} in {timeout:?}: {why:?}"))
     }
 

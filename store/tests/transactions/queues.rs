@@ -31,12 +31,12 @@ const DOOMED: u64 = 9;
 struct Process {
     world: Arc<ClusterHandle>,
     way: Arc<RegionClient>,
-    terms: LockHints,
+    hints: LockHints,
 }
 
 impl Process {
     fn new(world: &Arc<ClusterHandle>, way: Arc<RegionClient>) -> Arc<Self> {
-        Arc::new(Self { world: Arc::clone(world), way, terms: LockHints::default() })
+        Arc::new(Self { world: Arc::clone(world), way, hints: LockHints::default() })
     }
 
     /// Locks the key that exists in every region of `name`.
@@ -58,7 +58,7 @@ impl Process {
             }
         };
         let parts: Vec<RegionLockSpec> = LETTERS.into_iter().zip(1..).map(part).collect();
-        TxnLocks::take(&self.way, &self.terms, &parts, Timeouts::within(WAIT_TIMEOUT)).await
+        TxnLocks::take(&self.way, &self.hints, &parts, Timeouts::within(WAIT_TIMEOUT)).await
     }
 
     /// Raises the value of every key. `None`: that certainly did not happen, or the outcome is unknown.

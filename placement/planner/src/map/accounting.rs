@@ -16,13 +16,13 @@ impl RegionMap {
     }
 
     /// Takes a report that [differs only in amounts](RegionView::differs_only_in_amounts), without any search by key.
-    pub(super) fn measure(&mut self, mut news: ReportedRegion, now_ms: u64) {
-        let Some(mut region) = self.regions.remove(&news.region.region_id()) else { return };
+    pub(super) fn measure(&mut self, mut reported: ReportedRegion, now_ms: u64) {
+        let Some(mut region) = self.regions.remove(&reported.region.region_id()) else { return };
         self.index.remove_amounts(&region.reported);
         self.count(&region, |sum, amount| *sum -= amount);
         // Equal, but its keys are not part of a message.
-        news.region.clone_from(&region.reported.region);
-        region.update(news, now_ms);
+        reported.region.clone_from(&region.reported.region);
+        region.update(reported, now_ms);
         self.index.add_amounts(&region.reported);
         self.count(&region, |sum, amount| *sum += amount);
         self.regions.insert(region.id(), region);

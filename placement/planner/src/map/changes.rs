@@ -42,22 +42,22 @@ impl RegionMap {
         std::mem::take(&mut self.changes)
     }
 
-    pub(super) fn note_changes(&mut self, known: &RegionView, news: &ReportedRegion) {
+    pub(super) fn note_changes(&mut self, known: &RegionView, reported: &ReportedRegion) {
         if known.source == ReportSource::Beginning
-            || known.reported.age() == news.age()
+            || known.reported.age() == reported.age()
             || self.changes.len() >= CHANGES_MAX
         {
             return;
         }
-        let changes = [of_range(known, news), of_voters(known, &news.region), of_leader(known, news)];
+        let changes = [of_range(known, reported), of_voters(known, &reported.region), of_leader(known, reported)];
         self.changes.extend(changes.into_iter().flatten().map(|change| (known.id(), change)));
     }
 }
 
-fn of_range(known: &RegionView, news: &ReportedRegion) -> Option<RegionMapChange> {
-    let (before, after) = (known.reported.region.range(), news.region.range());
+fn of_range(known: &RegionView, reported: &ReportedRegion) -> Option<RegionMapChange> {
+    let (before, after) = (known.reported.region.range(), reported.region.range());
     // If the other half of a split was reported first, the known range is cut already.
-    let has_changed = known.reported.version() < news.version() && (known.cut || before != after);
+    let has_changed = known.reported.version() < reported.version() && (known.cut || before != after);
     has_changed.then(|| {
         if known.cut || before.contains_range(&after) {
             RegionMapChange::Split { at: after.end.clone() }
@@ -82,12 +82,16 @@ fn of_voters(known: &RegionView, after: &Region) -> Option<RegionMapChange> {
     }
 }
 
-fn of_leader(known: &RegionView, news: &ReportedRegion) -> Option<RegionMapChange> {
-    let store = StoreId(news.region.peer(news.leader)?.store_id);
+fn of_leader(known: &RegionView, reported: &ReportedRegion) -> Option<RegionMapChange> {
+    let store = StoreId(reported.region.peer(reported.leader)?.store_id);
     let after = Some(known.leader_store()).filter(|before| before.is_valid() && *before != store);
     // Without a term, the region is either new, or was reported by a replica that knew no leader.
     let is_old = known.reported.term > 0 || known.source == ReportSource::Replica;
-    (is_old && known.reported.term < news.term).then_some(RegionMapChange::Elected { store, after, cause: news.cause })
+    (is_old && known.reported.term < reported.term).then_some(RegionMapChange::Elected {
+        store,
+        after,
+        cause: reported.cause,
+    })
 }
 
 #[cfg(test)]
@@ -98,7 +102,7 @@ mod tests {
     use super::*;
 
     /// A region that the first of `stores` leads.
-    fn news(
+    fn reported(
         id: u64,
         keys: [&'static str; 2],
         (version, conf_ver, term): (u64, u64, u64),
@@ -113,20 +117,20 @@ mod tests {
     #[test]
     fn each_change_is_noted_once() {
         let mut map = RegionMap::default();
-        let mut report = |news: ReportedRegion| {
-            map.on_leader_report(news.clone(), 0);
-            map.on_leader_report(news, 0);
+        let mut report = |reported: ReportedRegion| {
+            map.on_leader_report(reported.clone(), 0);
+            map.on_leader_report(reported, 0);
             map.take_changes().into_iter().map(|(_, change)| change).collect::<Vec<_>>()
         };
-        assert_eq!(report(news(1, ["a", "z"], (1, 1, 1), &[1, 2])), []);
+        assert_eq!(report(reported(1, ["a", "z"], (1, 1, 1), &[1, 2])), []);
         let elected =
             RegionMapChange::Elected { store: StoreId(2), after: Some(StoreId(1)), cause: LeaderCause::Unknown };
-        assert_eq!(report(news(1, ["a", "z"], (1, 1, 2), &[2, 1])), [elected]);
+        assert_eq!(report(reported(1, ["a", "z"], (1, 1, 2), &[2, 1])), [elected]);
         let moved = RegionMapChange::Moved { from: Some(StoreId(1)), to: Some(StoreId(3)) };
-        assert_eq!(report(news(1, ["a", "z"], (1, 4, 2), &[2, 3])), [moved]);
-        assert_eq!(report(news(2, ["m", "z"], (2, 4, 1), &[2, 3])), []);
-        assert_eq!(report(news(1, ["a", "m"], (2, 4, 2), &[2, 3])), [RegionMapChange::Split { at: "m".into() }]);
-        assert_eq!(report(news(1, ["a", "z"], (4, 4, 2), &[2, 3])), [RegionMapChange::Merged]);
-        assert_eq!(report(news(1, ["a", "g"], (5, 4, 2), &[2, 3])), [RegionMapChange::Split { at: "g".into() }]);
+        assert_eq!(report(reported(1, ["a", "z"], (1, 4, 2), &[2, 3])), [moved]);
+        assert_eq!(report(reported(2, ["m", "z"], (2, 4, 1), &[2, 3])), []);
+        assert_eq!(report(reported(1, ["a", "m"], (2, 4, 2), &[2, 3])), [RegionMapChange::Split { at: "m".into() }]);
+        assert_eq!(report(reported(1, ["a", "z"], (4, 4, 2), &[2, 3])), [RegionMapChange::Merged]);
+        assert_eq!(report(reported(1, ["a", "g"], (5, 4, 2), &[2, 3])), [RegionMapChange::Split { at: "g".into() }]);
     }
 }

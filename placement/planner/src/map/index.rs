@@ -44,10 +44,10 @@ pub struct RegionIndexes {
 
 impl RegionIndexes {
     pub(super) fn add(&mut self, region: &RegionView) {
-        let (id, news) = (region.id(), &region.reported);
-        let before = self.by_start.insert(news.region.start.clone(), id);
+        let (id, reported) = (region.id(), &region.reported);
+        let before = self.by_start.insert(reported.region.start.clone(), id);
         assert!(before.is_none(), "two regions begin at the same key: {id} and {before:?}");
-        if !news.leader.is_valid() {
+        if !reported.leader.is_valid() {
             self.leaderless.insert(id);
         }
         if !region.is_confirmed() {
@@ -56,7 +56,7 @@ impl RegionIndexes {
         if !region.is_counted() {
             return;
         }
-        self.add_amounts(news);
+        self.add_amounts(reported);
         self.by_voters.entry(region.voters().count()).or_default().insert(id);
         self.by_crowding.entry(region.crowding).or_default().insert(id);
         if !region.is_healthy() {
@@ -65,20 +65,20 @@ impl RegionIndexes {
         if region.goal.is_some() {
             self.moving.insert(id);
         }
-        if news.is_frozen() {
+        if reported.is_frozen() {
             self.frozen.insert(id);
         }
     }
 
     pub(super) fn remove(&mut self, region: &RegionView) {
-        let (id, news) = (region.id(), &region.reported);
-        self.by_start.remove(&news.region.start);
+        let (id, reported) = (region.id(), &region.reported);
+        self.by_start.remove(&reported.region.start);
         self.leaderless.remove(&id);
         self.unconfirmed.remove(&id);
         if !region.is_counted() {
             return;
         }
-        self.remove_amounts(news);
+        self.remove_amounts(reported);
         take(&mut self.by_voters, region.voters().count(), id);
         take(&mut self.by_crowding, region.crowding, id);
         self.unhealthy.remove(&id);
@@ -86,34 +86,34 @@ impl RegionIndexes {
         self.frozen.remove(&id);
     }
 
-    pub(super) fn add_amounts(&mut self, news: &ReportedRegion) {
-        let id = news.region.region_id();
-        self.by_bytes.insert((news.bytes, id));
-        self.by_keys.insert((news.keys, id));
-        if news.keys == 0 {
+    pub(super) fn add_amounts(&mut self, reported: &ReportedRegion) {
+        let id = reported.region.region_id();
+        self.by_bytes.insert((reported.bytes, id));
+        self.by_keys.insert((reported.keys, id));
+        if reported.keys == 0 {
             self.empty.insert(id);
         }
-        if news.load.ops > 0 {
-            self.by_ops.insert((news.load.ops, id));
+        if reported.load.ops > 0 {
+            self.by_ops.insert((reported.load.ops, id));
         }
-        if news.load.written > 0 {
-            self.by_written.insert((news.load.written, id));
+        if reported.load.written > 0 {
+            self.by_written.insert((reported.load.written, id));
         }
-        self.keys += news.keys;
-        self.ops += news.load.ops;
-        self.written += news.load.written;
+        self.keys += reported.keys;
+        self.ops += reported.load.ops;
+        self.written += reported.load.written;
     }
 
-    pub(super) fn remove_amounts(&mut self, news: &ReportedRegion) {
-        let id = news.region.region_id();
-        self.by_bytes.remove(&(news.bytes, id));
-        self.by_keys.remove(&(news.keys, id));
+    pub(super) fn remove_amounts(&mut self, reported: &ReportedRegion) {
+        let id = reported.region.region_id();
+        self.by_bytes.remove(&(reported.bytes, id));
+        self.by_keys.remove(&(reported.keys, id));
         self.empty.remove(&id);
-        self.by_ops.remove(&(news.load.ops, id));
-        self.by_written.remove(&(news.load.written, id));
-        self.keys -= news.keys;
-        self.ops -= news.load.ops;
-        self.written -= news.load.written;
+        self.by_ops.remove(&(reported.load.ops, id));
+        self.by_written.remove(&(reported.load.written, id));
+        self.keys -= reported.keys;
+        self.ops -= reported.load.ops;
+        self.written -= reported.load.written;
     }
 }
 

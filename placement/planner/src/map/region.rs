@@ -67,13 +67,13 @@ pub struct RegionView {
 }
 
 impl RegionView {
-    pub(super) fn new(news: ReportedRegion, source: ReportSource, now_ms: u64) -> Self {
+    pub(super) fn new(reported: ReportedRegion, source: ReportSource, now_ms: u64) -> Self {
         Self {
-            down_since: since(&[], &news.down, now_ms),
-            lagging_since: since(&[], &news.catching_up, now_ms),
-            frozen_since_ms: news.is_frozen().then_some(now_ms),
-            empty_since_ms: (news.keys == 0).then_some(now_ms),
-            reported: news,
+            down_since: since(&[], &reported.down, now_ms),
+            lagging_since: since(&[], &reported.catching_up, now_ms),
+            frozen_since_ms: reported.is_frozen().then_some(now_ms),
+            empty_since_ms: (reported.keys == 0).then_some(now_ms),
+            reported,
             source,
             leader_churn: LeaderChurn::default(),
             range_since_ms: now_ms,
@@ -89,35 +89,36 @@ impl RegionView {
     }
 
     /// Replaces what is known about it.
-    pub(super) fn update(&mut self, mut news: ReportedRegion, now_ms: u64) {
-        if news.uncounted {
+    pub(super) fn update(&mut self, mut reported: ReportedRegion, now_ms: u64) {
+        if reported.uncounted {
             // A new leader has not measured the load yet. Until then, the region counts as busy as before.
-            news.load = self.reported.load;
+            reported.load = self.reported.load;
         }
-        self.down_since = since(&self.down_since, &news.down, now_ms);
-        self.lagging_since = since(&self.lagging_since, &news.catching_up, now_ms);
-        self.frozen_since_ms = news.is_frozen().then(|| self.frozen_since_ms.unwrap_or(now_ms));
-        if 0 < self.reported.term && self.reported.term < news.term {
+        self.down_since = since(&self.down_since, &reported.down, now_ms);
+        self.lagging_since = since(&self.lagging_since, &reported.catching_up, now_ms);
+        self.frozen_since_ms = reported.is_frozen().then(|| self.frozen_since_ms.unwrap_or(now_ms));
+        if 0 < self.reported.term && self.reported.term < reported.term {
             self.leader_churn.change(now_ms);
         }
-        if news.leader != self.reported.leader {
+        if reported.leader != self.reported.leader {
             self.led_since_ms = now_ms;
         }
-        let (range, before) = (news.region.range(), self.reported.region.range());
+        let (range, before) = (reported.region.range(), self.reported.region.range());
         let has_shrunk = range.intersect(&before) != before;
-        self.empty_since_ms = (news.keys == 0).then(|| self.empty_since_ms.filter(|_| !has_shrunk).unwrap_or(now_ms));
+        self.empty_since_ms =
+            (reported.keys == 0).then(|| self.empty_since_ms.filter(|_| !has_shrunk).unwrap_or(now_ms));
         if range != before {
             self.on_range_changed(now_ms);
         }
-        self.reported = news;
+        self.reported = reported;
     }
 
     /// Whether its leader's report has no news but sizes and loads, as nearly all reports do.
-    pub(super) fn differs_only_in_amounts(&self, news: &ReportedRegion) -> bool {
+    pub(super) fn differs_only_in_amounts(&self, reported: &ReportedRegion) -> bool {
         let ReportedRegion { bytes, keys, load, .. } = self.reported;
         self.source == ReportSource::Leader
             && !self.cut
-            && self.reported == ReportedRegion { bytes, keys, load, ..news.clone() }
+            && self.reported == ReportedRegion { bytes, keys, load, ..reported.clone() }
     }
 
     /// Its range has changed, and nobody has tried to split the new one.
@@ -230,8 +231,8 @@ impl RegionView {
 
     /// Whether it has a leader, and all its peers, including learners, are healthy according to the last report.
     pub fn all_peers_healthy(&self) -> bool {
-        let news = &self.reported;
-        news.leader.is_valid() && !news.joint && news.down.is_empty() && news.catching_up.is_empty()
+        let reported = &self.reported;
+        reported.leader.is_valid() && !reported.joint && reported.down.is_empty() && reported.catching_up.is_empty()
     }
 
     /// Whether nothing needs repair according to the last report: there is a leader, and all peers are healthy voters.

@@ -155,11 +155,11 @@ impl ReportedRegion {
 
     /// This with another leader. The leader has all data, whatever its predecessor has reported about it.
     pub(super) fn led_by(&self, leader: PeerId) -> Self {
-        let mut news = self.clone();
-        (news.leader, news.copying) = (leader, false);
-        news.catching_up.retain(|peer| *peer != leader);
-        news.down.retain(|peer| *peer != leader);
-        news
+        let mut reported = self.clone();
+        (reported.leader, reported.copying) = (leader, false);
+        reported.catching_up.retain(|peer| *peer != leader);
+        reported.down.retain(|peer| *peer != leader);
+        reported
     }
 
     /// This with half of the size and load.

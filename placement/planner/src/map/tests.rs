@@ -32,8 +32,8 @@ fn begun_with(regions: impl IntoIterator<Item = Region>) -> RegionMap {
 }
 
 /// Gives the map a report. Returns whether it was news.
-fn take(map: &mut RegionMap, news: ReportedRegion) -> bool {
-    map.on_leader_report(news, 0).is_some()
+fn take(map: &mut RegionMap, reported: ReportedRegion) -> bool {
+    map.on_leader_report(reported, 0).is_some()
 }
 
 fn leader_store(map: &RegionMap, region: u64) -> Option<StoreId> {
@@ -144,12 +144,12 @@ fn a_region_whose_leaders_do_not_last_is_noticed() {
 #[test]
 fn a_region_is_as_busy_as_before_until_its_new_leader_has_counted() {
     let mut map = RegionMap::default();
-    let news = |term, ops, uncounted| {
+    let reported = |term, ops, uncounted| {
         let load = ReportedLoad { ops, written: 10 * ops };
         ReportedRegion { load, uncounted, ..report(1, "", "", 1, term) }
     };
-    for (news, ops) in [(news(5, 900, false), 900), (news(6, 0, true), 900), (news(6, 0, false), 0)] {
-        assert!(take(&mut map, news));
+    for (reported, ops) in [(reported(5, 900, false), 900), (reported(6, 0, true), 900), (reported(6, 0, false), 0)] {
+        assert!(take(&mut map, reported));
         let load = map.region(RegionId(1)).expect("reported").reported.load;
         assert_eq!((load, map.index().ops), (ReportedLoad { ops, written: 10 * ops }, ops));
     }

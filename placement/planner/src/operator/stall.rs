@@ -31,19 +31,19 @@ impl StepTimers {
 
     /// Advances the timers according to the region's last report.
     pub fn observe(&mut self, region: &RegionView, map: &RegionMap, now_ms: u64) {
-        let news = &region.reported;
+        let reported = &region.reported;
         let passed_ms = now_ms.saturating_sub(std::mem::replace(&mut self.observed_ms, now_ms));
-        let (leader, progress) = std::mem::replace(&mut self.counter, (news.leader, news.catch_up_progress));
-        if leader == news.leader && progress != news.catch_up_progress {
+        let (leader, progress) = std::mem::replace(&mut self.counter, (reported.leader, reported.catch_up_progress));
+        if leader == reported.leader && progress != reported.catch_up_progress {
             self.progresses_until_ms = now_ms + PROGRESS_GRACE_MS;
             // The pauses between failed copies add up, or a copy that always fails would be repeated for ever.
-            if news.failed_snapshots.is_empty() {
+            if reported.failed_snapshots.is_empty() {
                 (self.stalled_ms, self.healthy_ms) = (0, 0);
             }
         }
         let has_leader = map.store(region.leader_store()).is_some_and(StoreView::is_up);
         // Leaders of 0.3.0 have no counter. Every leader aborts a copy that stalls.
-        if now_ms < self.progresses_until_ms || (has_leader && news.copying) {
+        if now_ms < self.progresses_until_ms || (has_leader && reported.copying) {
             return;
         }
         self.stalled_ms += passed_ms;

@@ -11,7 +11,7 @@ fn peer(id: u64, learner: bool) -> Peer {
     Peer { learner, ..Peer::voter(10 + id, id) }
 }
 
-fn news(conf_ver: u64, peers: &[Peer], leader: u64) -> ReportedRegion {
+fn reported(conf_ver: u64, peers: &[Peer], leader: u64) -> ReportedRegion {
     let epoch = Some(RegionEpoch { conf_ver, version: 1 });
     let region = Region { id: 7, start: "a".into(), end: "m".into(), epoch, peers: peers.to_vec() };
     ReportedRegion { region, leader: PeerId(10 + leader), bytes: 5 << 20, ..ReportedRegion::default() }
@@ -32,8 +32,8 @@ impl Bench {
     fn with(plan: impl Fn(&RegionView, &RegionMap) -> OperatorPlan) -> Self {
         let mut map = RegionMap::new(Vec::new());
         (1..=5).for_each(|id| map.put_store(StoreId(id), Default::default(), 1.0));
-        map.on_leader_report(news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1), 0);
-        let mut right = news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
+        map.on_leader_report(reported(1, &[peer(1, false), peer(2, false), peer(3, false)], 1), 0);
+        let mut right = reported(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
         (right.region.id, right.region.start, right.region.end) = (8, "m".into(), "z".into());
         map.on_leader_report(right, 0);
         let region = map.region(RegionId(7)).unwrap();
@@ -43,8 +43,8 @@ impl Bench {
         Self { map, config: PlannerConfig::default(), operator }
     }
 
-    fn report(&mut self, news: ReportedRegion, now_ms: u64) -> OperatorAction {
-        self.map.on_leader_report(news, now_ms);
+    fn report(&mut self, reported: ReportedRegion, now_ms: u64) -> OperatorAction {
+        self.map.on_leader_report(reported, now_ms);
         self.check(now_ms)
     }
 
@@ -75,7 +75,7 @@ fn schedule_moves_a_leaders_replica_step_by_step() {
     assert!(why.ends_with("add learner p14 on s4: the store is starting"), "{why}");
     assert_eq!(ordered(&bench.check(7_100)), "s1: add learner p14 on s4", "a refused order is repeated sooner");
     assert_eq!(ordered(&bench.check(8_200)), "wait");
-    let mut added = news(2, &[one, two, three, peer(4, true)], 1);
+    let mut added = reported(2, &[one, two, three, peer(4, true)], 1);
     added.catching_up = vec![PeerId(14)];
     assert_eq!(ordered(&bench.report(added.clone(), 8_300)), "wait", "the learner has not caught up");
     added.catching_up.clear();
@@ -86,24 +86,24 @@ fn schedule_moves_a_leaders_replica_step_by_step() {
     );
     added.leader = PeerId(12);
     assert_eq!(ordered(&bench.report(added, 8_450)), "s2: promote s4, demote s1", "the step itself follows at once");
-    let mut changed = news(4, &[peer(1, true), two, three, peer(4, false)], 2);
+    let mut changed = reported(4, &[peer(1, true), two, three, peer(4, false)], 2);
     changed.joint = true;
     assert_eq!(ordered(&bench.report(changed.clone(), 9_000)), "wait");
     changed.joint = false;
     assert_eq!(ordered(&bench.report(changed, 10_000)), "s2: remove peer on s1");
-    assert_eq!(ordered(&bench.report(news(5, &[two, three, peer(4, false)], 2), 11_000)), "done");
+    assert_eq!(ordered(&bench.report(reported(5, &[two, three, peer(4, false)], 2), 11_000)), "done");
 }
 
 #[test]
 fn schedule_gives_up_when_somebody_else_changes_the_region_or_time_is_over() {
     let mut bench = Bench::new();
     bench.check(0);
-    let foreign = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(5, true)], 1);
+    let foreign = reported(2, &[peer(1, false), peer(2, false), peer(3, false), peer(5, true)], 1);
     assert_eq!(ordered(&bench.report(foreign, 1)), "failed: the peers of r7 were changed concurrently");
 
     let mut bench = Bench::new();
     bench.check(0);
-    let mut split = news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
+    let mut split = reported(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
     split.region.epoch = Some(RegionEpoch { conf_ver: 1, version: 2 });
     assert_eq!(ordered(&bench.report(split, 1)), "failed: r7 was split or merged concurrently");
 
@@ -118,7 +118,7 @@ fn schedule_gives_up_when_somebody_else_changes_the_region_or_time_is_over() {
 fn a_copy_takes_as_long_as_its_leader_works_on_it() {
     const HOUR_MS: u64 = 3_600_000;
     let report = |copying| {
-        let added = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 1);
+        let added = reported(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 1);
         ReportedRegion { catching_up: vec![PeerId(14)], copying, ..added }
     };
     let copying = || {
@@ -142,7 +142,7 @@ fn catching_up(is_learner: bool, catch_up_progress: u64) -> ReportedRegion {
     ReportedRegion {
         catching_up: vec![PeerId(14)],
         catch_up_progress,
-        ..news(if is_learner { 2 } else { 4 }, &peers, 1)
+        ..reported(if is_learner { 2 } else { 4 }, &peers, 1)
     }
 }
 
@@ -172,9 +172,9 @@ fn a_copy_that_fails_again_and_again_is_no_progress() {
     let mut bench = Bench::new();
     let failed_snapshots = vec![(PeerId(14), "the disk is full".to_owned())];
     let fails = (1..=20).any(|minute| {
-        let news = ReportedRegion { failed_snapshots: failed_snapshots.clone(), ..catching_up(true, minute) };
+        let reported = ReportedRegion { failed_snapshots: failed_snapshots.clone(), ..catching_up(true, minute) };
         bench.check(minute * 60_000);
-        matches!(bench.report(news, minute * 60_000), OperatorAction::Failed(_))
+        matches!(bench.report(reported, minute * 60_000), OperatorAction::Failed(_))
     });
     assert!(fails);
 }
@@ -193,9 +193,9 @@ fn a_learner_that_an_older_leader_does_not_list_has_not_caught_up() {
 fn schedule_waits_for_a_frozen_region_to_be_merged() {
     let bench = || Bench::with(|region, map| OperatorPlan::merge(region, map.region(RegionId(8)).unwrap()));
     let frozen = |version| {
-        let mut news = news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
-        news.region.epoch = Some(RegionEpoch { conf_ver: 1, version });
-        news
+        let mut reported = reported(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
+        reported.region.epoch = Some(RegionEpoch { conf_ver: 1, version });
+        reported
     };
     let mut merging = bench();
     assert_eq!(ordered(&merging.check(0)), "s1: merge into r8");
@@ -217,9 +217,9 @@ fn schedule_waits_for_a_frozen_region_to_be_merged() {
 #[test]
 fn schedule_merges_a_region_that_was_thawed_since_it_was_planned() {
     let report = |version, frozen| {
-        let mut news = news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
-        news.region.epoch = Some(RegionEpoch { conf_ver: 1, version });
-        ReportedRegion { frozen, ..news }
+        let mut reported = reported(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
+        reported.region.epoch = Some(RegionEpoch { conf_ver: 1, version });
+        ReportedRegion { frozen, ..reported }
     };
     let plan = |region: &RegionView, map: &RegionMap| OperatorPlan::merge(region, map.region(RegionId(8)).unwrap());
     let mut bench = Bench::with(plan);
@@ -237,7 +237,7 @@ fn schedule_merges_a_region_that_was_thawed_since_it_was_planned() {
 fn schedule_holds_back_a_change_that_would_cost_the_quorum() {
     let mut bench = Bench::new();
     bench.check(0);
-    let mut added = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 2);
+    let mut added = reported(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 2);
     added.down = vec![PeerId(13), PeerId(11)];
     assert_eq!(ordered(&bench.report(added, 10)), "wait");
     assert_eq!(bench.operator.message, "waiting for a quorum of r7's voters");
@@ -251,7 +251,7 @@ fn schedule_moves_a_leader_once_and_to_no_store_that_must_not_lead() {
         let stats = StoreStats { refuses_leaders: true, ..StoreStats::default() };
         bench.map.set_full(StoreId(full), &stats);
         let peers = [peer(1, false), peer(2, false), peer(3, false), peer(4, true)];
-        bench.report(news(2, &peers, 1), 0);
+        bench.report(reported(2, &peers, 1), 0);
         bench.check(6_000);
         bench.operator.message
     };
@@ -275,7 +275,7 @@ fn a_slow_leader_finishes_its_copy_but_a_full_one_does_not() {
             usual_ms: 2,
         });
         store.full = full;
-        let added = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 1);
+        let added = reported(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 1);
         assert_eq!(
             ordered(&bench.report(ReportedRegion { catching_up: vec![PeerId(14)], copying, ..added }, 0)),
             expected

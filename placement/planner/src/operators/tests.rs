@@ -61,10 +61,10 @@ fn schedule_gives_out_no_id_that_may_be_in_use() {
     let (mut map, config, mut operators) = (map(2), PlannerConfig::default(), OperatorController::default());
     operators.feed_ids(20, IDS_AT_HAND);
     let newest = {
-        let mut news = map.region(RegionId(1)).unwrap().reported.clone();
-        news.region.peers.iter_mut().for_each(|peer| peer.id += 5_000);
-        news.leader = PeerId(news.region.peers[0].id);
-        map.on_leader_report(news, 0);
+        let mut reported = map.region(RegionId(1)).unwrap().reported.clone();
+        reported.region.peers.iter_mut().for_each(|peer| peer.id += 5_000);
+        reported.leader = PeerId(reported.region.peers[0].id);
+        map.on_leader_report(reported, 0);
         map.newest_id()
     };
     assert_eq!((operators.ids_wanted(0), operators.ids_wanted(newest)), (0, IDS_AT_HAND));
@@ -138,8 +138,8 @@ fn copies_without_data_neither_wait_nor_take_the_places_of_others() {
     let (mut map, config, mut operators) = (map(16), PlannerConfig::default(), OperatorController::default());
     operators.feed_ids(1_000, IDS_AT_HAND);
     for id in (1..=9).chain([15, 16]) {
-        let news = map.region(RegionId(id)).unwrap().reported.clone();
-        map.on_leader_report(ReportedRegion { bytes: 0, keys: u64::from(id == 16), ..news }, 0);
+        let reported = map.region(RegionId(id)).unwrap().reported.clone();
+        map.on_leader_report(ReportedRegion { bytes: 0, keys: u64::from(id == 16), ..reported }, 0);
     }
     let mut start = |region| {
         let plan = moving(&map, region, 4, PlanPriority::Repair);
@@ -159,8 +159,8 @@ fn copies_without_data_neither_wait_nor_take_the_places_of_others() {
 #[test]
 fn a_region_that_may_have_been_filled_is_paced() {
     let report = |map: &mut RegionMap, id, keys, written| {
-        let news = map.region(RegionId(id)).unwrap().reported.clone();
-        map.on_leader_report(ReportedRegion { bytes: 0, keys, load: ReportedLoad { ops: 0, written }, ..news }, 0);
+        let reported = map.region(RegionId(id)).unwrap().reported.clone();
+        map.on_leader_report(ReportedRegion { bytes: 0, keys, load: ReportedLoad { ops: 0, written }, ..reported }, 0);
     };
     // What a second copy waits for, if that happens after the first has started.
     let waits = |meanwhile: &dyn Fn(&mut RegionMap)| {

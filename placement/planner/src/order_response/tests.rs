@@ -24,8 +24,8 @@ fn planner() -> Planner {
     let mut planner = Planner::new(PlannerConfig::default(), Vec::new()).unwrap();
     planner.feed_ids(1_000, 1_000);
     (1..=3).for_each(|id| planner.map_mut().put_store(StoreId(id), BTreeMap::new(), 1.0));
-    let news = ReportedRegion { region: region(1, "a", "z"), leader: PeerId(71), ..ReportedRegion::default() };
-    assert_eq!(planner.on_region_report(news, 0), None);
+    let reported = ReportedRegion { region: region(1, "a", "z"), leader: PeerId(71), ..ReportedRegion::default() };
+    assert_eq!(planner.on_region_report(reported, 0), None);
     planner
 }
 

@@ -84,11 +84,11 @@ fn empty(pass: &SchedulerPass) -> Vec<RegionId> {
 }
 
 fn is_mergeable(pass: &SchedulerPass, region: &RegionView) -> bool {
-    let (config, news) = (pass.config, &region.reported);
+    let (config, reported) = (pass.config, &region.reported);
     let since_ms =
         region.empty_since_ms.filter(|_| pass.kind == SchedulerKind::MergeEmpty).unwrap_or(region.range_since_ms);
-    news.bytes <= config.merge_bytes
-        && news.keys <= config.merge_keys
+    reported.bytes <= config.merge_bytes
+        && reported.keys <= config.merge_keys
         && pass.now_ms.saturating_sub(since_ms) >= config.merge_rest_ms
         && is_movable(pass, region)
 }

@@ -170,13 +170,14 @@ fn plan(pass: &SchedulerPass, region: &RegionView) -> Result<(OperatorPlan, Stri
         region.voter_stores().into_iter().partition(|store| is_lost(pass, region, *store));
     // After a second failure, the learner itself may be the cause.
     if staying.len() == config.replicas && region.backoff.failures() == 1 {
-        let is_new = |id: &StoreId| Some(*id) == newest(region) && !config.namesakes.provisional.contains_key(id);
+        let is_new = |id: &StoreId| Some(*id) == newest(region) && !config.replaced_stores.provisional.contains_key(id);
         staying.extend(usable_learners(pass, region).find(is_new));
     }
     // A server may be removed before the learners on its successor have their votes.
     let is_leaving = |id: &StoreId| store_removal::of(map, *id) != StoreRemovalState::None;
     if staying.len() == config.replicas && region.backoff.failures() == 0 && staying.iter().any(is_leaving) {
-        let can_vote = |id: &StoreId| is_healthy(pass, region, *id) && !config.namesakes.provisional.contains_key(id);
+        let can_vote =
+            |id: &StoreId| is_healthy(pass, region, *id) && !config.replaced_stores.provisional.contains_key(id);
         staying.extend(usable_learners(pass, region).find(can_vote));
     }
     if staying.len() > config.replicas {
@@ -199,7 +200,7 @@ fn plan(pass: &SchedulerPass, region: &RegionView) -> Result<(OperatorPlan, Stri
     };
     let kept = region.voters().count() - lost.len();
     while staying.len() > kept
-        && let Err(why) = config.namesakes.may_vote(region, &with_lost(&staying))
+        && let Err(why) = config.replaced_stores.may_vote(region, &with_lost(&staying))
     {
         staying.pop();
         none = Some(why);
@@ -285,7 +286,8 @@ pub(crate) fn is_voter_removal_due(
     let voters = staying.iter().filter(|peer| !peer.learner && !peer.changing).count();
     let tolerance = |up: usize, all: usize| up.saturating_sub(all / 2 + 1);
     let can_promote = |id| {
-        usable_learners(pass, region).any(|usable| usable == id) && !config.namesakes.provisional.contains_key(&id)
+        usable_learners(pass, region).any(|usable| usable == id)
+            && !config.replaced_stores.provisional.contains_key(&id)
     };
     let can_vote = |peer: &&Peer| {
         let keeps_up = region.responds(map, peer) && !region.is_behind(peer, LAGS_MS, pass.now_ms);
@@ -295,7 +297,7 @@ pub(crate) fn is_voter_removal_due(
     leaving.contains(&store)
         && tolerance(voters, voters + leaving.len()) < tolerance(config.replicas, config.replicas)
         && successors.len() >= config.replicas
-        && config.namesakes.may_vote(region, &successors).is_ok()
+        && config.replaced_stores.may_vote(region, &successors).is_ok()
 }
 
 fn is_healthy(pass: &SchedulerPass, region: &RegionView, store: StoreId) -> bool {
@@ -326,10 +328,10 @@ fn target(pass: &SchedulerPass, region: &RegionView, staying: &[StoreId]) -> Res
         !store.is_fresh() && store.may_come_back() && !config.should_replace_store(store, pass.now_ms)
     };
     select_store::check_place(map, config, region, staying, best, may_return)?;
-    if config.namesakes.may_vote(region, &[staying, &[best]].concat()).is_ok() {
+    if config.replaced_stores.may_vote(region, &[staying, &[best]].concat()).is_ok() {
         return Ok(best);
     }
-    let avoided: Vec<StoreId> = staying.iter().chain(config.namesakes.provisional.keys()).copied().collect();
+    let avoided: Vec<StoreId> = staying.iter().chain(config.replaced_stores.provisional.keys()).copied().collect();
     Ok(select_store::target(map, config, region, &avoided).unwrap_or(best))
 }
 
@@ -337,7 +339,7 @@ fn target(pass: &SchedulerPass, region: &RegionView, staying: &[StoreId]) -> Res
 fn given_up(pass: &SchedulerPass, id: StoreId) -> String {
     let removed = pass.map.store(id).is_none_or(|store| store.state == StoreAvailability::Removed);
     let store = pass.map.title(id);
-    match pass.config.namesakes.replaced.get(&id) {
+    match pass.config.replaced_stores.replaced.get(&id) {
         _ if removed => format!("{store} has been removed"),
         Some(other) => format!("{store} is unresponsive, and {other} has the same name"),
         None => format!("the replica on {store} has been unresponsive for too long"),
@@ -360,7 +362,7 @@ fn surplus(pass: &SchedulerPass, region: &RegionView, voters: &[StoreId], copied
         let keeps_up =
             region.reported.region.peer_on(**id).is_some_and(|peer| !region.is_behind(peer, LAGS_MS, pass.now_ms));
         let well = store.is_some_and(StoreView::is_up) && keeps_up;
-        let lasts = !pass.config.namesakes.provisional.contains_key(id);
+        let lasts = !pass.config.replaced_stores.provisional.contains_key(id);
         let stays = store.is_some_and(|store| !store.draining);
         let (caught_up, is_new) = (is_healthy(pass, region, **id), copied == Some(**id));
         let emptier = store.map_or(u64::MAX, |store| u64::MAX - store.bytes_score() as u64);

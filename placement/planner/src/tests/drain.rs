@@ -41,7 +41,7 @@ fn leaders_leave_a_full_or_slow_store_while_a_drain_uses_every_place() {
 #[test]
 fn a_large_region_is_split_while_a_drain_uses_every_place() {
     let mut sim = draining(SchedulerKind::Split);
-    sim.change(RegionId(2), |news| news.bytes = config().split_bytes + MIB);
+    sim.change(RegionId(2), |reported| reported.bytes = config().split_bytes + MIB);
     (0..30).for_each(|_| sim.tick());
     let drained = sim.planner.map().store(StoreId(5)).expect("it is known");
     assert!(!drained.replicas.is_empty(), "the drain is still in progress");

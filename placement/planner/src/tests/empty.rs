@@ -55,7 +55,7 @@ fn regions_with_keys_stay_apart() {
 fn the_rest_begins_when_the_last_key_is_deleted() {
     let mut sim = cluster(&[1, 1]);
     regions_after(&mut sim, REST_TICKS);
-    sim.change(RegionId(1), |news| news.keys = 0);
+    sim.change(RegionId(1), |reported| reported.keys = 0);
     assert_eq!(regions_after(&mut sim, REST_TICKS - 1), 2);
     assert_eq!(regions_after(&mut sim, 10), 1);
 }

@@ -115,10 +115,12 @@ fn making_room_and_scattering_leave_replicas_in_their_zone() {
 #[test]
 fn a_surplus_voter_goes_from_the_crowded_zone_although_another_one_lags() {
     let mut sim = cluster(SchedulerKind::Repair, &[1, 2, 3, 4]);
-    sim.change(RegionId(1), |news| news.catching_up.push(PeerId(news.region.peer_on(StoreId(2)).unwrap().id)));
+    sim.change(RegionId(1), |reported| {
+        reported.catching_up.push(PeerId(reported.region.peer_on(StoreId(2)).unwrap().id))
+    });
     let plans = sim.planner.propose(SchedulerKind::Repair, sim.now_ms).plans;
     assert!(plans.iter().all(|plan| plan.region != RegionId(1)), "it waits for that one: {plans:?}");
-    sim.change(RegionId(1), |news| news.catching_up.clear());
+    sim.change(RegionId(1), |reported| reported.catching_up.clear());
     let plans = sim.planner.propose(SchedulerKind::Repair, sim.now_ms).plans;
     assert!(plans.len() == REGIONS && plans.iter().all(|plan| plan.goal.stores.contains(&StoreId(2))), "{plans:?}");
 }

@@ -164,7 +164,7 @@ fn leaders_that_schedulers_move_do_not_count_as_lost() {
         }
         (0..4).for_each(|_| sim.tick());
         assert_ne!(leader(&sim), full);
-        sim.change(RegionId(1), |news| news.term = term);
+        sim.change(RegionId(1), |reported| reported.term = term);
     }
     assert!(!sim.planner.map().region(RegionId(1)).expect("it is known").leader_churn.is_constant(sim.now_ms));
 }

@@ -44,7 +44,7 @@ fn idle_stores_copy_nothing_for_warm_regions_even_soon_after_strain() {
             let load = |id: u64| {
                 if id / 2 == warm { ReportedLoad { ops: 250, written: 32_000 } } else { ReportedLoad::default() }
             };
-            (1..=30).for_each(|id| sim.change(RegionId(id), |news| news.load = load(id)));
+            (1..=30).for_each(|id| sim.change(RegionId(id), |reported| reported.load = load(id)));
             (0..30).for_each(|_| sim.tick());
         }
         assert_eq!(sim.counts.copies, copies);
@@ -205,31 +205,32 @@ fn schedule_spreads_a_uniform_load() {
 #[test]
 fn schedule_spreads_sequential_keys() {
     let mut sim = few(config(), 5, 1, |_| ReportedLoad::default());
-    let tail = |sim: &Sim| sim.regions.values().find(|news| news.region.end.is_empty()).unwrap().region.region_id();
+    let tail =
+        |sim: &Sim| sim.regions.values().find(|reported| reported.region.end.is_empty()).unwrap().region.region_id();
     for _ in 0..800 {
         // Clients write 12 MiB per tick, all of it at the end of the key space.
         let id = tail(&sim);
-        sim.change(id, |news| {
-            news.bytes += 12 << 20;
-            news.keys += 12 << 10;
-            news.load = ReportedLoad { ops: 3_000, written: 12 << 20 };
+        sim.change(id, |reported| {
+            reported.bytes += 12 << 20;
+            reported.keys += 12 << 10;
+            reported.load = ReportedLoad { ops: 3_000, written: 12 << 20 };
         });
         sim.tick();
         let still: Vec<RegionId> = sim
             .regions
             .iter()
-            .filter(|(other, news)| **other != tail(&sim) && news.load.ops > 0)
+            .filter(|(other, reported)| **other != tail(&sim) && reported.load.ops > 0)
             .map(|(id, _)| *id)
             .collect();
-        still.into_iter().for_each(|id| sim.change(id, |news| news.load = ReportedLoad::default()));
+        still.into_iter().for_each(|id| sim.change(id, |reported| reported.load = ReportedLoad::default()));
     }
     let id = tail(&sim);
-    sim.change(id, |news| news.load = ReportedLoad::default());
+    sim.change(id, |reported| reported.load = ReportedLoad::default());
     sim.run_to_rest(1_500);
     sim.check_whole();
     sim.check_replicas(3);
     assert!(sim.regions.len() > 30, "{} regions", sim.regions.len());
-    assert!(sim.regions.values().all(|news| news.bytes < config().split_bytes));
+    assert!(sim.regions.values().all(|reported| reported.bytes < config().split_bytes));
     let held: Vec<u64> = sim.planner.map().stores().map(|store| store.held.bytes).collect();
     assert!(peak(&held) < 1.1, "bytes by store: {held:?}");
 }
@@ -251,7 +252,7 @@ fn schedule_merges_small_neighbours_from_different_stores_and_does_not_split_the
     assert!(sim.regions.len() <= 60, "{} regions are left; {}", sim.regions.len(), sim.status(SchedulerKind::Merge));
     assert_eq!(sim.counts.merges, 300 - sim.regions.len());
     assert_eq!(sim.counts.splits, 0);
-    assert_eq!(sim.regions.values().map(|news| news.bytes).sum::<u64>(), 300 << 20, "nothing lost or doubled");
+    assert_eq!(sim.regions.values().map(|reported| reported.bytes).sum::<u64>(), 300 << 20, "nothing lost or doubled");
 }
 
 #[test]

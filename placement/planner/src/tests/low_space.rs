@@ -50,9 +50,9 @@ impl Cluster {
     fn tick(&mut self) {
         let now_ms = self.sim.now_ms;
         for (id, disk) in (1..).map(StoreId).zip(&mut self.disks) {
-            for (region, news) in &self.sim.regions {
-                if news.region.peer_on(id).is_some_and(|peer| !news.catching_up.contains(&PeerId(peer.id))) {
-                    disk.replicas.insert(*region, (news.bytes * (1 + disk.overhead), now_ms));
+            for (region, reported) in &self.sim.regions {
+                if reported.region.peer_on(id).is_some_and(|peer| !reported.catching_up.contains(&PeerId(peer.id))) {
+                    disk.replicas.insert(*region, (reported.bytes * (1 + disk.overhead), now_ms));
                 }
             }
             disk.replicas.retain(|_, (_, there_ms)| now_ms < *there_ms + KEPT_MS);
@@ -189,8 +189,8 @@ fn a_region_that_its_leader_cannot_send_is_split_first() {
     cluster.disks.iter_mut().for_each(|disk| disk.free_mib = 120);
     cluster.settle();
     assert_eq!(cluster.full(), 0);
-    let mut moved = cluster.sim.regions.values().filter(|news| news.region.peer_on(StoreId(4)).is_some());
-    assert!(moved.all(|news| news.bytes < 72 * MIB));
+    let mut moved = cluster.sim.regions.values().filter(|reported| reported.region.peer_on(StoreId(4)).is_some());
+    assert!(moved.all(|reported| reported.bytes < 72 * MIB));
 }
 
 #[test]

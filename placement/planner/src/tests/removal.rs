@@ -57,9 +57,9 @@ fn lagging_voter_is_not_dropped_in_favour_of_a_removed_or_leaving_store() {
     for removal in [StoreRemovalState::Done, StoreRemovalState::Pending] {
         let mut sim = cluster(&[1, 2, 3], 2);
         drain(&mut sim, 3, removal);
-        sim.change(REGION, |news| news.catching_up.push(PeerId(news.region.peers[1].id)));
+        sim.change(REGION, |reported| reported.catching_up.push(PeerId(reported.region.peers[1].id)));
         run_without_needing(&mut sim, 3);
-        sim.change(REGION, |news| news.catching_up.clear());
+        sim.change(REGION, |reported| reported.catching_up.clear());
         run_without_needing(&mut sim, 3);
         assert_eq!(voters(&sim), [1, 2]);
     }
@@ -127,9 +127,9 @@ fn is_awaited(sim: &Sim, store: u64) -> bool {
 fn removal_waits_until_a_replaced_voter_is_gone() {
     for (store, successor_is_learner) in [(1, false), (3, false), (1, true), (3, true)] {
         let mut sim = cluster(&[1, 2, 3, 4], 3);
-        sim.change(REGION, |news| {
-            news.region.peers[3].learner = successor_is_learner;
-            news.region.epoch.as_mut().unwrap().conf_ver += 1;
+        sim.change(REGION, |reported| {
+            reported.region.peers[3].learner = successor_is_learner;
+            reported.region.epoch.as_mut().unwrap().conf_ver += 1;
         });
         drain(&mut sim, store, StoreRemovalState::Pending);
         for _ in 0..60 {

@@ -41,9 +41,9 @@ fn schedule_rebuilds_the_replicas_of_a_dead_store_and_uses_it_again() {
     sim.check_replicas(3);
     assert!(sim.planner.map().store(StoreId(2)).unwrap().replicas.is_empty());
     assert!((held..held + held / 4).contains(&sim.counts.copies), "{held} lost, {:?}", sim.counts);
-    for news in sim.regions.values() {
-        let zones: BTreeSet<u64> = news.region.peers.iter().map(|peer| peer.store_id % 3).collect();
-        assert_eq!(zones.len(), 3, "two replicas in one zone: {:?}", news.region);
+    for reported in sim.regions.values() {
+        let zones: BTreeSet<u64> = reported.region.peers.iter().map(|peer| peer.store_id % 3).collect();
+        assert_eq!(zones.len(), 3, "two replicas in one zone: {:?}", reported.region);
     }
     sim.revive(2);
     sim.run_to_rest(800);
@@ -87,7 +87,7 @@ fn stand_in(sim: &mut Sim, pairs: &[(u64, u64)], back: bool) {
     let replaced = if back { pairs().map(|(old, new)| (new, old)).collect() } else { pairs().collect() };
     let stand_ins = pairs().map(|(old, new)| (new, old)).collect();
     let replaced_stores = ReplacedStores { replaced, provisional: stand_ins, ..ReplacedStores::default() };
-    sim.planner.configure(PlannerConfig { namesakes: replaced_stores, ..config() }).unwrap();
+    sim.planner.configure(PlannerConfig { replaced_stores, ..config() }).unwrap();
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn schedule_lets_no_region_depend_on_stores_that_may_vanish_together() {
     // Both old directories are back at the same time.
     [4, 5].into_iter().for_each(|store| sim.kill(store));
     [2, 3].into_iter().for_each(|store| sim.revive(store));
-    assert!(sim.regions.values().all(|news| news.leader.is_valid()), "every region has its quorum");
+    assert!(sim.regions.values().all(|reported| reported.leader.is_valid()), "every region has its quorum");
     stand_in(&mut sim, &[(2, 4), (3, 5)], true);
     sim.run_to_rest(400);
     sim.check_replicas(3);
@@ -151,7 +151,7 @@ fn schedule_moves_nothing_to_young_stores_that_would_be_missed() {
             sim.check_replicas(3);
         }
         lost.into_iter().for_each(|(_, new)| sim.kill(new));
-        let quorum = sim.regions.values().filter(|news| news.leader.is_valid()).count();
+        let quorum = sim.regions.values().filter(|reported| reported.leader.is_valid()).count();
         assert_eq!(quorum, 200, "all new stores may disappear at once");
         lost.into_iter().for_each(|(old, _)| sim.revive(old));
         stand_in(&mut sim, &lost, true);
@@ -193,7 +193,7 @@ fn schedule_leaves_a_region_without_quorum_alone_and_says_so() {
     sim.kill(1);
     sim.kill(2);
     (0..40).for_each(|_| sim.tick());
-    let without = sim.regions.values().filter(|news| !news.leader.is_valid()).count();
+    let without = sim.regions.values().filter(|reported| !reported.leader.is_valid()).count();
     assert!(without > 0, "some regions have two of three replicas on the dead stores");
     (0..200).for_each(|_| sim.tick());
     assert!(
@@ -239,9 +239,9 @@ fn schedule_removes_the_replica_whose_server_leaves_and_not_one_that_lags_for_a_
     let mut sim = Sim::new(config(), 1);
     sim.add_stores(1..=3);
     sim.add_regions(1, |_, _| (vec![1, 2, 3], 16 << 20, ReportedLoad::default()));
-    sim.change(RegionId(1), |news| {
-        let lags = news.region.peer_on(StoreId(2)).expect("it has a replica").id;
-        news.catching_up.push(PeerId(lags));
+    sim.change(RegionId(1), |reported| {
+        let lags = reported.region.peer_on(StoreId(2)).expect("it has a replica").id;
+        reported.catching_up.push(PeerId(lags));
     });
     let now_ms = sim.now_ms;
     sim.planner.map_mut().store_mut(StoreId(3)).draining = true;
@@ -255,7 +255,7 @@ fn schedule_removes_the_replica_whose_server_leaves_and_not_one_that_lags_for_a_
         let proposal = sim.planner.propose(SchedulerKind::Repair, now_ms + after_ms);
         let goes = |plan: &OperatorPlan| plan.steps.iter().any(|step| step.demotes(StoreId(goes)));
         assert!(proposal.plans.len() == 1 && goes(&proposal.plans[0]), "after {after_ms} ms: {proposal:?}");
-        sim.change(RegionId(1), |news| news.catching_up.clear());
+        sim.change(RegionId(1), |reported| reported.catching_up.clear());
     }
 }
 
@@ -265,9 +265,9 @@ fn schedule_removes_a_replica_that_lags_before_one_that_does_not() {
     let mut sim = Sim::new(config(), 1);
     sim.add_stores(1..=3);
     sim.add_regions(1, |_, _| (vec![1, 2, 3], 16 << 20, ReportedLoad::default()));
-    sim.change(RegionId(1), |news| {
-        let lags = news.region.peer_on(StoreId(3)).expect("it has a replica").id;
-        news.catching_up.push(PeerId(lags));
+    sim.change(RegionId(1), |reported| {
+        let lags = reported.region.peer_on(StoreId(3)).expect("it has a replica").id;
+        reported.catching_up.push(PeerId(lags));
     });
     sim.planner.configure(PlannerConfig { replicas: 2, ..config() }).unwrap();
     let proposal = sim.planner.propose(SchedulerKind::Repair, sim.now_ms);
@@ -319,7 +319,7 @@ fn schedule_gives_a_learning_store_every_region_and_no_vote_until_it_is_promoted
     sim.planner.map_mut().store_mut(StoreId(4)).draining = true;
     sim.planner.configure(PlannerConfig { learning: [StoreId(4)].into(), ..config() }).unwrap();
     (0..600).for_each(|_| sim.tick());
-    assert!(sim.regions.values().all(|news| news.region.peer_on(StoreId(4)).is_some_and(|peer| peer.learner)));
+    assert!(sim.regions.values().all(|reported| reported.region.peer_on(StoreId(4)).is_some_and(|peer| peer.learner)));
     sim.planner.map_mut().store_mut(StoreId(4)).draining = false;
     sim.planner.configure(PlannerConfig { replicas: 4, ..config() }).unwrap();
     sim.run_to_rest(800);

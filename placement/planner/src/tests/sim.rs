@@ -142,7 +142,7 @@ impl Sim {
             let peers: Vec<Peer> = stores.iter().enumerate().map(peer).collect();
             let end = if number + 1 == count { Bytes::new() } else { key(number + 1) };
             let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
-            let news = ReportedRegion {
+            let reported = ReportedRegion {
                 leader: PeerId(peers[0].id),
                 region: Region { id, start: key(number), end, epoch, peers },
                 bytes,
@@ -150,8 +150,8 @@ impl Sim {
                 load,
                 ..ReportedRegion::default()
             };
-            self.regions.insert(RegionId(id), news.clone());
-            self.report(news);
+            self.regions.insert(RegionId(id), reported.clone());
+            self.report(reported);
         }
     }
 
@@ -166,7 +166,7 @@ impl Sim {
             let known = map.store_mut(store.id);
             (known.pace, known.state, known.draining) = (store.pace, store.state, store.draining);
         }
-        self.regions.values().for_each(|news| _ = map.on_leader_report(news.clone(), self.now_ms));
+        self.regions.values().for_each(|reported| _ = map.on_leader_report(reported.clone(), self.now_ms));
         handover_notes::write(&last).iter().for_each(|note| handover_notes::read(map, note, self.now_ms).unwrap());
     }
 
@@ -219,8 +219,10 @@ impl Sim {
         while let Some(entry) = self.events.first_entry().filter(|entry| entry.key().0 <= self.now_ms) {
             match entry.remove() {
                 Event::Order(order) => self.carry_out(*order),
-                Event::CaughtUp(id, peer) => self.change(id, |news| news.catching_up.retain(|other| *other != peer)),
-                Event::LeaveJoint(id) => self.change(id, |news| news.joint = false),
+                Event::CaughtUp(id, peer) => {
+                    self.change(id, |reported| reported.catching_up.retain(|other| *other != peer))
+                }
+                Event::LeaveJoint(id) => self.change(id, |reported| reported.joint = false),
             }
         }
         let wanted = self.planner.ids_wanted();
@@ -233,21 +235,21 @@ impl Sim {
 
     /// Changes a region, and reports it.
     pub fn change(&mut self, id: RegionId, change: impl FnOnce(&mut ReportedRegion)) {
-        let Some(mut news) = self.regions.get(&id).cloned() else { return };
-        let had_quorum = self.has_quorum(&news.region);
-        change(&mut news);
-        let known: BTreeSet<u64> = news.region.peers.iter().map(|peer| peer.id).collect();
-        news.catching_up.retain(|peer| known.contains(&peer.0));
-        let stores: BTreeSet<u64> = news.region.peers.iter().map(|peer| peer.store_id).collect();
-        assert_eq!(stores.len(), news.region.peers.len(), "two peers on one store: {:?}", news.region);
-        assert!(!had_quorum || self.has_quorum(&news.region), "it had a quorum: {:?}", news.region);
-        self.elect(&mut news);
-        self.regions.insert(id, news.clone());
-        self.report(news);
+        let Some(mut reported) = self.regions.get(&id).cloned() else { return };
+        let had_quorum = self.has_quorum(&reported.region);
+        change(&mut reported);
+        let known: BTreeSet<u64> = reported.region.peers.iter().map(|peer| peer.id).collect();
+        reported.catching_up.retain(|peer| known.contains(&peer.0));
+        let stores: BTreeSet<u64> = reported.region.peers.iter().map(|peer| peer.store_id).collect();
+        assert_eq!(stores.len(), reported.region.peers.len(), "two peers on one store: {:?}", reported.region);
+        assert!(!had_quorum || self.has_quorum(&reported.region), "it had a quorum: {:?}", reported.region);
+        self.elect(&mut reported);
+        self.regions.insert(id, reported.clone());
+        self.report(reported);
     }
 
-    fn report(&mut self, news: ReportedRegion) {
-        if let Some(order) = self.planner.on_region_report(news, self.now_ms) {
+    fn report(&mut self, reported: ReportedRegion) {
+        if let Some(order) = self.planner.on_region_report(reported, self.now_ms) {
             self.send(order);
         }
     }
@@ -255,25 +257,25 @@ impl Sim {
     fn elect_all(&mut self) {
         let ids: Vec<RegionId> = self.regions.keys().copied().collect();
         for id in ids {
-            let mut news = self.regions[&id].clone();
-            self.elect(&mut news);
-            if news != self.regions[&id] {
-                self.regions.insert(id, news.clone());
-                self.report(news);
+            let mut reported = self.regions[&id].clone();
+            self.elect(&mut reported);
+            if reported != self.regions[&id] {
+                self.regions.insert(id, reported.clone());
+                self.report(reported);
             }
         }
     }
 
     /// Sets the leader, and the peers that do not respond.
-    fn elect(&self, news: &mut ReportedRegion) {
+    fn elect(&self, reported: &mut ReportedRegion) {
         let dead = |peer: &&Peer| !self.is_live(peer.store_id);
-        news.down = news.region.peers.iter().filter(dead).map(|peer| PeerId(peer.id)).collect();
+        reported.down = reported.region.peers.iter().filter(dead).map(|peer| PeerId(peer.id)).collect();
         let leads = |peer: &Peer| !peer.learner && self.is_live(peer.store_id);
-        if !self.has_quorum(&news.region) {
-            news.leader = PeerId::INVALID;
-        } else if !news.region.peer(news.leader).is_some_and(leads) {
-            let next = news.region.peers.iter().find(|peer| leads(peer)).expect("a quorum is live");
-            news.leader = PeerId(next.id);
+        if !self.has_quorum(&reported.region) {
+            reported.leader = PeerId::INVALID;
+        } else if !reported.region.peer(reported.leader).is_some_and(leads) {
+            let next = reported.region.peers.iter().find(|peer| leads(peer)).expect("a quorum is live");
+            reported.leader = PeerId(next.id);
         }
     }
 
@@ -314,47 +316,48 @@ impl Sim {
 
     fn carry_out(&mut self, order: OperatorOrder) {
         let id = order.region.region_id();
-        let Some(news) = self.regions.get(&id).cloned() else { return };
-        let leads = news.region.peer(news.leader).map(|peer| StoreId(peer.store_id)) == Some(order.leader);
-        if news.region.epoch != order.region.epoch || !leads || news.joint || !self.has_quorum(&news.region) {
+        let Some(reported) = self.regions.get(&id).cloned() else { return };
+        let leads = reported.region.peer(reported.leader).map(|peer| StoreId(peer.store_id)) == Some(order.leader);
+        if reported.region.epoch != order.region.epoch || !leads || reported.joint || !self.has_quorum(&reported.region)
+        {
             return;
         }
         match order.step {
             OperatorStep::AddLearner { store, peer } => {
                 self.counts.copies += 1;
-                self.change(id, |news| {
-                    news.region.peers.push(Peer::learner(peer.0, store.0));
-                    news.catching_up.push(peer);
-                    conf_changed(news, 1);
+                self.change(id, |reported| {
+                    reported.region.peers.push(Peer::learner(peer.0, store.0));
+                    reported.catching_up.push(peer);
+                    conf_changed(reported, 1);
                 });
                 if !self.dice.one_in(self.faults.copy_stuck) {
-                    let mib = news.bytes >> 20;
+                    let mib = reported.bytes >> 20;
                     let after = 200 + self.dice.roll(1_500) as u64 + mib * self.copy_ms_per_mib;
                     self.push(after, Event::CaughtUp(id, peer));
                 }
             }
             OperatorStep::ChangePeers { promote, demote } => {
-                let leader = news.region.peer(news.leader).map(|peer| StoreId(peer.store_id));
+                let leader = reported.region.peer(reported.leader).map(|peer| StoreId(peer.store_id));
                 assert!(!demote.iter().any(|store| leader == Some(*store)), "the leader was to lose its vote");
                 let joint = self.dice.one_in(2);
-                self.change(id, |news| {
-                    for peer in &mut news.region.peers {
+                self.change(id, |reported| {
+                    for peer in &mut reported.region.peers {
                         let store = StoreId(peer.store_id);
-                        assert!(!promote.contains(&store) || !news.catching_up.contains(&PeerId(peer.id)));
+                        assert!(!promote.contains(&store) || !reported.catching_up.contains(&PeerId(peer.id)));
                         peer.learner = (peer.learner && !promote.contains(&store)) || demote.contains(&store);
                     }
-                    news.joint = joint;
-                    conf_changed(news, 2);
+                    reported.joint = joint;
+                    conf_changed(reported, 2);
                 });
                 if joint {
                     self.push(300, Event::LeaveJoint(id));
                 }
             }
-            OperatorStep::RemovePeer { store } => self.change(id, |news| {
-                let peer = news.region.peer_on(store).expect("the region has a peer there at this epoch");
-                assert!(peer.learner, "a voter was to be removed: {:?}", news.region);
-                news.region.peers.retain(|peer| peer.store_id != store.0);
-                conf_changed(news, 1);
+            OperatorStep::RemovePeer { store } => self.change(id, |reported| {
+                let peer = reported.region.peer_on(store).expect("the region has a peer there at this epoch");
+                assert!(peer.learner, "a voter was to be removed: {:?}", reported.region);
+                reported.region.peers.retain(|peer| peer.store_id != store.0);
+                conf_changed(reported, 1);
             }),
             OperatorStep::TransferLeader { .. } if self.refuses_transfers => {
                 self.planner.on_order_response(
@@ -366,9 +369,9 @@ impl Sim {
             OperatorStep::TransferLeader { store } => {
                 self.counts.transfers += 1;
                 let peer =
-                    news.region.peer_on(store).filter(|peer| !peer.learner && self.is_live(store.0)).map(|p| p.id);
+                    reported.region.peer_on(store).filter(|peer| !peer.learner && self.is_live(store.0)).map(|p| p.id);
                 if let Some(peer) = peer {
-                    self.change(id, |news| news.leader = PeerId(peer));
+                    self.change(id, |reported| reported.leader = PeerId(peer));
                 }
             }
             OperatorStep::Split { at: SplitAt::Load, .. } if self.one_key_each => {
@@ -388,20 +391,20 @@ impl Sim {
     }
 
     fn split(&mut self, id: RegionId, at: &SplitAt, child: RegionId, child_peers: &[PeerId]) {
-        let news = self.regions[&id].clone();
+        let reported = self.regions[&id].clone();
         let key = match at {
             SplitAt::Key(key) => key.clone(),
-            SplitAt::Size | SplitAt::Load => between(&news.region.start, &news.region.end),
+            SplitAt::Size | SplitAt::Load => between(&reported.region.start, &reported.region.end),
         };
         self.counts.splits += 1;
-        let mut right = news.clone();
+        let mut right = reported.clone();
         right.region.id = child.0;
         right.region.start = key.clone();
         assert_eq!(child_peers.len(), right.region.peers.len());
         for (peer, id) in right.region.peers.iter_mut().zip(child_peers) {
             peer.id = id.0;
         }
-        let leader = news.region.peer(news.leader).expect("only leaders carry out orders").store_id;
+        let leader = reported.region.peer(reported.leader).expect("only leaders carry out orders").store_id;
         right.leader = PeerId(right.region.peer_on(StoreId(leader)).expect("both halves are on the same stores").id);
         (right.catching_up, right.down) = (Vec::new(), Vec::new());
         halve(&mut right, false);
@@ -425,47 +428,48 @@ impl Sim {
         if into.region.epoch != as_ordered.epoch {
             return;
         }
-        let stores =
-            |news: &ReportedRegion| news.region.peers.iter().map(|p| (p.store_id, p.learner)).collect::<BTreeSet<_>>();
+        let stores = |reported: &ReportedRegion| {
+            reported.region.peers.iter().map(|p| (p.store_id, p.learner)).collect::<BTreeSet<_>>()
+        };
         assert_eq!(stores(&from), stores(&into), "a merge of regions on different stores");
         self.counts.merges += 1;
         self.regions.remove(&source);
         let version = from.region.region_epoch().version;
-        self.change(target, |news| {
-            if !from.region.start.is_empty() && news.region.end == from.region.start {
-                news.region.end = from.region.end.clone();
+        self.change(target, |reported| {
+            if !from.region.start.is_empty() && reported.region.end == from.region.start {
+                reported.region.end = from.region.end.clone();
             } else {
-                assert_eq!(news.region.start, from.region.end, "a merge of regions that are no neighbours");
-                news.region.start = from.region.start.clone();
+                assert_eq!(reported.region.start, from.region.end, "a merge of regions that are no neighbours");
+                reported.region.start = from.region.start.clone();
             }
-            news.bytes += from.bytes;
-            news.keys += from.keys;
-            news.load.ops += from.load.ops;
-            news.load.written += from.load.written;
-            let own = news.region.region_epoch().version;
-            version_changed(news, version.saturating_sub(own) + 1);
+            reported.bytes += from.bytes;
+            reported.keys += from.keys;
+            reported.load.ops += from.load.ops;
+            reported.load.written += from.load.written;
+            let own = reported.region.region_epoch().version;
+            version_changed(reported, version.saturating_sub(own) + 1);
         });
     }
 
     /// Checks that the regions cover every key once, and that the planner knows their current state.
     pub fn check_whole(&self) {
-        let mut by_start: Vec<_> = self.regions.values().map(|news| &news.region).collect();
+        let mut by_start: Vec<_> = self.regions.values().map(|reported| &reported.region).collect();
         by_start.sort_by(|a, b| a.start.cmp(&b.start));
         assert!(by_start[0].start.is_empty() && by_start[by_start.len() - 1].end.is_empty());
         assert!(by_start.windows(2).all(|pair| pair[0].end == pair[1].start), "a gap or an overlap");
         assert_eq!(self.planner.map().regions().len(), self.regions.len());
-        for (id, news) in &self.regions {
-            assert_eq!(self.planner.map().region(*id).map(|region| &region.reported), Some(news));
+        for (id, reported) in &self.regions {
+            assert_eq!(self.planner.map().region(*id).map(|region| &region.reported), Some(reported));
         }
     }
 
     /// Checks that every region has exactly its replicas, on live stores.
     pub fn check_replicas(&self, replicas: usize) {
-        for news in self.regions.values() {
-            let peers = &news.region.peers;
+        for reported in self.regions.values() {
+            let peers = &reported.region.peers;
             assert!(
                 peers.len() == replicas && peers.iter().all(|p| !p.learner && self.is_live(p.store_id)),
-                "{news:?}"
+                "{reported:?}"
             );
         }
     }
@@ -475,23 +479,23 @@ impl Sim {
     }
 }
 
-fn conf_changed(news: &mut ReportedRegion, by: u64) {
-    let epoch = news.region.epoch.as_mut().unwrap();
+fn conf_changed(reported: &mut ReportedRegion, by: u64) {
+    let epoch = reported.region.epoch.as_mut().unwrap();
     epoch.conf_ver += by;
 }
 
-fn version_changed(news: &mut ReportedRegion, by: u64) {
-    let epoch = news.region.epoch.as_mut().unwrap();
+fn version_changed(reported: &mut ReportedRegion, by: u64) {
+    let epoch = reported.region.epoch.as_mut().unwrap();
     epoch.version += by;
 }
 
 /// Halves everything that is counted. The left half gets the remainder.
-fn halve(news: &mut ReportedRegion, left: bool) {
+fn halve(reported: &mut ReportedRegion, left: bool) {
     let half = |amount: &mut u64| *amount = if left { *amount - *amount / 2 } else { *amount / 2 };
-    half(&mut news.bytes);
-    half(&mut news.keys);
-    half(&mut news.load.ops);
-    half(&mut news.load.written);
+    half(&mut reported.bytes);
+    half(&mut reported.keys);
+    half(&mut reported.load.ops);
+    half(&mut reported.load.written);
 }
 
 /// A key after `start` and before `end`.

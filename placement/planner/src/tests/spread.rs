@@ -90,10 +90,10 @@ impl Model {
 
     fn follow_places(&mut self) {
         let mut places = BTreeSet::new();
-        for (id, news) in &self.sim.regions {
-            for peer in news.region.peers.iter().filter(|peer| !peer.learner) {
-                let place = |leads| (*id, news.region.region_epoch().version, peer.store_id, leads);
-                places.extend([place(false), place(peer.id == news.leader.0)]);
+        for (id, reported) in &self.sim.regions {
+            for peer in reported.region.peers.iter().filter(|peer| !peer.learner) {
+                let place = |leads| (*id, reported.region.region_epoch().version, peer.store_id, leads);
+                places.extend([place(false), place(peer.id == reported.leader.0)]);
             }
         }
         self.undone += places.iter().filter(|place| self.left.remove(place)).count();
@@ -112,11 +112,11 @@ impl Model {
         let (sim, weak) = (&mut self.sim, self.weak);
         let capacity = |store: u64| if store == weak { 0.4 * CAPACITY } else { CAPACITY };
         let mut costs: BTreeMap<u64, f64> = sim.planner.map().stores().map(|store| (store.id.0, 0.0)).collect();
-        for news in sim.regions.values() {
-            for peer in &news.region.peers {
-                let cost = if peer.id == news.leader.0 { self.leader_cost } else { 1.0 };
+        for reported in sim.regions.values() {
+            for peer in &reported.region.peers {
+                let cost = if peer.id == reported.leader.0 { self.leader_cost } else { 1.0 };
                 *costs.entry(peer.store_id).or_default() +=
-                    cost * news.bytes as f64 / BYTES as f64 / capacity(peer.store_id);
+                    cost * reported.bytes as f64 / BYTES as f64 / capacity(peer.store_id);
             }
         }
         let puts = self.puts_max.min(1.0 / costs.values().copied().fold(0.0, f64::max));
@@ -136,7 +136,7 @@ impl Model {
         for id in sim.regions.keys().copied().collect::<Vec<RegionId>>() {
             let noise = 0.96 + sim.dice.roll(9) as f64 / 100.0;
             let ops = (noise * swing(id.0 % 5) * puts * sim.regions[&id].bytes as f64 / BYTES as f64) as u64;
-            sim.change(id, |news| news.load = ReportedLoad { ops, written: ops * put_bytes });
+            sim.change(id, |reported| reported.load = ReportedLoad { ops, written: ops * put_bytes });
         }
         sim.tick();
         puts * (self.leader_cost + 2.0) / costs.keys().map(|store| capacity(*store)).sum::<f64>()
@@ -246,9 +246,9 @@ fn a_restarted_store_soon_leads_again() {
         let map = model.sim.planner.map();
         let others = map.region(id).unwrap().peers().iter().filter(|peer| peer.store_id != restarted.id.0);
         let next = others.max_by_key(|peer| map.store(StoreId(peer.store_id)).unwrap().held.ops).unwrap().id;
-        model.sim.change(id, |news| {
-            news.leader.0 = next;
-            news.term += 1;
+        model.sim.change(id, |reported| {
+            reported.leader.0 = next;
+            reported.term += 1;
         });
     }
     model.must_reach(0.8, 30);

@@ -192,7 +192,7 @@ async fn a_cluster_without_any_write_is_not_compacted_by_itself() {
 async fn nothing_is_compacted_by_itself_while_changes_are_refused() {
     let window = Duration::from_millis(500);
     let mut group = Group::start_with(1, |config, _| config.auto_compaction = AutoCompaction::Periodic(window)).await;
-    let service = MembersService::new(Arc::clone(&group.leader().await.shared));
+    let service = MembersService::new(Arc::clone(&group.leader().await.context));
     let change = async |change| {
         let request = ChangeMembersRequest { cluster_id: CLUSTER.0, change: Some(change), ..Default::default() };
         let answer = service.change_members(Request::new(request)).await.expect("answered").into_inner();

@@ -41,7 +41,7 @@ async fn a_change_does_not_wait_without_end_for_the_one_before() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
     let (store, before) =
-        (world.ids[0], world.group.leader().await.shared.lock_changes().await.expect("nothing is changed"));
+        (world.ids[0], world.group.leader().await.context.lock_changes().await.expect("nothing is changed"));
     let (drain, remove, pause) =
         tokio::join!(world.drain(store, true), world.remove(store, true), world.schedule(&["hot"], &[], &[]));
     for answer in [drain, remove, pause] {
@@ -79,11 +79,11 @@ async fn a_silent_store_keeps_its_name_if_it_comes_back_before_another_one_gets_
     let store = group.register(newcomer("n1")).await.store_id;
     silence().await;
     let leader = group.leader().await;
-    let (service, shared) = (leader.service(), Arc::clone(&leader.shared));
-    let before = shared.lock_changes().await.expect("nothing is changed");
+    let (service, context) = (leader.service(), Arc::clone(&leader.context));
+    let before = context.lock_changes().await.expect("nothing is changed");
     let other = RegisterStoreRequest { peer_addr: "b:1".to_owned(), ..newcomer("n1") };
     let mut registration = service.register_store(Request::new(other));
-    let mut change = pin!(shared.lock_changes());
+    let mut change = pin!(context.lock_changes());
     assert!(poll!(&mut registration).is_pending() && poll!(&mut change).is_pending());
     drop(before);
     // It finds that the old store is unresponsive. Then it needs another turn, and the change comes first.
@@ -112,8 +112,8 @@ async fn a_registration_has_its_turn_until_it_is_decided() {
     for name in ["n1", "n2", "n3", "n4", "n5"] {
         // It is proposed, but the store does not wait for the result. If this thread is preempted, the result may be there at once.
         _ = service.register_store(Request::new(newcomer(name))).now_or_never();
-        let _turn = leader.shared.lock_changes().await.expect("the registration is decided");
-        assert!(leader.shared.replica.read(|state| state.stores().any(|record| record.name == name)), "{name}");
+        let _turn = leader.context.lock_changes().await.expect("the registration is decided");
+        assert!(leader.context.replica.read(|state| state.stores().any(|record| record.name == name)), "{name}");
     }
     group.stop_all().await;
 }
@@ -124,10 +124,10 @@ async fn a_known_store_gets_no_answer_from_a_member_that_has_stopped_leading() {
     let mut group = Group::start(3).await;
     assert_eq!(group.register(newcomer("n1")).await.failed, "");
     let leader = group.leader().await;
-    let (before, service) = (leader.shared.lock_changes().await.expect("nothing is changed"), leader.service());
+    let (before, service) = (leader.context.lock_changes().await.expect("nothing is changed"), leader.service());
     let (answer, ()) = tokio::join!(service.register_store(Request::new(newcomer("n1"))), async {
         group.net.isolate(leader.id());
-        eventually("the end of its lease", async || leader.shared.leader_term().is_none().then_some(())).await;
+        eventually("the end of its lease", async || leader.context.leader_term().is_none().then_some(())).await;
         drop(before);
     });
     assert_eq!(answer.map_or(0, |answer| answer.into_inner().store_id), 0);
@@ -151,9 +151,9 @@ async fn replicas_that_were_chosen_for_lost_regions_outlive_a_request_made_at_th
         last_index: 9,
         ..Default::default()
     };
-    let shared = Arc::clone(&world.group.leader().await.shared);
-    shared
-        .leader_cache(shared.leader_term().expect("the only member leads"))
+    let context = Arc::clone(&world.group.leader().await.context);
+    context
+        .leader_cache(context.leader_term().expect("the only member leads"))
         .inventory
         .request(tokio::time::Instant::now());
     let replicas = world.group.stores.regions().into_iter().map(copy).collect();
@@ -166,7 +166,7 @@ async fn replicas_that_were_chosen_for_lost_regions_outlive_a_request_made_at_th
     };
     let (all, part) = tokio::join!(recover(vec![one, two]), recover(vec![one]));
     assert_eq!((all.as_str(), part.as_str()), ("", ""));
-    let decided = world.group.leader().await.shared.replica.read(|state| state.recovery().copies.len());
+    let decided = world.group.leader().await.context.replica.read(|state| state.recovery().copies.len());
     assert_eq!(decided, 12);
     world.group.stop_all().await;
 }

@@ -47,17 +47,17 @@ async fn a_stream_of_numbering_requests_is_answered_in_order() {
 async fn numbers_commits_and_permissions_do_not_wait_for_planning() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
-    let term = eventually("a lease", async || leader.shared.leader_term()).await;
+    let term = eventually("a lease", async || leader.context.leader_term()).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}", listener.local_addr().expect("bound"));
     let router = tonic::transport::Server::builder().add_routes(leader.add_to(Routes::default()));
     let server = tokio::spawn(router.serve_with_incoming(TcpListenerStream::new(listener)));
 
-    let (shared, (holds, is_held)) = (Arc::clone(&leader.shared), oneshot::channel());
+    let (context, (holds, is_held)) = (Arc::clone(&leader.context), oneshot::channel());
     let (release, released) = std::sync::mpsc::channel::<()>();
     let planner = tokio::task::spawn_blocking(move || {
-        let _memory = shared.leader_cache(term);
-        shared.replica.read(|_| {
+        let _memory = context.leader_cache(term);
+        context.replica.read(|_| {
             holds.send(()).expect("the test waits");
             released.recv_timeout(LIMIT)
         })
@@ -66,7 +66,7 @@ async fn numbers_commits_and_permissions_do_not_wait_for_planning() {
     let mut placement = PlacementClient::connect(url.clone()).await.expect("connected");
     let routes = tokio::spawn(async move { placement.get_routes(RouteRequest::default()).await });
 
-    leader.shared.allocate(term, 1).await.expect("committed");
+    leader.context.allocate(term, 1).await.expect("committed");
     let mut users = UsersClient::connect(url.clone()).await.expect("connected");
     users.follow_users(FollowUsersRequest::default()).await.expect("answered");
     let mut sequencer = SequencerClient::connect(url).await.expect("connected");

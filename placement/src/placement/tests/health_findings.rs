@@ -16,7 +16,7 @@ use super::*;
 impl World {
     /// Raises or lowers an alarm.
     pub async fn change_alarm(&self, change: Change) {
-        let service = MembersService::new(Arc::clone(&self.group.leader().await.shared));
+        let service = MembersService::new(Arc::clone(&self.group.leader().await.context));
         let request = ChangeMembersRequest { cluster_id: CLUSTER.0, change: Some(change), ..Default::default() };
         assert_eq!(service.change_members(Request::new(request)).await.expect("answered").into_inner().error, None);
     }
@@ -79,8 +79,8 @@ async fn a_cluster_that_refuses_changes_is_not_healthy() {
 async fn data_at_revisions_that_were_never_assigned_is_an_error_except_in_a_restore() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
-    let shared = Arc::clone(&world.group.leader().await.shared);
-    let assigned = shared.sequencer.status().revision.0;
+    let context = Arc::clone(&world.group.leader().await.context);
+    let assigned = context.sequencer.status().revision.0;
     let admin = world.admin().await;
     let is_found = async |world: &World, newest_revision| {
         let stats = Some(StoreStats { newest_revision, ..StoreStats::default() });
@@ -230,9 +230,9 @@ async fn regions_are_named_once_most_of_their_stores_are_full() {
 async fn events_say_what_administrators_have_done_and_which_stores_were_full() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
-    let (id, shared) = (world.ids[0], Arc::clone(&world.group.leader().await.shared));
+    let (id, context) = (world.ids[0], Arc::clone(&world.group.leader().await.context));
     let name = StoreId(id).with_name("n1");
-    let count = |text: &str| shared.event_log.events(0).iter().filter(|event| event.text == text).count();
+    let count = |text: &str| context.event_log.events(0).iter().filter(|event| event.text == text).count();
     for drain in [true, true, false] {
         assert_eq!(world.drain(id, drain).await, "");
     }
@@ -254,7 +254,7 @@ async fn events_say_what_administrators_have_done_and_which_stores_were_full() {
         "the alarm NOSPACE was raised".to_owned(),
         "the alarm NOSPACE was disarmed".to_owned(),
     ] {
-        assert_eq!(count(&text), 1, "{text}: {:#?}", shared.event_log.events(0));
+        assert_eq!(count(&text), 1, "{text}: {:#?}", context.event_log.events(0));
     }
     for (full, what) in [(Full::Disk, "rejects puts, because its disk is full"), (Full::NotFull, "accepts puts again")]
     {
@@ -262,6 +262,6 @@ async fn events_say_what_administrators_have_done_and_which_stores_were_full() {
         world.group.beat(StoreHeartbeatRequest { stats, ..world.group.stores.full_beat(id) }).await;
         eventually(what, async || (count(&format!("{name} {what}")) == 1).then_some(())).await;
     }
-    drop(shared);
+    drop(context);
     world.group.stop_all().await;
 }

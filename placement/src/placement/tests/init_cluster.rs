@@ -77,10 +77,10 @@ async fn first_regions_wait_for_their_stores_and_are_created_with_the_leader_las
 /// How many replicas the schedulers aim for.
 async fn replicas_wanted(group: &Group) -> usize {
     let wanted = async || {
-        let shared = &group.leader().await.shared;
-        let term = shared.leader_term()?;
-        shared.resync(term);
-        let wanted = shared.leader_cache(term).dispatch.settings().config.replicas;
+        let context = &group.leader().await.context;
+        let term = context.leader_term()?;
+        context.resync(term);
+        let wanted = context.leader_cache(term).dispatch.settings().config.replicas;
         Some(wanted)
     };
     eventually("the leader's settings", wanted).await
@@ -110,28 +110,28 @@ async fn the_number_of_replicas_at_the_beginning_waits_for_the_change_before_it(
     let mut group = Group::start_with(1, |config, _| config.replicas = 5).await;
     let mut ids = join(&group, 4).await;
     let leader = group.leader().await;
-    let (shared, service) = (Arc::clone(&leader.shared), leader.service());
-    let term = shared.leader_term().expect("the only member leads");
+    let (context, service) = (Arc::clone(&leader.context), leader.service());
+    let term = context.leader_term().expect("the only member leads");
     // The change gets its turn after the last store is registered, and before the cluster starts.
-    let before = shared.lock_changes().await.expect("nothing is changed");
+    let before = context.lock_changes().await.expect("nothing is changed");
     let mut last = service.register_store(Request::new(newcomer("n5")));
-    let mut change = pin!(shared.lock_changes());
+    let mut change = pin!(context.lock_changes());
     assert!(poll!(&mut last).is_pending() && poll!(&mut change).is_pending());
     drop(before);
     ids.push(last.await.expect("answered").into_inner().store_id);
     let turn = change.await.expect("the store is registered");
     group.beat(group.stores.full_beat(ids[4])).await;
 
-    let mut beginning = Box::pin(run(&shared, term));
+    let mut beginning = Box::pin(run(&context, term));
     assert!(poll!(&mut beginning).is_pending());
     // Whatever was proposed before these ids is applied before them.
-    shared.allocate(term, 1).await.expect("the only member commits");
-    let is_set = shared.replica.read(|state| state.scheduling().settings.contains_key("replicas"));
+    context.allocate(term, 1).await.expect("the only member commits");
+    let is_set = context.replica.read(|state| state.scheduling().settings.contains_key("replicas"));
     assert!(!is_set, "the change has its turn");
     drop(beginning);
     let settings = HashMap::from([("replicas".to_owned(), "3".to_owned())]);
     let change = Op::SetScheduling(SetScheduling { settings, ..Default::default() });
-    shared.commit_locked(turn, term, change).await.expect("the only member commits");
+    context.commit_locked(turn, term, change).await.expect("the only member commits");
     bootstrapped(&group, &ids).await;
     assert_eq!(replicas_wanted(&group).await, 3);
     group.stop_all().await;
@@ -281,7 +281,7 @@ async fn a_store_that_has_heard_more_than_was_given_out_stops_the_sequencer() {
         ..group.stores.full_beat(1)
     };
     leader.beat(heard(1)).await;
-    assert_eq!(leader.shared.sequencer.status().behind, None);
+    assert_eq!(leader.context.sequencer.status().behind, None);
     leader.beat(heard(50_000)).await;
     assert!(leader.status().await.waiting_for.contains("@50000"));
     group.stop_all().await;

@@ -46,7 +46,7 @@ impl Group {
     /// Changes the group as its leader would.
     async fn change_group(&self, change: PeerChange) {
         eventually("the group changes", async || {
-            let handle = self.leader().await.shared.peer()?;
+            let handle = self.leader().await.context.peer()?;
             let (sender, receiver) = oneshot::channel();
             let done = Box::new(move |ended| _ = sender.send(ended));
             handle.propose_change(handle.term(), handle.region().region_epoch(), change.clone(), done);
@@ -73,7 +73,7 @@ impl Group {
 
 impl PlacementDriver {
     fn members(&self) -> MembersService {
-        MembersService::new(Arc::clone(&self.shared))
+        MembersService::new(Arc::clone(&self.context))
     }
 }
 
@@ -280,7 +280,7 @@ async fn a_replacement_that_was_broken_off_gives_way_to_the_old_folder() {
         let peer = group.votes_as(old).await;
         group.kill(old).await;
         for step in 1..=steps {
-            let conf_ver = group.leader().await.shared.peer().expect("it leads").region().region_epoch().conf_ver;
+            let conf_ver = group.leader().await.context.peer().expect("it leads").region().region_epoch().conf_ver;
             group
                 .change_group(match step {
                     1 => PeerChange::Voters { promote: Vec::new(), demote: vec![StoreId(old)] },

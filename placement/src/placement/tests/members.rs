@@ -29,7 +29,7 @@ impl Group {
 
     async fn change(&self, request: ChangeMembersRequest) -> ChangeMembersResponse {
         self.ask(async |leader| {
-            let service = MembersService::new(Arc::clone(&leader.shared));
+            let service = MembersService::new(Arc::clone(&leader.context));
             let answer = service.change_members(Request::new(request.clone())).await.expect("answered").into_inner();
             (answer.header.clone(), answer)
         })
@@ -99,7 +99,7 @@ async fn a_change_whose_client_has_gone_is_not_undone_by_the_next() {
     assert_eq!(refusal(&group.wish(raise(1)).await), None);
     // The change is proposed, but the client does not wait for the result.
     let leave = async |change| {
-        let service = MembersService::new(Arc::clone(&group.leader().await.shared));
+        let service = MembersService::new(Arc::clone(&group.leader().await.context));
         let request = ChangeMembersRequest { cluster_id: CLUSTER.0, change: Some(change), ..Default::default() };
         // If this thread is preempted, the result may be there at once.
         if let Some(answer) = service.change_members(Request::new(request)).now_or_never() {
@@ -165,8 +165,8 @@ async fn a_cluster_with_more_members_than_can_be_added_starts_and_shrinks() {
     };
     let member_list = Roll { members: ids.clone().map(on_roll).collect(), replicas_max: 3, ..Default::default() };
     let leader = group.leader().await;
-    let term = leader.shared.leader_term().expect("the only member leads");
-    leader.shared.commit(term, Op::SetRoll(member_list)).await.expect("committed");
+    let term = leader.context.leader_term().expect("the only member leads");
+    leader.context.commit(term, Op::SetRoll(member_list)).await.expect("committed");
     group.stop(1).await;
     let member = |id| MemberConfig { id, name: format!("n{id}"), peer_addr: format!("n{id}:1") };
     group.config.members = ids.map(member).collect();

@@ -33,7 +33,7 @@ pub struct Net {
 impl Net {
     pub fn attach(&self, member: &PlacementDriver) {
         self.members.lock().insert(member.id(), member.inbound());
-        self.services.lock().insert(member.id(), Arc::clone(&member.shared));
+        self.services.lock().insert(member.id(), Arc::clone(&member.context));
     }
 
     pub fn detach(&self, member: u64) {
@@ -47,7 +47,7 @@ impl Net {
         if isolated.contains(&from) || isolated.contains(&to) || self.deaf.lock().contains(&from) {
             return None;
         }
-        self.services.lock().get(&to).map(|shared| MembersService::new(Arc::clone(shared)))
+        self.services.lock().get(&to).map(|context| MembersService::new(Arc::clone(context)))
     }
 
     /// Interrupts all connections of `member`.

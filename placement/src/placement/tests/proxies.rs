@@ -48,15 +48,15 @@ impl Group {
     /// Pretends that the leader's last contact with a proxy was so long ago that it counts as down.
     async fn silence(&self, member_id: u64) {
         let leader = self.leader().await;
-        let term = leader.shared.leader_term().expect("it leads");
+        let term = leader.context.leader_term().expect("it leads");
         let then = Instant::now().checked_sub(PROXY_DOWN).expect("the machine runs for longer");
-        leader.shared.leader_cache(term).liveness.on_proxy_heartbeat(&proxy(member_id), then);
+        leader.context.leader_cache(term).liveness.on_proxy_heartbeat(&proxy(member_id), then);
     }
 
     /// Reports the last two steps of a separate proxy with eight cores.
     async fn report_vitals(&self, member_id: u64, figures: [StoreFigures; 2]) {
         let leader = self.leader().await;
-        leader.shared.last_hour.with(leader.shared.leader_term().expect("it leads"), |view, now_ms| {
+        leader.context.last_hour.with(leader.context.leader_term().expect("it leads"), |view, now_ms| {
             let step = |(number, figures): (u64, StoreFigures)| {
                 let vitals = Some(StoreVitals { figures: Some(figures), cpu_percent_limit: 800, ..Default::default() });
                 let process = Some(ProcessVitals { role: "proxy".to_owned(), name: String::new(), vitals });
@@ -73,14 +73,14 @@ impl Group {
     async fn founded(&self) {
         let founded = async || {
             let leader = self.leader().await;
-            leader.shared.replica.read(|state| state.cluster_id().is_valid()).then_some(())
+            leader.context.replica.read(|state| state.cluster_id().is_valid()).then_some(())
         };
         eventually("the cluster is founded", founded).await;
     }
 }
 
 async fn health(member: &PlacementDriver) -> HealthResponse {
-    let admin = AdminService::new(Arc::clone(&member.shared));
+    let admin = AdminService::new(Arc::clone(&member.context));
     admin.health(Request::new(HealthRequest {})).await.expect("answered").into_inner()
 }
 

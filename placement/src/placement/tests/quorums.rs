@@ -20,7 +20,7 @@ async fn nothing_is_given_up_while_a_store_of_an_older_version_is_up() {
     let request = Request::new(RecoverRequest { lost: vec![one, two], go: true, ..RecoverRequest::default() });
     let failed = world.admin().await.recover(request).await.expect("answered").into_inner().failed;
     assert!(failed.contains("runs an older version: upgrade it first"), "{failed}");
-    let recovery = world.group.leader().await.shared.replica.read(|state| state.recovery().clone());
+    let recovery = world.group.leader().await.context.replica.read(|state| state.recovery().clone());
     assert!(recovery.lost.is_empty(), "{recovery:?}");
     world.group.stop_all().await;
 }

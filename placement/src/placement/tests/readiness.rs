@@ -56,8 +56,8 @@ impl World {
     }
 
     async fn edit_roll(&self, edit: impl FnOnce(&mut Roll)) {
-        let shared = Arc::clone(&self.group.leader().await.shared);
-        let edited = change::edit(&shared, shared.leader_term().expect("the only member leads"), |member_list| {
+        let context = Arc::clone(&self.group.leader().await.context);
+        let edited = change::edit(&context, context.leader_term().expect("the only member leads"), |member_list| {
             edit(member_list);
             Ok(())
         });
@@ -68,11 +68,11 @@ impl World {
     async fn start_server(&mut self, learner: bool) -> RollMember {
         assert_eq!(self.schedule(&["repair"], &[], &[]).await, "");
         let new = RollMember { learner, is_new: true, ..server(self.ids.len() + 1) };
-        let shared = Arc::clone(&self.group.leader().await.shared);
+        let context = Arc::clone(&self.group.leader().await.context);
         self.edit_roll(|member_list| {
             replica_surge::maybe_start(
-                &shared,
-                shared.leader_term().expect("the only member leads"),
+                &context,
+                context.leader_term().expect("the only member leads"),
                 member_list,
                 new.id,
             );
@@ -100,9 +100,9 @@ impl World {
     /// Removes a server while nothing is copied, and powers it off.
     async fn remove_server(&self, number: usize) {
         assert_eq!(self.schedule(&["repair"], &[], &[]).await, "");
-        let (id, shared) = (server(number).id, Arc::clone(&self.group.leader().await.shared));
+        let (id, context) = (server(number).id, Arc::clone(&self.group.leader().await.context));
         self.edit_roll(|member_list| member_list::find(member_list, id).expect("it is a member").leaves = true).await;
-        let has_left = async |_: &World| shared.replica.read(|state| state.listed_member(id).is_none()).then_some(());
+        let has_left = async |_: &World| context.replica.read(|state| state.listed_member(id).is_none()).then_some(());
         self.until("the server has left", has_left).await;
         self.group.stores.take_down(self.ids[number - 1]);
     }
@@ -175,8 +175,8 @@ async fn a_learner_keeps_its_copy_and_does_not_count_as_being_drained() {
 
     assert_eq!(world.schedule(&[], &[], &[("store-down-seconds-max", "6")]).await, "");
     world.group.stores.take_down(world.ids[3]);
-    let shared = Arc::clone(&world.group.leader().await.shared);
-    let has_ended = async |_: &World| shared.replica.read(|state| !state.member_list().surge).then_some(());
+    let context = Arc::clone(&world.group.leader().await.context);
+    let has_ended = async |_: &World| context.replica.read(|state| !state.member_list().surge).then_some(());
     world.until("the surge ends with the lost learner", has_ended).await;
     world.group.stop_all().await;
 }

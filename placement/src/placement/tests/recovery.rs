@@ -19,8 +19,8 @@ use crate::state_machine::CF_PLACEMENT;
 pub async fn allocate(group: &Group, count: u64) -> u64 {
     let allocated = async || {
         let leader = group.leader().await;
-        let term = leader.shared.leader_term()?;
-        leader.shared.allocate(term, count).await.ok()
+        let term = leader.context.leader_term()?;
+        leader.context.allocate(term, count).await.ok()
     };
     eventually("ids", allocated).await
 }
@@ -29,7 +29,7 @@ pub async fn allocate(group: &Group, count: u64) -> u64 {
 pub async fn same_state(group: &Group, member: u64) {
     let same = async || {
         let members = [group.leader().await, &group.members[&member]];
-        let [leader, member] = members.map(|member| member.shared.replica.read(PlacementState::clone));
+        let [leader, member] = members.map(|member| member.context.replica.read(PlacementState::clone));
         (leader == member).then_some(())
     };
     eventually("equal states", same).await;
@@ -39,16 +39,16 @@ pub async fn same_state(group: &Group, member: u64) {
 async fn one_refill_skips_all_ids_that_are_in_use() {
     let mut group = Group::start(1).await;
     let wanted_afterwards = async || {
-        let shared = &group.leader().await.shared;
-        let term = shared.leader_term()?;
+        let context = &group.leader().await.context;
+        let term = context.leader_term()?;
         let peers = vec![braid_proto::pb::Peer::voter(5 * IDS_MAX, 1)];
-        shared.leader_cache(term).dispatch.learn(braid_proto::pb::Region {
+        context.leader_cache(term).dispatch.learn(braid_proto::pb::Region {
             id: 4 * IDS_MAX,
             peers,
             ..Default::default()
         });
-        id_pool::refill(shared, term).await.ok()?;
-        Some(shared.leader_cache(term).dispatch.planner().ids_wanted())
+        id_pool::refill(context, term).await.ok()?;
+        Some(context.leader_cache(term).dispatch.planner().ids_wanted())
     };
     assert_eq!(eventually("ids", wanted_afterwards).await, 0);
     assert!(allocate(&group, 1).await > 4 * IDS_MAX);
@@ -167,7 +167,7 @@ async fn a_store_that_joined_after_the_copy_of_the_last_member_keeps_its_id() {
     let member = &group.members[&last];
     assert!(member.maybe_force_new_cluster(ready(())).await.expect("it is cancelled").is_break());
     // The signal comes when the decision is made.
-    let is_alone = async || member.shared.peer().filter(|handle| handle.region().peers.len() == 1).map(drop);
+    let is_alone = async || member.context.peer().filter(|handle| handle.region().peers.len() == 1).map(drop);
     let went_on = member.maybe_force_new_cluster(eventually("the decision", is_alone)).await;
     assert!(went_on.expect("the others are lost").is_continue());
     assert!(
@@ -253,11 +253,11 @@ async fn a_member_whose_disk_has_damaged_its_rows_takes_part_anew() {
 async fn a_follower_that_is_left_alone_reports_no_leader() {
     let mut group = Group::start(3).await;
     let last = group.follower().await;
-    eventually("a leader", async || group.members[&last].shared.own_status().has_leader.then_some(())).await;
+    eventually("a leader", async || group.members[&last].context.own_status().has_leader.then_some(())).await;
     for lost in (1..=3).filter(|id| *id != last) {
         group.kill(lost).await;
     }
-    eventually("no leader", async || (!group.members[&last].shared.own_status().has_leader).then_some(())).await;
+    eventually("no leader", async || (!group.members[&last].context.own_status().has_leader).then_some(())).await;
     group.stop_all().await;
 }
 
@@ -266,7 +266,7 @@ async fn a_follower_that_is_left_alone_reports_no_leader() {
 async fn a_member_that_already_continues_alone_is_not_taken_for_a_majority() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
-    let handle = leader.shared.peer().expect("it leads");
-    assert_eq!(force_new_cluster::probe_members(&leader.shared, &leader.host, &handle).await, Ok(()));
+    let handle = leader.context.peer().expect("it leads");
+    assert_eq!(force_new_cluster::probe_members(&leader.context, &leader.host, &handle).await, Ok(()));
     group.stop_all().await;
 }

@@ -30,8 +30,8 @@ impl World {
 
     /// Puts the server of the second store on the member list, as a member that is leaving.
     async fn let_n2_leave(&self) {
-        let shared = Arc::clone(&self.group.leader().await.shared);
-        let term = shared.leader_term().expect("the only member leads");
+        let context = Arc::clone(&self.group.leader().await.context);
+        let term = context.leader_term().expect("the only member leads");
         let leaving = RollMember {
             id: 9,
             name: "n2".to_owned(),
@@ -39,8 +39,8 @@ impl World {
             leaves: true,
             ..RollMember::default()
         };
-        let changed = change::edit(&shared, term, |member_list| {
-            change::initial_member_list(&shared, member_list);
+        let changed = change::edit(&context, term, |member_list| {
+            change::initial_member_list(&context, member_list);
             member_list.members.push(leaving);
             Ok(())
         });
@@ -68,9 +68,9 @@ async fn a_removed_store_is_rebuilt_at_once_and_refused_for_ever() {
     let rebuilt = async |world: &World| (world.group.stores.held(store) == 0).then_some(());
     world.until("its replicas are elsewhere", rebuilt).await;
     // Until placement has heard of that, it accepts a heartbeat of the store, and then lists the store for some seconds.
-    let shared = Arc::clone(&world.group.leader().await.shared);
-    let term = shared.leader_term().expect("the only member leads");
-    let spared = async |_: &World| (!shared.leader_cache(term).dispatch.may_need(StoreId(store))).then_some(());
+    let context = Arc::clone(&world.group.leader().await.context);
+    let term = context.leader_term().expect("the only member leads");
+    let spared = async |_: &World| (!context.leader_cache(term).dispatch.may_need(StoreId(store))).then_some(());
     world.until("no region depends on it", spared).await;
 
     world.group.stores.bring_back(store);
@@ -127,10 +127,10 @@ async fn a_removal_does_not_rely_on_a_store_that_is_on_its_way_out() {
     assert!(why.contains("would have no quorum"), "{why}");
 
     // Its member has left, and its process still serves.
-    let shared = Arc::clone(&world.group.leader().await.shared);
-    let term = shared.leader_term().expect("the only member leads");
+    let context = Arc::clone(&world.group.leader().await.context);
+    let term = context.leader_term().expect("the only member leads");
     let remove = Op::RemoveStore(RemoveStore { store_id: leaving, why: "its server was removed".to_owned() });
-    shared.commit(term, remove).await.expect("committed");
+    context.commit(term, remove).await.expect("committed");
     world.beat_all().await;
     let why = world.remove(lost, false).await;
     assert!(why.contains("would have no quorum"), "{why}");
@@ -192,8 +192,8 @@ async fn an_id_that_a_folder_has_kept_goes_to_no_other_folder_though_it_has_no_r
 
     // A store before 0.1.0 (768648f) registers only once.
     let older = world.join("n5").await;
-    let shared = Arc::clone(&world.group.leader().await.shared);
-    world.until("its heartbeats bind its id", async |_| shared.binding(StoreId(older)).is_none().then_some(())).await;
+    let context = Arc::clone(&world.group.leader().await.context);
+    world.until("its heartbeats bind its id", async |_| context.binding(StoreId(older)).is_none().then_some(())).await;
     world.group.stop_all().await;
 }
 
@@ -229,8 +229,8 @@ async fn a_store_that_a_young_leader_has_not_heard_yet_is_not_down() {
     world.group.beat(world.group.stores.full_beat(first)).await;
     let leader = world.group.leader().await;
     let member = RollMember { id: 1, peer_urls: vec!["http://n1:1".to_owned()], ..RollMember::default() };
-    let term = leader.shared.leader_term().expect("it has answered");
-    let why = leave::reject_loss(&leader.shared, term, &member, tokio::time::Instant::now())
+    let term = leader.context.leader_term().expect("it has answered");
+    let why = leave::reject_loss(&leader.context, term, &member, tokio::time::Instant::now())
         .await
         .expect_err("two stores have not reported");
     assert!(why.contains("is still waiting for reports"), "{why}");
@@ -242,11 +242,11 @@ async fn a_member_that_was_dispensable_before_another_one_was_admitted_stays_if_
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
     world.beat_all().await;
-    let shared = Arc::clone(&world.group.leader().await.shared);
-    let term = shared.leader_term().expect("it has answered");
-    let admits = shared.joining.lock().await;
+    let context = Arc::clone(&world.group.leader().await.context);
+    let term = context.leader_term().expect("it has answered");
+    let admits = context.joining.lock().await;
     world.let_n2_leave().await;
-    let mut removes = Box::pin(leave::run(&shared, term));
+    let mut removes = Box::pin(leave::run(&context, term));
     assert!(removes.as_mut().now_or_never().is_none(), "it waits for the member that is being admitted");
     world.group.stores.take_down(world.ids[2]);
     world.beat_all().await;

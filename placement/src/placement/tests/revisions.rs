@@ -187,7 +187,7 @@ async fn draining_leader_names_its_successor_and_leaves_no_hole() {
     let successor = old.drain().await;
     let new = group.leader().await.id();
     assert_ne!(new, old.id());
-    assert_eq!(successor, Some(old.shared.addr_of(new)));
+    assert_eq!(successor, Some(old.context.addr_of(new)));
     load.progress(500).await;
     assert_eq!(load.end().await, 0);
     group.stop_all().await;
@@ -220,8 +220,8 @@ async fn leader_transfer_leaves_no_revision_hole() {
     load.progress(2_000).await;
     let give_way = async |successor: Option<u64>| {
         let leader = group.leader().await;
-        let (sequencer, handle) = (&leader.shared.sequencer, leader.shared.peer().expect("it leads"));
-        let term = leader.shared.leader_term().expect("it leads");
+        let (sequencer, handle) = (&leader.context.sequencer, leader.context.peer().expect("it leads"));
+        let term = leader.context.leader_term().expect("it leads");
         let peer = successor.and_then(|successor| handle.region().peer_on(StoreId(successor)).map(|peer| peer.id));
         sequencer.transfer_leader(term, PeerId(peer.unwrap_or(999)), Duration::from_secs(1)).await.expect("no panic")
     };
@@ -284,8 +284,8 @@ async fn a_stop_without_a_majority_does_not_hang() {
 async fn a_late_request_to_hand_over_does_not_interrupt_numbering() {
     let mut group = Group::start(3).await;
     let leader = group.leader().await;
-    let (own, sequencer) = (leader.id(), &leader.shared.sequencer);
-    let term = eventually("its lease", async || leader.shared.leader_term()).await;
+    let (own, sequencer) = (leader.id(), &leader.context.sequencer);
+    let term = eventually("its lease", async || leader.context.leader_term()).await;
     let region = leader.host.handle(REGION).expect("it leads").region();
     let successor =
         region.peers.iter().find(|peer| peer.store_id != own).map(|peer| PeerId(peer.id)).expect("two others");

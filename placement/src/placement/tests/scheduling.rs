@@ -105,7 +105,7 @@ impl World {
     }
 
     pub async fn admin(&self) -> AdminService {
-        AdminService::new(Arc::clone(&self.group.leader().await.shared))
+        AdminService::new(Arc::clone(&self.group.leader().await.context))
     }
 
     pub async fn balance(&self) -> BalanceResponse {
@@ -217,9 +217,9 @@ async fn a_store_that_joins_gets_its_share_and_then_nothing_moves() {
     assert_eq!(world.health().await, "");
     let done = world.operators(true).await;
     assert!(done.iter().all(|one| one.state == "done" && one.at as usize == one.steps.len()), "{done:#?}");
-    let shared = Arc::clone(&world.group.leader().await.shared);
+    let context = Arc::clone(&world.group.leader().await.context);
     let has_event =
-        |words: &str| shared.event_log.events(0).iter().any(|event| event.text.contains(words)).then_some(());
+        |words: &str| context.event_log.events(0).iter().any(|event| event.text.contains(words)).then_some(());
     world.until("an event names a scheduler", async |_| has_event(": transferred by the balance-")).await;
     let changes = world.group.stores.changes();
     for _ in 0..20 {
@@ -358,9 +358,9 @@ async fn a_leader_that_an_administrator_has_placed_stays_when_placement_has_anot
     let first = world.group.leader().await.id();
     world.group.kill(first).await;
     world.until_ready().await;
-    let shared = Arc::clone(&world.group.leader().await.shared);
+    let context = Arc::clone(&world.group.leader().await.context);
     let notes = braid_planner::handover_notes::write(
-        shared.leader_cache(shared.leader_term().expect("it leads")).dispatch.planner(),
+        context.leader_cache(context.leader_term().expect("it leads")).dispatch.planner(),
     );
     assert_eq!(Vec::from_iter(notes), [format!("note leader {region_id} {to_store}")]);
     world.group.stop_all().await;
@@ -401,11 +401,11 @@ async fn heartbeats_bring_thin_load_and_return_the_move_rate() {
 async fn settings_of_another_version_that_contradict_each_other_prevent_no_change_of_others() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
-    let shared = Arc::clone(&world.group.leader().await.shared);
+    let context = Arc::clone(&world.group.leader().await.context);
     let stored = [("merge-bytes", 1_u64 << 50), ("split-bytes", 1 << 52)];
     let settings = stored.map(|(name, value)| (name.to_owned(), value.to_string())).into();
     let set = Op::SetScheduling(SetScheduling { settings, ..SetScheduling::default() });
-    shared.commit(shared.leader_term().expect("the only member leads"), set).await.expect("committed");
+    context.commit(context.leader_term().expect("the only member leads"), set).await.expect("committed");
     assert_eq!(world.schedule(&["hot"], &[], &[]).await, "");
     let wrong = world.schedule(&[], &[], &[("merge-bytes", "1024TiB")]).await;
     assert!(wrong.contains("at most a quarter"), "{wrong}");

@@ -20,13 +20,13 @@ use crate::liveness::{LivenessTracker, PROXY_DOWN};
 use crate::service::PlacementService;
 
 async fn change(leader: &PlacementDriver, change: Change) -> Result<ChangeUsersResponse, Status> {
-    let service = PlacementService::new(Arc::clone(&leader.shared));
+    let service = PlacementService::new(Arc::clone(&leader.context));
     let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
     service.change_users(Request::new(request)).await.map(Response::into_inner)
 }
 
 async fn follow(leader: &PlacementDriver, version: Option<u64>) -> FollowUsersResponse {
-    let service = PlacementService::new(Arc::clone(&leader.shared));
+    let service = PlacementService::new(Arc::clone(&leader.context));
     let request = FollowUsersRequest { cluster_id: CLUSTER.0, member_id: 1, life: 7, version, at_once: false };
     service.follow_users(Request::new(request)).await.expect("answered").into_inner()
 }
@@ -77,13 +77,13 @@ async fn auth_change_rejected_as_duplicate_applies_everywhere() {
     for done in [user("root"), grant, Change::Enable(AuthEnableRequest {})] {
         assert_eq!(change(leader, done).await.expect("answered").error, None);
     }
-    let term = leader.shared.leader_term().expect("it leads");
+    let term = leader.context.leader_term().expect("it leads");
     // A proxy that decides by this for three seconds.
     follow(leader, None).await;
     let add = async || {
         let answer = change(leader, role("one")).await.expect("answered");
-        let version = leader.shared.replica.read(|state| state.users().version());
-        (answer.error.is_some(), crate::users::behind(&leader.shared, term, version))
+        let version = leader.context.replica.read(|state| state.users().version());
+        (answer.error.is_some(), crate::users::behind(&leader.context, term, version))
     };
     let (one, other) = tokio::join!(add(), add());
     assert_ne!(one.0, other.0, "there can be only one such role");
@@ -99,9 +99,9 @@ async fn a_proxy_that_does_not_ask_for_users_is_named_before_authentication_is_e
     for done in [user("root"), grant] {
         assert_eq!(change(leader, done).await.expect("answered").error, None);
     }
-    let term = leader.shared.leader_term().expect("it leads");
+    let term = leader.context.leader_term().expect("it leads");
     let beat = ProxyHeartbeatRequest { member_id: 9, name: "x9".into(), ..Default::default() };
-    leader.shared.leader_cache(term).liveness.on_proxy_heartbeat(&beat, tokio::time::Instant::now());
+    leader.context.leader_cache(term).liveness.on_proxy_heartbeat(&beat, tokio::time::Instant::now());
     let refused = change(leader, Change::Enable(AuthEnableRequest {})).await.expect_err("refused");
     assert!(refused.message().contains("x9 serves clients but does not enforce authentication"), "{refused}");
     group.stop_all().await;
@@ -116,20 +116,20 @@ async fn proxy_that_misses_auth_enable_is_reported() {
     for done in [user("root"), grant] {
         assert_eq!(change(leader, done).await.expect("answered").error, None);
     }
-    let term = leader.shared.leader_term().expect("it leads");
+    let term = leader.context.leader_term().expect("it leads");
     let is_up = || {
         let beat = ProxyHeartbeatRequest { member_id: 1, name: "x1".into(), ..Default::default() };
-        leader.shared.leader_cache(term).liveness.on_proxy_heartbeat(&beat, tokio::time::Instant::now());
+        leader.context.leader_cache(term).liveness.on_proxy_heartbeat(&beat, tokio::time::Instant::now());
     };
     let enable = || change(leader, Change::Enable(AuthEnableRequest {}));
-    let enabled = || leader.shared.replica.read(|state| state.users().is_enabled());
+    let enabled = || leader.context.replica.read(|state| state.users().is_enabled());
     // It has sent a request, and is cut off after that.
     is_up();
     follow(leader, None).await;
     let named = enable().await.expect_err("it does not know the change");
     assert!(named.message().contains("authentication is enabled, but x1 has not confirmed it"), "{named}");
     assert!(enabled() && named.metadata().contains_key(braid_proto::admin::TOOK_EFFECT));
-    let known = leader.shared.replica.read(|state| state.users().version());
+    let known = leader.context.replica.read(|state| state.users().version());
     let (again, _) = tokio::join!(enable(), follow(leader, Some(known)));
     assert_eq!(again.expect("it knows the change").error, None);
 
@@ -150,19 +150,19 @@ async fn proxy_unseen_by_new_leader_is_reported() {
     for done in [user("root"), grant] {
         assert_eq!(change(leader, done).await.expect("answered").error, None);
     }
-    let is_founded = async || leader.shared.replica.read(|state| state.cluster_id().is_valid()).then_some(());
+    let is_founded = async || leader.context.replica.read(|state| state.cluster_id().is_valid()).then_some(());
     eventually("the cluster is founded", is_founded).await;
-    let term = leader.shared.leader_term().expect("it leads");
+    let term = leader.context.leader_term().expect("it leads");
     let member = ProxyMember { member_id: 8, name: "x8".into(), ..Default::default() };
     let proxy = Some(ProxyListed { member: Some(member), gone: false });
     let list = Op::FoundCluster(FoundCluster { proxy, ..Default::default() });
-    assert!(leader.shared.commit(term, list).await.is_ok());
+    assert!(leader.context.commit(term, list).await.is_ok());
 
     let enable = || change(leader, Change::Enable(AuthEnableRequest {}));
-    leader.shared.leader_cache(term).liveness = LivenessTracker::new(Instant::now());
+    leader.context.leader_cache(term).liveness = LivenessTracker::new(Instant::now());
     let refused = enable().await.expect_err("it may serve everyone");
     assert!(refused.message().contains("x8 cannot reach placement"), "{refused}");
-    assert!(!leader.shared.replica.read(|state| state.users().is_enabled()));
+    assert!(!leader.context.replica.read(|state| state.users().is_enabled()));
     tokio::time::sleep(PROXY_DOWN).await;
     assert_eq!(enable().await.expect("it has been silent for long enough").error, None);
     group.stop_all().await;

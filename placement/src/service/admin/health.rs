@@ -159,9 +159,9 @@ impl RecentReports {
     ///
     /// # Errors
     /// The process is stopping.
-    pub async fn fetch(shared: &Arc<PlacementContext>) -> Result<Self, Status> {
-        let (_, Some(term)) = shared.header() else { return Ok(Self::default()) };
-        insight::query_view(shared, term, |view| Self { failing: view.failing(), proxies: view.proxy_saturation() })
+    pub async fn fetch(context: &Arc<PlacementContext>) -> Result<Self, Status> {
+        let (_, Some(term)) = context.header() else { return Ok(Self::default()) };
+        insight::query_view(context, term, |view| Self { failing: view.failing(), proxies: view.proxy_saturation() })
             .await
     }
 }
@@ -169,7 +169,7 @@ impl RecentReports {
 /// The cluster at one moment, as placement's leader knows it.
 pub struct ClusterView<'a> {
     /// The state of this member, which leads.
-    shared: &'a PlacementContext,
+    context: &'a PlacementContext,
     /// What it has learned from reports.
     leader_cache: &'a LeaderCache,
     /// The members of placement's group.
@@ -252,18 +252,18 @@ pub async fn settled(asked: Instant, check: impl Fn() -> HealthResponse) -> Heal
 
 /// An answer with the findings and notices alone. Without findings, the cluster is healthy.
 pub fn findings(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     members: &[MemberState],
     guards: &access_lists::GuardsByAddress,
     recent: &RecentReports,
 ) -> HealthResponse {
-    let waiting_for = init_cluster::waiting_for(shared, term);
+    let waiting_for = init_cluster::waiting_for(context, term);
     let record = |record: &StoreRecord| (StoreId(record.store.id), record.clone());
-    let records = shared.replica.read(|state| state.stores().map(record).collect());
-    let leader_cache = shared.leader_cache(term);
+    let records = context.replica.read(|state| state.stores().map(record).collect());
+    let leader_cache = context.leader_cache(term);
     let cluster_view = ClusterView {
-        shared,
+        context,
         leader_cache: &leader_cache,
         members,
         guards,

@@ -24,26 +24,26 @@ const RECOVER: &str = "If a majority is permanently lost, follow docs/operations
 
 /// The state of every member, as this one finds it now. What the group's leader knows is not enough, because it sends nothing while there
 /// is nothing to replicate.
-pub async fn list(shared: &PlacementContext) -> Vec<MemberState> {
-    let members = shared.members();
-    let says = join_all(members.iter().map(async |member| match member.id == shared.member {
-        true => Ok(shared.own_status()),
-        false => shared.fetch_member_status(member.id).await,
+pub async fn list(context: &PlacementContext) -> Vec<MemberState> {
+    let members = context.members();
+    let says = join_all(members.iter().map(async |member| match member.id == context.member {
+        true => Ok(context.own_status()),
+        false => context.fetch_member_status(member.id).await,
     }));
-    let (says, group) = tokio::join!(says, PlacementGroupView::at_rest(shared));
+    let (says, group) = tokio::join!(says, PlacementGroupView::at_rest(context));
     let state = |(member, says): (&MemberConfig, MemberStatusResult)| {
         // It may have moved since its address was configured here.
-        let (peer_addr, learns) = (shared.addr_of(member.id), shared.is_learner(member.id));
+        let (peer_addr, learns) = (context.addr_of(member.id), context.is_learner(member.id));
         MemberState { peer_addr, learns, ..group.state(member, says) }
     };
     members.iter().zip(says).map(state).collect()
 }
 
 /// The same, as soon as one of them leads, or after more time than an election takes.
-pub async fn list_when_led(shared: &PlacementContext) -> Vec<MemberState> {
+pub async fn list_when_led(context: &PlacementContext) -> Vec<MemberState> {
     let deadline = Instant::now() + election_timing::plus_elections(ELECTION);
     loop {
-        let members = list(shared).await;
+        let members = list(context).await;
         if members.iter().any(|member| member.leads) || Instant::now() >= deadline {
             return members;
         }
@@ -63,10 +63,10 @@ struct PlacementGroupView {
 
 impl PlacementGroupView {
     /// The group, after a moment if some members seem to lag: to a new leader, every member that has not answered yet seems to lag.
-    async fn at_rest(shared: &PlacementContext) -> Self {
+    async fn at_rest(context: &PlacementContext) -> Self {
         let deadline = Instant::now() + ANSWERS;
         loop {
-            let group = Self::of(shared);
+            let group = Self::of(context);
             if group.report.catching_up.is_empty() || Instant::now() >= deadline {
                 return group;
             }
@@ -74,8 +74,8 @@ impl PlacementGroupView {
         }
     }
 
-    fn of(shared: &PlacementContext) -> Self {
-        let Some(handle) = shared.replica.handle() else { return Self::default() };
+    fn of(context: &PlacementContext) -> Self {
+        let Some(handle) = context.replica.handle() else { return Self::default() };
         let region = handle.region();
         let voters = region.peers.iter().filter(|peer| !peer.learner).map(|peer| (peer.store_id, peer.id));
         Self {
@@ -114,14 +114,14 @@ impl PlacementGroupView {
 }
 
 /// The health of the cluster without a leader, according to this member: no other process can say what is wrong.
-pub fn without_leader(shared: &PlacementContext, members: Vec<MemberState>) -> HealthResponse {
-    let all = shared.members();
-    let me = all.iter().find(|member| member.id == shared.member);
+pub fn without_leader(context: &PlacementContext, members: Vec<MemberState>) -> HealthResponse {
+    let all = context.members();
+    let me = all.iter().find(|member| member.id == context.member);
     let text = leaderless(me.map_or("", |me| &me.name), &members);
     let mut found = HealthFindings::default();
     found.outage(Kind::NoPlacementLeader, text);
     HealthResponse {
-        header: Some(PlacementHeader { cluster_id: shared.cluster_id.0, ..PlacementHeader::default() }),
+        header: Some(PlacementHeader { cluster_id: context.cluster_id.0, ..PlacementHeader::default() }),
         members,
         ..found.into_response()
     }

@@ -11,12 +11,12 @@ use crate::context::PlacementContext;
 use crate::dispatch::quota_monitor;
 
 /// The response without its header.
-pub async fn list(shared: &PlacementContext, term: Term) -> QuotaListResponse {
+pub async fn list(context: &PlacementContext, term: Term) -> QuotaListResponse {
     let mut outdated = BTreeSet::new();
     let quotas = {
-        let mut leader_cache = shared.leader_cache(term);
-        quota_monitor::update(shared, &mut leader_cache);
-        shared.replica.read(|state| {
+        let mut leader_cache = context.leader_cache(term);
+        quota_monitor::update(context, &mut leader_cache);
+        context.replica.read(|state| {
             let stores =
                 state.present_stores().filter(|record| leader_cache.quotas.is_outdated(StoreId(record.store.id)));
             outdated.extend(stores.map(|record| record.name.clone()));
@@ -25,13 +25,13 @@ pub async fn list(shared: &PlacementContext, term: Term) -> QuotaListResponse {
         outdated.extend(proxies.map(|proxy| proxy.member.name.clone()));
         leader_cache.quotas.quotas().to_vec()
     };
-    let members = shared.members();
-    let statuses = join_all(members.iter().map(|member| shared.fetch_member_status(member.id))).await;
+    let members = context.members();
+    let statuses = join_all(members.iter().map(|member| context.fetch_member_status(member.id))).await;
     for (member, status) in members.iter().zip(statuses) {
         if status.is_ok_and(|status| !status.knows_quotas) {
             outdated.insert(member.name.clone());
         }
     }
-    let (not_enforced_by, has_auto_compaction) = (outdated.into_iter().collect(), shared.setup.has_auto_compaction);
+    let (not_enforced_by, has_auto_compaction) = (outdated.into_iter().collect(), context.setup.has_auto_compaction);
     QuotaListResponse { header: None, quotas, not_enforced_by, has_auto_compaction }
 }

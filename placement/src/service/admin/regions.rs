@@ -31,8 +31,8 @@ const ANSWERS: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The requested regions in key order, with the operators on them.
-pub fn list(shared: &PlacementContext, term: Term, request: &RegionListRequest) -> Vec<RegionState> {
-    let leader_cache = shared.leader_cache(term);
+pub fn list(context: &PlacementContext, term: Term, request: &RegionListRequest) -> Vec<RegionState> {
+    let leader_cache = context.leader_cache(term);
     let (operators, now_ms) = (leader_cache.dispatch.planner().operators(), leader_cache.dispatch.now_ms());
     let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
     let here = |region: &Region| {
@@ -61,57 +61,57 @@ pub fn list(shared: &PlacementContext, term: Term, request: &RegionListRequest) 
 
 /// Starts an operator.
 pub async fn plan(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     request: RegionPlanRequest,
 ) -> Result<OperatorState, AdminFailure> {
     let wanted = request.plan.ok_or("the request specifies no region operation")?;
-    shared.leader_cache(term).dispatch.ready()?;
+    context.leader_cache(term).dispatch.ready()?;
     let (Wanted::AddPeer(AddPeer { region_id, .. })
     | Wanted::RemovePeer(RemovePeer { region_id, .. })
     | Wanted::MovePeer(MovePeer { region_id, .. })
     | Wanted::Merge(MergeInto { region_id, .. })) = &wanted;
-    id_pool::refill(shared, term).await.map_err(not_committed)?;
+    id_pool::refill(context, term).await.map_err(not_committed)?;
     // Only these two are rejected if followers lag.
     match &wanted {
-        Wanted::RemovePeer(_) => caught_up(shared, term, &[RegionId(*region_id)]).await,
-        Wanted::Merge(merge) => caught_up(shared, term, &[RegionId(*region_id), RegionId(merge.target_id)]).await,
+        Wanted::RemovePeer(_) => caught_up(context, term, &[RegionId(*region_id)]).await,
+        Wanted::Merge(merge) => caught_up(context, term, &[RegionId(*region_id), RegionId(merge.target_id)]).await,
         Wanted::AddPeer(_) | Wanted::MovePeer(_) => {}
     }
-    let mut leader_cache = shared.leader_cache(term);
+    let mut leader_cache = context.leader_cache(term);
     let plan = match wanted {
         Wanted::AddPeer(AddPeer { region_id, store_id }) => {
-            add(shared, &leader_cache, RegionId(region_id), StoreId(store_id))
+            add(context, &leader_cache, RegionId(region_id), StoreId(store_id))
         }
         Wanted::RemovePeer(RemovePeer { region_id, store_id }) => {
             drop_peer(&leader_cache, RegionId(region_id), StoreId(store_id))
         }
-        Wanted::MovePeer(wanted) => move_peer(shared, &leader_cache, &wanted),
+        Wanted::MovePeer(wanted) => move_peer(context, &leader_cache, &wanted),
         Wanted::Merge(MergeInto { region_id, target_id }) => {
             merge(&leader_cache, RegionId(region_id), RegionId(target_id))
         }
     }?;
-    begin(shared, &mut leader_cache, plan)
+    begin(context, &mut leader_cache, plan)
 }
 
 /// Waits a moment for followers that seem to lag: to a new leader, every follower that has not answered yet seems to lag. If one really
 /// lags, the plan is rejected.
-async fn caught_up(shared: &PlacementContext, term: Term, regions: &[RegionId]) {
+async fn caught_up(context: &PlacementContext, term: Term, regions: &[RegionId]) {
     let deadline = Instant::now() + ANSWERS;
     let lags = |leader_cache: &LeaderCache, id| {
         leader_cache.map().region(id).is_some_and(|known| !known.reported.catching_up.is_empty())
     };
-    while regions.iter().any(|id| lags(&shared.leader_cache(term), *id)) && Instant::now() < deadline {
+    while regions.iter().any(|id| lags(&context.leader_cache(term), *id)) && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 fn begin(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &mut LeaderCache,
     plan: OperatorPlan,
 ) -> Result<OperatorState, AdminFailure> {
-    let id = start(shared, leader_cache, plan)?;
+    let id = start(context, leader_cache, plan)?;
     let (operators, now_ms) = (leader_cache.dispatch.planner().operators(), leader_cache.dispatch.now_ms());
     let running = operators.under_way(id).map(|operator| texts::running(operator, now_ms));
     let state = running.or_else(|| operators.ended(id).map(texts::ended));
@@ -120,7 +120,7 @@ fn begin(
 
 /// Starts an operator for an administrator's plan, if there is no other one on the region.
 fn start(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &mut LeaderCache,
     plan: OperatorPlan,
 ) -> Result<OperatorId, AdminFailure> {
@@ -129,7 +129,7 @@ fn start(
     }
     let plan = plan.with_reason(PlanOrigin::Admin, PlanPriority::Admin, "requested by an administrator".to_owned());
     let id = leader_cache.dispatch.start(plan)?;
-    shared.work.notify_one();
+    context.work.notify_one();
     Ok(id)
 }
 
@@ -154,12 +154,12 @@ fn holds(region: &RegionView, store: StoreId) -> Result<(), AdminFailure> {
 
 /// Checks whether a store can get a peer of a region.
 fn check_accepts_peer(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &LeaderCache,
     region: &RegionView,
     id: StoreId,
 ) -> Result<(), AdminFailure> {
-    let record = shared
+    let record = context
         .record(id)
         .ok_or_else(|| format!("there is no store {id}; `braid admin store list` shows the stores"))?;
     if let Some(why) = record.removed {
@@ -174,13 +174,13 @@ fn check_accepts_peer(
 }
 
 fn add(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &LeaderCache,
     id: RegionId,
     store: StoreId,
 ) -> Result<OperatorPlan, AdminFailure> {
     let region = region(leader_cache, id)?;
-    check_accepts_peer(shared, leader_cache, region, store)?;
+    check_accepts_peer(context, leader_cache, region, store)?;
     let planner = leader_cache.dispatch.planner();
     let replicas = planner.config().replicas;
     if region.voters().count() >= replicas && !planner.is_paused(SchedulerKind::Repair) {
@@ -194,14 +194,14 @@ fn add(
 }
 
 fn move_peer(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &LeaderCache,
     wanted: &MovePeer,
 ) -> Result<OperatorPlan, AdminFailure> {
     let (from, to) = (StoreId(wanted.from_store), StoreId(wanted.to_store));
     let region = region(leader_cache, RegionId(wanted.region_id))?;
     holds(region, from)?;
-    check_accepts_peer(shared, leader_cache, region, to)?;
+    check_accepts_peer(context, leader_cache, region, to)?;
     if !region.voter_stores().contains(&from) {
         return Err(format!("the peer of {} on {from} is a learner: remove it instead", region.id()));
     }
@@ -263,11 +263,11 @@ fn merge(leader_cache: &LeaderCache, id: RegionId, target: RegionId) -> Result<O
 
 /// Requests that regions be scattered: the listed ones, or those that have keys in a range.
 pub fn scatter(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     request: &ScatterRequest,
 ) -> Result<ScatterOutcome, AdminFailure> {
-    let mut leader_cache = shared.leader_cache(term);
+    let mut leader_cache = context.leader_cache(term);
     let ids: Vec<RegionId> = match request.region_ids.is_empty() {
         false => request.region_ids.iter().copied().map(RegionId).collect(),
         true => {

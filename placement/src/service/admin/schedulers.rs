@@ -21,9 +21,9 @@ use crate::quotas;
 const ALL: &str = "all";
 
 /// What each scheduler does or waits for, and all settings.
-pub fn list(shared: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec<SettingState>) {
-    shared.resync(term);
-    let leader_cache = shared.leader_cache(term);
+pub fn list(context: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec<SettingState>) {
+    context.resync(term);
+    let leader_cache = context.leader_cache(term);
     let (dispatch, now_ms) = (&leader_cache.dispatch, leader_cache.dispatch.now_ms());
     let unready = dispatch.ready().err();
     let planner = dispatch.planner();
@@ -32,8 +32,8 @@ pub fn list(shared: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec<
         paused: planner.is_paused(kind),
         seconds_since: if said.at_ms == 0 { 0 } else { now_ms.saturating_sub(said.at_ms) / 1_000 },
         said: match (planner.is_paused(kind), &unready) {
-            (true, Some(why)) => format!("{}; {why}", texts::paused(kind, &shared.setup.paused)),
-            (true, None) => describe_paused(planner, kind, &shared.setup.paused, now_ms),
+            (true, Some(why)) => format!("{}; {why}", texts::paused(kind, &context.setup.paused)),
+            (true, None) => describe_paused(planner, kind, &context.setup.paused, now_ms),
             (false, Some(why)) => why.clone(),
             (false, None) => said.text,
         },
@@ -41,14 +41,14 @@ pub fn list(shared: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec<
     });
     // What an administrator has set is shown also while there are too few servers for it.
     let mut shown = dispatch.settings().clone();
-    shown.config.replicas = shared.replica.read(member_list::replicas_set).unwrap_or(shown.config.replicas);
+    shown.config.replicas = context.replica.read(member_list::replicas_set).unwrap_or(shown.config.replicas);
     let settings = settings::TABLE.iter().map(|setting| SettingState {
         name: setting.name.to_owned(),
         value: setting.value(&shown),
         about: setting.about(),
-        default_value: setting.value(&shared.setup.defaults),
+        default_value: setting.value(&context.setup.defaults),
     });
-    let quotas = shared.replica.read(|state| quotas::settings::listed(&state.scheduling().settings));
+    let quotas = context.replica.read(|state| quotas::settings::listed(&state.scheduling().settings));
     (schedulers.collect(), settings.chain(quotas).collect())
 }
 
@@ -58,24 +58,24 @@ fn describe_paused(planner: &Planner, kind: SchedulerKind, defaults_paused: &[St
 }
 
 /// Pauses and resumes schedulers, and changes settings.
-pub async fn set(shared: &PlacementContext, term: Term, request: SchedulerSetRequest) -> Result<(), AdminFailure> {
+pub async fn set(context: &PlacementContext, term: Term, request: SchedulerSetRequest) -> Result<(), AdminFailure> {
     let (pause, resume) = (named(&request.pause)?, named(&request.resume)?);
     if let Some(both) = pause.iter().find(|name| resume.contains(name)) {
         return Err(format!("{both} cannot be paused and resumed at once"));
     }
-    let turn = shared.lock_changes().await?;
-    shared.resync(term);
+    let turn = context.lock_changes().await?;
+    context.resync(term);
     let (now, repairs) = {
-        let leader_cache = shared.leader_cache(term);
+        let leader_cache = context.leader_cache(term);
         (
             leader_cache.dispatch.settings().config.replicas,
             !leader_cache.dispatch.planner().is_paused(SchedulerKind::Repair),
         )
     };
     // What other versions have stored is kept, but the change is checked against what this one makes of it.
-    let stored = shared.replica.read(|state| state.scheduling().settings.clone());
+    let stored = context.replica.read(|state| state.scheduling().settings.clone());
     let pairs = stored.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    let (in_use, _) = shared.setup.defaults.with_stored(pairs);
+    let (in_use, _) = context.setup.defaults.with_stored(pairs);
     let usable = |name: &String| Some((name.clone(), settings::SettingSpec::named(name)?.value(&in_use)));
     let mut settings: BTreeMap<String, String> = stored.keys().filter_map(usable).collect();
     quotas::settings::check(&stored, &request.settings)?;
@@ -88,15 +88,15 @@ pub async fn set(shared: &PlacementContext, term: Term, request: SchedulerSetReq
             false => _ = settings.insert(name.clone(), value.clone()),
         }
     }
-    let then = shared.setup.defaults.with(settings.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
-    check_leaders(shared, term, &request, &then)?;
+    let then = context.setup.defaults.with(settings.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
+    check_leaders(context, term, &request, &then)?;
     let is_repair = |names: &[String]| names.iter().any(|name| name == SchedulerKind::Repair.name());
     // Without the setting, the number follows that of the servers, not the one with which the cluster started.
     let is_chosen = settings.contains_key("replicas") || request.settings.contains_key("replicas");
     check_replicas(&ReplicaCountChange {
         now,
         wanted: if is_chosen { then.config.replicas } else { now },
-        founded: shared.setup.defaults.config.replicas,
+        founded: context.setup.defaults.config.replicas,
         deletes: !is_repair(&pause) && (repairs || is_repair(&resume)),
     })?;
     let kept = |(name, value): (String, String)| {
@@ -105,21 +105,21 @@ pub async fn set(shared: &PlacementContext, term: Term, request: SchedulerSetReq
     };
     let settings = request.settings.into_iter().map(kept).collect();
     let change = SetScheduling { pause, resume, settings };
-    shared.commit_locked(turn, term, Op::SetScheduling(change.clone())).await.map_err(not_committed)?;
-    admin_changes::scheduling_set(&shared.event_log, term, &change);
-    shared.resync(term);
+    context.commit_locked(turn, term, Op::SetScheduling(change.clone())).await.map_err(not_committed)?;
+    admin_changes::scheduling_set(&context.event_log, term, &change);
+    context.resync(term);
     Ok(())
 }
 
 /// Refuses to prefer a zone or a member that does not exist. A mistyped name would have no effect, and nobody would notice.
 fn check_leaders(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     request: &SchedulerSetRequest,
     then: &SchedulerSettings,
 ) -> Result<(), AdminFailure> {
-    let members: Vec<String> = shared.members().into_iter().map(|member| member.name).collect();
-    let leader_cache = shared.leader_cache(term);
+    let members: Vec<String> = context.members().into_iter().map(|member| member.name).collect();
+    let leader_cache = context.leader_cache(term);
     let zones: Vec<String> = leader_cache
         .map()
         .stores()
@@ -200,8 +200,8 @@ fn named(names: &[String]) -> Result<Vec<String>, AdminFailure> {
 }
 
 /// Operators in progress. If requested, also those that have ended, the last one first.
-pub fn operators(shared: &PlacementContext, term: Term, request: &OperatorListRequest) -> Vec<OperatorState> {
-    let leader_cache = shared.leader_cache(term);
+pub fn operators(context: &PlacementContext, term: Term, request: &OperatorListRequest) -> Vec<OperatorState> {
+    let leader_cache = context.leader_cache(term);
     let (operators, now_ms) = (leader_cache.dispatch.planner().operators(), leader_cache.dispatch.now_ms());
     let running = operators.active().map(|operator| texts::running(operator, now_ms));
     let ended = operators.history().filter(|_| request.ended).map(texts::ended);
@@ -210,9 +210,9 @@ pub fn operators(shared: &PlacementContext, term: Term, request: &OperatorListRe
 }
 
 /// Cancels the operator of a region, or all operators.
-pub fn cancel(shared: &PlacementContext, term: Term, region: RegionId) -> Result<usize, AdminFailure> {
+pub fn cancel(context: &PlacementContext, term: Term, region: RegionId) -> Result<usize, AdminFailure> {
     const WHY: &str = "an administrator cancelled it";
-    let mut leader_cache = shared.leader_cache(term);
+    let mut leader_cache = context.leader_cache(term);
     if region.is_valid() {
         return match leader_cache.dispatch.cancel(region, WHY) {
             true => Ok(1),

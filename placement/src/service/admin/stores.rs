@@ -25,10 +25,10 @@ const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 256;
 
 /// Every store that ever joined.
-pub fn list(shared: &PlacementContext, term: Term) -> Vec<StoreState> {
-    shared.resync(term);
-    let records: Vec<StoreRecord> = shared.replica.read(|state| state.stores().cloned().collect());
-    let leader_cache = shared.leader_cache(term);
+pub fn list(context: &PlacementContext, term: Term) -> Vec<StoreState> {
+    context.resync(term);
+    let records: Vec<StoreRecord> = context.replica.read(|state| state.stores().cloned().collect());
+    let leader_cache = context.leader_cache(term);
     let unknown = leader_cache.dispatch.complete_map().err().unwrap_or_default();
     records.into_iter().map(|record| state(&leader_cache, record, &unknown)).collect()
 }
@@ -71,10 +71,10 @@ fn state(leader_cache: &LeaderCache, record: StoreRecord, unknown: &str) -> Stor
     }
 }
 
-pub async fn set(shared: &PlacementContext, term: Term, request: StoreSetRequest) -> Result<(), AdminFailure> {
+pub async fn set(context: &PlacementContext, term: Term, request: StoreSetRequest) -> Result<(), AdminFailure> {
     let id = StoreId(request.store_id);
-    let turn = shared.lock_changes().await?;
-    let record = known(shared, id)?;
+    let turn = context.lock_changes().await?;
+    let record = known(context, id)?;
     check_labels(&record, &request)?;
     if let Some(weight) = request.weight
         && !(WEIGHT_MIN..=WEIGHT_MAX).contains(&weight)
@@ -83,24 +83,24 @@ pub async fn set(shared: &PlacementContext, term: Term, request: StoreSetRequest
             "invalid weight {weight}: expected {WEIGHT_MIN} to {WEIGHT_MAX}; drain a store to empty it"
         ));
     }
-    shared.resync(term);
+    context.resync(term);
     let mut begun = None;
     if request.drain == Some(true) && record.drain.is_none() {
-        begun = Some(begin_drain(shared, term, id)?);
+        begun = Some(begin_drain(context, term, id)?);
     }
     let StoreSetRequest { store_id, labels, weight, drain } = request;
     let set = SetStore { store_id, labels, weight, drain, begun };
-    shared.commit_locked(turn, term, Op::SetStore(set.clone())).await.map_err(not_committed)?;
+    context.commit_locked(turn, term, Op::SetStore(set.clone())).await.map_err(not_committed)?;
     // A command may repeat a drain, only to follow it.
     let drain = drain.filter(|drain| *drain != record.drain.is_some());
-    admin_changes::store_set(&shared.event_log, term, &record.name, &SetStore { drain, ..set });
-    shared.resync(term);
+    admin_changes::store_set(&context.event_log, term, &record.name, &SetStore { drain, ..set });
+    context.resync(term);
     Ok(())
 }
 
 /// The store's record, if it has joined and is not removed.
-fn known(shared: &PlacementContext, id: StoreId) -> Result<StoreRecord, AdminFailure> {
-    let record = shared
+fn known(context: &PlacementContext, id: StoreId) -> Result<StoreRecord, AdminFailure> {
+    let record = context
         .record(id)
         .ok_or_else(|| format!("there is no store {id}; `braid admin store list` shows the stores"))?;
     match &record.removed {
@@ -133,8 +133,8 @@ fn check_labels(record: &StoreRecord, request: &StoreSetRequest) -> Result<(), A
 }
 
 /// What a store has when its drain starts. Fails if there are not enough other stores for its replicas.
-fn begin_drain(shared: &PlacementContext, term: Term, id: StoreId) -> Result<StoredDrain, AdminFailure> {
-    let leader_cache = shared.leader_cache(term);
+fn begin_drain(context: &PlacementContext, term: Term, id: StoreId) -> Result<StoredDrain, AdminFailure> {
+    let leader_cache = context.leader_cache(term);
     leader_cache.dispatch.ready()?;
     let (map, replicas) = (leader_cache.map(), leader_cache.dispatch.settings().config.replicas);
     let others = map.stores().filter(|other| other.id != id && !other.draining && other.may_come_back());
@@ -150,23 +150,23 @@ fn begin_drain(shared: &PlacementContext, term: Term, id: StoreId) -> Result<Sto
 }
 
 /// Removes a store for good.
-pub async fn remove(shared: &PlacementContext, term: Term, request: StoreRemoveRequest) -> Result<(), AdminFailure> {
+pub async fn remove(context: &PlacementContext, term: Term, request: StoreRemoveRequest) -> Result<(), AdminFailure> {
     let id = StoreId(request.store_id);
-    let turn = shared.lock_changes().await?;
-    known(shared, id)?;
-    shared.resync(term);
-    may_be_removed(shared, term, id, request.force)?;
+    let turn = context.lock_changes().await?;
+    known(context, id)?;
+    context.resync(term);
+    may_be_removed(context, term, id, request.force)?;
     let why = "an administrator removed it".to_owned();
     let remove = Op::RemoveStore(RemoveStore { store_id: id.0, why });
-    shared.commit_locked(turn, term, remove).await.map_err(not_committed)?;
+    context.commit_locked(turn, term, remove).await.map_err(not_committed)?;
     tracing::warn!(store = %id, force = request.force, "store removed permanently");
-    shared.resync(term);
+    context.resync(term);
     Ok(())
 }
 
-fn may_be_removed(shared: &PlacementContext, term: Term, id: StoreId, force: bool) -> Result<(), AdminFailure> {
-    let gone = shared.replica.read(membership::leave::leaving_stores);
-    let leader_cache = shared.leader_cache(term);
+fn may_be_removed(context: &PlacementContext, term: Term, id: StoreId, force: bool) -> Result<(), AdminFailure> {
+    let gone = context.replica.read(membership::leave::leaving_stores);
+    let leader_cache = context.leader_cache(term);
     leader_cache.dispatch.ready()?;
     let Some(store) = leader_cache.map().store(id) else { return Ok(()) };
     let held = store.counted_on();

@@ -37,28 +37,28 @@ type RecoveryCheckResult = (RecoverResponse, Option<Recovery>);
 
 /// What would be done, or what has been done and how far it is.
 pub async fn recover(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     request: &RecoverRequest,
 ) -> Result<RecoverResponse, AdminFailure> {
-    shared.leader_cache(term).inventory.request(Instant::now());
+    context.leader_cache(term).inventory.request(Instant::now());
     let deadline = Instant::now() + CENSUS_TIMEOUT;
     loop {
-        let news = shared.auth_notifiers.notified();
+        let news = context.auth_notifiers.notified();
         let is_taken = {
-            let leader_cache = shared.leader_cache(term);
-            older(shared, &leader_cache).is_some() || complete_inventory(shared, &leader_cache).is_ok()
+            let leader_cache = context.leader_cache(term);
+            older(context, &leader_cache).is_some() || complete_inventory(context, &leader_cache).is_ok()
         };
         if is_taken || timeout_at(deadline, news).await.is_err() {
             break;
         }
     }
-    decide(shared, term, Some(request)).await
+    decide(context, term, Some(request)).await
 }
 
 /// Takes what a heartbeat says for recoveries, and answers it.
 pub fn on_heartbeat(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &mut LeaderCache,
     beat: &mut StoreHeartbeatRequest,
     answer: &mut StoreHeartbeatResponse,
@@ -68,17 +68,17 @@ pub fn on_heartbeat(
     let is_fenced = beat.holdings.as_ref().is_some_and(|holdings| holdings.fenced > 0);
     leader_cache.inventory.on_heartbeat(store, beat.incarnation, beat.holdings.take(), now);
     missed.iter().for_each(|replica| leader_cache.dispatch.on_peer_lost(replica));
-    let is_open = shared.replica.read(|state| {
+    let is_open = context.replica.read(|state| {
         let unled = beat.unled.iter().chain(&missed);
         answer.superseded =
             unled.filter_map(|it| decision::superseded(state.recovery(), leader_cache.map(), it)).collect();
         !state.recovery().copies.is_empty()
     });
-    if (is_open || is_fenced) && older(shared, leader_cache).is_none() {
+    if (is_open || is_fenced) && older(context, leader_cache).is_none() {
         leader_cache.inventory.request(now);
-        shared.recovering.notify_one();
-        let inventory = leader_cache.inventory.of(up(shared, leader_cache).into_iter());
-        shared.replica.read(|state| {
+        context.recovering.notify_one();
+        let inventory = leader_cache.inventory.of(up(context, leader_cache).into_iter());
+        context.replica.read(|state| {
             let is_removed = |store| state.store(store).is_some_and(|record| record.removed.is_some());
             answer.forced = decision::orders(state.recovery(), &inventory, store);
             answer.check_leases = decision::carried_out(state.recovery(), &inventory, is_removed).unwrap_or_default();
@@ -88,13 +88,13 @@ pub fn on_heartbeat(
 }
 
 /// Does what needs no administrator, for as long as this member leads.
-pub async fn run_unattended(shared: &PlacementContext, term: Term) {
+pub async fn run_unattended(context: &PlacementContext, term: Term) {
     loop {
-        shared.recovering.notified().await;
-        if let Err(why) = decide(shared, term, None).await {
+        context.recovering.notified().await;
+        if let Err(why) = decide(context, term, None).await {
             tracing::debug!(why, "recovery is pending");
         }
-        if let Err(why) = create_empty(shared, term).await {
+        if let Err(why) = create_empty(context, term).await {
             tracing::warn!(why, "failed to create empty regions for recovery");
         }
         sleep(TEND_PAUSE).await;
@@ -102,49 +102,49 @@ pub async fn run_unattended(shared: &PlacementContext, term: Term) {
 }
 
 /// Has a store create the empty regions that were decided. Can be repeated.
-async fn create_empty(shared: &PlacementContext, term: Term) -> Result<(), String> {
-    let empty = shared.replica.read(|state| state.recovery().copies.iter().find(|it| it.region_id == 0).cloned());
+async fn create_empty(context: &PlacementContext, term: Term) -> Result<(), String> {
+    let empty = context.replica.read(|state| state.recovery().copies.iter().find(|it| it.region_id == 0).cloned());
     let is_due = |chosen: &ChosenCopy| {
-        complete_inventory(shared, &shared.leader_cache(term))
+        complete_inventory(context, &context.leader_cache(term))
             .is_ok_and(|inventory| decision::is_to_create(&inventory, chosen))
     };
     let Some(ChosenCopy { store_id, pieces, .. }) = empty.filter(is_due) else { return Ok(()) };
-    let Some(store) = shared.store(StoreId(store_id)) else { return Ok(()) };
-    let request = CreateRegionsRequest { cluster_id: shared.cluster_id.0, regions: pieces };
-    let answer = shared.orders.create_regions(&store, request, CREATE_TIMEOUT).await;
+    let Some(store) = context.store(StoreId(store_id)) else { return Ok(()) };
+    let request = CreateRegionsRequest { cluster_id: context.cluster_id.0, regions: pieces };
+    let answer = context.orders.create_regions(&store, request, CREATE_TIMEOUT).await;
     let failed = answer.map_or_else(|error| error.to_string(), |answer| answer.failed);
     if failed.is_empty() { Ok(()) } else { Err(format!("{}: {failed}", StoreId(store_id))) }
 }
 
 /// Commits what [`check`] finds.
 async fn decide(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     request: Option<&RecoverRequest>,
 ) -> Result<RecoverResponse, AdminFailure> {
     let mut ids = 0;
-    let (answer, recovery) = check(shared, term, request, &mut ids)?;
+    let (answer, recovery) = check(context, term, request, &mut ids)?;
     if recovery.is_none() {
         return Ok(answer);
     }
-    shared.members_know(|says| says.knows_pieces).await?;
+    context.members_know(|says| says.knows_pieces).await?;
     // CRASH: the restore is set back, but nothing is recovered. Safe: the other order could leave a checkpoint that claims lost keys.
     if recovery.is_some_and(|recovery| !recovery.copies.is_empty()) {
-        note_recovery(shared, term).await?;
+        note_recovery(context, term).await?;
     }
-    let first_id = if ids == 0 { 0 } else { shared.allocate(term, ids).await.map_err(not_committed)? };
-    let turn = shared.lock_changes().await?;
+    let first_id = if ids == 0 { 0 } else { context.allocate(term, ids).await.map_err(not_committed)? };
+    let turn = context.lock_changes().await?;
     // Again, because a store may have come back meanwhile, and another request may have given up stores and chosen replicas.
     let mut next_id = first_id;
-    let (answer, recovery) = check(shared, term, request, &mut next_id)?;
+    let (answer, recovery) = check(context, term, request, &mut next_id)?;
     let Some(recovery) = recovery else { return Ok(answer) };
     if next_id > first_id + ids {
         return Err("the replicas on the stores have just changed; try again".to_owned());
     }
-    let given_up = titles(shared, recovery.lost.iter().copied().map(StoreId));
+    let given_up = titles(context, recovery.lost.iter().copied().map(StoreId));
     let (regions, empty) = (recovery.copies.len(), recovery.copies.iter().filter(|chosen| chosen.region_id == 0));
     let empty: Vec<KeyRange> = empty.flat_map(|chosen| &chosen.pieces).map(Region::range).collect();
-    shared.commit_locked(turn, term, Op::Recover(recovery)).await.map_err(not_committed)?;
+    context.commit_locked(turn, term, Op::Recover(recovery)).await.map_err(not_committed)?;
     if regions > 0 || !given_up.is_empty() {
         tracing::warn!(given_up, regions, "recovering regions from the newest surviving replicas");
         let how = match empty.len() {
@@ -152,51 +152,51 @@ async fn decide(
             ranges => format!("with {} left empty", counted(ranges, "key range", "key ranges")),
         };
         let without = if given_up.is_empty() { String::new() } else { format!(", without {given_up}") };
-        shared.event_log.record(event(term, Kind::Recovery), || format!("regions were recovered {how}{without}"));
+        context.event_log.record(event(term, Kind::Recovery), || format!("regions were recovered {how}{without}"));
     }
     for keys in empty {
         tracing::warn!(keys = in_words(&[keys]), "no replica survives; creating an empty region for these keys");
     }
-    shared.resync(term);
+    context.resync(term);
     Ok(answer)
 }
 
 /// Checks the current state. New regions take their ids from `next_id`.
 fn check(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     request: Option<&RecoverRequest>,
     next_id: &mut u64,
 ) -> Result<RecoveryCheckResult, AdminFailure> {
-    shared.resync(term);
-    let before = shared.replica.read(|state| state.recovery().clone());
-    let leader_cache = shared.leader_cache(term);
+    context.resync(term);
+    let before = context.replica.read(|state| state.recovery().clone());
+    let leader_cache = context.leader_cache(term);
     leader_cache.dispatch.ready()?;
     match request {
-        Some(request) => requested(shared, &leader_cache, &before, request, next_id),
-        None => Ok((RecoverResponse::default(), unattended(shared, &leader_cache, &before, next_id)?)),
+        Some(request) => requested(context, &leader_cache, &before, request, next_id),
+        None => Ok((RecoverResponse::default(), unattended(context, &leader_cache, &before, next_id)?)),
     }
 }
 
 /// What an administrator's request leads to.
 fn requested(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &LeaderCache,
     before: &Recovery,
     request: &RecoverRequest,
     next_id: &mut u64,
 ) -> Result<RecoveryCheckResult, AdminFailure> {
-    let lost = given_up(shared, leader_cache, request)?;
-    let inventory = complete_inventory(shared, leader_cache)?;
+    let lost = given_up(context, leader_cache, request)?;
+    let inventory = complete_inventory(context, leader_cache)?;
     let is_new = |store: &StoreId| !before.lost.contains(&store.0);
     let silent =
-        stores(shared).into_iter().filter(|id| !inventory.contains_key(id) && !lost.contains(id) && is_new(id));
+        stores(context).into_iter().filter(|id| !inventory.contains_key(id) && !lost.contains(id) && is_new(id));
     let mut plan = RecoveryPlan::new(&inventory, &silent.collect());
     if !plan.doubtful.is_empty() {
         return Err(format!(
             "keys without a quorum may have newer replicas on unresponsive stores: {}: start them, or add them to --lost to remove them \
              permanently",
-            titles(shared, plan.doubtful.iter().copied())
+            titles(context, plan.doubtful.iter().copied())
         ));
     }
     let is_open = |chosen: &&ChosenCopy| {
@@ -208,16 +208,16 @@ fn requested(
     plan.unsettled.extend(leaders.filter(|store| inventory.contains_key(store)));
     let (gives_up, is_early) = (lost.iter().any(is_new), open.is_empty() && !plan.unsettled.is_empty());
     if is_early && (gives_up || !request.go) {
-        return Err(missing_reports_error(shared, plan.unsettled.iter().copied()));
+        return Err(missing_reports_error(context, plan.unsettled.iter().copied()));
     }
     // Damaged replicas may be copies of these keys.
-    let takes_empty = |store: &StoreId| !is_removed(shared, *store);
+    let takes_empty = |store: &StoreId| !is_removed(context, *store);
     let home = inventory.keys().copied().filter(takes_empty).min_by_key(|store| inventory[store].len());
-    let home = home.filter(|_| damaged(shared, leader_cache).is_empty());
+    let home = home.filter(|_| damaged(context, leader_cache).is_empty());
     let is_agreed = |keys: &&KeyRange| !request.go || request.empty.iter().any(|it| it.range().contains_range(keys));
     let empty: Vec<KeyRange> = plan.gaps.iter().filter(|_| home.is_some()).filter(is_agreed).cloned().collect();
     if plan.choices.is_empty() && open.is_empty() && empty.is_empty() && !request.go {
-        return Err(why_not_needed(shared, leader_cache, &lost, &plan));
+        return Err(why_not_needed(context, leader_cache, &lost, &plan));
     }
     // One decision at a time: carrying it out changes what the stores hold.
     let waits = is_early || !open.is_empty();
@@ -226,12 +226,12 @@ fn requested(
     }
     let bounds = |keys: &KeyRange| Region { start: keys.start.clone(), end: keys.end.clone(), ..Region::default() };
     let answer = RecoverResponse {
-        lost: lost.iter().map(|store| lost_store(shared, leader_cache, *store)).collect(),
+        lost: lost.iter().map(|store| lost_store(context, leader_cache, *store)).collect(),
         regions: plan.choices.iter().flat_map(describe_choice).collect(),
         without_copy: in_words(&plan.gaps),
         decided: before.copies.len() as u32 + u32::from(is_early),
         back: (before.copies.len() - open.len()) as u32,
-        damaged: damaged(shared, leader_cache).into_iter().map(|store| title(shared, store)).collect(),
+        damaged: damaged(context, leader_cache).into_iter().map(|store| title(context, store)).collect(),
         empty: empty.iter().map(bounds).collect(),
         ..RecoverResponse::default()
     };
@@ -254,26 +254,26 @@ fn requested(
 /// Closes a decision once it is carried out, and chooses among fenced copies. A person has accepted their loss, so there is nothing to ask
 /// if every store takes part with all that it has.
 fn unattended(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &LeaderCache,
     before: &Recovery,
     next_id: &mut u64,
 ) -> Result<Option<Recovery>, AdminFailure> {
-    let inventory = complete_inventory(shared, leader_cache)?;
-    let absent = stores(shared).into_iter().filter(|store| !inventory.contains_key(store));
+    let inventory = complete_inventory(context, leader_cache)?;
+    let absent = stores(context).into_iter().filter(|store| !inventory.contains_key(store));
     // Such a store would have been removed by now, but that needs a leader in every region. The census answers the same question.
     let replaced = leader_cache.dispatch.long_replaced_stores(&leader_cache.liveness, Instant::now());
     let obsolete: BTreeSet<StoreId> =
         replaced.map(|(old, _)| old).filter(|old| !has_peer_on(&inventory, *old)).collect();
     let (removed, silent): (BTreeSet<StoreId>, BTreeSet<StoreId>) =
-        absent.partition(|store| is_removed(shared, *store) || obsolete.contains(store));
+        absent.partition(|store| is_removed(context, *store) || obsolete.contains(store));
     let carried_out = decision::carried_out(before, &inventory, |store| removed.contains(&store));
     if !before.copies.is_empty() && carried_out.is_none() {
         return Ok(None);
     }
     let mut plan = RecoveryPlan::new(&inventory, &silent);
     plan.choices.retain(RecoveryChoice::is_accepted);
-    let is_clear = plan.doubtful.is_empty() && plan.unsettled.is_empty() && damaged(shared, leader_cache).is_empty();
+    let is_clear = plan.doubtful.is_empty() && plan.unsettled.is_empty() && damaged(context, leader_cache).is_empty();
     // This does not wait for the check of leases, which may need these regions.
     if is_clear && !plan.choices.is_empty() {
         let lost = removed.iter().map(|store| store.0).collect();
@@ -305,78 +305,78 @@ fn entry(
     Recovery { copies, revisions, epoch: Some(epoch), ..Recovery::default() }
 }
 
-fn stores(shared: &PlacementContext) -> Vec<StoreId> {
-    shared.replica.read(|state| state.stores().map(|record| StoreId(record.store.id)).collect())
+fn stores(context: &PlacementContext) -> Vec<StoreId> {
+    context.replica.read(|state| state.stores().map(|record| StoreId(record.store.id)).collect())
 }
 
-fn is_removed(shared: &PlacementContext, store: StoreId) -> bool {
-    shared.record(store).is_some_and(|record| record.removed.is_some())
+fn is_removed(context: &PlacementContext, store: StoreId) -> bool {
+    context.record(store).is_some_and(|record| record.removed.is_some())
 }
 
 /// The stores that send heartbeats.
-fn up(shared: &PlacementContext, leader_cache: &LeaderCache) -> Vec<StoreId> {
+fn up(context: &PlacementContext, leader_cache: &LeaderCache) -> Vec<StoreId> {
     let now = Instant::now();
-    stores(shared).into_iter().filter(|store| leader_cache.liveness.is_heartbeating(*store, now)).collect()
+    stores(context).into_iter().filter(|store| leader_cache.liveness.is_heartbeating(*store, now)).collect()
 }
 
 /// A store that may have the newest copy of some keys, but takes no census.
-fn older(shared: &PlacementContext, leader_cache: &LeaderCache) -> Option<StoreId> {
-    up(shared, leader_cache)
+fn older(context: &PlacementContext, leader_cache: &LeaderCache) -> Option<StoreId> {
+    up(context, leader_cache)
         .into_iter()
         .find(|store| leader_cache.inventory.report(*store).is_some_and(|report| report.is_older))
 }
 
 /// Stores with damaged replicas whose loss nobody has accepted.
-fn damaged(shared: &PlacementContext, leader_cache: &LeaderCache) -> Vec<StoreId> {
+fn damaged(context: &PlacementContext, leader_cache: &LeaderCache) -> Vec<StoreId> {
     let is_damaged = |store: &StoreId| {
         let is_fenced = leader_cache.inventory.report(*store).is_some_and(|report| report.fenced > 0);
         !is_fenced && leader_cache.liveness.stats(*store).is_some_and(|stats| stats.damaged_replicas > 0)
     };
-    up(shared, leader_cache).into_iter().filter(is_damaged).collect()
+    up(context, leader_cache).into_iter().filter(is_damaged).collect()
 }
 
 /// The census, if every store that is up has answered.
 fn complete_inventory<'a>(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &'a LeaderCache,
 ) -> Result<ReplicaInventory<'a>, AdminFailure> {
-    if let Some(older) = older(shared, leader_cache) {
-        return Err(format!("{} runs an older version: upgrade it first", title(shared, older)));
+    if let Some(older) = older(context, leader_cache) {
+        return Err(format!("{} runs an older version: upgrade it first", title(context, older)));
     }
-    let up = up(shared, leader_cache);
+    let up = up(context, leader_cache);
     let inventory = leader_cache.inventory.of(up.iter().copied());
     match inventory.len() == up.len() {
         true => Ok(inventory),
-        false => Err(missing_reports_error(shared, up.into_iter().filter(|store| !inventory.contains_key(store)))),
+        false => Err(missing_reports_error(context, up.into_iter().filter(|store| !inventory.contains_key(store)))),
     }
 }
 
-fn missing_reports_error(shared: &PlacementContext, stores: impl Iterator<Item = StoreId>) -> AdminFailure {
-    format!("{} has not reported its replicas of leaderless regions yet; {TOO_EARLY}", titles(shared, stores))
+fn missing_reports_error(context: &PlacementContext, stores: impl Iterator<Item = StoreId>) -> AdminFailure {
+    format!("{} has not reported its replicas of leaderless regions yet; {TOO_EARLY}", titles(context, stores))
 }
 
 /// The stores to give up: those in the request, or all that are down; and removed ones as soon as they are unresponsive.
 fn given_up(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &LeaderCache,
     request: &RecoverRequest,
 ) -> Result<BTreeSet<StoreId>, AdminFailure> {
     let (liveness, now) = (&leader_cache.liveness, Instant::now());
-    let is_gone = |store: StoreId| is_removed(shared, store) && !liveness.is_heartbeating(store, now);
+    let is_gone = |store: StoreId| is_removed(context, store) && !liveness.is_heartbeating(store, now);
     let is_lost = |store: &StoreId| match request.lost.is_empty() {
         _ if request.exactly => false,
         true => is_gone(*store) || liveness.is_down(*store, now),
-        false => is_gone(*store) && !shared.replica.read(|state| state.is_given_up(*store)),
+        false => is_gone(*store) && !context.replica.read(|state| state.is_given_up(*store)),
     };
-    let mut lost: BTreeSet<StoreId> = stores(shared).into_iter().filter(is_lost).collect();
+    let mut lost: BTreeSet<StoreId> = stores(context).into_iter().filter(is_lost).collect();
     for store in request.lost.iter().copied().map(StoreId) {
-        if shared.record(store).is_none() {
+        if context.record(store).is_none() {
             return Err(format!("there is no store {store}; `braid admin store list` shows the stores"));
         }
         if liveness.is_up(store, now) && !is_gone(store) {
             return Err(format!(
                 "{} sent a heartbeat {} s ago, so it is not lost; to remove it permanently, stop its process first",
-                title(shared, store),
+                title(context, store),
                 liveness.unresponsive_for(store, now).as_secs()
             ));
         }
@@ -387,7 +387,7 @@ fn given_up(
 
 /// Why there is nothing to do.
 fn why_not_needed(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &LeaderCache,
     lost: &BTreeSet<StoreId>,
     plan: &RecoveryPlan<'_>,
@@ -395,11 +395,11 @@ fn why_not_needed(
     if !plan.waiting.is_empty() {
         let regions: BTreeSet<RegionId> = plan.waiting.values().flatten().copied().collect();
         let (count, names) = (regions.len(), listed(regions.into_iter()));
-        let stores = titles(shared, plan.waiting.keys().copied());
+        let stores = titles(context, plan.waiting.keys().copied());
         return format!("{count} regions ({names}) regain quorum as soon as these are back: {stores}: start them");
     }
     if !plan.gaps.is_empty() {
-        let help = match titles(shared, damaged(shared, leader_cache).into_iter()).as_str() {
+        let help = match titles(context, damaged(context, leader_cache).into_iter()).as_str() {
             "" => "start a store with an empty data directory to host empty regions for them".to_owned(),
             stores => format!(
                 "restart {stores} with the file store/ACCEPT-LOSS, so that their damaged replicas can be used; or stop them, and remove \
@@ -408,7 +408,7 @@ fn why_not_needed(
         };
         return format!("no store that is up has a replica of {}: {help}", in_words(&plan.gaps));
     }
-    let stores = titles(shared, lost.iter().copied());
+    let stores = titles(context, lost.iter().copied());
     match lost.is_empty() {
         true => "no store is known to be lost: none is removed or has been unresponsive for a minute".to_owned(),
         false => format!(
@@ -425,18 +425,18 @@ fn in_words(gaps: &[KeyRange]) -> String {
 }
 
 /// `n3 (s3)`.
-fn title(shared: &PlacementContext, store: StoreId) -> String {
-    store.with_name(&shared.record(store).map(|record| record.name).unwrap_or_default())
+fn title(context: &PlacementContext, store: StoreId) -> String {
+    store.with_name(&context.record(store).map(|record| record.name).unwrap_or_default())
 }
 
-fn titles(shared: &PlacementContext, stores: impl Iterator<Item = StoreId>) -> String {
-    stores.map(|store| title(shared, store)).collect::<Vec<_>>().join(", ")
+fn titles(context: &PlacementContext, stores: impl Iterator<Item = StoreId>) -> String {
+    stores.map(|store| title(context, store)).collect::<Vec<_>>().join(", ")
 }
 
-fn lost_store(shared: &PlacementContext, leader_cache: &LeaderCache, store: StoreId) -> LostStore {
+fn lost_store(context: &PlacementContext, leader_cache: &LeaderCache, store: StoreId) -> LostStore {
     LostStore {
         store_id: store.0,
-        name: shared.record(store).map(|record| record.name).unwrap_or_default(),
+        name: context.record(store).map(|record| record.name).unwrap_or_default(),
         silent_seconds: leader_cache.liveness.unresponsive_across_terms(store, Instant::now()).as_secs(),
         heard_revision: leader_cache.liveness.stats(store).map_or(0, |stats| stats.heard_revision),
     }

@@ -54,21 +54,21 @@ use undo::AcceptedLosses;
 pub async fn run(program: &dyn ProgramHooks, args: MigrateArgs) -> Result<()> {
     use MigrateCommand::{CutOver, Follow, Undo};
     crate::backup::make_private_files();
-    let (Follow { notes, .. } | CutOver { notes, .. } | Undo { notes, .. }) = &args.command;
-    let mut notes = MigrationDir::open(&notes.folder)?;
-    let sides = Sides::open(&args.sides, notes.begun())?;
+    let (Follow { state_dir, .. } | CutOver { state_dir, .. } | Undo { state_dir, .. }) = &args.command;
+    let mut state_dir = MigrationDir::open(&state_dir.folder)?;
+    let sides = Sides::open(&args.sides, state_dir.begun())?;
     let ended = match args.command {
-        Follow { listen_metrics_urls, .. } => follow::run(program, &sides, &mut notes, &listen_metrics_urls).await,
+        Follow { listen_metrics_urls, .. } => follow::run(program, &sides, &mut state_dir, &listen_metrics_urls).await,
         CutOver { at_most, old_side_is_gone, .. } => {
-            cut_over::run(program, &sides, &mut notes, at_most, old_side_is_gone).await
+            cut_over::run(program, &sides, &mut state_dir, at_most, old_side_is_gone).await
         }
         Undo { at_most, lose_writes, new_side_is_gone, .. } => {
             let given_up = AcceptedLosses { writes: lose_writes, new_side: new_side_is_gone };
-            undo::run(program, &sides, &mut notes, at_most, given_up).await
+            undo::run(program, &sides, &mut state_dir, at_most, given_up).await
         }
     };
     // Another move may have won the new side, and this one's fence would block it.
-    let Some(state) = notes.begun().filter(|state| state.stage == MigrationStage::Begun) else { return ended };
+    let Some(state) = state_dir.begun().filter(|state| state.stage == MigrationStage::Begun) else { return ended };
     let withdrawn = claim::withdraw(&sides, state).await;
     match (ended, withdrawn.context("this migration may still hold its claims: run braid migrate undo")) {
         (Err(why), Err(left)) => Err(why.context(format!("{left:#}"))),

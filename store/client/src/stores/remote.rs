@@ -79,7 +79,7 @@ pub struct RemoteStore {
 }
 
 struct StoreConnection {
-    shared: Arc<StoreConnectionState>,
+    state: Arc<StoreConnectionState>,
     /// Dropping it stops the task.
     alive: watch::Sender<()>,
 }
@@ -115,7 +115,7 @@ impl RemoteStore {
         };
         let connection = |_| {
             let (outbox, detours) = (RequestOutbox::new(Arc::clone(&health), budget.clone()), Arc::clone(detours));
-            let shared = Arc::new(StoreConnectionState {
+            let state = Arc::new(StoreConnectionState {
                 cluster_id,
                 store_id,
                 address: address.to_owned(),
@@ -126,7 +126,7 @@ impl RemoteStore {
                 relays: detours,
                 saturation: Arc::clone(&saturation),
             });
-            StoreConnection { shared, alive: watch::Sender::new(()) }
+            StoreConnection { state, alive: watch::Sender::new(()) }
         };
         let connections = (0..streams).map(connection).collect();
         Self { connections, health, reads: AtomicUsize::new(0), name: OnceLock::new() }
@@ -135,7 +135,7 @@ impl RemoteStore {
     /// Looks up its name and makes warm connections: by the first request, DNS may be down or a certificate may have expired.
     pub fn prepare(&self) {
         self.name().prefetch();
-        self.connections.iter().filter(|it| it.shared.is_warm).for_each(|it| self.record_use(it));
+        self.connections.iter().filter(|it| it.state.is_warm).for_each(|it| self.record_use(it));
     }
 
     /// Connects, or keeps the connections for as long as after a request.
@@ -144,7 +144,7 @@ impl RemoteStore {
     }
 
     pub fn address(&self) -> &str {
-        &self.connections[0].shared.address
+        &self.connections[0].state.address
     }
 
     /// How long it has answered nothing, although it was asked.
@@ -153,7 +153,7 @@ impl RemoteStore {
     }
 
     pub fn saturation(&self) -> Saturation {
-        match *self.connections[0].shared.saturation.lock() {
+        match *self.connections[0].state.saturation.lock() {
             Some((saturation, expiry)) if Instant::now() < expiry => saturation,
             _ => Saturation::default(),
         }
@@ -168,13 +168,13 @@ impl RemoteStore {
     pub fn call(&self, request: RegionRequest) -> oneshot::Receiver<IncomingResponse> {
         let connection = &self.connections[self.choose(&request)];
         // In this order, a task that stops either finds the request or has stopped before the use is recorded.
-        let answer = connection.shared.outbox.push(request);
+        let answer = connection.state.outbox.push(request);
         self.record_use(connection);
         answer
     }
 
     fn record_use(&self, connection: &StoreConnection) {
-        if connection.shared.demand.record_use() {
+        if connection.state.demand.record_use() {
             // The name outlives the task.
             self.name();
             connection.start();
@@ -204,18 +204,18 @@ impl RemoteStore {
     }
 
     fn rejecting(&self) -> Option<usize> {
-        self.connections.iter().position(|connection| connection.shared.outbox.is_rejecting())
+        self.connections.iter().position(|connection| connection.state.outbox.is_rejecting())
     }
 }
 
 impl StoreConnection {
     fn start(&self) {
-        let (shared, mut alive) = (Arc::clone(&self.shared), self.alive.subscribe());
+        let (state, mut alive) = (Arc::clone(&self.state), self.alive.subscribe());
         tokio::spawn(async move {
             tokio::select! {
                 biased;
-                () = shared.run_while_needed() => {}
-                _ = alive.changed() => shared.outbox.close(),
+                () = state.run_while_needed() => {}
+                _ = alive.changed() => state.outbox.close(),
             }
         });
     }
@@ -398,7 +398,7 @@ impl StoreConnectionState {
         let signed = self.relays.generations.sign(channel);
         let mut client = RegionStoreClient::new(signed).max_decoding_message_size(usize::MAX);
         let frames = RequestFrameStream {
-            shared: Arc::clone(self),
+            state: Arc::clone(self),
             peer: peer.clone(),
             connection: self.outbox.ended(),
             greeted: false,
@@ -429,7 +429,7 @@ impl StoreConnectionState {
 
 /// The frames to send: first an empty one, which opens the stream, then those of the outbox.
 struct RequestFrameStream {
-    shared: Arc<StoreConnectionState>,
+    state: Arc<StoreConnectionState>,
     peer: PoolPeer,
     /// The outbox's number for this connection.
     connection: u64,
@@ -441,7 +441,7 @@ impl Stream for RequestFrameStream {
     type Item = RequestFrame;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<RequestFrame>> {
-        if self.turn.is_none() && self.greeted && self.shared.outbox.may_grow() {
+        if self.turn.is_none() && self.greeted && self.state.outbox.may_grow() {
             self.turn = write_turns::turn();
         }
         if let Some(turn) = &mut self.turn {
@@ -449,14 +449,14 @@ impl Stream for RequestFrameStream {
             self.turn = None;
         }
         let next = match self.greeted {
-            true => std::task::ready!(self.shared.outbox.poll_frame(self.connection, context)),
+            true => std::task::ready!(self.state.outbox.poll_frame(self.connection, context)),
             false => Some(FrameContents::default()),
         };
         let Some(FrameContents { requests, unwanted, abandoned, reports_lock_waits }) = next else {
             return Poll::Ready(None);
         };
         let takes_pieces = !std::mem::replace(&mut self.greeted, true);
-        let (cluster_id, to_store) = (self.shared.cluster_id.0, self.shared.store_id.0);
+        let (cluster_id, to_store) = (self.state.cluster_id.0, self.state.store_id.0);
         let sent_nanos = self.peer.clock().unwrap_or_default().0;
         let frame = RequestFrame {
             cluster_id,
@@ -490,7 +490,7 @@ mod tests {
             RegionRequest { region_id: 1, op: Some(Op::Read(ReadRequest::default())), ..RegionRequest::default() };
         assert_eq!((0..2 * READS_IN_A_ROW).filter(|_| remote.choose(&read) == 0).count(), READS_IN_A_ROW);
 
-        let outbox = &remote.connections[1].shared.outbox;
+        let outbox = &remote.connections[1].state.outbox;
         outbox.open();
         let _answer = outbox.push(read);
         assert!(outbox.poll_frame(0, &mut Context::from_waker(Waker::noop())).is_ready());
@@ -503,7 +503,7 @@ mod tests {
     /// A connection on which one request has been sent.
     fn asked() -> (StoreConnectionState, oneshot::Receiver<IncomingResponse>) {
         let (cluster_id, store_id, address) = (ClusterId(1), StoreId(1), String::new());
-        let shared = StoreConnectionState {
+        let state = StoreConnectionState {
             cluster_id,
             store_id,
             address,
@@ -514,11 +514,11 @@ mod tests {
             relays: Arc::default(),
             saturation: Arc::default(),
         };
-        shared.outbox.open();
-        let answer = shared.outbox.push(RegionRequest::default());
-        let sent = shared.outbox.poll_frame(0, &mut Context::from_waker(Waker::noop()));
+        state.outbox.open();
+        let answer = state.outbox.push(RegionRequest::default());
+        let sent = state.outbox.poll_frame(0, &mut Context::from_waker(Waker::noop()));
         assert!(matches!(sent, Poll::Ready(Some(_))));
-        (shared, answer)
+        (state, answer)
     }
 
     #[test]
@@ -542,21 +542,21 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_detour_that_works_is_left_with_its_last_answer() {
-        let (shared, _answer) = asked();
-        let mut leaving = pin!(shared.await_reroute(Some("a member")));
+        let (state, _answer) = asked();
+        let mut leaving = pin!(state.await_reroute(Some("a member")));
         // Into the second attempt.
         assert!(timeout(DRAIN * 11 + DRAIN / 2, &mut leaving).await.is_err());
         let begun = Instant::now();
         let answering =
-            async { shared.outbox.on_responses(vec![TaggedResponse { id: 1, ..TaggedResponse::default() }]) };
+            async { state.outbox.on_responses(vec![TaggedResponse { id: 1, ..TaggedResponse::default() }]) };
         tokio::join!(leaving, answering);
         assert_eq!(begun.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_store_that_stays_silent_loses_its_connection() {
-        let (shared, _answer) = asked();
-        let end = timeout(Duration::from_secs(60), shared.monitor(&PoolPeer::at("127.0.0.1:1"))).await;
+        let (state, _answer) = asked();
+        let end = timeout(Duration::from_secs(60), state.monitor(&PoolPeer::at("127.0.0.1:1"))).await;
         assert!(matches!(end, Ok(StoreStreamError::Mute)));
     }
 }

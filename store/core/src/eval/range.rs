@@ -21,7 +21,7 @@ use crate::placeholder::{PlaceholderSource, compare_unknown, unknown};
 use crate::view::{BaseView, Damaged, Visit};
 
 /// Reads `request` in `range` at `revision`. Everything in the range up to that revision must be applied. The caller adds the header. The
-/// revision that the request itself names is ignored. If `tab` finds no room for the keys, the response is worthless.
+/// revision that the request itself names is ignored. If `running_charge` finds no room for the keys, the response is worthless.
 ///
 /// # Errors
 /// The data under `base` cannot be read.
@@ -30,12 +30,16 @@ pub fn read(
     request: &RangeRequest,
     range: &KeyRange,
     revision: i64,
-    tab: Option<&RunningCharge<'_>>,
+    running_charge: Option<&RunningCharge<'_>>,
 ) -> Result<RangeResponse, Damaged> {
-    let (kvs, count) =
-        collect(request, base, range, tab, &mut |part, visit| base.scan_at(part, revision, visit), &mut || {
-            base.count_at(range, revision)
-        })?;
+    let (kvs, count) = collect(
+        request,
+        base,
+        range,
+        running_charge,
+        &mut |part, visit| base.scan_at(part, revision, visit),
+        &mut || base.count_at(range, revision),
+    )?;
     Ok(finish(request, kvs, count))
 }
 
@@ -90,7 +94,7 @@ fn read_at_revision(run: &EvalState<'_>, request: &RangeRequest) -> Result<Range
     if let Some(seq) = run.view.overlay.touches_at(&range, request.revision) {
         return Err(EvalStop::Wait(WaitFor::Applied(seq)));
     }
-    let response = read(run.view.base, request, &range, request.revision, run.context.tab)?;
+    let response = read(run.view.base, request, &range, request.revision, run.context.running_charge)?;
     // Compaction may have overtaken the read (rule C2).
     if request.revision < run.view.base.boundary() { Err(fail(error::COMPACTED)) } else { Ok(response) }
 }
@@ -109,7 +113,7 @@ fn read_current(run: &EvalState<'_>, request: &RangeRequest) -> Result<RangeResp
         request,
         run.view.base,
         &range,
-        run.context.tab,
+        run.context.running_charge,
         &mut |part, visit| run.scan(part, visit),
         &mut || run.count(&range),
     )?;
@@ -125,15 +129,15 @@ fn collect<E>(
     request: &RangeRequest,
     base: &dyn BaseView,
     range: &KeyRange,
-    tab: Option<&RunningCharge<'_>>,
+    running_charge: Option<&RunningCharge<'_>>,
     scan: ScanFn<'_, E>,
     count: &mut dyn FnMut() -> Result<u64, E>,
 ) -> Result<(Vec<KeyValue>, i64), E> {
     if request.count_only {
         return Ok((Vec::new(), count()? as i64));
     }
-    let before = tab.map_or(0, RunningCharge::owed);
-    let holds = |bytes| tab.is_none_or(|tab| tab.set(before + bytes));
+    let before = running_charge.map_or(0, RunningCharge::owed);
+    let holds = |bytes| running_charge.is_none_or(|running_charge| running_charge.set(before + bytes));
     // Rows are only read forwards, so the last keys are looked for in ever longer tails.
     if request.limit > 0 && request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Descend {
         let mut keys = request.limit as u64 + 1;

@@ -228,7 +228,11 @@ impl<'a> EvalState<'a> {
 
     /// Pays for `bytes` more. Fails also if a scan has found no room.
     pub fn charge_memory(&self, bytes: usize) -> Result<(), EvalStop> {
-        if self.context.tab.is_none_or(|tab| tab.add(bytes)) { Ok(()) } else { Err(EvalStop::TooLarge) }
+        if self.context.running_charge.is_none_or(|running_charge| running_charge.add(bytes)) {
+            Ok(())
+        } else {
+            Err(EvalStop::TooLarge)
+        }
     }
 
     /// Returns `row`, or nothing if it is too large to be sent along.

@@ -95,9 +95,9 @@ impl<R, W> Evaluator<'_, R, W> {
                 return Ok(());
             }
         }
-        let tab = RunningCharge::for_write(&self.cross_term.budget, request.encoded_len());
+        let running_charge = RunningCharge::for_write(&self.cross_term.budget, request.encoded_len());
         let context = EvalContext {
-            tab: Some(&tab),
+            running_charge: Some(&running_charge),
             leases: EvalLeases { attached: Some(self.leader_state.attached.known()), missing: &head.missing },
             max_seen_revision: self.max_seen_revision,
             max_seen_is_fresh: head.is_bounded,
@@ -107,7 +107,7 @@ impl<R, W> Evaluator<'_, R, W> {
             ..EvalContext::default()
         };
         let evaluated = eval::evaluate(request, &self.view(), &context);
-        let (lacked, charge) = (tab.lacked(), tab.settle());
+        let (lacked, charge) = (running_charge.lacked(), running_charge.settle());
         let evaluated = self.readable(&mut head.to, evaluated)?;
         match lacked {
             Some(bytes) if self.cross_term.budget.may_fit(bytes) => self.reject(head.to, busy(WAITING_FOR_MEMORY)),

@@ -31,9 +31,13 @@ impl ApplyResults {
         (self.entries, self.bytes) = (0, 0);
         self.proposers.drain(..).for_each(|done| done(ProposalOutcome::Applied));
         for (worker, post) in core.worker_senders.iter().enumerate() {
-            let notes =
+            let task_results =
                 self.task_results.extract_if(.., |(region, _)| core.worker_of(*region) == worker).map(|(_, note)| note);
-            if self.is_urgent { post.task_results.send_all(notes) } else { post.task_results.send_all_lazily(notes) }
+            if self.is_urgent {
+                post.task_results.send_all(task_results)
+            } else {
+                post.task_results.send_all_lazily(task_results)
+            }
         }
         self.is_urgent = false;
     }

@@ -98,26 +98,26 @@ impl LogFileSystem {
 
     /// Describes synced data that is missing. raft-engine does not notice such a loss, so this must be called after opening it.
     pub fn missing(&self) -> Option<String> {
-        let shared = &*self.0;
-        QUEUES.into_iter().filter(|_| !shared.lenient).find_map(|queue| shared.missing(queue))
+        let state = &*self.0;
+        QUEUES.into_iter().filter(|_| !state.lenient).find_map(|queue| state.missing(queue))
     }
 
     /// The host continues with this log: cuts off its broken end, and writes and syncs data that may exist only in memory.
     pub fn trust(&self) -> io::Result<()> {
-        let shared = &*self.0;
-        if shared.lenient {
-            shared.marks.forget()?;
+        let state = &*self.0;
+        if state.lenient {
+            state.marks.forget()?;
         }
-        let files = std::mem::take(&mut *shared.files.lock());
+        let files = std::mem::take(&mut *state.files.lock());
         for queue in QUEUES {
             let newest = files.range((queue, 0)..=(queue, u64::MAX)).next_back();
             if let Some(((_, number), file)) = newest {
-                let end = file.rewrite_from(shared.marks.end_in(queue, *number))?;
-                shared.marks.put(queue, SyncMark { file: *number, end })?;
+                let end = file.rewrite_from(state.marks.end_in(queue, *number))?;
+                state.marks.put(queue, SyncMark { file: *number, end })?;
             }
         }
-        shared.record_lengths();
-        shared.trusted.store(true, Ordering::Release);
+        state.record_lengths();
+        state.trusted.store(true, Ordering::Release);
         Ok(())
     }
 
@@ -133,7 +133,7 @@ impl LogFileSystem {
         if let Some(place) = place.filter(|_| !self.0.trusted.load(Ordering::Acquire)) {
             self.0.files.lock().insert(place, Arc::clone(&open));
         }
-        LogFile { open, shared: Arc::clone(&self.0) }
+        LogFile { open, state: Arc::clone(&self.0) }
     }
 }
 
@@ -289,13 +289,13 @@ impl FileSystem for LogFileSystem {
 /// A file of the log, as raft-engine uses it.
 pub struct LogFile {
     open: Arc<OpenLogFile>,
-    shared: Arc<LogDirState>,
+    state: Arc<LogDirState>,
 }
 
 impl Handle for LogFile {
     /// raft-engine calls this only while it opens, for broken ends.
     fn truncate(&self, offset: usize) -> io::Result<()> {
-        self.shared.check_truncation(&self.open, offset as u64)?;
+        self.state.check_truncation(&self.open, offset as u64)?;
         self.open.cut.store(offset as u64, Ordering::Release);
         Ok(())
     }
@@ -305,7 +305,7 @@ impl Handle for LogFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.shared.sync(&self.open)
+        self.state.sync(&self.open)
     }
 }
 
@@ -319,7 +319,7 @@ impl Read for LogFileReader {
         let read = self.plain.read(buffer);
         if let (Err(error), Some((queue, number))) = (&read, self.file.open.file_id) {
             let what = format!("{} cannot be read: {error}", name(queue, number));
-            self.file.shared.loss.lock().get_or_insert(what);
+            self.file.state.loss.lock().get_or_insert(what);
         }
         read
     }

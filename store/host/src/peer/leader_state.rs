@@ -105,10 +105,10 @@ impl RaftLeaderState {
     }
 
     /// `peer` has sent a message.
-    pub fn record_contact(&mut self, peer: u64, news: FollowerContact) {
+    pub fn record_contact(&mut self, peer: u64, contact: FollowerContact) {
         match self.last_contact.iter_mut().find(|(known, _)| *known == peer) {
-            Some((_, heard)) => *heard = FollowerContact { applied: news.applied.or(heard.applied), ..news },
-            None => self.last_contact.push((peer, news)),
+            Some((_, heard)) => *heard = FollowerContact { applied: contact.applied.or(heard.applied), ..contact },
+            None => self.last_contact.push((peer, contact)),
         }
     }
 

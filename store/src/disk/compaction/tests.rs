@@ -132,7 +132,7 @@ fn a_pass_is_made_by_itself_once_it_frees_enough() {
 async fn what_is_deleted_is_free_once_that_revision_is_compacted() {
     let (keys, bytes) = (300, 128 << 10);
     let store = TestStore::open(1);
-    let (db, boundary, (pass, passes)) = (store.host.db(), Arc::clone(&store.shared.boundary), mpsc::channel());
+    let (db, boundary, (pass, passes)) = (store.host.db(), Arc::clone(&store.context.boundary), mpsc::channel());
     let done = move || _ = pass.send(());
     let compaction = CompactionWorker::start(db, boundary, Duration::ZERO, Duration::ZERO, done).expect("a thread");
     compaction.attach_regions(&store.regions);

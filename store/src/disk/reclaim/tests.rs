@@ -67,7 +67,7 @@ fn work(reclaimer: &mut Reclaimer, need: ReclaimDemand, regions: Option<&RegionR
 
 /// Does what a store with room does after its start. Returns the mebibytes in files.
 fn swept(store: &TestStore) -> u64 {
-    let mut reclaimer = Reclaimer::new(store.host.db(), Arc::clone(&store.shared.boundary));
+    let mut reclaimer = Reclaimer::new(store.host.db(), Arc::clone(&store.context.boundary));
     for survey in 0..=SETTLED_SURVEYS {
         work(&mut reclaimer, ReclaimDemand::default(), Some(&store.regions), Instant::now() + SURVEY * survey);
     }
@@ -213,7 +213,7 @@ async fn a_full_quota_is_left_by_a_delete_and_a_compaction_of_its_revision() {
     let store = TestStore::open(1);
     let dir = tempfile::tempdir().expect("a folder");
     let space = SpaceMonitor::new(dir.path().into(), SpaceLimits { quota_bytes: 4 << 20, free_bytes_min: 0 });
-    let boundary = &store.shared.boundary;
+    let boundary = &store.context.boundary;
     let mut reclaimer = Reclaimer::new(store.host.db(), Arc::clone(boundary));
     let mut check = || {
         space.refresh(space.measure(&store.host));
@@ -287,7 +287,7 @@ async fn the_space_of_a_delete_comes_back_with_its_compaction() {
     apply(2, 4, Change { value: noise(1 << 20).into(), create_revision: 2, version: 1, ..Change::default() });
     apply(3, 3, Change { supersedes: 2, delete: true, ..Change::default() });
     assert!(swept(&store) >= 4);
-    store.shared.boundary.raise(3).unwrap();
+    store.context.boundary.raise(3).unwrap();
     assert_eq!(swept(&store), 1);
     store.close().await;
 }
@@ -306,13 +306,13 @@ async fn a_paused_delete_gets_the_reserve_once_it_is_compacted_and_nothing_else_
     region.data().apply(&[], &rows, &[], WriteBatch::new()).unwrap();
     drop(region);
 
-    let mut reclaimer = Reclaimer::new(store.host.db(), Arc::clone(&store.shared.boundary));
+    let mut reclaimer = Reclaimer::new(store.host.db(), Arc::clone(&store.context.boundary));
     let mut asks = |want, second| {
         work(&mut reclaimer, wanting(want), Some(&store.regions), begun + Duration::from_secs(second));
         braid_host::take_reserve_request()
     };
     assert_eq!([asks(SpacePressure::Stuck, 0), asks(SpacePressure::Stuck, 60)], [false, false], "it is not compacted");
-    store.shared.boundary.raise(3).unwrap();
+    store.context.boundary.raise(3).unwrap();
     assert_eq!([asks(SpacePressure::Full, 61), asks(SpacePressure::Full, 120)], [false, false], "it has room");
     assert_eq!(
         [asks(SpacePressure::Stuck, 121), asks(SpacePressure::Stuck, 122), asks(SpacePressure::Stuck, 130)],
@@ -339,7 +339,7 @@ async fn steps_after(jobs: u32) -> [u64; 2] {
             + counted.metric(perf::PerfMetric::InternalKeySkippedCount)
     };
     let littered = steps();
-    store.shared.reads_hit_tombstones.store(true, Ordering::Relaxed);
+    store.context.reads_hit_tombstones.store(true, Ordering::Relaxed);
     swept(&store);
     let found = [littered, steps()];
     store.close().await;
@@ -361,7 +361,7 @@ async fn a_read_gives_up_among_many_deletes_until_they_are_dropped() {
     db.spill().unwrap();
     let read = || try_nonblocking(false, || db.iterator_cf(latest, IteratorMode::Start).count());
     assert_eq!(read(), Err(WouldBlockReason::Deletes));
-    store.shared.reads_hit_tombstones.store(true, Ordering::Relaxed);
+    store.context.reads_hit_tombstones.store(true, Ordering::Relaxed);
     swept(&store);
     let begun = Instant::now();
     while read() != Ok(0) {

@@ -34,7 +34,7 @@ impl FakeRegions {
         let large = Semaphore::new(LARGE_MAX);
         delete_lease_keys(
             &self.cluster,
-            &self.terms,
+            &self.hints,
             &large,
             LEASE,
             &ranges,
@@ -82,7 +82,7 @@ async fn revocation_deletes_only_if_confirmed_under_locks() {
     let unanswered = || -> BoxFuture<bool> { Box::pin(pending()) };
     for is_revoking in [&denied as IsRevoking<'_>, &unanswered] {
         let timeouts = Timeouts::within(WAIT_TIMEOUT);
-        let ended = delete_lease_keys(&world.cluster, &world.terms, &large, LEASE, &all, is_revoking, timeouts).await;
+        let ended = delete_lease_keys(&world.cluster, &world.hints, &large, LEASE, &all, is_revoking, timeouts).await;
         ended.expect_err("it is not confirmed");
         assert_eq!((world.decisions(), world.locked()), (0, 0));
     }
@@ -117,7 +117,7 @@ async fn only_many_keys_wait_for_a_turn_and_lose_no_time_by_it() {
     let revoke = || {
         delete_lease_keys(
             &world.cluster,
-            &world.terms,
+            &world.hints,
             &large,
             LEASE,
             &all,
@@ -144,7 +144,7 @@ async fn a_revocation_that_is_held_up_passes_its_turn_on() {
     (0..=SMALL_KEYS_MAX).for_each(|number| world.put(&format!("k{number}"), LEASE));
     let mut many = pin!(delete_lease_keys(
         &world.cluster,
-        &world.terms,
+        &world.hints,
         &large,
         LEASE,
         &all,

@@ -138,6 +138,6 @@ async fn check(cluster: &RegionClient, id: i64, range: KeyRange) {
 }
 
 async fn send_request(cluster: &RegionClient, anchor: &[u8], op: &Op) -> Option<region_response::Result> {
-    let ask = RegionCall { anchor, within: |_: &_| true, op };
-    Box::pin(cluster.call(ask, Timeouts::within(election_timing::plus_elections(REQUEST_TIMEOUT)))).await.ok()
+    let region_call = RegionCall { anchor, within: |_: &_| true, op };
+    Box::pin(cluster.call(region_call, Timeouts::within(election_timing::plus_elections(REQUEST_TIMEOUT)))).await.ok()
 }

@@ -207,13 +207,13 @@ impl Cluster {
             let served = now.filter(|now| now.peer(PeerId(own.id)).is_some() && self.has_quorum(now));
             match served {
                 Some(now) if self.up_of(now)[0] == store => {
-                    let news = ReportedRegion {
+                    let reported = ReportedRegion {
                         region: now.clone(),
                         leader: PeerId(own.id),
                         term: self.term,
                         ..Default::default()
                     };
-                    self.map.on_leader_report(news, self.now_ms);
+                    self.map.on_leader_report(reported, self.now_ms);
                 }
                 Some(_) => {}
                 None => alone.push((region.clone(), own.id)),

@@ -389,11 +389,11 @@ fn the_only_store_is_a_suspect_while_it_is_slow_and_heard() {
 #[test]
 fn an_eviction_waits_for_a_raft_snapshot() {
     let mut cluster = Cluster::new();
-    let news = cluster.planner.map().region(RegionId(3)).expect("it is known").reported.clone();
+    let reported = cluster.planner.map().region(RegionId(3)).expect("it is known").reported.clone();
     cluster
         .planner
         .map_mut()
-        .on_leader_report(ReportedRegion { copying: true, catching_up: vec![PeerId(33)], ..news }, cluster.now_ms);
+        .on_leader_report(ReportedRegion { copying: true, catching_up: vec![PeerId(33)], ..reported }, cluster.now_ms);
     cluster.run(5, 200);
     assert_eq!((cluster.led_by[2], cluster.leaders()[1]), (2, 1));
     cluster.report(2);

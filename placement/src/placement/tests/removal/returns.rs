@@ -26,10 +26,10 @@ pub async fn until_all_serve(world: &World, store: u64) {
 /// The warnings for administrators about stores that share a name or are back.
 async fn warnings(world: &World) -> String {
     let answer = async || {
-        let shared = &world.group.leader().await.shared;
-        let term = shared.leader_term()?;
-        shared.resync(term);
-        Some(findings(shared, &shared.leader_cache(term), |id| id.to_string()).join("\n"))
+        let context = &world.group.leader().await.context;
+        let term = context.leader_term()?;
+        context.resync(term);
+        Some(findings(context, &context.leader_cache(term), |id| id.to_string()).join("\n"))
     };
     eventually("an answer of the leader", answer).await
 }

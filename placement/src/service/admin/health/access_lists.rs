@@ -23,14 +23,14 @@ const AT_ONCE: usize = 64;
 pub type GuardsByAddress = BTreeMap<String, Guards>;
 
 /// Asks the processes whose heartbeats do not say enough, if this member leads a cluster with TLS.
-pub async fn fetch(shared: &PlacementContext, members: &[MemberState]) -> GuardsByAddress {
-    let (Some(term), Some(_)) = (shared.header().1, cert_expiry::first_to_expire()) else {
+pub async fn fetch(context: &PlacementContext, members: &[MemberState]) -> GuardsByAddress {
+    let (Some(term), Some(_)) = (context.header().1, cert_expiry::first_to_expire()) else {
         return GuardsByAddress::new();
     };
     let mut older = Vec::new();
     {
-        let (stores, now) = (shared.stores(), Instant::now());
-        let leader_cache = shared.leader_cache(term);
+        let (stores, now) = (context.stores(), Instant::now());
+        let leader_cache = context.leader_cache(term);
         for store in stores.into_iter().filter(|store| leader_cache.liveness.is_heartbeating(StoreId(store.id), now)) {
             if leader_cache.liveness.certificate(StoreId(store.id)).is_some_and(|told| told.guards.is_none()) {
                 older.push(store.peer_addr);
@@ -78,7 +78,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     lists.sort_by_key(|(guard, _)| (guard.kind, guard.is_inherited));
     compare_members(&lists, found);
 
-    let (liveness, stores) = (&cluster_view.leader_cache.liveness, cluster_view.shared.stores());
+    let (liveness, stores) = (&cluster_view.leader_cache.liveness, cluster_view.context.stores());
     for store in stores.iter().filter(|store| liveness.is_heartbeating(StoreId(store.id), cluster_view.now)) {
         // Without a certificate it has no TLS, which members accept only while they accept everybody.
         let Some(told) = liveness.certificate(StoreId(store.id)) else { continue };

@@ -9,7 +9,7 @@ use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
 use crate::backup_state::{self, is_active, time_left};
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    let (stored, is_unfinished, compacted) = cluster_view.shared.replica.read(|state| {
+    let (stored, is_unfinished, compacted) = cluster_view.context.replica.read(|state| {
         let is_unfinished = state.member_list().alarms.contains(&UNFINISHED_RESTORE);
         (backup_state::load(state.scheduling()), is_unfinished, state.marks().boundary())
     });

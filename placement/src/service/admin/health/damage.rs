@@ -39,7 +39,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 /// Names the stores without which no replica is chosen, if there are any.
 fn awaited(cluster_view: &ClusterView<'_>) -> String {
     let LeaderCache { liveness, inventory, .. } = cluster_view.leader_cache;
-    let replaced = &cluster_view.dispatch().planner().config().namesakes.replaced;
+    let replaced = &cluster_view.dispatch().planner().config().replaced_stores.replaced;
     let present = cluster_view.records.iter().filter(|(_, record)| record.removed.is_none());
     let awaited: Vec<String> = present
         .filter_map(|(&id, _)| {
@@ -66,7 +66,7 @@ fn awaited(cluster_view: &ClusterView<'_>) -> String {
 fn newer_aside(cluster_view: &ClusterView<'_>, store: StoreId, found: &mut HealthFindings) {
     let Some(report) = cluster_view.leader_cache.inventory.report(store) else { return };
     let is_newer = |copy: &&CopyRevision| {
-        cluster_view.shared.replica.read(|state| {
+        cluster_view.context.replica.read(|state| {
             let newest = || state.recovery().revisions.iter().map(|chosen| chosen.revision).max();
             revision_of(state.recovery(), copy.region_id).or_else(newest).is_some_and(|chosen| copy.revision > chosen)
         })

@@ -12,9 +12,9 @@ const LISTED_MAX: usize = 5;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let mut by_revision: BTreeMap<i64, BTreeMap<RegionId, Option<u64>>> = BTreeMap::new();
-    for news in cluster_view.map().regions().map(|region| &region.reported) {
-        if let Some(delete) = news.running_delete {
-            by_revision.entry(delete.revision).or_default().insert(RegionId(news.region.id), delete.keys_left);
+    for reported in cluster_view.map().regions().map(|region| &region.reported) {
+        if let Some(delete) = reported.running_delete {
+            by_revision.entry(delete.revision).or_default().insert(RegionId(reported.region.id), delete.keys_left);
         }
     }
     for (revision, regions) in by_revision.into_iter().take(LISTED_MAX) {

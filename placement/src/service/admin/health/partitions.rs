@@ -39,7 +39,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
         let names = cluster_view.names(others.iter().copied());
         let (what, check) = match cut {
             StorePartition::Inbound(..) => {
-                let addr = cluster_view.shared.store(*store).map(|store| store.peer_addr).unwrap_or_default();
+                let addr = cluster_view.context.store(*store).map(|store| store.peer_addr).unwrap_or_default();
                 (
                     format!(
                         "cannot be reached by {names} at {addr}, although it can reach them: its replicas are missing writes;"

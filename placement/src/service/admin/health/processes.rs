@@ -28,8 +28,8 @@ pub struct ReportingProcess {
 
 /// Every process that responds, once.
 pub fn all(cluster_view: &ClusterView<'_>) -> Vec<ReportingProcess> {
-    let (shared, liveness) = (cluster_view.shared, &cluster_view.leader_cache.liveness);
-    let stores = shared.stores();
+    let (context, liveness) = (cluster_view.context, &cluster_view.leader_cache.liveness);
+    let stores = context.stores();
     let store = |id: StoreId| ReportingProcess {
         who: cluster_view.name(id),
         broken: liveness.broken_invariants(id),
@@ -49,7 +49,7 @@ pub fn all(cluster_view: &ClusterView<'_>) -> Vec<ReportingProcess> {
         }
     }
     if let Some(member) =
-        shared.members().into_iter().find(|member| member.id == shared.member && !has_store(&member.peer_addr))
+        context.members().into_iter().find(|member| member.id == context.member && !has_store(&member.peer_addr))
     {
         processes.push(ReportingProcess {
             who: format!("placement member {}", member.name),
@@ -105,11 +105,11 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 
 /// Only proxies and placement's leader make records. A server's proxy has the name of its member.
 fn report_dropped_audit_records(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    let shared = cluster_view.shared;
+    let context = cluster_view.context;
     let proxies = cluster_view.leader_cache.liveness.proxies(cluster_view.now).into_iter();
     let proxies = proxies.filter(|proxy| proxy.drops_audit_records).map(|proxy| proxy.member.name.clone());
     let leader =
-        shared.members().into_iter().find(|member| member.id == shared.member && audit::has_dropped_recently());
+        context.members().into_iter().find(|member| member.id == context.member && audit::has_dropped_recently());
     for who in proxies.chain(leader.map(|member| member.name)).collect::<BTreeSet<_>>() {
         found.warning(Kind::AuditDropped, format!(
             "{who} has dropped audit records in the last ten minutes: check whether the destination of its --audit-log is full or stalled"

@@ -16,8 +16,8 @@ use crate::service::admin::texts::listed;
 const SILENT_SHOWN: Duration = Duration::from_secs(300);
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    let proxies: Vec<ProxyMember> = cluster_view.shared.replica.read(|state| state.proxies().cloned().collect());
-    let (events, now_ms) = (cluster_view.shared.event_log.proxy_events(), world::unix_ms());
+    let proxies: Vec<ProxyMember> = cluster_view.context.replica.read(|state| state.proxies().cloned().collect());
+    let (events, now_ms) = (cluster_view.context.event_log.proxy_events(), world::unix_ms());
     let (mut awaited, mut silent) = (Vec::new(), Vec::new());
     for proxy in &proxies {
         let (id, name) = (proxy.member_id, proxy.name.as_str());

@@ -24,7 +24,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 
 fn dropped_changes(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let mut seen = BTreeSet::new();
-    for event in cluster_view.shared.event_log.of_kind(cluster_event::Kind::ChangesDropped) {
+    for event in cluster_view.context.event_log.of_kind(cluster_event::Kind::ChangesDropped) {
         let age = Duration::from_millis(world::unix_ms().saturating_sub(event.at_ms));
         if age < NOTICE_TIME && seen.insert(event.text.clone()) {
             let rank = if age < WARNING_TIME { FindingSeverity::Warning } else { FindingSeverity::Notice };
@@ -39,7 +39,7 @@ fn dropped_changes(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 
 /// Regions that a recovery has created empty, until they have keys. Only a notice, because they may never have had any.
 fn empty_ranges(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    let created: Vec<RegionId> = cluster_view.shared.replica.read(|state| {
+    let created: Vec<RegionId> = cluster_view.context.replica.read(|state| {
         let without_copy = state.recovery().revisions.iter().filter(|copy| copy.revision == 0);
         without_copy.map(|copy| RegionId(copy.region_id)).collect()
     });

@@ -9,13 +9,13 @@ use crate::context::{LeaderCache, PlacementContext};
 
 /// The warnings for the administrator.
 pub fn findings(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     leader_cache: &LeaderCache,
     name: impl Fn(StoreId) -> String,
 ) -> Vec<String> {
     let (map, config, now) = (leader_cache.map(), leader_cache.dispatch.planner().config(), Instant::now());
     let held = |id: StoreId| map.store(id).map_or(0, |store| store.replicas.len());
-    let replaced = config.namesakes.replaced.iter().filter(|(old, _)| held(**old) > 0).map(|(old, new)| {
+    let replaced = config.replaced_stores.replaced.iter().filter(|(old, _)| held(**old) > 0).map(|(old, new)| {
         let regions = map.store(*old).into_iter().flat_map(|store| &store.replicas).filter_map(|id| map.region(*id));
         let stopped = regions.filter(|region| lacks_quorum(region, |peer| leader_cache.liveness.is_up(StoreId(peer.store_id), now)));
         let (count, state) = match stopped.count() {
@@ -30,7 +30,7 @@ pub fn findings(
             counted(count, "region", "regions")
         )
     });
-    let twins = config.namesakes.duplicates.iter().map(|(new, old)| {
+    let twins = config.replaced_stores.duplicates.iter().map(|(new, old)| {
         format!(
             "{} and {} are both up with the same name: both serve, but store names must be unique; drain the one that you do not need with \
              `braid admin store drain`, and remove it",
@@ -38,7 +38,7 @@ pub fn findings(
             name(*new)
         )
     });
-    let removed: Vec<StoreId> = shared.replica.read(|state| {
+    let removed: Vec<StoreId> = context.replica.read(|state| {
         let removed = state.stores().filter(|record| record.removed.is_some());
         removed.map(|record| StoreId(record.store.id)).collect()
     });

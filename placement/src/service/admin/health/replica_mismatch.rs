@@ -9,7 +9,7 @@ use crate::service::admin::texts::listed;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let mut by_stores = BTreeMap::<Vec<u64>, Vec<RegionId>>::new();
-    for difference in cluster_view.shared.event_log.check().differences {
+    for difference in cluster_view.context.event_log.check().differences {
         by_stores.entry(difference.stores).or_default().push(RegionId(difference.region_id));
     }
     for (stores, regions) in by_stores {

@@ -58,7 +58,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 fn not_replaced(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let copies = cluster_view.settings().config.replicas;
     let (has_lost, wanted) = cluster_view
-        .shared
+        .context
         .replica
         .read(|state| (!state.recovery().lost.is_empty(), member_list::replicas_wanted(state)));
     if has_lost && copies < wanted {

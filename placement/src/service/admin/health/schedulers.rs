@@ -11,7 +11,7 @@ const FORGOTTEN_MS: u64 = 3_600_000;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let planner = cluster_view.dispatch().planner();
-    let expected = |kind: Scheduler| begins_paused(kind, &cluster_view.shared.setup.paused);
+    let expected = |kind: Scheduler| begins_paused(kind, &cluster_view.context.setup.paused);
     let paused: Vec<&str> = Scheduler::ALL
         .into_iter()
         .filter(|kind| planner.is_paused(*kind) && !expected(*kind))
@@ -33,7 +33,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
                 false => String::new(),
             };
             found.warning(Kind::Drain, format!("the drain of {name} is waiting{advice}: {why}{stop}"));
-        } else if cluster_view.shared.record(id).is_some_and(|record| is_forgotten(store, &record, now_ms)) {
+        } else if cluster_view.context.record(id).is_some_and(|record| is_forgotten(store, &record, now_ms)) {
             found.warning(Kind::Drain, format!(
                 "{name} is up, but empty, because it was drained: use it again with `braid admin store drain {id} --stop`, \
                  or stop it and remove it"

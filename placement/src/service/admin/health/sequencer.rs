@@ -10,7 +10,7 @@ use super::{ClusterView, HealthFindings, Kind, regions};
 const STALLED: Duration = Duration::from_secs(5);
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    let status = cluster_view.shared.sequencer.status();
+    let status = cluster_view.context.sequencer.status();
     if let Some(why) = status.behind {
         found.outage(Kind::SequencerStopped, format!("the sequencer has stopped: {why}"));
     } else if let Some((time, why)) =

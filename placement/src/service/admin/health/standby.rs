@@ -16,7 +16,7 @@ const ADVICE: &str = "check that `braid restore --follow` is running, and see it
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     if let Some((standby, differs)) =
-        cluster_view.shared.replica.read(|state| Some((standby(state)?, keys_differ(state))))
+        cluster_view.context.replica.read(|state| Some((standby(state)?, keys_differ(state))))
     {
         let (kind, rank, text) = evaluate(&standby, differs, world::unix_ms());
         found.add(kind, rank, text);

@@ -12,11 +12,11 @@ const APPLY_LAG_SECONDS: u32 = 5;
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let (config, map) = (&cluster_view.settings().config, cluster_view.map());
     // For unresponsive stores whose name another store has, there is a finding of its own.
-    let replaced = &cluster_view.dispatch().planner().config().namesakes.replaced;
+    let replaced = &cluster_view.dispatch().planner().config().replaced_stores.replaced;
     map.stores()
         .filter(|store| !replaced.contains_key(&store.id))
         .for_each(|store| unresponsive(cluster_view, store, found));
-    let names = replaced_stores::findings(cluster_view.shared, cluster_view.leader_cache, |id| cluster_view.name(id));
+    let names = replaced_stores::findings(cluster_view.context, cluster_view.leader_cache, |id| cluster_view.name(id));
     names.into_iter().for_each(|text| found.warning(Kind::StoreName, text));
     let in_service = map.in_service().count();
     // Unresponsive stores have findings of their own. Others are needed only once they are lost.

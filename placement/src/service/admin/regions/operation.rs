@@ -52,19 +52,19 @@ pub enum AdminOperationStep<T> {
 /// # Errors
 /// It was not fulfilled. The text says what to do.
 pub async fn run_to_completion<W: AdminOperation>(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     operation: &W,
 ) -> Result<W::Done, AdminFailure> {
     let deadline = Instant::now() + W::TIMEOUT;
     let mut begun = None;
     loop {
-        let news = shared.auth_notifiers.notified();
-        let next = check(&shared.leader_cache(term), begun, operation)?;
+        let news = context.auth_notifiers.notified();
+        let next = check(&context.leader_cache(term), begun, operation)?;
         let waits_for = match next {
             AdminOperationStep::Done(done) => return Ok(done),
             AdminOperationStep::Wait(why) => why,
-            AdminOperationStep::Begin(plan) => match begin(shared, term, plan).await? {
+            AdminOperationStep::Begin(plan) => match begin(context, term, plan).await? {
                 Ok(operator) => {
                     begun = Some(operator);
                     continue;
@@ -72,11 +72,11 @@ pub async fn run_to_completion<W: AdminOperation>(
                 Err(why) => why,
             },
         };
-        if !shared.leads(term) {
+        if !context.leads(term) {
             return Err("the placement leader has changed; check the current state, and try again".to_owned());
         }
         if Instant::now() + PAUSE >= deadline {
-            give_up(&mut shared.leader_cache(term), begun);
+            give_up(&mut context.leader_cache(term), begun);
             return Err(operation.timeout_error(&waits_for));
         }
         _ = tokio::time::timeout(PAUSE, news).await;
@@ -108,13 +108,13 @@ fn check<W: AdminOperation>(
 
 /// Starts an operator for a plan, or returns why that has to wait.
 async fn begin(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     plan: OperatorPlan,
 ) -> Result<Result<OperatorId, String>, AdminFailure> {
-    id_pool::refill(shared, term).await.map_err(not_committed)?;
-    shared.resync(term);
-    Ok(start(shared, &mut shared.leader_cache(term), plan))
+    id_pool::refill(context, term).await.map_err(not_committed)?;
+    context.resync(term);
+    Ok(start(context, &mut context.leader_cache(term), plan))
 }
 
 fn give_up(leader_cache: &mut LeaderCache, begun: Option<OperatorId>) {

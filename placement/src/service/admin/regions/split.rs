@@ -24,7 +24,7 @@ type SplitHalves = (Region, Region);
 /// # Errors
 /// The region cannot be split there, or was not split in time. The text says what to do.
 pub async fn split(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     request: AdminSplitRequest,
 ) -> Result<SplitHalves, AdminFailure> {
@@ -33,12 +33,12 @@ pub async fn split(
             SplitBy::Size => SplitAt::Size,
             SplitBy::Load => SplitAt::Load,
         };
-        return run_to_completion(shared, term, &SplitInHalf { region: RegionId(request.region_id), at }).await;
+        return run_to_completion(context, term, &SplitInHalf { region: RegionId(request.region_id), at }).await;
     }
     if request.key.first() != Some(&TAG_USER) || request.key.len() < 2 {
         return Err("a region can only be split at a user key; specify one with --key".to_owned());
     }
-    run_to_completion(shared, term, &SplitAtKey(request.key)).await
+    run_to_completion(context, term, &SplitAtKey(request.key)).await
 }
 
 /// Splits the region that contains this key, so that a new one starts there.

@@ -16,18 +16,18 @@ use crate::dispatch::handover_notes;
 /// # Errors
 /// That is not possible, or was not done in time. The text says what to do.
 pub async fn transfer_leader(
-    shared: &PlacementContext,
+    context: &PlacementContext,
     term: Term,
     region: RegionId,
     to: StoreId,
 ) -> Result<(), AdminFailure> {
-    if shared.store(to).is_none() {
+    if context.store(to).is_none() {
         return Err(format!("there is no store {to}; `braid admin store list` shows the stores"));
     }
-    run_to_completion(shared, term, &TransferLeaderOperation { region, to }).await?;
+    run_to_completion(context, term, &TransferLeaderOperation { region, to }).await?;
     // It may have led already, and then no operator has noted the choice.
-    shared.leader_cache(term).dispatch.choose_leader(region, to);
-    handover_notes::save(shared, term).await.map_err(|error| {
+    context.leader_cache(term).dispatch.choose_leader(region, to);
+    handover_notes::save(context, term).await.map_err(|error| {
         format!("{to} leads {region}, but the choice was not persisted, so leadership may move again: {error}")
     })
 }

@@ -97,7 +97,7 @@ pub enum MigrateCommand {
     Follow {
         /// The state directory.
         #[command(flatten)]
-        notes: NotesArgs,
+        state_dir: StateDirArgs,
         /// Addresses that serve /metrics
         #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
         listen_metrics_urls: Vec<Url>,
@@ -107,7 +107,7 @@ pub enum MigrateCommand {
     CutOver {
         /// The state directory.
         #[command(flatten)]
-        notes: NotesArgs,
+        state_dir: StateDirArgs,
         /// Abort and re-enable writes on etcd if they are blocked for longer than this
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = time)]
         at_most: Duration,
@@ -120,7 +120,7 @@ pub enum MigrateCommand {
     Undo {
         /// The state directory.
         #[command(flatten)]
-        notes: NotesArgs,
+        state_dir: StateDirArgs,
         /// If etcd is kept in sync: abort and re-enable writes on the new cluster if they are blocked for longer than this
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = time)]
         at_most: Duration,
@@ -135,7 +135,7 @@ pub enum MigrateCommand {
 
 /// Where a move keeps its notes.
 #[derive(Args, Clone, Debug)]
-pub struct NotesArgs {
+pub struct StateDirArgs {
     /// State directory of this migration, shared by all its commands. Initially needs space for an etcd snapshot
     #[arg(value_name = "DIR")]
     pub folder: PathBuf,

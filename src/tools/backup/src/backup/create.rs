@@ -54,16 +54,16 @@ pub async fn run(
             tracing::debug!(%error, "cannot announce the backup to the cluster");
         }
     }
-    let (work, begun) =
+    let (context, begun) =
         (FullBackupContext::new(client, Destination::open(dest, true)?, rate, next_within), super::now());
-    let made = make(&work, full, with_hash).await;
-    work.destination.clean_up().await;
+    let made = make(&context, full, with_hash).await;
+    context.destination.clean_up().await;
     let CreateOutcome { last, is_new, .. } = made?;
     if !is_new {
         say(format_args!("nothing has changed since {}, at revision {}", format_time(last.time), last.revision));
     }
     if let Some(next) = next_within
-        && let Err(error) = report::is_at(&work.client, &name, begun, next).await
+        && let Err(error) = report::is_at(&context.client, &name, begun, next).await
     {
         say(format_args!(
             "the backup is complete, but braid admin health may report it as late, because no server could be notified: {error:#}"
@@ -86,39 +86,39 @@ pub struct CreateOutcome {
 type Link = (BackupName, Manifest);
 
 /// Makes the missing backups, and prints a line about each.
-pub async fn make(work: &Arc<FullBackupContext>, full: bool, with_hash: bool) -> Result<CreateOutcome> {
+pub async fn make(context: &Arc<FullBackupContext>, full: bool, with_hash: bool) -> Result<CreateOutcome> {
     let mut checked = ManifestCache::default();
-    let (links, is_new) = make_missing(work, full, with_hash, &mut checked).await?;
+    let (links, is_new) = make_missing(context, full, with_hash, &mut checked).await?;
     let (last, _) = *links.last().expect("a chain has a link");
-    work.hold.save(last_with_keys(&links).map_or(last.revision, |(_, manifest)| manifest.needed_from())).await;
+    context.hold.save(last_with_keys(&links).map_or(last.revision, |(_, manifest)| manifest.needed_from())).await;
     Ok(CreateOutcome { last, is_new, history_id: history_id(&links), checked })
 }
 
 /// Returns the newest chain, and whether this run has added to it.
 async fn make_missing(
-    work: &Arc<FullBackupContext>,
+    context: &Arc<FullBackupContext>,
     mut full: bool,
     with_hash: bool,
     checked: &mut ManifestCache,
 ) -> Result<(Vec<Link>, bool)> {
-    let now = history_hold::status(&work.client).await?;
+    let now = history_hold::status(&context.client).await?;
     let cluster = now.cluster_id;
     let (mut is_new, mut is_first, mut told) = (false, true, BTreeSet::new());
     // The full backup that this run has made from its start.
     let mut fresh = None;
     loop {
         let choose = |names: &[BackupName]| if full { None } else { BackupChain::to_newest(names) };
-        let ChainChoice { chain, broken, newest } = checked.chain(&work.destination, cluster, choose).await?;
-        name_broken(work, broken.into_iter().filter(|(name, _)| told.insert(*name)).collect());
+        let ChainChoice { chain, broken, newest } = checked.chain(&context.destination, cluster, choose).await?;
+        name_broken(context, broken.into_iter().filter(|(name, _)| told.insert(*name)).collect());
         if std::mem::take(&mut is_first) {
             match newest {
-                None if !full => must_not_replace_another(work, cluster).await?,
+                None if !full => must_not_replace_another(context, cluster).await?,
                 None => {}
-                Some(newest) => warn_of_clock(work, newest),
+                Some(newest) => warn_of_clock(context, newest),
             }
         }
         if let Some(last) = newest.filter(|last| !is_new && last.revision > now.revision) {
-            must_have_reached(work, last).await?;
+            must_have_reached(context, last).await?;
         }
         let (mut links, mut gap) = (chain.map_or_else(Vec::new, |chain| chain.links), None);
         if let Some(&(last, ref manifest)) = links.last() {
@@ -128,14 +128,15 @@ async fn make_missing(
             let manifest = manifest.clone();
             // A backup that this run has just made needs no comparison.
             let is_compared = !is_new;
-            match add_changes(work, &mut links, now.revision, is_compared).await? {
+            match add_changes(context, &mut links, now.revision, is_compared).await? {
                 ChainOutcome::Extended => return Ok((links, true)),
                 ChainOutcome::NoKeys(reading) => {
-                    let Some(mut stored) = StoredMetadata::of(&work.destination, last, &manifest, newest).await? else {
+                    let Some(mut stored) = StoredMetadata::of(&context.destination, last, &manifest, newest).await?
+                    else {
                         continue;
                     };
-                    if let Some((name, manifest)) = stored.update(work, &reading).await? {
-                        say(line(work, name, &manifest));
+                    if let Some((name, manifest)) = stored.update(context, &reading).await? {
+                        say(line(context, name, &manifest));
                         links.push((name, manifest));
                         is_new = true;
                     }
@@ -147,10 +148,10 @@ async fn make_missing(
         let last = links.last().map(|(name, _)| *name);
         let starts_anew = full;
         sabotage!(FullContinues, let starts_anew = false);
-        let unfinished = match if starts_anew { None } else { unfinished(work, cluster, last).await? } {
-            Some((name, files)) if is_written(&work.destination, name, &files).await? => {
+        let unfinished = match if starts_anew { None } else { unfinished(context, cluster, last).await? } {
+            Some((name, files)) if is_written(&context.destination, name, &files).await? => {
                 if told.insert(name) {
-                    say(format_args!("another run is writing {}: waiting for it", work.destination.shown(name)));
+                    say(format_args!("another run is writing {}: waiting for it", context.destination.shown(name)));
                 }
                 continue;
             }
@@ -162,12 +163,12 @@ async fn make_missing(
             say(full_backup_reason(gap, last.revision));
         }
         let interrupted = unfinished.as_ref().map(|(name, _)| *name);
-        let (name, manifest) = full::make(work, cluster, newest, unfinished, with_hash).await?;
+        let (name, manifest) = full::make(context, cluster, newest, unfinished, with_hash).await?;
         fresh = Some(name).filter(|name| Some(*name) != interrupted);
-        say(line(work, name, &manifest));
+        say(line(context, name, &manifest));
         if full
-            && work.hold.is_lasting()
-            && let Err(error) = continue_previous_chain(work, name).await
+            && context.hold.is_lasting()
+            && let Err(error) = continue_previous_chain(context, name).await
         {
             warn(format_args!("revisions just before this backup may not be restorable: {error:#}"));
         }
@@ -185,7 +186,7 @@ enum ChainOutcome {
 
 /// Adds backups to `links` until they have the revision `until`. That limit ends a run even if clients write faster than it reads.
 async fn add_changes(
-    work: &FullBackupContext,
+    context: &FullBackupContext,
     links: &mut Vec<Link>,
     until: i64,
     is_compared: bool,
@@ -194,10 +195,10 @@ async fn add_changes(
     loop {
         let (last, _) = *links.last().expect("a chain has a link");
         let known = last_with_keys(links).filter(|_| is_compared && links.len() == known_links);
-        match incremental::back_up_since(work, last, history_id(links), known).await? {
+        match incremental::back_up_since(context, last, history_id(links), known).await? {
             IncrementOutcome::Made(name, manifest) => {
-                say(line(work, name, &manifest));
-                work.hold.note_saved(manifest.needed_from());
+                say(line(context, name, &manifest));
+                context.hold.note_saved(manifest.needed_from());
                 links.push((name, manifest));
                 if name.revision >= until {
                     return Ok(ChainOutcome::Extended);
@@ -211,14 +212,14 @@ async fn add_changes(
 }
 
 /// Backs up the changes between the chain before `full` and that backup, if the cluster has them. `full` lacks those that were compacted.
-async fn continue_previous_chain(work: &FullBackupContext, full: BackupName) -> Result<()> {
+async fn continue_previous_chain(context: &FullBackupContext, full: BackupName) -> Result<()> {
     let choose = |names: &[BackupName]| {
         let is_before = |name: &BackupName| *name != full && name.after < full.revision;
         BackupChain::to_newest(&names.iter().copied().filter(is_before).collect::<Vec<_>>())
     };
-    let choice = ManifestCache::default().chain(&work.destination, full.cluster, choose).await?;
+    let choice = ManifestCache::default().chain(&context.destination, full.cluster, choose).await?;
     if let Some(CompleteChain { mut links, .. }) = choice.chain.filter(|chain| chain.revision < full.revision) {
-        add_changes(work, &mut links, full.revision, true).await?;
+        add_changes(context, &mut links, full.revision, true).await?;
     }
     Ok(())
 }
@@ -232,9 +233,9 @@ fn history_id(links: &[Link]) -> Option<String> {
     links.iter().rev().find_map(|(_, manifest)| manifest.history_id.clone())
 }
 
-fn name_broken(work: &FullBackupContext, broken: Vec<(BackupName, String)>) {
+fn name_broken(context: &FullBackupContext, broken: Vec<(BackupName, String)>) {
     for (name, why) in broken.iter().take(NAMED_MAX) {
-        say(format_args!("{} cannot be restored: {why}; continuing without it", work.destination.shown(*name)));
+        say(format_args!("{} cannot be restored: {why}; continuing without it", context.destination.shown(*name)));
     }
     if broken.len() > NAMED_MAX {
         say(format_args!("neither can {} more; see braid backup list", broken.len() - NAMED_MAX));
@@ -242,14 +243,14 @@ fn name_broken(work: &FullBackupContext, broken: Vec<(BackupName, String)>) {
 }
 
 /// Does not correct the time, because one time from the future would then be passed on to all later backups.
-fn warn_of_clock(work: &FullBackupContext, newest: BackupName) {
+fn warn_of_clock(context: &FullBackupContext, newest: BackupName) {
     let now = super::now();
     if newest.time > now + TIME_TOLERANCE {
         warn(format_args!(
             "this machine's clock says {}, which is before the time of {}: one of the two clocks is wrong, so braid \
              restore --at cannot use backups made until that time",
             format_time(now),
-            work.destination.shown(newest)
+            context.destination.shown(newest)
         ));
     }
 }
@@ -278,10 +279,10 @@ fn full_backup_reason(gap: HistoryGap, revision: i64) -> String {
 
 /// Fails if there are only backups of other clusters, and `cluster` has no keys: it is most likely the new one that they are to be restored
 /// into.
-async fn must_not_replace_another(work: &FullBackupContext, cluster: u64) -> Result<()> {
+async fn must_not_replace_another(context: &FullBackupContext, cluster: u64) -> Result<()> {
     let clusters: BTreeSet<u64> =
-        work.destination.find().await?.finished().into_iter().map(|name| name.cluster).collect();
-    if clusters.is_empty() || clusters.contains(&cluster) || has_keys(&work.client).await? {
+        context.destination.find().await?.finished().into_iter().map(|name| name.cluster).collect();
+    if clusters.is_empty() || clusters.contains(&cluster) || has_keys(&context.client).await? {
         return Ok(());
     }
     bail!(
@@ -292,8 +293,8 @@ async fn must_not_replace_another(work: &FullBackupContext, cluster: u64) -> Res
 
 /// Checks that the cluster has had the revision of `last`, which another run may have made a moment ago. A cluster that continues from an
 /// older copy of its directories gives out revisions a second time, for other changes. They cannot follow those in the backups.
-async fn must_have_reached(work: &FullBackupContext, last: BackupName) -> Result<()> {
-    let newest = history_hold::status(&work.client).await?.newest;
+async fn must_have_reached(context: &FullBackupContext, last: BackupName) -> Result<()> {
+    let newest = history_hold::status(&context.client).await?.newest;
     ensure!(
         newest >= last.revision,
         "the cluster is at revision {newest}, but the newest backup here has revision {}: the cluster was restored \
@@ -318,11 +319,11 @@ async fn has_keys(client: &CommandClient) -> Result<bool> {
 
 /// The newest unfinished full backup that is not older than `last`.
 async fn unfinished(
-    work: &FullBackupContext,
+    context: &FullBackupContext,
     cluster: u64,
     last: Option<BackupName>,
 ) -> Result<Option<(BackupName, FileSizes)>> {
-    let found = work.destination.find().await?;
+    let found = context.destination.find().await?;
     // One with a higher revision but an earlier time is of a history that the cluster has lost.
     let (revision, time) = last.map_or((0, 0), |last| (last.revision, last.time));
     let of_it =
@@ -331,7 +332,7 @@ async fn unfinished(
     Ok(unfinished.map(|name| (name, found.files(name).clone())))
 }
 
-pub fn line(work: &FullBackupContext, name: BackupName, manifest: &Manifest) -> String {
+pub fn line(context: &FullBackupContext, name: BackupName, manifest: &Manifest) -> String {
     let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
     let what = match name.is_full() {
         true => "everything",
@@ -340,7 +341,7 @@ pub fn line(work: &FullBackupContext, name: BackupName, manifest: &Manifest) -> 
     };
     format!(
         "{}: {what}, up to revision {}: {} in {}",
-        work.destination.shown(name),
+        context.destination.shown(name),
         name.revision,
         counted(manifest.changes, "change", "changes"),
         size(bytes)

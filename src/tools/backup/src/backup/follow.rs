@@ -82,12 +82,12 @@ pub async fn run(
         destination_hold::renew(&client, dest, destination_hold::DEFAULT_TTL).await
     })
     .await;
-    let work =
+    let context =
         FullBackupContext::new(client, Destination::open(dest, true)?, rate, Some(destination_hold::DEFAULT_TTL));
-    let ended = run_on(&work, dest, every, &behind, &stop).await;
-    work.destination.clean_up().await;
+    let ended = run_on(&context, dest, every, &behind, &stop).await;
+    context.destination.clean_up().await;
     if ended.is_ok() {
-        await_report(report::end(&work.client, dest)).await;
+        await_report(report::end(&context.client, dest)).await;
     }
     ended
 }
@@ -101,7 +101,7 @@ async fn await_report(report: impl Future<Output = Result<()>>) {
 
 /// The same, with everything prepared.
 pub async fn run_on(
-    work: &Arc<FullBackupContext>,
+    context: &Arc<FullBackupContext>,
     dest: &str,
     every: Duration,
     behind: &LagMetrics,
@@ -110,7 +110,7 @@ pub async fn run_on(
     let mut restart_reason = None;
     loop {
         let base = tokio::select! {
-            base = create::make(work, false, true) => Some(base?),
+            base = create::make(context, false, true) => Some(base?),
             () = stop.requested() => None,
         };
         let Some(base) = base else {
@@ -121,7 +121,7 @@ pub async fn run_on(
             return Ok(());
         };
         behind.is_at(base.last.revision, base.last.time);
-        let reason = match follow(work, dest, base, every, behind, stop).await? {
+        let reason = match follow(context, dest, base, every, behind, stop).await? {
             FollowOutcome::Stopped => return Ok(()),
             FollowOutcome::Gap(HistoryGap::Compacted) => OVERTAKEN,
             FollowOutcome::Gap(HistoryGap::TooLarge) => "a revision has too many changes for the server's memory",
@@ -144,7 +144,7 @@ struct BackupProgress {
 
 /// Backs up the changes after `base`, until stopped or until there is a gap.
 async fn follow(
-    work: &FullBackupContext,
+    context: &FullBackupContext,
     dest: &str,
     base: CreateOutcome,
     every: Duration,
@@ -152,11 +152,11 @@ async fn follow(
     stop: &StopSignal,
 ) -> Result<FollowOutcome> {
     let CreateOutcome { last, history_id, checked, .. } = base;
-    let missing = history_hold::status(&work.client).await?.newest.abs_diff(last.revision);
+    let missing = history_hold::status(&context.client).await?.newest.abs_diff(last.revision);
     let bar = progress::items("following revisions", Some(missing));
     let mut changes = ChangeCollector::after(last.cluster, last.revision, history_id, bar.clone())?;
     let mut written = BackupProgress { parts: Vec::new(), stored: StoredMetadata { newest: last, users: None } };
-    let mut chain = ChainCheck::start(work.destination.clone(), last, checked);
+    let mut chain = ChainCheck::start(context.destination.clone(), last, checked);
     let (mut begun, mut next_check) = (Instant::now(), Instant::now());
     let mut rewrite_pauses = REWRITE_PAUSES.into_iter();
     let (mut stopped, mut backlog) = (None, Backlog::default());
@@ -173,11 +173,11 @@ async fn follow(
         let is_checked = Instant::now() < next_check;
         let then = Instant::now() + every;
         let (taken, is_last) = tokio::select! {
-            taken = changes.take_until(work, then, Some(then + CATCH_UP_TIMEOUT)) => (taken, false),
+            taken = changes.take_until(context, then, Some(then + CATCH_UP_TIMEOUT)) => (taken, false),
             () = stop.requested() => {
                 stopped.get_or_insert_with(Instant::now);
                 let now = Instant::now();
-                let last = timeout(DRAIN_TIMEOUT, changes.take_until(work, now, Some(now + DRAIN_TIMEOUT / 2))).await;
+                let last = timeout(DRAIN_TIMEOUT, changes.take_until(context, now, Some(now + DRAIN_TIMEOUT / 2))).await;
                 (last.unwrap_or_else(|_| Err(anyhow!("the cluster does not report its latest changes"))), true)
             }
         };
@@ -186,12 +186,12 @@ async fn follow(
         // Only the last moment of a backup can be marked as lagging.
         let ends = is_last || is_behind || changes.bytes() > bytes_max || begun.elapsed() > FILE_LASTS;
         let put = match taken {
-            Ok(None) => put(work, &mut changes, &mut written).await,
+            Ok(None) => put(context, &mut changes, &mut written).await,
             Ok(Some(gap)) => return Ok(FollowOutcome::Gap(gap)),
             Err(error) => Err(error),
         };
         match put {
-            Ok(()) => work.hold.note_saved(changes.needed_from()),
+            Ok(()) => context.hold.note_saved(changes.needed_from()),
             Err(error) if is_last || is_final(&error) => return Err(error),
             // Clusters and buckets recover. Until then, the metric shows how far behind the backup is.
             Err(error) => {
@@ -205,11 +205,11 @@ async fn follow(
             bar.unset_length();
             bar.set_message(format!("(saved revision {} of {})", last.revision, format_time(last.time)));
             behind.is_at(last.revision, last.time);
-            await_report(report::is_at(&work.client, dest, last.time, Duration::ZERO)).await;
+            await_report(report::is_at(&context.client, dest, last.time, Duration::ZERO)).await;
         }
         let count = written.parts.len();
         let joined = match count > PARTS_MAX || ends && count > 1 {
-            true => join(work, &mut changes, &mut written).await,
+            true => join(context, &mut changes, &mut written).await,
             false => Ok(()),
         };
         let is_joined = joined.is_ok();
@@ -221,7 +221,7 @@ async fn follow(
         // Parts that could not be joined are not tried again, because they can be restored as well.
         if ends || !is_joined {
             if let [(name, manifest)] = &written.parts[..] {
-                say(line(work, *name, manifest));
+                say(line(context, *name, manifest));
             }
             if let Some((name, _)) = written.parts.last() {
                 chain.settle(*name);
@@ -262,36 +262,36 @@ fn is_final(error: &anyhow::Error) -> bool {
 }
 
 /// Backs up what `written` lacks of `changes`.
-async fn put(work: &FullBackupContext, changes: &mut ChangeCollector, written: &mut BackupProgress) -> Result<()> {
+async fn put(context: &FullBackupContext, changes: &mut ChangeCollector, written: &mut BackupProgress) -> Result<()> {
     if changes.revision() > written.stored.newest.revision {
-        let part = changes.put_recent(work).await?;
+        let part = changes.put_recent(context).await?;
         let users = changes.reading().map(|reading| timeline::users(&reading.metadata));
         written.stored = StoredMetadata { newest: part.0, users };
         written.parts.push(part);
     } else if let Some(reading) = changes.reading()
-        && let Some((name, manifest)) = written.stored.update(work, reading).await?
+        && let Some((name, manifest)) = written.stored.update(context, reading).await?
     {
-        say(line(work, name, &manifest));
+        say(line(context, name, &manifest));
     }
     Ok(())
 }
 
 /// Replaces the parts by one backup of all changes.
-async fn join(work: &FullBackupContext, changes: &mut ChangeCollector, written: &mut BackupProgress) -> Result<()> {
-    let whole = changes.put(work).await?;
+async fn join(context: &FullBackupContext, changes: &mut ChangeCollector, written: &mut BackupProgress) -> Result<()> {
+    let whole = changes.put(context).await?;
     // The other run's backup lacks the moments of the parts.
     ensure!(
-        work.destination.has(whole.0, &whole.1).await?,
+        context.destination.has(whole.0, &whole.1).await?,
         "another run has also written {}",
-        work.destination.shown(whole.0)
+        context.destination.shown(whole.0)
     );
     written.stored.newest.time = written.stored.newest.time.max(whole.0.time);
     let joined = whole.0;
     for (name, manifest) in std::mem::replace(&mut written.parts, vec![whole]) {
-        if let Err(error) = work.destination.take_back(name, &manifest).await {
+        if let Err(error) = context.destination.take_back(name, &manifest).await {
             say(format_args!(
                 "{error:#}; backups that {} replaces are left to braid backup prune",
-                work.destination.shown(joined)
+                context.destination.shown(joined)
             ));
             break;
         }

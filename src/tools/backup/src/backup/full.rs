@@ -127,7 +127,7 @@ struct FullBackupPlan {
 
 /// Makes a full backup of `cluster`, or completes `unfinished`, which no other run is writing. `newest` is the newest finished one.
 pub async fn make(
-    work: &Arc<FullBackupContext>,
+    context: &Arc<FullBackupContext>,
     cluster: u64,
     newest: Option<BackupName>,
     unfinished: Option<(BackupName, FileSizes)>,
@@ -135,103 +135,104 @@ pub async fn make(
 ) -> Result<(BackupName, Manifest)> {
     let run = new_run_id();
     if let Some((name, files)) = unfinished {
-        if let Some(plan) = resume(work, name, &files).await? {
-            let sign = BackupHeartbeat::start(work, name, &run).await?;
-            match complete(work, sign, plan, &run, with_hash).await {
+        if let Some(plan) = resume(context, name, &files).await? {
+            let sign = BackupHeartbeat::start(context, name, &run).await?;
+            match complete(context, sign, plan, &run, with_hash).await {
                 Err(error) if error.is::<HistoryDropped>() || error.is::<HashMismatch>() => {}
                 made => return made,
             }
         }
         super::say(format_args!(
             "{} was interrupted and cannot be resumed: starting again; braid backup prune deletes it after a day",
-            work.destination.shown(name)
+            context.destination.shown(name)
         ));
     }
-    let (sign, plan) = begin(work, cluster, newest, &run).await?;
-    complete(work, sign, plan, &run, with_hash).await
+    let (sign, plan) = begin(context, cluster, newest, &run).await?;
+    complete(context, sign, plan, &run, with_hash).await
 }
 
 async fn complete(
-    work: &FullBackupContext,
+    context: &FullBackupContext,
     sign: BackupHeartbeat,
     plan: FullBackupPlan,
     run: &str,
     with_hash: bool,
 ) -> Result<(BackupName, Manifest)> {
     let name = plan.name;
-    let manifest = write(work, plan, run, with_hash).await?;
+    let manifest = write(context, plan, run, with_hash).await?;
     sign.end().await;
     // Credentials often lack the permission to delete, as a guard against ransomware.
-    if let Err(error) = delete_notes(work, name, &manifest, run).await {
+    if let Err(error) = delete_notes(context, name, &manifest, run).await {
         super::warn(format_args!("{error:#}; the backup is complete, and braid backup prune deletes such files"));
     }
     Ok((name, manifest))
 }
 
 /// Deletes this run's records only, never files of other runs.
-async fn delete_notes(work: &FullBackupContext, name: BackupName, manifest: &Manifest, run: &str) -> Result<()> {
+async fn delete_notes(context: &FullBackupContext, name: BackupName, manifest: &Manifest, run: &str) -> Result<()> {
     let is_note = |file: &String| file.contains(run) && manifest.files.iter().all(|part| part.name != *file);
-    let notes: Vec<String> = work.destination.files(name).await?.into_keys().filter(is_note).collect();
-    let deletes = stream::iter(&notes).map(|note| work.destination.delete(name, [note]));
+    let notes: Vec<String> = context.destination.files(name).await?.into_keys().filter(is_note).collect();
+    let deletes = stream::iter(&notes).map(|note| context.destination.delete(name, [note]));
     deletes.buffer_unordered(RECORDS_AT_ONCE).try_collect().await
 }
 
 async fn begin(
-    work: &FullBackupContext,
+    context: &FullBackupContext,
     cluster: u64,
     newest: Option<BackupName>,
     run: &str,
 ) -> Result<(BackupHeartbeat, FullBackupPlan)> {
-    let history = HistoryHoldGuard::keep(work, 0).await?;
+    let history = HistoryHoldGuard::keep(context, 0).await?;
     let said = &history.said;
     if said.cluster_id != cluster {
         return Err(OtherCluster { cluster, other: said.cluster_id }.into());
     }
-    work.hold.begin_full(said.revision).await;
-    let MetadataReading { moment, metadata: others, history_id } = metadata::read(work, cluster, said.revision).await?;
+    context.hold.begin_full(said.revision).await;
+    let MetadataReading { moment, metadata: others, history_id } =
+        metadata::read(context, cluster, said.revision).await?;
     let moment = newest.map_or(moment, |newest| moment.after(newest));
     let name = BackupName { cluster, revision: moment.revision, after: 0, time: moment.time };
     let cuts: Vec<String> = said.cuts.iter().map(|cut| hex(cut)).collect();
-    let sign = BackupHeartbeat::start(work, name, run).await?;
-    let others = (metadata::put(work, name, run, others).await?, moment);
+    let sign = BackupHeartbeat::start(context, name, run).await?;
+    let others = (metadata::put(context, name, run, others).await?, moment);
     let compacted = said.compacted;
     let begun = ResumeState { cuts, metadata: Some(others.clone()), compacted, history_id };
-    work.destination.put(name, &format!("{BEGUN}-{run}"), serde_json::to_vec(&begun)?).await?;
+    context.destination.put(name, &format!("{BEGUN}-{run}"), serde_json::to_vec(&begun)?).await?;
     let ResumeState { cuts, history_id, .. } = begun;
     Ok((sign, FullBackupPlan { history, name, cuts, metadata: others, compacted, history_id, done: Vec::new() }))
 }
 
 /// The rest of an interrupted backup. Only reading it shows whether the stores still have its revision.
-async fn resume(work: &FullBackupContext, name: BackupName, files: &FileSizes) -> Result<Option<FullBackupPlan>> {
-    let history = HistoryHoldGuard::keep(work, name.revision).await?;
+async fn resume(context: &FullBackupContext, name: BackupName, files: &FileSizes) -> Result<Option<FullBackupPlan>> {
+    let history = HistoryHoldGuard::keep(context, name.revision).await?;
     if history.said.compacted > name.revision && super::now() - name.time > RESUME_SECONDS_MAX {
         return Ok(None);
     }
     let Some(file) = files.keys().find(|file| file.starts_with(BEGUN)) else { return Ok(None) };
-    let begun = match work.destination.get_if_exists(name, file).await {
+    let begun = match context.destination.get_if_exists(name, file).await {
         Ok(Some(begun)) => begun,
         Err(error) if !super::https::is_refused(&error) => return Err(error),
         Ok(None) | Err(_) => return Ok(None),
     };
     let ResumeState { cuts, metadata, compacted, history_id } = serde_json::from_slice(&begun).context(BEGUN)?;
-    if work.has_left(history_id.as_ref()).await? {
+    if context.has_left(history_id.as_ref()).await? {
         return Ok(None);
     }
     let is_there = |part: &Part| files.get(&part.name) == Some(&part.bytes);
     let Some(others) = metadata.filter(|(part, _)| is_there(part)) else { return Ok(None) };
     let records =
-        files.keys().filter(|file| file.ends_with(DONE)).map(|file| work.destination.get_if_exists(name, file));
+        files.keys().filter(|file| file.ends_with(DONE)).map(|file| context.destination.get_if_exists(name, file));
     let records: Vec<_> = stream::iter(records).buffered(RECORDS_AT_ONCE).try_collect().await?;
     // The part of a record that a crash has cut off, or that has another format, is copied again.
     let done = records.iter().flatten().filter_map(|record| serde_json::from_slice::<FinishedPart>(record).ok());
     let done: Vec<FinishedPart> = done.filter(|done| is_there(&done.part)).collect();
-    super::say(format_args!("continuing {}, which has {} parts already", work.destination.shown(name), done.len()));
-    work.hold.begin_full(name.revision).await;
+    super::say(format_args!("continuing {}, which has {} parts already", context.destination.shown(name), done.len()));
+    context.hold.begin_full(name.revision).await;
     Ok(Some(FullBackupPlan { history, name, cuts, metadata: others, compacted, history_id, done }))
 }
 
 /// Writes the missing parts, and then the manifest.
-async fn write(work: &FullBackupContext, plan: FullBackupPlan, run: &str, with_hash: bool) -> Result<Manifest> {
+async fn write(context: &FullBackupContext, plan: FullBackupPlan, run: &str, with_hash: bool) -> Result<Manifest> {
     let FullBackupPlan { history: _held, name, mut cuts, metadata: (others, moment), compacted, history_id, done } =
         plan;
     // Servers before 0.6.0 also cut at the first possible key, which as the end of a part means that it has none.
@@ -253,20 +254,20 @@ async fn write(work: &FullBackupContext, plan: FullBackupPlan, run: &str, with_h
         }
     }
     let reuses_parts = !all.is_empty();
-    all.extend(copy_parts(work, name, compacted, missing).await?);
+    all.extend(copy_parts(context, name, compacted, missing).await?);
     all.sort_by(|one, other| one.part.from.cmp(&other.part.from));
 
-    work.client.call_with_retry(async |session| must_be(name.cluster, &session).await).await?;
+    context.client.call_with_retry(async |session| must_be(name.cluster, &session).await).await?;
     ensure!(
-        !work.has_left(history_id.as_ref()).await?,
+        !context.has_left(history_id.as_ref()).await?,
         "the cluster was recovered while {} was being written: run the command again",
-        work.destination.shown(name)
+        context.destination.shown(name)
     );
     let compacted = all.iter().map(|done| done.floor).fold(compacted, i64::max);
     let hash = all.iter().map(FinishedPart::hash).fold(RangeHash::default(), RangeHash::then).crc;
     if with_hash && reuses_parts {
         let _bar = progress::waiting("comparing the resumed backup with the cluster");
-        if calls::hash(&work.client, name.revision).await?.is_some_and(|real| never_zero(real) != never_zero(hash)) {
+        if calls::hash(&context.client, name.revision).await?.is_some_and(|real| never_zero(real) != never_zero(hash)) {
             return Err(HashMismatch.into());
         }
     }
@@ -282,12 +283,12 @@ async fn write(work: &FullBackupContext, plan: FullBackupPlan, run: &str, with_h
         ..Manifest::default()
     };
     let manifest = manifest.made_at(name.time);
-    work.destination.finish(name, &manifest).await?;
+    context.destination.finish(name, &manifest).await?;
     Ok(manifest)
 }
 
 async fn copy_parts(
-    work: &FullBackupContext,
+    context: &FullBackupContext,
     backup: BackupName,
     compacted: i64,
     parts: Vec<Part>,
@@ -298,10 +299,10 @@ async fn copy_parts(
         let rate = read.get() as f64 / bar.elapsed().as_secs_f64().max(1.0);
         bar.set_message(format!("({} read, {}/s)", super::size(read.get()), super::size(rate as u64)));
     };
-    let copier = PartCopier { work, backup, compacted, on_page: &on_page };
+    let copier = PartCopier { context, backup, compacted, on_page: &on_page };
     let copy = async |(part, turn): (Part, usize)| {
         let done = copier.copy(part, turn).await?;
-        work.destination.put(backup, &format!("{}{DONE}", done.part.name), serde_json::to_vec(&done)?).await?;
+        context.destination.put(backup, &format!("{}{DONE}", done.part.name), serde_json::to_vec(&done)?).await?;
         bar.inc(1);
         anyhow::Ok(done)
     };

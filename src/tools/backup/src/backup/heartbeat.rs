@@ -29,9 +29,9 @@ pub struct BackupHeartbeat {
 
 impl BackupHeartbeat {
     /// Starts renewing it.
-    pub async fn start(work: &FullBackupContext, backup: BackupName, run: &str) -> Result<Self> {
+    pub async fn start(context: &FullBackupContext, backup: BackupName, run: &str) -> Result<Self> {
         let name = format!("{ALIVE}{run}");
-        let (destination, activity) = (work.destination.clone(), work.activity.clone());
+        let (destination, activity) = (context.destination.clone(), context.activity.clone());
         destination.put_soon(backup, &name, text(0)).await?;
         let renewing = tokio::spawn(async move {
             for at in (0..LENGTHS).cycle().skip(1) {

@@ -40,13 +40,13 @@ pub struct OtherCluster {
 
 impl HistoryHoldGuard {
     /// Keeps the history from `revision` on; 0 means from the newest revision on.
-    pub async fn keep(work: &FullBackupContext, revision: i64) -> Result<Self> {
+    pub async fn keep(context: &FullBackupContext, revision: i64) -> Result<Self> {
         let request = KeepHistoryRequest { revision, all_cuts: true, ..KeepHistoryRequest::default() };
         let (said, responses) =
-            work.client.call_with_retry(async |session| request_hold(&session, request).await).await?;
+            context.client.call_with_retry(async |session| request_hold(&session, request).await).await?;
         let request = KeepHistoryRequest { revision: said.revision, ..KeepHistoryRequest::default() };
-        work.activity.note_progress();
-        let asking = keep_holding(Arc::clone(&work.client), work.activity.clone(), responses, request);
+        context.activity.note_progress();
+        let asking = keep_holding(Arc::clone(&context.client), context.activity.clone(), responses, request);
         Ok(Self { said, asking: tokio::spawn(asking) })
     }
 }

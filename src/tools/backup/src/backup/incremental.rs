@@ -146,7 +146,7 @@ impl ChangeSpool {
     /// Makes a backup, whose newest revision is `revision`.
     async fn put(
         &mut self,
-        work: &FullBackupContext,
+        context: &FullBackupContext,
         cluster: u64,
         revision: i64,
         tail: Tail,
@@ -158,9 +158,9 @@ impl ChangeSpool {
         let (end, seal) = end_of(self.pause()?);
         let run = full::new_run_id();
         let file = format!("{CHANGES}-{run}");
-        work.destination.put_file(name, &file, &self.file, seal.bytes - end.len() as u64, &end).await?;
+        context.destination.put_file(name, &file, &self.file, seal.bytes - end.len() as u64, &end).await?;
         let changes = Part { name: file, bytes: seal.bytes, check: seal.check, ..Part::default() };
-        let others = metadata::put(work, name, &run, self.timeline.metadata().clone()).await?;
+        let others = metadata::put(context, name, &run, self.timeline.metadata().clone()).await?;
         let manifest = Manifest {
             revision,
             after: self.after,
@@ -173,7 +173,7 @@ impl ChangeSpool {
             ..Manifest::default()
         };
         let manifest = manifest.made_at(time);
-        work.destination.finish(name, &manifest).await?;
+        context.destination.finish(name, &manifest).await?;
         Ok((name, manifest))
     }
 }
@@ -235,15 +235,15 @@ impl ChangeCollector {
     /// From `deadline` on, any new whole revision is enough.
     pub async fn take_until(
         &mut self,
-        work: &FullBackupContext,
+        context: &FullBackupContext,
         then: Instant,
         deadline: Option<Instant>,
     ) -> Result<Option<HistoryGap>> {
         if self.is_at_limit && self.reading().is_some_and(|reading| reading.moment.revision == self.revision()) {
             return Ok(None);
         }
-        let taken = work.client.call_with_retry(async |session| {
-            let taken = self.listen(work, &session, then, deadline).await;
+        let taken = context.client.call_with_retry(async |session| {
+            let taken = self.listen(context, &session, then, deadline).await;
             if !matches!(taken, Ok(Ok(WatchOutcome::UpTo(_)))) {
                 self.watch = None;
             }
@@ -258,7 +258,7 @@ impl ChangeCollector {
             bail!("the watch revision went backwards from {} to {revision}; is this the same cluster?", self.written.0);
         }
         self.written = (revision, u32::MAX);
-        let reading = metadata::read(work, self.cluster, revision).await?;
+        let reading = metadata::read(context, self.cluster, revision).await?;
         if let Some(id) = &reading.history_id
             && self.history_id.get_or_insert_with(|| id.clone()) != id
         {
@@ -273,7 +273,7 @@ impl ChangeCollector {
     /// Returns how far the watch is. The inner error is the disk's.
     async fn listen(
         &mut self,
-        work: &FullBackupContext,
+        context: &FullBackupContext,
         session: &EndpointSession,
         then: Instant,
         deadline: Option<Instant>,
@@ -336,7 +336,7 @@ impl ChangeCollector {
             if response.canceled {
                 return Err(cancelled(&response.cancel_reason));
             }
-            work.note_read(response.encoded_len()).await;
+            context.note_read(response.encoded_len()).await;
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
             if response.created && self.start_revision() > self.written.0.max(revision) {
                 return Ok(Ok(WatchOutcome::UpTo(revision)));
@@ -423,9 +423,9 @@ impl ChangeCollector {
     }
 
     /// Makes a backup of all changes received so far. Call it after [`Self::take_until`].
-    pub async fn put(&mut self, work: &FullBackupContext) -> Result<(BackupName, Manifest)> {
+    pub async fn put(&mut self, context: &FullBackupContext) -> Result<(BackupName, Manifest)> {
         let (tail, history_id) = (self.tail.tail(), self.history_id.clone());
-        let made = self.all.put(work, self.cluster, self.written.0, tail, history_id, self.is_partial).await?;
+        let made = self.all.put(context, self.cluster, self.written.0, tail, history_id, self.is_partial).await?;
         if let Some(recent) = &mut self.recent {
             *recent = ChangeSpool::after(made.0.revision)?;
         }
@@ -433,10 +433,10 @@ impl ChangeCollector {
     }
 
     /// Makes a backup of the changes since the last one.
-    pub async fn put_recent(&mut self, work: &FullBackupContext) -> Result<(BackupName, Manifest)> {
+    pub async fn put_recent(&mut self, context: &FullBackupContext) -> Result<(BackupName, Manifest)> {
         let recent = self.recent.as_mut().unwrap_or(&mut self.all);
         let (tail, history_id) = (self.tail.tail(), self.history_id.clone());
-        let made = recent.put(work, self.cluster, self.written.0, tail, history_id, self.is_partial).await?;
+        let made = recent.put(context, self.cluster, self.written.0, tail, history_id, self.is_partial).await?;
         self.recent = Some(ChangeSpool::after(made.0.revision)?);
         Ok(made)
     }
@@ -455,35 +455,35 @@ pub enum IncrementOutcome {
 /// Backs up what has changed since `last`, or the first [`INCREMENT_BYTES`] of that.
 /// `known` is a backup with that revision to compare the cluster with; `None` if this run has made `last`.
 pub async fn back_up_since(
-    work: &FullBackupContext,
+    context: &FullBackupContext,
     last: BackupName,
     history_id: Option<String>,
     known: Option<&(BackupName, Manifest)>,
 ) -> Result<IncrementOutcome> {
-    let history = HistoryHoldGuard::keep(work, last.revision).await?;
+    let history = HistoryHoldGuard::keep(context, last.revision).await?;
     let bar = progress::items("backing up revisions", Some(history.said.newest.abs_diff(last.revision)));
     let mut changes = ChangeCollector::after(last.cluster, last.revision, history_id, bar)?;
     if let Some((name, manifest)) = known {
         let tail = match manifest.tail {
             Some(tail) => tail,
-            None => read_tail(work, *name, manifest.clone()).await?,
+            None => read_tail(context, *name, manifest.clone()).await?,
         };
         (changes.tail, changes.is_tail_known, changes.is_compared) = (TailBuilder::new(tail), true, false);
     }
-    if let Some(gap) = changes.take_until(work, Instant::now(), None).await? {
+    if let Some(gap) = changes.take_until(context, Instant::now(), None).await? {
         return Ok(IncrementOutcome::Gap(gap));
     }
     if let Some(reading) = changes.reading.take_if(|reading| reading.moment.revision == last.revision) {
         return Ok(IncrementOutcome::NoKeys(reading));
     }
     changes.is_partial &= changes.revision() < history.said.newest;
-    let (name, manifest) = changes.put(work).await?;
+    let (name, manifest) = changes.put(context).await?;
     Ok(IncrementOutcome::Made(name, manifest))
 }
 
 /// The tail of a backup from before 0.5.0, whose manifest has only a CRC.
-async fn read_tail(work: &FullBackupContext, name: BackupName, manifest: Manifest) -> Result<Tail> {
-    let (destination, none) = (work.destination.clone(), Tail::empty(manifest.compacted.max(manifest.after + 1)));
+async fn read_tail(context: &FullBackupContext, name: BackupName, manifest: Manifest) -> Result<Tail> {
+    let (destination, none) = (context.destination.clone(), Tail::empty(manifest.compacted.max(manifest.after + 1)));
     let tails = tokio::task::spawn_blocking(move || {
         read::in_parallel(&read::groups(&manifest), |group| {
             let mut tail = TailBuilder::default();

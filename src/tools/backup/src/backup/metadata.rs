@@ -35,8 +35,8 @@ pub struct StoredMetadata {
 }
 
 /// Reads them from `cluster`, whose newest revision was `revision` a moment ago.
-pub async fn read(work: &FullBackupContext, cluster: u64, revision: i64) -> Result<MetadataReading> {
-    let read = work.client.call_with_retry(async |session| {
+pub async fn read(context: &FullBackupContext, cluster: u64, revision: i64) -> Result<MetadataReading> {
+    let read = context.client.call_with_retry(async |session| {
         let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         // Names no leases, because the cluster would make up a TTL for those that have ended.
         let others = archival.read_others(session.request(ReadOthersRequest::default())).await?.into_inner();
@@ -44,17 +44,17 @@ pub async fn read(work: &FullBackupContext, cluster: u64, revision: i64) -> Resu
     });
     let (others, history_id, newest) = read.await?;
     let moment = Moment { time: now(), revision, read_by: Some(newest) };
-    work.note_read(others.encoded_len()).await;
+    context.note_read(others.encoded_len()).await;
     Ok(MetadataReading { moment, metadata: others, history_id })
 }
 
 /// Writes them as a file of `backup`.
-pub async fn put(work: &FullBackupContext, backup: BackupName, run: &str, others: RestorePart) -> Result<Part> {
+pub async fn put(context: &FullBackupContext, backup: BackupName, run: &str, others: RestorePart) -> Result<Part> {
     let mut writer = ArchiveWriter::begin(Vec::new())?;
     writer.add_metadata(others)?;
     let (bytes, seal) = writer.finish()?;
     let name = format!("{OTHERS}-{run}");
-    work.destination.put(backup, &name, bytes).await?;
+    context.destination.put(backup, &name, bytes).await?;
     Ok(Part { name, bytes: seal.bytes, check: seal.check, ..Part::default() })
 }
 
@@ -100,7 +100,7 @@ impl StoredMetadata {
     /// compared: those without keys come and go all the time.
     pub async fn update(
         &mut self,
-        work: &FullBackupContext,
+        context: &FullBackupContext,
         reading: &MetadataReading,
     ) -> Result<Option<(BackupName, Manifest)>> {
         let (revision, users) = (self.newest.revision, Some(timeline::users(&reading.metadata)));
@@ -109,11 +109,11 @@ impl StoredMetadata {
         }
         let moment = reading.moment.after(self.newest);
         let name = BackupName { after: revision, time: moment.time, ..self.newest };
-        let files = vec![put(work, name, &full::new_run_id(), reading.metadata.clone()).await?];
+        let files = vec![put(context, name, &full::new_run_id(), reading.metadata.clone()).await?];
         let (moments, history_id) = (vec![moment], reading.history_id.clone());
         let manifest = Manifest { revision, after: revision, history_id, moments, files, ..Manifest::default() };
         let manifest = manifest.made_at(name.time);
-        work.destination.finish(name, &manifest).await?;
+        context.destination.finish(name, &manifest).await?;
         *self = Self { newest: name, users };
         Ok(Some((name, manifest)))
     }

@@ -49,7 +49,7 @@ impl FinishedPart {
 
 /// What the parts of one backup share.
 pub struct PartCopier<'a> {
-    pub work: &'a FullBackupContext,
+    pub context: &'a FullBackupContext,
     pub backup: BackupName,
     /// The compacted revision when the backup began.
     pub compacted: i64,
@@ -60,7 +60,7 @@ pub struct PartCopier<'a> {
 impl PartCopier<'_> {
     /// Each `turn` uses another endpoint, because servers read from their own replicas.
     pub async fn copy(&self, part: Part, turn: usize) -> Result<FinishedPart> {
-        let copied = self.work.client.call_round_robin(turn, async |session| {
+        let copied = self.context.client.call_round_robin(turn, async |session| {
             match self.attempt(&session, &part).await.map_err(anyhow::Error::downcast::<Status>) {
                 Ok(done) => Ok(Ok(done)),
                 Err(Ok(status)) if status.code() == Code::OutOfRange => {
@@ -86,14 +86,14 @@ impl PartCopier<'_> {
         };
         let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pages = archival.read_versions(session.request(request)).await?.into_inner();
-        let mut file = self.work.destination.begin(self.backup, &part.name)?;
+        let mut file = self.context.destination.begin(self.backup, &part.name)?;
         let (mut encoder, mut unordered) = (PartEncoder::new()?, Sorter::new(ChangeOrder::Key, RUN_BYTES));
         let (compacted, mut last_floor) = (self.compacted, None);
         while let Some(page) = pages.message().await? {
             let bytes =
                 page.block.as_ref().map_or_else(|| page.encoded_len(), |block| block.uncompressed_bytes as usize);
             (self.on_page)(bytes);
-            self.work.note_read(bytes).await;
+            self.context.note_read(bytes).await;
             let ReadVersionsResponse { versions, floor, ordered, block } = page;
             last_floor = last_floor.max(floor);
             let mut versions = versions.into_iter().filter_map(move |version| visible(version, compacted));

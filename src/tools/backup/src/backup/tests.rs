@@ -175,19 +175,19 @@ impl World {
         prunes.running > 0 || self.prunes.get().begun > prunes.begun
     }
 
-    fn work(&self, destination: Destination) -> Arc<FullBackupContext> {
+    fn context(&self, destination: Destination) -> Arc<FullBackupContext> {
         FullBackupContext::new(Arc::new(CommandClient::through(self.cluster.dial())), destination, None, None)
     }
 
     /// For `follow`, and for `create --next-within`.
-    fn holding_work(&self, destination: Destination) -> Arc<FullBackupContext> {
+    fn holding_context(&self, destination: Destination) -> Arc<FullBackupContext> {
         let client = Arc::new(CommandClient::through(self.cluster.dial()));
         FullBackupContext::new(client, destination, None, Some(DEFAULT_TTL))
     }
 
     async fn create(&self, destination: Destination, full: bool) -> Result<()> {
         let newest = self.cluster.newest();
-        let CreateOutcome { last, .. } = create::make(&self.work(destination), full, false).await?;
+        let CreateOutcome { last, .. } = create::make(&self.context(destination), full, false).await?;
         assert!(last.revision >= newest, "create was called at @{newest} and has ended at @{}", last.revision);
         self.promises.borrow_mut().push(last.revision);
         Ok(())
@@ -202,8 +202,8 @@ impl World {
             wish.send_replace(true);
             newest
         };
-        let (work, behind) = (self.holding_work(destination), LagMetrics::begin());
-        let following = follow::run_on(&work, "backups", Duration::from_secs(1), &behind, &stop);
+        let (context, behind) = (self.holding_context(destination), LagMetrics::begin());
+        let following = follow::run_on(&context, "backups", Duration::from_secs(1), &behind, &stop);
         let (followed, newest) = tokio::join!(following, stopping);
         if has_promised(followed, &behind)? {
             self.promises.borrow_mut().push(newest);
@@ -363,7 +363,7 @@ const BYTES: usize = 1_000;
 async fn follow_changes(cluster: &Cluster, rng: &SharedRng, steps: &SteppedStore) -> Result<()> {
     let (client, destination) =
         (Arc::new(CommandClient::through(cluster.dial())), Destination::within(Arc::new(steps.clone())));
-    let work = FullBackupContext::new(client, destination, None, Some(DEFAULT_TTL));
+    let context = FullBackupContext::new(client, destination, None, Some(DEFAULT_TTL));
     let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
     let living = async {
         for _ in 0..CHANGES {
@@ -374,7 +374,7 @@ async fn follow_changes(cluster: &Cluster, rng: &SharedRng, steps: &SteppedStore
         }
         wish.send_replace(true);
     };
-    let following = follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop);
+    let following = follow::run_on(&context, "backups", Duration::from_secs(5), &behind, &stop);
     let (followed, ()) = tokio::join!(following, living);
     assert!(followed.is_err() || behind.revision() >= cluster.newest());
     followed
@@ -415,7 +415,7 @@ fn users_are_backed_up_though_no_key_has_changed() {
     simulated(1, |rng: SharedRng| async move {
         let world = World::new();
         let create = async || {
-            let made = create::make(&world.work(world.place(&rng)), false, false).await;
+            let made = create::make(&world.context(world.place(&rng)), false, false).await;
             made.expect("nothing fails")
         };
         let first = create().await;
@@ -428,8 +428,8 @@ fn users_are_backed_up_though_no_key_has_changed() {
         assert_eq!(users(&world, &rng, RestorePoint::Time(first.last.time)).await, 0);
 
         let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
-        let work = world.holding_work(world.place(&rng));
-        let following = follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop);
+        let context = world.holding_context(world.place(&rng));
+        let following = follow::run_on(&context, "backups", Duration::from_secs(5), &behind, &stop);
         let living = async {
             sleep(Duration::from_secs(60)).await;
             world.cluster.add_user("another");
@@ -445,7 +445,7 @@ fn users_are_backed_up_though_no_key_has_changed() {
         let begun = br#"{"cuts":[]}"#.to_vec();
         world.place(&rng).put(interrupted, "begun-0", begun).await.expect("there is room");
         world.cluster.add_user("third");
-        create::make(&world.work(world.place(&rng)), true, false).await.expect("nothing fails");
+        create::make(&world.context(world.place(&rng)), true, false).await.expect("nothing fails");
         assert_eq!(users(&world, &rng, RestorePoint::Newest).await, 3);
     });
 }
@@ -512,7 +512,7 @@ fn a_cluster_that_has_gone_back_and_caught_up_is_backed_up_anew() {
         // From here on, changes are enough again.
         for key in ["k4", "k5"] {
             world.cluster.change(key, Some("more".into()));
-            let made = create::make(&world.work(world.place(&rng)), false, false).await.expect("it is there");
+            let made = create::make(&world.context(world.place(&rng)), false, false).await.expect("it is there");
             assert!(!made.last.is_full(), "{}", made.last);
         }
     });
@@ -553,7 +553,7 @@ fn rollback_is_detected_after_a_full_backup_with_or_without_a_tail() {
                 world.cluster.go_back_to(copied);
             }
             ["other", "later"].into_iter().for_each(|value| world.cluster.change("k1", Some(value.into())));
-            let made = create::make(&world.work(destination), false, false).await.expect("it is there");
+            let made = create::make(&world.context(destination), false, false).await.expect("it is there");
             assert_eq!(made.last.is_full(), is_rolled_back, "{has_tail}");
         });
     }
@@ -571,7 +571,7 @@ fn compacted_last_change_forces_a_full_backup() {
             world.create(world.place(&rng), false).await.expect("it is there");
             world.cluster.compact_physically();
             world.cluster.change("k1", Some("later".into()));
-            let made = create::make(&world.work(world.place(&rng)), false, false).await.expect("it is there");
+            let made = create::make(&world.context(world.place(&rng)), false, false).await.expect("it is there");
             assert_eq!(made.last.is_full(), is_compacted, "{}", made.last);
         });
     }
@@ -598,8 +598,8 @@ fn somebody_who_follows_a_cluster_that_goes_back_begins_anew() {
     simulated(1, |rng: SharedRng| async move {
         let world = World::new();
         let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
-        let work = world.holding_work(world.place(&rng));
-        let following = follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop);
+        let context = world.holding_context(world.place(&rng));
+        let following = follow::run_on(&context, "backups", Duration::from_secs(5), &behind, &stop);
         let living = async {
             let copied = world.cluster.newest();
             sleep(Duration::from_secs(60)).await;

@@ -16,17 +16,17 @@ use super::state_dir::MigrationDir;
 pub async fn follow(
     old: &EndpointSession,
     new: &EndpointSession,
-    notes: &mut MigrationDir,
+    state_dir: &mut MigrationDir,
     compacted: i64,
 ) -> Result<i64, Interruption> {
-    let revision = notes.state()?.revision;
+    let revision = state_dir.state()?.revision;
     let found = first_readable(compacted.max(1), revision, async |at| is_compacted(old, at).await).await;
     let found = found.map_err(Interruption::Old)?;
     if found <= compacted.max(1) {
         return Ok(compacted);
     }
     // A later run must not send changes again whose history is gone, because regions could not tell that they have them.
-    notes.write()?;
+    state_dir.write()?;
     let part = RestorePart { end: Some(RestoreEnd { revision, compacted: found }), ..RestorePart::default() };
     one_step(new, part).await.map_err(Interruption::New)?;
     Ok(found)

@@ -44,22 +44,25 @@ const NEAR: i64 = 1_000;
 pub async fn run(
     program: &dyn ProgramHooks,
     sides: &Sides,
-    notes: &mut MigrationDir,
+    state_dir: &mut MigrationDir,
     at_most: Duration,
     old_side_is_gone: bool,
 ) -> Result<()> {
     // Once the new side has everything, the old one is not needed in any case.
     if old_side_is_gone
-        && !matches!(notes.state()?.stage, MigrationStage::Opening | MigrationStage::Moved | MigrationStage::Returning)
+        && !matches!(
+            state_dir.state()?.stage,
+            MigrationStage::Opening | MigrationStage::Moved | MigrationStage::Returning
+        )
     {
-        return take_over::run(sides, notes).await;
+        return take_over::run(sides, state_dir).await;
     }
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
-    match notes.state()?.stage {
+    match state_dir.state()?.stage {
         MigrationStage::Begun | MigrationStage::Following | MigrationStage::Moving | MigrationStage::Granting => {}
         // The new side has everything, and the old one may be gone by now.
-        MigrationStage::Opening => sides.must_be_new(notes.state()?).await?,
-        MigrationStage::Moved | MigrationStage::Returning => return reopen(sides, notes.state()?).await,
+        MigrationStage::Opening => sides.must_be_new(state_dir.state()?).await?,
+        MigrationStage::Moved | MigrationStage::Returning => return reopen(sides, state_dir.state()?).await,
         MigrationStage::Undoing | MigrationStage::Reopening => {
             bail!("clients are being moved back to the old side: run braid migrate undo again")
         }
@@ -69,9 +72,9 @@ pub async fn run(
             )
         }
     }
-    let was_killed = matches!(notes.state()?.stage, MigrationStage::Moving | MigrationStage::Granting);
+    let was_killed = matches!(state_dir.state()?.stage, MigrationStage::Moving | MigrationStage::Granting);
     let prepared = tokio::select! {
-        prepared = prepare(sides, notes) => prepared,
+        prepared = prepare(sides, state_dir) => prepared,
         () = stop.requested() => Err(anyhow!("stopped before anything was changed")),
     };
     let prepared = prepared.map_err(|why| match why.is::<NoResponseError>() {
@@ -88,7 +91,7 @@ pub async fn run(
 
     let begun = Instant::now();
     let moved = tokio::select! {
-        moved = timeout(at_most, switch_sides(sides, notes, &users, &mut comparison)) => {
+        moved = timeout(at_most, switch_sides(sides, state_dir, &users, &mut comparison)) => {
             moved.unwrap_or_else(|_| Err(anyhow!("it took longer than --at-most {at_most:?}")))
         }
         () = stop.requested() => Err(anyhow!("it was stopped")),
@@ -98,23 +101,23 @@ pub async fn run(
             "clients can use the new cluster, from revision {} on; writes were rejected for {:.1} s. The old side \
              still rejects writes; unless it has users, braid migrate follow keeps it in sync from now on. braid \
              migrate undo reverts the cut-over",
-            notes.state()?.opened,
+            state_dir.state()?.opened,
             begun.elapsed().as_secs_f64()
         ));
         return Ok(());
     };
     let undone = async {
         // Until now, it was not needed if an earlier command had been killed while it opened the new side.
-        sides.must_be_old(notes.state()?).await?;
-        undo::back(sides, notes, AcceptedLosses::default()).await
+        sides.must_be_old(state_dir.state()?).await?;
+        undo::back(sides, state_dir, AcceptedLosses::default()).await
     };
     match undone.await {
-        Ok(()) if notes.state()?.stage == MigrationStage::Undone => Err(why.context(
+        Ok(()) if state_dir.state()?.stage == MigrationStage::Undone => Err(why.context(
             "clients were not moved, and the old side accepts writes as before. The new cluster has leases or users \
              already: start again with empty directories for it and for this migration",
         )),
         Ok(()) => Err(why.context("clients were not moved, and the old side accepts writes as before")),
-        Err(error) if notes.state().is_ok_and(|state| state.stage == MigrationStage::Moved) => Err(why.context(format!(
+        Err(error) if state_dir.state().is_ok_and(|state| state.stage == MigrationStage::Moved) => Err(why.context(format!(
             "clients can use the new cluster anyway, and the old side rejects writes, because the cut-over could not \
              be reverted ({error:#})"
         ))),
@@ -126,23 +129,23 @@ pub async fn run(
 }
 
 /// Does whatever takes long while clients use the old side. Returns its users, and the comparison so far.
-async fn prepare(sides: &Sides, notes: &mut MigrationDir) -> Result<(UsersSnapshot, SideComparison)> {
-    let is_first = match notes.state()?.stage {
+async fn prepare(sides: &Sides, state_dir: &mut MigrationDir) -> Result<(UsersSnapshot, SideComparison)> {
+    let is_first = match state_dir.state()?.stage {
         MigrationStage::Opening => return Ok((UsersSnapshot::default(), SideComparison::new(ActiveSide::Old))),
         MigrationStage::Moving | MigrationStage::Granting => {
-            sides.must_be(notes.state()?).await?;
-            claim::take_old(sides, notes.state()?.id).await?;
+            sides.must_be(state_dir.state()?).await?;
+            claim::take_old(sides, state_dir.state()?.id).await?;
             false
         }
         _ => {
-            follow::begin(sides, notes).await?;
+            follow::begin(sides, state_dir).await?;
             true
         }
     };
-    follow::until(sides, notes, FollowUntil::Near(NEAR)).await?;
-    let users = UsersSnapshot::take(sides, notes).await?;
-    servers::record_addresses(&sides.new, notes).await?;
-    let mut comparison = match notes.state()?.compared.clone() {
+    follow::until(sides, state_dir, FollowUntil::Near(NEAR)).await?;
+    let users = UsersSnapshot::take(sides, state_dir).await?;
+    servers::record_addresses(&sides.new, state_dir).await?;
+    let mut comparison = match state_dir.state()?.compared.clone() {
         Some(checkpoint) => {
             say("resuming the comparison");
             SideComparison::resume(ActiveSide::Old, checkpoint)
@@ -150,7 +153,7 @@ async fn prepare(sides: &Sides, notes: &mut MigrationDir) -> Result<(UsersSnapsh
         None => SideComparison::new(ActiveSide::Old),
     };
     if is_first {
-        compare_in_advance(sides, notes, &mut comparison).await?;
+        compare_in_advance(sides, state_dir, &mut comparison).await?;
     }
     Ok((users, comparison))
 }
@@ -169,14 +172,18 @@ async fn reopen(sides: &Sides, state: &MoveState) -> Result<()> {
 }
 
 /// Compares all keys while clients keep working, and then their changes, for as long as the rounds get shorter.
-async fn compare_in_advance(sides: &Sides, notes: &mut MigrationDir, comparison: &mut SideComparison) -> Result<()> {
+async fn compare_in_advance(
+    sides: &Sides,
+    state_dir: &mut MigrationDir,
+    comparison: &mut SideComparison,
+) -> Result<()> {
     let begun = Instant::now();
-    let same = compare(sides, notes, comparison, 0).await?;
+    let same = compare(sides, state_dir, comparison, 0).await?;
     let (mut before, mut last) = (Duration::MAX, begun.elapsed());
     say(format_args!("{same}; comparing them took {:.1} s", last.as_secs_f64()));
     while SHORT_ROUND < last && last < before {
         let begun = Instant::now();
-        compare(sides, notes, comparison, 0).await?;
+        compare(sides, state_dir, comparison, 0).await?;
         (before, last) = (last, begun.elapsed());
     }
     Ok(())
@@ -186,15 +193,15 @@ async fn compare_in_advance(sides: &Sides, notes: &mut MigrationDir, comparison:
 /// compacted at `compacted` first.
 async fn compare(
     sides: &Sides,
-    notes: &mut MigrationDir,
+    state_dir: &mut MigrationDir,
     comparison: &mut SideComparison,
     compacted: i64,
 ) -> Result<String> {
     loop {
-        let revision = follow::catch_up(sides, notes).await?;
+        let revision = follow::catch_up(sides, state_dir).await?;
         let newest = make_visible(sides, revision, compacted).await?;
         let same = comparison.round(sides, (revision, newest), SCAN_TIME).await?;
-        notes.set_compared(comparison.checkpoint())?;
+        state_dir.set_compared(comparison.checkpoint())?;
         if let Some(same) = same {
             return Ok(same);
         }
@@ -210,33 +217,33 @@ pub async fn make_visible(sides: &Sides, revision: i64, compacted: i64) -> Resul
 /// Does the cut-over. The old side is fenced from the start.
 async fn switch_sides(
     sides: &Sides,
-    notes: &mut MigrationDir,
+    state_dir: &mut MigrationDir,
     users: &UsersSnapshot,
     comparison: &mut SideComparison,
 ) -> Result<()> {
-    if notes.state()?.stage != MigrationStage::Opening {
-        if notes.state()?.stage != MigrationStage::Granting {
-            notes.is_at(MigrationStage::Moving)?;
+    if state_dir.state()?.stage != MigrationStage::Opening {
+        if state_dir.state()?.stage != MigrationStage::Granting {
+            state_dir.is_at(MigrationStage::Moving)?;
         }
         say("the old side rejects writes from now on");
-        fence::raise(&sides.old, notes.state()?.id).await.context(OLD)?;
+        fence::raise(&sides.old, state_dir.state()?.id).await.context(OLD)?;
         // Behind the fence, the claim cannot change hands.
-        claim::take_old(sides, notes.state()?.id).await?;
-        let compacted = notes.state()?.compacted;
-        say(compare(sides, notes, comparison, compacted).await?);
+        claim::take_old(sides, state_dir.state()?.id).await?;
+        let compacted = state_dir.state()?.compacted;
+        say(compare(sides, state_dir, comparison, compacted).await?);
         ensure!(users.are_those_of(&sides.old).await?, "users or roles have changed in the meantime: run it again");
         // Those that exist on the new side already would keep their passwords and rights.
         ensure!(
-            !notes.state()?.has_outdated_users(users.revision),
+            !state_dir.state()?.has_outdated_users(users.revision),
             "users or roles have changed since an earlier cut-over began to copy them"
         );
 
         // Read before the next stage, in which a failure ends the move.
         let leases = leases::of(&sides.old).await.context(OLD)?;
-        notes.set_state(MoveState {
+        state_dir.set_state(MoveState {
             old_users: users.revision,
             stage: MigrationStage::Granting,
-            ..notes.state()?.clone()
+            ..state_dir.state()?.clone()
         })?;
         grant(sides, leases, users.changes.clone()).await?;
         users.wait_until_applied(&sides.new).await.context(NEW)?;
@@ -245,18 +252,23 @@ async fn switch_sides(
         let renewed = lease_renewal::renew(&sides.new, &granted).await.context(NEW)?;
         ensure!(renewed.is_some(), "a lease has expired on the new side before clients could use it");
     }
-    open(sides, notes).await
+    open(sides, state_dir).await
 }
 
 /// Lets clients write to the new side, which has everything.
-pub async fn open(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
-    if notes.state()?.stage != MigrationStage::Opening {
+pub async fn open(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
+    if state_dir.state()?.stage != MigrationStage::Opening {
         let opened = clusters::now(&sides.new).await.context(NEW)?.revision;
         let users = users::revision(&sides.new).await.context(NEW)?;
-        notes.set_state(MoveState { opened, users, stage: MigrationStage::Opening, ..notes.state()?.clone() })?;
+        state_dir.set_state(MoveState {
+            opened,
+            users,
+            stage: MigrationStage::Opening,
+            ..state_dir.state()?.clone()
+        })?;
     }
-    claim::open_new(sides, notes.state()?).await?;
-    notes.is_at(MigrationStage::Moved)
+    claim::open_new(sides, state_dir.state()?).await?;
+    state_dir.is_at(MigrationStage::Moved)
 }
 
 async fn grant(sides: &Sides, leases: Vec<RestoredLease>, users: Vec<UserChange>) -> Result<()> {

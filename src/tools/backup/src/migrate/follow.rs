@@ -68,33 +68,33 @@ impl FollowUntil {
 }
 
 /// Runs the command until it is stopped. `pages` serve the metrics.
-pub async fn run(program: &dyn ProgramHooks, sides: &Sides, notes: &mut MigrationDir, pages: &[Url]) -> Result<()> {
+pub async fn run(program: &dyn ProgramHooks, sides: &Sides, state_dir: &mut MigrationDir, pages: &[Url]) -> Result<()> {
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     sides.behind.serve_metrics(program, "migrate", pages, &stop).await?;
     tokio::select! {
         ended = async {
-            if notes.begun().is_some_and(|state| matches!(state.stage, MigrationStage::Moved | MigrationStage::Returning)) {
-                return reverse_sync::follow(&reverse_sync::begin(sides, notes).await?, notes, FollowUntil::Never).await.map(drop);
+            if state_dir.begun().is_some_and(|state| matches!(state.stage, MigrationStage::Moved | MigrationStage::Returning)) {
+                return reverse_sync::follow(&reverse_sync::begin(sides, state_dir).await?, state_dir, FollowUntil::Never).await.map(drop);
             }
-            begin(sides, notes).await?;
+            begin(sides, state_dir).await?;
             // The next cut-over may be days away.
-            notes.set_compared(None)?;
-            until(sides, notes, FollowUntil::Never).await
+            state_dir.set_compared(None)?;
+            until(sides, state_dir, FollowUntil::Never).await
         } => ended?,
         () = stop.requested() => {}
     }
-    notes.write()?;
-    if let Some(state) = notes.begun().filter(|state| state.stage == MigrationStage::Following) {
+    state_dir.write()?;
+    if let Some(state) = state_dir.begun().filter(|state| state.stage == MigrationStage::Following) {
         say(format_args!("stopped: the new cluster has everything up to revision {}", state.revision));
     }
     Ok(())
 }
 
 /// Checks that both sides belong to this move, and starts the move if necessary.
-pub async fn begin(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
-    let state = match notes.begun() {
+pub async fn begin(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
+    let state = match state_dir.begun() {
         Some(state) => state.clone(),
-        None => first(sides, notes).await?,
+        None => first(sides, state_dir).await?,
     };
     let (old, _) = sides.must_be(&state).await?;
     ensure!(
@@ -122,7 +122,7 @@ pub async fn begin(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
     claim::take_old(sides, state.id).await?;
     if state.stage == MigrationStage::Begun {
         claim::take_new(sides, state.id).await?;
-        notes.is_at(MigrationStage::Following)?;
+        state_dir.is_at(MigrationStage::Following)?;
     }
     ensure!(
         fence::is_up(&sides.new, state.id).await.context(NEW)?,
@@ -138,7 +138,7 @@ pub async fn begin(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
 }
 
 /// Takes the snapshot, and creates the notes.
-async fn first(sides: &Sides, notes: &mut MigrationDir) -> Result<MoveState> {
+async fn first(sides: &Sides, state_dir: &mut MigrationDir) -> Result<MoveState> {
     let (old, new) = sides.now().await?;
     sides.must_come_from_etcd().await?;
     let id = world::random_u64().max(1);
@@ -147,8 +147,8 @@ async fn first(sides: &Sides, notes: &mut MigrationDir) -> Result<MoveState> {
     // The way back of 0.1.0 has left it there.
     replay::delete_void(&sides.old).await?;
     *sides.change_log.lock().await =
-        Some(ChangeLog::begin(sides.reconnect_old()?, notes.path(CHANGES), old.revision).await?);
-    let saved = base_snapshot::take(&sides.old, &notes.path(SNAPSHOT)).await?;
+        Some(ChangeLog::begin(sides.reconnect_old()?, state_dir.path(CHANGES), old.revision).await?);
+    let saved = base_snapshot::take(&sides.old, &state_dir.path(SNAPSHOT)).await?;
     let summary = base_snapshot::check(saved).await?;
     let state = MoveState {
         id,
@@ -173,29 +173,33 @@ async fn first(sides: &Sides, notes: &mut MigrationDir) -> Result<MoveState> {
         counted(summary.changes, "change", "changes"),
         state.base
     ));
-    notes.set_state(state.clone())?;
+    state_dir.set_state(state.clone())?;
     Ok(state)
 }
 
-pub async fn until(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> Result<()> {
+pub async fn until(sides: &Sides, state_dir: &mut MigrationDir, goal: FollowUntil) -> Result<()> {
     {
         let mut change_log = sides.change_log.lock().await;
         if change_log.is_none() {
-            let MoveState { revision, base, .. } = *notes.state()?;
-            *change_log = ChangeLog::resume(sides.reconnect_old()?, notes.path(CHANGES), revision, base).await?;
+            let MoveState { revision, base, .. } = *state_dir.state()?;
+            *change_log = ChangeLog::resume(sides.reconnect_old()?, state_dir.path(CHANGES), revision, base).await?;
         }
     }
-    through(sides, async || session_with_space(sides, notes, goal).await).await?;
-    notes.write()
+    through(sides, async || session_with_space(sides, state_dir, goal).await).await?;
+    state_dir.write()
 }
 
 /// Repeats [`session`] while the new side is full, because each one compacts it first.
-async fn session_with_space(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> Result<(), Interruption> {
-    let (mut revision, mut since, mut backoff) = (notes.state()?.revision, Instant::now(), BACKOFF);
+async fn session_with_space(
+    sides: &Sides,
+    state_dir: &mut MigrationDir,
+    goal: FollowUntil,
+) -> Result<(), Interruption> {
+    let (mut revision, mut since, mut backoff) = (state_dir.state()?.revision, Instant::now(), BACKOFF);
     loop {
-        let ended = session(sides, notes, goal).await;
-        if notes.state()?.revision > revision {
-            (revision, since, backoff) = (notes.state()?.revision, Instant::now(), BACKOFF);
+        let ended = session(sides, state_dir, goal).await;
+        if state_dir.state()?.revision > revision {
+            (revision, since, backoff) = (state_dir.state()?.revision, Instant::now(), BACKOFF);
         }
         let is_full = matches!(&ended, Err(Interruption::New(status)) if status.message() == error::NO_SPACE.message);
         if !is_full || since.elapsed() > FULL_TIMEOUT {
@@ -206,22 +210,26 @@ async fn session_with_space(sides: &Sides, notes: &mut MigrationDir, goal: Follo
 }
 
 /// After [`until`], copies what the old side has now. Returns the exact revision at which the new side then is.
-pub async fn catch_up(sides: &Sides, notes: &mut MigrationDir) -> Result<i64> {
+pub async fn catch_up(sides: &Sides, state_dir: &mut MigrationDir) -> Result<i64> {
     // Each attempt needs a new goal, because a failed one may have copied more than it has recorded.
     let attempt = async || {
         let newest = now(&sides.old).await.context(OLD)?.revision;
-        session(sides, notes, FollowUntil::Revision(newest)).await
+        session(sides, state_dir, FollowUntil::Revision(newest)).await
     };
     through(sides, attempt).await?;
-    Ok(notes.state()?.revision)
+    Ok(state_dir.state()?.revision)
 }
 
 /// Keeps following during `work`, which may outlast a compaction.
-pub async fn during<T>(sides: &Sides, notes: &mut MigrationDir, work: impl Future<Output = Result<T>>) -> Result<T> {
+pub async fn during<T>(
+    sides: &Sides,
+    state_dir: &mut MigrationDir,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
     let done = Notify::new();
     let following = async {
         while timeout(ASK_EVERY, done.notified()).await.is_err() {
-            catch_up(sides, notes).await?;
+            catch_up(sides, state_dir).await?;
         }
         Ok(())
     };
@@ -267,16 +275,16 @@ pub async fn retry_unanswered<T>(mut attempt: impl AsyncFnMut() -> Result<T>) ->
 }
 
 /// Follows through one endpoint of each side.
-async fn session(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> Result<(), Interruption> {
+async fn session(sides: &Sides, state_dir: &mut MigrationDir, goal: FollowUntil) -> Result<(), Interruption> {
     let old = sides.old.session().await.map_err(Interruption::Old)?;
     let new = sides.new.session().await.map_err(Interruption::New)?;
     let mut filling = ImportStream::begin(&new, true).await.map_err(Interruption::New)?;
-    if notes.state()?.revision < notes.state()?.base {
-        fill(&mut filling, notes).await?;
+    if state_dir.state()?.revision < state_dir.state()?.base {
+        fill(&mut filling, state_dir).await?;
     }
     let mut change_log = sides.change_log.lock().await;
     let mut paused = sides.paused_watch.lock().await;
-    let mut events = OldSideChanges::after(notes.state()?.revision, &mut change_log, paused.take(), &old).await?;
+    let mut events = OldSideChanges::after(state_dir.state()?.revision, &mut change_log, paused.take(), &old).await?;
     let (mut waiting, mut bytes, mut ready) = (Vec::<RestoredTxn>::new(), 0, VecDeque::new());
     let mut distance = ReplicationLag::towards(goal, &sides.behind);
     let mut ticks = interval(ASK_EVERY);
@@ -291,7 +299,7 @@ async fn session(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> 
     let (mut compacted, mut compact_at) = (0, Instant::now());
     loop {
         if compacts && Instant::now() >= compact_at {
-            compacted = compaction::follow(&old, &new, notes, compacted).await?;
+            compacted = compaction::follow(&old, &new, state_dir, compacted).await?;
             compact_at = Instant::now() + COMPACT_EVERY;
         }
         if filling.has_room() {
@@ -304,7 +312,7 @@ async fn session(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> 
                 continue;
             }
         }
-        let revision = notes.state()?.revision;
+        let revision = state_dir.state()?.revision;
         is_ending |= events.is_live() && goal.is_reached(revision, distance.newest());
         // All that was received has been copied, so the next session can continue with the same watch.
         if is_ending && !filling.is_busy() {
@@ -323,7 +331,7 @@ async fn session(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> 
                 waiting.extend(told.txns);
             }
             Some(now) = newest.next() => distance.observe_newest(now.revision),
-            done = filling.done(), if filling.is_busy() => notes.reached(done?)?,
+            done = filling.done(), if filling.is_busy() => state_dir.reached(done?)?,
             _ = ticks.tick() => {
                 events.request_progress();
                 events.reached(revision);
@@ -333,10 +341,10 @@ async fn session(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> 
 }
 
 /// Copies the snapshot to the new side.
-async fn fill(filling: &mut ImportStream, notes: &mut MigrationDir) -> Result<(), Interruption> {
-    let (place, base) = (notes.path(SNAPSHOT), notes.state()?.base);
+async fn fill(filling: &mut ImportStream, state_dir: &mut MigrationDir) -> Result<(), Interruption> {
+    let (place, base) = (state_dir.path(SNAPSHOT), state_dir.state()?.base);
     let SnapshotParts { mut ready, reading } =
-        base_snapshot::read(&place, notes.state()?.revision, notes.state()?.base_changes);
+        base_snapshot::read(&place, state_dir.state()?.revision, state_dir.state()?.base_changes);
     let mut goes_on = true;
     while goes_on || filling.is_busy() {
         tokio::select! {
@@ -348,13 +356,13 @@ async fn fill(filling: &mut ImportStream, notes: &mut MigrationDir) -> Result<()
                 }
                 None => goes_on = false,
             },
-            done = filling.done(), if filling.is_busy() => notes.reached(done?)?,
+            done = filling.done(), if filling.is_busy() => state_dir.reached(done?)?,
         }
     }
     let read = reading.await.map_err(anyhow::Error::from)?;
     read.with_context(|| format!("{} cannot be read", place.display()))?;
-    notes.reached(base)?;
-    notes.write()?;
+    state_dir.reached(base)?;
+    state_dir.write()?;
     say(format_args!("the new cluster has the snapshot, and follows from revision {base}"));
     // The file is no longer needed. If it cannot be deleted, it only takes up space.
     _ = std::fs::remove_file(place);

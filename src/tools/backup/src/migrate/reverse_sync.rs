@@ -56,30 +56,30 @@ pub struct SyncState {
 }
 
 /// Changes the old side from rejecting all writes to accepting only ours. Returns connections that can write to it. Idempotent.
-pub async fn begin(sides: &Sides, notes: &mut MigrationDir) -> Result<Sides> {
-    sides.must_be(&notes.state()?.clone()).await?;
+pub async fn begin(sides: &Sides, state_dir: &mut MigrationDir) -> Result<Sides> {
+    sides.must_be(&state_dir.state()?.clone()).await?;
     ensure!(
-        !fence::is_up(&sides.new, notes.state()?.id).await.context(NEW)?,
+        !fence::is_up(&sides.new, state_dir.state()?.id).await.context(NEW)?,
         "an undo was interrupted, and {NEW} rejects writes: run braid migrate undo again, or cut-over to stay there"
     );
-    if notes.state()?.stage == MigrationStage::Moved {
+    if state_dir.state()?.stage == MigrationStage::Moved {
         if let Some(why) = lockout::leak(sides).await? {
             bail!(why);
         }
-        claim::old_must_be_closed(sides, notes.state()?).await?;
-        fence::must_be_alone(&sides.old, notes.state()?.id).await.context(OLD)?;
+        claim::old_must_be_closed(sides, state_dir.state()?).await?;
+        fence::must_be_alone(&sides.old, state_dir.state()?.id).await.context(OLD)?;
         // Before anything changes, because an expired lease would end at once.
         lease_renewal::renew_all(&sides.old).await?;
-        notes.is_at(MigrationStage::Returning)?;
+        state_dir.is_at(MigrationStage::Returning)?;
     }
-    let sides = sides.reconnect(notes.state()?)?;
-    lock(&sides, notes).await?;
+    let sides = sides.reconnect(state_dir.state()?)?;
+    lock(&sides, state_dir).await?;
     Ok(sides)
 }
 
 /// Locks everyone else out of the old side, and removes its fence. Idempotent.
-async fn lock(sides: &Sides, notes: &MigrationDir) -> Result<()> {
-    let state = notes.state()?;
+async fn lock(sides: &Sides, state_dir: &MigrationDir) -> Result<()> {
+    let state = state_dir.state()?;
     ensure!(!state.has_diverged, DIVERGED);
     claim::old_must_be_closed(sides, state).await?;
     lockout::close(&sides.old, &state.password).await?;
@@ -87,56 +87,56 @@ async fn lock(sides: &Sides, notes: &MigrationDir) -> Result<()> {
 }
 
 /// Keeps the old side in sync until `goal` is reached.
-pub async fn follow(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> Result<SyncState> {
+pub async fn follow(sides: &Sides, state_dir: &mut MigrationDir, goal: FollowUntil) -> Result<SyncState> {
     let followed =
-        retry_unanswered(async || lease_renewal::during(sides, compare_and_follow(sides, notes, goal)).await).await;
-    fence_if_diverged(sides, notes, followed).await
+        retry_unanswered(async || lease_renewal::during(sides, compare_and_follow(sides, state_dir, goal)).await).await;
+    fence_if_diverged(sides, state_dir, followed).await
 }
 
 /// Passes `result` on. If it shows that the old side has changes of its own, that side is fenced first, so that it accepts no more.
-async fn fence_if_diverged<T>(sides: &Sides, notes: &mut MigrationDir, result: Result<T>) -> Result<T> {
+async fn fence_if_diverged<T>(sides: &Sides, state_dir: &mut MigrationDir, result: Result<T>) -> Result<T> {
     match result {
         Err(why) if why.is::<Diverged>() || why.is::<Mismatch>() => {
-            let fenced = fence::raise(&sides.old, notes.state()?.id).await;
+            let fenced = fence::raise(&sides.old, state_dir.state()?.id).await;
             fenced.with_context(|| format!("{why:#}; {OLD} may still accept writes: run this again"))?;
-            notes.set_state(MoveState { has_diverged: true, ..notes.state()?.clone() })?;
+            state_dir.set_state(MoveState { has_diverged: true, ..state_dir.state()?.clone() })?;
             Err(why.context(DIVERGED))
         }
         result => result,
     }
 }
 
-async fn compare_and_follow(sides: &Sides, notes: &mut MigrationDir, goal: FollowUntil) -> Result<SyncState> {
+async fn compare_and_follow(sides: &Sides, state_dir: &mut MigrationDir, goal: FollowUntil) -> Result<SyncState> {
     let at = clusters::now(&sides.old).await.context(OLD)?.revision;
     must_be_at(at.min(clusters::now(&sides.new).await.context(NEW)?.revision), at)?;
     let mut sync = SyncState { at, comparison: SideComparison::new(ActiveSide::New) };
-    say(compare(sides, notes, &mut sync).await.context("cannot keep the old side in sync")?);
+    say(compare(sides, state_dir, &mut sync).await.context("cannot keep the old side in sync")?);
     if matches!(goal, FollowUntil::Never) {
         // Closes its watch, which nothing would read.
         sync.comparison = SideComparison::new(ActiveSide::New);
     }
-    until(sides, notes, &mut sync.at, goal).await?;
-    compare(sides, notes, &mut sync).await?;
-    until(sides, notes, &mut sync.at, goal).await?;
+    until(sides, state_dir, &mut sync.at, goal).await?;
+    compare(sides, state_dir, &mut sync).await?;
+    until(sides, state_dir, &mut sync.at, goal).await?;
     Ok(sync)
 }
 
 /// Compares and replays in turn, until both sides are known to be equal at the old side's revision.
-async fn compare(sides: &Sides, notes: &mut MigrationDir, sync: &mut SyncState) -> Result<String> {
+async fn compare(sides: &Sides, state_dir: &mut MigrationDir, sync: &mut SyncState) -> Result<String> {
     loop {
         if let Some(same) = sync.comparison.round(sides, (sync.at, sync.at), SCAN_TIME).await? {
             return Ok(same);
         }
         let newest = clusters::now(&sides.new).await.context(NEW)?.revision;
-        until(sides, notes, &mut sync.at, FollowUntil::Revision(newest)).await?;
+        until(sides, state_dir, &mut sync.at, FollowUntil::Revision(newest)).await?;
     }
 }
 
 /// Replays from `at`, where the old side must still be, and advances it. A comparison of the new side's changes would miss other writes.
-async fn until(sides: &Sides, notes: &mut MigrationDir, at: &mut i64, goal: FollowUntil) -> Result<()> {
+async fn until(sides: &Sides, state_dir: &mut MigrationDir, at: &mut i64, goal: FollowUntil) -> Result<()> {
     must_be_at(*at, clusters::now(&sides.old).await.context(OLD)?.revision)?;
     let leases = leases::ids(&sides.old).await.context(OLD)?;
-    let mut replaying = Replayer { sides, notes, old: &sides.old, new: &sides.new, at: *at, leases, compacted: 0 };
+    let mut replaying = Replayer { sides, state_dir, old: &sides.old, new: &sides.new, at: *at, leases, compacted: 0 };
     through(sides, async || replaying.session(goal).await).await?;
     *at = replaying.at;
     Ok(())
@@ -144,7 +144,7 @@ async fn until(sides: &Sides, notes: &mut MigrationDir, at: &mut i64, goal: Foll
 
 struct Replayer<'r> {
     sides: &'r Sides,
-    notes: &'r mut MigrationDir,
+    state_dir: &'r mut MigrationDir,
     old: &'r CommandClient,
     new: &'r CommandClient,
     /// The old side's revision.
@@ -167,7 +167,7 @@ impl Replayer<'_> {
             distance.tells("the old side", self.at);
             if next_sweep <= Instant::now() {
                 self.leases = leases::copy_back(self.sides).await?;
-                servers::record_addresses(self.new, self.notes).await?;
+                servers::record_addresses(self.new, self.state_dir).await?;
                 self.compact(&session).await?;
                 next_sweep = Instant::now() + SWEEP_EVERY;
             }
@@ -228,11 +228,11 @@ impl Replayer<'_> {
 }
 
 /// Moves clients back to an old side that was kept in sync, without losing a write.
-pub async fn run(sides: &Sides, notes: &mut MigrationDir, at_most: Duration, stop: &StopSignal) -> Result<()> {
+pub async fn run(sides: &Sides, state_dir: &mut MigrationDir, at_most: Duration, stop: &StopSignal) -> Result<()> {
     let moving = async {
-        let mut sync = prepare(sides, notes).await?;
+        let mut sync = prepare(sides, state_dir).await?;
         let begun = Instant::now();
-        let went = timeout(at_most, go(sides, notes, &mut sync)).await;
+        let went = timeout(at_most, go(sides, state_dir, &mut sync)).await;
         went.unwrap_or_else(|_| Err(anyhow!("it took longer than --at-most {at_most:?}")))?;
         anyhow::Ok(begun.elapsed().as_secs_f64())
     };
@@ -247,15 +247,15 @@ pub async fn run(sides: &Sides, notes: &mut MigrationDir, at_most: Duration, sto
         }
         Err(why) => why,
     };
-    if notes.state()?.stage == MigrationStage::Reopening {
+    if state_dir.state()?.stage == MigrationStage::Reopening {
         return Err(
             why.context("the old side may be open, and the new one rejects writes: run braid migrate undo again")
         );
     }
     // Even if this command has not closed it: an earlier one may have, and was killed.
     let reopened = async {
-        sides.must_be_new(notes.state()?).await?;
-        claim::open_new(sides, notes.state()?).await
+        sides.must_be_new(state_dir.state()?).await?;
+        claim::open_new(sides, state_dir.state()?).await
     };
     match reopened.await {
         Ok(()) => Err(why.context("clients stay on the new side, which accepts writes as before")),
@@ -267,19 +267,19 @@ pub async fn run(sides: &Sides, notes: &mut MigrationDir, at_most: Duration, sto
 }
 
 /// Does whatever takes long while clients still write to the new side.
-async fn prepare(sides: &Sides, notes: &mut MigrationDir) -> Result<SyncState> {
-    sides.must_be_old(notes.state()?).await?;
+async fn prepare(sides: &Sides, state_dir: &mut MigrationDir) -> Result<SyncState> {
+    sides.must_be_old(state_dir.state()?).await?;
     // The command that started this may have been killed before.
-    lock(sides, notes).await?;
+    lock(sides, state_dir).await?;
     let ready = async {
         let hint = "if the new cluster is permanently lost, use --new-side-is-gone";
-        sides.must_be_new(notes.state()?).await.context(hint)?;
+        sides.must_be_new(state_dir.state()?).await.context(hint)?;
         must_have_no_users(sides).await?;
-        servers::must_respond(sides, notes.state()?).await?;
+        servers::must_respond(sides, state_dir.state()?).await?;
         leases::copy_back(sides).await
     };
     lease_renewal::during(sides, ready).await?;
-    follow(sides, notes, FollowUntil::Near(NEAR)).await
+    follow(sides, state_dir, FollowUntil::Near(NEAR)).await
 }
 
 /// Fails if the new side has users. Nobody can read their passwords, so the old side would serve everyone.
@@ -292,17 +292,17 @@ async fn must_have_no_users(sides: &Sides) -> Result<()> {
     Ok(())
 }
 
-async fn go(sides: &Sides, notes: &mut MigrationDir, sync: &mut SyncState) -> Result<()> {
-    let closed = lease_renewal::during(sides, close(sides, notes, sync)).await;
-    fence_if_diverged(sides, notes, closed).await?;
-    notes.is_at(MigrationStage::Reopening)?;
-    claim::new_must_be_closed(sides, notes.state()?).await?;
-    undo::reopen(sides, notes).await
+async fn go(sides: &Sides, state_dir: &mut MigrationDir, sync: &mut SyncState) -> Result<()> {
+    let closed = lease_renewal::during(sides, close(sides, state_dir, sync)).await;
+    fence_if_diverged(sides, state_dir, closed).await?;
+    state_dir.is_at(MigrationStage::Reopening)?;
+    claim::new_must_be_closed(sides, state_dir.state()?).await?;
+    undo::reopen(sides, state_dir).await
 }
 
 /// Makes the new side reject writes, and brings the rest to the old one.
-async fn close(sides: &Sides, notes: &mut MigrationDir, sync: &mut SyncState) -> Result<()> {
-    let state = notes.state()?.clone();
+async fn close(sides: &Sides, state_dir: &mut MigrationDir, sync: &mut SyncState) -> Result<()> {
+    let state = state_dir.state()?.clone();
     say("the new side rejects writes from now on");
     fence::raise(&sides.new, state.id).await.context(NEW)?;
     servers::must_reject(sides, &state).await?;
@@ -311,8 +311,8 @@ async fn close(sides: &Sides, notes: &mut MigrationDir, sync: &mut SyncState) ->
     sleep(MOMENT).await;
     let mut last = clusters::now(&sides.new).await.context(NEW)?.revision;
     loop {
-        until(sides, notes, &mut sync.at, FollowUntil::Revision(last)).await?;
-        say(compare(sides, notes, sync).await?);
+        until(sides, state_dir, &mut sync.at, FollowUntil::Revision(last)).await?;
+        say(compare(sides, state_dir, sync).await?);
         leases::copy_back(sides).await?;
         sleep_until(settled).await;
         let asked = Instant::now();

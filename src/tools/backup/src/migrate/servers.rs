@@ -56,11 +56,11 @@ pub async fn must_reject(sides: &Sides, state: &MoveState) -> Result<()> {
 }
 
 /// Notes where the servers of the new side are, for when that side is gone.
-pub async fn record_addresses(new: &CommandClient, notes: &mut MigrationDir) -> Result<()> {
+pub async fn record_addresses(new: &CommandClient, state_dir: &mut MigrationDir) -> Result<()> {
     let members = members(new).await.context(NEW)?;
     let servers: BTreeSet<String> = members.into_iter().flat_map(|member| member.client_ur_ls).collect();
-    if notes.state()?.servers != servers {
-        notes.set_state(MoveState { servers, ..notes.state()?.clone() })?;
+    if state_dir.state()?.servers != servers {
+        state_dir.set_state(MoveState { servers, ..state_dir.state()?.clone() })?;
     }
     Ok(())
 }

@@ -247,19 +247,19 @@ mod tests {
     #[test]
     fn what_the_new_side_has_is_known_after_a_kill() {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut notes = MigrationDir::open(dir.path()).expect("a new one");
-        notes.set_state(state()).expect("it is written");
+        let mut state_dir = MigrationDir::open(dir.path()).expect("a new one");
+        state_dir.set_state(state()).expect("it is written");
         for revision in [11, 12, 11] {
-            notes.reached(revision).expect("it is noted");
+            state_dir.reached(revision).expect("it is noted");
         }
         // Nothing more is written, like after a kill.
-        drop(notes);
-        let mut notes = MigrationDir::open(dir.path()).expect("it is free");
-        assert_eq!(notes.state().expect("notes").revision, 12);
-        notes.set_state(MoveState { id: 7, ..state() }).expect("it is written");
-        drop(notes);
-        let notes = MigrationDir::open(dir.path()).expect("it is free");
-        assert_eq!(notes.state().expect("notes").revision, 10, "that was another move");
+        drop(state_dir);
+        let mut state_dir = MigrationDir::open(dir.path()).expect("it is free");
+        assert_eq!(state_dir.state().expect("notes").revision, 12);
+        state_dir.set_state(MoveState { id: 7, ..state() }).expect("it is written");
+        drop(state_dir);
+        let state_dir = MigrationDir::open(dir.path()).expect("it is free");
+        assert_eq!(state_dir.state().expect("notes").revision, 10, "that was another move");
     }
 
     #[test]
@@ -279,13 +279,13 @@ mod tests {
     #[test]
     fn notes_are_found_again_and_used_by_one_at_a_time() {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut notes = MigrationDir::open(dir.path()).expect("a new one");
-        assert!(notes.state().unwrap_err().to_string().contains("braid migrate follow"));
-        notes.set_state(state()).expect("it is written");
-        notes.reached(12).expect("it is noted");
+        let mut state_dir = MigrationDir::open(dir.path()).expect("a new one");
+        assert!(state_dir.state().unwrap_err().to_string().contains("braid migrate follow"));
+        state_dir.set_state(state()).expect("it is written");
+        state_dir.reached(12).expect("it is noted");
         assert!(MigrationDir::open(dir.path()).err().expect("it is locked").to_string().contains("stop that first"));
-        notes.is_at(MigrationStage::Moving).expect("it is written");
-        drop(notes);
+        state_dir.is_at(MigrationStage::Moving).expect("it is written");
+        drop(state_dir);
         let state = MigrationDir::open(dir.path()).expect("it is free").state().expect("notes").clone();
         assert_eq!((state.id, state.revision, state.stage), (u64::MAX, 12, MigrationStage::Moving));
     }

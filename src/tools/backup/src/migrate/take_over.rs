@@ -32,8 +32,8 @@ const SKIPPED: i64 = 1_000_000_000;
 /// have ended should not stay for long.
 const TTL: i64 = 60;
 
-pub async fn run(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
-    let state = notes.state()?.clone();
+pub async fn run(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
+    let state = state_dir.state()?.clone();
     ensure!(
         state.stage != MigrationStage::Undone,
         "this migration was undone, so {NEW} lacks what clients have written to {OLD} since: start a new cluster from \
@@ -44,7 +44,7 @@ pub async fn run(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
         "{NEW} does not have all keys yet. Start again there with empty directories, and restore the snapshot of \
          {OLD}, which has everything up to revision {}: braid restore {}",
         state.base,
-        notes.path(SNAPSHOT).display()
+        state_dir.path(SNAPSHOT).display()
     );
     sides.must_be_new(&state).await?;
     servers::old_must_be_gone(sides, &state).await?;
@@ -56,7 +56,7 @@ pub async fn run(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
     // A command that was killed may have granted some of them long ago.
     let granted = leases::ids(&sides.new).await.context(NEW)?;
     lease_renewal::renew(&sides.new, &granted).await.context(NEW)?;
-    open(sides, notes).await?;
+    open(sides, state_dir).await?;
     say(format_args!(
         "clients can use the new cluster, from revision {newest} on. It has everything up to revision {} of the old \
          side. Later changes are lost, as are users and roles that were not copied. {} leases expire in {TTL} s, with \

@@ -36,25 +36,25 @@ pub struct AcceptedLosses {
 pub async fn run(
     program: &dyn ProgramHooks,
     sides: &Sides,
-    notes: &mut MigrationDir,
+    state_dir: &mut MigrationDir,
     at_most: Duration,
     given_up: AcceptedLosses,
 ) -> Result<()> {
-    let state = notes.state()?.clone();
+    let state = state_dir.state()?.clone();
     match state.stage {
         MigrationStage::Begun | MigrationStage::Following => sides.must_be_old(&state).await?,
         MigrationStage::Returning if !given_up.writes && !given_up.new_side => {
             let stop = program.stop_on_signals().context("cannot install signal handlers")?;
-            reverse_sync::run(sides, notes, at_most, &stop).await?;
+            reverse_sync::run(sides, state_dir, at_most, &stop).await?;
         }
         _ => {
             must_reach(sides, &state, given_up).await?;
-            back(sides, notes, given_up).await?;
+            back(sides, state_dir, given_up).await?;
         }
     }
     claim::release_old(sides, state.id).await?;
     must_be_as_before(sides, &state).await?;
-    say(match notes.state()?.stage {
+    say(match state_dir.state()?.stage {
         MigrationStage::Begun | MigrationStage::Following => {
             "no clients were moved. braid migrate follow continues with the same new cluster; another migration needs \
              an empty one"
@@ -98,27 +98,27 @@ async fn must_be_as_before(sides: &Sides, before: &MoveState) -> Result<()> {
 }
 
 /// Opens the old side without bringing it anything more.
-pub async fn back(sides: &Sides, notes: &mut MigrationDir, given_up: AcceptedLosses) -> Result<()> {
-    match notes.state()?.stage {
+pub async fn back(sides: &Sides, state_dir: &mut MigrationDir, given_up: AcceptedLosses) -> Result<()> {
+    match state_dir.state()?.stage {
         MigrationStage::Opening | MigrationStage::Moved | MigrationStage::Returning => {
-            renew_leases(sides, notes).await?;
+            renew_leases(sides, state_dir).await?;
             if !given_up.new_side {
-                let closed = lease_renewal::during(sides, close(sides, notes.state()?, given_up.writes)).await;
+                let closed = lease_renewal::during(sides, close(sides, state_dir.state()?, given_up.writes)).await;
                 if let Err(why) = closed {
-                    return Err(stay(sides, notes, why).await);
+                    return Err(stay(sides, state_dir, why).await);
                 }
             }
-            note_closed(sides, notes, given_up).await?;
+            note_closed(sides, state_dir, given_up).await?;
         }
         _ if given_up.new_side => {}
-        _ => claim::new_must_be_closed(sides, notes.state()?).await?,
+        _ => claim::new_must_be_closed(sides, state_dir.state()?).await?,
     }
-    reopen(sides, notes).await
+    reopen(sides, state_dir).await
 }
 
 /// Notes that clients go back, and which revisions they may have seen.
-async fn note_closed(sides: &Sides, notes: &mut MigrationDir, given_up: AcceptedLosses) -> Result<()> {
-    let state = notes.state()?.clone();
+async fn note_closed(sides: &Sides, state_dir: &mut MigrationDir, given_up: AcceptedLosses) -> Result<()> {
+    let state = state_dir.state()?.clone();
     let old = clusters::now(&sides.old).await.context(OLD)?.revision;
     let new = if given_up.new_side {
         say(format_args!("the newest revision of the new side is not known: {RESTART}"));
@@ -132,13 +132,13 @@ async fn note_closed(sides: &Sides, notes: &mut MigrationDir, given_up: Accepted
     }
     let seen = (is_lost || new > old).then_some(ClosedRevisions { old, new, is_lost });
     let stage = if state.has_gate() { MigrationStage::Reopening } else { MigrationStage::Undoing };
-    notes.set_state(MoveState { seen, stage, ..state })
+    state_dir.set_state(MoveState { seen, stage, ..state })
 }
 
 /// Gives the leases of the old side their full time again, because it ends those that have run out as soon as it is reopened.
-async fn renew_leases(sides: &Sides, notes: &MigrationDir) -> Result<()> {
+async fn renew_leases(sides: &Sides, state_dir: &MigrationDir) -> Result<()> {
     let renewed = lease_renewal::renew_all(&sides.old).await;
-    let is_fenced = fence::is_up(&sides.old, notes.state()?.id).await.context(OLD)?;
+    let is_fenced = fence::is_up(&sides.old, state_dir.state()?.id).await.context(OLD)?;
     // Without a fence, the old side has ended them already.
     if is_fenced { renewed } else { Ok(()) }
 }
@@ -159,11 +159,11 @@ async fn close(sides: &Sides, state: &MoveState, may_lose_writes: bool) -> Resul
 }
 
 /// Reopens the new side, because clients cannot leave it. Returns `why`.
-async fn stay(sides: &Sides, notes: &mut MigrationDir, why: anyhow::Error) -> anyhow::Error {
+async fn stay(sides: &Sides, state_dir: &mut MigrationDir, why: anyhow::Error) -> anyhow::Error {
     let reopened = async {
-        claim::open_new(sides, notes.state()?).await?;
-        if notes.state()?.stage == MigrationStage::Opening {
-            notes.is_at(MigrationStage::Moved)?;
+        claim::open_new(sides, state_dir.state()?).await?;
+        if state_dir.state()?.stage == MigrationStage::Opening {
+            state_dir.is_at(MigrationStage::Moved)?;
         }
         anyhow::Ok(())
     };
@@ -216,8 +216,8 @@ async fn has_changes(new: &CommandClient, since: i64, newest: i64) -> Result<boo
 }
 
 /// Lets clients write to the old side. The new side rejects writes by now. Idempotent.
-pub async fn reopen(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
-    let state = notes.state()?.clone();
+pub async fn reopen(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
+    let state = state_dir.state()?.clone();
     match state.stage {
         // An earlier command may have been killed here long ago. In the other stages, clients renew their leases on the old side.
         MigrationStage::Undoing | MigrationStage::Reopening => lease_renewal::lower_fence(&sides.old, state.id).await?,
@@ -225,7 +225,7 @@ pub async fn reopen(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
     }
     if matches!(state.stage, MigrationStage::Begun | MigrationStage::Following | MigrationStage::Moving) {
         // The new side has no leases yet, so it can continue to follow.
-        return notes.set_state(MoveState { compared: None, stage: MigrationStage::Following, ..state });
+        return state_dir.set_state(MoveState { compared: None, stage: MigrationStage::Following, ..state });
     }
     if let Some(seen) = state.seen {
         match lease_renewal::during(sides, revision_bump::bump_past_seen(&sides.old, seen)).await {
@@ -239,5 +239,5 @@ pub async fn reopen(sides: &Sides, notes: &mut MigrationDir) -> Result<()> {
         lockout::open(&sides.old).await?;
     }
     claim::release_old(sides, state.id).await?;
-    notes.set_state(MoveState { seen: None, stage: MigrationStage::Undone, ..state })
+    state_dir.set_state(MoveState { seen: None, stage: MigrationStage::Undone, ..state })
 }

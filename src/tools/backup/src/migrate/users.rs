@@ -32,7 +32,7 @@ pub struct UsersSnapshot {
 
 impl UsersSnapshot {
     /// Reads them from the old side. Takes a snapshot if there are any.
-    pub async fn take(sides: &Sides, notes: &mut MigrationDir) -> Result<Self> {
+    pub async fn take(sides: &Sides, state_dir: &mut MigrationDir) -> Result<Self> {
         let revision = revision(&sides.old).await.context(OLD)?;
         let any = sides.old.call_with_retry(async |session| {
             let mut client = AuthClient::new(session.channel.clone());
@@ -43,8 +43,8 @@ impl UsersSnapshot {
         if !any.await.context(OLD)? {
             return Ok(Self { changes: Vec::new(), revision });
         }
-        let place = notes.path(SNAPSHOT);
-        let saved = follow::during(sides, notes, base_snapshot::take(&sides.old, &place)).await?;
+        let place = state_dir.path(SNAPSHOT);
+        let saved = follow::during(sides, state_dir, base_snapshot::take(&sides.old, &place)).await?;
         let changes = tokio::task::spawn_blocking(move || saved.users()).await?;
         _ = fs::remove_file(place);
         Ok(Self { changes: changes.with_context(|| format!("users of {OLD}"))?, revision })

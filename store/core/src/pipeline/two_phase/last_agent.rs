@@ -114,10 +114,10 @@ impl<R, W> Evaluator<'_, R, W> {
             self.park(head, accesses);
             return Ok(());
         }
-        let tab = RunningCharge::new(&self.cross_term.budget);
+        let running_charge = RunningCharge::new(&self.cross_term.budget);
         let leases = EvalLeases { attached: Some(&decision.leases), missing: &[] };
         let context = EvalContext {
-            tab: Some(&tab),
+            running_charge: Some(&running_charge),
             leases,
             max_seen_revision: self.max_seen_revision,
             effect_changes_max: eval::entry_changes_max(),
@@ -130,7 +130,7 @@ impl<R, W> Evaluator<'_, R, W> {
             &OverlayView { overlay: &self.leader_state.overlay, base: &base },
             &context,
         );
-        let mut charge = tab.settle();
+        let mut charge = running_charge.settle();
         let mut evaluated = self.readable(&mut head.to, evaluated)?;
         if let EvalOutcome::Read { response, .. } | EvalOutcome::Write { response, .. } = &mut evaluated {
             charge.attach_to_result(response);

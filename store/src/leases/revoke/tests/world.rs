@@ -75,7 +75,7 @@ pub struct FakeRegionsState {
 /// The regions, and the way to them.
 pub struct FakeRegions {
     pub cluster: Arc<RegionClient>,
-    pub terms: LockHints,
+    pub hints: LockHints,
     store: Arc<FakeStore>,
 }
 
@@ -118,7 +118,7 @@ impl FakeRegions {
         let cluster = RegionClient::connect(CLUSTER, Arc::new(PlacementClient::new(vec!["127.0.0.1:1".into()])));
         cluster.add_local(StoreId(1), Arc::clone(&store) as Arc<dyn RegionService>);
         cluster.router.learn(regions);
-        Self { cluster, terms: LockHints::default(), store }
+        Self { cluster, hints: LockHints::default(), store }
     }
 
     /// Sets `hook` for the next request of this name that has no hook yet.

@@ -56,7 +56,7 @@ fn directory_of_another_user_blocks_no_newer_backup_and_is_not_pruned() {
         let world = World::new();
         let steps = SteppedStore::new(&world.store, rng.fork());
         let destination = Destination::within(Arc::new(steps.clone()));
-        let old = create::make(&world.work(destination.clone()), false, false).await.expect("nothing fails").last;
+        let old = create::make(&world.context(destination.clone()), false, false).await.expect("nothing fails").last;
         *steps.faults().closed_dir.lock() = Some(Path::from(old.to_string()));
         world.cluster.change("k1", Some("new".into()));
         world.create(destination.clone(), false).await.expect("nothing fails");
@@ -101,7 +101,7 @@ async fn hourly(world: &World, rng: &SharedRng, compacts: bool) -> [BackupName; 
         if compacts {
             world.cluster.compact_physically();
         }
-        names.push(create::make(&world.work(world.place(rng)), false, false).await.expect("nothing fails").last);
+        names.push(create::make(&world.context(world.place(rng)), false, false).await.expect("nothing fails").last);
         sleep(Duration::from_secs(HOUR as u64)).await;
     }
     names.try_into().expect("there are three")

@@ -36,13 +36,13 @@ impl Follower {
     }
 
     async fn run_during(&self, meanwhile: impl Future<Output = ()>) -> Result<()> {
-        let ((wish, stop), work) =
-            (StopSignal::manual(), self.world.holding_work(Destination::within(Arc::new(self.steps.clone()))));
+        let ((wish, stop), context) =
+            (StopSignal::manual(), self.world.holding_context(Destination::within(Arc::new(self.steps.clone()))));
         let stopping = async {
             timeout(3 * DEFAULT_TTL, meanwhile).await.expect("the awaited conditions occur");
             wish.send_replace(true);
         };
-        let following = follow::run_on(&work, "backups", Duration::from_secs(60), &self.behind, &stop);
+        let following = follow::run_on(&context, "backups", Duration::from_secs(60), &self.behind, &stop);
         tokio::join!(Box::pin(following), stopping).0
     }
 
@@ -105,7 +105,7 @@ fn follow_that_lags_saves_in_every_interval_and_dates_revisions_by_the_cluster()
         let (cluster, destination) = (&follower.world.cluster, Destination::within(follower.world.store.clone()));
         let client = Arc::new(CommandClient::through(cluster.dial()));
         // One response of the watch in a second.
-        let work = FullBackupContext::new(client, destination.clone(), Some(64_000), Some(DEFAULT_TTL));
+        let context = FullBackupContext::new(client, destination.clone(), Some(64_000), Some(DEFAULT_TTL));
         let last_backup = async || {
             follower.list().await.finished().into_iter().max_by_key(|name| name.revision).expect("there is a backup")
         };
@@ -131,7 +131,7 @@ fn follow_that_lags_saves_in_every_interval_and_dates_revisions_by_the_cluster()
             assert_eq!((moment.revision, doubt), (cluster.newest(), None));
             wish.send_replace(true);
         };
-        let following = follow::run_on(&work, "backups", Duration::from_secs(5), &follower.behind, &stop);
+        let following = follow::run_on(&context, "backups", Duration::from_secs(5), &follower.behind, &stop);
         let both = async { tokio::join!(Box::pin(following), Box::pin(meanwhile)).0 };
         timeout(DEFAULT_TTL, both).await.expect("the awaited conditions occur").expect("nothing fails");
         follower.must_be_complete(1).await;
@@ -173,9 +173,9 @@ fn hourly_backups_have_every_revision_despite_compactions_only_with_a_hold() {
             let world = World::new();
             for hour in 0..4 {
                 let destination = world.place(&rng);
-                let work = if is_held { world.holding_work(destination) } else { world.work(destination) };
-                create::make(&work, hour == 2, false).await.expect("nothing fails");
-                drop(work);
+                let context = if is_held { world.holding_context(destination) } else { world.context(destination) };
+                create::make(&context, hour == 2, false).await.expect("nothing fails");
+                drop(context);
                 assert_eq!(world.cluster.destination_hold(), is_held.then(|| world.cluster.newest()));
                 for key in (0..3).filter(|_| hour < 3) {
                     sleep(Duration::from_secs(1_200)).await;

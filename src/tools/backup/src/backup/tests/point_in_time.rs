@@ -137,7 +137,7 @@ impl Trial {
     /// Follows until it is stopped or killed. Returns the state that it has promised.
     async fn follow(&self, life: Duration) -> Result<Option<State>> {
         let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
-        let work = self.world.holding_work(self.world.place(&self.dice));
+        let context = self.world.holding_context(self.world.place(&self.dice));
         let stopping = async {
             for _ in 0..life.as_secs() {
                 sleep(Duration::from_secs(1)).await;
@@ -147,7 +147,7 @@ impl Trial {
             self.model.last()
         };
         let killed = if self.dice.one_in(4) { self.up_to(life) } else { super::RUN_TIMEOUT };
-        let following = timeout(killed, follow::run_on(&work, "backups", Duration::from_secs(1), &behind, &stop));
+        let following = timeout(killed, follow::run_on(&context, "backups", Duration::from_secs(1), &behind, &stop));
         match tokio::join!(following, stopping) {
             (Ok(followed), state) => Ok(has_promised(followed, &behind)?.then_some(state)),
             (Err(_), _) => Ok(None),

@@ -27,12 +27,12 @@ async fn follow_during(
     meanwhile: impl Future<Output = ()>,
 ) -> Result<()> {
     let ((wish, stop), behind) = (StopSignal::manual(), LagMetrics::begin());
-    let work = trial.world.holding_work(destination);
+    let context = trial.world.holding_context(destination);
     let stopping = async {
         meanwhile.await;
         wish.send_replace(true);
     };
-    tokio::join!(Box::pin(follow::run_on(&work, "backups", Duration::from_secs(every), &behind, &stop)), stopping).0
+    tokio::join!(Box::pin(follow::run_on(&context, "backups", Duration::from_secs(every), &behind, &stop)), stopping).0
 }
 
 #[test]
