@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use braid_proto::pb::{CertificateEnd, ClientBound, Guard};
+use braid_proto::pb::{CertificateStatus, ClientBound, Guard};
 use braid_proto::{cert_expiry, limits_reached};
 use braid_tls::{
     Acceptor, AllowedCertNames, Dialler, LoadError, LoadedCertFile, Protocol, ProtocolError, TlsCredentials, TlsFile,
@@ -239,7 +239,7 @@ impl Security {
             .unwrap_or_default();
         let mut guards = self.guards(false);
         guards.lists.retain(|guard| guard.is_inherited);
-        cert_expiry::set_first_to_expire(first.map(|(file, ends)| CertificateEnd {
+        cert_expiry::set_first_to_expire(first.map(|(file, ends)| CertificateStatus {
             file,
             ends,
             unnamed_host,

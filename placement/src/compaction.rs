@@ -18,7 +18,7 @@ use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::{Revision, StoreId, Term};
 use braid_proto::pb::Compact;
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::number_answer::Refusal;
+use braid_proto::pb::number_response::Refusal;
 use braid_proto::pb::placement_command::Op;
 use braid_world::sabotage;
 use tokio::sync::oneshot;

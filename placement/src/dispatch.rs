@@ -28,7 +28,7 @@ use braid_planner::{
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{AbsorbedRegion, LonelyPeer, Region, StoreHeartbeatRequest};
+use braid_proto::pb::{AbsorbedRegion, Region, StalePeer, StoreHeartbeatRequest};
 use braid_proto::quota;
 use braid_world::{sabotage, world};
 use tokio::time::Instant;
@@ -261,7 +261,7 @@ impl OperatorDispatcher {
     }
 
     /// Takes a store's reports on regions. Returns peers on that store that no longer belong to a region, each with the proof.
-    pub fn on_region_reports(&mut self, beat: StoreHeartbeatRequest) -> Vec<LonelyPeer> {
+    pub fn on_region_reports(&mut self, beat: StoreHeartbeatRequest) -> Vec<StalePeer> {
         let (store, now_ms) = (StoreId(beat.store_id), self.now_ms());
         if beat.full {
             let led = beat.leaders.iter().filter_map(|report| report.region.as_ref().map(Region::region_id)).collect();
@@ -277,7 +277,7 @@ impl OperatorDispatcher {
             self.planner.on_region_merged(RegionId(region_id), RegionId(into), now_ms);
         }
         let lonely = beat.lonely.iter().take(world::limit(LONELY_MAX));
-        let mut gone: Vec<LonelyPeer> = lonely.filter_map(|peer| self.planner.check_stale_peer(peer, now_ms)).collect();
+        let mut gone: Vec<StalePeer> = lonely.filter_map(|peer| self.planner.check_stale_peer(peer, now_ms)).collect();
         gone.extend(self.planner.map_mut().removed_peers_to_send(store, now_ms));
         gone
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use braid_insight::events::EventLog;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::{CheckProgress, ChronicleCopy, ClusterEvent, ProxyHeartbeatRequest};
+use braid_proto::pb::{CheckProgress, ClusterEvent, EventLogCopy, ProxyHeartbeatRequest};
 use braid_world::world;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -105,7 +105,7 @@ impl ClusterEventLog {
     }
 
     /// Takes what is newer in another member's copy, and returns the answer to it.
-    pub fn merge(&self, copy: ChronicleCopy) -> ChronicleCopy {
+    pub fn merge(&self, copy: EventLogCopy) -> EventLogCopy {
         self.log.lock().merge(copy.events);
         if let Some(theirs) = copy.check {
             let mut ours = self.check.lock();
@@ -113,7 +113,7 @@ impl ClusterEventLog {
                 *ours = theirs;
             }
         }
-        if copy.wants_all { self.copy_after(0) } else { ChronicleCopy::default() }
+        if copy.wants_all { self.copy_after(0) } else { EventLogCopy::default() }
     }
 
     /// The versions of the events and of the check.
@@ -123,8 +123,8 @@ impl ClusterEventLog {
     }
 
     /// What a member lacks that has the events up to `version`.
-    pub fn copy_after(&self, version: u64) -> ChronicleCopy {
+    pub fn copy_after(&self, version: u64) -> EventLogCopy {
         let events = self.log.lock().changed_after(version);
-        ChronicleCopy { events, check: Some(self.check()), ..Default::default() }
+        EventLogCopy { events, check: Some(self.check()), ..Default::default() }
     }
 }

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use braid_planner::{RegionMap, ReportedLoad};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{HeatLook, HeatSpan};
+use braid_proto::pb::{HeatSample, HeatSpan};
 use bytes::Bytes;
 
 /// Time between two samples.
@@ -71,15 +71,15 @@ impl HeatmapHistory {
     }
 
     /// All samples, oldest first, followed by a new one of `map`.
-    pub fn samples(&self, map: &RegionMap, now_ms: u64) -> Vec<HeatLook> {
+    pub fn samples(&self, map: &RegionMap, now_ms: u64) -> Vec<HeatSample> {
         let (now, mut samples) = (loads(map), self.kept(now_ms));
-        samples.push(HeatLook { seconds_ago: 0, spans: spans(&now, all(&now)) });
+        samples.push(HeatSample { seconds_ago: 0, spans: spans(&now, all(&now)) });
         samples
     }
 
-    fn kept(&self, now_ms: u64) -> Vec<HeatLook> {
+    fn kept(&self, now_ms: u64) -> Vec<HeatSample> {
         let samples = self.old.iter().chain(&self.recent);
-        let samples = samples.map(|sample| HeatLook {
+        let samples = samples.map(|sample| HeatSample {
             seconds_ago: now_ms.saturating_sub(sample.at_ms) / 1_000,
             spans: sample.spans.clone(),
         });

@@ -7,7 +7,7 @@ use braid_common::backup_status::BackupTracker;
 use braid_planner::StoreAvailability;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{
-    CertificateEnd, ClientBound, ProxyHeartbeatRequest, ProxyMember, StoreHeartbeatRequest, StoreLink, StorePace,
+    CertificateStatus, ClientBound, ProxyHeartbeatRequest, ProxyMember, StoreHeartbeatRequest, StoreLink, StorePace,
     StoreStats, StoreTime, StoreTimes,
 };
 use braid_world::world;
@@ -60,7 +60,7 @@ struct LastStoreHeartbeat {
     dropped_below: i64,
     broken_invariants: u64,
     recent_crashes: u32,
-    certificate: Option<CertificateEnd>,
+    certificate: Option<CertificateStatus>,
     links: Vec<StoreLink>,
     pace: StorePace,
 }
@@ -73,7 +73,7 @@ pub struct LastProxyHeartbeat {
     /// How many broken invariants its process has found.
     pub broken_invariants: u64,
     /// Of its process's certificates, the one that ends first.
-    pub certificate: Option<CertificateEnd>,
+    pub certificate: Option<CertificateStatus>,
     /// The region that delays its clients' watches, invalid if unknown, and for how long.
     pub held_back: Option<(RegionId, Duration)>,
     /// Limits that have recently made it reject clients.
@@ -209,7 +209,7 @@ impl LivenessTracker {
     }
 
     /// Of the certificates of a store's process, the one that ends first.
-    pub fn certificate(&self, store: StoreId) -> Option<CertificateEnd> {
+    pub fn certificate(&self, store: StoreId) -> Option<CertificateStatus> {
         self.stores.get(&store).and_then(|heard| heard.certificate.clone())
     }
 

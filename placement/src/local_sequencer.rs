@@ -14,9 +14,9 @@ use std::time::Duration;
 use braid_common::generation::Generation;
 use braid_host::PeerHandle;
 use braid_proto::id::{ClusterId, PeerId, Revision, Term};
-use braid_proto::pb::number_answer::Refusal;
+use braid_proto::pb::number_response::Refusal;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{CloseWindow, LeaderCause, NumberAnswer, NumberRequest, OpenWindow, StoredAnswer};
+use braid_proto::pb::{CloseWindow, LeaderCause, NumberRequest, NumberResponse, OpenWindow, StoredNumberResponse};
 use braid_proto::service::InProcessSequencer;
 use braid_world::backoff::Backoff;
 use metrics::{Counter, Gauge};
@@ -117,7 +117,7 @@ impl LocalSequencer {
         let close = CloseWindow {
             epoch: handover.epoch.0,
             last: handover.last.0,
-            answers: handover.answers.iter().map(StoredAnswer::from).collect(),
+            answers: handover.answers.iter().map(StoredNumberResponse::from).collect(),
         };
         match self.replica.propose(handover.term, Op::CloseWindow(close)).await {
             Ok(PlacementApplyResult::Done) => {
@@ -252,7 +252,7 @@ impl LocalSequencer {
     }
 
     /// The newest revision, read before the lease was checked, or why this member cannot return it (rule N3).
-    pub fn read_revision(&self) -> NumberAnswer {
+    pub fn read_revision(&self) -> NumberResponse {
         let mut sequencer = self.sequencer.lock();
         let prepared = sequencer.prepare_read_revision();
         self.release(&mut sequencer, prepared)
@@ -312,7 +312,7 @@ impl LocalSequencer {
     }
 
     /// Checks the lease after the counter was read, then answers (rule N3). If the lease holds now, it held then.
-    fn release(&self, sequencer: &mut Sequencer, prepared: PreparedAssignment) -> NumberAnswer {
+    fn release(&self, sequencer: &mut Sequencer, prepared: PreparedAssignment) -> NumberResponse {
         let lease = self.replica.handle().is_some_and(|handle| handle.lease(prepared.term()));
         let was_behind = sequencer.is_behind();
         let answer = sequencer.release(prepared, lease);
@@ -355,7 +355,7 @@ fn lags(handle: &PeerHandle, member: PeerId) -> bool {
 }
 
 impl InProcessSequencer for LocalSequencer {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
         let mut sequencer = self.sequencer.lock();
         let prepared = sequencer.prepare(request, self.now());
         let answer = self.release(&mut sequencer, prepared);
@@ -389,7 +389,7 @@ impl SequencerMetrics {
         self.behind.set(if status.behind.is_some() { 1.0 } else { 0.0 });
     }
 
-    fn count(&self, answer: &NumberAnswer) {
+    fn count(&self, answer: &NumberResponse) {
         self.requests.increment(1);
         self.numbers.increment(u64::from(answer.count));
         if let Some(Refusal::Busy(_)) = answer.refusal {

@@ -35,7 +35,7 @@ use std::time::Duration;
 use braid_common::generation::Generation;
 use braid_host::Host;
 use braid_proto::id::{PeerId, RegionId};
-use braid_proto::pb::{JoinRequest, JoinResponse, MemberFolder, MemberResponse, Region};
+use braid_proto::pb::{JoinRequest, JoinResponse, MemberDirId, MemberResponse, Region};
 use braid_world::world;
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -75,7 +75,7 @@ const REPEAT: Duration = Duration::from_secs(10);
 #[derive(Debug, PartialEq)]
 enum MembershipStep {
     /// Creates the group, after recording the directories of the other founders.
-    Begin(Vec<MemberFolder>),
+    Begin(Vec<MemberDirId>),
     /// Requests a new peer.
     Join,
     /// Asks again. These members have not answered, for these reasons.
@@ -83,9 +83,9 @@ enum MembershipStep {
 }
 
 /// Decides what a member with the directory `me` does after the answers of all `others`. `new`: the group may not exist yet.
-fn next_step(me: &MemberFolder, others: &[(u64, MemberStatusResult)], new: bool) -> MembershipStep {
+fn next_step(me: &MemberDirId, others: &[(u64, MemberStatusResult)], new: bool) -> MembershipStep {
     let answers: Vec<&MemberResponse> = others.iter().filter_map(|(_, says)| says.as_ref().ok()).collect();
-    let member_dir = |answer: &MemberResponse| MemberFolder { member_id: answer.member_id, token: answer.token };
+    let member_dir = |answer: &MemberResponse| MemberDirId { member_id: answer.member_id, token: answer.token };
     if let Some(beginner) = answers.iter().find(|answer| answer.company.contains(me)) {
         let rest = beginner.company.iter().filter(|member_dir| *member_dir != me).copied();
         return MembershipStep::Begin(rest.chain([member_dir(beginner)]).collect());
@@ -197,7 +197,7 @@ fn named(context: &PlacementContext, silent: &[(u64, String)]) -> String {
 async fn begin(
     context: &Arc<PlacementContext>,
     host: &Arc<Host>,
-    company: Vec<MemberFolder>,
+    company: Vec<MemberDirId>,
     group: &Region,
 ) -> Result<(), String> {
     let (context, host, group) = (Arc::clone(context), Arc::clone(host), group.clone());
@@ -337,8 +337,8 @@ impl WaitLog {
 mod tests {
     use super::*;
 
-    fn folder(member_id: u64, token: u64) -> MemberFolder {
-        MemberFolder { member_id, token }
+    fn folder(member_id: u64, token: u64) -> MemberDirId {
+        MemberDirId { member_id, token }
     }
 
     fn silent(member_id: u64) -> (u64, MemberStatusResult) {
@@ -349,7 +349,7 @@ mod tests {
         (member_id, Ok(MemberResponse { member_id, token: 10 * member_id, ..Default::default() }))
     }
 
-    fn begun(member_id: u64, peer_id: u64, company: &[MemberFolder]) -> (u64, MemberStatusResult) {
+    fn begun(member_id: u64, peer_id: u64, company: &[MemberDirId]) -> (u64, MemberStatusResult) {
         let company = company.to_vec();
         (member_id, Ok(MemberResponse { member_id, token: 10 * member_id, peer_id, company, ..Default::default() }))
     }

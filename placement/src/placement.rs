@@ -21,7 +21,7 @@ use braid_proto::pb::members_server::MembersServer;
 use braid_proto::pb::placement_server::PlacementServer;
 use braid_proto::pb::sequencer_server::SequencerServer;
 use braid_proto::pb::users_server::UsersServer;
-use braid_proto::pb::{Domain, LeaderCause, Peer, ProxyMember, Region, RegionEpoch, Roll};
+use braid_proto::pb::{Domain, LeaderCause, MemberList, Peer, ProxyMember, Region, RegionEpoch};
 use braid_proto::service::InProcessSequencer;
 use braid_world::world;
 use bytes::Bytes;
@@ -247,7 +247,7 @@ impl PlacementDriver {
     }
 
     /// The list of members, once it has been changed, and its later changes.
-    pub fn member_list(&self) -> watch::Receiver<Roll> {
+    pub fn member_list(&self) -> watch::Receiver<MemberList> {
         self.context.replica.member_list()
     }
 

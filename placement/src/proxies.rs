@@ -22,8 +22,8 @@ use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::readiness::Known;
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{
-    ClusterEvent, EtcdError, FoundCluster, FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyListed,
-    ProxyMember, Roll, RollMember, Store, StoresSize,
+    ClusterEvent, EtcdError, FoundCluster, FullStore, ListedMember, MemberList, ProxyHeartbeatRequest,
+    ProxyHeartbeatResponse, ProxyListed, ProxyMember, Store, StoresSize,
 };
 use tokio::time::Instant;
 use tonic::Code;
@@ -137,20 +137,20 @@ fn respond(context: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> 
 }
 
 /// Whether this is the proxy of a server that has been removed and is about to stop.
-fn is_off_member_list(member_list: &Roll, proxy: &ProxyMember) -> bool {
+fn is_off_member_list(member_list: &MemberList, proxy: &ProxyMember) -> bool {
     let is_on = member_list.members.iter().any(|member| member.id == proxy.member_id);
     !member_list.members.is_empty() && !proxy.peer_urls.is_empty() && !is_on
 }
 
 /// The list as clients see it: the proxies' own reports, completed and corrected by the member list.
 fn with_member_list(
-    member_list: &Roll,
+    member_list: &MemberList,
     mut proxies: BTreeMap<u64, ProxyMember>,
     has_peer_tls: bool,
 ) -> Vec<ProxyMember> {
     proxies.retain(|_, proxy| !is_off_member_list(member_list, proxy));
     for member in &member_list.members {
-        let RollMember { id, name, mut peer_urls, .. } = member.clone();
+        let ListedMember { id, name, mut peer_urls, .. } = member.clone();
         if has_peer_tls && !name.is_empty() {
             // The entry may be older than the switch to TLS, and versions up to 0.4.0 stored `http://` regardless.
             peer_urls.iter_mut().for_each(|url| *url = url.replacen("http://", "https://", 1));
@@ -343,18 +343,21 @@ mod tests {
         let urls = |url: &str| vec![url.to_owned()];
         let server = |member_id, url| ProxyMember { peer_urls: urls(url), ..proxy(member_id) };
         let proxies = || [server(1, "a"), server(2, "b"), proxy(3)].map(|proxy| (proxy.member_id, proxy)).into();
-        assert_eq!(with_member_list(&Roll::default(), proxies(), false), [server(1, "a"), server(2, "b"), proxy(3)]);
-        let moved = RollMember { id: 1, peer_urls: urls("c"), peer_urls_before: urls("a"), ..Default::default() };
-        let added = RollMember { id: 9, peer_urls: urls("d"), learner: true, ..Default::default() };
-        let member_list = Roll { members: vec![moved, added], ..Default::default() };
+        assert_eq!(
+            with_member_list(&MemberList::default(), proxies(), false),
+            [server(1, "a"), server(2, "b"), proxy(3)]
+        );
+        let moved = ListedMember { id: 1, peer_urls: urls("c"), peer_urls_before: urls("a"), ..Default::default() };
+        let added = ListedMember { id: 9, peer_urls: urls("d"), learner: true, ..Default::default() };
+        let member_list = MemberList { members: vec![moved, added], ..Default::default() };
         let learner = ProxyMember { is_learner: true, ..server(9, "d") };
         assert_eq!(with_member_list(&member_list, proxies(), false), [server(1, "c"), proxy(3), learner]);
     }
 
     #[test]
     fn a_stored_http_peer_url_is_listed_as_https_with_tls() {
-        let member = RollMember { name: "n1".into(), peer_urls: vec!["http://h:1".into()], ..Default::default() };
-        let member_list = Roll { members: vec![member], ..Default::default() };
+        let member = ListedMember { name: "n1".into(), peer_urls: vec!["http://h:1".into()], ..Default::default() };
+        let member_list = MemberList { members: vec![member], ..Default::default() };
         let listed =
             [false, true].map(|has_tls| with_member_list(&member_list, BTreeMap::new(), has_tls)[0].peer_urls.concat());
         assert_eq!(listed, ["http://h:1", "https://h:1"]);

@@ -24,7 +24,7 @@ use braid_planner::select_store::accepts;
 use braid_planner::{PlannerConfig, RegionMap, RegionView, StoreRemovalState, StoreView};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::readiness::Known;
-use braid_proto::pb::{Readiness, RollMember};
+use braid_proto::pb::{ListedMember, Readiness};
 use braid_proto::text::counted;
 use tokio::time::Instant;
 
@@ -128,7 +128,7 @@ fn is_its(record: &StoreRecord, process: &ProcessRef<'_>) -> bool {
 }
 
 /// The member in a process. A new one has no name on the member list yet.
-fn member_of<'a>(state: &'a PlacementState, process: &ProcessRef<'_>) -> Option<&'a RollMember> {
+fn member_of<'a>(state: &'a PlacementState, process: &ProcessRef<'_>) -> Option<&'a ListedMember> {
     let is_own = |url: &String| process.peer_urls.iter().any(|own| address(own) == address(url));
     state.member_list().members.iter().find(|member| member.peer_urls.iter().any(is_own))
 }

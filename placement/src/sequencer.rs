@@ -6,7 +6,7 @@
 //!  begin(term, applied record)      ┐             ┌ Window{epoch, end}: to be committed by placement's group
 //!  on_window(window, committed)     │             │ SequencerStarted{holes}: it serves from now on
 //!  prepare(request) ──pause──┐      ├─ Sequencer ─┤
-//!  release(prepared, lease) ◄┘      │             │ NumberAnswer: numbers, or a refusal that says what to do
+//!  release(prepared, lease) ◄┘      │             │ NumberResponse: numbers, or a refusal that says what to do
 //!  stop() / step_down(leader)       ┘             └ SequencerHandover{last}: to be committed before leadership is transferred
 //! ```
 //!
@@ -29,8 +29,8 @@ use std::time::Duration;
 
 use braid_common::generation::Generation;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, Term};
-use braid_proto::pb::number_answer::Refusal;
-use braid_proto::pb::{NumberAnswer, NumberRequest};
+use braid_proto::pb::number_response::Refusal;
+use braid_proto::pb::{NumberRequest, NumberResponse};
 use braid_world::sabotage;
 
 mod response_cache;
@@ -412,7 +412,7 @@ impl Sequencer {
 
     /// Answers a prepared request. `lease` says whether the leader lease of [`PreparedAssignment::term`] held at some moment after
     /// [`Self::prepare`] had returned.
-    pub fn release(&mut self, prepared: PreparedAssignment, lease: bool) -> NumberAnswer {
+    pub fn release(&mut self, prepared: PreparedAssignment, lease: bool) -> NumberResponse {
         let same_office = prepared.term == self.term && prepared.epoch == self.epoch;
         self.had_lease |= same_office && lease;
         let has_numbers = prepared.outcome.as_ref().is_ok_and(|block| block.count > 0);
@@ -432,7 +432,7 @@ impl Sequencer {
             Ok(block) => (block, None),
             Err(refusal) => (AssignedBlock { base: Revision(0), count: 0 }, Some(refusal)),
         };
-        NumberAnswer {
+        NumberResponse {
             seq: prepared.seq,
             epoch: prepared.epoch.0,
             base: block.base.0,

@@ -8,7 +8,7 @@
 //! - the cluster's identity, the regions it started with, and the counter for ids;
 //! - its stores with the administrators' settings for them, and the settings of schedulers;
 //! - the sequencer's window, and the marks that each of its answers contains;
-//! - the proxies in the clients' member list, and the roll, once the members of placement's group have changed;
+//! - the proxies in the clients' member list, and the members of placement's group, once they have changed;
 //! - users and roles;
 //! - what was given up after regions had lost their quorum for good.
 //!
@@ -23,7 +23,8 @@ use braid_proto::error::EtcdStatus;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
-    CloseWindow, FirstRegions, FoundCluster, OpenWindow, ProxyMember, Recovery, Region, Roll, SetScheduling, UserChange,
+    CloseWindow, FirstRegions, FoundCluster, MemberList, OpenWindow, ProxyMember, Recovery, Region, SetScheduling,
+    UserChange,
 };
 
 use crate::sequencer::{LastResponse, RevisionMarks, WindowRecord};
@@ -87,7 +88,7 @@ pub struct PlacementState {
     scheduling: SchedulingRecord,
     proxies: BTreeMap<u64, ProxyMember>,
     users: AuthStore,
-    member_list: Roll,
+    member_list: MemberList,
     recovery: Recovery,
 }
 
@@ -105,7 +106,7 @@ impl Default for PlacementState {
             scheduling: SchedulingRecord::default(),
             proxies: BTreeMap::new(),
             users: AuthStore::default(),
-            member_list: Roll::default(),
+            member_list: MemberList::default(),
             recovery: Recovery::default(),
         }
     }

@@ -12,7 +12,7 @@ use braid_host::{
 };
 use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{Peer, PlacementCommand, Region, Roll};
+use braid_proto::pb::{MemberList, Peer, PlacementCommand, Region};
 use braid_rows::{ColumnFamilyDescriptor, DB, IteratorMode, Options, WriteBatch};
 use braid_world::world;
 use parking_lot::{Mutex, RwLock};
@@ -89,7 +89,7 @@ pub struct PlacementReplica {
     handle: RwLock<Option<PeerHandle>>,
     role: watch::Sender<PlacementRole>,
     /// A copy of the member list in the state.
-    member_list: watch::Sender<Roll>,
+    member_list: watch::Sender<MemberList>,
     observer: OnceLock<RoleObserver>,
 }
 
@@ -123,7 +123,7 @@ impl PlacementReplica {
         self.role.subscribe()
     }
 
-    pub fn member_list(&self) -> watch::Receiver<Roll> {
+    pub fn member_list(&self) -> watch::Receiver<MemberList> {
         self.member_list.subscribe()
     }
 
@@ -240,7 +240,7 @@ impl RegionMachine for PlacementRegionMachine {
     fn apply(&self, entries: &[DataEntry], mut batch: WriteBatch) {
         let cf = self.db.cf_handle(CF_PLACEMENT).expect("the column family is opened with the database");
         let mut results = Vec::with_capacity(entries.len());
-        let mut has_roll = false;
+        let mut has_member_list = false;
         {
             let mut guard = self.replica.state.write();
             let state = Arc::make_mut(&mut guard);
@@ -253,7 +253,7 @@ impl RegionMachine for PlacementRegionMachine {
                     )
                 };
                 let (applied, rows) = state.apply(op);
-                has_roll |= rows.contains(&StateRow::Roll);
+                has_member_list |= rows.contains(&StateRow::MemberList);
                 for row in rows {
                     put(&mut batch, cf, row, state);
                 }
@@ -266,7 +266,7 @@ impl RegionMachine for PlacementRegionMachine {
             restart_if_corrupt(self.db.path(), error.as_ref());
             panic!("the placement data in {} cannot be written: {error}", self.db.path().display());
         }
-        if has_roll {
+        if has_member_list {
             self.replica.publish_member_list();
         }
         for (number, applied) in results {

@@ -3,15 +3,15 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use crate::pb::CertificateEnd;
+use crate::pb::CertificateStatus;
 
-static FIRST: Mutex<Option<CertificateEnd>> = Mutex::new(None);
+static FIRST: Mutex<Option<CertificateStatus>> = Mutex::new(None);
 
 /// Sets the certificate that expires first; `None`: the process has none.
-pub fn set_first_to_expire(certificate: Option<CertificateEnd>) {
+pub fn set_first_to_expire(certificate: Option<CertificateStatus>) {
     *FIRST.lock().unwrap_or_else(PoisonError::into_inner) = certificate;
 }
 
-pub fn first_to_expire() -> Option<CertificateEnd> {
+pub fn first_to_expire() -> Option<CertificateStatus> {
     FIRST.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::id::{PeerId, RegionId, StoreId};
 use crate::key::KeyRange;
-use crate::pb::{LonelyPeer, Peer, Region, RegionEpoch};
+use crate::pb::{Peer, Region, RegionEpoch, StalePeer};
 use braid_world::sabotage;
 
 impl fmt::Display for RegionEpoch {
@@ -30,7 +30,7 @@ impl Peer {
     }
 }
 
-impl LonelyPeer {
+impl StalePeer {
     /// Whether this message proves that the peer belongs to no region any more. It does if it contains a later configuration of the peer's
     /// region without the peer, or the region that has absorbed the peer's region. Peer ids are never reused.
     pub fn is_proven_gone(&self) -> bool {

@@ -12,7 +12,7 @@ use futures::stream::BoxStream;
 use crate::etcd::etcdserverpb::RangeRequest;
 use crate::id::RegionId;
 use crate::pb::{
-    NumberAnswer, NumberRequest, RegionEpoch, RegionRequest, RegionResponse, Saturation, WatchFeed, WatchOrder,
+    NumberRequest, NumberResponse, RegionEpoch, RegionRequest, RegionResponse, Saturation, WatchFeed, WatchOrder,
 };
 
 /// A future that owns what it needs.
@@ -58,5 +58,5 @@ pub trait RegionService: Send + Sync + 'static {
 /// The sequencer of this process's placement member. store -> placement, proxy -> placement.
 pub trait InProcessSequencer: Send + Sync + 'static {
     /// Answers at once, from memory: with numbers, or with a refusal that says where to ask.
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer;
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse;
 }

@@ -679,8 +679,8 @@ mod tests {
     use braid_proto::etcd::mvccpb::KeyValue;
     use braid_proto::id::{ClusterId, StoreId};
     use braid_proto::pb::{
-        EpochMismatch, NumberAnswer, NumberRequest, Peer, Refusal, Region, RegionEpoch, RegionRequest, RegionResponse,
-        RestoreResponse, Unknown, number_answer, refusal,
+        EpochMismatch, NumberRequest, NumberResponse, Peer, Refusal, Region, RegionEpoch, RegionRequest,
+        RegionResponse, RestoreResponse, Unknown, number_response, refusal,
     };
     use braid_proto::service::{BoxFuture, InProcessSequencer, RegionService};
     use parking_lot::Mutex;
@@ -769,19 +769,19 @@ mod tests {
     }
 
     impl InProcessSequencer for Forgetful {
-        fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
+        fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
             let NumberRequest { seq, count, above, .. } = *request;
             let (mut newest, mut lost) = (self.newest.lock(), self.lost.lock());
             let is_first = count > 0 && lost.is_none();
             if is_first {
                 *lost = Some(seq);
             }
-            let refusal = (*lost == Some(seq)).then(|| number_answer::Refusal::Stale("it is lost".to_owned()));
+            let refusal = (*lost == Some(seq)).then(|| number_response::Refusal::Stale("it is lost".to_owned()));
             let base = above.max(*newest);
             if is_first || refusal.is_none() {
                 *newest = base + i64::from(count);
             }
-            NumberAnswer { seq, epoch: 1, base, count, refusal, ..NumberAnswer::default() }
+            NumberResponse { seq, epoch: 1, base, count, refusal, ..NumberResponse::default() }
         }
     }
 

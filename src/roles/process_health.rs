@@ -20,10 +20,10 @@ use axum::routing::{MethodRouter, get};
 use braid_common::pool::PoolPeer;
 use braid_proto::id::StoreId;
 use braid_proto::pb::members_client::MembersClient;
-use braid_proto::pb::number_answer::Refusal;
+use braid_proto::pb::number_response::Refusal;
 use braid_proto::pb::placement_client::PlacementClient;
 use braid_proto::pb::sequencer_client::SequencerClient;
-use braid_proto::pb::{MemberRequest, NumberAnswer, NumberRequest, StatusRequest};
+use braid_proto::pb::{MemberRequest, NumberRequest, NumberResponse, StatusRequest};
 use braid_proto::text::counted;
 use braid_store::{Store, StoreCondition};
 use braid_world::world;
@@ -93,7 +93,7 @@ fn query_sequencer(cluster_id: u64) -> impl Stream<Item = NumberRequest> + Send 
 
 /// Why the sequencer refuses to answer; `None` if it answers.
 async fn rejection(
-    call: impl Future<Output = Result<Response<Streaming<NumberAnswer>>, Status>>,
+    call: impl Future<Output = Result<Response<Streaming<NumberResponse>>, Status>>,
 ) -> Result<Option<Refusal>, String> {
     let answer = async { call.await?.into_inner().message().await };
     let said = |status: Status| format!("placement: {}", status.message());

@@ -12,8 +12,8 @@ use braid_host::transport::AddressBook;
 use braid_placement_client::PlacementClient;
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId};
 use braid_proto::pb::{
-    Domain, HeldRevisions, Holdings, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest,
-    StoreHeartbeatResponse, StoreLink, StoreStats, UnledReplica,
+    Domain, HeldRevisions, Holdings, LeaderlessReplica, Region, RegionEpoch, StalePeer, Store, StoreHeartbeatRequest,
+    StoreHeartbeatResponse, StoreLink, StoreStats,
 };
 use braid_proto::{cert_expiry, election_timing};
 use braid_world::{invariant, world};
@@ -102,7 +102,7 @@ pub struct LeaderlessState {
     /// Regions that placement asks about, because they may have ended.
     doubted: Vec<u64>,
     /// Looks for the regions on another thread. It is kept here while it runs, because a heartbeat can be interrupted.
-    search: Option<JoinHandle<(Vec<UnledReplica>, Holdings)>>,
+    search: Option<JoinHandle<(Vec<LeaderlessReplica>, Holdings)>>,
     /// What else the last search has found.
     holdings: Holdings,
     /// Whether placement wants a list of all replicas.
@@ -320,19 +320,19 @@ impl HeartbeatWorker {
     }
 
     /// Peers that may have been removed while they were down.
-    fn maybe_stale_peers(&self) -> Vec<LonelyPeer> {
+    fn maybe_stale_peers(&self) -> Vec<StalePeer> {
         let lonely = self.host.peers_missing_leader(world::limit(STALE_PEERS_MAX)).into_iter();
-        let message = |(region, peer, epoch): (RegionId, PeerId, RegionEpoch)| LonelyPeer {
+        let message = |(region, peer, epoch): (RegionId, PeerId, RegionEpoch)| StalePeer {
             region_id: region.0,
             peer_id: peer.0,
             epoch: Some(epoch),
-            ..LonelyPeer::default()
+            ..StalePeer::default()
         };
         lonely.map(message).collect()
     }
 
     /// Replicas on this store that know no leader of their region.
-    async fn leaderless(&mut self) -> Vec<UnledReplica> {
+    async fn leaderless(&mut self) -> Vec<LeaderlessReplica> {
         let after = self.leaderless.last_reported.take().unwrap_or(RegionId::INVALID);
         let (host, regions) = (Arc::clone(&self.host), Arc::clone(&self.regions));
         let wants_census = self.leaderless.wants_replica_list;
@@ -373,7 +373,7 @@ impl HeartbeatWorker {
 
     /// Destroys peers that no longer belong to a region. Placement's own word is not enough: it must come from a member of the region, or
     /// from the region that it was merged into.
-    fn destroy(&self, gone: &[LonelyPeer]) {
+    fn destroy(&self, gone: &[StalePeer]) {
         for peer in gone {
             let (region, id) = (RegionId(peer.region_id), PeerId(peer.peer_id));
             if !peer.is_proven_gone() {
@@ -407,16 +407,19 @@ impl HeartbeatWorker {
 }
 
 /// Peers that do not vote, because the store has lost data.
-fn missed(host: &Host) -> Vec<UnledReplica> {
-    let named =
-        |(region, peer): (Region, PeerId)| UnledReplica { region: Some(region), peer_id: peer.0, ..Default::default() };
+fn missed(host: &Host) -> Vec<LeaderlessReplica> {
+    let named = |(region, peer): (Region, PeerId)| LeaderlessReplica {
+        region: Some(region),
+        peer_id: peer.0,
+        ..Default::default()
+    };
     let mut missed = host.lost_peers().into_iter().map(named).collect();
     shorten(&mut missed);
     missed
 }
 
 /// Keeps as many replicas as fit into a heartbeat, at least one. Returns whether there were more.
-fn shorten(unled: &mut Vec<UnledReplica>) -> bool {
+fn shorten(unled: &mut Vec<LeaderlessReplica>) -> bool {
     let (found, mut bytes) = (unled.len(), 0);
     let fitting = unled.iter().take_while(|replica| {
         let fits = bytes < LEADERLESS_BYTES;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{LeaseRange, LockToken, Share, TxnId};
+use braid_proto::pb::{LeaseRange, LockToken, TxnId, TxnShare};
 use bytes::Bytes;
 
 use crate::frontier::ReplicaFrontier;
@@ -64,7 +64,7 @@ impl RegionHooks for RegionPeer {
     type PerStore = PerStore;
     type PerRegion = PerRegion;
 
-    fn deliver(&self, record: LockToken, txn: TxnId, revision: i64, share: Share) {
+    fn deliver(&self, record: LockToken, txn: TxnId, revision: i64, share: TxnShare) {
         self.context().runtime.spawn(two_phase::deliver(self.weak(), record, txn, revision, share));
     }
 

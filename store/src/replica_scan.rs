@@ -142,7 +142,7 @@ mod tests {
     use braid_proto::id::RegionId;
     use braid_proto::key::user_key;
     use braid_proto::pb::{
-        LockRange, LockRequest, LockRow, LockToken, StoredLock, Wipe, region_request, region_response,
+        LockRange, LockRequest, LockRow, LockToken, RangeDelete, StoredLock, region_request, region_response,
     };
     use braid_rows::WriteBatch;
 
@@ -161,7 +161,8 @@ mod tests {
         let locked = store.call(1, region_request::Op::Lock(request)).await;
         assert!(matches!(locked.result, Some(region_response::Result::Lock(_))), "{locked:?}");
         let apply_chunk = |first_sub| {
-            let (token, wipes) = (Some(LockToken::default()), vec![Wipe { first_sub, ..Wipe::default() }]);
+            let (token, wipes) =
+                (Some(LockToken::default()), vec![RangeDelete { first_sub, ..RangeDelete::default() }]);
             let lock = Some(StoredLock { token, revision: 900, wipes, ..StoredLock::default() });
             let rows = [LockRow { key: user_key(b"m"), token, lock }];
             region.data().apply(&[], &rows, &[], WriteBatch::default()).expect("applied");

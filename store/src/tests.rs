@@ -10,7 +10,7 @@ use braid_proto::etcd::etcdserverpb::PutRequest;
 use braid_proto::id::ClusterId;
 use braid_proto::key::user_key;
 use braid_proto::pb::{
-    Domain, NumberAnswer, NumberRequest, Peer, RaftFrame, Region, RegionEpoch, RegionRequest, RegionResponse,
+    Domain, NumberRequest, NumberResponse, Peer, RaftFrame, Region, RegionEpoch, RegionRequest, RegionResponse,
     region_request,
 };
 use braid_proto::service::{InProcessSequencer, RegionService};
@@ -57,11 +57,11 @@ impl Transport for NoOtherStores {
 struct Counter(Mutex<i64>);
 
 impl InProcessSequencer for Counter {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
         let mut counter = self.0.lock();
         let base = *counter;
         *counter += i64::from(request.count);
-        NumberAnswer { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
+        NumberResponse { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use braid_proto::pb::{
     CommitRequest, HoldRequest, HoldResponse, LockToken, OutcomeRequest, OutcomeResponse, RegionEpoch, RegionResponse,
-    Share, TxnId, outcome_response, region_request, region_response,
+    TxnId, TxnShare, outcome_response, region_request, region_response,
 };
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::RegionCall;
@@ -47,7 +47,7 @@ pub async fn tick(regions: Arc<RegionRegistry>, mut stop: watch::Receiver<bool>)
 }
 
 /// Delivers a share until it is done, or until this peer no longer leads. Then the next leader finds the record (rule M6).
-pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, revision: i64, share: Share) {
+pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, revision: i64, share: TxnShare) {
     let (anchor, under) = (share.key.clone(), share.token.unwrap_or_default());
     let op = region_request::Op::Commit(CommitRequest { txn: Some(txn), revision, share: Some(share) });
     let mut backoff = DELIVER_BACKOFF;

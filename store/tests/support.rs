@@ -7,7 +7,7 @@ use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry};
 use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStore;
-use braid_proto::pb::{CreateRegionsRequest, Domain, NumberAnswer, NumberRequest, Region};
+use braid_proto::pb::{CreateRegionsRequest, Domain, NumberRequest, NumberResponse, Region};
 use braid_proto::service::InProcessSequencer;
 use braid_store::{SpaceLimits, Store, StoreConfig};
 use braid_store_client::RegionClient;
@@ -26,9 +26,9 @@ pub const UNLIMITED: SpaceLimits = SpaceLimits { quota_bytes: 0, free_bytes_min:
 struct Counter(AtomicI64);
 
 impl InProcessSequencer for Counter {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
         let base = self.0.fetch_add(i64::from(request.count), Ordering::SeqCst);
-        NumberAnswer { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
+        NumberResponse { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
     }
 }
 

@@ -120,7 +120,7 @@ const POINTS: &[TxnCrashPoint] = &[
     TxnCrashPoint { crash: Crash::Sequencer, name: "dies-too", over: PARTICIPANT, step: Step::AllLocked, then: AfterCrash::DecidesAndDies, expect: Expect::Over },
     TxnCrashPoint { crash: Crash::Sequencer, name: "never-decides", over: PARTICIPANT, step: Step::SomeLocked, then: AfterCrash::Dies, expect: Expect::Over },
     // The number is assigned, but the answer is lost.
-    TxnCrashPoint { crash: Crash::NumberAnswer, name: "lost", over: PARTICIPANT, step: Step::AllLocked, then: AfterCrash::Decides, expect: Expect::Done },
+    TxnCrashPoint { crash: Crash::NumberResponse, name: "lost", over: PARTICIPANT, step: Step::AllLocked, then: AfterCrash::Decides, expect: Expect::Done },
     // The number is assigned, but the sequencer dies before anybody hears of it. The next one takes over in time.
     TxnCrashPoint { crash: Crash::NumberAndSequencer, name: "lost-for-good", over: PARTICIPANT, step: Step::AllLocked, then: AfterCrash::Decides, expect: Expect::Done },
 ];

@@ -3,7 +3,7 @@
 //! ```text
 //!  in                                                out
 //!  request(above, count, done)  ┐                  ┌ a NumberRequest to send, from next(now), or to send again, from repeat()
-//!  on_response(NumberAnswer)    ├─ RevisionBatcher ┤ Assigned: a block for each caller, in order of arrival
+//!  on_response(NumberResponse)    ├─ RevisionBatcher ┤ Assigned: a block for each caller, in order of arrival
 //!  give_up()                    ┘                  └ callers that get no number: expired, given up, or drained at the end
 //! ```
 //!
@@ -23,7 +23,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
+use braid_proto::pb::{NumberRequest, NumberResponse, number_response::Refusal};
 use braid_world::sabotage;
 use thiserror::Error;
 use tokio::time::Instant;
@@ -235,7 +235,7 @@ impl<D> RevisionBatcher<D> {
         })
     }
 
-    pub fn on_response(&mut self, answer: &NumberAnswer) -> ResponseOutcome<D> {
+    pub fn on_response(&mut self, answer: &NumberResponse) -> ResponseOutcome<D> {
         let mut outstanding = match self.outstanding.take() {
             Some(outstanding) if outstanding.seq == answer.seq => outstanding,
             other => {
@@ -308,7 +308,7 @@ impl<D> RevisionBatcher<D> {
     }
 }
 
-fn split_block<D>(callers: Vec<RevisionWaiter<D>>, answer: &NumberAnswer) -> Vec<(D, RevisionBlock)> {
+fn split_block<D>(callers: Vec<RevisionWaiter<D>>, answer: &NumberResponse) -> Vec<(D, RevisionBlock)> {
     let mut base = answer.base;
     let blocks = callers.into_iter().map(|caller| {
         let block = RevisionBlock {

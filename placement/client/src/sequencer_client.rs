@@ -21,7 +21,7 @@ use std::time::Duration;
 use braid_common::pool::{PeerChannel, explain};
 use braid_proto::election_timing;
 use braid_proto::pb::sequencer_client::SequencerClient;
-use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
+use braid_proto::pb::{NumberRequest, NumberResponse, number_response::Refusal};
 use braid_proto::service::InProcessSequencer;
 use braid_world::backoff::Backoff;
 use parking_lot::Mutex;
@@ -279,7 +279,7 @@ impl RevisionClient {
     }
 
     /// The local sequencer's answer, or `None` if it does not lead. Any other refusal is an answer.
-    fn send_local(&self, request: &NumberRequest) -> Option<NumberAnswer> {
+    fn send_local(&self, request: &NumberRequest) -> Option<NumberResponse> {
         let answer = self.local.as_ref()?.assign_revisions(request);
         let leads = match &answer.refusal {
             Some(Refusal::NotLeader(leader)) => {
@@ -300,7 +300,7 @@ impl RevisionClient {
     }
 
     /// Passes an answer to the core, and publishes the newest epoch and revision before any callback runs.
-    fn on_response(&self, answer: &NumberAnswer) -> ResponseOutcome<RevisionCallback> {
+    fn on_response(&self, answer: &NumberResponse) -> ResponseOutcome<RevisionCallback> {
         self.counting_holes(|state| {
             let answered = state.core.on_response(answer);
             if matches!(answered, ResponseOutcome::Assigned(_)) {
@@ -464,7 +464,7 @@ impl RevisionClient {
         request: &NumberRequest,
         stream: &mut Option<SequencerStream>,
         asked: &mut bool,
-    ) -> Result<NumberAnswer, String> {
+    ) -> Result<NumberResponse, String> {
         let relay_routes = self.placement.relay_routes();
         stream.take_if(|open| open.via != relay_routes.via(&open.member));
         if stream.is_none()
@@ -520,7 +520,7 @@ struct SequencerStream {
     /// The member that passes it on, if any.
     via: Option<String>,
     requests: mpsc::Sender<NumberRequest>,
-    responses: Streaming<NumberAnswer>,
+    responses: Streaming<NumberResponse>,
 }
 
 impl SequencerStream {
@@ -540,7 +540,7 @@ impl SequencerStream {
         Ok(SequencerStream { member: member.to_owned(), via, requests, responses: answers })
     }
 
-    async fn exchange(&mut self, request: &NumberRequest) -> Result<NumberAnswer, String> {
+    async fn exchange(&mut self, request: &NumberRequest) -> Result<NumberResponse, String> {
         let closed = || format!("{} closed the stream", self.member);
         self.requests.send(*request).await.map_err(|_| closed())?;
         loop {

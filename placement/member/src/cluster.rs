@@ -10,7 +10,7 @@ use std::fmt;
 
 use braid_placement::MEMBERS_MAX;
 use braid_proto::id::ClusterId;
-use braid_proto::pb::{Roll, RollMember};
+use braid_proto::pb::{ListedMember, MemberList};
 use braid_proto::url::Url;
 use braid_proto::user_input::without_gaps;
 use thiserror::Error;
@@ -368,7 +368,7 @@ impl Membership {
     }
 
     /// The members as placement's group has them now. This process stays as it is, even if it was removed or given a new address.
-    pub fn after(&self, member_list: &Roll) -> Self {
+    pub fn after(&self, member_list: &MemberList) -> Self {
         if member_list.members.is_empty() {
             return self.clone();
         }
@@ -383,7 +383,7 @@ impl Membership {
     }
 
     /// A member that is on the member list, unless it has never been started: then nobody knows its name.
-    fn listed_member(&self, member: &RollMember) -> Option<MembershipEntry> {
+    fn listed_member(&self, member: &ListedMember) -> Option<MembershipEntry> {
         let known = self.members.iter().find(|known| known.id == member.id);
         let listed = member.peer_urls.first().and_then(|url| url.parse::<Url>().ok());
         let url = match known {
@@ -544,14 +544,15 @@ mod tests {
         let flags: Vec<String> = (1..=3).map(|port| format!("n{port}={}", on("10.0.0.1", port))).collect();
         let now = moved(&flags.join(",")).unwrap();
         // Somebody had announced another move before.
-        let announced = |(member, port): (&MembershipEntry, u64)| RollMember {
+        let announced = |(member, port): (&MembershipEntry, u64)| ListedMember {
             id: member.id,
             name: member.name.clone(),
             peer_urls: vec![on("10.0.0.9", port)],
             peer_urls_before: vec![on("127.0.0.1", port)],
-            ..RollMember::default()
+            ..ListedMember::default()
         };
-        let member_list = Roll { members: now.members.iter().zip(1..).map(announced).collect(), ..Roll::default() };
+        let member_list =
+            MemberList { members: now.members.iter().zip(1..).map(announced).collect(), ..MemberList::default() };
         let after = now.after(&member_list).after(&member_list);
         assert_eq!(after.me(), now.me(), "others are told where this one is");
         let places = after.others().map(|member| [member.url.addr.as_str(), member.last.addr.as_str()]);

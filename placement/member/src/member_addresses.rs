@@ -15,7 +15,7 @@ use std::time::Duration;
 use braid_common::pool::PoolPeer;
 use braid_host::transport::AddressBook;
 use braid_proto::pb::meeting_server::MeetingServer;
-use braid_proto::pb::{ClusterMember, Domain, MeetRequest, MeetResponse, Roll, RollMember};
+use braid_proto::pb::{ClusterMember, Domain, ListedMember, MeetRequest, MeetResponse, MemberList};
 use braid_proto::url::Url;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -38,7 +38,7 @@ struct AddressTracker {
     begins: bool,
     is_founded: Box<dyn Fn() -> bool + Send + Sync>,
     /// The members according to placement, including those that have not started yet.
-    member_list: watch::Receiver<Roll>,
+    member_list: watch::Receiver<MemberList>,
     book: AddressBook,
     /// The addresses that members have announced, by id.
     announced: watch::Sender<BTreeMap<u64, String>>,
@@ -57,7 +57,7 @@ impl MemberAddresses {
         is_new: bool,
         is_founded: impl Fn() -> bool + Send + Sync + 'static,
         book: &AddressBook,
-        member_list: watch::Receiver<Roll>,
+        member_list: watch::Receiver<MemberList>,
     ) -> Self {
         let directory = Arc::new(AddressTracker {
             membership: watch::Sender::new(membership.clone()),
@@ -103,7 +103,7 @@ pub fn add_known(membership: &Membership, book: &AddressBook) {
 
 impl AddressTracker {
     /// Tracks each member for as long as it is one.
-    async fn track_all(self: Arc<Self>, mut member_list: watch::Receiver<Roll>) {
+    async fn track_all(self: Arc<Self>, mut member_list: watch::Receiver<MemberList>) {
         let mut trackers = JoinSet::new();
         let mut known: BTreeMap<u64, (MembershipEntry, AbortHandle)> = BTreeMap::new();
         loop {
@@ -176,7 +176,7 @@ impl AddressTracker {
     fn expected(&self) -> Vec<ClusterMember> {
         let member_list = self.member_list.borrow();
         let expected = member_list.members.iter().filter(|member| member.name.is_empty());
-        let known = |member: &RollMember| {
+        let known = |member: &ListedMember| {
             let url = member.peer_urls.first().and_then(|url| url.parse::<Url>().ok());
             let addr = url.map(|url| url.addr).unwrap_or_default();
             ClusterMember { id: member.id, peer_addr: addr.clone(), last_addr: addr, ..ClusterMember::default() }

@@ -23,7 +23,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{LonelyPeer, Region, UnledReplica};
+use braid_proto::pb::{LeaderlessReplica, Region, StalePeer};
 
 mod config;
 mod estimate;
@@ -187,7 +187,7 @@ impl Planner {
     }
 
     /// Processes the report of a replica on `store` that knows no leader.
-    pub fn on_leaderless_replica(&mut self, replica: UnledReplica, now_ms: u64) {
+    pub fn on_leaderless_replica(&mut self, replica: LeaderlessReplica, now_ms: u64) {
         let id = replica.region.as_ref().map(Region::region_id).unwrap_or_default();
         let covered = self.map.on_leaderless_replica(replica, now_ms).unwrap_or_default();
         self.end_covered_operators(&covered, id, now_ms);
@@ -203,7 +203,7 @@ impl Planner {
     /// Checks a peer that knows no leader. Returns it with the proof that it no longer belongs to any region, if there is one. Otherwise,
     /// unless the leader of its region has reported, the stores are asked about that region. A peer that an operator is just adding is left
     /// alone.
-    pub fn check_stale_peer(&mut self, peer: &LonelyPeer, now_ms: u64) -> Option<LonelyPeer> {
+    pub fn check_stale_peer(&mut self, peer: &StalePeer, now_ms: u64) -> Option<StalePeer> {
         let operator = self.operators.on(RegionId(peer.region_id));
         let brings = |step: &OperatorStep| matches!(step, OperatorStep::AddLearner { peer: added, .. } if added.0 == peer.peer_id);
         if operator.is_some_and(|operator| operator.plan.steps.iter().any(brings)) {

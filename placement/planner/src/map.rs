@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{LonelyPeer, Region, StoreHeartbeatRequest, UnledReplica};
+use braid_proto::pb::{LeaderlessReplica, Region, StalePeer, StoreHeartbeatRequest};
 use bytes::Bytes;
 
 mod accounting;
@@ -176,26 +176,26 @@ impl RegionMap {
     /// Returns the peer with the proof that it no longer belongs to any region, or `None` if there is no proof. The proof is that a store
     /// has told this leader of placement about a later configuration of the region without this peer, or that the region was merged into
     /// another one. Peer ids are never reused, so a removed peer stays removed.
-    pub fn prove_gone(&self, peer: &LonelyPeer) -> Option<LonelyPeer> {
+    pub fn prove_gone(&self, peer: &StalePeer) -> Option<StalePeer> {
         let id = RegionId(peer.region_id);
         if let Some(into) = self.ended.target(id) {
-            return Some(LonelyPeer { taken_in_by: into.0, ..peer.clone() });
+            return Some(StalePeer { taken_in_by: into.0, ..peer.clone() });
         }
         let known = self.get(id).filter(|known| known.source != ReportSource::Beginning)?;
-        let proven = LonelyPeer { now: Some(known.reported.region.clone()), ..peer.clone() };
+        let proven = StalePeer { now: Some(known.reported.region.clone()), ..peer.clone() };
         proven.is_proven_gone().then_some(proven)
     }
 
     /// Peers that were removed from their regions while `store` may have been away, each with its proof. The store is told about each of
     /// them a few times.
-    pub fn removed_peers_to_send(&mut self, store: StoreId, now_ms: u64) -> Vec<LonelyPeer> {
+    pub fn removed_peers_to_send(&mut self, store: StoreId, now_ms: u64) -> Vec<StalePeer> {
         let peers = self.removed.peers_to_send(store, now_ms);
         peers.iter().filter_map(|peer| self.prove_gone(peer)).collect()
     }
 
     /// Nothing proves that this peer, which knows no leader, was removed. Unless the leader of its region has reported, the stores are
     /// asked whether that region has ended.
-    pub fn suspect_merged(&mut self, peer: &LonelyPeer, now_ms: u64) {
+    pub fn suspect_merged(&mut self, peer: &StalePeer, now_ms: u64) {
         let id = RegionId(peer.region_id);
         if self.get(id).is_none_or(|known| known.source != ReportSource::Leader) {
             self.ended.suspect(id, now_ms);
@@ -260,7 +260,7 @@ impl RegionMap {
 
     /// Processes the report of a replica that knows no leader. Returns the same as [`RegionMap::on_leader_report`], and also `None` if
     /// something at least as new is known about the region.
-    pub fn on_leaderless_replica(&mut self, replica: UnledReplica, now_ms: u64) -> Option<Vec<RegionId>> {
+    pub fn on_leaderless_replica(&mut self, replica: LeaderlessReplica, now_ms: u64) -> Option<Vec<RegionId>> {
         let region = replica.region?;
         let id = region.region_id();
         let known = self.get(id);
@@ -273,7 +273,7 @@ impl RegionMap {
     }
 
     /// Processes the report of a peer that has lost data. It counts as down if its region has no leader that could say so.
-    pub fn on_peer_data_lost(&mut self, replica: &UnledReplica, now_ms: u64) {
+    pub fn on_peer_data_lost(&mut self, replica: &LeaderlessReplica, now_ms: u64) {
         let peer = PeerId(replica.peer_id);
         let Some(known) = replica.region.as_ref().and_then(|region| self.region(region.region_id())) else { return };
         let has_leader = self.store(known.leader_store()).is_some_and(StoreView::is_up);

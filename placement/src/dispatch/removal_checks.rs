@@ -9,7 +9,7 @@ use std::time::Duration;
 use braid_host::votes_old;
 use braid_planner::{CompleteMap, Operator, RegionView};
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{Peer, RemoveStore, UnledReplica};
+use braid_proto::pb::{LeaderlessReplica, Peer, RemoveStore};
 use tokio::time::Instant;
 
 use super::OperatorDispatcher;
@@ -38,7 +38,7 @@ impl OperatorDispatcher {
     }
 
     /// A store says that this peer never votes again, because it has lost data.
-    pub fn on_peer_lost(&mut self, replica: &UnledReplica) {
+    pub fn on_peer_lost(&mut self, replica: &LeaderlessReplica) {
         let now_ms = self.now_ms();
         self.planner.map_mut().on_peer_data_lost(replica, now_ms);
     }

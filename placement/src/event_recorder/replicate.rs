@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use braid_proto::pb::ChronicleCopy;
+use braid_proto::pb::EventLogCopy;
 use braid_world::backoff::Backoff;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -89,7 +89,7 @@ pub async fn follow(context: &PlacementContext, leader: Option<u64>) {
 /// Sends `member` the events after `version`. Without one, both send everything. Returns whether it has answered.
 async fn exchange(context: &PlacementContext, member: &MemberConfig, version: Option<u64>) -> bool {
     let ours = context.event_log.copy_after(version.unwrap_or(0));
-    let ours = ChronicleCopy { cluster_id: context.cluster_id.0, wants_all: version.is_none(), ..ours };
+    let ours = EventLogCopy { cluster_id: context.cluster_id.0, wants_all: version.is_none(), ..ours };
     let Some(theirs) = context.member_client.send_events(member, ours).await else { return false };
     context.event_log.merge(theirs);
     true

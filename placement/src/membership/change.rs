@@ -10,7 +10,8 @@ use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::readiness::Known;
 use braid_proto::pb::{
-    AddMember, ChangeMembersRequest, EtcdError, JoinRequest, RaisedAlarm, Readiness, Roll, RollMember, UpdateMember,
+    AddMember, ChangeMembersRequest, EtcdError, JoinRequest, ListedMember, MemberList, RaisedAlarm, Readiness,
+    UpdateMember,
 };
 use braid_world::world;
 use futures::future::join_all;
@@ -127,7 +128,7 @@ pub async fn change(
 pub async fn edit<T>(
     context: &PlacementContext,
     term: Term,
-    change: impl FnOnce(&mut Roll) -> Result<T, MemberListChangeError>,
+    change: impl FnOnce(&mut MemberList) -> Result<T, MemberListChangeError>,
 ) -> Result<T, MemberListChangeError> {
     let turn = context.lock_changes().await.map_err(MemberListChangeError::NotDone)?;
     let before = context.replica.read(|state| state.member_list().clone());
@@ -151,7 +152,7 @@ pub async fn edit<T>(
 }
 
 /// Creates the first member list of a cluster whose members have never changed.
-pub fn initial_member_list(context: &PlacementContext, member_list: &mut Roll) {
+pub fn initial_member_list(context: &PlacementContext, member_list: &mut MemberList) {
     if !member_list.members.is_empty() {
         return;
     }
@@ -160,7 +161,7 @@ pub fn initial_member_list(context: &PlacementContext, member_list: &mut Roll) {
         let heard = context.replica.read(|state| state.proxy(member.id).map(|proxy| proxy.peer_urls.clone()));
         let peer_urls =
             heard.filter(|urls| !urls.is_empty()).unwrap_or(vec![format!("{scheme}://{}", member.peer_addr)]);
-        RollMember { id: member.id, name: member.name.clone(), peer_urls, ..Default::default() }
+        ListedMember { id: member.id, name: member.name.clone(), peer_urls, ..Default::default() }
     };
     member_list.members = context.founders.iter().map(member).collect();
     member_list.members.sort_unstable_by_key(|member| member.id);
@@ -168,21 +169,21 @@ pub fn initial_member_list(context: &PlacementContext, member_list: &mut Roll) {
 }
 
 /// The voters that respond now, including this member.
-async fn active(context: &PlacementContext, member_list: &Roll) -> Vec<u64> {
+async fn active(context: &PlacementContext, member_list: &MemberList) -> Vec<u64> {
     let voters = member_list.members.iter().filter(|member| !member.learner).map(|member| member.id);
     let asked =
         join_all(voters.map(async |id| (id, id == context.member || context.fetch_member_status(id).await.is_ok())));
     asked.await.into_iter().filter(|(_, answers)| *answers).map(|(id, _)| id).collect()
 }
 
-fn begun(context: &PlacementContext) -> Roll {
+fn begun(context: &PlacementContext) -> MemberList {
     let mut member_list = context.replica.read(|state| state.member_list().clone());
     initial_member_list(context, &mut member_list);
     member_list
 }
 
 /// The same, if the client wants etcd's checks.
-async fn active_if(strict: bool, context: &PlacementContext, member_list: &Roll) -> Option<Vec<u64>> {
+async fn active_if(strict: bool, context: &PlacementContext, member_list: &MemberList) -> Option<Vec<u64>> {
     if strict { Some(active(context, member_list).await) } else { None }
 }
 
@@ -196,7 +197,7 @@ async fn add(
     let url = member_list::peer_url(&new.peer_urls)?;
     let active = active_if(strict, context, &begun(context)).await;
     let id = world::random_u64().max(1);
-    let member = RollMember { id, peer_urls: vec![url.clone()], learner: new.learner, ..Default::default() };
+    let member = ListedMember { id, peer_urls: vec![url.clone()], learner: new.learner, ..Default::default() };
     edit(context, term, |member_list| {
         initial_member_list(context, member_list);
         if let Some(active) = &active {
@@ -248,7 +249,7 @@ async fn remove(
     };
     if !member.leaves {
         let active = active_if(strict, context, &member_list).await;
-        let may_leave = |member_list: &Roll| {
+        let may_leave = |member_list: &MemberList| {
             let judged = member_list::may_remove(member_list, id, active.as_deref());
             judged.inspect_err(|why| log_rejected(*why, active.as_deref().unwrap_or_default()))
         };
@@ -356,7 +357,7 @@ async fn promote(
     if !runs && !member_list::is_started(member) {
         return Err(error::LEARNER_NOT_READY.into());
     }
-    let may_promote = |member_list: &Roll| if strict { member_list::may_promote(member_list) } else { Ok(()) };
+    let may_promote = |member_list: &MemberList| if strict { member_list::may_promote(member_list) } else { Ok(()) };
     may_promote(&begun(context))?;
     let peer_id = loop {
         let says = context.fetch_member_status(id).await;
@@ -412,7 +413,7 @@ async fn promote(
 pub async fn mark_ready(
     context: &PlacementContext,
     term: Term,
-    ready: &RollMember,
+    ready: &ListedMember,
 ) -> Result<(), MemberListChangeError> {
     edit(context, term, |member_list| {
         let member = member_list::find(member_list, ready.id)?;
@@ -424,13 +425,13 @@ pub async fn mark_ready(
 }
 
 /// What the store of a learner lacks, or why that is not known.
-fn missing_data(context: &PlacementContext, term: Term, member: &RollMember) -> Option<String> {
+fn missing_data(context: &PlacementContext, term: Term, member: &ListedMember) -> Option<String> {
     let readiness = readiness_of(context, term, member);
     (readiness.known() != Known::Ready).then_some(readiness.why)
 }
 
 /// What the probes of a member's process are told.
-fn readiness_of(context: &PlacementContext, term: Term, member: &RollMember) -> Readiness {
+fn readiness_of(context: &PlacementContext, term: Term, member: &ListedMember) -> Readiness {
     context.resync(term);
     let leader_cache = context.leader_cache(term);
     context.replica.read(|state| {

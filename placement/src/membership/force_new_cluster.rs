@@ -25,7 +25,7 @@ use braid_proto::alarm;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{AllocateIds, HoldPeers, JoinRequest, MemberResponse, OpenWindow, RegionEpoch, Roll};
+use braid_proto::pb::{AllocateIds, HoldPeers, JoinRequest, MemberList, MemberResponse, OpenWindow, RegionEpoch};
 use braid_world::backoff::Backoff;
 use braid_world::{durable, sabotage, world};
 use futures::future::join_all;
@@ -398,7 +398,7 @@ fn compensation_ops(state: &PlacementState, epoch: u64) -> Vec<Op> {
     [Op::OpenWindow(open), Op::AllocateIds(skip)].into_iter().chain(hold).collect()
 }
 
-fn keep_only(member_list: &mut Roll, member: u64) {
+fn keep_only(member_list: &mut MemberList, member: u64) {
     member_list.members.retain(|known| known.id == member);
     member_list.alarms.retain(|raised| raised.member_id == member || alarm::closes(raised));
     for known in &mut member_list.members {
@@ -467,7 +467,7 @@ mod tests {
     fn force_new_cluster_keeps_alarms_that_close_the_cluster() {
         let full = |member_id| RaisedAlarm { member_id, kind: 1 };
         let kept = vec![alarm::UNFINISHED_RESTORE, alarm::UNFINISHED_MOVE, full(1)];
-        let mut member_list = Roll { alarms: [kept.clone(), vec![full(2)]].concat(), ..Roll::default() };
+        let mut member_list = MemberList { alarms: [kept.clone(), vec![full(2)]].concat(), ..MemberList::default() };
         keep_only(&mut member_list, 1);
         assert_eq!(member_list.alarms, kept);
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use braid_common::generation::Generation;
 use braid_host::{ChangeRejected, PeerChange};
 use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::{JoinRequest, JoinResponse, Peer, Region, RollMember};
+use braid_proto::pb::{JoinRequest, JoinResponse, ListedMember, Peer, Region};
 use tokio::time::Instant;
 
 use crate::context::PlacementContext;
@@ -169,7 +169,7 @@ async fn readmit(context: &PlacementContext, term: Term, request: &JoinRequest) 
 
 /// The entry for a server that is not on the member list, although its store belongs to the cluster. `member remove` removes the store
 /// first.
-fn survivor(state: &PlacementState, request: &JoinRequest) -> Option<RollMember> {
+fn survivor(state: &PlacementState, request: &JoinRequest) -> Option<ListedMember> {
     let (members, name) = (&state.member_list().members, &request.name);
     // A `braid placement` may have the same name as a `braid store`. It holds nothing that is needed.
     if !member_list::has_servers(state) || members.iter().any(|member| member.name == *name) {
@@ -179,7 +179,7 @@ fn survivor(state: &PlacementState, request: &JoinRequest) -> Option<RollMember>
     let store = &stores.max_by_key(|record| record.store.id)?.store;
     let (scheme, _) = members.first()?.peer_urls.first()?.split_once("://")?;
     let peer_urls = vec![format!("{scheme}://{}", store.peer_addr)];
-    Some(RollMember { id: request.member_id, name: name.clone(), peer_urls, ..Default::default() })
+    Some(ListedMember { id: request.member_id, name: name.clone(), peer_urls, ..Default::default() })
 }
 
 fn waits(why: String) -> JoinResponse {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use braid_host::{ChangeRejected, PeerChange};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{RemoveStore, RollMember};
+use braid_proto::pb::{ListedMember, RemoveStore};
 use braid_proto::text::counted;
 use tokio::time::{Instant, timeout};
 
@@ -43,7 +43,7 @@ pub async fn run(context: &PlacementContext, term: Term) {
         let leave = |state: &PlacementState| {
             state.member_list().members.iter().filter(|member| member.leaves).cloned().collect()
         };
-        let leaving: Vec<RollMember> = context.replica.read(leave);
+        let leaving: Vec<ListedMember> = context.replica.read(leave);
         let (mut waits, mut interval) = (Vec::new(), CHECK_INTERVAL);
         for member in &leaving {
             if start_voter_removals(context, term, member) {
@@ -65,7 +65,7 @@ pub async fn run(context: &PlacementContext, term: Term) {
 }
 
 /// Removes a member, if that harms no region.
-async fn remove_member(context: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
+async fn remove_member(context: &PlacementContext, term: Term, member: &ListedMember) -> Result<(), String> {
     can_be_spared(context, term, member)?;
     if member.id == context.member {
         return change::hand_over(context, term).await.map_err(|why| why.message.to_owned());
@@ -88,7 +88,7 @@ async fn remove_member(context: &PlacementContext, term: Term, member: &RollMemb
 }
 
 /// Returns whether any voter removals are due. At the schedulers' usual pace, a hundred would outlast etcdctl's default timeout.
-fn start_voter_removals(context: &PlacementContext, term: Term, member: &RollMember) -> bool {
+fn start_voter_removals(context: &PlacementContext, term: Term, member: &ListedMember) -> bool {
     context.resync(term);
     let stores = context.replica.read(|state| member_list::stores_of(state, member));
     let are_due = context.leader_cache(term).dispatch.start_voter_removals(&stores);
@@ -105,7 +105,7 @@ fn text(error: CommitError) -> String {
 ///
 /// # Errors
 /// What the member is waiting for.
-pub fn can_be_spared(context: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
+pub fn can_be_spared(context: &PlacementContext, term: Term, member: &ListedMember) -> Result<(), String> {
     let (stores, gone) = context.replica.read(|state| (member_list::stores_of(state, member), leaving_stores(state)));
     if stores.is_empty() {
         return Ok(());
@@ -136,7 +136,7 @@ pub fn leaving_stores(state: &PlacementState) -> BTreeSet<StoreId> {
 pub async fn reject_loss(
     context: &PlacementContext,
     term: Term,
-    member: &RollMember,
+    member: &ListedMember,
     deadline: Instant,
 ) -> Result<(), String> {
     loop {
@@ -162,7 +162,7 @@ pub async fn reject_loss(
 }
 
 /// Takes the vote of a member's peer, and ends the peer, unless the removal was cancelled or the member is needed again.
-async fn end_peer(context: &PlacementContext, term: Term, member: &RollMember) -> Result<(), String> {
+async fn end_peer(context: &PlacementContext, term: Term, member: &ListedMember) -> Result<(), String> {
     let _one_at_a_time = context.joining.lock().await;
     if !context.replica.read(|state| state.listed_member(member.id).is_some_and(|member| member.leaves)) {
         return Err("its removal was cancelled".to_owned());

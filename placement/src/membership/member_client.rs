@@ -7,7 +7,7 @@ use braid_host::transport::AddressBook;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::members_client::MembersClient;
-use braid_proto::pb::{ChronicleCopy, Domain, JoinRequest, JoinResponse, MemberRequest, MemberResponse};
+use braid_proto::pb::{Domain, EventLogCopy, JoinRequest, JoinResponse, MemberRequest, MemberResponse};
 use braid_proto::service::BoxFuture;
 use tonic::{Code, Status};
 
@@ -31,7 +31,7 @@ pub trait MemberRpc: Send + Sync + 'static {
     fn join(&self, member: &MemberConfig, request: JoinRequest) -> BoxFuture<Option<JoinResponse>>;
 
     /// Sends a member a part of the chronicle. `None`: no answer.
-    fn send_events(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>>;
+    fn send_events(&self, member: &MemberConfig, copy: EventLogCopy) -> BoxFuture<Option<EventLogCopy>>;
 
     /// The current address of a member, which may have moved since its address was configured here.
     fn addr_of(&self, member: &MemberConfig) -> String {
@@ -78,7 +78,7 @@ impl MemberRpc for GrpcMemberRpc {
         Box::pin(async move { Some(tokio::time::timeout(JOIN, client.join(request)).await.ok()?.ok()?.into_inner()) })
     }
 
-    fn send_events(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>> {
+    fn send_events(&self, member: &MemberConfig, copy: EventLogCopy) -> BoxFuture<Option<EventLogCopy>> {
         let mut client = MembersClient::new(self.peer(member).link());
         Box::pin(async move {
             Some(

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use braid_proto::pb::{MemberFolder, MemberResponse, StoredMember};
+use braid_proto::pb::{MemberDirId, MemberResponse, StoredMember};
 use braid_world::durable;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -55,8 +55,8 @@ impl MemberDir {
         &self.dir
     }
 
-    pub fn own(&self) -> MemberFolder {
-        MemberFolder { member_id: self.member, token: self.stored.lock().token }
+    pub fn own(&self) -> MemberDirId {
+        MemberDirId { member_id: self.member, token: self.stored.lock().token }
     }
 
     /// What other members are told, except for the peer.
@@ -76,7 +76,7 @@ impl MemberDir {
     ///
     /// # Errors
     /// The record cannot be written; then nothing has changed.
-    pub fn save_founders(&self, company: Vec<MemberFolder>) -> io::Result<()> {
+    pub fn save_founders(&self, company: Vec<MemberDirId>) -> io::Result<()> {
         self.change(|stored| stored.company = company)
     }
 
@@ -143,9 +143,9 @@ mod tests {
     #[test]
     fn a_folder_keeps_its_token_and_its_company() {
         let dir = tempfile::tempdir().expect("a folder");
-        let company = vec![MemberFolder { member_id: 2, token: 22 }];
+        let company = vec![MemberDirId { member_id: 2, token: 22 }];
         let first = open(dir.path(), 11);
-        assert_eq!(first.own(), MemberFolder { member_id: 1, token: 11 });
+        assert_eq!(first.own(), MemberDirId { member_id: 1, token: 11 });
         first.save_founders(company.clone()).expect("written");
         let again = open(dir.path(), 12);
         again.has_no_peer(13).expect("nothing to write");
@@ -158,7 +158,7 @@ mod tests {
     fn a_folder_whose_peer_is_lost_is_another_one() {
         let dir = tempfile::tempdir().expect("a folder");
         let first = open(dir.path(), 11);
-        first.save_founders(vec![MemberFolder { member_id: 2, token: 22 }]).expect("written");
+        first.save_founders(vec![MemberDirId { member_id: 2, token: 22 }]).expect("written");
         first.mark_used().expect("written");
         let again = open(dir.path(), 12);
         assert_eq!(again.own().token, 11, "the token stays until it is known that there is no peer");

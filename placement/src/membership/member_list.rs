@@ -1,10 +1,10 @@
 //! Adding and removing members: etcd's `member add`, `remove`, `promote` and `update`, and alarms raised by administrators.
 //!
 //! ```text
-//!  a client's request ──► change ──► the roll ──┬──► join    a process on the roll gets a peer of placement's group
+//!  a client's request ──► change ──► the list ──┬──► join    a process on the list gets a peer of placement's group
 //!                         (checked)  (committed │
 //!                                    by the     ├──► leave   a member that leaves: its store is drained, its peer ends,
-//!                                    group)     │            and then it is taken off the roll
+//!                                    group)     │            and then it is taken off the list
 //!                                               └──► the clients' member list, addresses, the number of replicas
 //! ```
 //!
@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::StoreId;
-use braid_proto::pb::{Roll, RollMember};
+use braid_proto::pb::{ListedMember, MemberList};
 
 use crate::state::{PlacementState, StoreRecord};
 use crate::store_overview::address;
@@ -38,9 +38,9 @@ pub struct MemberConfig {
 }
 
 /// The members on the member list that have been started; `None`: there is no member list.
-pub fn members(member_list: &Roll) -> Option<Vec<MemberConfig>> {
+pub fn members(member_list: &MemberList) -> Option<Vec<MemberConfig>> {
     let started = member_list.members.iter().filter(|member| is_started(member));
-    let config = |member: &RollMember| MemberConfig {
+    let config = |member: &ListedMember| MemberConfig {
         id: member.id,
         name: member.name.clone(),
         peer_addr: member.peer_urls.first().map(|url| address(url).to_owned()).unwrap_or_default(),
@@ -48,7 +48,7 @@ pub fn members(member_list: &Roll) -> Option<Vec<MemberConfig>> {
     (!member_list.members.is_empty()).then(|| started.map(config).collect())
 }
 
-pub fn is_started(member: &RollMember) -> bool {
+pub fn is_started(member: &ListedMember) -> bool {
     !member.name.is_empty()
 }
 
@@ -68,8 +68,8 @@ pub fn peer_url(urls: &[String]) -> Result<String, EtcdStatus> {
 
 /// How many of these members are voters, and how many of those fulfil a condition.
 fn voters<'a>(
-    members: impl Iterator<Item = &'a RollMember>,
-    condition: impl Fn(&RollMember) -> bool,
+    members: impl Iterator<Item = &'a ListedMember>,
+    condition: impl Fn(&ListedMember) -> bool,
 ) -> (usize, usize) {
     let voters = members.filter(|member| !member.learner);
     voters.fold((0, 0), |(all, good), member| (all + 1, good + usize::from(condition(member))))
@@ -85,7 +85,7 @@ pub fn quorum(members: usize) -> usize {
 ///
 /// # Errors
 /// The error of etcd, if not.
-pub fn may_add(member_list: &Roll, learner: bool, active: &[u64]) -> Result<(), EtcdStatus> {
+pub fn may_add(member_list: &MemberList, learner: bool, active: &[u64]) -> Result<(), EtcdStatus> {
     let (all, started) = voters(member_list.members.iter(), is_started);
     // A cluster of one can always grow.
     if !learner && (all, started) != (1, 1) && started < quorum(all + 1) {
@@ -99,7 +99,7 @@ pub fn may_add(member_list: &Roll, learner: bool, active: &[u64]) -> Result<(), 
 ///
 /// # Errors
 /// The error of etcd, if not.
-pub fn may_promote(member_list: &Roll) -> Result<(), EtcdStatus> {
+pub fn may_promote(member_list: &MemberList) -> Result<(), EtcdStatus> {
     let (all, started) = voters(member_list.members.iter(), is_started);
     if started + 1 >= quorum(all + 1) { Ok(()) } else { Err(error::MEMBER_NOT_ENOUGH_STARTED) }
 }
@@ -109,7 +109,7 @@ pub fn may_promote(member_list: &Roll) -> Result<(), EtcdStatus> {
 ///
 /// # Errors
 /// The error of etcd, if not.
-pub fn may_remove(member_list: &Roll, id: u64, active: Option<&[u64]>) -> Result<(), EtcdStatus> {
+pub fn may_remove(member_list: &MemberList, id: u64, active: Option<&[u64]>) -> Result<(), EtcdStatus> {
     if member_list.members.iter().any(|member| member.id == id && member.learner) {
         return Ok(());
     }
@@ -130,7 +130,7 @@ pub fn may_remove(member_list: &Roll, id: u64, active: Option<&[u64]>) -> Result
 ///
 /// # Errors
 /// The error of etcd, if that is not possible.
-pub fn add(member_list: &mut Roll, new: RollMember, learners_max: usize) -> Result<(), EtcdStatus> {
+pub fn add(member_list: &mut MemberList, new: ListedMember, learners_max: usize) -> Result<(), EtcdStatus> {
     reject_known_url(member_list, new.id, &new.peer_urls)?;
     let learners = member_list.members.iter().filter(|member| member.learner).count();
     if new.learner && learners >= learners_max {
@@ -142,7 +142,7 @@ pub fn add(member_list: &mut Roll, new: RollMember, learners_max: usize) -> Resu
 }
 
 /// Fails if another member than `id` has one of these URLs.
-pub fn reject_known_url(member_list: &Roll, id: u64, urls: &[String]) -> Result<(), EtcdStatus> {
+pub fn reject_known_url(member_list: &MemberList, id: u64, urls: &[String]) -> Result<(), EtcdStatus> {
     let mut others = member_list.members.iter().filter(|member| member.id != id);
     let is_known = others.any(|member| member.peer_urls.iter().any(|url| urls.contains(url)));
     if is_known { Err(error::PEER_URL_EXISTS) } else { Ok(()) }
@@ -152,7 +152,7 @@ pub fn reject_known_url(member_list: &Roll, id: u64, urls: &[String]) -> Result<
 ///
 /// # Errors
 /// There is no such member.
-pub fn find(member_list: &mut Roll, id: u64) -> Result<&mut RollMember, EtcdStatus> {
+pub fn find(member_list: &mut MemberList, id: u64) -> Result<&mut ListedMember, EtcdStatus> {
     member_list.members.iter_mut().find(|member| member.id == id).ok_or(error::MEMBER_NOT_FOUND)
 }
 
@@ -160,13 +160,13 @@ pub fn find(member_list: &mut Roll, id: u64) -> Result<&mut RollMember, EtcdStat
 ///
 /// # Errors
 /// There is no such member, or it has a vote.
-pub fn learner(member_list: &mut Roll, id: u64) -> Result<&mut RollMember, EtcdStatus> {
+pub fn learner(member_list: &mut MemberList, id: u64) -> Result<&mut ListedMember, EtcdStatus> {
     let member = find(member_list, id)?;
     if member.learner { Ok(member) } else { Err(error::MEMBER_NOT_LEARNER) }
 }
 
 /// The stores in the process of a member, identified by their address and name. Without those that were removed.
-pub fn stores_of(state: &PlacementState, member: &RollMember) -> Vec<StoreId> {
+pub fn stores_of(state: &PlacementState, member: &ListedMember) -> Vec<StoreId> {
     let heard = state.proxy(member.id).into_iter().flat_map(|proxy| &proxy.peer_urls);
     let addresses: Vec<&str> = member.peer_urls.iter().chain(heard).map(|url| address(url)).collect();
     let there = |record: &&StoreRecord| record.removed.is_none() && addresses.contains(&&*record.store.peer_addr);
@@ -186,7 +186,7 @@ pub fn has_servers(state: &PlacementState) -> bool {
 }
 
 /// Whether a member's store should have voters of regions: not if the member is leaving, nor if it is a learner.
-pub fn holds_copies(member: &RollMember) -> bool {
+pub fn holds_copies(member: &ListedMember) -> bool {
     !member.leaves && !member.learner
 }
 
@@ -198,7 +198,7 @@ pub fn stores_to_empty(state: &PlacementState) -> BTreeSet<StoreId> {
 
 /// Stores that get a learner of every region, because their member is a learner, and every region gets a voter there after its promotion.
 pub fn learner_stores(state: &PlacementState) -> BTreeSet<StoreId> {
-    let learns = |_: &&RollMember| state.member_list().surge || voter_slots(state) < replicas_wanted(state);
+    let learns = |_: &&ListedMember| state.member_list().surge || voter_slots(state) < replicas_wanted(state);
     let learners = state.member_list().members.iter().filter(|member| member.learner && !member.leaves);
     learners.filter(learns).flat_map(|member| stores_of(state, member)).collect()
 }
@@ -222,7 +222,7 @@ pub fn replica_count(state: &PlacementState) -> Option<usize> {
 
 /// How many voters regions get during a surge: one on each server. 0 without a surge.
 pub fn surge_voters(state: &PlacementState) -> usize {
-    let Roll { members, surge, .. } = state.member_list();
+    let MemberList { members, surge, .. } = state.member_list();
     if *surge { members.iter().filter(|member| holds_copies(member)).count().min(voter_slots(state)) } else { 0 }
 }
 
@@ -231,7 +231,7 @@ fn voter_slots(state: &PlacementState) -> usize {
     let emptied = stores_to_empty(state);
     let stays = |record: &&StoreRecord| {
         let is_there = record.removed.is_none() && !emptied.contains(&StoreId(record.store.id));
-        let is_member = |member: &RollMember| member.name == record.name && holds_copies(member);
+        let is_member = |member: &ListedMember| member.name == record.name && holds_copies(member);
         is_there || state.member_list().members.iter().any(is_member)
     };
     let places: BTreeSet<&str> = state.stores().filter(stays).map(|record| record.name.as_str()).collect();
@@ -245,15 +245,15 @@ mod tests {
 
     use super::*;
 
-    fn member(id: u64, name: &str) -> RollMember {
-        RollMember { id, name: name.to_owned(), peer_urls: vec![format!("http://h{id}:1")], ..Default::default() }
+    fn member(id: u64, name: &str) -> ListedMember {
+        ListedMember { id, name: name.to_owned(), peer_urls: vec![format!("http://h{id}:1")], ..Default::default() }
     }
 
     /// A member list with this many members that have been started, and this many that have not.
-    fn roll(started: u64, added: u64) -> Roll {
+    fn roll(started: u64, added: u64) -> MemberList {
         let started = (1..=started).map(|id| member(id, &format!("n{id}")));
         let added = (101..=100 + added).map(|id| member(id, ""));
-        Roll { members: started.chain(added).collect(), ..Default::default() }
+        MemberList { members: started.chain(added).collect(), ..Default::default() }
     }
 
     #[test]
@@ -275,13 +275,13 @@ mod tests {
 
     #[test]
     fn only_servers_with_a_vote_decide_how_many_replicas_there_are() {
-        let with_stores = |names: [&str; 2], member_list: Roll| {
+        let with_stores = |names: [&str; 2], member_list: MemberList| {
             let mut state = PlacementState::default();
             for (name, addr) in names.into_iter().zip(["h1:1", "h2:1"]) {
                 let (name, peer_addr) = (name.to_owned(), addr.to_owned());
                 state.apply(Op::AdmitStore(AdmitStore { name, peer_addr, ..AdmitStore::default() }));
             }
-            state.apply(Op::SetRoll(Roll { replicas_max: 3, ..member_list }));
+            state.apply(Op::SetRoll(MemberList { replicas_max: 3, ..member_list }));
             (replica_count(&state), Vec::from_iter(learner_stores(&state)))
         };
         let mut two = roll(2, 0);
@@ -301,7 +301,7 @@ mod tests {
             let active: Vec<u64> = (1..=started).collect();
             assert_eq!(may_add(&roll(started, added), false, &active), expected, "{started} run, {added} do not");
         }
-        let may_remove = |member_list: &Roll, id| may_remove(member_list, id, Some(&[1, 2, 3]));
+        let may_remove = |member_list: &MemberList, id| may_remove(member_list, id, Some(&[1, 2, 3]));
         assert_eq!(may_remove(&roll(1, 0), 1), refused, "the last member");
         assert_eq!(may_remove(&roll(1, 1), 1), refused);
         assert_eq!(may_remove(&roll(1, 1), 101), Ok(()), "a member that was never started");
@@ -345,13 +345,13 @@ mod tests {
     #[test]
     fn a_member_comes_once_and_learners_are_counted() {
         let mut member_list = roll(3, 0);
-        let learner = |id| RollMember { learner: true, ..member(id, "") };
-        assert_eq!(add(&mut member_list, RollMember { id: 9, ..member(2, "") }, 1), Err(error::PEER_URL_EXISTS));
+        let learner = |id| ListedMember { learner: true, ..member(id, "") };
+        assert_eq!(add(&mut member_list, ListedMember { id: 9, ..member(2, "") }, 1), Err(error::PEER_URL_EXISTS));
         assert_eq!(add(&mut member_list, learner(7), 1), Ok(()));
         assert_eq!(add(&mut member_list, learner(8), 1), Err(error::TOO_MANY_LEARNERS));
         assert_eq!(add(&mut member_list, member(8, ""), 1), Ok(()));
         assert_eq!(may_add(&member_list, false, &[1, 2, 3]), Ok(()), "a learner does not count towards the majority");
         assert_eq!(members(&member_list).map_or(0, |members| members.len()), 3, "only started members");
-        assert_eq!(members(&Roll::default()).map(|members| members.len()), None);
+        assert_eq!(members(&MemberList::default()).map(|members| members.len()), None);
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use braid_planner::{RegionMap, StoreView};
 use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::Roll;
+use braid_proto::pb::MemberList;
 use tokio::time::{Instant, timeout};
 
 use crate::context::PlacementContext;
@@ -23,7 +23,7 @@ use crate::state::PlacementState;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts a surge for the member `new`, if there are so few other servers that each has all data.
-pub fn maybe_start(context: &PlacementContext, term: Term, member_list: &mut Roll, new: u64) {
+pub fn maybe_start(context: &PlacementContext, term: Term, member_list: &mut MemberList, new: u64) {
     let leader_cache = context.leader_cache(term);
     let starts = context.replica.read(|state| {
         let others = member_list.members.iter().filter(|member| member.id != new && member_list::holds_copies(member));
@@ -67,7 +67,7 @@ fn has_learner(state: &PlacementState, dispatch: &OperatorDispatcher) -> bool {
 }
 
 /// Why not every store should hold all data.
-fn obstacle(state: &PlacementState, member_list: &Roll, dispatch: &OperatorDispatcher) -> Option<&'static str> {
+fn obstacle(state: &PlacementState, member_list: &MemberList, dispatch: &OperatorDispatcher) -> Option<&'static str> {
     let (map, reserve) = (dispatch.planner().map(), dispatch.settings().config.space_reserve);
     let of_servers: Vec<StoreId> =
         member_list.members.iter().flat_map(|member| member_list::stores_of(state, member)).collect();

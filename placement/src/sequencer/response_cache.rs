@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use braid_proto::id::{Incarnation, Revision};
-use braid_proto::pb::{NumberRequest, StoredAnswer};
+use braid_proto::pb::{NumberRequest, StoredNumberResponse};
 
 /// A client that has been silent for this long is forgotten. Longer than any client waits for an answer.
 pub const SILENT_MAX: Duration = Duration::from_secs(600);
@@ -42,7 +42,7 @@ pub struct LastResponse {
     pub block: AssignedBlock,
 }
 
-impl From<&LastResponse> for StoredAnswer {
+impl From<&LastResponse> for StoredNumberResponse {
     fn from(answer: &LastResponse) -> Self {
         Self {
             client_id: answer.client,
@@ -54,8 +54,8 @@ impl From<&LastResponse> for StoredAnswer {
     }
 }
 
-impl From<&StoredAnswer> for LastResponse {
-    fn from(stored: &StoredAnswer) -> Self {
+impl From<&StoredNumberResponse> for LastResponse {
+    fn from(stored: &StoredNumberResponse) -> Self {
         Self {
             client: stored.client_id,
             incarnation: Incarnation(stored.incarnation),
@@ -216,6 +216,6 @@ mod tests {
     #[test]
     fn a_stored_answer_reads_back() {
         let answer = LastResponse { client: 5, incarnation: Incarnation(6), seq: 7, block: BLOCK };
-        assert_eq!(LastResponse::from(&StoredAnswer::from(&answer)), answer);
+        assert_eq!(LastResponse::from(&StoredNumberResponse::from(&answer)), answer);
     }
 }

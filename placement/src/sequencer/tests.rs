@@ -60,25 +60,25 @@ fn request(client: u64, seq: u64, count: u32) -> NumberRequest {
     NumberRequest { client_id: client, incarnation: 1, seq, count, cluster_id: CLUSTER.0, ..Default::default() }
 }
 
-fn heard(mut request: NumberRequest, answer: &NumberAnswer) -> NumberRequest {
+fn heard(mut request: NumberRequest, answer: &NumberResponse) -> NumberRequest {
     request.heard_epoch = answer.epoch;
     request.heard_revision = answer.base + i64::from(answer.count);
     request
 }
 
 /// Prepares and releases a request without a pause, with a lease.
-fn ask(member: &mut Sequencer, request: &NumberRequest) -> NumberAnswer {
+fn ask(member: &mut Sequencer, request: &NumberRequest) -> NumberResponse {
     let prepared = member.prepare(request, Duration::ZERO);
     member.release(prepared, true)
 }
 
 /// The block of an answer, which must not be a refusal: (epoch, base, count).
-fn block(answer: NumberAnswer) -> (u64, i64, u32) {
+fn block(answer: NumberResponse) -> (u64, i64, u32) {
     assert_eq!(answer.refusal, None, "refused");
     (answer.epoch, answer.base, answer.count)
 }
 
-fn refusal(answer: NumberAnswer) -> Refusal {
+fn refusal(answer: NumberResponse) -> Refusal {
     assert_eq!((answer.base, answer.count), (0, 0), "a refusal carries no numbers");
     answer.refusal.expect("refused")
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::members_server::Members;
 use braid_proto::pb::{
-    ChangeMembersRequest, ChangeMembersResponse, ChronicleCopy, JoinRequest, JoinResponse, MemberRequest,
+    ChangeMembersRequest, ChangeMembersResponse, EventLogCopy, JoinRequest, JoinResponse, MemberRequest,
     MemberResponse, PlacementHeader,
 };
 use tonic::{Request, Response, Status};
@@ -55,7 +55,7 @@ impl Members for MembersService {
         Ok(Response::new(JoinResponse { header: Some(header), conf_ver, ..answer }))
     }
 
-    async fn share_chronicle(&self, request: Request<ChronicleCopy>) -> Result<Response<ChronicleCopy>, Status> {
+    async fn share_chronicle(&self, request: Request<EventLogCopy>) -> Result<Response<EventLogCopy>, Status> {
         let copy = request.into_inner();
         self.admit(copy.cluster_id)?;
         Ok(Response::new(self.context.event_log.merge(copy)))

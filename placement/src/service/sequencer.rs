@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use braid_proto::pb::sequencer_server::Sequencer;
-use braid_proto::pb::{NumberAnswer, NumberRequest};
+use braid_proto::pb::{NumberRequest, NumberResponse};
 use braid_proto::service::InProcessSequencer;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -23,7 +23,7 @@ impl SequencerService {
 
 #[tonic::async_trait]
 impl Sequencer for SequencerService {
-    type NumberStream = BoxStream<'static, Result<NumberAnswer, Status>>;
+    type NumberStream = BoxStream<'static, Result<NumberResponse, Status>>;
 
     async fn number(&self, request: Request<Streaming<NumberRequest>>) -> Result<Response<Self::NumberStream>, Status> {
         let sequencer = Arc::clone(&self.sequencer);

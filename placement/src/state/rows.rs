@@ -8,7 +8,7 @@
 //! | `s`, store id, 8 bytes   | `StoredStore`      | a store                                      |
 //! | `w`                      | `StoredWindow`     | the sequencer's window                       |
 //! | `x`                      | `StoredMarks`      | compacted revision, auth revision            |
-//! | `m`                      | `Roll`             | members after changes, alarms raised by hand |
+//! | `m`                      | `MemberList`       | members after changes, alarms raised by hand |
 //! | `l`                      | `Recovery`         | stores given up after regions lost quorum    |
 //! | `a`, `o`, `u`            | see `braid_auth`   | roles and users                              |
 //!
@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 use braid_auth::AuthRowKey;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
 use braid_proto::pb::{
-    Region, Store, StoredAnswer, StoredCluster, StoredDrain, StoredLabel, StoredMarks, StoredScheduling, StoredStore,
-    StoredWindow,
+    Region, Store, StoredCluster, StoredDrain, StoredLabel, StoredMarks, StoredNumberResponse, StoredScheduling,
+    StoredStore, StoredWindow,
 };
 use prost::Message;
 use thiserror::Error;
@@ -43,7 +43,7 @@ pub enum StateRow {
     /// `x`
     Marks,
     /// `m`
-    Roll,
+    MemberList,
     /// `l`
     Recovery,
     /// `a`, `o` and `u`
@@ -73,7 +73,7 @@ impl StateRow {
             StateRow::Store(id) => with_id(b's', id.0),
             StateRow::Window => vec![b'w'],
             StateRow::Marks => vec![b'x'],
-            StateRow::Roll => vec![b'm'],
+            StateRow::MemberList => vec![b'm'],
             StateRow::Recovery => vec![b'l'],
             StateRow::Users(name) => name.key(),
         }
@@ -85,7 +85,7 @@ impl StateRow {
             Some((b'p', [])) => Some(StateRow::Scheduling),
             Some((b'w', [])) => Some(StateRow::Window),
             Some((b'x', [])) => Some(StateRow::Marks),
-            Some((b'm', [])) => Some(StateRow::Roll),
+            Some((b'm', [])) => Some(StateRow::MemberList),
             Some((b'l', [])) => Some(StateRow::Recovery),
             Some((b'r', id)) => id.try_into().ok().map(|id| StateRow::FirstRegion(u64::from_be_bytes(id))),
             Some((b's', id)) => id.try_into().ok().map(|id| StateRow::Store(StoreId(u64::from_be_bytes(id)))),
@@ -129,7 +129,7 @@ impl PlacementState {
                 let compacted_before = self.compacted_before;
                 StoredMarks { compacted, auth_revision, compacted_before }.encode_to_vec()
             }
-            StateRow::Roll => self.member_list.encode_to_vec(),
+            StateRow::MemberList => self.member_list.encode_to_vec(),
             StateRow::Recovery => self.recovery.encode_to_vec(),
             StateRow::Users(name) => self.users.row(name).unwrap_or_default(),
         }
@@ -182,7 +182,7 @@ impl PlacementState {
                     RevisionMarks { compacted: marks.compacted.map(Revision), auth_revision: marks.auth_revision };
                 self.compacted_before = marks.compacted_before;
             }
-            StateRow::Roll => self.member_list = decode(&row, value)?,
+            StateRow::MemberList => self.member_list = decode(&row, value)?,
             StateRow::Recovery => self.recovery = decode(&row, value)?,
             StateRow::Users(ref name) => {
                 self.users.apply_row(name, Some(value)).map_err(|_| StateRowError::Damaged(row))?;
@@ -249,7 +249,7 @@ fn stored_window(window: &WindowRecord) -> StoredWindow {
         end: window.end.0,
         given: window.given.0,
         closed: window.closed,
-        answers: window.answers.iter().map(StoredAnswer::from).collect(),
+        answers: window.answers.iter().map(StoredNumberResponse::from).collect(),
     }
 }
 

@@ -6,8 +6,8 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{AuthRoleAddRequest, AuthUserAddRequest, AuthUserDeleteRequest};
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{
-    AdmitStore, AllocateIds, FoundCluster, HoldPeers, Peer, ProxyListed, RegionEpoch, RegionsStarted, RemoveStore,
-    RollMember, SetStore, StoredAnswer, StoredDrain,
+    AdmitStore, AllocateIds, FoundCluster, HoldPeers, ListedMember, Peer, ProxyListed, RegionEpoch, RegionsStarted,
+    RemoveStore, SetStore, StoredDrain, StoredNumberResponse,
 };
 
 use super::rows::StateRowError;
@@ -153,7 +153,7 @@ fn the_cluster_is_founded_and_begins_once() {
 #[test]
 fn windows_are_opened_and_closed_through_entries() {
     let mut member = Member::default();
-    let answer = StoredAnswer { client_id: 1, incarnation: 2, seq: 3, base: 4, count: 5 };
+    let answer = StoredNumberResponse { client_id: 1, incarnation: 2, seq: 3, base: 4, count: 5 };
     let open = |epoch, end, given| Op::OpenWindow(OpenWindow { epoch, end, given });
     let close = Op::CloseWindow(CloseWindow { epoch: 1, last: 9, answers: vec![answer] });
     assert_eq!(member.apply(open(1, 1_001, 1)), PlacementApplyResult::Done);
@@ -207,7 +207,7 @@ fn every_row_key_reads_back() {
         StateRow::Cluster,
         StateRow::Window,
         StateRow::Marks,
-        StateRow::Roll,
+        StateRow::MemberList,
         StateRow::FirstRegion(u64::MAX),
         StateRow::Store(StoreId(0x0102)),
     ];
@@ -219,11 +219,11 @@ fn every_row_key_reads_back() {
 #[test]
 fn the_roll_is_replaced_as_a_whole() {
     let mut member = Member::default();
-    let on_roll = |id| RollMember { id, name: format!("n{id}"), ..Default::default() };
-    let member_list = Roll { members: vec![on_roll(1), on_roll(2)], replicas_max: 3, ..Default::default() };
+    let listed = |id| ListedMember { id, name: format!("n{id}"), ..Default::default() };
+    let member_list = MemberList { members: vec![listed(1), listed(2)], replicas_max: 3, ..Default::default() };
     assert_eq!(member.apply(Op::SetRoll(member_list)), PlacementApplyResult::Done);
-    assert_eq!(member.state.listed_member(2), Some(&on_roll(2)));
-    member.apply(Op::SetRoll(Roll { members: vec![on_roll(1)], ..Default::default() }));
+    assert_eq!(member.state.listed_member(2), Some(&listed(2)));
+    member.apply(Op::SetRoll(MemberList { members: vec![listed(1)], ..Default::default() }));
     assert_eq!((member.state.listed_member(2), member.state.member_list().replicas_max), (None, 0));
 }
 

@@ -6,7 +6,7 @@ use braid_host::{RECOVERY_JUMP, spans_recovery};
 use braid_planner::{RegionMap, RegionView, StoreView};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{ChosenCopy, ForcedReplica, LonelyPeer, Peer, Recovery, Region, RegionEpoch, UnledReplica};
+use braid_proto::pb::{ChosenCopy, ForcedReplica, LeaderlessReplica, Peer, Recovery, Region, RegionEpoch, StalePeer};
 
 use super::inventory::ReplicaInventory;
 use super::plan::RecoveryChoice;
@@ -114,7 +114,7 @@ pub fn orders(recovery: &Recovery, inventory: &ReplicaInventory<'_>, store: Stor
 }
 
 /// The peer, if newer regions serve all its keys since a recovery. Its own region may have no member left that could tell it so.
-pub fn superseded(recovery: &Recovery, map: &RegionMap, replica: &UnledReplica) -> Option<LonelyPeer> {
+pub fn superseded(recovery: &Recovery, map: &RegionMap, replica: &LeaderlessReplica) -> Option<StalePeer> {
     let region = replica.region.as_ref().filter(|_| !recovery.revisions.is_empty())?;
     let (keys, version) = (region.range(), region.region_epoch().version);
     let has_left = match map.get(region.region_id()) {
@@ -127,7 +127,7 @@ pub fn superseded(recovery: &Recovery, map: &RegionMap, replica: &UnledReplica) 
     let served = KeyRange { start: heirs.first()?.start.clone(), end: heirs.last()?.end.clone() };
     let is_served = served.contains_range(&keys) && heirs.windows(2).all(|pair| pair[0].end == pair[1].start);
     let is_recovered = heirs.iter().any(|successor| spans_recovery(version, successor.region_epoch().version));
-    let peer = LonelyPeer { region_id: region.id, peer_id: replica.peer_id, epoch: region.epoch, ..Default::default() };
+    let peer = StalePeer { region_id: region.id, peer_id: replica.peer_id, epoch: region.epoch, ..Default::default() };
     (has_left && is_served && is_recovered).then_some(peer)
 }
 

@@ -155,7 +155,7 @@ mod tests {
     use std::sync::atomic::AtomicBool;
 
     use braid_placement_client::{PlacementClient, RevisionClientConfig};
-    use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
+    use braid_proto::pb::{NumberRequest, NumberResponse, number_response::Refusal};
     use braid_proto::service::InProcessSequencer;
     use tokio::net::TcpSocket;
 
@@ -170,10 +170,17 @@ mod tests {
     }
 
     impl InProcessSequencer for Counter {
-        fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
+        fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
             let refusal = (!self.leads.load(Ordering::SeqCst)).then(|| Refusal::NotLeader(String::new()));
             let base = self.newest.load(Ordering::SeqCst);
-            NumberAnswer { seq: request.seq, epoch: 1, base, compacted: base / 2, refusal, ..NumberAnswer::default() }
+            NumberResponse {
+                seq: request.seq,
+                epoch: 1,
+                base,
+                compacted: base / 2,
+                refusal,
+                ..NumberResponse::default()
+            }
         }
     }
 

@@ -13,7 +13,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
-use braid_proto::pb::{Change, Share, Wipe, region_response};
+use braid_proto::pb::{Change, RangeDelete, TxnShare, region_response};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
 use braid_store_core::record::Record;
@@ -52,7 +52,7 @@ impl DeleteSegments {
     }
 
     /// Converts the result of an evaluation to the writes of all regions, and corrects the numbers of deleted keys in `answer`.
-    pub fn expand(&self, changes: Vec<Change>, answer: &mut region_response::Result) -> Result<Share, Status> {
+    pub fn expand(&self, changes: Vec<Change>, answer: &mut region_response::Result) -> Result<TxnShare, Status> {
         if u32::try_from(self.keys(&changes)).is_err() {
             return Err(Status::resource_exhausted(
                 "braid: one request can delete at most 2^32 keys; delete smaller ranges",
@@ -61,10 +61,10 @@ impl DeleteSegments {
         for (first, delete) in deletes(answer) {
             delete.deleted = self.keys(&changes[first..][..delete.deleted as usize]);
         }
-        let (mut writes, mut sub) = (Share::default(), 0);
+        let (mut writes, mut sub) = (TxnShare::default(), 0);
         for change in changes {
             if let Some((KeyRange { start, end }, count)) = self.0.get(&change.key).cloned() {
-                writes.wipes.push(Wipe { start, end, first_sub: sub, lease: 0 });
+                writes.wipes.push(RangeDelete { start, end, first_sub: sub, lease: 0 });
                 sub += count as u32;
             } else {
                 writes.changes.push(change);

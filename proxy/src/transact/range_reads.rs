@@ -14,7 +14,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::key_set::within;
-use braid_proto::pb::{Change, Share, Wipe, region_response};
+use braid_proto::pb::{Change, RangeDelete, TxnShare, region_response};
 use braid_proto::range::{Fetch, fetch, finish, for_each_region, merge};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::ReadBound;
@@ -35,7 +35,7 @@ pub struct OwnWrites {
     changes: Vec<Change>,
     subs: Vec<u32>,
     /// In key order. They contain no key of `changes`.
-    range_deletes: Vec<Wipe>,
+    range_deletes: Vec<RangeDelete>,
     /// Indexes of each key's changes.
     places: BTreeMap<Bytes, Vec<usize>>,
     revision: i64,
@@ -43,8 +43,8 @@ pub struct OwnWrites {
 
 impl OwnWrites {
     /// `writes` were made at `revision`.
-    pub fn new(writes: Share, revision: i64) -> Self {
-        let Share { mut changes, subs, mut wipes, .. } = writes;
+    pub fn new(writes: TxnShare, revision: i64) -> Self {
+        let TxnShare { mut changes, subs, mut wipes, .. } = writes;
         wipes.sort_unstable_by(|a, b| a.start.cmp(&b.start));
         let nothing = |seq| unreachable!("nothing was in flight, and yet a change names {seq}");
         eval::fill_changes(&mut changes, &nothing, revision);

@@ -22,7 +22,7 @@ use braid_proto::etcd::etcdserverpb::{
     Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Change, RouteRequest, Share, region_request, region_response};
+use braid_proto::pb::{Change, RouteRequest, TxnShare, region_request, region_response};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::{DecideError, GrantedLock, TxnLocks};
 use braid_store_client::read_revision::{self, ReadBound};
@@ -181,14 +181,14 @@ async fn commit(
     (changes, segments): (Vec<Change>, DeleteSegments),
     response: &mut region_response::Result,
     timeouts: Timeouts,
-) -> Result<(i64, Share), TxnAttemptError> {
+) -> Result<(i64, TxnShare), TxnAttemptError> {
     let LockedTxn { locks, granted, bound } = locked;
     let prepared = async {
         check_versions(context, request, &granted, &changes, &segments, timeouts).await?;
         let writes = segments.expand(changes, response)?;
         range_reads::read_historical(context, request, response, bound, timeouts.under_locks()).await?;
         segments.read_previous(context, response, timeouts.under_locks()).await.map_err(retry_if_compacted)?;
-        let visible = if plan.range_reads.is_empty() { Share::default() } else { writes.clone() };
+        let visible = if plan.range_reads.is_empty() { TxnShare::default() } else { writes.clone() };
         Ok::<_, TxnAttemptError>((visible, divide_into_shares(&granted, writes)?))
     };
     let (visible, shares) = match prepared.await {
@@ -307,7 +307,7 @@ async fn complete_committed(
     context: &Arc<ProxyContext>,
     request: &EvalRequest,
     response: region_response::Result,
-    own: Share,
+    own: TxnShare,
     revision: i64,
     timeouts: Timeouts,
 ) -> Result<region_response::Result, TxnAttemptError> {
@@ -526,7 +526,7 @@ async fn divide_by_region(
 async fn decide(
     context: &ProxyContext,
     locks: TxnLocks,
-    shares: Vec<Share>,
+    shares: Vec<TxnShare>,
     timeouts: Timeouts,
 ) -> Result<i64, TxnAttemptError> {
     let txn = locks.txn();
@@ -541,9 +541,9 @@ async fn decide(
 }
 
 /// Divides `writes` into the shares of the locks. Wipes stay in the order of their sub-revisions, which have to rise within an entry.
-fn divide_into_shares(granted: &[GrantedLock], writes: Share) -> Result<Vec<Share>, Status> {
-    let empty = |lock: &GrantedLock| Share { key: lock.key.clone(), token: Some(lock.token), ..Share::default() };
-    let mut shares: Vec<Share> = granted.iter().map(empty).collect();
+fn divide_into_shares(granted: &[GrantedLock], writes: TxnShare) -> Result<Vec<TxnShare>, Status> {
+    let empty = |lock: &GrantedLock| TxnShare { key: lock.key.clone(), token: Some(lock.token), ..TxnShare::default() };
+    let mut shares: Vec<TxnShare> = granted.iter().map(empty).collect();
     // In key order, like the locks.
     let ranges: Vec<(&KeyRange, usize)> =
         granted.iter().enumerate().flat_map(|(at, lock)| lock.ranges.iter().map(move |range| (range, at))).collect();
@@ -565,7 +565,7 @@ fn divide_into_shares(granted: &[GrantedLock], writes: Share) -> Result<Vec<Shar
     // A lock that stays for its wipes is written in the same entry as its share.
     let staying = ranges.iter().filter(|(_, at)| !shares[*at].wipes.is_empty());
     let bytes: usize = staying.map(|(range, _)| range.start.len() + range.end.len() + LOCK_RANGE_BYTES).sum();
-    let fits = bytes == 0 || bytes + shares.iter().map(Share::encoded_len).sum::<usize>() <= EFFECT_BYTES_MAX;
+    let fits = bytes == 0 || bytes + shares.iter().map(TxnShare::encoded_len).sum::<usize>() <= EFFECT_BYTES_MAX;
     if fits { Ok(shares) } else { Err(too_large()) }
 }
 

@@ -20,7 +20,7 @@ use braid_common::pool::ReconnectBackoff;
 use braid_placement_client::RevisionClient;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Nudge, Unfollow, WatchNews, WatchOrder, watch_news, watch_order};
+use braid_proto::pb::{FeedMessage, FrontierNudge, Unfollow, WatchOrder, feed_message, watch_order};
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
@@ -247,7 +247,11 @@ impl WatchHub {
         let (heard_epoch, heard_revision) = self.sequencer.max_seen_revision();
         for (store, revision) in nudges {
             // If the connection is gone, the follows that need this are placed again, and request a frontier when they have joined.
-            send_if_up(state, store, watch_order::Order::Nudge(Nudge { revision, heard_epoch, heard_revision }));
+            send_if_up(
+                state,
+                store,
+                watch_order::Order::Nudge(FrontierNudge { revision, heard_epoch, heard_revision }),
+            );
         }
         if let Some(due) = state.merge.next_nudge_at()
             && state.nudge_at.is_none_or(|set| due < set)
@@ -463,24 +467,24 @@ impl WatchHub {
         self.follow_up(&mut state);
     }
 
-    fn merge_news(&self, store: StoreId, run: Vec<WatchNews>) {
+    fn merge_news(&self, store: StoreId, run: Vec<FeedMessage>) {
         let mut state = self.lock();
         for news in run {
             let merge = &mut state.merge;
             match news.news {
-                Some(watch_news::News::Joined(joined)) => merge.on_joined(store, joined.id, joined.frontier),
-                Some(watch_news::News::Left(left)) if left.compacted > 0 => {
+                Some(feed_message::News::Joined(joined)) => merge.on_joined(store, joined.id, joined.frontier),
+                Some(feed_message::News::Left(left)) if left.compacted > 0 => {
                     merge.left_compacted(store, left.id, left.compacted);
                 }
-                Some(watch_news::News::Left(left)) if left.next_revision > 0 => {
+                Some(feed_message::News::Left(left)) if left.next_revision > 0 => {
                     merge.left_at_limit(store, left.id, left.next_revision);
                 }
-                Some(watch_news::News::Left(left)) => {
+                Some(feed_message::News::Left(left)) => {
                     let trouble = RelocateReason::Rejected(store, left.refusal.unwrap_or_default());
                     merge.on_left(store, left.id, trouble);
                 }
-                Some(watch_news::News::Events(events)) => merge.on_events(store, &events),
-                Some(watch_news::News::Frontier(frontier)) => {
+                Some(feed_message::News::Events(events)) => merge.on_events(store, &events),
+                Some(feed_message::News::Frontier(frontier)) => {
                     // Not the revisions of events: the sequencer may not have reached those of a restore.
                     self.sequencer.observe_revision(frontier.heard_epoch, frontier.revision);
                     merge.store_frontier(store, &frontier);

@@ -16,7 +16,7 @@ mod queues;
 use std::time::Duration;
 
 use braid_proto::id::StoreId;
-use braid_proto::pb::{WatchFeed, WatchNews};
+use braid_proto::pb::{FeedMessage, WatchFeed};
 use braid_world::world;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -79,7 +79,7 @@ impl FeedInbox {
     }
 
     /// Calls `merge` with each run, for ever.
-    pub async fn run(&self, mut merge: impl FnMut(StoreId, Vec<WatchNews>)) {
+    pub async fn run(&self, mut merge: impl FnMut(StoreId, Vec<FeedMessage>)) {
         // A turn goes on across waits, because an upstream and this task could otherwise wake each other without end.
         let (mut merged_bytes, mut turn_start, mut turn_time) = (0, Instant::now(), Duration::ZERO);
         loop {

@@ -23,7 +23,7 @@ use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_watch_client::RegionWatchClient;
 use braid_proto::pb::watch_order::Order;
-use braid_proto::pb::{Joined, WatchFeed, WatchNews, WatchOrder, watch_news};
+use braid_proto::pb::{FeedMessage, Joined, WatchFeed, WatchOrder, feed_message};
 use braid_proto::service::RegionService;
 use braid_store_client::stores::connection::{self, StoreStreamError};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -189,8 +189,8 @@ async fn until_unresponsive(peer: Option<&PoolPeer>, is_owed: impl Fn() -> bool)
     Some(())
 }
 
-fn answers_nudges(news: &WatchNews) -> bool {
-    matches!(news.news, Some(watch_news::News::Joined(Joined { answers_nudges: true, .. })))
+fn answers_nudges(news: &FeedMessage) -> bool {
+    matches!(news.news, Some(feed_message::News::Joined(Joined { answers_nudges: true, .. })))
 }
 
 #[cfg(test)]
@@ -200,7 +200,7 @@ mod tests {
     use std::net::SocketAddr;
     use std::rc::Rc;
 
-    use braid_proto::pb::{RegionRequest, RegionResponse, StoreFrontier, WatchNews, watch_news, watch_order};
+    use braid_proto::pb::{FeedMessage, RegionRequest, RegionResponse, StoreFrontier, feed_message, watch_order};
     use braid_proto::service::BoxFuture;
     use braid_world::world::{self, ByteStream, SimulatedEnv};
 
@@ -218,7 +218,7 @@ mod tests {
             let feed = |order: WatchOrder| {
                 let Some(watch_order::Order::Nudge(nudge)) = order.order else { panic!("{order:?}") };
                 let frontier = StoreFrontier { revision: nudge.revision, ..StoreFrontier::default() };
-                WatchFeed { news: vec![WatchNews { news: Some(watch_news::News::Frontier(frontier)) }] }
+                WatchFeed { news: vec![FeedMessage { news: Some(feed_message::News::Frontier(frontier)) }] }
             };
             Some(orders.map(feed).boxed())
         }
@@ -229,13 +229,14 @@ mod tests {
         let (inbox, mut heard) = (FeedInbox::default(), Vec::new());
         let (say, orders) = mpsc::unbounded_channel();
         for revision in [7, 9] {
-            let order = Some(watch_order::Order::Nudge(braid_proto::pb::Nudge { revision, ..Default::default() }));
+            let order =
+                Some(watch_order::Order::Nudge(braid_proto::pb::FrontierNudge { revision, ..Default::default() }));
             say.send(WatchOrder { order, ..WatchOrder::default() }).expect("somebody listens");
         }
         drop(say);
-        let merge = |store: StoreId, run: Vec<WatchNews>| {
+        let merge = |store: StoreId, run: Vec<FeedMessage>| {
             for news in run {
-                let Some(watch_news::News::Frontier(frontier)) = news.news else { panic!("{news:?}") };
+                let Some(feed_message::News::Frontier(frontier)) = news.news else { panic!("{news:?}") };
                 heard.push(format!("{store} is at {}", frontier.revision));
             }
         };
@@ -253,7 +254,7 @@ mod tests {
     async fn a_store_that_owes_an_answer_and_says_nothing_is_given_up_soon() {
         let joined = |answers_nudges| {
             let joined = Joined { answers_nudges, ..Joined::default() };
-            WatchFeed { news: vec![WatchNews { news: Some(watch_news::News::Joined(joined)) }] }
+            WatchFeed { news: vec![FeedMessage { news: Some(feed_message::News::Joined(joined)) }] }
         };
         let inbox = FeedInbox::default();
         for (responses, owes_it, is_silent) in [(true, true, true), (true, false, false), (false, true, false)] {

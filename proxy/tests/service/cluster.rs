@@ -289,7 +289,7 @@ impl Placement for FakePlacement {
 
 #[tonic::async_trait]
 impl Sequencer for FakePlacement {
-    type NumberStream = BoxStream<'static, Result<NumberAnswer, Status>>;
+    type NumberStream = BoxStream<'static, Result<NumberResponse, Status>>;
 
     async fn number(&self, request: Request<Streaming<NumberRequest>>) -> Result<Response<Self::NumberStream>, Status> {
         let world = Arc::clone(&self.world);
@@ -297,7 +297,7 @@ impl Sequencer for FakePlacement {
             let request = request?;
             assert_eq!(request.count, 0, "a proxy only asks for bounds");
             let (base, compacted) = world.bound();
-            Ok(NumberAnswer { seq: request.seq, epoch: 1, base, count: 0, compacted, ..Default::default() })
+            Ok(NumberResponse { seq: request.seq, epoch: 1, base, count: 0, compacted, ..Default::default() })
         });
         Ok(Response::new(responses.boxed()))
     }
@@ -313,7 +313,7 @@ impl Members for FakePlacement {
         Err(Status::unimplemented("not for proxies"))
     }
 
-    async fn share_chronicle(&self, _: Request<ChronicleCopy>) -> Result<Response<ChronicleCopy>, Status> {
+    async fn share_chronicle(&self, _: Request<EventLogCopy>) -> Result<Response<EventLogCopy>, Status> {
         Err(Status::unimplemented("not for proxies"))
     }
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::region_watch_server::{RegionWatch, RegionWatchServer};
 use braid_proto::pb::{
-    Follow, Joined, RegionEvent, RegionEvents, StoreFrontier, WatchFeed, WatchNews, WatchOrder, watch_news, watch_order,
+    FeedMessage, Follow, Joined, RegionEvent, RegionEvents, StoreFrontier, WatchFeed, WatchOrder, feed_message,
+    watch_order,
 };
 use futures::stream::{BoxStream, StreamExt};
 use tokio::sync::mpsc;
@@ -51,7 +52,7 @@ async fn run(
             order = orders.next() => match order.and_then(Result::ok).map(|order| order.order) {
                 Some(Some(watch_order::Order::Follow(follow))) => {
                     let joined = Joined { id: follow.id, term: 1, frontier: follow.after, answers_nudges: false };
-                    news.push(watch_news::News::Joined(joined));
+                    news.push(feed_message::News::Joined(joined));
                     follows.push(follow);
                 }
                 Some(Some(watch_order::Order::Unfollow(gone))) => follows.retain(|follow| follow.id != gone.id),
@@ -66,12 +67,12 @@ async fn run(
             for (at, events) in world.events(&range, follow.after).into_iter().filter(|(at, _)| *at <= revision) {
                 let events = (0..).zip(events).map(|(sub, event)| RegionEvent { sub, event: Some(event) }).collect();
                 let events = RegionEvents { ids: vec![follow.id], revision: at, events };
-                news.push(watch_news::News::Events(events));
+                news.push(feed_message::News::Events(events));
             }
             follow.after = revision;
         }
-        news.push(watch_news::News::Frontier(StoreFrontier { revision, ..StoreFrontier::default() }));
-        let news = news.into_iter().map(|news| WatchNews { news: Some(news) }).collect();
+        news.push(feed_message::News::Frontier(StoreFrontier { revision, ..StoreFrontier::default() }));
+        let news = news.into_iter().map(|news| FeedMessage { news: Some(news) }).collect();
         if tell.send(Ok(WatchFeed { news })).is_err() {
             return;
         }

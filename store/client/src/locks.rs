@@ -27,7 +27,7 @@ use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
     DecideRequest, DecideResponse, HoldRequest, LockRange, LockRead, LockRequest, LockResponse, LockToken, LockedData,
-    OutcomeRequest, ReleaseRequest, Share, TxnId, outcome_response, region_request, region_response,
+    OutcomeRequest, ReleaseRequest, TxnId, TxnShare, outcome_response, region_request, region_response,
 };
 use braid_world::clocks::DualClockTime;
 use braid_world::world;
@@ -235,7 +235,7 @@ impl TxnLocks {
     /// If there is no answer, or the future is dropped, the transaction may have happened, and its shares need their locks. So only the
     /// primary's lock is released, which has no effect after a decision. Otherwise the keys would stay locked until the primary has missed
     /// its signs of life.
-    pub async fn decide(mut self, mut shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, DecideError> {
+    pub async fn decide(mut self, mut shares: Vec<TxnShare>, timeouts: Timeouts) -> Result<i64, DecideError> {
         if let Some(own) = shares.iter().position(|share| share.key == self.primary) {
             shares[..=own].rotate_right(1);
         }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use braid_proto::pb::{LockRow, LockToken, Region, StoredLock, Wipe};
+use braid_proto::pb::{LockRow, LockToken, RangeDelete, Region, StoredLock};
 use braid_rows::{DB, WriteBatch};
 use braid_store_core::frontier::{self, Frontier, FrontierLock};
 use braid_store_core::view::Damaged;
@@ -71,7 +71,7 @@ impl RegionData {
     }
 
     /// What the transactions up to `revision` have left to wipe, as applied.
-    pub fn pending_deletes_up_to(&self, revision: i64) -> Vec<Wipe> {
+    pub fn pending_deletes_up_to(&self, revision: i64) -> Vec<RangeDelete> {
         let inner = self.inner.read();
         let decided = inner.locks.0.iter().filter(|(_, lock)| (1..=revision).contains(&lock.revision));
         decided.flat_map(|(_, lock)| lock.wipes.iter().cloned()).collect()

@@ -111,9 +111,9 @@ async fn what_placement_wants_is_heard_in_the_answer_to_any_part() {
 fn a_heartbeat_names_few_regions_with_very_long_boundaries() {
     let replica = |id| {
         let region = Region { id, start: vec![b'k'; 600 << 10].into(), ..Region::default() };
-        UnledReplica { region: Some(region), ..UnledReplica::default() }
+        LeaderlessReplica { region: Some(region), ..LeaderlessReplica::default() }
     };
-    let mut leaderless: Vec<UnledReplica> = (1..=5).map(replica).collect();
+    let mut leaderless: Vec<LeaderlessReplica> = (1..=5).map(replica).collect();
     assert!(shorten(&mut leaderless));
     assert_eq!(leaderless.len(), 2);
     assert!(!shorten(&mut leaderless));

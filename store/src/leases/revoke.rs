@@ -34,8 +34,8 @@ use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, prefix_end, user_key};
 use braid_proto::pb::{
-    AttachedKeysRequest, AttachedKeysResponse, Change, DetachLeaseRequest, ListedKeys, LockRange, LockRead, Share,
-    Wipe, region_request, region_response,
+    AttachedKeysRequest, AttachedKeysResponse, Change, DetachLeaseRequest, ListedKeys, LockRange, LockRead,
+    RangeDelete, TxnShare, region_request, region_response,
 };
 use braid_proto::service::BoxFuture;
 use braid_store_client::RegionClient;
@@ -464,16 +464,16 @@ fn enclosing(keys: &AttachedKeysResponse, piece: &RegionRanges) -> KeyRange {
 
 /// What is deleted under each lock, numbered in key order. Many keys of one region are deleted a few at a time. Keys in a range that have
 /// another lease, or none, leave gaps between the numbers.
-fn shares(lease: i64, parts: &[RegionLockSpec], taken: &[GrantedLock]) -> Result<Vec<Share>, Status> {
+fn shares(lease: i64, parts: &[RegionLockSpec], taken: &[GrantedLock]) -> Result<Vec<TxnShare>, Status> {
     let mut next = 0_u32;
     let mut shares = Vec::with_capacity(taken.len());
     for (part, lock) in parts.iter().zip(taken) {
-        let mut share = Share { key: lock.key.clone(), token: Some(lock.token), ..Share::default() };
+        let mut share = TxnShare { key: lock.key.clone(), token: Some(lock.token), ..TxnShare::default() };
         if part.reads[0].count_only {
             let count = lock.data.first().map_or(0, |data| data.count);
             let wipe = |range: &KeyRange| {
                 let KeyRange { start, end } = range.clone();
-                Wipe { start, end, first_sub: next, lease }
+                RangeDelete { start, end, first_sub: next, lease }
             };
             share.wipes = lock.ranges.iter().filter(|_| count > 0).map(wipe).collect();
             next = u32::try_from(count).ok().and_then(|count| next.checked_add(count)).ok_or_else(too_many)?;
@@ -484,7 +484,7 @@ fn shares(lease: i64, parts: &[RegionLockSpec], taken: &[GrantedLock]) -> Result
                 let (key, supersedes) = (user_key(&kv.key), kv.mod_revision);
                 if many {
                     let KeyRange { start, end } = KeyRange::single(key);
-                    share.wipes.push(Wipe { start, end, first_sub: next, lease: 0 });
+                    share.wipes.push(RangeDelete { start, end, first_sub: next, lease: 0 });
                 } else {
                     share.changes.push(Change { key, supersedes, delete: true, ..Change::default() });
                     share.subs.push(next);

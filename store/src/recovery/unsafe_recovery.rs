@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use braid_host::Host;
 use braid_proto::id::{PeerId, RegionId};
-use braid_proto::pb::{CensusPart, ForcedReplica, LonelyPeer};
+use braid_proto::pb::{CensusPart, ForcedReplica, StalePeer};
 
 use crate::regions::RegionRegistry;
 
@@ -27,7 +27,7 @@ pub fn list_replicas(host: &Host, regions: &RegionRegistry, leaderless_after: Du
 }
 
 /// Sets aside peers whose keys a recovery has given to other regions.
-pub fn retire(host: &Host, superseded: &[LonelyPeer]) {
+pub fn retire(host: &Host, superseded: &[StalePeer]) {
     for peer in superseded {
         let (region, id) = (RegionId(peer.region_id), PeerId(peer.peer_id));
         host.keep_if_superseded(region, id, u64::MAX);

@@ -16,7 +16,7 @@ use braid_host::{PROPOSAL_BYTES_MAX, ProposalBurst, ProposalOutcome};
 use braid_placement_client::{RevisionCallback, RevisionRequestError, revision_holes};
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{LeaseRange, LockToken, Share, TxnId};
+use braid_proto::pb::{LeaseRange, LockToken, TxnId, TxnShare};
 use braid_store_core::eval::{EFFECT_BYTES_MAX, ROWS_BYTES_MAX};
 use braid_store_core::pipeline::{
     AssignedRevisions, BATCH_BYTES_MAX, BatchId, Effect, EntryId, EntryOutcome, Pipeline,
@@ -37,7 +37,7 @@ pub trait RegionHooks {
     type PerRegion: Default;
 
     /// Makes sure that another region does its share of a transaction. See [`Effect::DeliverShare`].
-    fn deliver(&self, record: LockToken, txn: TxnId, revision: i64, share: Share);
+    fn deliver(&self, record: LockToken, txn: TxnId, revision: i64, share: TxnShare);
 
     /// Asks for the outcome of a transaction that has locks here. See [`Effect::CheckTxnStatus`].
     fn check_txn_status(&self, lock: LockToken, txn: TxnId, primary: Bytes);

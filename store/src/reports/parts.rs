@@ -64,7 +64,7 @@ fn divide(census: CensusPart) -> Vec<CensusPart> {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{LonelyPeer, Region};
+    use braid_proto::pb::{Region, StalePeer};
 
     use super::*;
 
@@ -75,7 +75,7 @@ mod tests {
 
     /// For each part whether it is full, its number, whether more follow, and how many reports it has.
     fn cut(full: bool, reports: impl Iterator<Item = RegionReport>) -> Vec<(bool, u32, bool, usize)> {
-        let lonely = vec![LonelyPeer::default()];
+        let lonely = vec![StalePeer::default()];
         let beat = StoreHeartbeatRequest { full, store_id: 7, lonely, ..StoreHeartbeatRequest::default() };
         let parts = parts(beat, reports.collect());
         assert!(parts.iter().all(|part| part.store_id == 7 && part.encoded_len() < 2 * PART_BYTES));

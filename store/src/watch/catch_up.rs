@@ -266,7 +266,7 @@ mod tests {
 
     use braid_common::budget::MemoryBudget;
     use braid_proto::id::RegionId;
-    use braid_proto::pb::{WatchNews, refusal, watch_news};
+    use braid_proto::pb::{FeedMessage, feed_message, refusal};
 
     use super::super::feed::ProxyFeed;
     use super::*;
@@ -311,7 +311,7 @@ mod tests {
         page_by_page(&subscription, false, (), |()| panic!("a page that cannot be read")).await;
         assert!(subscription.is_gone());
         let news = feed.take().await.expect("an open feed");
-        let [WatchNews { news: Some(watch_news::News::Left(left)) }] = &news[..] else { panic!("{news:?}") };
+        let [FeedMessage { news: Some(feed_message::News::Left(left)) }] = &news[..] else { panic!("{news:?}") };
         let reason = left.refusal.as_ref().and_then(|refusal| refusal.reason.as_ref());
         assert!(left.id == 7 && matches!(reason, Some(refusal::Reason::Busy(_))), "{left:?}");
     }
@@ -331,7 +331,7 @@ mod tests {
             while told.len() < count {
                 feed.flush();
                 for news in feed.take().await.expect("an open feed") {
-                    if let Some(watch_news::News::Events(events)) = news.news {
+                    if let Some(feed_message::News::Events(events)) = news.news {
                         told.extend(events.ids.iter().map(|id| (*id, events.revision)));
                     }
                 }
@@ -380,8 +380,8 @@ mod tests {
         let (mut revisions, mut end) = (Vec::new(), None);
         for news in feed.take().await.expect("an open feed") {
             match news.news {
-                Some(watch_news::News::Events(events)) => revisions.push(events.revision),
-                Some(watch_news::News::Left(left)) => end = Some(left.next_revision),
+                Some(feed_message::News::Events(events)) => revisions.push(events.revision),
+                Some(feed_message::News::Left(left)) => end = Some(left.next_revision),
                 other => panic!("{other:?}"),
             }
         }

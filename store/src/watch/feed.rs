@@ -10,7 +10,7 @@ use std::time::Duration;
 use braid_common::budget::{MemoryBudget, MemoryCharge, SMALL_BYTES};
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Joined, Left, Refusal, RegionEvents, StoreFrontier, WatchNews, watch_news};
+use braid_proto::pb::{FeedMessage, Joined, Left, Refusal, RegionEvents, StoreFrontier, feed_message};
 use braid_world::invariant::{Invariant, broken};
 use braid_world::world;
 use parking_lot::Mutex;
@@ -68,7 +68,7 @@ pub struct ProxyFeed {
 
 #[derive(Default)]
 struct FeedQueue {
-    messages: VecDeque<(WatchNews, usize)>,
+    messages: VecDeque<(FeedMessage, usize)>,
     /// How many of them can be taken. The others wait for a frontier.
     ready: usize,
     bytes: usize,
@@ -177,7 +177,7 @@ impl ProxyFeed {
         metrics::counter!("braid_watch_events_total").increment(events.events.len() as u64);
         if !queue.closed {
             self.pending_frontiers.sent(events.revision);
-            queue.push(watch_news::News::Events(events), bytes);
+            queue.push(feed_message::News::Events(events), bytes);
             queue.count(&self.budget);
         }
     }
@@ -211,11 +211,11 @@ impl ProxyFeed {
             frontier: subscription.after,
             answers_nudges: true,
         };
-        self.push_small(watch_news::News::Joined(joined));
+        self.push_small(feed_message::News::Joined(joined));
     }
 
     pub fn push_left(&self, left: Left) {
-        self.push_small(watch_news::News::Left(left));
+        self.push_small(feed_message::News::Left(left));
     }
 
     /// Queues a frontier, for the next [`Self::flush`]. It replaces one that is still at the end of the queue, because the new one covers
@@ -224,7 +224,8 @@ impl ProxyFeed {
         let mut queue = self.queue.lock();
         queue.last_frontier.count += 1;
         queue.last_frontier.frontier.clone_from(&frontier);
-        if let Some((WatchNews { news: Some(watch_news::News::Frontier(last)) }, bytes)) = queue.messages.back_mut() {
+        if let Some((FeedMessage { news: Some(feed_message::News::Frontier(last)) }, bytes)) = queue.messages.back_mut()
+        {
             let (before, now) = (*bytes, frontier.encoded_len());
             *last = frontier;
             *bytes = now;
@@ -233,7 +234,7 @@ impl ProxyFeed {
         }
         if !queue.closed {
             let bytes = frontier.encoded_len();
-            queue.push(watch_news::News::Frontier(frontier), bytes);
+            queue.push(feed_message::News::Frontier(frontier), bytes);
         }
     }
 
@@ -249,7 +250,7 @@ impl ProxyFeed {
     }
 
     /// The next news; `None` once the feed is closed.
-    pub async fn take(&self) -> Option<Vec<WatchNews>> {
+    pub async fn take(&self) -> Option<Vec<FeedMessage>> {
         loop {
             let filled = self.filled.notified();
             {
@@ -333,7 +334,7 @@ impl ProxyFeed {
         if self.budget.is_tight() { SMALL_BYTES } else { self.bytes_max() / 4 }
     }
 
-    fn push_small(&self, news: watch_news::News) {
+    fn push_small(&self, news: feed_message::News) {
         let mut queue = self.queue.lock();
         if !queue.closed {
             queue.push(news, 64);
@@ -365,8 +366,8 @@ impl FeedSubscriptions {
 }
 
 impl FeedQueue {
-    fn push(&mut self, news: watch_news::News, bytes: usize) {
-        self.messages.push_back((WatchNews { news: Some(news) }, bytes));
+    fn push(&mut self, news: feed_message::News, bytes: usize) {
+        self.messages.push_back((FeedMessage { news: Some(news) }, bytes));
         self.bytes += bytes;
     }
 

@@ -10,7 +10,7 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
-use braid_proto::pb::{Change, LockRange, LockRead, ReadRequest, Share, region_request, region_response};
+use braid_proto::pb::{Change, LockRange, LockRead, ReadRequest, TxnShare, region_request, region_response};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::{AcquireLocksError, DecideError, GrantedLock, LockHints, RegionLockSpec, TxnLocks};
 use bytes::Bytes;
@@ -277,7 +277,7 @@ async fn raise(world: &ClusterHandle, hints: &LockHints, log: &Mutex<Log>) -> Op
     }
 }
 
-fn shares(taken: &[GrantedLock], value: &str) -> Vec<Share> {
+fn shares(taken: &[GrantedLock], value: &str) -> Vec<TxnShare> {
     let mut sub = 0_u32;
     let share = |taken: &GrantedLock| {
         let kvs = taken.data.iter().flat_map(|data| &data.kvs);
@@ -293,7 +293,7 @@ fn shares(taken: &[GrantedLock], value: &str) -> Vec<Share> {
             .collect();
         let subs = (sub..sub + changes.len() as u32).collect();
         sub += changes.len() as u32;
-        Share { key: taken.key.clone(), token: Some(taken.token), changes, subs, wipes: Vec::new() }
+        TxnShare { key: taken.key.clone(), token: Some(taken.token), changes, subs, wipes: Vec::new() }
     };
     taken.iter().map(share).collect()
 }

@@ -11,8 +11,8 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{
     Change, CommitRequest, DecideRequest, DecideResponse, HoldRequest, LastAgent, LockRange, LockRead, LockRequest,
-    LockResponse, LockToken, LockedData, OutcomeRequest, OutcomeResponse, Participant, ReleaseRequest, Share, TxnId,
-    Wipe, outcome_response, region_request, region_response,
+    LockResponse, LockToken, LockedData, OutcomeRequest, OutcomeResponse, Participant, RangeDelete, ReleaseRequest,
+    TxnId, TxnShare, outcome_response, region_request, region_response,
 };
 use braid_store_core::pipeline::UNRESPONSIVE_TICKS_MAX;
 use braid_store_core::placeholder::OWN;
@@ -335,7 +335,7 @@ impl Coordinator {
 
     /// Decides to do nothing but the wipes, as a large DeleteRange does. Returns the revision.
     pub async fn decide_wipes(&self) -> i64 {
-        let shares = self.shares().into_iter().map(|share| Share { changes: Vec::new(), subs: Vec::new(), ..share });
+        let shares = self.shares().into_iter().map(|share| TxnShare { changes: Vec::new(), subs: Vec::new(), ..share });
         let decide = region_request::Op::Decide(DecideRequest {
             txn: Some(self.txn),
             shares: shares.collect(),
@@ -349,8 +349,11 @@ impl Coordinator {
 
     fn decide_op(&self) -> region_request::Op {
         let last_agent = self.last_agent.map(|leader| Box::new(self.for_last_agent(leader)));
-        let shares =
-            if last_agent.is_some() { vec![Share { key: self.anchor(0), ..Share::default() }] } else { self.shares() };
+        let shares = if last_agent.is_some() {
+            vec![TxnShare { key: self.anchor(0), ..TxnShare::default() }]
+        } else {
+            self.shares()
+        };
         region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares, last_agent })
     }
 
@@ -376,7 +379,7 @@ impl Coordinator {
         }
     }
 
-    fn shares(&self) -> Vec<Share> {
+    fn shares(&self) -> Vec<TxnShare> {
         let mut sub = 0;
         let mut next = |count: usize| {
             sub += count as u32;
@@ -400,7 +403,7 @@ impl Coordinator {
                     put(&ranges[0], 0, OWN, 1),
                     put(&ranges[1], before.mod_revision, before.create_revision, before.version + 1),
                 ];
-                let mut share = Share {
+                let mut share = TxnShare {
                     key: ranges[0].start.clone(),
                     token: Some(taken.token),
                     changes,
@@ -410,7 +413,7 @@ impl Coordinator {
                 if let (Some(range), Some(wiped)) = (ranges.get(2), taken.data.get(2)) {
                     assert_eq!(wiped.count, self.parts[part].wipes as i64, "{}: keys to wipe", self.name);
                     let (start, end) = (range.start.clone(), range.end.clone());
-                    share.wipes = vec![Wipe { start, end, first_sub: next(wiped.count as usize), lease: 0 }];
+                    share.wipes = vec![RangeDelete { start, end, first_sub: next(wiped.count as usize), lease: 0 }];
                 }
                 share
             })

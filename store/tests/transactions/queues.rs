@@ -7,7 +7,7 @@ use std::time::Duration;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
-use braid_proto::pb::{Change, LockRange, LockRead, Share};
+use braid_proto::pb::{Change, LockRange, LockRead, TxnShare};
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::{AcquireLocksError, DecideError, GrantedLock, LockHints, RegionLockSpec, TxnLocks};
@@ -71,7 +71,7 @@ impl Process {
         };
         let found: Vec<&KeyValue> = taken.iter().map(|lock| &lock.data[0].kvs[0]).collect();
         assert!(found.iter().all(|kv| kv.value == found[0].value), "half of a transaction has happened: {found:?}");
-        let share = |(sub, (lock, kv)): (u32, (&GrantedLock, &&KeyValue))| Share {
+        let share = |(sub, (lock, kv)): (u32, (&GrantedLock, &&KeyValue))| TxnShare {
             key: lock.key.clone(),
             token: Some(lock.token),
             changes: vec![Change {

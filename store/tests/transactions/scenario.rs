@@ -38,7 +38,7 @@ pub enum Crash {
     /// The sequencer, before the number is requested.
     Sequencer,
     /// The answer with the number.
-    NumberAnswer,
+    NumberResponse,
     /// The sequencer, after it has assigned the number.
     NumberAndSequencer,
 }
@@ -213,11 +213,11 @@ async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [CrashRun]) {
             .await;
             world.sequencer.restart();
         }
-        Crash::NumberAnswer => world.sequencer.lose(SequencerLoss::Answer),
+        Crash::NumberResponse => world.sequencer.lose(SequencerLoss::Answer),
         Crash::NumberAndSequencer => world.sequencer.lose(SequencerLoss::Sequencer),
     }
     let next = match crash {
-        Crash::NumberAnswer | Crash::NumberAndSequencer => runs,
+        Crash::NumberResponse | Crash::NumberAndSequencer => runs,
         _ => return,
     };
     let (lost, newest) = (world.sequencer.lost(), world.sequencer.newest());
@@ -231,7 +231,7 @@ async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [CrashRun]) {
         };
         let (decided, ()) = tokio::join!(decision, restart);
         match (crash, decided) {
-            (Crash::NumberAnswer, DecisionResult::Revision(revision)) => {
+            (Crash::NumberResponse, DecisionResult::Revision(revision)) => {
                 assert_eq!(revision, newest + 1, "the number it was given")
             }
             (_, DecisionResult::Revision(revision)) => {
@@ -400,7 +400,7 @@ async fn two_phase_commit_survives_leader_partition_at_every_step() {
 
 #[tokio::test(start_paused = true)]
 async fn the_sequencer_may_die_at_every_step() {
-    run(&[Crash::NumberAnswer, Crash::NumberAndSequencer, Crash::Sequencer]).await;
+    run(&[Crash::NumberResponse, Crash::NumberAndSequencer, Crash::Sequencer]).await;
 }
 
 /// Points with the same crash have different names.

@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
+use braid_proto::pb::{NumberRequest, NumberResponse, number_response::Refusal};
 use braid_proto::service::InProcessSequencer;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -22,7 +22,7 @@ struct State {
     counter: i64,
     epoch: u64,
     /// Last request and answer of each client.
-    answered: HashMap<u64, NumberAnswer>,
+    answered: HashMap<u64, NumberResponse>,
     losing: SequencerLoss,
     lost: u64,
     /// Every revision that was acknowledged to a writer.
@@ -113,9 +113,9 @@ impl Sequencer {
 }
 
 impl InProcessSequencer for Sequencer {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
         let mut state = self.state.lock();
-        let refuse = |refusal| NumberAnswer { seq: request.seq, refusal: Some(refusal), ..Default::default() };
+        let refuse = |refusal| NumberResponse { seq: request.seq, refusal: Some(refusal), ..Default::default() };
         if !*self.running.borrow() {
             self.in_vain.send_modify(|asked| *asked += u64::from(request.count > 0));
             return refuse(Refusal::NotLeader(String::new()));
@@ -124,7 +124,7 @@ impl InProcessSequencer for Sequencer {
             return known.clone();
         }
         let (base, count, epoch) = (state.counter, request.count, state.epoch);
-        let answer = NumberAnswer { seq: request.seq, epoch, base, count, ..Default::default() };
+        let answer = NumberResponse { seq: request.seq, epoch, base, count, ..Default::default() };
         state.counter += i64::from(count);
         state.answered.insert(request.client_id, answer.clone());
         if count == 0 || state.losing == SequencerLoss::Nothing {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use braid_proto::etcd::mvccpb::Event;
 use braid_proto::pb::{
-    Follow, Left, Nudge, RegionEpoch, StoreFrontier, WatchNews, WatchOrder, refusal, watch_news, watch_order,
+    FeedMessage, Follow, FrontierNudge, Left, RegionEpoch, StoreFrontier, WatchOrder, feed_message, refusal,
+    watch_order,
 };
 use braid_store::FeedHandle;
 use bytes::Bytes;
@@ -79,12 +80,12 @@ impl Listener {
 
     /// Asks for a frontier that reaches `revision`.
     pub fn nudge(&self, revision: i64) {
-        self.order(watch_order::Order::Nudge(Nudge { revision, ..Nudge::default() }));
+        self.order(watch_order::Order::Nudge(FrontierNudge { revision, ..FrontierNudge::default() }));
     }
 
     /// The same, as a proxy that has heard of `revision`.
     pub fn pass_on(&self, revision: i64) {
-        self.order(watch_order::Order::Nudge(Nudge { revision, heard_epoch: 1, heard_revision: revision }));
+        self.order(watch_order::Order::Nudge(FrontierNudge { revision, heard_epoch: 1, heard_revision: revision }));
     }
 
     fn order(&self, order: watch_order::Order) {
@@ -115,19 +116,19 @@ impl Listener {
     pub async fn listen(&mut self) {
         let feed = timeout(WAIT_TIMEOUT, self.following.next()).await.expect("news in time").expect("an open feed");
         let mut newest = HashMap::new();
-        for WatchNews { news } in feed.news {
+        for FeedMessage { news } in feed.news {
             match news.expect("news") {
-                watch_news::News::Joined(joined) => {
+                feed_message::News::Joined(joined) => {
                     let follow = self.follows.get_mut(&joined.id).expect("a follow");
                     assert!(!follow.joined && follow.left.is_none(), "{joined:?} after {follow:?}");
                     follow.joined = true;
                 }
-                watch_news::News::Left(left) => {
+                feed_message::News::Left(left) => {
                     let follow = self.follows.get_mut(&left.id).expect("a follow");
                     assert!(follow.left.is_none(), "{left:?} comes twice");
                     follow.left = Some(left);
                 }
-                watch_news::News::Events(events) => {
+                feed_message::News::Events(events) => {
                     for id in &events.ids {
                         newest.insert(*id, events.revision);
                         let follow = self.follows.get_mut(id).expect("a follow");
@@ -146,7 +147,7 @@ impl Listener {
                         }
                     }
                 }
-                watch_news::News::Frontier(frontier) => self.advance(&frontier),
+                feed_message::News::Frontier(frontier) => self.advance(&frontier),
             }
         }
         self.uncovered += usize::from(newest.iter().any(|(id, revision)| self.follows[id].frontier < *revision));

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use braid_proto::error;
 use braid_proto::pb::{
-    BalanceResponse, HealthResponse, NotLeader, NumberAnswer, NumberRequest, Refusal, RegionRequest, RegionResponse,
-    StoreListResponse, WatchFeed, WatchNews, WatchOrder, refusal, region_request, region_response, watch_news,
+    BalanceResponse, FeedMessage, HealthResponse, NotLeader, NumberRequest, NumberResponse, Refusal, RegionRequest,
+    RegionResponse, StoreListResponse, WatchFeed, WatchOrder, feed_message, refusal, region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, InProcessSequencer, RegionService};
 use braid_world::world;
@@ -155,31 +155,31 @@ pub struct BuggySequencer {
     /// What is wrong with it.
     pub bug: PlantedBug,
     /// What it answered last.
-    pub last: Mutex<Option<NumberAnswer>>,
+    pub last: Mutex<Option<NumberResponse>>,
     /// Answers that were prepared in advance, by client.
-    pub reserved: Mutex<HashMap<u64, NumberAnswer>>,
+    pub reserved: Mutex<HashMap<u64, NumberResponse>>,
 }
 
 impl BuggySequencer {
-    fn number_with_prefetch(&self, request: &NumberRequest) -> NumberAnswer {
+    fn number_with_prefetch(&self, request: &NumberRequest) -> NumberResponse {
         let reserved = self.reserved.lock().remove(&request.client_id);
         // A client ignores numbers that are not above what it has heard.
         if let Some(reserved) = reserved.filter(|reserved| reserved.base >= request.heard_revision) {
-            return NumberAnswer { seq: request.seq, ..reserved };
+            return NumberResponse { seq: request.seq, ..reserved };
         }
         let mut response = self.real.assign_revisions(&NumberRequest { count: 2, ..*request });
         if response.refusal.is_none() {
             response.count = 1;
             self.reserved
                 .lock()
-                .insert(request.client_id, NumberAnswer { base: response.base + 1, ..response.clone() });
+                .insert(request.client_id, NumberResponse { base: response.base + 1, ..response.clone() });
         }
         response
     }
 }
 
 impl InProcessSequencer for BuggySequencer {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
         if self.bug == PlantedBug::Prefetches && request.count == 1 {
             return self.number_with_prefetch(request);
         }
@@ -187,7 +187,7 @@ impl InProcessSequencer for BuggySequencer {
             && request.count == 0
             && let Some(last) = self.last.lock().clone().filter(|_| shows())
         {
-            return NumberAnswer { seq: request.seq, count: 0, ..last };
+            return NumberResponse { seq: request.seq, count: 0, ..last };
         }
         let mut response = self.real.assign_revisions(request);
         if response.refusal.is_none() {
@@ -277,11 +277,11 @@ impl RegionService for BuggyRegions {
 
     fn follow(&self, orders: BoxStream<'static, WatchOrder>) -> Option<BoxStream<'static, WatchFeed>> {
         let bug = self.bug;
-        let mut late: Vec<WatchNews> = Vec::new();
+        let mut late: Vec<FeedMessage> = Vec::new();
         let told = self.real.follow(orders)?.map(move |feed| {
             let mut news = std::mem::take(&mut late);
             for next in feed.news {
-                let is_event = matches!(next.news, Some(watch_news::News::Events(_)));
+                let is_event = matches!(next.news, Some(feed_message::News::Events(_)));
                 match bug {
                     PlantedBug::LostEvent if is_event && shows() => {}
                     // It comes after the promise that covers it.

@@ -34,7 +34,7 @@ impl Script {
     }
 
     /// Each caller with its base and count.
-    fn dealt(&mut self, answer: NumberAnswer) -> Vec<(char, i64, u32)> {
+    fn dealt(&mut self, answer: NumberResponse) -> Vec<(char, i64, u32)> {
         match self.core.on_response(&answer) {
             ResponseOutcome::Assigned(blocks) => {
                 blocks.into_iter().map(|(to, block)| (to, block.base, block.count)).collect()
@@ -48,12 +48,12 @@ impl Script {
     }
 }
 
-fn answer(seq: u64, epoch: u64, base: i64, count: u32) -> NumberAnswer {
-    NumberAnswer { seq, epoch, base, count, ..Default::default() }
+fn answer(seq: u64, epoch: u64, base: i64, count: u32) -> NumberResponse {
+    NumberResponse { seq, epoch, base, count, ..Default::default() }
 }
 
-fn refused(seq: u64, refusal: Refusal) -> NumberAnswer {
-    NumberAnswer { seq, refusal: Some(refusal), ..Default::default() }
+fn refused(seq: u64, refusal: Refusal) -> NumberResponse {
+    NumberResponse { seq, refusal: Some(refusal), ..Default::default() }
 }
 
 /// How many revisions a request for three loses if it has these attempts, and then the sequencer of epoch `last` answers or it is given up.
@@ -69,7 +69,7 @@ fn lost(attempts: &[Option<u64>], last: Option<u64>) -> u64 {
     script.core.on_response(&refusal);
     for attempt in attempts {
         match *attempt {
-            Some(epoch) => _ = script.core.on_response(&NumberAnswer { epoch, withheld: true, ..refusal.clone() }),
+            Some(epoch) => _ = script.core.on_response(&NumberResponse { epoch, withheld: true, ..refusal.clone() }),
             None => script.core.on_no_response(),
         }
     }
@@ -127,7 +127,7 @@ fn every_caller_learns_what_travels_with_the_answer() {
     let mut script = Script::new();
     script.ask('a', 1);
     script.sent();
-    let full = NumberAnswer { compacted: 5, auth_revision: 7, ..answer(1, 2, 10, 1) };
+    let full = NumberResponse { compacted: 5, auth_revision: 7, ..answer(1, 2, 10, 1) };
     let block = RevisionBlock { epoch: 2, base: 10, count: 1, compacted: 5, auth_revision: 7 };
     assert_eq!(script.core.on_response(&full), ResponseOutcome::Assigned(vec![('a', block)]));
 }
@@ -249,11 +249,11 @@ fn observed_revision_applies_from_next_request() {
     core.request(0, 1, (), now).expect("there is room");
     let first = core.next(now).request.expect("a caller waits");
     core.observe_revision(2, 50);
-    let answer = NumberAnswer { seq: first.seq, epoch: 1, base: 10, count: 1, ..NumberAnswer::default() };
+    let answer = NumberResponse { seq: first.seq, epoch: 1, base: 10, count: 1, ..NumberResponse::default() };
     assert!(matches!(core.on_response(&answer), ResponseOutcome::Assigned(_)), "it was numbered before");
     core.observe_revision(2, 50);
     core.request(0, 1, (), now).expect("there is room");
     let second = core.next(now).request.expect("a caller waits");
     assert_eq!((second.heard_epoch, second.heard_revision), (2, 50));
-    assert_eq!(core.on_response(&NumberAnswer { seq: second.seq, base: 11, ..answer }), ResponseOutcome::Ignored);
+    assert_eq!(core.on_response(&NumberResponse { seq: second.seq, base: 11, ..answer }), ResponseOutcome::Ignored);
 }

@@ -20,7 +20,7 @@ use super::*;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A sequencer's answer; `None`: it does not answer.
-type Script = Arc<dyn Fn(&NumberRequest) -> Option<NumberAnswer> + Send + Sync>;
+type Script = Arc<dyn Fn(&NumberRequest) -> Option<NumberResponse> + Send + Sync>;
 
 /// A placement member whose sequencer follows a script.
 struct Member {
@@ -30,7 +30,7 @@ struct Member {
 }
 
 impl Member {
-    async fn start(script: impl Fn(&NumberRequest) -> Option<NumberAnswer> + Send + Sync + 'static) -> Self {
+    async fn start(script: impl Fn(&NumberRequest) -> Option<NumberResponse> + Send + Sync + 'static) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let bound = runtime.spawn(TcpListener::bind("127.0.0.1:0")).await.unwrap();
         let listener = bound.unwrap();
@@ -54,7 +54,7 @@ struct Scripted(Script);
 
 #[tonic::async_trait]
 impl Sequencer for Scripted {
-    type NumberStream = Pin<Box<dyn Incoming<Item = Result<NumberAnswer, Status>> + Send>>;
+    type NumberStream = Pin<Box<dyn Incoming<Item = Result<NumberResponse, Status>> + Send>>;
 
     async fn number(&self, request: Request<Streaming<NumberRequest>>) -> Result<Response<Self::NumberStream>, Status> {
         let script = Arc::clone(&self.0);
@@ -69,7 +69,7 @@ impl Sequencer for Scripted {
 struct Local(Script);
 
 impl InProcessSequencer for Local {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
         (self.0)(request).expect("a local sequencer always answers")
     }
 }
@@ -77,7 +77,7 @@ impl InProcessSequencer for Local {
 /// A sequencer with its counter and its last answer, which it returns again if the request is repeated.
 struct Counter {
     epoch: u64,
-    state: Mutex<(i64, Option<NumberAnswer>)>,
+    state: Mutex<(i64, Option<NumberResponse>)>,
 }
 
 impl Counter {
@@ -85,7 +85,7 @@ impl Counter {
         Arc::new(Counter { epoch, state: Mutex::new((base, None)) })
     }
 
-    fn answer(&self, request: &NumberRequest) -> NumberAnswer {
+    fn answer(&self, request: &NumberRequest) -> NumberResponse {
         let mut state = self.state.lock();
         if let Some(last) = state.1.clone().filter(|last| last.seq == request.seq) {
             return last;
@@ -96,12 +96,12 @@ impl Counter {
     }
 }
 
-fn block(request: &NumberRequest, epoch: u64, base: i64) -> NumberAnswer {
-    NumberAnswer { seq: request.seq, epoch, base, count: request.count, ..Default::default() }
+fn block(request: &NumberRequest, epoch: u64, base: i64) -> NumberResponse {
+    NumberResponse { seq: request.seq, epoch, base, count: request.count, ..Default::default() }
 }
 
-fn refusal(request: &NumberRequest, refusal: Refusal) -> NumberAnswer {
-    NumberAnswer { seq: request.seq, refusal: Some(refusal), ..Default::default() }
+fn refusal(request: &NumberRequest, refusal: Refusal) -> NumberResponse {
+    NumberResponse { seq: request.seq, refusal: Some(refusal), ..Default::default() }
 }
 
 fn client(addresses: &[&str], local: Option<Script>, request_timeout: Duration) -> Arc<RevisionClient> {

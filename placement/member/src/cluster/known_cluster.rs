@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use braid_proto::id::ClusterId;
-use braid_proto::pb::{ClusterMember, MeetResponse, RollMember};
+use braid_proto::pb::{ClusterMember, ListedMember, MeetResponse};
 use braid_proto::url::Url;
 
 use super::MemberNames;
@@ -37,7 +37,7 @@ pub struct AddressUpdate {
 
 impl AddressUpdate {
     /// The update of member `id` among `members`, if there is one.
-    pub fn of(id: u64, members: &[RollMember], earlier: Option<&Self>) -> Option<Self> {
+    pub fn of(id: u64, members: &[ListedMember], earlier: Option<&Self>) -> Option<Self> {
         let member = members.iter().find(|member| member.id == id)?;
         let addr = |urls: &[String]| Some(urls.first()?.parse::<Url>().ok()?.addr);
         let mut replaced = earlier.map(|earlier| earlier.replaced.clone()).unwrap_or_default();

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use braid_proto::id::StoreId;
-use braid_proto::pb::{LonelyPeer, Region, RegionEpoch};
+use braid_proto::pb::{Region, RegionEpoch, StalePeer};
 
 /// Milliseconds in which a peer can end by itself: usually it applies its own removal.
 const GRACE_MS: u64 = 5_000;
@@ -19,7 +19,7 @@ const NAMED_MAX: usize = 1_000;
 
 #[derive(Debug)]
 struct RemovedPeerEntry {
-    peer: LonelyPeer,
+    peer: StalePeer,
     since_ms: u64,
     times_sent: u32,
 }
@@ -47,7 +47,7 @@ impl RemovedPeers {
                 entries.pop_front();
             }
             entries.push_back(RemovedPeerEntry {
-                peer: LonelyPeer { region_id: new.id, peer_id, epoch, ..LonelyPeer::default() },
+                peer: StalePeer { region_id: new.id, peer_id, epoch, ..StalePeer::default() },
                 since_ms: now_ms,
                 times_sent: 0,
             });
@@ -55,7 +55,7 @@ impl RemovedPeers {
     }
 
     /// The peers that a store is told about now.
-    pub(super) fn peers_to_send(&mut self, store: StoreId, now_ms: u64) -> Vec<LonelyPeer> {
+    pub(super) fn peers_to_send(&mut self, store: StoreId, now_ms: u64) -> Vec<StalePeer> {
         let Some(entries) = self.by_store.get_mut(&store) else { return Vec::new() };
         let due =
             entries.iter_mut().take_while(|entry| now_ms.saturating_sub(entry.since_ms) >= GRACE_MS).take(NAMED_MAX);
@@ -98,7 +98,7 @@ mod tests {
         assert_eq!(removed.peers_to_send(StoreId(2), later - 1), [], "it may still end by itself");
         assert_eq!(removed.peers_to_send(StoreId(1), later), []);
         let epoch = Some(RegionEpoch { conf_ver: 5, version: 3 });
-        let gone = LonelyPeer { region_id: 7, peer_id: 72, epoch, ..LonelyPeer::default() };
+        let gone = StalePeer { region_id: 7, peer_id: 72, epoch, ..StalePeer::default() };
         for _ in 0..SENT_MAX {
             assert_eq!(removed.peers_to_send(StoreId(2), later), std::slice::from_ref(&gone));
         }

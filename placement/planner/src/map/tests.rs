@@ -318,8 +318,8 @@ fn a_region_whose_leader_is_silent_has_none_until_another_one_is_known() {
     assert_eq!(leaderless(&map), BTreeSet::from([RegionId(2)]));
 }
 
-fn lonely(region_id: u64, peer_id: u64, conf_ver: u64) -> LonelyPeer {
-    LonelyPeer { region_id, peer_id, epoch: Some(RegionEpoch { conf_ver, version: 1 }), ..LonelyPeer::default() }
+fn lonely(region_id: u64, peer_id: u64, conf_ver: u64) -> StalePeer {
+    StalePeer { region_id, peer_id, epoch: Some(RegionEpoch { conf_ver, version: 1 }), ..StalePeer::default() }
 }
 
 #[test]
@@ -330,7 +330,7 @@ fn a_peer_is_gone_only_if_a_member_has_said_so_in_this_leaders_time() {
     changed.region.epoch = Some(RegionEpoch { conf_ver: 4, version: 1 });
     let (now, member) = (changed.region.clone(), changed.region.peers[0].id);
     assert!(take(&mut map, changed));
-    assert_eq!(map.prove_gone(&lonely(1, 99, 3)), Some(LonelyPeer { now: Some(now), ..lonely(1, 99, 3) }));
+    assert_eq!(map.prove_gone(&lonely(1, 99, 3)), Some(StalePeer { now: Some(now), ..lonely(1, 99, 3) }));
     assert!(map.prove_gone(&lonely(1, 99, 0)).is_some());
     assert_eq!(map.prove_gone(&lonely(1, 99, 4)), None, "it may know more than this leader");
     assert_eq!(map.prove_gone(&lonely(1, member, 0)), None, "it is a member");
@@ -349,7 +349,8 @@ fn covered_region_is_not_merged_until_reported() {
     assert_eq!(map.suspected_merged(7), [RegionId(1)]);
 
     // Its last replica reports it. So it has not disappeared, and r9 has no keys left.
-    let left = UnledReplica { region: Some(region(1, "", "m", 4)), peer_id: 11, last_index: 70, ..Default::default() };
+    let left =
+        LeaderlessReplica { region: Some(region(1, "", "m", 4)), peer_id: 11, last_index: 70, ..Default::default() };
     assert_eq!(map.on_leaderless_replica(left, 8), Some(vec![RegionId(9)]));
     assert_eq!((routes(&map, "", 9).len(), map.leaderless().collect::<Vec<_>>()), (2, vec![RegionId(1)]));
     assert_eq!(map.prove_gone(&lonely(1, 11, 0)), None);
@@ -387,7 +388,7 @@ fn map_is_complete_only_when_leaders_report_all_keys() {
     take(&mut map, report(2, "m", "p", 2, 5));
     assert_eq!(unknown(&map), Ok(()));
     // A replica knows more than the last report of a leader that is gone.
-    let newer = UnledReplica { region: Some(region(2, "m", "p", 3)), ..UnledReplica::default() };
+    let newer = LeaderlessReplica { region: Some(region(2, "m", "p", 3)), ..LeaderlessReplica::default() };
     map.on_leaderless_replica(newer.clone(), 0);
     assert_eq!(map.complete_map().unwrap_err().count, 1);
     take(&mut map, report(2, "m", "p", 3, 6));

@@ -8,7 +8,7 @@ use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::{
     AwaitDroppedRequest, ChangeMembersRequest, CompactRequest, CompactResponse, DestinationHoldRequest, EtcdError,
-    HoldHistoryRequest, NumberAnswer, NumberRequest, RaisedAlarm, destination_hold_request,
+    HoldHistoryRequest, NumberRequest, NumberResponse, RaisedAlarm, destination_hold_request,
 };
 
 use super::*;
@@ -30,7 +30,7 @@ impl Group {
     }
 
     /// The sequencer's answer to client 1.
-    async fn number(&self, seq: u64, count: u32) -> NumberAnswer {
+    async fn number(&self, seq: u64, count: u32) -> NumberResponse {
         let request =
             NumberRequest { client_id: 1, incarnation: 1, seq, count, cluster_id: CLUSTER.0, ..Default::default() };
         let service = self.leader().await.revision_service();

@@ -5,7 +5,7 @@ use braid_proto::error::{self, EtcdStatus};
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{AddMember, ChangeMembersRequest, ChangeMembersResponse, RaisedAlarm, RollMember};
+use braid_proto::pb::{AddMember, ChangeMembersRequest, ChangeMembersResponse, ListedMember, RaisedAlarm};
 use futures::FutureExt as _;
 
 use super::recovery::allocate;
@@ -159,11 +159,11 @@ async fn of_two_members_that_are_added_at_once_the_eighth_is_refused() {
 async fn a_cluster_with_more_members_than_can_be_added_starts_and_shrinks() {
     let mut group = Group::start(1).await;
     let ids = 1..=MEMBERS_MAX as u64 + 1;
-    let on_roll = |id: u64| {
+    let listed = |id: u64| {
         let peer_urls = vec![format!("http://n{id}:1")];
-        RollMember { id, name: format!("n{id}"), peer_urls, ..Default::default() }
+        ListedMember { id, name: format!("n{id}"), peer_urls, ..Default::default() }
     };
-    let member_list = Roll { members: ids.clone().map(on_roll).collect(), replicas_max: 3, ..Default::default() };
+    let member_list = MemberList { members: ids.clone().map(listed).collect(), replicas_max: 3, ..Default::default() };
     let leader = group.leader().await;
     let term = leader.context.leader_term().expect("the only member leads");
     leader.context.commit(term, Op::SetRoll(member_list)).await.expect("committed");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use braid_host::{Inbound, SnapshotStream, Transport};
 use braid_proto::pb::members_server::Members as _;
-use braid_proto::pb::{ChronicleCopy, JoinRequest, JoinResponse, MemberRequest, RaftFrame};
+use braid_proto::pb::{EventLogCopy, JoinRequest, JoinResponse, MemberRequest, RaftFrame};
 use braid_proto::service::BoxFuture;
 use braid_world::world;
 use parking_lot::Mutex;
@@ -118,7 +118,7 @@ impl MemberRpc for FakeMemberRpc {
         })
     }
 
-    fn send_events(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>> {
+    fn send_events(&self, member: &MemberConfig, copy: EventLogCopy) -> BoxFuture<Option<EventLogCopy>> {
         let service = self.net.service(self.from, member.id);
         Box::pin(async move { Some(service?.share_chronicle(Request::new(copy)).await.ok()?.into_inner()) })
     }

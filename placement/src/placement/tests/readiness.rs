@@ -1,16 +1,16 @@
 //! What placement's leader tells servers about their data, while one of them loses its disk and while another member leads.
 
 use braid_proto::pb::readiness::Known;
-use braid_proto::pb::{ProxyHeartbeatRequest, Roll, RollMember};
+use braid_proto::pb::{ListedMember, MemberList, ProxyHeartbeatRequest};
 
 use super::scheduling::{World, lively, paused};
 use super::*;
 use crate::membership::{change, member_list, replica_surge};
 
 /// The member list's entry for the server with the store `n{number}`.
-fn server(number: usize) -> RollMember {
+fn server(number: usize) -> ListedMember {
     let name = format!("n{number}");
-    RollMember { id: member_id(&name), peer_urls: vec![format!("http://{name}:1")], name, ..RollMember::default() }
+    ListedMember { id: member_id(&name), peer_urls: vec![format!("http://{name}:1")], name, ..ListedMember::default() }
 }
 
 fn member_id(name: &str) -> u64 {
@@ -49,13 +49,17 @@ impl World {
         let world = Self::start(1, count, paused).await;
         world.until_ready().await;
         let peer_urls = vec!["http://placement:1".to_owned()];
-        let real = RollMember { id: 1, name: "placement".to_owned(), peer_urls, ..RollMember::default() };
+        let real = ListedMember { id: 1, name: "placement".to_owned(), peer_urls, ..ListedMember::default() };
         let members = std::iter::once(real).chain((1..=count).map(server)).collect();
-        world.edit_roll(|member_list| *member_list = Roll { members, replicas_max: 3, ..Roll::default() }).await;
+        world
+            .edit_member_list(|member_list| {
+                *member_list = MemberList { members, replicas_max: 3, ..MemberList::default() }
+            })
+            .await;
         world
     }
 
-    async fn edit_roll(&self, edit: impl FnOnce(&mut Roll)) {
+    async fn edit_member_list(&self, edit: impl FnOnce(&mut MemberList)) {
         let context = Arc::clone(&self.group.leader().await.context);
         let edited = change::edit(&context, context.leader_term().expect("the only member leads"), |member_list| {
             edit(member_list);
@@ -65,11 +69,11 @@ impl World {
     }
 
     /// Adds and starts the next server, and checks that it is not ready while nothing is copied. Repair stays paused.
-    async fn start_server(&mut self, learner: bool) -> RollMember {
+    async fn start_server(&mut self, learner: bool) -> ListedMember {
         assert_eq!(self.schedule(&["repair"], &[], &[]).await, "");
-        let new = RollMember { learner, is_new: true, ..server(self.ids.len() + 1) };
+        let new = ListedMember { learner, is_new: true, ..server(self.ids.len() + 1) };
         let context = Arc::clone(&self.group.leader().await.context);
-        self.edit_roll(|member_list| {
+        self.edit_member_list(|member_list| {
             replica_surge::maybe_start(
                 &context,
                 context.leader_term().expect("the only member leads"),
@@ -89,7 +93,7 @@ impl World {
         let new = self.start_server(learner).await;
         assert_eq!(self.schedule(&[], &["repair"], &[]).await, "");
         self.until_told(&new.name, Known::Ready).await;
-        self.edit_roll(|member_list| {
+        self.edit_member_list(|member_list| {
             let member = member_list::find(member_list, new.id).expect("it was added");
             (member.learner, member.is_new) = (false, true);
         })
@@ -101,7 +105,8 @@ impl World {
     async fn remove_server(&self, number: usize) {
         assert_eq!(self.schedule(&["repair"], &[], &[]).await, "");
         let (id, context) = (server(number).id, Arc::clone(&self.group.leader().await.context));
-        self.edit_roll(|member_list| member_list::find(member_list, id).expect("it is a member").leaves = true).await;
+        self.edit_member_list(|member_list| member_list::find(member_list, id).expect("it is a member").leaves = true)
+            .await;
         let has_left = async |_: &World| context.replica.read(|state| state.listed_member(id).is_none()).then_some(());
         self.until("the server has left", has_left).await;
         self.group.stores.take_down(self.ids[number - 1]);

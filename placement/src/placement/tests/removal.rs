@@ -4,7 +4,7 @@
 use braid_proto::id::StoreId;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::region_plan_request::Plan as Wanted;
-use braid_proto::pb::{MovePeer, RemoveStore, RollMember};
+use braid_proto::pb::{ListedMember, MovePeer, RemoveStore};
 use futures::FutureExt as _;
 
 use super::scheduling::{World, paused};
@@ -32,12 +32,12 @@ impl World {
     async fn let_n2_leave(&self) {
         let context = Arc::clone(&self.group.leader().await.context);
         let term = context.leader_term().expect("the only member leads");
-        let leaving = RollMember {
+        let leaving = ListedMember {
             id: 9,
             name: "n2".to_owned(),
             peer_urls: vec!["http://n2:1".to_owned()],
             leaves: true,
-            ..RollMember::default()
+            ..ListedMember::default()
         };
         let changed = change::edit(&context, term, |member_list| {
             change::initial_member_list(&context, member_list);
@@ -228,7 +228,7 @@ async fn a_store_that_a_young_leader_has_not_heard_yet_is_not_down() {
     let first = world.ids[0];
     world.group.beat(world.group.stores.full_beat(first)).await;
     let leader = world.group.leader().await;
-    let member = RollMember { id: 1, peer_urls: vec!["http://n1:1".to_owned()], ..RollMember::default() };
+    let member = ListedMember { id: 1, peer_urls: vec!["http://n1:1".to_owned()], ..ListedMember::default() };
     let term = leader.context.leader_term().expect("it has answered");
     let why = leave::reject_loss(&leader.context, term, &member, tokio::time::Instant::now())
         .await

@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use braid_proto::id::StoreId;
-use braid_proto::pb::number_answer::Refusal;
-use braid_proto::pb::{NumberAnswer, NumberRequest};
+use braid_proto::pb::number_response::Refusal;
+use braid_proto::pb::{NumberRequest, NumberResponse};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -37,7 +37,7 @@ impl Sequencers {
     }
 
     /// Asks one member after the other, like a client that does not know the leader.
-    fn ask(&self, request: &NumberRequest) -> Option<NumberAnswer> {
+    fn ask(&self, request: &NumberRequest) -> Option<NumberResponse> {
         let services: Vec<_> = self.0.lock().values().cloned().collect();
         services.iter().map(|service| service.assign_revisions(request)).find(|answer| {
             assert!(!matches!(answer.refusal, Some(Refusal::Behind(_) | Refusal::Stale(_))), "{answer:?}");
@@ -45,7 +45,7 @@ impl Sequencers {
         })
     }
 
-    async fn ask_until_answered(&self, request: &NumberRequest) -> NumberAnswer {
+    async fn ask_until_answered(&self, request: &NumberRequest) -> NumberResponse {
         let deadline = Instant::now() + LIMIT;
         loop {
             if let Some(answer) = self.ask(request) {

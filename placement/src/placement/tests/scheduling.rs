@@ -479,7 +479,7 @@ async fn operators_split_merge_and_move_what_an_administrator_names() {
     let merged = world.group.stores.regions();
     assert_eq!((merged.len(), &merged[4].end), (12, &region.end));
     // Its peers can be destroyed once a replica of its target has reported the merge. Others with the same region id cannot.
-    let lonely = |region_id, peer_id, conf_ver| LonelyPeer {
+    let lonely = |region_id, peer_id, conf_ver| StalePeer {
         region_id,
         peer_id,
         epoch: Some(RegionEpoch { conf_ver, version: 1 }),
@@ -504,7 +504,7 @@ async fn operators_split_merge_and_move_what_an_administrator_names() {
         (gone(&answer), &answer.doubted[..]),
         (vec![(right.id, right.peers[0].id), (left.id, 999)], &[123_456][..])
     );
-    assert!(answer.gone.iter().all(LonelyPeer::is_proven_gone), "{:?}", answer.gone);
+    assert!(answer.gone.iter().all(StalePeer::is_proven_gone), "{:?}", answer.gone);
 
     let free = *world.ids.iter().find(|id| left.peer_on(StoreId(**id)).is_none()).expect("a store without it");
     let from = world.group.stores.leader_of(left.region_id());

@@ -55,7 +55,7 @@ struct World {
     tail: Vec<Proposal>,
     clients: Vec<Client>,
     requests: Vec<NumberRequest>,
-    answers: Vec<(NumberRequest, NumberAnswer)>,
+    answers: Vec<(NumberRequest, NumberResponse)>,
     /// The request that got each number: client, incarnation, sequence number.
     given: BTreeMap<i64, (u64, u64, u64)>,
     used: BTreeSet<i64>,
@@ -174,7 +174,7 @@ impl World {
         }
     }
 
-    fn check_unique(&mut self, request: &NumberRequest, answer: &NumberAnswer) {
+    fn check_unique(&mut self, request: &NumberRequest, answer: &NumberResponse) {
         let who = (request.client_id, request.incarnation, request.seq);
         for number in answer.base + 1..=answer.base + i64::from(answer.count) {
             let before = self.given.insert(number, who);

@@ -40,7 +40,7 @@ impl Copy {
         self.member.begin(Term(self.term), &self.record, self.now);
     }
 
-    fn ask(&mut self, client: usize) -> NumberAnswer {
+    fn ask(&mut self, client: usize) -> NumberResponse {
         let (heard_epoch, heard_revision) = self.heard[client];
         let request = NumberRequest {
             client_id: client as u64,
@@ -57,7 +57,7 @@ impl Copy {
     }
 
     /// Repeats the request if the window is too short.
-    fn served(&mut self, client: usize) -> NumberAnswer {
+    fn served(&mut self, client: usize) -> NumberResponse {
         let answer = self.ask(client);
         let Some(Refusal::Busy(_)) = answer.refusal else { return answer };
         let window = self.member.next_window(self.now).expect("a longer window is needed");

@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicI64;
 use std::time::Instant;
 
 use braid_placement_client::{PlacementClient, RevisionClientConfig};
-use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
+use braid_proto::pb::{NumberRequest, NumberResponse, number_response::Refusal};
 use braid_proto::service::InProcessSequencer;
 use futures::FutureExt;
 use tokio::sync::oneshot;
@@ -21,13 +21,13 @@ struct Sequencer {
 }
 
 impl InProcessSequencer for Sequencer {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberAnswer {
-        let response = NumberAnswer { seq: request.seq, epoch: 1, count: request.count, ..NumberAnswer::default() };
+    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
+        let response = NumberResponse { seq: request.seq, epoch: 1, count: request.count, ..NumberResponse::default() };
         if !self.answers.load(Ordering::SeqCst) {
-            return NumberAnswer { refusal: Some(Refusal::Busy("silent".to_owned())), ..response };
+            return NumberResponse { refusal: Some(Refusal::Busy("silent".to_owned())), ..response };
         }
         let base = self.counter.fetch_add(request.count.into(), Ordering::SeqCst);
-        NumberAnswer { base, compacted: 7, ..response }
+        NumberResponse { base, compacted: 7, ..response }
     }
 }
 

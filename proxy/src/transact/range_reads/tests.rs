@@ -74,7 +74,7 @@ fn changes(random: &mut TestRng, live: &mut Live) -> Vec<Change> {
 }
 
 fn own(changes: Vec<Change>) -> OwnWrites {
-    OwnWrites::new(Share { subs: (0..changes.len() as u32).collect(), changes, ..Share::default() }, NOW)
+    OwnWrites::new(TxnShare { subs: (0..changes.len() as u32).collect(), changes, ..TxnShare::default() }, NOW)
 }
 
 fn request(random: &mut TestRng) -> RangeRequest {

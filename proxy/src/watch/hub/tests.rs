@@ -11,8 +11,8 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::region_watch_server::{RegionWatch, RegionWatchServer};
 use braid_proto::pb::{
-    Joined, Left, NotLeader, Peer, Refusal, Region, RegionEpoch, RegionEvent, RegionEvents, Store, StoreFrontier,
-    WatchFeed, WatchNews, WatchOrder, refusal, watch_news, watch_order,
+    FeedMessage, Joined, Left, NotLeader, Peer, Refusal, Region, RegionEpoch, RegionEvent, RegionEvents, Store,
+    StoreFrontier, WatchFeed, WatchOrder, feed_message, refusal, watch_order,
 };
 use braid_store_client::RegionClient;
 use futures::{Stream, StreamExt, stream};
@@ -55,14 +55,14 @@ struct Link {
     follows: Vec<(u64, u64)>,
 }
 
-fn news(news: watch_news::News) -> Result<WatchFeed, Status> {
-    Ok(WatchFeed { news: vec![WatchNews { news: Some(news) }] })
+fn news(news: feed_message::News) -> Result<WatchFeed, Status> {
+    Ok(WatchFeed { news: vec![FeedMessage { news: Some(news) }] })
 }
 
-fn events(ids: Vec<u64>, revision: i64, key: &str) -> watch_news::News {
+fn events(ids: Vec<u64>, revision: i64, key: &str) -> feed_message::News {
     let kv = KeyValue { key: key.to_owned().into(), mod_revision: revision, ..KeyValue::default() };
     let event = RegionEvent { sub: 0, event: Some(Event { kv: Some(kv), ..Event::default() }) };
-    watch_news::News::Events(RegionEvents { ids, revision, events: vec![event] })
+    feed_message::News::Events(RegionEvents { ids, revision, events: vec![event] })
 }
 
 impl FakeStore {
@@ -101,7 +101,7 @@ impl FakeStore {
                     return;
                 }
                 let joined = Joined { id: follow.id, term: 1, frontier: follow.after, answers_nudges: false };
-                _ = link.feeds.send(news(watch_news::News::Joined(joined)));
+                _ = link.feeds.send(news(feed_message::News::Joined(joined)));
                 for (revision, region, key) in &truth.log {
                     if *region == follow.region_id && *revision > follow.after {
                         _ = link.feeds.send(news(events(vec![follow.id], *revision, key)));
@@ -117,13 +117,13 @@ impl FakeStore {
 }
 
 fn frontier(revision: i64) -> Result<WatchFeed, Status> {
-    news(watch_news::News::Frontier(StoreFrontier { revision, ..StoreFrontier::default() }))
+    news(feed_message::News::Frontier(StoreFrontier { revision, ..StoreFrontier::default() }))
 }
 
-fn left(id: u64, leader: u64) -> watch_news::News {
+fn left(id: u64, leader: u64) -> feed_message::News {
     let leader = Some(Peer::voter(leader, leader));
     let refusal = Refusal { reason: Some(refusal::Reason::NotLeader(NotLeader { leader })) };
-    watch_news::News::Left(Left { id, refusal: Some(refusal), ..Left::default() })
+    feed_message::News::Left(Left { id, refusal: Some(refusal), ..Left::default() })
 }
 
 /// The gRPC side of a store.
@@ -309,7 +309,7 @@ async fn timer_sends_deferred_nudges_without_further_news() {
     let _links = (1..=2).map(|id| std::mem::take(&mut *cluster.store(id).streams.lock())).collect::<Vec<_>>();
     hub.with(|merge| {
         for revision in 2..=20 {
-            let watch_news::News::Events(txn) = events(vec![follow], revision, "b") else { unreachable!("events") };
+            let feed_message::News::Events(txn) = events(vec![follow], revision, "b") else { unreachable!("events") };
             merge.on_events(StoreId(1), &txn);
         }
         assert!(merge.next_nudge_at().is_some());

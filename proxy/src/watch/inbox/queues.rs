@@ -9,8 +9,8 @@
 use std::collections::VecDeque;
 
 use braid_proto::id::StoreId;
-use braid_proto::pb::WatchNews;
-use braid_proto::pb::watch_news::News;
+use braid_proto::pb::FeedMessage;
+use braid_proto::pb::feed_message::News;
 use prost::Message as _;
 use rustc_hash::FxHashMap;
 
@@ -20,14 +20,14 @@ const NEWS_BYTES: usize = 128;
 pub const FAIR_RUNS: u64 = 8;
 
 pub struct SizedNews {
-    news: WatchNews,
+    news: FeedMessage,
     bytes: usize,
 }
 
 /// Consecutive news of one store.
 pub struct FeedRun {
     pub store: StoreId,
-    pub news: Vec<WatchNews>,
+    pub news: Vec<FeedMessage>,
     /// Includes frontiers that were left out.
     pub bytes: usize,
 }
@@ -52,8 +52,8 @@ struct StoreQueue {
     frontier: i64,
 }
 
-impl From<WatchNews> for SizedNews {
-    fn from(news: WatchNews) -> Self {
+impl From<FeedMessage> for SizedNews {
+    fn from(news: FeedMessage) -> Self {
         Self { bytes: NEWS_BYTES + news.encoded_len(), news }
     }
 }
@@ -108,7 +108,7 @@ impl FeedQueues {
 }
 
 impl StoreQueue {
-    fn take(&mut self, run_bytes: usize) -> (Vec<WatchNews>, usize) {
+    fn take(&mut self, run_bytes: usize) -> (Vec<FeedMessage>, usize) {
         let (mut run, mut taken) = (Vec::new(), 0);
         // The position of a frontier that only events have followed.
         let mut superseded = None;

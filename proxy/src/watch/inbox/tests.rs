@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
-use braid_proto::pb::watch_news::News;
+use braid_proto::pb::feed_message::News;
 use braid_proto::pb::{Left, RegionEvent, RegionEvents, StoreFrontier};
 use futures::FutureExt as _;
 
@@ -15,14 +15,14 @@ const VALUE_BYTES: usize = 1_000;
 /// What a client's connection sends before it yields.
 const CONNECTION_TURN_BYTES: usize = 128 << 10;
 
-fn event(revision: i64) -> WatchNews {
+fn event(revision: i64) -> FeedMessage {
     let kv = KeyValue { value: vec![0; VALUE_BYTES].into(), ..KeyValue::default() };
     let events = vec![RegionEvent { sub: 0, event: Some(Event { kv: Some(kv), ..Event::default() }) }];
-    WatchNews { news: Some(News::Events(RegionEvents { ids: vec![1], revision, events })) }
+    FeedMessage { news: Some(News::Events(RegionEvents { ids: vec![1], revision, events })) }
 }
 
-fn frontier(revision: i64) -> WatchNews {
-    WatchNews { news: Some(News::Frontier(StoreFrontier { revision, ..StoreFrontier::default() })) }
+fn frontier(revision: i64) -> FeedMessage {
+    FeedMessage { news: Some(News::Frontier(StoreFrontier { revision, ..StoreFrontier::default() })) }
 }
 
 /// An event and a frontier for each revision.
@@ -30,11 +30,11 @@ fn feed(revisions: impl Iterator<Item = i64>) -> WatchFeed {
     WatchFeed { news: revisions.flat_map(|revision| [event(revision), frontier(revision)]).collect() }
 }
 
-fn push(queues: &mut FeedQueues, store: u64, news: Vec<WatchNews>) {
+fn push(queues: &mut FeedQueues, store: u64, news: Vec<FeedMessage>) {
     queues.push(StoreId(store), news.into_iter().map(SizedNews::from).collect());
 }
 
-fn count_events(news: &[WatchNews]) -> usize {
+fn count_events(news: &[FeedMessage]) -> usize {
     news.iter().filter(|news| matches!(news.news, Some(News::Events(_)))).count()
 }
 
@@ -115,7 +115,7 @@ fn store_that_is_ahead_waits_only_a_few_runs() {
 #[test]
 fn frontier_is_left_out_only_if_the_next_one_covers_the_same_follows() {
     let mut queues = FeedQueues::new(1 << 20);
-    let left = WatchNews { news: Some(News::Left(Left::default())) };
+    let left = FeedMessage { news: Some(News::Left(Left::default())) };
     push(&mut queues, 1, feed(1..=2).news);
     push(&mut queues, 1, vec![event(3), frontier(3), left.clone(), frontier(4), frontier(5), event(6)]);
     let run = queues.next_run().expect("there is news");

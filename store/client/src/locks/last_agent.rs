@@ -18,8 +18,8 @@ use braid_proto::etcd::etcdserverpb::{TxnRequest, TxnResponse, response_op::Resp
 use braid_proto::id::StoreId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
-    DecideRequest, HoldRequest, LastAgent, OutcomeRequest, Participant, Share, TxnId, outcome_response, region_request,
-    region_response,
+    DecideRequest, HoldRequest, LastAgent, OutcomeRequest, Participant, TxnId, TxnShare, outcome_response,
+    region_request, region_response,
 };
 use braid_world::batch;
 use bytes::Bytes;
@@ -338,7 +338,7 @@ async fn decide(
 ) -> Result<Option<LastAgentOutcome>, AcquireLocksError> {
     // From here on, shares may need the locks, so dropping this future must not release them.
     let asked = std::mem::take(&mut locks.requested_keys);
-    let shares = vec![Share { key: own.key().clone(), ..Share::default() }];
+    let shares = vec![TxnShare { key: own.key().clone(), ..TxnShare::default() }];
     let op =
         region_request::Op::Decide(DecideRequest { txn: Some(locks.txn), shares, last_agent: Some(Box::new(sent)) });
     let region_call = RegionCall { anchor: own.key(), within: |range: &KeyRange| own.lies_in(range), op: &op };

@@ -190,8 +190,11 @@ fn timeouts() -> Timeouts {
 }
 
 /// Shares that change nothing.
-fn shares(taken: &[GrantedLock]) -> Vec<Share> {
-    taken.iter().map(|lock| Share { key: lock.key.clone(), token: Some(lock.token), ..Share::default() }).collect()
+fn shares(taken: &[GrantedLock]) -> Vec<TxnShare> {
+    taken
+        .iter()
+        .map(|lock| TxnShare { key: lock.key.clone(), token: Some(lock.token), ..TxnShare::default() })
+        .collect()
 }
 
 /// Another client's transaction.

@@ -2,7 +2,7 @@
 
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{self, LeaseRange, LockToken, RegionResponse, Share, TxnId};
+use braid_proto::pb::{self, LeaseRange, LockToken, RegionResponse, TxnId, TxnShare};
 use braid_proto::queue_limits::QueueClass;
 use bytes::Bytes;
 
@@ -84,7 +84,7 @@ pub enum Effect<R, W> {
         txn: TxnId,
         revision: i64,
         /// The region's changes.
-        share: Share,
+        share: TxnShare,
     },
     /// Ask the primary for the outcome of `txn`, then call [`super::Pipeline::on_outcome`].
     CheckTxnStatus {

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_proto::id::RegionId;
-use braid_proto::pb::{AbsorbedRegion, HeldReplica, Region, UnledReplica};
+use braid_proto::pb::{AbsorbedRegion, HeldReplica, LeaderlessReplica, Region};
 
 use super::Host;
 use crate::admin::merge::merged;
@@ -17,7 +17,12 @@ use crate::peer_handle::PeerHandle;
 impl Host {
     /// Replicas on this host that have not known a leader for `leaderless_after`. Returns at most `limit` of them, ordered by region: first
     /// those after `after`, then the others. Their sizes are left at 0, because only the state machine knows them.
-    pub fn leaderless_replicas(&self, leaderless_after: Duration, after: RegionId, limit: usize) -> Vec<UnledReplica> {
+    pub fn leaderless_replicas(
+        &self,
+        leaderless_after: Duration,
+        after: RegionId,
+        limit: usize,
+    ) -> Vec<LeaderlessReplica> {
         let now = MonotonicTime::monotonic();
         let is_unled = |handle: &PeerHandle| {
             let alone = MonotonicTime(handle.0.leaderless_since.load(Ordering::Acquire));
@@ -33,7 +38,7 @@ impl Host {
     pub fn all_replicas(&self, leaderless_after: Duration) -> Vec<HeldReplica> {
         let (env, now) = (&self.core.env, MonotonicTime::monotonic());
         let held = |handle: PeerHandle| {
-            let UnledReplica { mut region, peer_id, term, last_index, applied_index, .. } = self.replica(&handle);
+            let LeaderlessReplica { mut region, peer_id, term, last_index, applied_index, .. } = self.replica(&handle);
             let (alone, leads) =
                 (MonotonicTime(handle.0.leaderless_since.load(Ordering::Acquire)), handle.0.view.load().leading);
             let (is_unled, is_fenced) =
@@ -84,7 +89,7 @@ impl Host {
         self.handles().into_iter().flat_map(taken_in).collect()
     }
 
-    fn replica(&self, handle: &PeerHandle) -> UnledReplica {
+    fn replica(&self, handle: &PeerHandle) -> LeaderlessReplica {
         let (id, applied_index) = (handle.id(), handle.applied_index());
         let last = self.core.log.span(id).map(|(_, last)| last).filter(|last| *last > applied_index);
         let entry = last.and_then(|last| self.core.log.entries(id, last, last + 1, 1).ok()?.pop());
@@ -92,6 +97,6 @@ impl Host {
         let applied = (handle.0.applied_term.load(Ordering::Acquire), applied_index);
         let (term, last_index) = entry.map_or(applied, |entry| (entry.term, entry.index));
         let region = Some((*handle.region()).clone());
-        UnledReplica { region, peer_id: handle.0.peer.id, term, last_index, applied_index, bytes: 0 }
+        LeaderlessReplica { region, peer_id: handle.0.peer.id, term, last_index, applied_index, bytes: 0 }
     }
 }

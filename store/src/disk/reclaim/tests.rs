@@ -3,7 +3,7 @@
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use braid_proto::id::RegionId;
 use braid_proto::key::user_key;
-use braid_proto::pb::{Change, LockRow, LockToken, TxnEffect, Wipe, region_request, region_response};
+use braid_proto::pb::{Change, LockRow, LockToken, RangeDelete, TxnEffect, region_request, region_response};
 use braid_rows::{IteratorMode, LiveFile, WouldBlockReason, WriteBatch, try_nonblocking};
 use braid_scripts::rng::TestRng;
 use braid_store_core::record::put_varint;
@@ -296,7 +296,7 @@ async fn the_space_of_a_delete_comes_back_with_its_compaction() {
 async fn a_paused_delete_gets_the_reserve_once_it_is_compacted_and_nothing_else_makes_room() {
     let store = TestStore::open(1);
     let token = Some(LockToken { region_id: 1, term: 1, seq: 1 });
-    let wipes = vec![Wipe { start: user_key(b"a"), end: user_key(b"b"), ..Wipe::default() }];
+    let wipes = vec![RangeDelete { start: user_key(b"a"), end: user_key(b"b"), ..RangeDelete::default() }];
     let lock = Some(StoredLock { token, revision: 3, wipes, ..StoredLock::default() });
     let rows = [LockRow { key: user_key(b"a"), token, lock }];
     let region = store.regions.get(RegionId(1)).unwrap();

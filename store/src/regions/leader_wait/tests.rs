@@ -4,9 +4,9 @@ use std::pin::pin;
 
 use braid_host::RegionMachine;
 use braid_proto::key::user_key;
+use braid_proto::pb::feed_message::News;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::region_response::Result as Answer;
-use braid_proto::pb::watch_news::News;
 use braid_proto::pb::watch_order::Order;
 use braid_proto::pb::{Follow, Peer, Region, Unfollow, WatchOrder};
 use futures::poll;

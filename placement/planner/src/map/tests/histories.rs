@@ -226,9 +226,9 @@ impl Cluster {
         }
         for (region, peer_id) in alone {
             let (region_id, epoch) = (region.id, region.epoch);
-            let replica = UnledReplica { region: Some(region), peer_id, ..UnledReplica::default() };
+            let replica = LeaderlessReplica { region: Some(region), peer_id, ..LeaderlessReplica::default() };
             self.map.on_leaderless_replica(replica, self.now_ms);
-            let lonely = LonelyPeer { region_id, peer_id, epoch, ..LonelyPeer::default() };
+            let lonely = StalePeer { region_id, peer_id, epoch, ..StalePeer::default() };
             match self.map.prove_gone(&lonely) {
                 Some(_) => self.destroy(store, &lonely),
                 None => self.map.suspect_merged(&lonely, self.now_ms),
@@ -237,7 +237,7 @@ impl Cluster {
         self.map.removed_peers_to_send(StoreId(store), self.now_ms).iter().for_each(|gone| self.destroy(store, gone));
     }
 
-    fn destroy(&mut self, store: u64, gone: &LonelyPeer) {
+    fn destroy(&mut self, store: u64, gone: &StalePeer) {
         let member = self.regions.get(&gone.region_id).and_then(|now| now.region.peer(PeerId(gone.peer_id)));
         assert_eq!(member, None, "a member would be destroyed");
         let held = self.held.get(&(store, gone.region_id));

@@ -1,6 +1,6 @@
 //! Certificates that have expired, or will soon, or that do not name the host that their process announces. Others then refuse to connect.
 
-use braid_proto::pb::CertificateEnd;
+use braid_proto::pb::CertificateStatus;
 use braid_world::world;
 
 use super::{ClusterView, HealthFindings, Kind, processes};
@@ -35,7 +35,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     }
 }
 
-fn misses(CertificateEnd { unnamed_host, unnamed_in, .. }: &CertificateEnd) -> Option<String> {
+fn misses(CertificateStatus { unnamed_host, unnamed_in, .. }: &CertificateStatus) -> Option<String> {
     (!unnamed_host.is_empty()).then(|| {
         format!(
             "the certificate of {unnamed_in} is not valid for the advertised address {unnamed_host}, so connections may fail: replace it \
@@ -44,7 +44,7 @@ fn misses(CertificateEnd { unnamed_host, unnamed_in, .. }: &CertificateEnd) -> O
     })
 }
 
-fn evaluate(CertificateEnd { file, ends, .. }: &CertificateEnd, now: i64) -> Option<ExpiryFinding> {
+fn evaluate(CertificateStatus { file, ends, .. }: &CertificateStatus, now: i64) -> Option<ExpiryFinding> {
     const CURE: &str = "replace it; no restart is needed";
     let days = |seconds: i64| match seconds / DAY_SECONDS {
         0 => "less than a day".to_owned(),
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn an_end_is_told_thirty_days_before() {
         let certificate =
-            |ends| CertificateEnd { file: "--cert-file a.pem".to_owned(), ends, ..CertificateEnd::default() };
+            |ends| CertificateStatus { file: "--cert-file a.pem".to_owned(), ends, ..CertificateStatus::default() };
         let judged = |ends| evaluate(&certificate(ends), 1_000_000_000);
         let text = |judged| match judged {
             Some(ExpiryFinding::Ended(text)) => format!("error: {text}"),
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn a_host_that_a_certificate_does_not_name_is_told() {
-        let mut certificate = CertificateEnd { unnamed_in: "--cert-file a.pem".to_owned(), ..Default::default() };
+        let mut certificate = CertificateStatus { unnamed_in: "--cert-file a.pem".to_owned(), ..Default::default() };
         assert_eq!(misses(&certificate), None);
         certificate.unnamed_host = "n1.example".to_owned();
         let said = misses(&certificate).expect("something is wrong");

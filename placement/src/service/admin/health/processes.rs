@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use braid_common::audit;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{CertificateEnd, ClientBound};
+use braid_proto::pb::{CertificateStatus, ClientBound};
 use braid_proto::{cert_expiry, election_timing};
 use braid_world::invariant;
 
@@ -23,7 +23,7 @@ pub struct ReportingProcess {
     /// How many broken invariants it has found.
     broken: u64,
     /// Of its certificates, the one that expires first.
-    pub certificate: Option<CertificateEnd>,
+    pub certificate: Option<CertificateStatus>,
 }
 
 /// Every process that responds, once.

@@ -3,8 +3,8 @@
 use braid_proto::etcd::etcdserverpb::Compare;
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::pb::{
-    Change, CommitRequest, DecideRequest, LockRange, LockRead, LockRequest, LockToken, LockedData, Share, StoredLock,
-    TxnId, Wipe,
+    Change, CommitRequest, DecideRequest, LockRange, LockRead, LockRequest, LockToken, LockedData, RangeDelete,
+    StoredLock, TxnId, TxnShare,
 };
 use braid_proto::queue_limits::{PARKED_MAX, QueueClass};
 
@@ -63,15 +63,15 @@ pub(super) fn change(k: &str, value: &str, supersedes: i64) -> Change {
     Change { key: key(k), supersedes, create_revision, version, value: value.to_owned().into(), ..Default::default() }
 }
 
-pub(super) fn share(token: LockToken, k: &str, changes: Vec<Change>, subs: Vec<u32>) -> Share {
-    Share { key: key(k), token: Some(token), changes, subs, wipes: Vec::new() }
+pub(super) fn share(token: LockToken, k: &str, changes: Vec<Change>, subs: Vec<u32>) -> TxnShare {
+    TxnShare { key: key(k), token: Some(token), changes, subs, wipes: Vec::new() }
 }
 
-pub(super) fn decide(shares: Vec<Share>) -> Command {
+pub(super) fn decide(shares: Vec<TxnShare>) -> Command {
     Command::Decide(DecideRequest { txn: Some(M), shares, last_agent: None })
 }
 
-pub(super) fn commit(revision: i64, share: Share) -> Command {
+pub(super) fn commit(revision: i64, share: TxnShare) -> Command {
     Command::Commit(CommitRequest { txn: Some(M), revision, share: Some(share) })
 }
 
@@ -128,7 +128,7 @@ impl PipelineFixture {
     }
 
     /// Takes out the shares that the region has to deliver to others.
-    fn delivered(&mut self) -> Vec<(LockToken, i64, Share)> {
+    fn delivered(&mut self) -> Vec<(LockToken, i64, TxnShare)> {
         let mut found = Vec::new();
         for effect in std::mem::take(&mut self.effects) {
             match effect {
@@ -704,8 +704,8 @@ fn a_chunk_of_a_wipe_has_few_very_long_keys() {
     let ranges = vec![LockRange { start: range.start.clone(), end: range.end.clone(), exclusive: true }];
     let request = LockRequest { txn: Some(M), primary: key("a"), ranges, wait: true, ..Default::default() };
     let (token, _) = script.locked(1, Command::Lock(request));
-    let range_delete = Wipe { start: range.start.clone(), end: range.end, first_sub: 0, lease: 0 };
-    let part = Share { key: range.start, token: Some(token), wipes: vec![range_delete], ..Default::default() };
+    let range_delete = RangeDelete { start: range.start.clone(), end: range.end, first_sub: 0, lease: 0 };
+    let part = TxnShare { key: range.start, token: Some(token), wipes: vec![range_delete], ..Default::default() };
     script.work(2, commit(30, part));
     let row = script.proposed();
     script.apply(row);
@@ -725,8 +725,11 @@ fn a_wipe_of_large_values_waits_for_disk_space_between_small_chunks() {
     let ranges = vec![LockRange { start: key("k"), end: key("l"), exclusive: true }];
     let request = LockRequest { txn: Some(M), primary: key("a"), ranges, wait: true, ..Default::default() };
     let (token, _) = script.locked(1, Command::Lock(request));
-    let range_deletes = vec![Wipe { start: key("k"), end: key("l"), ..Default::default() }];
-    script.work(2, commit(30, Share { key: key("k"), token: Some(token), wipes: range_deletes, ..Default::default() }));
+    let range_deletes = vec![RangeDelete { start: key("k"), end: key("l"), ..Default::default() }];
+    script.work(
+        2,
+        commit(30, TxnShare { key: key("k"), token: Some(token), wipes: range_deletes, ..Default::default() }),
+    );
     let mut entry = script.proposed();
     for deleted in [2, 1] {
         script.pipeline.set_lacks_space(true);
@@ -802,8 +805,9 @@ fn chunked_delete_range_survives_leader_change() {
         LockRequest { txn: Some(M), primary: key("a"), ranges, reads: vec![read], wait: true, ..Default::default() };
     let (token, data) = script.locked(1, Command::Lock(request));
     assert_eq!((data[0].count, data[0].kvs.len()), (keys as i64, 0));
-    let range_delete = Wipe { start: range.start.clone(), end: range.end.clone(), first_sub: 100, lease: 0 };
-    let part = Share { key: range.start.clone(), token: Some(token), wipes: vec![range_delete], ..Default::default() };
+    let range_delete = RangeDelete { start: range.start.clone(), end: range.end.clone(), first_sub: 100, lease: 0 };
+    let part =
+        TxnShare { key: range.start.clone(), token: Some(token), wipes: vec![range_delete], ..Default::default() };
     script.work(2, commit(30, part.clone()));
     let row = script.proposed();
     script.apply(row);
@@ -856,10 +860,10 @@ fn the_outcome_is_known_while_the_primary_wipes() {
     let ranges = vec![LockRange { start: start.clone(), end: end.clone(), exclusive: true }];
     let request = LockRequest { txn: Some(M), primary: start.clone(), ranges, wait: true, ..Default::default() };
     let (token, _) = script.locked(1, Command::Lock(request));
-    let range_delete = Wipe { start: start.clone(), end, first_sub: 0, lease: 0 };
+    let range_delete = RangeDelete { start: start.clone(), end, first_sub: 0, lease: 0 };
     script.work(
         2,
-        decide(vec![Share { key: start, token: Some(token), wipes: vec![range_delete], ..Default::default() }]),
+        decide(vec![TxnShare { key: start, token: Some(token), wipes: vec![range_delete], ..Default::default() }]),
     );
     let (batch, _) = script.asked();
     script.numbered(batch, 40);

@@ -1,6 +1,6 @@
 //! Scripts in which a region is frozen, thawed, or absorbs its neighbour (rule S4).
 
-use braid_proto::pb::{CommitRequest, LeaseRange, LockRange, LockRequest, LockToken, Share, StoredLease, TxnId};
+use braid_proto::pb::{CommitRequest, LeaseRange, LockRange, LockRequest, LockToken, StoredLease, TxnId, TxnShare};
 
 use super::*;
 use crate::pipeline::leases::{RenewOutcome, extension_ms};
@@ -93,7 +93,7 @@ fn frozen_leader_reports_shares_and_txns_finished() {
     script.pipeline.freeze(&mut script.effects);
     let commit = |region_id| {
         let token = Some(LockToken { region_id, ..LockToken::default() });
-        let share = Share { key: user_key(b"a"), token, ..Share::default() };
+        let share = TxnShare { key: user_key(b"a"), token, ..TxnShare::default() };
         Command::Commit(CommitRequest { share: Some(share), ..CommitRequest::default() })
     };
     script.work(1, commit(7));

@@ -22,7 +22,7 @@
 use std::collections::VecDeque;
 use std::str::FromStr;
 
-use braid_proto::pb::{Change, CommitRequest, LockToken, Share, StoredLease};
+use braid_proto::pb::{Change, CommitRequest, LockToken, StoredLease, TxnShare};
 
 use super::locking::{M, change, decide, lock, share};
 use super::*;
@@ -95,7 +95,7 @@ impl ScriptedRegions {
     }
 
     /// The share of a transaction that creates a key, such as `a=1`.
-    fn share(&mut self, changed: &str, sub: u32) -> Share {
+    fn share(&mut self, changed: &str, sub: u32) -> TxnShare {
         let (key, value) = changed.split_once('=').expect("KEY=VALUE");
         let token = self.leader(if key < "m" { "r1" } else { "r2" }).token.expect("the key is locked");
         share(token, key, vec![change(key, value, 0)], vec![sub])

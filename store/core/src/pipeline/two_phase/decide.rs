@@ -4,8 +4,8 @@ use std::cell::Cell;
 
 use braid_proto::key_set::KeySet;
 use braid_proto::pb::{
-    CommitRequest, CommitResponse, DecideRequest, DecideResponse, LockRow, ReleaseResponse, Share, StoredLock, TxnId,
-    region_response,
+    CommitRequest, CommitResponse, DecideRequest, DecideResponse, LockRow, ReleaseResponse, StoredLock, TxnId,
+    TxnShare, region_response,
 };
 use braid_world::sabotage;
 
@@ -49,7 +49,7 @@ impl<R, W> Evaluator<'_, R, W> {
             }
         };
         let seq = self.cross_term.next_seq();
-        let Share { changes, subs, wipes: range_deletes, token, .. } = own;
+        let TxnShare { changes, subs, wipes: range_deletes, token, .. } = own;
         let (at_once, freed, urgency) = (range_deletes.is_empty(), lock.keys(), lock.urgency);
         let mut row =
             StoredLock { shares: shares.collect(), wipes: range_deletes, attaches: Vec::new(), ..lock.row.clone() };
@@ -96,7 +96,7 @@ impl<R, W> Evaluator<'_, R, W> {
         lock.commit_revision = Some(revision);
         self.leader_state.newest_share = self.leader_state.newest_share.max(request.revision);
         let (key, freed) = (lock.row_key(), lock.keys());
-        let Share { changes, subs, wipes: range_deletes, token, .. } = share;
+        let TxnShare { changes, subs, wipes: range_deletes, token, .. } = share;
         self.leader_state.overlay.push_known(seq, revision, &changes);
         if range_deletes.is_empty() {
             lock.ended = Some(seq);

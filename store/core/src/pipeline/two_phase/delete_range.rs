@@ -8,7 +8,9 @@ use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
-use braid_proto::pb::{CommitResponse, LockRow, LockToken, RunningDelete, Share, StoredLock, Wipe, region_response};
+use braid_proto::pb::{
+    CommitResponse, LockRow, LockToken, RangeDelete, RunningDelete, StoredLock, TxnShare, region_response,
+};
 use braid_world::world;
 use prost::Message as _;
 
@@ -87,10 +89,11 @@ pub fn is_delete_chunk_full(keys: usize, bytes: usize) -> bool {
 
 impl<R, W> Evaluator<'_, R, W> {
     /// Converts the wipes of `share` to changes if they fit into one chunk, so that one entry applies it and unlocks.
-    pub(super) fn expand_small_range_deletes(&self, share: Share) -> Share {
+    pub(super) fn expand_small_range_deletes(&self, share: TxnShare) -> TxnShare {
         let is_new = |token| self.leader_state.locks.get(token).is_some_and(TxnLock::is_undecided);
         // The deletes must not contain placeholders.
-        let is_in_flight = |range_delete: &Wipe| self.leader_state.overlay.touches(&range_of(range_delete)).is_some();
+        let is_in_flight =
+            |range_delete: &RangeDelete| self.leader_state.overlay.touches(&range_of(range_delete)).is_some();
         if share.wipes.is_empty()
             || self.cross_term.lacks_space
             || !share.token.is_some_and(is_new)
@@ -105,7 +108,7 @@ impl<R, W> Evaluator<'_, R, W> {
             return share;
         }
         let (changes, subs) = chunk.into_changes(share.changes, share.subs);
-        Share { key: share.key, token: share.token, changes, subs, wipes: range_deletes }
+        TxnShare { key: share.key, token: share.token, changes, subs, wipes: range_deletes }
     }
 
     /// Does the next step of a transaction that wipes ranges here.
@@ -240,7 +243,7 @@ impl TxnLock {
 }
 
 /// The number of keys in the ranges of `range_deletes`, unless they cannot be read.
-fn count(range_deletes: &[Wipe], view: &OverlayView<'_>) -> Option<u64> {
+fn count(range_deletes: &[RangeDelete], view: &OverlayView<'_>) -> Option<u64> {
     range_deletes
         .iter()
         .map(range_of)
@@ -248,7 +251,7 @@ fn count(range_deletes: &[Wipe], view: &OverlayView<'_>) -> Option<u64> {
         .sum()
 }
 
-fn range_of(range_delete: &Wipe) -> KeyRange {
+fn range_of(range_delete: &RangeDelete) -> KeyRange {
     KeyRange { start: range_delete.start.clone(), end: range_delete.end.clone() }
 }
 

@@ -8,7 +8,7 @@ use braid_common::budget::{MemoryCharge, RunningCharge};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::key_set::within;
 use braid_proto::pb::{
-    Change, DecideResponse, LastAgent, LockRow, LockToken, Share, StoredLock, TxnId, region_response,
+    Change, DecideResponse, LastAgent, LockRow, LockToken, StoredLock, TxnId, TxnShare, region_response,
 };
 use braid_world::{sabotage, world};
 use bytes::Bytes;
@@ -40,7 +40,7 @@ pub struct LastAgentTxn {
     attaches: Vec<i64>,
     leases: HashSet<i64>,
     /// An empty share for each lock.
-    shares: Vec<Share>,
+    shares: Vec<TxnShare>,
     /// The locked ranges in key order, each with the index of its share.
     locked: Vec<(KeyRange, usize)>,
     /// The live keys in them.
@@ -69,7 +69,7 @@ impl LastAgentTxn {
         };
         for (index, participant) in sent.participants.into_iter().enumerate() {
             let key = participant.ranges.first().map(|range| range.start.clone()).unwrap_or_default();
-            decision.shares.push(Share { key, token: participant.token, ..Share::default() });
+            decision.shares.push(TxnShare { key, token: participant.token, ..TxnShare::default() });
             decision.locked.extend(participant.ranges.iter().map(|range| (key_range(range), index)));
             decision.records.extend(participant.kvs.into_iter().map(|kv| (user_key(&kv.key), eval::record(kv))));
             decision.leases.extend(participant.attaches);
@@ -89,8 +89,8 @@ impl LastAgentTxn {
     }
 
     /// Divides `changes` into the share of this region and those of the others.
-    fn divide(&self, changes: Vec<Change>) -> (Share, Vec<Share>) {
-        let (mut own, mut others) = (Share::default(), self.shares.clone());
+    fn divide(&self, changes: Vec<Change>) -> (TxnShare, Vec<TxnShare>) {
+        let (mut own, mut others) = (TxnShare::default(), self.shares.clone());
         for (sub, change) in (0..).zip(changes) {
             let share = self.share_of(&change.key).map_or(&mut own, |index| &mut others[index]);
             share.changes.push(change);
@@ -170,7 +170,7 @@ impl<R, W> Evaluator<'_, R, W> {
         response: region_response::Result,
         charge: MemoryCharge,
     ) {
-        let (Share { changes, subs, .. }, shares) = decision.divide(changes);
+        let (TxnShare { changes, subs, .. }, shares) = decision.divide(changes);
         let seq = self.cross_term.next_seq();
         let token = Some(LockToken { region_id: self.cross_term.region.id, term: self.leader_state.term().0, seq });
         let key = decision.primary.clone();

@@ -10,7 +10,7 @@
 
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
-use braid_proto::pb::{LockRange, LockToken, StoredLock, Wipe};
+use braid_proto::pb::{LockRange, LockToken, RangeDelete, StoredLock};
 use braid_world::sabotage;
 use bytes::Bytes;
 
@@ -195,7 +195,7 @@ impl TxnLock {
 
     /// What a transaction that has happened at or below `revision` still has to wipe, if its lock hides nothing else. For a read at that
     /// revision, these keys are deleted.
-    pub fn pending_deletes_at(&self, revision: i64) -> Option<&[Wipe]> {
+    pub fn pending_deletes_at(&self, revision: i64) -> Option<&[RangeDelete]> {
         let row = &self.row;
         let only_wipes = row.revision > 0 && row.revision <= revision && row.changes.is_empty();
         (only_wipes && self.is_held()).then_some(&row.wipes)

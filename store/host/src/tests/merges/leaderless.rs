@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use braid_proto::id::RegionId;
-use braid_proto::pb::{AbsorbedRegion, UnledReplica};
+use braid_proto::pb::{AbsorbedRegion, LeaderlessReplica};
 
 use super::*;
 
 /// Long enough for an election in these tests, where there is a majority.
 const ELECTION_WAIT: Duration = Duration::from_millis(600);
 
-fn named(unled: &[UnledReplica]) -> Vec<u64> {
+fn named(unled: &[LeaderlessReplica]) -> Vec<u64> {
     unled.iter().map(|replica| replica.region.as_ref().map_or(0, |region| region.id)).collect()
 }
 

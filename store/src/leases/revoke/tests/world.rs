@@ -410,10 +410,10 @@ fn describe(request: &RegionRequest) -> (&'static str, String) {
             ("lock", format!("r{region} lock{wait} {what}"))
         }
         Op::Decide(decide) => {
-            let share = |share: &Share| {
+            let share = |share: &TxnShare| {
                 let changes = share.changes.iter().zip(&share.subs);
                 let changes = changes.map(|(change, sub)| format!("{}#{sub}", text(&change.key)));
-                let wipe = |wipe: &Wipe| {
+                let wipe = |wipe: &RangeDelete| {
                     format!("wipe {}#{} of lease {}", ends(&wipe.start, &wipe.end), wipe.first_sub, wipe.lease)
                 };
                 changes.chain(share.wipes.iter().map(wipe)).collect::<Vec<_>>().join(" ")

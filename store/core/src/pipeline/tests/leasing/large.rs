@@ -1,6 +1,6 @@
 //! Leases with more keys than are listed or deleted at once.
 
-use braid_proto::pb::{Change, ListedKeys, Share, Wipe};
+use braid_proto::pb::{Change, ListedKeys, RangeDelete, TxnShare};
 
 use super::super::locking::{M, change, commit, share};
 use super::*;
@@ -75,8 +75,9 @@ fn reads_of_few_keys_pass_while_a_lease_is_wiped() {
     script.work(2, Command::Lock(LockRequest { txn: Some(M), primary: user_key(b"!"), ranges, ..Default::default() }));
     script.go_on(10);
     let region_response::Result::Lock(lock) = script.answer(2) else { panic!("not locked") };
-    let (token, range_deletes) = (lock.token.expect("granted"), vec![Wipe { start, end, first_sub: 0, lease: 7 }]);
-    script.work(3, commit(11, Share { wipes: range_deletes, ..share(token, "0", Vec::new(), Vec::new()) }));
+    let (token, range_deletes) =
+        (lock.token.expect("granted"), vec![RangeDelete { start, end, first_sub: 0, lease: 7 }]);
+    script.work(3, commit(11, TxnShare { wipes: range_deletes, ..share(token, "0", Vec::new(), Vec::new()) }));
     let decided = script.proposed();
     script.apply(decided);
 
@@ -128,9 +129,10 @@ fn lease_key_listing_waits_for_puts_but_not_delete_range() {
     script.work(3, first_page(false));
     // Pauses the wipe.
     script.pipeline.set_lacks_space(true);
-    let (token, range_deletes) = (lock.token.expect("granted"), vec![Wipe { start, end, first_sub: 1, lease: 0 }]);
+    let (token, range_deletes) =
+        (lock.token.expect("granted"), vec![RangeDelete { start, end, first_sub: 1, lease: 0 }]);
     let put = Change { lease: 7, create_revision: 11, ..change("note", "v", 0) };
-    script.work(4, commit(11, Share { wipes: range_deletes, ..share(token, "0", vec![put], vec![0]) }));
+    script.work(4, commit(11, TxnShare { wipes: range_deletes, ..share(token, "0", vec![put], vec![0]) }));
     script.go_on(11);
     let region_response::Result::AttachedKeys(page) = script.answer(3) else { panic!("not listed") };
     assert_eq!(page.keys, [user_key(b"note")]);

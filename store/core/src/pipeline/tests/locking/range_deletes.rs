@@ -20,9 +20,9 @@ fn wiping_beside(others: &[&str]) -> PipelineFixture {
     let ranges = [vec![LockRange { start: key("k"), end: key("l"), exclusive: true }], exclusive(others)].concat();
     let request = LockRequest { txn: Some(M), primary: key("a"), ranges, wait: true, ..Default::default() };
     let (token, _) = script.locked(1, Command::Lock(request));
-    let range_deletes = vec![Wipe { start: key("k"), end: key("l"), first_sub: 0, lease: 0 }];
+    let range_deletes = vec![RangeDelete { start: key("k"), end: key("l"), first_sub: 0, lease: 0 }];
     let (changes, subs) = others.iter().map(|other| change(other, "new", 0)).zip(KEYS as u32..).unzip();
-    script.work(2, commit(30, Share { wipes: range_deletes, ..share(token, "k", changes, subs) }));
+    script.work(2, commit(30, TxnShare { wipes: range_deletes, ..share(token, "k", changes, subs) }));
     let row = script.proposed();
     script.apply(row);
     script.answers();
@@ -186,13 +186,13 @@ fn a_large_row_is_rewritten_less_often() {
 }
 
 /// Locks `keys` keys and "note". The share puts that, and then wipes them.
-fn locked_for_wipe(keys: usize, primary: &str) -> (PipelineFixture, Share) {
+fn locked_for_wipe(keys: usize, primary: &str) -> (PipelineFixture, TxnShare) {
     let mut script = (0..keys).fold(PipelineFixture::leading(10), |script, n| script.with_key(&name(n), "old", 5));
     let ranges = [vec![LockRange { start: key("k"), end: key("l"), exclusive: true }], exclusive(&["note"])].concat();
     let request = LockRequest { txn: Some(M), primary: key(primary), ranges, wait: true, ..Default::default() };
     let (token, _) = script.locked(1, Command::Lock(request));
-    let range_deletes = vec![Wipe { start: key("k"), end: key("l"), first_sub: 1, lease: 0 }];
-    (script, Share { wipes: range_deletes, ..share(token, "k", vec![change("note", "new", 0)], vec![0]) })
+    let range_deletes = vec![RangeDelete { start: key("k"), end: key("l"), first_sub: 1, lease: 0 }];
+    (script, TxnShare { wipes: range_deletes, ..share(token, "k", vec![change("note", "new", 0)], vec![0]) })
 }
 
 #[test]

@@ -8,8 +8,8 @@ fn a_wipe_that_cannot_read_is_tried_again_after_growing_pauses() {
     let mut script = PipelineFixture::leading(10).with_key("k", "old", 5);
     let (token, _) = script.locked(1, lock(M, "a", &["k"], true));
     let KeyRange { start, end } = single("k");
-    let range_delete = Wipe { start, end, first_sub: 0, lease: 0 };
-    let part = Share { key: key("k"), token: Some(token), wipes: vec![range_delete], ..Share::default() };
+    let range_delete = RangeDelete { start, end, first_sub: 0, lease: 0 };
+    let part = TxnShare { key: key("k"), token: Some(token), wipes: vec![range_delete], ..TxnShare::default() };
     script.pipeline.submit(2, commit(30, part), EPOCH, true, &mut script.effects);
     assert!(!script.misses(&single("k")), "the error is left to the first step");
     let (entry, data) = script.proposed();

@@ -25,7 +25,7 @@ fn behind(txn: TxnId, keys: &[&str], decided: &[TxnId]) -> Command {
     with(lock(txn, "a", keys, false), |request| request.decided = decided.to_vec())
 }
 
-fn decide_for(txn: TxnId, shares: Vec<Share>) -> Command {
+fn decide_for(txn: TxnId, shares: Vec<TxnShare>) -> Command {
     Command::Decide(DecideRequest { txn: Some(txn), shares, last_agent: None })
 }
 

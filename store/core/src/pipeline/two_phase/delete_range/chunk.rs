@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Change, Wipe};
+use braid_proto::pb::{Change, RangeDelete};
 use bytes::Bytes;
 
 use super::{delete_cost_bytes, is_delete_chunk_full, range_of};
@@ -26,7 +26,7 @@ pub struct DeleteChunk {
 impl DeleteChunk {
     /// Takes `scale` times as many keys as usual out of `range_deletes`: first those in `awaited`, then the next in order.
     pub fn take(
-        range_deletes: &mut Vec<Wipe>,
+        range_deletes: &mut Vec<RangeDelete>,
         awaited: &[KeyRange],
         scale: usize,
         view: &OverlayView<'_>,
@@ -68,7 +68,7 @@ impl DeleteChunk {
 
     /// Takes the keys of `range_delete` below `end` (empty: all), as far as they fit. Returns true if that completes it; it must then be
     /// removed.
-    fn add(&mut self, range_delete: &mut Wipe, end: &Bytes, view: &OverlayView<'_>) -> Result<bool, Damaged> {
+    fn add(&mut self, range_delete: &mut RangeDelete, end: &Bytes, view: &OverlayView<'_>) -> Result<bool, Damaged> {
         let range = range_of(range_delete).intersect(&KeyRange { start: Bytes::new(), end: end.clone() });
         let mut rest = (range.end != range_delete.end).then(|| range.end.clone());
         view.scan_to_delete(range_delete.lease, &range, &mut |key, record| {
@@ -90,7 +90,7 @@ impl DeleteChunk {
 }
 
 /// Cuts the range at position `at` in two at `key`, if it may. Returns the position of the range with the keys from there on.
-fn cut(range_deletes: &mut Vec<Wipe>, at: usize, key: &Bytes, view: &OverlayView<'_>) -> Result<usize, Damaged> {
+fn cut(range_deletes: &mut Vec<RangeDelete>, at: usize, key: &Bytes, view: &OverlayView<'_>) -> Result<usize, Damaged> {
     let bytes = || {
         range_deletes.iter().map(|range_delete| range_delete.start.len() + range_delete.end.len()).sum::<usize>()
             + 2 * key.len()
@@ -99,7 +99,7 @@ fn cut(range_deletes: &mut Vec<Wipe>, at: usize, key: &Bytes, view: &OverlayView
     if !has_room || range_deletes[at].start >= *key || !view.base.counts_quickly() {
         return Ok(at);
     }
-    let before = Wipe { end: key.clone(), ..range_deletes[at].clone() };
+    let before = RangeDelete { end: key.clone(), ..range_deletes[at].clone() };
     // A revocation has reserved a sub-revision for every key of its range too, whatever its lease.
     range_deletes[at].first_sub += view.count(&range_of(&before))? as u32;
     range_deletes[at].start = key.clone();
@@ -108,7 +108,7 @@ fn cut(range_deletes: &mut Vec<Wipe>, at: usize, key: &Bytes, view: &OverlayView
 }
 
 /// Neither may be empty.
-fn overlaps(range_delete: &Wipe, span: &KeyRange) -> bool {
+fn overlaps(range_delete: &RangeDelete, span: &KeyRange) -> bool {
     (range_delete.end.is_empty() || span.start < range_delete.end)
         && (span.end.is_empty() || range_delete.start < span.end)
 }
