@@ -296,7 +296,7 @@ impl RegionPeer {
         Some((pipeline.leading()?, pipeline.frontier(max_seen_revision)))
     }
 
-    /// Whether it leads and nothing holds its frontier back. It stirs before that changes.
+    /// Whether it leads and nothing holds its frontier back. It is marked dirty before that changes.
     pub fn is_quiescent(&self) -> bool {
         self.pipeline.lock().is_quiescent()
     }

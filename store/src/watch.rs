@@ -86,7 +86,7 @@ pub enum BadFeedRequest {
 }
 
 impl WatchPublisher {
-    /// Starts without proxies. `dirty_regions` has the regions that have stirred.
+    /// Starts without proxies. `dirty_regions` has the regions that were marked dirty.
     pub fn new(
         sequencer: Arc<RevisionClient>,
         dirty_regions: Arc<DirtyRegions<RegionId>>,

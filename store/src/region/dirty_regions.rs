@@ -1,10 +1,10 @@
-//! The regions that have stirred. Regions add themselves, and flushes take them.
+//! The regions that were marked dirty. Regions add themselves, and flushes take them.
 //!
-//! Flushes do not look at quiescent regions (`watch`). A region stirs before anything can hold its frontier back, and the next flush looks
-//! at it. If a stir were lost, events would be lost, too. This is why none is lost:
+//! Flushes do not look at quiescent regions (`watch`). A region is marked before anything can hold its frontier back, and the next flush
+//! looks at it. If a mark were lost, events would be lost, too. This is why none is lost:
 //!
 //! - A region is on the list if and only if its mark is set. Both change together, under the list's lock.
-//! - [`DirtyRegions::mark_dirty`] takes that lock. If a flush takes the list after the stir, it finds the region there, and sees the change
+//! - [`DirtyRegions::mark_dirty`] takes that lock. If a flush takes the list afterwards, it finds the region there, and sees the change
 //!   when it looks. If it took the list before, the next flush finds the region.
 //! - [`DirtyRegions::mark_dirty_locked`] does not need the lock if the mark is set, because its caller holds the lock under which flushes
 //!   look at the region. If a flush has just cleared the mark, it either looks at the region after the caller's change, or the caller sees
@@ -31,7 +31,7 @@ impl DirtyFlag {
 }
 
 impl<N> DirtyRegions<N> {
-    /// No region has stirred yet.
+    /// No region is marked yet.
     pub fn new() -> Self {
         Self { listed: Mutex::new(Vec::new()) }
     }
@@ -53,7 +53,7 @@ impl<N> DirtyRegions<N> {
         }
     }
 
-    /// Takes the regions that have stirred. The caller must look at them afterwards.
+    /// Takes the marked regions. The caller must look at them afterwards.
     pub fn take(&self) -> Vec<N> {
         let mut listed = self.listed.lock();
         for (_, mark) in &*listed {

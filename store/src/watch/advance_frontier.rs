@@ -8,7 +8,7 @@
 //!
 //! Flushes only look at regions that may hold a frontier back. [`super::promised_frontiers`] says which these are, and what the others are
 //! promised.
-//! A region stirs before it requests a number, takes a lock, begins a barrier or gives up its lease ([`RegionPeer::mark_dirty`]).
+//! A region is marked dirty before it requests a number, takes a lock, begins a barrier or gives up its lease ([`RegionPeer::mark_dirty`]).
 //!
 //! [`super::feed_frontier`] computes what a proxy is sent. If a lock holds that back and the proxy has asked for more, or at the next tick,
 //! the flush asks the transaction's primary whether the lock can be passed (rule M7).
@@ -79,7 +79,7 @@ struct HoldingLock {
 /// What a flush has found out about a region.
 struct CheckedFrontier {
     frontier: Frontier,
-    /// It can be promised everything that is heard until it stirs.
+    /// It can be promised everything that is heard until it is marked dirty.
     quiescent: bool,
     /// The peer leads in this term.
     led: Option<(Arc<RegionPeer>, Term)>,
@@ -182,7 +182,7 @@ impl WatchPublisher {
                 feed.on_idle();
                 continue;
             }
-            // With the feed's follows locked, because each follow has stirred its region when it was added.
+            // With the feed's follows locked, because each follow marked its region dirty when it was added.
             self.take_dirty(flushes, &mut found);
             if all && flushes.turn.is_multiple_of(CHECK_TURNS) {
                 self.check_known(&subscriptions, &mut flushes.promises);
@@ -233,7 +233,7 @@ impl WatchPublisher {
         max_seen_revision
     }
 
-    /// Takes in the regions that have stirred since the flush began. Those that it has already looked at stay dirty.
+    /// Takes in the regions that were marked dirty since the flush began. Those that it has already looked at stay dirty.
     fn take_dirty(&self, flushes: &mut FrontierFlushState, found: &mut FxHashMap<RegionId, CheckedFrontier>) {
         let ids = self.dirty_regions.take();
         flushes.promises.mark_dirty(&ids);

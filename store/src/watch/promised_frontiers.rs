@@ -1,11 +1,12 @@
 //! What followers are promised, and for which regions that can increase without looking at them. Pure.
 //!
-//! Every followed region is dirty, or quiescent, or has stirred since the last flush began:
+//! Every followed region is dirty, or quiescent, or was marked dirty since the last flush began:
 //!
-//! - *Restless*: flushes look at it, and promise what they find.
-//! - *Calm*: when a flush looked at it, nothing was in flight and its lease held. It stirs before it requests a number, so until it stirs,
-//!   all numbers that it may still get are above what was heard. And while the support that its lease rests on is uninterrupted, nobody
-//!   else leads it. So without another check, it is promised everything that was heard before both were checked.
+//! - *Dirty*: flushes look at it, and promise what they find.
+//! - *Quiescent*: when a flush looked at it, nothing was in flight and its lease held. It is marked dirty before it requests a number, so
+//!   until then, all numbers that it may still get are above what was heard. And while the support that its lease rests on is
+//!   uninterrupted, nobody else leads it. So without another check, it is promised everything that was heard before both were
+//!   checked.
 //!
 //! The promise to quiescent regions only increases in [`PromisedFrontiers::begin`], where the set of quiescent regions is updated first. A
 //! region that is in neither state is promised nothing.
@@ -29,7 +30,7 @@ pub struct PromisedFrontiers<R, S> {
 struct DirtyRegion {
     /// The newest frontier that it was promised. What was held back then still counts if the region cannot be looked at.
     promised: Frontier,
-    /// The newest flush over all feeds that had begun when it stirred or was looked at.
+    /// The newest flush over all feeds that had begun when it was marked or looked at.
     since: u64,
 }
 
@@ -40,8 +41,8 @@ impl<R, S> Default for PromisedFrontiers<R, S> {
 }
 
 impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
-    /// A flush begins. `max_seen_revision` was sampled first, then `support`, and then the regions that have stirred were taken: whatever
-    /// stirs later also requests its numbers later. `whole`: the flush covers all feeds.
+    /// A flush begins. `max_seen_revision` was sampled first, then `support`, and then the marked regions were taken: a region that is
+    /// marked later also requests its numbers later. `whole`: the flush covers all feeds.
     pub fn begin(&mut self, max_seen_revision: i64, support: Option<S>, newly_dirty: &[R], whole: bool) {
         if support.is_none() || support != self.support {
             for id in std::mem::take(&mut self.quiescent) {
@@ -54,7 +55,7 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
         self.turn += u64::from(whole);
     }
 
-    /// Regions have stirred.
+    /// Regions were marked dirty.
     pub fn mark_dirty(&mut self, ids: &[R]) {
         for id in ids {
             let promised = if self.quiescent.remove(id) { self.promised } else { 0 };
@@ -83,7 +84,7 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
         self.dirty.contains_key(&id)
     }
 
-    /// Whether a region is in neither state. It is promised nothing, and must stir.
+    /// Whether a region is in neither state. It is promised nothing, and must be marked dirty.
     pub fn is_unknown(&self, id: R) -> bool {
         !self.dirty.contains_key(&id) && !self.quiescent.contains(&id)
     }
@@ -93,7 +94,7 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
         self.dirty.get(&id).map(|dirty| dirty.promised.clone()).unwrap_or_default()
     }
 
-    /// This flush has looked at a region and promised it `frontier`, which is no lower than before. `quiescent`: it has not stirred since,
+    /// This flush has looked at a region and promised it `frontier`, which is no lower than before. `quiescent`: it was not marked since,
     /// and nothing is in flight.
     pub fn on_checked(&mut self, id: R, frontier: Frontier, quiescent: bool) {
         if quiescent && self.may_skip_quiescent() {
@@ -104,8 +105,8 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
         }
     }
 
-    /// A flush over all feeds has ended. Forgets the dirty regions that it did not reach: nobody follows them, and a new follow stirs
-    /// its region.
+    /// A flush over all feeds has ended. Forgets the dirty regions that it did not reach: nobody follows them, and a new follow marks
+    /// its region dirty.
     pub fn forget_unsubscribed(&mut self) {
         let turn = self.turn;
         self.dirty.retain(|_, dirty| dirty.since + 1 >= turn);
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_takes_in_what_has_stirred_before_its_promise_rises() {
+    fn flush_takes_in_dirty_regions_before_its_promise_rises() {
         let mut promises = PromisedFrontiers::default();
         rest(&mut promises, 7, 10);
         // The region has number 11 and has not applied it yet; 12 was heard.
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn who_stirs_after_the_flush_began_keeps_its_promise() {
+    fn region_marked_dirty_during_a_flush_keeps_its_promise() {
         let mut promises = PromisedFrontiers::default();
         rest(&mut promises, 7, 10);
         promises.begin(12, Some(1), &[], false);

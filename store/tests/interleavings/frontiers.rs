@@ -108,7 +108,7 @@ fn no_event_arrives_below_sent_frontier() {
 }
 
 #[test]
-fn a_stir_without_the_regions_lock_is_never_lost() {
+fn a_dirty_mark_without_the_regions_lock_is_never_lost() {
     loom::model(|| {
         let store = Store::new();
         let mut promises = followed(&store);
@@ -132,7 +132,7 @@ fn a_stir_without_the_regions_lock_is_never_lost() {
         host.join().expect("it ends");
         writer.join().expect("it ends");
         check(&mut promises);
-        assert!(promises.is_dirty(REGION), "a region without a lease counts as calm");
+        assert!(promises.is_dirty(REGION), "a region without a lease counts as quiescent");
     });
 }
 

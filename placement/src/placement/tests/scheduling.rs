@@ -52,7 +52,7 @@ impl World {
         world
     }
 
-    /// Registers a store with an empty directory. If that waits for the silence of a namesake, the other stores keep reporting.
+    /// Registers a store with an empty directory. If that waits for a store of that name to stop, the other stores keep reporting.
     pub async fn join(&mut self, name: &str) -> u64 {
         let joined = self.while_stores_report(self.group.register(newcomer(name))).await;
         assert_eq!(joined.failed, "");

@@ -45,11 +45,12 @@ impl RaftPeer {
 
     /// Whether something has begun that other peers or threads have to finish.
     fn has_pending_work(&self) -> bool {
-        let reigns = |leader_state: &RaftLeaderState| !leader_state.is_announced() || leader_state.has_range_change();
+        let is_unsettled =
+            |leader_state: &RaftLeaderState| !leader_state.is_announced() || leader_state.has_range_change();
         self.transfer.is_some()
             || self.snapshot_install.is_some()
             || self.apply_bytes > 0
-            || self.leader_state.as_deref().is_some_and(reigns)
+            || self.leader_state.as_deref().is_some_and(is_unsettled)
             || (self.is_leader() && (self.members.is_joint() || self.members.has_removal_retries()))
             || !matches!(*self.raw.store().snapshots.borrow(), SnapshotSlot::Idle)
     }

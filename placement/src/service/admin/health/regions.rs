@@ -108,13 +108,13 @@ fn age(cluster_view: &ClusterView<'_>, since_ms: u64) -> Duration {
 /// Regions whose leaders do not last. In between, each has a leader for a moment.
 fn leader_churn(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let now_ms = cluster_view.dispatch().now_ms();
-    let restless: Vec<&RegionView> =
+    let unstable: Vec<&RegionView> =
         cluster_view.map().regions().filter(|region| region.leader_churn.is_constant(now_ms)).collect();
-    if restless.is_empty() {
+    if unstable.is_empty() {
         return;
     }
-    let regions = regions_named(restless.iter().map(|region| region.id()));
-    let stores: BTreeSet<StoreId> = restless.iter().flat_map(|region| region.voter_stores()).collect();
+    let regions = regions_named(unstable.iter().map(|region| region.id()));
+    let stores: BTreeSet<StoreId> = unstable.iter().flat_map(|region| region.voter_stores()).collect();
     let stores = listed(stores.into_iter().map(|id| cluster_view.name(id)));
     found.outage(
         Kind::LeadersUnstable,

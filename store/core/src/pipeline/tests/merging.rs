@@ -136,7 +136,7 @@ fn a_thawed_region_goes_on_in_its_term_and_keeps_what_it_has_said_in_it() {
     assert_ne!(
         script.pipeline.leader_state_id(),
         leader_state,
-        "work for the old reign must not continue in the new one"
+        "work for the old leader state must not continue in the new one"
     );
     assert!(matches!(&script.effects[..], [Effect::RevokeLease { lease: 9, .. }]), "{:?}", script.effects);
     script.effects.clear();

@@ -34,7 +34,7 @@ impl BaseView for PanickingView {
 
 /// Otherwise everybody would wait for a number that was never requested.
 #[test]
-fn a_panic_ends_the_reign_and_loses_nothing_that_was_proposed() {
+fn a_panic_discards_the_leader_state_and_loses_nothing_that_was_proposed() {
     let mut script = PipelineFixture::leading(1);
     script.submit(1, put("a", "1"));
     let (batch, _) = script.asked();
