@@ -7,6 +7,9 @@
 //! 3. Dropped lines are counted, and reported as soon as stderr accepts lines again.
 //! 4. A caller that is about to end the process waits until the queue is empty ([`LogLineQueue::drain`]), but only for a moment, and not at
 //!    all if an earlier wait was in vain.
+//!
+//! `tracing-appender` cannot replace this. It bounds lines instead of bytes, does not count the lines that an output rejects, and flushes
+//! only once, when its guard is dropped. Here every error is flushed, because the process may end right after it.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
