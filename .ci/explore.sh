@@ -18,7 +18,7 @@ done
 
 # New seeds are worth trying even if a checker misses one kind of fault, so this failure is reported at the end.
 checkers=0
-"$CARGO" nextest run --locked --workspace --config .config/optimised.toml --profile explore || checkers=$?
+"$CARGO" nextest run --locked --workspace --profile explore || checkers=$?
 
 # The simulation runs its seeds in batches, so that the clock is checked often. The tests outside it run after every twentieth batch.
 batch=100
@@ -34,7 +34,7 @@ while [ "$(date +%s)" -lt "$end" ]; do
     echo "explore: seeds $seed to $((seed + batch - 1))"
     "$simulation" "$seed" $((seed + batch - 1)) || found
     if [ $(((seed - first) % (20 * batch))) = 0 ]; then
-        BRAID_TEST_SEED=$seed "$CARGO" nextest run --locked --workspace --config .config/optimised.toml --profile all -E "$others" || found
+        BRAID_TEST_SEED=$seed "$CARGO" nextest run --locked --workspace --profile all -E "$others" || found
     fi
     seed=$((seed + batch))
 done
