@@ -19,7 +19,7 @@ use crate::ProgramHooks;
 use crate::args::backup::{BackupArgs, BackupCommand};
 
 mod activity;
-mod backlog;
+pub mod backlog;
 mod chain_check;
 mod complete_chain;
 mod create;

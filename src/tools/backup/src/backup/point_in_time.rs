@@ -35,8 +35,8 @@ pub struct RestoredMetadata {
     pub users: UsersAndSettings,
     /// Why those may not be the moment's.
     doubt: Option<String>,
-    /// Whether the revision is the end of a backup that lagged behind.
-    pub is_partial: bool,
+    /// If the revision is the end of a backup that lagged behind: the cluster's revision at that time.
+    pub lagged_behind: Option<i64>,
     /// Leases that are restored even without keys.
     leases: BTreeSet<i64>,
     /// The TTLs of those, and of others around the moment.
@@ -188,7 +188,8 @@ impl RestoredMetadata {
         // Within one second, `last` counts, because `create` compares the cluster with that.
         all.sort_by_key(|sample| (sample.moment.order(), sample.backup == last));
         let mut others = choose(&all, revision, time).context("the backup was deleted while it was being read")?;
-        others.is_partial = files.iter().any(|(name, manifest, _)| manifest.is_partial && name.revision == revision);
+        let partial = files.iter().find(|(name, manifest, _)| manifest.is_partial && name.revision == revision);
+        others.lagged_behind = partial.map(|(_, manifest, _)| manifest.cluster_revision());
         sabotage!(ShortLeases, {
             let left = all.last().map(MetadataSample::leases).unwrap_or_default();
             others.ttls.iter_mut().filter(|(id, _)| !left.contains_key(*id)).for_each(|(_, ttl)| *ttl = ENDED_TTL);

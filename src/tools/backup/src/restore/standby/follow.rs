@@ -18,6 +18,7 @@ use super::plan::Step;
 use super::{StandbyLoader, progress_of};
 use crate::ProgramHooks;
 use crate::args::restore::RestoreArgs;
+use crate::backup::backlog::Backlog;
 use crate::backup::destination::Destination;
 use crate::backup::https::are_credentials_invalid;
 use crate::backup::read::one_of;
@@ -66,6 +67,8 @@ pub async fn run(program: &dyn ProgramHooks, args: &RestoreArgs) -> Result<()> {
             gap_since: None,
             is_history_checked: false,
             is_announced: false,
+            backlog: Backlog::default(),
+            dated: None,
         };
         let (ended, ()) = tokio::join!(follower.run(), hash_check::run(&target, &destination, to_check));
         ended
@@ -127,6 +130,9 @@ struct Follower<'t> {
     is_history_checked: bool,
     /// Whether it has said that it has caught up.
     is_announced: bool,
+    backlog: Backlog,
+    /// The last argument and result of [`Self::time_of`].
+    dated: Option<(BackupName, i64)>,
 }
 
 impl Follower<'_> {
@@ -234,7 +240,7 @@ impl Follower<'_> {
 
     /// Fails unless the standby has all backups of the listing.
     async fn report_synced(&mut self, checkpoint: &RestoreCheckpoint, listed_at: Instant) -> Result<()> {
-        let (done, place) = (progress_of(checkpoint), self.loader.destination.display_name());
+        let (done, place) = (progress_of(checkpoint), self.loader.destination.display_name().to_owned());
         if done.is_loaded {
             return Ok(());
         }
@@ -256,16 +262,30 @@ impl Follower<'_> {
             "no backup in {place} continues from revision {}: run braid backup create --full",
             done.revision
         );
-        let age = listed_at.elapsed();
-        let synced =
-            SyncedBackups { revision: done.revision, backup_time: newest.time, age_ms: age.as_millis() as u64 };
+        let (backup_time, age) = (self.time_of(newest, checkpoint).await?, listed_at.elapsed());
+        let synced = SyncedBackups { revision: done.revision, backup_time, age_ms: age.as_millis() as u64 };
         report(self.loader.target, done.recoveries, Finding::Synced(synced)).await?;
         self.lag.is_at(done.revision, now() - age.as_secs() as i64);
         self.list_from = Some(newest);
         if !std::mem::replace(&mut self.is_announced, true) {
-            say(format_args!("standby is at revision {} of {}", done.revision, format_time(newest.time)));
+            say(format_args!("standby is at revision {} of {}", done.revision, format_time(backup_time)));
         }
         Ok(())
+    }
+
+    /// The time up to which the backups until `newest` have all writes. It is before that of `newest` if that was catching up.
+    async fn time_of(&mut self, newest: BackupName, checkpoint: &RestoreCheckpoint) -> Result<i64> {
+        if let Some((_, time)) = self.dated.filter(|(dated, _)| *dated == newest) {
+            return Ok(time);
+        }
+        let links = self.loader.manifests(&[newest]).await?.unwrap_or_default();
+        let reached = links.first().and_then(|(name, manifest)| self.backlog.on_loaded(*name, manifest));
+        let time = reached.map(|moment| moment.time).unwrap_or_else(|| {
+            let full = self.loader.finished().into_iter().filter(|name| name.is_full()).map(|name| name.time);
+            full.fold(checkpoint.standby.unwrap_or_default().backup_time, i64::max)
+        });
+        self.dated = Some((newest, time));
+        Ok(time)
     }
 }
 

@@ -108,6 +108,9 @@ impl Promotion<'_> {
             target.send(&mut 1, RestorePart::default(), RestoreProgress { is_loaded: true, ..done.clone() }).await?;
         }
         let others = self.metadata(revision).await?;
+        if let Some(newest) = others.lagged_behind.filter(|_| self.wanted.is_none()) {
+            warn(format_args!("the last backup was still catching up: the source was at revision {newest} by then"));
+        }
         let bumped = bumped(highest.max(revision), self.args.full_bump())?;
         let others_with_ttl = others.ttls.iter().filter(|(id, _)| !others.has_lease(**id));
         let ending = Ending {
@@ -124,9 +127,6 @@ impl Promotion<'_> {
             anyhow!("{}", status.message())
         })?;
         others.doubts(&[]).iter().for_each(warn);
-        if others.is_partial && self.wanted.is_none() {
-            warn(format_args!("revision {revision} is older than the time of its backup, which was still catching up"));
-        }
         if restored.leases_without_ttl > 0 {
             let leases = counted(restored.leases_without_ttl, "lease", "leases");
             warn(format_args!(
