@@ -104,7 +104,8 @@ pub struct AdmissionSlot {
 /// Where a slot is counted.
 #[derive(Clone, Copy)]
 struct SlotKey {
-    period: u64,
+    /// `None` if it does not count against the limit.
+    period: Option<u64>,
     /// `None` if it was not taken through the queue.
     flow: Option<FlowKey>,
 }
@@ -203,11 +204,20 @@ impl AdmissionLane {
         if state.limit.running() == 0 {
             state.served = Some(now);
         }
-        state.limit.timeout = deadline - now;
+        state.limit.on_arrival(deadline - now);
         self.advance(&mut state, now);
         let may_pass = |limit: &mut ConcurrencyLimit| limit.has_room_within((deadline - now) / 2) || limit.take_extra();
         let has_room = state.limit.has_room() || (calls <= LIMIT_MIN && may_pass(&mut state.limit));
-        has_room.then(|| self.slot(state.limit.begin(), None, deadline, state.limit.is_closed(now)))
+        has_room.then(|| self.slot(Some(state.limit.begin()), None, deadline, state.limit.is_closed(now)))
+    }
+
+    /// Begins a get or a small write of a new connection beside the limit, unless the lane rejects calls or they time out.
+    ///
+    /// When many clients connect at once, that takes the CPU. Those that were admitted would go on to their next calls, and starve the queue.
+    pub fn try_bypass(self: &Arc<Self>, deadline: Instant) -> Option<AdmissionSlot> {
+        let (state, now) = (self.state.lock(), batch::now());
+        let may_pass = self.class.is_light() && !is_recent(state.rejected, now) && !state.limit.has_timeouts(now);
+        may_pass.then(|| self.slot(None, None, deadline, false))
     }
 
     /// Waits for a slot. If the proxy `is_crowded`, its last places are kept for flows that have few calls queued.
@@ -219,7 +229,7 @@ impl AdmissionLane {
     ) -> Result<AdmissionSlot, Rejected> {
         let (mut queued, arrived, mut last_start) = {
             let (mut state, now) = (self.state.lock(), Instant::now());
-            state.limit.timeout = deadline - now;
+            state.limit.on_arrival(deadline - now);
             self.advance(&mut state, now);
             let (ahead, last_start) = (state.queue.ahead(flow), state.limit.last_start(now, deadline));
             let (time, has_waited) = (deadline - now, state.queued_since.map_or(Duration::ZERO, |since| now - since));
@@ -243,7 +253,7 @@ impl AdmissionLane {
         };
         loop {
             if let Ok(Ok(period)) = timeout_at(last_start, &mut queued.turn).await {
-                return Ok(self.slot(period, Some(flow), deadline, true));
+                return Ok(self.slot(Some(period), Some(flow), deadline, true));
             }
             // The throughput may not have been known when the call arrived.
             last_start = self.state.lock().limit.last_start(arrived, deadline);
@@ -257,7 +267,7 @@ impl AdmissionLane {
         if state.limit.is_closed(now) {
             return Err(state.reject(now));
         }
-        Ok(self.slot(state.limit.begin(), None, deadline, false))
+        Ok(self.slot(Some(state.limit.begin()), None, deadline, false))
     }
 
     /// Advances the lane while calls are queued and none ends.
@@ -286,7 +296,13 @@ impl AdmissionLane {
         state.admit();
     }
 
-    fn slot(self: &Arc<Self>, period: u64, flow: Option<FlowKey>, deadline: Instant, is_scarce: bool) -> AdmissionSlot {
+    fn slot(
+        self: &Arc<Self>,
+        period: Option<u64>,
+        flow: Option<FlowKey>,
+        deadline: Instant,
+        is_scarce: bool,
+    ) -> AdmissionSlot {
         let key = SlotKey { period, flow };
         let early_release = is_scarce.then(|| {
             let release = Arc::new(EarlyRelease { lane: Arc::clone(self), key, is_released: false.into() });
@@ -307,7 +323,9 @@ impl LaneState {
     }
 
     fn release(&mut self, SlotKey { period, flow }: SlotKey) {
-        self.limit.release(period);
+        if let Some(period) = period {
+            self.limit.release(period);
+        }
         if let Some(flow) = flow {
             self.queue.release(flow);
         }
@@ -348,7 +366,7 @@ impl Drop for AdmissionSlot {
         if !is_released {
             state.release(self.key);
         }
-        state.limit.record(outcome, allowed);
+        state.limit.record(self.key.period, outcome, allowed);
         self.lane.advance(&mut state, now);
     }
 }
@@ -369,7 +387,7 @@ impl Drop for QueuedCall<'_> {
         if state.queue.remove(self.position).is_none()
             && let Ok(period) = self.turn.try_recv()
         {
-            state.release(SlotKey { period, flow: Some(self.position.flow) });
+            state.release(SlotKey { period: Some(period), flow: Some(self.position.flow) });
             state.admit();
         }
     }

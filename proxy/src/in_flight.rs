@@ -35,6 +35,8 @@ pub(crate) const WATCH_BYTES: usize = 1_400;
 const RESERVE_SHARE: usize = 8;
 /// A rejected client is reported as the cause if it has more than a shared limit divided by this.
 const CAUSE_SHARE: usize = 32;
+/// A connection is new until it has sent more requests than this.
+const NEW_REQUESTS: usize = 16;
 
 /// A counter of requests in progress, with a limit.
 #[derive(Debug)]
@@ -115,6 +117,8 @@ impl Drop for WatchPermit {
 pub struct ClientInFlight {
     requests: Arc<InFlightLimit>,
     resting: Arc<InFlightLimit>,
+    /// How many requests it has sent, counted until it is no longer new.
+    sent: AtomicUsize,
     /// Its watches on all streams.
     watches: Arc<InFlightLimit>,
     /// Its address.
@@ -130,16 +134,21 @@ impl ClientInFlight {
     /// A client at `from`, without requests.
     pub fn new(config: &ProxyConfig, budget: &MemoryBudget, from: String) -> Arc<Self> {
         let requests = InFlightLimit::new(config.max_in_flight_of_client);
-        let flow = FlowKey::new(from.rsplit_once(':').map_or(&from, |(host, _)| host), world::random_u64());
+        let flow = FlowKey::new(host_of(&from), world::random_u64());
         let resting = InFlightLimit::new(config.max_resting_of_client);
-        let watches = InFlightLimit::new(usize::MAX);
+        let (sent, watches) = (AtomicUsize::new(0), InFlightLimit::new(usize::MAX));
         let (unsent, expiry) = (UnsentTracker::new(budget.clone()), ResponseExpiry::new(budget.clone()));
-        Arc::new(Self { requests, resting, watches, from, flow, unsent, expiry, score: Mutex::default() })
+        Arc::new(Self { requests, resting, sent, watches, from, flow, unsent, expiry, score: Mutex::default() })
     }
 
     /// The number of its requests that are in progress or wait.
     pub fn requests(&self) -> usize {
         self.requests.count()
+    }
+
+    /// Whether it has sent only a few requests so far.
+    pub(crate) fn is_new(&self) -> bool {
+        self.sent.load(Ordering::Relaxed) <= NEW_REQUESTS
     }
 
     /// Whether it has half of the requests that it may have.
@@ -157,6 +166,9 @@ impl ClientInFlight {
     /// # Errors
     /// The client has reached its limit.
     pub fn begin(&self, rests: bool) -> Result<InFlightPermit, Status> {
+        if !rests && self.is_new() {
+            self.sent.fetch_add(1, Ordering::Relaxed);
+        }
         let (own, bound) = match rests {
             true => (&self.resting, ClientBound::RestingOfOne),
             false => (&self.requests, ClientBound::RequestsOfOne),
@@ -219,6 +231,11 @@ impl ClientInFlight {
     }
 }
 
+/// An address without its port.
+fn host_of(from: &str) -> &str {
+    from.rsplit_once(':').map_or(from, |(host, _)| host)
+}
+
 #[cfg(test)]
 mod tests {
     use braid_proto::id::ClusterId;
@@ -238,6 +255,14 @@ mod tests {
             drop(leaked);
             assert_eq!((all.count(), clients[0].watches.count()), (0, 0));
         }
+    }
+
+    #[test]
+    fn connection_is_new_for_its_first_requests() {
+        let config = ProxyConfig::new(ClusterId(1), 1, "p1");
+        let client = ClientInFlight::new(&config, &MemoryBudget::default(), String::new());
+        let new = (0..100).filter(|number| client.begin(number % 2 == 0).is_ok() && client.is_new());
+        assert_eq!(new.count(), 2 * NEW_REQUESTS + 1);
     }
 
     #[test]

@@ -45,13 +45,6 @@ pub struct QueuePosition {
 /// A deadline and a serial number.
 type QueueOrder = (Instant, u64);
 
-/// The slots that a flow's client and its connection hold.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeldSlots {
-    pub client: usize,
-    pub connection: usize,
-}
-
 pub struct FairQueue<T> {
     /// By client, connection and range.
     clients: Group<Group<Group<Requests<T>>>>,
@@ -111,12 +104,13 @@ impl<T> FairQueue<T> {
         QueuePosition { flow, order }
     }
 
-    /// Takes out the request whose turn it is, if it `may_begin`. Its flow holds a slot until [`Self::release`].
-    pub fn pop_if(&mut self, may_begin: impl FnOnce(HeldSlots) -> bool) -> Option<T> {
+    /// Takes out the request whose turn it is, if its client `may_begin` with the slots that it holds. Its flow then holds one more, until
+    /// [`Self::release`].
+    pub fn pop_if(&mut self, may_begin: impl FnOnce(usize) -> bool) -> Option<T> {
         let (client, of_client) = self.clients.first()?;
         let (connection, of_connection) = of_client.parts.first()?;
         let (range, _) = of_connection.parts.first()?;
-        if !may_begin(HeldSlots { client: of_client.held, connection: of_connection.held }) {
+        if !may_begin(of_client.held) {
             return None;
         }
         self.len -= 1;
@@ -242,7 +236,7 @@ mod tests {
                 assert_eq!(queue.pop_if(|_| true), Some(quick));
                 queue.release(quick);
             }
-            assert_eq!(queue.pop_if(|held| held != HeldSlots { client: 8, connection: 8 }), None);
+            assert_eq!(queue.pop_if(|held| held < 8), None);
             while queue.pop_if(|_| true).is_some() {}
             (0..20).for_each(|_| queue.release(slow));
             assert!(queue.is_empty() && queue.clients.members.is_empty());

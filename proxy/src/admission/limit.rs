@@ -12,8 +12,8 @@
 //!
 //! That fails if other work causes the saturation: calls that take longer than the window would lower the limit in every period. So:
 //!
-//! - **The limit has a floor**, and each flow has a few slots beyond the limit. Both hold until the lane is *overloaded*, that is, until
-//!   it rejects a call or an admitted one times out. The floor is then [`LIMIT_MIN`].
+//! - **The limit has a floor**, and each client has a few slots beyond the limit. Both hold until the lane is *overloaded*: it rejects a
+//!   call, or admitted calls time out. The floor is then [`LIMIT_MIN`].
 //! - **A reduction that only lowered the throughput is undone.** If calls exceed the window even at the floor, the window becomes half as
 //!   long again as their *base latency* there. The limit then grows for as long as the throughput grows with it.
 //!
@@ -24,7 +24,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::fair_queue::HeldSlots;
 use super::{BURST, CallClass, is_recent};
 
 /// The shortest period.
@@ -35,10 +34,12 @@ pub const OVERLOAD_MEMORY: Duration = Duration::from_secs(4);
 pub const LIMIT_MIN: usize = 16;
 /// The floor of gets and small writes is [`BURST`] if their timeout is at least this, and proportionally lower for a shorter one.
 const FLOOR_TIMEOUT: Duration = Duration::from_secs(5);
-/// The slots for gets or small writes that each connection has beyond the limit. Clients that reconnect together need one each.
-const CONNECTION_SLOTS: usize = 4;
-/// For ranges and large writes, each client has [`LIMIT_MIN`] such slots, while fewer calls than this are in progress.
-const HEAVY_CALLS_MAX: usize = 4 * LIMIT_MIN;
+/// Each client may hold [`LIMIT_MIN`] slots, as long as that exceeds the limit by fewer than this.
+const CLIENT_SLOTS_MAX: usize = 3 * LIMIT_MIN;
+/// Timeouts are common above this share of the calls. Fewer may come from one client whose deadline is too short in any case.
+const TIMEOUT_SHARE: f64 = 0.1;
+/// The weight of a new call in the mean timeout.
+const TIMEOUT_WEIGHT: f64 = 1.0 / 16.0;
 /// The window as a multiple of the base latency, and the limit's growth per period towards it.
 const BASE_LATENCY_FACTOR: f64 = 1.5;
 /// A lane stays closed after a saturation for as long as that has lasted, up to this time. Limiting a flood interrupts the saturation, and
@@ -75,14 +76,19 @@ pub struct ConcurrencyLimit {
     throughput_max: f64,
     /// The mean time from admission to deadline of the last period's calls.
     allowed: Duration,
-    /// The time that the newest call had when it arrived.
-    pub timeout: Duration,
+    /// The moving mean of the calls' timeouts, as a share of [`FLOOR_TIMEOUT`].
+    floor_share: Option<f64>,
+    /// The calls that have ended, and those that have timed out. Both fade over [`OVERLOAD_MEMORY`].
+    recent_ends: f64,
+    recent_timeouts: f64,
     /// The last sign of overload, while that lasts.
     overloaded: Option<Instant>,
-    /// The end of the last period in which an admitted call timed out.
+    /// The end of the last period in which timeouts were common.
     timed_out: Option<Instant>,
     /// The mean latency at the floor if that exceeded the window, or the lowest since.
     base_latency: Option<Duration>,
+    /// Calls that began before this period may have waited behind more calls than the floor.
+    at_floor_from: u64,
     /// Calls in progress that began in this period, and in the previous one.
     running: [usize; 2],
     /// Calls in progress that began earlier.
@@ -102,7 +108,9 @@ struct PeriodCounts {
     /// The sum over the served calls.
     latency: Duration,
     allowed: Duration,
-    had_timeout: bool,
+    timeouts: u32,
+    /// Whether a served call has begun before `at_floor_from`, or without a slot.
+    had_backlog: bool,
     was_saturated: bool,
     /// Calls that asked to begin beyond the limit.
     extra: usize,
@@ -117,10 +125,13 @@ impl ConcurrencyLimit {
             throughput: 0.0,
             throughput_max: 0.0,
             allowed: Duration::ZERO,
-            timeout: Duration::ZERO,
+            floor_share: None,
+            recent_ends: 0.0,
+            recent_timeouts: 0.0,
             overloaded: None,
             timed_out: None,
             base_latency: None,
+            at_floor_from: 0,
             running: [0; 2],
             expired: 0,
             period: 0,
@@ -146,7 +157,14 @@ impl ConcurrencyLimit {
         self.counts.was_saturated = true;
     }
 
-    /// Records that a call was rejected or has timed out.
+    /// Records the `timeout` of a new call.
+    pub fn on_arrival(&mut self, timeout: Duration) {
+        let share = timeout.div_duration_f64(FLOOR_TIMEOUT).min(1.0);
+        let mean = self.floor_share.get_or_insert(share);
+        *mean += (share - *mean) * TIMEOUT_WEIGHT;
+    }
+
+    /// Records that a call was rejected, or that calls time out.
     pub fn on_overload(&mut self, now: Instant) {
         if self.overloaded.replace(now).is_none() {
             // It was measured at a higher floor, where the lane's own calls may have caused it.
@@ -163,13 +181,15 @@ impl ConcurrencyLimit {
         self.occupied() < self.calls_max
     }
 
-    /// Whether a queued call may begin, if its flow has these slots.
-    pub fn has_room_for(&self, held: HeldSlots) -> bool {
-        let holds_few = match self.class.is_light() {
-            true => held.connection < CONNECTION_SLOTS,
-            false => held.client < LIMIT_MIN && self.running() + self.expired < HEAVY_CALLS_MAX,
-        };
+    /// Whether a queued call may begin, if its client has `held` slots.
+    pub fn has_room_for(&self, held: usize) -> bool {
+        let holds_few = held < LIMIT_MIN && self.in_progress() < self.calls_max.saturating_add(CLIENT_SLOTS_MAX);
         self.has_room() || (holds_few && self.closed.is_some() && self.overloaded.is_none())
+    }
+
+    /// Whether timeouts have recently been common.
+    pub fn has_timeouts(&self, now: Instant) -> bool {
+        is_recent(self.timed_out, now)
     }
 
     /// Whether a call may begin beyond the limit. Each period allows that for an eighth of it.
@@ -198,15 +218,16 @@ impl ConcurrencyLimit {
         self.counts.releases_left = self.counts.releases_left.saturating_sub(1);
     }
 
-    /// Counts a call that has ended. `allowed` is the time from its admission to its deadline.
-    pub fn record(&mut self, outcome: CallOutcome, allowed: Duration) {
+    /// Counts a call that has ended. `period` is that of its slot, and `allowed` the time from its admission to its deadline.
+    pub fn record(&mut self, period: Option<u64>, outcome: CallOutcome, allowed: Duration) {
         self.counts.ended += 1;
         self.counts.allowed += allowed;
         if let CallOutcome::Served(took) = outcome {
             self.counts.served += 1;
             self.counts.latency += took;
+            self.counts.had_backlog |= period.is_none_or(|period| period < self.at_floor_from);
         }
-        self.counts.had_timeout |= outcome == CallOutcome::TimedOut;
+        self.counts.timeouts += u32::from(outcome == CallOutcome::TimedOut);
     }
 
     /// Opens the lane, and ends the period, if that is due.
@@ -225,18 +246,15 @@ impl ConcurrencyLimit {
             return;
         }
         let counts = std::mem::take(&mut self.counts);
-        let remembered = self.throughput_max * (1.0 - lasted.div_duration_f64(OVERLOAD_MEMORY));
+        let fade = (1.0 - lasted.div_duration_f64(OVERLOAD_MEMORY)).max(0.0);
         self.throughput = f64::from(counts.served) / lasted.as_secs_f64();
-        self.throughput_max = self.throughput.max(remembered);
+        self.throughput_max = self.throughput.max(self.throughput_max * fade);
         self.allowed = counts.allowed.checked_div(counts.ended).unwrap_or(self.allowed);
-        if counts.had_timeout && self.closed.is_some() {
-            self.timed_out = Some(now);
-            self.on_overload(now);
-        }
-        self.update_base_latency(counts.latency.checked_div(counts.served), now);
+        self.update_timeouts(&counts, fade, now);
+        self.update_base_latency(&counts, now);
         self.calls_max = match self.closed {
             None => self.while_open(),
-            Some(_) if counts.was_saturated => self.while_saturated(counts.had_timeout),
+            Some(_) if counts.was_saturated => self.while_saturated(counts.timeouts > 0),
             Some(_) => self.calls_max.max(self.occupied() + self.occupied().div_ceil(2)),
         };
         self.expired += self.running[1];
@@ -268,6 +286,10 @@ impl ConcurrencyLimit {
         self.running[0] + self.running[1]
     }
 
+    fn in_progress(&self) -> usize {
+        self.running() + self.expired
+    }
+
     /// The calls that count against the limit.
     pub fn occupied(&self) -> usize {
         self.running() + if self.closed.is_some() { self.expired.min(self.calls_max / 2) } else { 0 }
@@ -295,25 +317,45 @@ impl ConcurrencyLimit {
 
     fn floor(&self) -> usize {
         match self.class.is_light() && self.overloaded.is_none() {
-            true => ((BURST as f64 * self.timeout.div_duration_f64(FLOOR_TIMEOUT)) as usize).clamp(LIMIT_MIN, BURST),
+            true => LIMIT_MIN.max((BURST as f64 * self.floor_share.unwrap_or(0.0)).round() as usize),
             false => LIMIT_MIN,
         }
     }
 
-    /// Takes the mean `latency` of a period into account, if it has served calls.
-    fn update_base_latency(&mut self, latency: Option<Duration>, now: Instant) {
+    /// Timeouts are overload if they are common, or if the lane has enough calls to be their cause.
+    fn update_timeouts(&mut self, counts: &PeriodCounts, fade: f64, now: Instant) {
+        self.recent_ends = self.recent_ends * fade + f64::from(counts.ended);
+        self.recent_timeouts = self.recent_timeouts * fade + f64::from(counts.timeouts);
+        if counts.timeouts == 0 || self.closed.is_none() {
+            return;
+        }
+        let are_common = self.recent_timeouts > TIMEOUT_SHARE * (self.recent_ends + self.running() as f64);
+        if are_common {
+            self.timed_out = Some(now);
+        }
+        if are_common || self.occupied() >= self.calls_max / 2 {
+            self.on_overload(now);
+        }
+    }
+
+    fn update_base_latency(&mut self, counts: &PeriodCounts, now: Instant) {
+        let is_at_floor = self.calls_max <= self.floor() && !counts.had_backlog;
         let window = match self.class {
             CallClass::Write | CallClass::Get => LIGHT_WINDOW,
             CallClass::LargeWrite => WRITE_WINDOW,
             CallClass::Scan => READ_WINDOW,
         };
-        self.base_latency = match latency {
+        self.base_latency = match counts.latency.checked_div(counts.served) {
             // After timeouts, the store may still work for callers that have left.
-            _ if self.closed.is_none() || is_recent(self.timed_out, now) => None,
+            _ if self.closed.is_none() || self.has_timeouts(now) => None,
             None => self.base_latency,
-            Some(latency) if self.calls_max <= self.floor() => (latency > window).then_some(latency),
+            Some(latency) if is_at_floor => (latency > window).then_some(latency),
             Some(latency) => self.base_latency.map(|base| base.min(latency)),
         };
+        if self.in_progress() > self.floor() + LIMIT_MIN {
+            // The next period still begins with these calls.
+            self.at_floor_from = self.period + 2;
+        }
     }
 
     /// The limit that the base latency needs at this `throughput`; 0 if there is none.

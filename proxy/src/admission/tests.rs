@@ -136,11 +136,14 @@ async fn several_proxies_do_not_take_each_others_load_for_a_slow_server() {
 
 #[tokio::test(start_paused = true)]
 async fn a_store_that_slows_down_does_not_stop_the_queue_until_its_backlog_is_done() {
-    let (lane, now) = (lane(CallClass::Write, || true), Instant::now());
-    // Far more than the limit, as after a time at full speed.
-    (0..999).for_each(|_| _ = lane.state.lock().limit.begin());
-    lane.enter(FlowKey::new("light", 1), now + 60 * SECOND, false).await.expect("admitted");
-    assert!(now.elapsed() <= 2 * PERIOD);
+    // An overloaded lane has no slots beyond its limit, so the backlog has to expire first.
+    for (lane, wait_max) in [(lane(CallClass::Write, || true), 2 * PERIOD), (overloaded_lane(), SECOND)] {
+        let now = Instant::now();
+        // Far more than the limit, as after a time at full speed.
+        (0..999).for_each(|_| _ = lane.state.lock().limit.begin());
+        lane.enter(FlowKey::new("light", 1), now + 60 * SECOND, false).await.expect("admitted");
+        assert!(now.elapsed() <= wait_max);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -359,6 +362,8 @@ async fn call_that_waits_for_a_lock_releases_its_slot_once() {
 #[tokio::test(start_paused = true)]
 async fn light_load_on_a_distant_store_is_served_while_others_saturate_the_cpu() {
     let server = Server::busy(CallClass::Write, SECOND / 5);
+    // It starts without the floor.
+    server.admission.state.lock().limit.on_overload(Instant::now());
     let ends = offer(400, 20, |_| Arc::clone(&server).call(1, 5 * SECOND)).await;
     assert_eq!(served(&ends).len(), ends.len());
 }
@@ -376,14 +381,47 @@ async fn backlog_occupies_half_of_a_closed_lane_until_it_is_served() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn neither_a_burst_nor_many_connections_with_one_call_each_are_queued() {
-    for (calls, connections) in [(BURST as u64, 1), (2_000, 2_000)] {
-        let server = Server::busy(CallClass::Write, 3 * SECOND);
-        let call = |number| tokio::spawn(Arc::clone(&server).call(number % connections, 7 * SECOND));
-        let ends: Vec<_> = join_all((0..calls).map(call)).await.into_iter().flatten().collect();
-        let at_once = served(&ends).into_iter().filter(|took| *took < 3 * SECOND + PERIOD);
-        assert_eq!(at_once.count() as u64, calls);
-    }
+async fn burst_is_not_queued_while_others_saturate_the_cpu() {
+    let server = Server::busy(CallClass::Write, 3 * SECOND);
+    let burst = (0..BURST).map(|_| tokio::spawn(Arc::clone(&server).call(1, 7 * SECOND)));
+    let ends: Vec<_> = join_all(burst).await.into_iter().flatten().collect();
+    assert_eq!(served(&ends).into_iter().filter(|took| *took < 3 * SECOND + PERIOD).count(), BURST);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_connections_bypass_a_full_lane_and_take_no_slots_until_calls_time_out() {
+    let (lane, deadline) = (lane(CallClass::Write, || true), Instant::now() + SECOND);
+    let mut slots = fill(&lane, usize::MAX);
+    let storm: Vec<_> = (0..2_000).map(|_| lane.try_bypass(deadline).expect("admitted")).collect();
+    slots.pop();
+    assert_eq!(fill(&lane, usize::MAX).len(), 1);
+    sleep(SECOND).await;
+    drop(storm);
+    sleep(SECOND).await;
+    drop(slots);
+    assert!(lane.try_bypass(deadline + 9 * SECOND).is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_client_whose_deadline_is_too_short_does_not_end_the_floor() {
+    let server = Server::busy(CallClass::Write, Duration::from_millis(640));
+    let impatient = offer(1, 20, |_| Arc::clone(&server).call(2, SECOND / 10));
+    let (ends, _) = tokio::join!(offer(100, 20, |_| Arc::clone(&server).call(1, 5 * SECOND)), impatient);
+    assert_eq!(served(&ends).into_iter().filter(|took| *took < SECOND * 2 / 3).count(), ends.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_loop_waits_at_the_proxy_where_a_light_client_passes_it() {
+    let server = Server::new(1_000, Duration::from_millis(2));
+    let worker = async |server: Arc<Server>, number: u64| {
+        for _ in 0..6 {
+            Arc::clone(&server).call(number % 100, 7 * SECOND).await;
+        }
+    };
+    let _workers: Vec<_> = (0..2_000).map(|number| tokio::spawn(worker(Arc::clone(&server), number))).collect();
+    sleep(SECOND).await;
+    let light = offer(2, 9, |_| Arc::clone(&server).call(999, 7 * SECOND)).await;
+    assert_eq!(served(&light).into_iter().filter(|took| *took < SECOND / 3).count(), light.len(), "{light:?}");
 }
 
 #[tokio::test(start_paused = true)]

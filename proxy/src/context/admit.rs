@@ -143,7 +143,8 @@ impl ProxyContext {
             backlog.take_if(|_| !cpu_saturation::is_saturated());
             let is_clear =
                 client.unsent.allows_call() && !backlog.as_ref().is_some_and(|backlog| backlog.is_long(deadline));
-            is_clear.then(|| lane.try_enter(client.requests(), timeouts.deadline))?
+            let bypass = || client.is_new().then(|| lane.try_bypass(timeouts.deadline))?;
+            is_clear.then(|| lane.try_enter(client.requests(), timeouts.deadline).or_else(bypass))?
         };
         let mut slot = CallOrigin::with(try_enter).flatten();
         if slot.is_none()
