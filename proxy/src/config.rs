@@ -37,8 +37,6 @@ const REQUEST_BYTES: usize = 8 << 10;
 const RESTING_BYTES: usize = 4 << 10;
 /// An idle connection with one stream.
 const CONNECTION_BYTES: usize = 40 << 10;
-/// Maximum number of client connections, unless the memory allows more. So many take less than half of 256 MiB.
-const MAX_CONNECTIONS_MIN: usize = 3_000;
 /// For a single reader, asking the leader how far it is takes as long as asking it for the key. Several readers share one such request.
 pub const FOLLOWER_READS_FROM: usize = 8;
 /// etcd's default for `--watch-progress-notify-interval`.
@@ -170,12 +168,12 @@ impl ProxyConfig {
     }
 
     /// Derives the limits for requests and idle streams from `budget`: neither may take more than its size. Connections may take twice
-    /// as much.
-    pub fn within(self, budget: &MemoryBudget) -> Self {
+    /// as much, or twice the `default_bytes` of a budget if that is more: a small budget says nothing about the rest of the memory.
+    pub fn within(self, budget: &MemoryBudget, default_bytes: usize) -> Self {
         let (max_in_flight, max_resting) = (budget.limit() / REQUEST_BYTES, budget.limit() / RESTING_BYTES);
         let max_in_flight_of_client = self.max_in_flight_of_client.max(max_in_flight / 4);
         let max_resting_of_client = self.max_resting_of_client.max(max_resting / 20);
-        let max_connections = MAX_CONNECTIONS_MIN.max(budget.limit() / (CONNECTION_BYTES / 2));
+        let max_connections = budget.limit().max(default_bytes) / (CONNECTION_BYTES / 2);
         Self { max_in_flight, max_in_flight_of_client, max_resting, max_resting_of_client, max_connections, ..self }
     }
 

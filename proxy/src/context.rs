@@ -30,6 +30,7 @@ use crate::auth::{Auth, Caller, CredentialsRef, RightsAge, UserCredentials};
 use crate::config::ProxyConfig;
 use crate::heartbeat::Heartbeater;
 use crate::in_flight::InFlightLimit;
+use crate::in_flight::connections::ConnectionLimit;
 use crate::request_recorder::RequestRecorder;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
@@ -81,7 +82,7 @@ pub struct ProxyContext {
     /// Idle streams and waits.
     pub resting: Arc<InFlightLimit>,
     /// Client connections.
-    pub connections: Arc<InFlightLimit>,
+    pub connections: Arc<ConnectionLimit>,
     /// What clients may have seen.
     pub seen: Arc<SeenRevision>,
     /// Where watches without a start revision begin. Writes pass through it.

@@ -21,6 +21,7 @@ use tonic::Status;
 use crate::admission::FlowKey;
 use crate::config::ProxyConfig;
 
+pub mod connections;
 pub(crate) mod expiry;
 mod flood;
 pub(crate) mod unsent;

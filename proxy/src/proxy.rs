@@ -44,6 +44,7 @@ use crate::context::watch_starts::WatchStarts;
 use crate::heartbeat::Heartbeater;
 use crate::http;
 use crate::in_flight::InFlightLimit;
+use crate::in_flight::connections::ConnectionLimit;
 use crate::kv::KvService;
 use crate::lease::LeaseService;
 use crate::metrics::call_metrics::CallMetrics;
@@ -108,7 +109,7 @@ impl Proxy {
             measuring: tokio::sync::Mutex::default(),
             in_flight,
             resting: InFlightLimit::new(config.max_resting),
-            connections: InFlightLimit::new(config.max_connections),
+            connections: ConnectionLimit::new(config.max_connections),
             watch_starts: WatchStarts::new(Arc::clone(&numbers), Arc::clone(&seen)),
             seen,
             sequencer: numbers,

@@ -21,6 +21,7 @@ use super::store_part::StorePart;
 use crate::args::groups::ClientArgs;
 use crate::args::types::Url;
 use crate::listen::WaitingPorts;
+use crate::memory::budgets;
 
 /// When the process stops, how long running requests may take to finish.
 const GRACE: Duration = Duration::from_secs(5);
@@ -123,7 +124,7 @@ impl ProxyPart {
             metrics: process.render(),
             ..ProxyConfig::new(identity.cluster_id, identity.member_id, identity.name)
         }
-        .within(links.regions.budget());
+        .within(links.regions.budget(), usize::try_from(budgets::request_memory()).unwrap_or(usize::MAX));
         let proxy =
             Proxy::start(config, Arc::clone(&links.placement), Arc::clone(&links.numbers), Arc::clone(&links.regions));
         let mut serving = JoinSet::new();

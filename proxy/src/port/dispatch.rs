@@ -42,6 +42,7 @@ use crate::console;
 use crate::context::ProxyContext;
 use crate::context::admit::CallOrigin;
 use crate::gateway;
+use crate::in_flight::connections::ConnectionPermit;
 use crate::in_flight::{ClientInFlight, InFlightPermit, too_many};
 use crate::kv::{self, KvService, large_response, unary_fast_path};
 use crate::lease::LeaseService;
@@ -144,16 +145,8 @@ impl ClientService {
     }
 
     /// Counts a new connection from `from`. `None`: there are too many, and the caller must close it.
-    pub(super) fn begin_connection(&self, from: &str) -> Option<InFlightPermit> {
-        let permit = self.services.context.connections.begin();
-        if permit.is_none() {
-            metrics::counter!("braid_connections_refused_total").increment(1);
-            if limits_reached::reached(ClientBound::Connections) {
-                let max = self.services.context.config.max_connections;
-                tracing::warn!(from, max, "rejected a connection: the memory allows no more; add memory or proxies");
-            }
-        }
-        permit
+    pub(super) fn begin_connection(&self, from: &str) -> Option<ConnectionPermit> {
+        self.services.context.connections.begin(from)
     }
 
     /// A copy for a new connection from `from`.

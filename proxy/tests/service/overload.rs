@@ -176,5 +176,10 @@ async fn connections_beyond_the_limit_are_closed_until_others_end() {
     drop(idle);
     let endpoint = Channel::from_shared(format!("http://{}", cluster.address)).expect("an address");
     // The proxy notices the end a moment later.
-    while Client::new(endpoint.connect_lazy()).put("k", "2").await.is_err() {}
+    let reconnects = async {
+        while Client::new(endpoint.connect_lazy()).put("k", "2").await.is_err() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), reconnects).await.expect("there is room again");
 }
