@@ -32,6 +32,8 @@ const RESUMABLE: Duration = Duration::from_secs(90 * 60);
 const OUTAGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Beyond this many holds, the one that expires first is dropped.
 const HOLDS_MAX: usize = 64;
+/// A standby that lags by more has a backlog.
+const STANDBY_LAG_USUAL: Duration = Duration::from_secs(20);
 
 fn names(scheduling: &SchedulingRecord) -> impl Iterator<Item = &String> {
     scheduling.paused.iter().filter(|name| name.starts_with(BACKUP_STATE_PREFIX))
@@ -142,6 +144,16 @@ pub fn standby_lag(standby: &Standby, now_ms: u64) -> Option<Duration> {
     (standby.synced_ms > 0).then(|| Duration::from_millis(now_ms.saturating_sub(standby.synced_ms)))
 }
 
+/// Whether a restore loads at full speed and in key order, which makes sizes and loads misleading. A standby does so only while it lags.
+pub fn is_loading(state: &PlacementState, now_ms: u64) -> bool {
+    state.member_list().alarms.contains(&UNFINISHED_RESTORE)
+        && !standby(state).is_some_and(|standby| keeps_up(&standby, now_ms))
+}
+
+fn keeps_up(standby: &Standby, now_ms: u64) -> bool {
+    standby_lag(standby, now_ms).is_some_and(|lag| lag <= STANDBY_LAG_USUAL)
+}
+
 /// See [`braid_proto::pb::DestinationHoldResponse::history_id`]. Each recovery of regions gives them a higher epoch than any before.
 pub fn history_id(state: &PlacementState, generation: u64) -> String {
     let recovered = state.recovery().epoch.unwrap_or_default().version;
@@ -157,6 +169,12 @@ mod tests {
     fn held(holds: &[HistoryHold], now_ms: u64) -> (Option<i64>, Option<i64>) {
         let held = held_revisions(holds, now_ms);
         (held.active, held.interrupted)
+    }
+
+    #[test]
+    fn standby_with_a_backlog_does_not_keep_up() {
+        let at = |synced_ms| keeps_up(&Standby { synced_ms, ..Standby::default() }, 10 * MINUTE);
+        assert_eq!([0, 9 * MINUTE, 10 * MINUTE - 7_000].map(at), [false, false, true]);
     }
 
     #[test]

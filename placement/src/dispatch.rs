@@ -25,7 +25,6 @@ use braid_planner::{
     OperatorId, OperatorOrder, OperatorPlan, OperatorStats, OrderResponse, Planner, PlannerConfig, RegionMapChange,
     ReportedRegion, ScatterOutcome, SchedulerKind, SchedulerSettings,
 };
-use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{AbsorbedRegion, Region, StalePeer, StoreHeartbeatRequest};
@@ -317,9 +316,7 @@ impl OperatorDispatcher {
     pub fn sync(&mut self, state: &PlacementState, liveness: &LivenessTracker, defaults: &SchedulerSettings) {
         self.sync_settings(state, defaults);
         self.sync_stores(state, liveness);
-        // A standby that has caught up changes like a cluster in use.
-        self.planner.map_mut().is_restoring = state.member_list().alarms.contains(&UNFINISHED_RESTORE)
-            && crate::backup_state::standby(state).is_none_or(|standby| standby.synced_ms == 0);
+        self.planner.map_mut().is_restoring = crate::backup_state::is_loading(state, world::unix_ms());
         if self.planner.map().first_borders.is_empty() {
             self.planner.map_mut().first_borders = state.first_regions().map(|region| region.start.clone()).collect();
         }
