@@ -112,6 +112,10 @@ async fn offload<T: Send + 'static>(
             }
             waits_on()
         };
+        // A scan that waits for the disk uses little CPU. It needs no turn until its first check, after about a thousand records.
+        if !is_cold && !may_continue() {
+            return Err(ScopedReadError::LimitExceeded);
+        }
         let found = region.with_read_view(asked, |view| {
             read(&view.charged_to(&running_charge), &keys, ScanLimit::While(&may_continue))
         });
