@@ -211,12 +211,12 @@ impl AdmissionLane {
         has_room.then(|| self.slot(Some(state.limit.begin()), None, deadline, state.limit.is_closed(now)))
     }
 
-    /// Begins a get or a small write of a new connection beside the limit, unless the lane rejects calls or they time out.
+    /// Begins a get or a small write of a new connection beside the limit, unless timeouts are common.
     ///
     /// When many clients connect at once, that takes the CPU. Those that were admitted would go on to their next calls, and starve the queue.
     pub fn try_bypass(self: &Arc<Self>, deadline: Instant) -> Option<AdmissionSlot> {
         let (state, now) = (self.state.lock(), batch::now());
-        let may_pass = self.class.is_light() && !is_recent(state.rejected, now) && !state.limit.has_timeouts(now);
+        let may_pass = self.class.is_light() && !state.limit.has_timeouts(now);
         may_pass.then(|| self.slot(None, None, deadline, false))
     }
 
