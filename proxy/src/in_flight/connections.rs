@@ -12,8 +12,13 @@ use parking_lot::Mutex;
 
 use super::{RESERVE_SHARE, host_of};
 
+/// TLS takes half as much memory again.
+const PLAIN_WEIGHT: usize = 2;
+const TLS_WEIGHT: usize = 3;
+
 #[derive(Debug)]
 pub struct ConnectionLimit {
+    /// The number of connections without TLS.
     max: usize,
     open: Mutex<OpenConnections>,
 }
@@ -23,10 +28,12 @@ pub struct ConnectionLimit {
 pub struct ConnectionPermit {
     of: Arc<ConnectionLimit>,
     host: String,
+    weight: usize,
 }
 
 #[derive(Debug, Default)]
 struct OpenConnections {
+    /// The sum of their weights.
     total: usize,
     /// No count is 0.
     by_host: BTreeMap<String, usize>,
@@ -38,16 +45,17 @@ impl ConnectionLimit {
     }
 
     /// Counts a connection from the address `from`. `None`: there are too many, and the caller must close it.
-    pub fn begin(self: &Arc<Self>, from: &str) -> Option<ConnectionPermit> {
+    pub fn begin(self: &Arc<Self>, from: &str, has_tls: bool) -> Option<ConnectionPermit> {
         let (mut open, host) = (self.open.lock(), host_of(from).to_owned());
         let own = open.by_host.get(&host).copied().unwrap_or(0);
-        if open.total >= self.max && open.total - self.max + own >= self.max / RESERVE_SHARE {
+        let (used, weight) = (open.total / PLAIN_WEIGHT, if has_tls { TLS_WEIGHT } else { PLAIN_WEIGHT });
+        if used >= self.max && used - self.max + own >= self.max / RESERVE_SHARE {
             self.record_rejection(&open);
             return None;
         }
-        open.total += 1;
+        open.total += weight;
         open.by_host.insert(host.clone(), own + 1);
-        Some(ConnectionPermit { of: Arc::clone(self), host })
+        Some(ConnectionPermit { of: Arc::clone(self), host, weight })
     }
 
     fn record_rejection(&self, open: &OpenConnections) {
@@ -68,7 +76,7 @@ impl ConnectionLimit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut open = self.of.open.lock();
-        open.total -= 1;
+        open.total -= self.weight;
         if let Some((host, own @ 2..)) = open.by_host.remove_entry(&self.host) {
             open.by_host.insert(host, own - 1);
         }
@@ -82,10 +90,14 @@ mod tests {
     #[test]
     fn each_host_that_leaks_connections_leaves_some_for_the_next() {
         let limit = ConnectionLimit::new(800);
-        let leak = |host: &str| (0..).map_while(|port: u16| limit.begin(&format!("{host}:{port}"))).collect::<Vec<_>>();
+        let leak =
+            |host: &str| (0..).map_while(|port: u16| limit.begin(&format!("{host}:{port}"), false)).collect::<Vec<_>>();
         let leaked = ["10.0.0.1", "10.0.0.2", "[::1]"].map(leak);
         assert_eq!(leaked.each_ref().map(Vec::len), [800, 50, 25]);
         drop(leaked);
+        let with_tls: Vec<_> = std::iter::from_fn(|| limit.begin("10.0.0.1:1", true)).collect();
+        assert_eq!(with_tls.len(), 534);
+        drop(with_tls);
         let open = limit.open.lock();
         assert!(open.total == 0 && open.by_host.is_empty());
     }

@@ -145,8 +145,8 @@ impl ClientService {
     }
 
     /// Counts a new connection from `from`. `None`: there are too many, and the caller must close it.
-    pub(super) fn begin_connection(&self, from: &str) -> Option<ConnectionPermit> {
-        self.services.context.connections.begin(from)
+    pub(super) fn begin_connection(&self, from: &str, has_tls: bool) -> Option<ConnectionPermit> {
+        self.services.context.connections.begin(from, has_tls)
     }
 
     /// A copy for a new connection from `from`.

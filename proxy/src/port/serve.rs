@@ -83,7 +83,8 @@ pub async fn serve(
             // Removes ended connections. If there are none, this branch is skipped.
             Some(_) = connections.join_next() => {}
             NewConnection { from, connection } = arrivals.next() => {
-                let Some(permit) = client_service.begin_connection(&from) else { continue };
+                let has_tls = matches!(connection, AcceptedStream::Secured(_));
+                let Some(permit) = client_service.begin_connection(&from, has_tls) else { continue };
                 let release = move |()| drop(permit);
                 let (client_service, watcher) = (client_service.for_client(from), graceful.watcher());
                 match connection {
