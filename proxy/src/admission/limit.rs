@@ -13,9 +13,12 @@
 //! That fails if other work causes the saturation: calls that take longer than the window would lower the limit in every period. So:
 //!
 //! - **The limit has a floor**, and each client has a few slots beyond the limit. Both hold until the lane is *overloaded*: it rejects a
-//!   call, or admitted calls time out. The floor is then [`LIMIT_MIN`].
+//!   call, or admitted calls time out. The floor is then [`LIMIT_MIN`], as it is if the lane closes with a backlog.
 //! - **A reduction that only lowered the throughput is undone.** If calls exceed the window even at the floor, the window becomes half as
 //!   long again as their *base latency* there. The limit then grows for as long as the throughput grows with it.
+//!
+//! Neither applies to gets and small writes that were *quick* before their queue formed, and have kept half of that throughput. Their
+//! latency is that of their own queue, and a higher limit would only move it to the store, where it is not fair.
 //!
 //! A slot *expires* after the period in which its call begins and the next one. Such calls may be stuck, and must not block the others. Or
 //! they are a backlog, which drains only if fewer calls begin than end. So together they occupy at most half of a closed lane.
@@ -45,6 +48,8 @@ const BASE_LATENCY_FACTOR: f64 = 1.5;
 /// A lane stays closed after a saturation for as long as that has lasted, up to this time. Limiting a flood interrupts the saturation, and
 /// opening then would start the whole queue at once.
 pub const CLOSED_AFTER_MAX: Duration = Duration::from_secs(1);
+/// A lane that closes with more calls than it serves in this time has a backlog.
+const BACKLOG_TIME: Duration = Duration::from_secs(1);
 /// Shorter windows make batches smaller, and each call more expensive.
 const READ_WINDOW: Duration = Duration::from_millis(100);
 const WRITE_WINDOW: Duration = Duration::from_millis(150);
@@ -83,6 +88,10 @@ pub struct ConcurrencyLimit {
     recent_timeouts: f64,
     /// The last sign of overload, while that lasts.
     overloaded: Option<Instant>,
+    /// When the lane closed with a backlog, or calls have been queued since, while that is recent.
+    backlogged: Option<Instant>,
+    /// When calls were last quick or have been queued since, and their throughput when they were quick.
+    quick: Option<(Instant, f64)>,
     /// The end of the last period in which timeouts were common.
     timed_out: Option<Instant>,
     /// The mean latency at the floor if that exceeded the window, or the lowest since.
@@ -129,6 +138,8 @@ impl ConcurrencyLimit {
             recent_ends: 0.0,
             recent_timeouts: 0.0,
             overloaded: None,
+            backlogged: None,
+            quick: None,
             timed_out: None,
             base_latency: None,
             at_floor_from: 0,
@@ -150,6 +161,9 @@ impl ConcurrencyLimit {
     pub fn on_saturated(&mut self, now: Instant) {
         let since = self.closed.filter(|_| self.is_closed(now)).map(|(since, _)| since);
         if since.is_none() {
+            if self.running() > LIMIT_MIN.max((self.throughput_max * BACKLOG_TIME.as_secs_f64()) as usize) {
+                self.backlogged = Some(now);
+            }
             self.calls_max = self.window_calls(self.throughput_max).max(self.running()).max(self.floor());
         }
         let since = since.unwrap_or(now);
@@ -175,6 +189,8 @@ impl ConcurrencyLimit {
     /// Records that calls are still queued. An overload does not end before its queue does.
     pub fn on_queued(&mut self, now: Instant) {
         self.overloaded = self.overloaded.and(Some(now));
+        self.backlogged = self.backlogged.and(Some(now));
+        self.quick = self.quick.map(|(_, throughput)| (now, throughput));
     }
 
     pub fn has_room(&self) -> bool {
@@ -236,6 +252,7 @@ impl ConcurrencyLimit {
             self.calls_max = self.while_open();
         }
         self.overloaded.take_if(|last| now - *last >= OVERLOAD_MEMORY);
+        self.backlogged.take_if(|last| now - *last >= OVERLOAD_MEMORY);
         let length = match self.class {
             _ if self.closed.is_none() || self.counts.releases_left == 0 => PERIOD,
             CallClass::Scan => SCAN_PERIOD_MAX,
@@ -251,6 +268,7 @@ impl ConcurrencyLimit {
         self.throughput_max = self.throughput.max(self.throughput_max * fade);
         self.allowed = counts.allowed.checked_div(counts.ended).unwrap_or(self.allowed);
         self.update_timeouts(&counts, fade, now);
+        self.update_quick(&counts, now);
         self.update_base_latency(&counts, now);
         self.calls_max = match self.closed {
             None => self.while_open(),
@@ -316,10 +334,20 @@ impl ConcurrencyLimit {
     }
 
     fn floor(&self) -> usize {
-        match self.class.is_light() && self.overloaded.is_none() {
+        match self.class.is_light() && self.overloaded.or(self.backlogged).is_none() && self.quick.is_none() {
             true => LIMIT_MIN.max((BURST as f64 * self.floor_share.unwrap_or(0.0)).round() as usize),
             false => LIMIT_MIN,
         }
+    }
+
+    fn update_quick(&mut self, counts: &PeriodCounts, now: Instant) {
+        let still_holds = |(last, throughput): &(Instant, f64)| {
+            now - *last < OVERLOAD_MEMORY && 2.0 * self.throughput_max > *throughput
+        };
+        self.quick = match self.class.is_light() && counts.latency < WRITE_WINDOW * counts.served {
+            true => Some((now, self.throughput)),
+            false => self.quick.filter(still_holds),
+        };
     }
 
     /// Timeouts are overload if they are common, or if the lane has enough calls to be their cause.
@@ -347,7 +375,7 @@ impl ConcurrencyLimit {
         };
         self.base_latency = match counts.latency.checked_div(counts.served) {
             // After timeouts, the store may still work for callers that have left.
-            _ if self.closed.is_none() || self.has_timeouts(now) => None,
+            _ if self.closed.is_none() || self.has_timeouts(now) || self.quick.is_some() => None,
             None => self.base_latency,
             Some(latency) if is_at_floor => (latency > window).then_some(latency),
             Some(latency) => self.base_latency.map(|base| base.min(latency)),

@@ -135,6 +135,22 @@ async fn several_proxies_do_not_take_each_others_load_for_a_slow_server() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn floors_of_several_proxies_do_not_move_a_flood_to_the_store() {
+    for (rate, times) in [(200, 2), (100, 4), (100, 10)] {
+        let server = Server::new(rate, Duration::from_millis(5));
+        let proxy = |()| {
+            Arc::new(Server { admission: lane_of(&server.free_at), free_at: Arc::clone(&server.free_at), ..*server })
+        };
+        let proxies = [(); 3].map(proxy);
+        let flood = offer(rate * times, 8, |number| Arc::clone(&proxies[number as usize % 3]).call(1, 5 * SECOND));
+        let (flood, light) = tokio::join!(flood, offer(6, 8, |_| Arc::clone(&proxies[0]).call(2, 5 * SECOND)));
+        assert!(!flood.contains(&End::TimedOut), "{times} times {rate}");
+        let quick = served(&light).into_iter().filter(|took| *took < SECOND).count();
+        assert_eq!(quick, light.len(), "{times} times {rate}: {light:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_store_that_slows_down_does_not_stop_the_queue_until_its_backlog_is_done() {
     // An overloaded lane has no slots beyond its limit, so the backlog has to expire first.
     for (lane, wait_max) in [(lane(CallClass::Write, || true), 2 * PERIOD), (overloaded_lane(), SECOND)] {
@@ -443,6 +459,17 @@ async fn limit_that_lowers_throughput_without_ending_the_saturation_is_undone() 
         let ends = offer(100, 30, |_| Arc::clone(&server).call(1, 5 * SECOND)).await;
         assert_eq!(served(&ends).len(), ends.len(), "{class:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn limit_recovers_after_quick_calls_have_become_slow() {
+    let (server, begun) = (Server::busy(CallClass::Write, Duration::ZERO), Instant::now());
+    let call = |_| {
+        let (server, latency) = (Arc::clone(&server), if begun.elapsed() < 2 * SECOND { TICK } else { 64 * TICK });
+        async move { server.call_with(1, 5 * SECOND, async { sleep(latency).await }).await }
+    };
+    let ends = offer(100, 40, call).await;
+    assert_eq!(served(&ends).len(), ends.len());
 }
 
 #[tokio::test(start_paused = true)]
