@@ -41,6 +41,11 @@ pub async fn run(
     if let Some(reason) = obstacle(txn, plan, parts.len(), leases) {
         return Ok(fall_back(reason, None));
     }
+    // A compared range may be too large to list, and then all is locked twice. That risk pays only if others wait for one of the keys.
+    let has_conflicts = |part: &ParticipantPlan| context.lock_hints.conflicts.has_conflicts(&part.ranges);
+    if plan.compares_ranges() && !parts.iter().any(has_conflicts) {
+        return Ok(fall_back("range", None));
+    }
     let (mut specs, brief) =
         locks::prepare(context, parts, request.has_puts(), context.txn_concurrency.is_high(), timeouts).await?;
     let has_ranges = plan.locks_ranges();

@@ -118,7 +118,11 @@ impl TxnPlan {
 
     /// Whether the transaction compares or deletes a range.
     pub fn locks_ranges(&self) -> bool {
-        self.range_deletes > 0 || self.reads.iter().any(|read| matches!(read.kind, ReadKind::Compare(_)))
+        self.range_deletes > 0 || self.compares_ranges()
+    }
+
+    pub fn compares_ranges(&self) -> bool {
+        self.reads.iter().any(|read| matches!(read.kind, ReadKind::Compare(_)))
     }
 
     /// Whether the transaction may write anything.

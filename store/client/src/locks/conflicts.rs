@@ -102,6 +102,12 @@ impl ConflictTable {
         ranges.iter().take(TXN_KEYS_MAX).any(|range| state.get(hash(&range.start)).lock_conflicts > 0)
     }
 
+    /// Whether one of these keys has a conflict of any kind.
+    pub fn has_conflicts(&self, ranges: &[LockRange]) -> bool {
+        let state = self.lock();
+        ranges.iter().take(TXN_KEYS_MAX).any(|range| state.get(hash(&range.start)).count > 0)
+    }
+
     /// Whether a transaction with these keys and compares in one region races others for the next version of a key.
     pub fn is_racing(&self, ranges: &[LockRange], compares: &[Compare]) -> bool {
         self.lock().is_racing(ranges, compares)

@@ -44,6 +44,7 @@ async fn concurrent_writers_find_the_hot_key_without_a_lock_conflict() {
     (0..10).for_each(|_| overlap(&table, "dir", 1));
     assert_eq!((agent(&table, &create), table.lock().keys.len()), (0, 0));
     overlap(&table, "dir", 8);
+    assert_eq!(create.each_ref().map(|part| table.has_conflicts(&part.ranges)), [false, true]);
     let choice = LastAgentChoice { agent: 1, contended: None, is_hot: true, is_racing: false };
     assert_eq!(table.choose(&create), Some(choice));
     tokio::time::advance(100 * HALF_LIFE).await;
