@@ -3,13 +3,14 @@
 //! The throughput of a saturated cluster swings severalfold, and regions report that at different moments. By their last rates, even stores
 //! would look uneven. Shares change only when clients turn to other keys.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::RegionId;
 
 use super::{RegionMap, ReportedLoad};
 
-/// So many of the busiest regions are followed, and as many that were among them. Others count with their last report.
+/// So many of the busiest regions are followed, by operations and by bytes written, and as many that were among them. Others count with
+/// their last report.
 const BUSIEST_MAX: usize = 512;
 /// How much of its weight a sample keeps with each tick: for shares, and for the cluster's load.
 const SHARE_KEPT: f64 = 59.0 / 60.0;
@@ -50,17 +51,19 @@ impl RegionMap {
         let all = amounts(ReportedLoad { ops: self.index.ops, written: self.index.written });
         let total = fold(self.shares.total.unwrap_or(all), TOTAL_KEPT, all);
         let mut regions = std::mem::take(&mut self.shares.regions);
-        for (_, id) in self.index.by_ops.iter().rev().take(BUSIEST_MAX) {
+        let orders = [&self.index.by_ops, &self.index.by_written];
+        let busiest: BTreeSet<RegionId> =
+            orders.into_iter().flat_map(|order| order.iter().rev().take(BUSIEST_MAX)).map(|(_, id)| *id).collect();
+        for id in &busiest {
             regions.entry(*id).or_default();
         }
-        let last_busiest = self.index.by_ops.iter().nth_back(BUSIEST_MAX - 1).copied();
-        let is_crowded = regions.len() > 2 * BUSIEST_MAX;
+        let is_crowded = regions.len() > 2 * BUSIEST_MAX.max(busiest.len());
         regions.retain(|id, share| {
             let Some(region) = self.regions.get(id) else { return false };
             if share.range_since_ms != region.range_since_ms {
                 *share = LoadShare { range_since_ms: region.range_since_ms, ..LoadShare::default() };
             }
-            let (load, is_known) = (region.reported.load, share.all[0] > 0.0);
+            let (load, is_known) = (region.reported.load, share.all != [0.0; 2]);
             let is_disturbed = now_ms < region.led_since_ms + NEW_LEADER_MS;
             let is_rough = region.reported.uncounted || now_ms < region.range_since_ms + NEW_RANGE_MS;
             if !(is_rough || (is_known && is_disturbed)) {
@@ -69,8 +72,7 @@ impl RegionMap {
             }
             let [ops, written] =
                 [0_usize, 1].map(|at| (total[at] * share.own[at] / share.all[at].max(f64::EPSILON)) as u64);
-            let is_busiest = load.ops > 0 && Some((load.ops, *id)) >= last_busiest;
-            let stays = is_busiest || (ops > 0 && !is_crowded);
+            let stays = busiest.contains(id) || ((ops > 0 || written > 0) && !is_crowded);
             self.change_region(*id, |region| {
                 region.steady = (stays && is_known).then_some(ReportedLoad { ops, written })
             });

@@ -224,6 +224,26 @@ fn a_load_that_swings_moves_nothing_back_and_forth() {
     assert!(model.sim.planner.map().stores().all(|store| store.utilisation.strength > 0.99));
 }
 
+/// As on a standby, which applies batches. Stores report a few operations per second as none.
+#[test]
+fn bursts_of_large_writes_move_nothing_back_and_forth() {
+    let mut sim = Sim::new(PlannerConfig::default(), 1);
+    sim.add_stores(1..=4);
+    sim.add_regions(24, |_, at| ((0..3).map(|n| 1 + (at as u64 + n) % 4).collect(), BYTES, ReportedLoad::default()));
+    for second in 0..900 {
+        for store in 1..=4 {
+            sim.planner.map_mut().store_mut(StoreId(store)).pace = StorePace { sync_ms: 40, ..StorePace::default() };
+        }
+        for id in sim.regions.keys().copied().filter(|id| (id.0 + second) % 5 == 0).collect::<Vec<RegionId>>() {
+            let written = (1 + sim.dice.roll(20)) as u64 * 100_000;
+            sim.change(id, |reported| reported.load = ReportedLoad { ops: 0, written });
+        }
+        sim.tick();
+    }
+    assert!(sim.planner.map().balance.copies);
+    assert!(sim.counts.copies <= 12, "{:?}", sim.counts);
+}
+
 #[test]
 fn three_servers_split_only_if_the_others_have_cores_to_spare() {
     let mut model = Model::new(1, 3, 2.0);
