@@ -49,9 +49,9 @@ pub enum CallClass {
     Write,
     /// Writes that may have to wait for memory.
     LargeWrite,
-    /// Reads of single keys.
+    /// Reads of single keys, and of ranges that are known to be small.
     Get,
-    /// Reads of ranges.
+    /// Reads of other ranges.
     Scan,
 }
 

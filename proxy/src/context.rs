@@ -8,6 +8,7 @@ pub mod page_counts;
 pub mod quotas;
 pub mod read_revision_wait;
 pub mod seen_revision;
+pub(crate) mod small_ranges;
 pub(crate) mod txn_concurrency;
 pub mod watch_starts;
 pub(crate) mod write_streak;
@@ -38,6 +39,7 @@ use braid_store_client::locks::LockHints;
 use braid_store_client::read_revision::{self, placement_unavailable};
 use page_counts::PageCounts;
 use seen_revision::SeenRevision;
+use small_ranges::SmallRanges;
 use txn_concurrency::TxnConcurrency;
 use watch_starts::WatchStarts;
 use write_streak::WriteStreak;
@@ -69,6 +71,7 @@ pub struct ProxyContext {
     pub(crate) requests: Arc<RequestRecorder>,
     /// Decides which calls begin under load.
     pub(crate) admission: AdmissionControl,
+    pub(crate) small_ranges: SmallRanges,
     /// The memory for requests that arrive or wait. It is apart from the budget, or they could hold all the memory that they wait for.
     pub inbox: MemoryBudget,
     /// The half of the budget that requests in progress may take. They need the rest for the values that they read or replace.

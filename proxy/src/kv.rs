@@ -35,12 +35,14 @@ use futures::stream::BoxStream;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
+use crate::admission::CallClass;
 use crate::audit;
 use crate::auth::{AllowedRequest, Caller, RightsAge};
 use crate::capabilities::GZIP;
 use crate::context::ProxyContext;
 use crate::context::admit::{Admitted, CallDemand, CallOrigin};
 use crate::context::alarms::RESTORING;
+use crate::context::small_ranges::RangeSize;
 use crate::lease;
 use crate::metrics::operations::{OperationCount, OperationMetrics};
 use crate::ready;
@@ -102,11 +104,18 @@ impl KvService {
     async fn serve_range(&self, mut request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         annotate::read(&request.get_ref().key, &request.get_ref().range_end);
         let mut reread = ReadRetry::default();
+        let size = self.context.small_ranges.of(request.get_ref());
         let mut answer = loop {
-            let demand = CallDemand::range(request.get_ref());
+            let mut demand = CallDemand::range(request.get_ref());
+            if size.as_ref().is_some_and(RangeSize::was_small) {
+                demand.class = CallClass::Get;
+            }
             let admitted = self.context.admit(&mut request, demand).await?;
             let begun = batch::now();
             let answer = self.try_range(&request, admitted.timeouts).await;
+            if let Some(size) = &size {
+                size.record(answer.as_ref().ok());
+            }
             if reread.is_final(&answer) {
                 break answer.inspect(|_| admitted.finish())?;
             }

@@ -98,6 +98,7 @@ impl Proxy {
             txn_concurrency: Default::default(),
             get_bounds: Default::default(),
             page_counts: Default::default(),
+            small_ranges: Default::default(),
             placement: Arc::clone(&placement),
             auth: Auth::new(&config.auth),
             heartbeater,
