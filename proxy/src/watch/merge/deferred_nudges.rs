@@ -2,7 +2,8 @@
 //!
 //! An event waits for a frontier from every store of its group. Nudging them all costs two messages for each, so a busy group does not:
 //!
-//! 1. An event nudges at once if its group has few events, if no older one is waiting, or if its piece has only just joined.
+//! 1. An event nudges at once if its group has few events, if none has lately found an older one waiting, or if its piece has only just
+//!    joined. In a busy group, the second reason holds only for [`LONE_EVENTS_MAX`] events in a row.
 //! 2. Any other event waits for a time that grows with the number of stores. Meanwhile many of them send frontiers with their own events.
 //! 3. Then the stores that have neither reached its revision nor been asked for it are asked for the newest one that is waiting. So a store
 //!    is nudged at most once in that time, and less often the more events it has.
@@ -21,6 +22,9 @@ use super::{EventMerger, MergerEffect};
 const DELAY_PER_STORE: Duration = Duration::from_micros(500);
 /// The longest wait, which 24 stores reach.
 pub(super) const DELAY_MAX: Duration = Duration::from_millis(12);
+/// After so many events that found no older one waiting, a busy group defers one. Only that shows whether their writer waits for each. If
+/// it does not, the next ones find that one waiting.
+pub(super) const LONE_EVENTS_MAX: u32 = 256;
 
 /// The highest revision that a group needs frontiers for, by the time at which its stores are asked and the group. Times are whole
 /// milliseconds, so there are only a few entries for each busy group. Those of removed groups stay until they are due.
@@ -59,9 +63,14 @@ impl EventMerger {
             return;
         }
         let delay = DELAY_PER_STORE.saturating_mul(stores).min(DELAY_MAX);
-        let is_deferred = group.event_rate.record(self.now, delay, self.limits.prompt_events)
-            && group.first_waiting().is_some_and(|first| first < revision)
-            && group.tiling.pieces()[index].is_settled(&self.streams);
+        let is_busy = group.event_rate.record(self.now, delay, self.limits.prompt_events);
+        if group.first_waiting().is_some_and(|first| first < revision) {
+            group.event_rate.overlaps_until = self.now + delay;
+        }
+        let is_lone = self.now >= group.event_rate.overlaps_until;
+        let is_prompt = is_lone && group.event_rate.lone_events < LONE_EVENTS_MAX;
+        group.event_rate.lone_events = if is_busy && is_prompt { group.event_rate.lone_events + 1 } else { 0 };
+        let is_deferred = is_busy && !is_prompt && group.tiling.pieces()[index].is_settled(&self.streams);
         if !is_deferred {
             return self.request_frontiers(name, revision, Some(store), StoreStreamState::want);
         }
@@ -75,6 +84,10 @@ impl EventMerger {
 #[derive(Default)]
 pub struct EventRate {
     empty_at: Duration,
+    /// See [`LONE_EVENTS_MAX`].
+    lone_events: u32,
+    /// Events count as concurrent until then, also if a probe or a progress request has had all of them delivered.
+    overlaps_until: Duration,
 }
 
 impl EventRate {

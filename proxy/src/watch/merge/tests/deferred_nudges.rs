@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use braid_scripts::rng::TestRng;
 
-use super::super::deferred_nudges::DELAY_MAX;
+use super::super::deferred_nudges::{DELAY_MAX, LONE_EVENTS_MAX};
 use super::*;
 
 const STEP: Duration = Duration::from_micros(100);
@@ -119,6 +119,26 @@ fn busy_watch_needs_about_one_nudge_per_event_on_up_to_24_stores() {
         stores.load(4_000);
         assert!(stores.nudges <= 4_000, "{} nudges on {count} stores", stores.nudges);
     }
+}
+
+#[test]
+fn events_further_apart_than_a_round_trip_soon_defer_their_nudges() {
+    let mut stores = Stores::new(24);
+    let mut nudges_for = |puts: u32| {
+        let before = stores.nudges;
+        for put in 0..puts {
+            (0..5).for_each(|_| stores.step());
+            stores.put(u64::from(put % 24));
+            if put % 400 == 399 {
+                stores.script.merge.probe(stores.newest);
+                stores.follow_up();
+            }
+        }
+        stores.nudges - before
+    };
+    nudges_for(2 * LONE_EVENTS_MAX);
+    let nudges = nudges_for(1_000);
+    assert!(nudges <= 1_000 + 2 * 24, "{nudges} nudges");
 }
 
 #[test]
