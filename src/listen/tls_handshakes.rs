@@ -71,7 +71,7 @@ impl Connected for ClusterStream {
 
     fn connect_info(&self) -> RemoteCaller {
         let (socket, name) = match self {
-            Self::Tls(stream, name) => (stream.get_ref().0.get_ref(), name.clone()),
+            Self::Tls(stream, name) => (stream.get_ref().0, name.clone()),
             Self::Plain(socket) => (socket, None),
         };
         RemoteCaller { address: socket.peer_name().into(), user: name.map(|name| name.0) }

@@ -15,7 +15,6 @@ use tokio_rustls::server::TlsStream;
 
 use crate::certificate::Certificate;
 use crate::handshake_limit::HandshakeLimit;
-use crate::read_ahead::ReadAhead;
 use crate::{CommonName, Socket, TlsCredentials, error_text};
 
 /// Time limit for each step.
@@ -33,7 +32,7 @@ const NO_TLS: &[u8] = b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\n
     This port speaks TLS: use https://\n";
 
 /// An incoming connection with TLS.
-pub type ServerTlsStream = TlsStream<ReadAhead<Socket>>;
+pub type ServerTlsStream = TlsStream<Socket>;
 
 /// A connection after its handshake.
 pub struct Accepted {
@@ -162,7 +161,7 @@ impl Acceptor {
         }
         self.credentials.refresh().await;
         let config = self.credentials.server().ok_or_else(|| AcceptError::Rejected("no certificate".to_owned()))?;
-        let accepted = TlsAcceptor::from(config).accept(ReadAhead::new(stream)).await;
+        let accepted = TlsAcceptor::from(config).accept(stream).await;
         let stream = accepted.map_err(|error| match error_text::of_caller(&error) {
             Some(why) => AcceptError::Rejected(why),
             None => AcceptError::Gone,

@@ -20,7 +20,6 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint, Error};
 use tower::{Service, ServiceExt as _};
 
-use crate::read_ahead::ReadAhead;
 use crate::{Socket, TlsCredentials, error_text};
 
 /// Makes connections.
@@ -144,15 +143,11 @@ fn refused(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::other(error)
 }
 
-async fn shake_hands(
-    credentials: &Arc<TlsCredentials>,
-    host: &str,
-    stream: Socket,
-) -> io::Result<TlsStream<ReadAhead<Socket>>> {
+async fn shake_hands(credentials: &Arc<TlsCredentials>, host: &str, stream: Socket) -> io::Result<TlsStream<Socket>> {
     let bare = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     let name = ServerName::try_from(bare).map_err(|_| io::Error::other(format!("{host:?} is not a host name")))?;
     credentials.refresh().await;
-    TlsConnector::from(credentials.client()).connect(name, ReadAhead::new(stream)).await
+    TlsConnector::from(credentials.client()).connect(name, stream).await
 }
 
 /// Why a handshake has failed.
@@ -180,7 +175,7 @@ pub enum OutgoingStream {
         /// Whether the other side has sent anything yet.
         has_read: bool,
     },
-    Tls(Box<TlsStream<ReadAhead<Socket>>>),
+    Tls(Box<TlsStream<Socket>>),
 }
 
 /// Whether the first byte from the other side shows that it does not speak HTTP/2: it starts a TLS alert or an HTTP/1 response. In HTTP/2

@@ -26,7 +26,6 @@ mod issue;
 mod lenient_verifier;
 mod p521;
 pub mod pem;
-mod read_ahead;
 mod reload;
 mod revoked;
 mod rustls_config;

@@ -94,7 +94,7 @@ pub async fn serve(
                     }
                     AcceptedStream::Secured(accepted) => {
                         let Accepted { stream, common_name } = *accepted;
-                        enable_keepalive(stream.get_ref().0.get_ref(), config);
+                        enable_keepalive(stream.get_ref().0, config);
                         let client_service = client_service.with_tls_caller(common_name);
                         connections.spawn(serve_client(stream, client_service, config, watcher).map(release));
                     }

@@ -21,7 +21,6 @@ mod merge_iterator;
 mod multi_get;
 mod read;
 mod salvage;
-mod scratch_buffer;
 mod synced_lengths;
 #[cfg(test)]
 mod tests;
@@ -46,7 +45,6 @@ pub use multi_get::WARM_KEYS_MAX;
 use read::PinnedKind;
 pub use read::{DbSnapshot, OwnedSnapshot, PinnedValue, ReadOptions};
 pub use rocksdb::{ColumnFamilyDescriptor, Error, LiveFile, Options};
-pub use scratch_buffer::ScratchBuffer;
 pub use synced_lengths::SyncedLengths;
 pub use wal_check::WalCheck;
 pub use write_batch::{WriteBatch, WriteOptions};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::backend::BackendSnapshot;
 use crate::memory::{MemoryBackend, MemorySnapshot};
 use crate::write_buffer::LayerView;
-use crate::{CfHandle, DB, Error, IteratorMode, RawRowIterator, Row, ScratchBuffer, disk_waits};
+use crate::{CfHandle, DB, Error, IteratorMode, RawRowIterator, Row, disk_waits};
 
 #[derive(Default)]
 pub struct ReadOptions<'a> {
@@ -116,8 +116,8 @@ impl DbSnapshot<'_> {
 pub struct PinnedValue<'a>(pub(crate) PinnedKind<'a>);
 
 pub(crate) enum PinnedKind<'a> {
-    Buffer(ScratchBuffer),
-    Ahead(ScratchBuffer),
+    Buffer(Vec<u8>),
+    Ahead(Vec<u8>),
     Disk(rocksdb::DBPinnableSlice<'a>),
     Memory(Arc<[u8]>),
 }

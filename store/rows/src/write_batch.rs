@@ -1,6 +1,6 @@
 //! Changes that are written together.
 
-use crate::{CfHandle, ScratchBuffer};
+use crate::CfHandle;
 
 /// Bytes before each change: its kind, its column family, and two lengths.
 const HEAD_BYTES: usize = 10;
@@ -33,7 +33,7 @@ pub(crate) enum WriteBatchOp<'a> {
 /// Changes of one database's rows that are written together, in order.
 #[derive(Default)]
 pub struct WriteBatch {
-    bytes: ScratchBuffer,
+    bytes: Vec<u8>,
     pub(crate) deletes_ranges: bool,
     pub(crate) lane: usize,
 }

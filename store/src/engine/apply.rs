@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::{self, LeaseRow, LockRow, TxnEffect};
-use braid_rows::{CfHandle, DB, ScratchBuffer, WARM_KEYS_MAX, WriteBatch};
+use braid_rows::{CfHandle, DB, WARM_KEYS_MAX, WriteBatch};
 use braid_store_core::record::{Record, put_varint};
 use braid_store_core::view::Damaged;
 use foldhash::{HashMap, HashMapExt as _};
@@ -97,8 +97,8 @@ impl RegionData {
             attached: reader.family(ATTACHED),
             region: self.region,
             batch,
-            row: ScratchBuffer::default(),
-            value: ScratchBuffer::default(),
+            row: Vec::new(),
+            value: Vec::new(),
             written: (count > 1).then(|| HashMap::with_capacity(count)),
             run: None,
             txns,
@@ -198,8 +198,8 @@ struct RowBatchBuilder<'a, 't> {
     region: RegionId,
     batch: WriteBatch,
     /// Buffers, reused for every row.
-    row: ScratchBuffer,
-    value: ScratchBuffer,
+    row: Vec<u8>,
+    value: Vec<u8>,
     /// Keys that this batch has already changed; `None` if it makes only one change.
     written: Option<HashMap<&'t [u8], BatchWrite<'t>>>,
     /// Reads the records that a large delete supersedes.

@@ -15,7 +15,6 @@ use foldhash::fast::RandomState;
 use parking_lot::{Mutex, RwLock};
 
 use super::table::{BufferTable, KeyId, SortedKeyRun};
-use crate::ScratchBuffer;
 use crate::write_batch::{WriteBatch, WriteBatchOp};
 
 /// A slot has one bit for each lane.
@@ -108,12 +107,12 @@ impl BufferLayer {
     }
 
     /// What the first `writes` batches have done to a key. `None`: nothing. `Some(None)`: they have deleted it.
-    pub fn get(&self, family: usize, key: &[u8], writes: u32) -> Option<Option<ScratchBuffer>> {
+    pub fn get(&self, family: usize, key: &[u8], writes: u32) -> Option<Option<Vec<u8>>> {
         let found = self.lanes_of(key).filter_map(|lane| {
             let tables = self.lanes[lane].0.read();
             let table = tables.get(family)?;
             let (number, value) = table.version(table.find(key)?, writes)?;
-            Some((number, value.map(ScratchBuffer::from)))
+            Some((number, value.map(<[u8]>::to_vec)))
         });
         found.max_by_key(|(number, _)| *number).map(|(_, value)| value)
     }
@@ -159,7 +158,7 @@ impl LayerView {
     }
 
     /// See [`BufferLayer::get`].
-    pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<ScratchBuffer>> {
+    pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<Vec<u8>>> {
         self.layer.get(family, key, self.writes)
     }
 

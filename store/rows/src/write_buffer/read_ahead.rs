@@ -7,7 +7,6 @@
 use parking_lot::RwLock;
 
 use super::table::BufferTable;
-use crate::ScratchBuffer;
 
 /// With more than this, it starts afresh. Rows that are still needed are then found in the block cache.
 const BYTES_MAX: usize = 4 << 20;
@@ -40,10 +39,10 @@ impl RowReadAhead {
     }
 
     /// The value of `key`. `None` says nothing about it.
-    pub fn get(&self, key: &[u8]) -> Option<Option<ScratchBuffer>> {
+    pub fn get(&self, key: &[u8]) -> Option<Option<Vec<u8>>> {
         let rows = self.0.read();
         let table = Some(&rows.table).filter(|table| table.keys() > 0)?;
-        Some(table.newest(table.find(key)?).1.map(ScratchBuffer::from))
+        Some(table.newest(table.find(key)?).1.map(<[u8]>::to_vec))
     }
 
     /// Begins a new era.

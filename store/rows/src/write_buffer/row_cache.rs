@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 use parking_lot::RwLock;
 
 use super::table::BufferTable;
-use crate::ScratchBuffer;
 
 /// The memory is divided into at least so many tables. The oldest one is emptied as a whole, and filled again.
 const TABLES_MIN: usize = 4;
@@ -32,8 +31,8 @@ impl RowCache {
     }
 
     /// The value of `key`. `None` says nothing about it.
-    pub fn get(&self, key: &[u8]) -> Option<ScratchBuffer> {
-        self.tables.read().iter().find_map(|table| Some(table.newest(table.find(key)?).1))?.map(ScratchBuffer::from)
+    pub fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.tables.read().iter().find_map(|table| Some(table.newest(table.find(key)?).1))?.map(<[u8]>::to_vec)
     }
 
     /// Adds the newest rows of a table that was spilled, for the keys that count.
