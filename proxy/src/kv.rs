@@ -35,14 +35,12 @@ use futures::stream::BoxStream;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use crate::admission::CallClass;
 use crate::audit;
 use crate::auth::{AllowedRequest, Caller, RightsAge};
 use crate::capabilities::GZIP;
 use crate::context::ProxyContext;
 use crate::context::admit::{Admitted, CallDemand, CallOrigin};
 use crate::context::alarms::RESTORING;
-use crate::context::small_ranges::RangeSize;
 use crate::lease;
 use crate::metrics::operations::{OperationCount, OperationMetrics};
 use crate::ready;
@@ -106,10 +104,7 @@ impl KvService {
         let mut reread = ReadRetry::default();
         let size = self.context.small_ranges.of(request.get_ref());
         let mut answer = loop {
-            let mut demand = CallDemand::range(request.get_ref());
-            if size.as_ref().is_some_and(RangeSize::was_small) {
-                demand.class = CallClass::Get;
-            }
+            let demand = CallDemand::known_range(request.get_ref(), size.as_ref());
             let admitted = self.context.admit(&mut request, demand).await?;
             let begun = batch::now();
             let answer = self.try_range(&request, admitted.timeouts).await;

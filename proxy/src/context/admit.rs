@@ -28,6 +28,7 @@ use tonic::{Request, Status};
 use super::ProxyContext;
 use crate::admission::{AdmissionLane, AdmissionSlot, BACKLOG_SHARE, CallClass, FlowKey, Rejected};
 use crate::context::memory_wait::RequestMemory;
+use crate::context::small_ranges::RangeSize;
 use crate::in_flight::ClientInFlight;
 use crate::in_flight::unsent::UnsentResponse;
 
@@ -103,6 +104,12 @@ impl CallDemand {
             range_end: range.range_end.clone(),
             bytes: range.key.len() + range.range_end.len(),
         }
+    }
+
+    /// A range that was small when it was last read counts as a get.
+    pub fn known_range(range: &RangeRequest, size: Option<&RangeSize>) -> Self {
+        let demand = Self::range(range);
+        if size.is_some_and(RangeSize::was_small) { Self { class: CallClass::Get, ..demand } } else { demand }
     }
 
     /// That of its first write, otherwise of a scan, otherwise of a get.

@@ -43,6 +43,12 @@ pub struct RegionIndexes {
 }
 
 impl RegionIndexes {
+    /// The `count` regions with most operations, then those with most bytes written. A region can be among both.
+    pub(crate) fn busiest(&self, count: usize) -> impl Iterator<Item = RegionId> {
+        let orders = [&self.by_ops, &self.by_written];
+        orders.into_iter().flat_map(move |order| order.iter().rev().take(count)).map(|(_, id)| *id)
+    }
+
     pub(super) fn add(&mut self, region: &RegionView) {
         let (id, reported) = (region.id(), &region.reported);
         let before = self.by_start.insert(reported.region.start.clone(), id);

@@ -51,9 +51,7 @@ impl RegionMap {
         let all = amounts(ReportedLoad { ops: self.index.ops, written: self.index.written });
         let total = fold(self.shares.total.unwrap_or(all), TOTAL_KEPT, all);
         let mut regions = std::mem::take(&mut self.shares.regions);
-        let orders = [&self.index.by_ops, &self.index.by_written];
-        let busiest: BTreeSet<RegionId> =
-            orders.into_iter().flat_map(|order| order.iter().rev().take(BUSIEST_MAX)).map(|(_, id)| *id).collect();
+        let busiest: BTreeSet<RegionId> = self.index.busiest(BUSIEST_MAX).collect();
         for id in &busiest {
             regions.entry(*id).or_default();
         }

@@ -126,17 +126,12 @@ pub(crate) fn left(pass: &SchedulerPass) -> RemainingMoves {
     RemainingMoves { moves: (moves.ceil() as u64).max(1), bytes: if map.balance.copies { bytes as u64 } else { 0 } }
 }
 
-/// The cluster's busiest regions, by operations and by bytes written.
-fn busiest(map: &RegionMap) -> impl Iterator<Item = RegionId> {
-    let orders = [&map.index().by_ops, &map.index().by_written];
-    orders.into_iter().flat_map(|order| order.iter().rev().take(CHECKED_MAX)).map(|(_, id)| *id)
-}
-
 /// Some of the regions with a replica on `store` that are placed by their work.
 fn owned_on<'a>(pass: &SchedulerPass<'a>, store: &StoreView) -> Vec<&'a RegionView> {
     let map = pass.map;
     let some = around(&store.replicas, pass.seed()).take(if map.balance.spreads() { CHECKED_MAX } else { 0 });
-    let ids: BTreeSet<RegionId> = busiest(map).filter(|id| store.replicas.contains(id)).chain(some).collect();
+    let busiest = map.index().busiest(CHECKED_MAX).filter(|id| store.replicas.contains(id));
+    let ids: BTreeSet<RegionId> = busiest.chain(some).collect();
     ids.into_iter().filter_map(|id| map.region(id)).filter(|region| owns(map, pass.config, region)).collect()
 }
 

@@ -2,10 +2,10 @@
 //! store near its limit, or a load that is worth two regions (`docs/decisions/0008-region-size.md`).
 
 use super::cost::LoadCostModel;
-use super::{STORES_MAX, busiest, measuring, owned_on, owns, utilisation};
+use super::{STORES_MAX, measuring, owned_on, owns, utilisation};
 use crate::map::{RegionView, StoreView};
 use crate::plan::OperatorPlan;
-use crate::scheduler::{PlanCandidate, SchedulerPass, first_ready};
+use crate::scheduler::{CHECKED_MAX, PlanCandidate, SchedulerPass, first_ready};
 use crate::step::SplitAt;
 use crate::{PlannerConfig, select_store};
 
@@ -25,7 +25,7 @@ pub(super) fn too_large(pass: &SchedulerPass) -> PlanCandidate {
     let map = pass.map;
     // If every store has every region, the first transfer ends the conditions for strain. So all splits come before it.
     let shares = if map.is_wide(pass.config.replicas) { MOVED_SHARES_MAX } else { SHARES_MIN };
-    let regions = busiest(map).filter(|_| map.balance.spreads()).filter_map(|id| map.region(id));
+    let regions = map.index().busiest(CHECKED_MAX).filter(|_| map.balance.spreads()).filter_map(|id| map.region(id));
     let led = regions.filter_map(|region| Some((region, map.store(region.leader_store())?)));
     first(pass, led.filter(|(_, leader)| leader.utilisation.is_strained(pass.now_ms)), shares, true)
 }
@@ -45,7 +45,12 @@ pub(super) fn to_even(pass: &SchedulerPass, cost: LoadCostModel, stores: &[&Stor
         if store.utilisation.is_strained(pass.now_ms) && store.load_score() > tolerated * mean {
             regions = owned_on(pass, store);
         } else if store.planned.ops as f64 / store.weight > tolerated * mean_ops {
-            regions.extend(busiest(map).filter(|id| store.leaders.contains(id)).filter_map(|id| map.region(id)));
+            regions.extend(
+                map.index()
+                    .busiest(CHECKED_MAX)
+                    .filter(|id| store.leaders.contains(id))
+                    .filter_map(|id| map.region(id)),
+            );
             // One of a few equally busy regions is never hot, but may still have to be split for the balance of leaders.
             let may_move = |region| map.is_wide(config.replicas) || owns(map, config, region);
             regions.retain(|region| region.reported.load.ops >= split_ops_min(config) && may_move(*region));
