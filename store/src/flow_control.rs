@@ -117,8 +117,15 @@ pub async fn run(host: Arc<Host>, flow: Arc<FlowController>, mut stop: watch::Re
         flow.pace.set(limit);
         flow.is_log_saturated.store(is_log_saturated(host.pace().sync_ms, rate), Ordering::Relaxed);
         if limit > 0 && free >= FREE_CHECKS {
-            let CompactionDebt { level0_files, pending_bytes, buffer_percent } = debt;
-            tracing::warn!(limit, level0_files, pending_bytes, buffer_percent, "compaction is behind: throttling puts");
+            let CompactionDebt { level0_files, pending_bytes, buffer_percent, live_level0_percent } = debt;
+            tracing::warn!(
+                limit,
+                level0_files,
+                live_level0_percent,
+                pending_bytes,
+                buffer_percent,
+                "compaction is behind: throttling puts"
+            );
         }
         free = if limit > 0 { 0 } else { free.saturating_add(1) };
         metrics::gauge!("braid_store_put_limit_bytes_per_second").set(limit as f64);

@@ -13,6 +13,7 @@ mod read_ahead;
 mod row_cache;
 mod table;
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -81,6 +82,8 @@ pub(crate) struct DbWriteBuffer {
     read_ahead: RowReadAhead,
     /// For each spill of that family, newest first: its rows, and the changes that led to them.
     spills: Mutex<VecDeque<(u64, u64)>>,
+    /// See [`DB::largest_value_bytes`].
+    largest_value: AtomicUsize,
     on_full: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -173,18 +176,23 @@ impl DbWriteBuffer {
         for (lane, families) in lanes.iter().enumerate() {
             tables.extend(families.iter().enumerate().map(|(family, table)| (lane, family, table)));
         }
+        let largest = &Cell::new(0);
         let changes = || {
             tables.iter().flat_map(move |&(lane, family, table)| {
                 let sorted = table.sorted();
                 let rows = (0..sorted.len()).map(move |at| table.newest(sorted[at]));
                 let rows = rows.filter(move |(key, _)| layer.is_newest_in(lane, family, key));
-                rows.map(move |(key, value)| WriteBatchOp::Row { family, key, value })
+                rows.map(move |(key, value)| {
+                    largest.set(largest.get().max(value.map_or(0, <[u8]>::len)));
+                    WriteBatchOp::Row { family, key, value }
+                })
             })
         };
         let discarded = layer.discarded.lock();
         let ranges =
             || discarded.iter().map(|(family, start, end)| WriteBatchOp::DeleteRange { family: *family, start, end });
         base.retry_while_disk_full(|| base.write(changes().chain(ranges()), layer.bytes(), false))?;
+        self.largest_value.store((3 * self.largest_value.load(Relaxed) + largest.get()) / 4, Relaxed);
         if discarded.iter().any(|(family, ..)| Some(*family) == self.cached_family) {
             self.row_cache.clear();
             return Ok(());
@@ -285,6 +293,11 @@ impl DB {
     /// How much waits for the next spill: 1 if the buffer is full. At 2, writers have to wait.
     pub fn buffer_fill(&self) -> f64 {
         self.buffer.layers.read().open.bytes() as f64 / self.buffer.limit.load(Relaxed).max(1) as f64
+    }
+
+    /// The largest value of a spill, as a moving average over the latest ones.
+    pub fn largest_value_bytes(&self) -> usize {
+        self.buffer.largest_value.load(Relaxed)
     }
 
     /// Writes the buffer to the base. Everything that was written before then survives the end of the process.

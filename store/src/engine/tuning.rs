@@ -2,7 +2,7 @@
 //! while there is little of it.
 //!
 //! - A compaction of level 0 rewrites the whole next level, so more files at once are cheaper. But a range steps over every version of its
-//!   keys in these files. Among many keys few are written twice.
+//!   keys in these files. Among many keys few are written twice. Large values allow fewer files, because of their memory.
 //! - Larger memtables and a larger base level save most of a level of compactions. They need memory, and room on the disk.
 //! - New files of live records go into the block cache, so that reads do not start cold after a compaction or at a new leader. That
 //!   begins with the first file, which may never be rewritten. It ends once they do not all fit, and would displace blocks that are in use.
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use super::key::{EVENTS, HISTORY, LATEST};
 use super::options::{caches_new_files, write_buffer_size};
+use super::write_stall::live_level0_limit;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// RocksDB's default, with which a database is opened.
@@ -86,7 +87,9 @@ impl Shape {
     fn adapt(self, db: &DB, memory: EngineMemory, free: u64) -> Self {
         let bytes = |name| db.property_int_value_cf(db.cf_handle(name)?, "rocksdb.live-sst-files-size").ok()?;
         let (Some(latest), Some(history)) = (bytes(LATEST), bytes(HISTORY)) else { return self };
-        let next = self.next(memory, DiskSizes { latest, history, free });
+        let mut next = self.next(memory, DiskSizes { latest, history, free });
+        // Puts are slowed down from half of the limit on.
+        next.level0_files = next.level0_files.min(live_level0_limit(db) / 3);
         // Settings take effect even if they cannot be stored.
         for error in next.set(self, db, memory) {
             tracing::warn!(error, ?next, "failed to persist size-dependent RocksDB options");

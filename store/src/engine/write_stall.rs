@@ -12,6 +12,11 @@ use super::key::{ATTACHED, EVENTS, HISTORY, LATEST};
 pub const LEVEL0_SLOW: u64 = 20;
 /// Files in level 0 of a column family at which almost no puts are let through. RocksDB's own limits are higher (`options`).
 pub const LEVEL0_FULL: u64 = 40;
+/// The least [`live_level0_limit`]. Half of it is still more than the files that start a compaction.
+const LIVE_LEVEL0_LIMIT_MIN: u64 = 12;
+/// The same limits for [`CompactionDebt::live_level0_percent`].
+const LIVE_LEVEL0_SLOW: u64 = 50;
+const LIVE_LEVEL0_FULL: u64 = 100;
 /// The same limits for the bytes that wait for compaction, in all column families. RocksDB slows down at 64 GiB in one of them.
 const PENDING_SLOW: u64 = 32 << 30;
 const PENDING_FULL: u64 = 64 << 30;
@@ -24,6 +29,8 @@ const BUFFER_FULL: u64 = 200;
 pub struct CompactionDebt {
     /// Files in level 0 of the column family that has the most.
     pub level0_files: u64,
+    /// Files of live records in level 0, in percent of their [limit](live_level0_limit).
+    pub live_level0_percent: u64,
     /// Bytes that wait for compaction in all column families, by RocksDB's estimate.
     pub pending_bytes: u64,
     /// How full the write buffer is. Well above 100, its last spill has not ended in time. At 200, apply waits for it.
@@ -35,6 +42,7 @@ impl CompactionDebt {
     pub fn share(&self) -> f64 {
         let share = |now: u64, slow: u64, full: u64| now.saturating_sub(slow) as f64 / (full - slow) as f64;
         share(self.level0_files, LEVEL0_SLOW, LEVEL0_FULL)
+            .max(share(self.live_level0_percent, LIVE_LEVEL0_SLOW, LIVE_LEVEL0_FULL))
             .max(share(self.pending_bytes, PENDING_SLOW, PENDING_FULL))
             .max(share(self.buffer_percent, BUFFER_SLOW, BUFFER_FULL))
     }
@@ -61,10 +69,12 @@ impl WriteStallMonitor {
     /// Checks again, about once a second. Sets the gauges, and logs when RocksDB begins and stops holding up writes.
     pub fn check(&mut self, db: &braid_rows::DB) -> CompactionDebt {
         let buffer_percent = (db.buffer_fill() * 100.0) as u64;
+        let live_limit = live_level0_limit(db);
         let Some(db) = db.disk() else { return CompactionDebt::default() };
+        let live_level0_percent = 100 * level0_files(db, LATEST) / live_limit;
         let number = |name| db.property_int_value(name).ok().flatten().unwrap_or(0);
         let (rate, stopped) = (number(ACTUAL_DELAYED_WRITE_RATE), number(IS_WRITE_STOPPED) > 0);
-        let debt = CompactionDebt { buffer_percent, ..compaction_debt(db) };
+        let debt = CompactionDebt { live_level0_percent, buffer_percent, ..compaction_debt(db) };
         let CompactionDebt { level0_files, pending_bytes, .. } = debt;
         metrics::gauge!("braid_store_level0_files").set(level0_files as f64);
         metrics::gauge!("braid_store_pending_compaction_bytes").set(pending_bytes as f64);
@@ -91,24 +101,50 @@ impl WriteStallMonitor {
     }
 }
 
+/// How many files of live records level 0 may have. Every scan holds one block of each, also if the block is outside its range, and a block
+/// is as large as its largest value. These blocks should fit into the block cache, because nothing else limits their memory.
+pub(super) fn live_level0_limit(db: &braid_rows::DB) -> u64 {
+    let cache = db
+        .cf_handle(LATEST)
+        .and_then(|family| db.property_int_value_cf(family, "rocksdb.block-cache-capacity").ok()?);
+    let blocks = cache.and_then(|cache| cache.checked_div(db.largest_value_bytes() as u64));
+    blocks.map_or(LEVEL0_FULL, |blocks| blocks.clamp(LIVE_LEVEL0_LIMIT_MIN, LEVEL0_FULL))
+}
+
+fn level0_files(db: &DB, family: &str) -> u64 {
+    let files = db.cf_handle(family).and_then(|family| db.property_value_cf(family, num_files_at_level(0)).ok()?);
+    files.and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
 fn compaction_debt(db: &DB) -> CompactionDebt {
-    let families = [LATEST, HISTORY, EVENTS, ATTACHED].into_iter().filter_map(|family| db.cf_handle(family));
-    families.fold(CompactionDebt::default(), |debt, family| {
-        let files = db.property_value_cf(family, num_files_at_level(0)).ok().flatten();
-        let files = files.and_then(|text| text.parse().ok()).unwrap_or(0);
-        let pending = db.property_int_value_cf(family, ESTIMATE_PENDING_COMPACTION_BYTES).ok().flatten();
-        CompactionDebt {
-            level0_files: debt.level0_files.max(files),
-            pending_bytes: debt.pending_bytes + pending.unwrap_or(0),
-            ..debt
-        }
-    })
+    let families = [LATEST, HISTORY, EVENTS, ATTACHED];
+    let pending = |family| db.property_int_value_cf(db.cf_handle(family)?, ESTIMATE_PENDING_COMPACTION_BYTES).ok()?;
+    CompactionDebt {
+        level0_files: families.into_iter().map(|family| level0_files(db, family)).max().unwrap_or(0),
+        pending_bytes: families.into_iter().filter_map(pending).sum(),
+        ..CompactionDebt::default()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::engine::tests::open;
+
+    #[test]
+    fn large_values_throttle_puts_before_the_blocks_of_a_scan_outgrow_the_cache() {
+        for (first_bytes, later_bytes, share) in [(1 << 20, 1 << 20, 1.0), (1 << 20, 100, 0.0), (30_000, 30_000, 0.0)] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let db = open(&dir);
+            let latest = db.cf_handle(LATEST).expect("a family");
+            db.set_options_cf(latest, &[("disable_auto_compactions", "true")]).expect("set");
+            for file in 0..LIVE_LEVEL0_LIMIT_MIN {
+                db.put_cf(latest, b"key", vec![7; if file == 0 { first_bytes } else { later_bytes }]).expect("written");
+                db.flush_cf(latest).expect("flushed");
+            }
+            assert_eq!(WriteStallMonitor::default().check(&db).share(), share, "{later_bytes} bytes");
+        }
+    }
 
     #[test]
     fn files_that_pile_up_and_writes_that_wait_for_them_are_seen() {
