@@ -69,7 +69,8 @@ func changeServers(r *release) error {
 		}
 	}
 	// A scale-in restarts the other servers, so it waits until each can be stopped.
-	fewer, err := r.helm.upgrade(r.name, "servers.replicas=3,servers.members=3")
+	fewer, err := r.helm.run("upgrade", r.name, r.helm.chart, "--dry-run=server", "--reset-then-reuse-values",
+		"--set", "servers.replicas=3,servers.members=3")
 	if err == nil && !strings.Contains(fewer, "- --without="+set+"-3\n") {
 		err = fmt.Errorf("a scale-in could cost a quorum: %s", fewer)
 	}
