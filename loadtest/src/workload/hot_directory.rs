@@ -1,6 +1,6 @@
 //! The requests of a file system in one directory that all workers share.
 //!
-//! A file is an entry beside the directory's key, and an inode with up to [`CHUNKS_MAX`] chunks at a random place of the key space. Every
+//! A file is an entry beside the directory's key, and an inode with up to `CHUNKS_MAX` chunks at a random place of the key space. Every
 //! operation is one transaction. Each write also puts the directory, without comparing it.
 //!
 //! | Of 100 | Operation | Compares | Then |

@@ -74,7 +74,7 @@ impl EngineReader<'_> {
 }
 
 impl EngineSnapshot {
-    /// The leases of the live records in `range`, from the id `from` on. See [`Self::leases_by_range`].
+    /// The leases of the live records in `range`, from the id `from` on. See `leases_by_range`.
     ///
     /// # Errors
     /// The rows cannot be read.

@@ -29,7 +29,7 @@ const BUFFER_FULL: u64 = 200;
 pub struct CompactionDebt {
     /// Files in level 0 of the column family that has the most.
     pub level0_files: u64,
-    /// Files of live records in level 0, in percent of their [limit](live_level0_limit).
+    /// Files of live records in level 0, in percent of `live_level0_limit`.
     pub live_level0_percent: u64,
     /// Bytes that wait for compaction in all column families, by RocksDB's estimate.
     pub pending_bytes: u64,
