@@ -89,10 +89,10 @@ def steps(gigabytes: int, is_quick: bool) -> list[Step]:
         ),
         Step(
             "three-replicas",
-            13 + 1.3 * gigabytes,
+            8 + 1.3 * gigabytes,
             "lifecycle",
-            f"--size {gigabytes}GB --value-bytes 3000 --set space-reserve=0.01 --no-control --compact-seconds 120 "
-            "--overwrite-seconds 600 --phases steady,join,standby,verify",
+            f"--size {gigabytes}GB --value-bytes 3000 --set space-reserve=0.01 --no-control --compact-seconds 60 "
+            "--overwrite-seconds 300 --phases steady,join,standby,verify",
             f"{small} --compact-seconds 3 --overwrite-seconds 10",
         ),
     ]
