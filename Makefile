@@ -11,7 +11,7 @@
 # make compat   runs programs written for etcd against braid: clients in Go, Java and Node, Patroni, JuiceFS, SeaweedFS, Kubernetes'
 #               own tests; and tries the Helm chart on an API server, and with RELEASED=PATH an upgrade from that braid
 # make release  builds target/release/braid as fast as it can be: for use and for figures
-# make figures  measures the tables and the chart of docs/benchmarks.md beside etcd 3.7, ETCD=PATH, as root, in about 100 minutes. It
+# make figures  measures the tables and the chart of docs/benchmarks.md beside etcd 3.7, ETCD=PATH, as root, in one to two hours. It
 #               resumes; STEPS='NAME ..' runs only those, QUICK=yes tries them, and GIGABYTES=15 sizes the run with three replicas
 # make package  the same without any library of this machine, in packages: target/package
 # make package-test  installs them into a fresh Debian below the temporary folder, as root, and starts what is there
