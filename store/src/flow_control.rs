@@ -57,9 +57,16 @@ pub struct FlowController {
     /// Bytes of entries that were proposed here since the last check.
     proposed: AtomicU64,
     is_log_saturated: AtomicBool,
+    /// Whether a long scan has started since the last check.
+    has_scanned: AtomicBool,
 }
 
 impl FlowController {
+    /// A long scan starts. For its memory, puts are [throttled earlier](CompactionDebt::scan_percent) if values are large.
+    pub fn on_long_scan(&self) {
+        self.has_scanned.store(true, Ordering::Relaxed);
+    }
+
     /// When a put of this many bytes may continue, whose caller waits for `timeout`. The bytes are only computed if something has to wait. 0
     /// is a write without puts, such as a delete: it does not wait.
     pub fn admit(&self, timeout: Duration, bytes: impl FnOnce() -> usize) -> ThrottleDecision {
@@ -109,6 +116,9 @@ pub async fn run(host: Arc<Host>, flow: Arc<FlowController>, mut stop: watch::Re
             _ = stop.changed() => return,
             _ = ticks.tick() => {}
         }
+        if flow.has_scanned.swap(false, Ordering::Relaxed) {
+            pressure.on_long_scan();
+        }
         let debt = pressure.check(&host.db());
         let seconds = last.elapsed().as_secs_f64().max(f64::MIN_POSITIVE);
         last = Instant::now();
@@ -117,11 +127,11 @@ pub async fn run(host: Arc<Host>, flow: Arc<FlowController>, mut stop: watch::Re
         flow.pace.set(limit);
         flow.is_log_saturated.store(is_log_saturated(host.pace().sync_ms, rate), Ordering::Relaxed);
         if limit > 0 && free >= FREE_CHECKS {
-            let CompactionDebt { level0_files, pending_bytes, buffer_percent, live_level0_percent } = debt;
+            let CompactionDebt { level0_files, pending_bytes, buffer_percent, scan_percent, .. } = debt;
             tracing::warn!(
                 limit,
                 level0_files,
-                live_level0_percent,
+                scan_percent,
                 pending_bytes,
                 buffer_percent,
                 "compaction is behind: throttling puts"

@@ -2,7 +2,7 @@
 //! while there is little of it.
 //!
 //! - A compaction of level 0 rewrites the whole next level, so more files at once are cheaper. But a range steps over every version of its
-//!   keys in these files. Among many keys few are written twice. Large values allow fewer files, because of their memory.
+//!   keys in these files. Among many keys few are written twice.
 //! - Larger memtables and a larger base level save most of a level of compactions. They need memory, and room on the disk.
 //! - New files of live records go into the block cache, so that reads do not start cold after a compaction or at a new leader. That
 //!   begins with the first file, which may never be rewritten. It ends once they do not all fit, and would displace blocks that are in use.
@@ -18,7 +18,6 @@ use tokio::sync::watch;
 
 use super::key::{EVENTS, HISTORY, LATEST};
 use super::options::{caches_new_files, write_buffer_size};
-use super::write_stall::live_level0_limit;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// RocksDB's default, with which a database is opened.
@@ -78,6 +77,11 @@ pub async fn run_tuner(db: Arc<DB>, memory: EngineMemory, free: impl Fn() -> u64
     }
 }
 
+/// Files of live records in level 0 at which they are compacted, if all such files have `latest_bytes`.
+pub(super) fn level0_trigger(latest_bytes: u64) -> u64 {
+    (latest_bytes / BYTES_PER_FILE).clamp(LEVEL0_FILES_MIN, LEVEL0_FILES_MAX)
+}
+
 impl Shape {
     fn opened(memory: EngineMemory) -> Self {
         Self { level0_files: LEVEL0_FILES_MIN, scale: 1, is_warm: caches_new_files(memory.block_cache, 0) }
@@ -87,9 +91,7 @@ impl Shape {
     fn adapt(self, db: &DB, memory: EngineMemory, free: u64) -> Self {
         let bytes = |name| db.property_int_value_cf(db.cf_handle(name)?, "rocksdb.live-sst-files-size").ok()?;
         let (Some(latest), Some(history)) = (bytes(LATEST), bytes(HISTORY)) else { return self };
-        let mut next = self.next(memory, DiskSizes { latest, history, free });
-        // Puts are slowed down from half of the limit on.
-        next.level0_files = next.level0_files.min(live_level0_limit(db) / 3);
+        let next = self.next(memory, DiskSizes { latest, history, free });
         // Settings take effect even if they cannot be stored.
         for error in next.set(self, db, memory) {
             tracing::warn!(error, ?next, "failed to persist size-dependent RocksDB options");
@@ -102,7 +104,7 @@ impl Shape {
         let steps = ((latest + history) / BYTES_PER_SCALE).min(free / FREE_BYTES_PER_SCALE);
         let scale = |steps: u64| 1 << steps.min(memory.memtable_max / memory.memtable).max(1).ilog2();
         Self {
-            level0_files: (latest / BYTES_PER_FILE).clamp(LEVEL0_FILES_MIN, LEVEL0_FILES_MAX),
+            level0_files: level0_trigger(latest),
             // A change costs compactions, so it shrinks one step later than it grows.
             scale: self.scale.clamp(scale(steps), scale(steps + 1)),
             is_warm: caches_new_files(memory.block_cache, latest),

@@ -100,6 +100,7 @@ async fn offload<T: Send + 'static>(
             (done, _) => return done,
         }
     }
+    region.context().flow.on_long_scan();
     let cancel_guard = CancelGuard::default();
     let waits_on = cancel_guard.is_wanted_fn();
     let slowly = move || {
