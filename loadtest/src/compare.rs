@@ -75,17 +75,18 @@ pub struct CompareOptions {
 impl CompareOptions {
     /// Fails before anything is started if a row is impossible.
     pub fn check(&self) -> anyhow::Result<()> {
-        let creates = self.rows.iter().any(
-            |row| matches!(row.work, RowWorkload::Measure(Benchmark::Operations(workload)) if workload.creates_files()),
-        );
+        let creates = self.rows.iter().any(|row| match row.workload {
+            RowWorkload::Measure(Benchmark::Operations(workload)) => workload.creates_files(),
+            _ => false,
+        });
         for row in &self.rows {
             if self.bursts {
                 row.burst_workload()?;
             }
-            let counts_keys = matches!(row.work, RowWorkload::Measure(Benchmark::Operations(Workload::Range(_))));
+            let counts_keys = matches!(row.workload, RowWorkload::Measure(Benchmark::Operations(Workload::Range(_))));
             anyhow::ensure!(!(creates && counts_keys), "{row} counts keys, and create adds some: use separate runs");
             anyhow::ensure!(
-                row.work != RowWorkload::Restart || self.braid_stores().is_none(),
+                row.workload != RowWorkload::Restart || self.braid_stores().is_none(),
                 "{row} restarts servers: measure it without --braid-stores"
             );
         }
@@ -101,7 +102,7 @@ impl CompareOptions {
     /// How often a row is measured on each side. With fewer connections than members, that is equally often at each member.
     fn rounds(&self, row: CompareRow) -> usize {
         let members = self.setups[0].members;
-        match !self.bursts && row.work != RowWorkload::Restart && row.load().0.min(self.connections) < members {
+        match !self.bursts && row.workload != RowWorkload::Restart && row.load().0.min(self.connections) < members {
             true => self.rounds.next_multiple_of(members),
             false => self.rounds,
         }
@@ -291,10 +292,10 @@ fn run_on_pair(options: &CompareOptions, dir: &Path, mut tell: impl FnMut(&str))
         runtime.block_on(options.keys.read_all(&cluster.endpoints()))?;
     }
     let (restarts, measures): (Vec<_>, Vec<_>) =
-        (0..options.rows.len()).partition(|&number| options.rows[number].work == RowWorkload::Restart);
+        (0..options.rows.len()).partition(|&number| options.rows[number].workload == RowWorkload::Restart);
     for &number in &measures {
         for cluster in &clusters {
-            if let RowWorkload::Measure(measure) = options.rows[number].work {
+            if let RowWorkload::Measure(measure) = options.rows[number].workload {
                 runtime.block_on(measure.fill(&plan(options, options.rows[number], 0, cluster)))?;
             }
         }
@@ -395,10 +396,10 @@ fn measure(
     if options.bursts {
         return bursts::measure(options, row, clusters, tell);
     }
-    let RowWorkload::Measure(work) = row.work else { anyhow::bail!("{row} is not measured in a round") };
+    let RowWorkload::Measure(workload) = row.workload else { anyhow::bail!("{row} is not measured in a round") };
     let mut side = |cluster: &ProcessCluster, name: &str| -> anyhow::Result<RunReport> {
         let bar = progress::timing(&format!("{row} {name}"), options.duration(row));
-        let report = work.run(&plan(options, row, round as u64, cluster), options.shape, &bar);
+        let report = workload.run(&plan(options, row, round as u64, cluster), options.shape, &bar);
         let report = report.with_context(|| format!("{row} on {name}"))?;
         bar.finish_and_clear();
         let (rate, p50) = (report.operations_per_second, report.latency.p50_us / 1e3);

@@ -12,6 +12,10 @@
 //! | break a cluster meanwhile | `faults`, with `relay` (blocks traffic), `disk` (fills disks), `wait_times` (how long clients waited) |
 //! | run measurements that need their own cluster | `scale` (more stores, moves; `admin` requests them), `lifecycle`, `overload`, `overwrite`, `control_plane` (Kubernetes), `juicefs` |
 //!
+//! The scenarios share the launcher, the histograms and the result files. Their loads stay separate, because they measure different things:
+//! `lifecycle` never retries and checks every event; `overwrite` retries until a request succeeds; `scale::foreground` records every
+//! operation, to measure any time span afterwards; and `runner::flood` cancels a request at its deadline.
+//!
 //! `command` has one file for each subcommand of the `loadtest` program. Tests can use everything else too.
 
 pub use braid_judges as judges;

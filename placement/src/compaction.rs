@@ -117,7 +117,7 @@ pub async fn await_dropped(context: &PlacementContext, term: Term, revision: Rev
     // Every heartbeat wakes this task. It looks at all stores only when the one that it waits for is done.
     let mut awaited: Option<StoreId> = None;
     loop {
-        let news = context.auth_notifiers.notified();
+        let next_report = context.report_arrived.notified();
         if context.leader_term() != Some(term) {
             return false;
         }
@@ -137,7 +137,7 @@ pub async fn await_dropped(context: &PlacementContext, term: Term, revision: Rev
                 return true;
             }
         }
-        _ = tokio::time::timeout(POLL_INTERVAL, news).await;
+        _ = tokio::time::timeout(POLL_INTERVAL, next_report).await;
     }
 }
 

@@ -168,7 +168,7 @@ pub struct PlacementContext {
     /// Whether it has taken part in the group since it was opened.
     pub has_taken_part: watch::Sender<bool>,
     /// A report has arrived that a new cluster, or an order in progress, may be waiting for.
-    pub auth_notifiers: Notify,
+    pub report_arrived: Notify,
     /// There may be orders to send.
     pub work: Notify,
     /// A recovery is under way, or fenced replicas wait for one.
@@ -224,7 +224,7 @@ impl PlacementContext {
             changing: Arc::default(),
             removed: watch::Sender::default(),
             has_taken_part: watch::Sender::default(),
-            auth_notifiers: Notify::new(),
+            report_arrived: Notify::new(),
             work: Notify::new(),
             recovering: Notify::new(),
             users: AuthNotifiers::default(),

@@ -39,14 +39,14 @@ pub async fn run(context: &PlacementContext, term: Term) {
     let begun = Instant::now();
     loop {
         // Created before the step, so that no report that arrives during the step is missed.
-        let news = context.auth_notifiers.notified();
+        let next_report = context.report_arrived.notified();
         match step(context, term, begun.elapsed()).await {
             Ok(InitStep::Complete) => return,
             Ok(InitStep::Next) => continue,
             Ok(InitStep::Waits) => {}
             Err(error) => tracing::debug!(%error, %term, "the cluster has not started yet"),
         }
-        _ = tokio::time::timeout(RETRY, news).await;
+        _ = tokio::time::timeout(RETRY, next_report).await;
     }
 }
 

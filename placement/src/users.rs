@@ -168,9 +168,9 @@ fn unconfirmed_proxy(context: &PlacementContext, term: Term, version: u64) -> Op
 /// Records which version a proxy uses, and answers when there is a newer one.
 pub async fn follow(context: &PlacementContext, term: Term, request: &FollowUsersRequest) -> FollowUsersResponse {
     if request.at_once {
-        let (version, news) =
+        let (version, updates) =
             context.replica.read(|state| (state.users().version(), updates_since(state.users(), request.version)));
-        return FollowUsersResponse { version, decide_ms: 0, ..news.unwrap_or_default() };
+        return FollowUsersResponse { version, decide_ms: 0, ..updates.unwrap_or_default() };
     }
     let deadline = Instant::now() + HOLD;
     let mut changed = context.users.changed.subscribe();
@@ -179,9 +179,9 @@ pub async fn follow(context: &PlacementContext, term: Term, request: &FollowUser
     let version = context.followers(term).on_request(request, newest, Instant::now());
     context.users.followed.send_replace(());
     loop {
-        let news = context.replica.read(|state| updates_since(state.users(), version));
-        if let Some(news) = news {
-            return news;
+        let updates = context.replica.read(|state| updates_since(state.users(), version));
+        if let Some(updates) = updates {
+            return updates;
         }
         if timeout_at(deadline, changed.changed()).await.is_err() {
             return FollowUsersResponse { version: version.unwrap_or_default(), ..nothing() };
@@ -230,11 +230,14 @@ mod tests {
     #[test]
     fn who_follows_is_told_what_it_lacks() {
         let mut book = AuthStore::default();
-        assert!(updates_since(&book, None).is_some_and(|news| news.whole), "an empty state has to be sent, too");
+        assert!(updates_since(&book, None).is_some_and(|updates| updates.whole), "an empty state has to be sent, too");
         assert_eq!(updates_since(&book, Some(0)), None);
         book.apply(Change::TokenKey(random_key())).expect("done");
         let update = updates_since(&book, Some(0)).expect("one change");
         assert_eq!((update.version, update.rows.len(), update.whole), (1, 1, false));
-        assert!(updates_since(&book, Some(7)).is_some_and(|news| news.whole), "it has a version that does not exist");
+        assert!(
+            updates_since(&book, Some(7)).is_some_and(|updates| updates.whole),
+            "it has a version that does not exist"
+        );
     }
 }

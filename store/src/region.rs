@@ -179,8 +179,8 @@ impl RegionPeer {
         self.peers.upgrade()?.get(&region).map(|peer| Arc::clone(&peer))
     }
 
-    /// Submits work of any kind. `reply` gets the response, whatever happens.
-    pub fn submit(&self, work: Command, epoch: RegionEpoch, span_ok: bool, reply: ResponseSender) {
+    /// Submits a command of any kind. `reply` gets the response, whatever happens.
+    pub fn submit(&self, command: Command, epoch: RegionEpoch, span_ok: bool, reply: ResponseSender) {
         if self.is_damaged() {
             _ = reply.send(self.reject_damaged());
             return;
@@ -189,26 +189,26 @@ impl RegionPeer {
         // Only the leader decides, because the caller takes this for the region's final answer.
         if shortage != Shortage::None
             && span_ok
-            && let Some(response) = no_space_response(&work, shortage)
+            && let Some(response) = no_space_response(&command, shortage)
             && let Ok(term) = self.serving_term(RequestScope { epoch, keys: &[] })
         {
             return self.reply_if_leader(reply, term, response);
         }
         let on_lock_wait = braid_store_client::trace::on_lock_wait();
-        if matches!(work, Command::Evaluate(_) | Command::LastAgent(_))
+        if matches!(command, Command::Evaluate(_) | Command::LastAgent(_))
             && batch::is_open()
             && let Some(me) = self.me.upgrade()
         {
             return write_batching::gather(
                 me,
-                write_batching::BatchedWrite { command: work, epoch, span_ok, reply, on_lock_wait },
+                write_batching::BatchedWrite { command, epoch, span_ok, reply, on_lock_wait },
             );
         }
         let arrived_ms = self.context.now();
         self.with_pipeline(|pipeline, effects| {
             let requester =
                 Requester::new(reply, on_lock_wait, arrived_ms, pipeline.wait_times(), self.handle.slow_log_us());
-            pipeline.submit(requester, work, epoch, span_ok, effects);
+            pipeline.submit(requester, command, epoch, span_ok, effects);
         });
     }
 
@@ -363,24 +363,24 @@ impl Drop for RegionPeer {
     }
 }
 
-/// The answer to work that a region with this shortage does not begin. Work that ends locks always goes on.
-fn no_space_response(work: &Command, shortage: Shortage) -> Option<RegionResponse> {
-    if adds_data(work) {
+/// The response to a command that a region with this shortage rejects. Commands that release locks are always accepted.
+fn no_space_response(command: &Command, shortage: Shortage) -> Option<RegionResponse> {
+    if adds_data(command) {
         return Some(etcd_error(error::NO_SPACE));
     }
-    if shortage == Shortage::Deletes && matches!(work, Command::LastAgent(_)) {
+    if shortage == Shortage::Deletes && matches!(command, Command::LastAgent(_)) {
         // It must not wait for space while it holds locks.
         return Some(RegionResponse { result: Some(LastAgentTxn::OVER), phases: None });
     }
-    (shortage == Shortage::Deletes && matches!(work, Command::Evaluate(_) | Command::Lock(_))).then(|| {
+    (shortage == Shortage::Deletes && matches!(command, Command::Evaluate(_) | Command::Lock(_))).then(|| {
         let what = "deletes are waiting for disk space: compact to the latest revision".to_owned();
         refusal(pb::Refusal { reason: Some(pb::refusal::Reason::Busy(pb::Busy { what, retry_after_ms: 1_000 })) })
     })
 }
 
-/// Whether work may add keys or leases. A full store rejects it.
-fn adds_data(work: &Command) -> bool {
-    match work {
+/// Whether a command may add keys or leases. A full store rejects it.
+fn adds_data(command: &Command) -> bool {
+    match command {
         Command::Evaluate(request) => request.has_puts(),
         Command::Lock(lock) => lock.puts,
         Command::LastAgent(decision) => decision.request.has_puts(),

@@ -160,11 +160,11 @@ impl LocalRegions {
             Some(region_request::Op::Frozen(_)) => ready(merge::frozen(&region)),
             Some(region_request::Op::GrantLease(grant)) => {
                 let GrantLeaseRequest { id, ttl, ranges } = grant;
-                let work = match ranges.is_empty() {
+                let command = match ranges.is_empty() {
                     true => LeaseCommand::Grant { id, ttl },
                     false => LeaseCommand::Restore { id, ttl, ranges },
                 };
-                submit_lease_command(&region, epoch, id, work)
+                submit_lease_command(&region, epoch, id, command)
             }
             Some(region_request::Op::RevokeLease(revoke)) => {
                 let response = submit_lease_command(&region, epoch, revoke.id, LeaseCommand::Revoke(revoke.id));
@@ -172,8 +172,8 @@ impl LocalRegions {
             }
             Some(region_request::Op::RegisterLease(register)) => {
                 let LeaseRange { start, end } = register.range.unwrap_or_default();
-                let work = LeaseCommand::Register { id: register.id, range: KeyRange { start, end } };
-                submit_lease_command(&region, epoch, register.id, work)
+                let command = LeaseCommand::Register { id: register.id, range: KeyRange { start, end } };
+                submit_lease_command(&region, epoch, register.id, command)
             }
             Some(region_request::Op::KeepLease(keep)) if keep.ids.is_empty() => {
                 Box::pin(leases::keep_alive(region, keep.id, epoch))
@@ -307,8 +307,8 @@ fn lock_throttled(
         |(start, end): (&Bytes, &Bytes)| range.contains_range(&KeyRange { start: start.clone(), end: end.clone() });
     let span_ok = key_ranges.chain(reads).all(within);
     let turn = region.context().flow.admit(timeout, || if lock.puts { lock.encoded_len() } else { 0 });
-    let work = move |region: &RegionPeer, reply| region.submit(Command::Lock(lock), epoch, span_ok, reply);
-    let locked = throttled(region, turn, work);
+    let submit = move |region: &RegionPeer, reply| region.submit(Command::Lock(lock), epoch, span_ok, reply);
+    let locked = throttled(region, turn, submit);
     // This may wait a long time for others. A caller that has stopped waiting must not get a lock.
     Box::pin(
         async move { tokio::time::timeout(timeout, locked).await.unwrap_or_else(|_| refusal(cancelled_response())) },
@@ -437,9 +437,14 @@ pub fn throttled(
     }
 }
 
-fn submit_command(region: &RegionPeer, epoch: RegionEpoch, work: Command, span_ok: bool) -> BoxFuture<RegionResponse> {
+fn submit_command(
+    region: &RegionPeer,
+    epoch: RegionEpoch,
+    command: Command,
+    span_ok: bool,
+) -> BoxFuture<RegionResponse> {
     let (reply, response) = oneshot::channel();
-    region.submit(work, epoch, span_ok, reply);
+    region.submit(command, epoch, span_ok, reply);
     Box::pin(async move { response.await.unwrap_or_else(|_| refusal(outcome_unknown())) })
 }
 

@@ -97,18 +97,19 @@ impl HistoryRecorder {
 
     /// A lease was granted or renewed for `ttl`. The request was sent at `sent` and answered at `now`.
     pub fn leased(&mut self, lease: i64, sent: HistoryTime, now: HistoryTime, ttl: Duration) {
-        let term = self.history.leases.entry(lease).or_insert(LeaseLifetime { since: now, ..LeaseLifetime::default() });
-        (term.due, term.over) = (term.due.max(sent + ttl), term.over.max(now + ttl));
+        let lifetime =
+            self.history.leases.entry(lease).or_insert(LeaseLifetime { since: now, ..LeaseLifetime::default() });
+        (lifetime.due, lifetime.over) = (lifetime.due.max(sent + ttl), lifetime.over.max(now + ttl));
     }
 
     /// A client is about to revoke a lease.
     pub fn on_revoke(&mut self, lease: i64, now: HistoryTime) {
-        let term = self
+        let lifetime = self
             .history
             .leases
             .entry(lease)
             .or_insert(LeaseLifetime { since: HistoryTime::NEVER, ..LeaseLifetime::default() });
-        term.revoked.get_or_insert(now);
+        lifetime.revoked.get_or_insert(now);
     }
 
     /// Leases whose time was over at `by` must have ended. Call this after recovery, when they have had enough time to end.

@@ -13,7 +13,7 @@ use crate::workload::Workload;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompareRow {
     /// What is measured.
-    pub work: RowWorkload,
+    pub workload: RowWorkload,
     /// The number of clients or watches; for watch latencies and lease expiry, the puts per second; for restarts, the members.
     pub number: usize,
 }
@@ -94,7 +94,7 @@ const PODS_MAX: u64 = 50_000;
 impl CompareRow {
     /// Clients or watches, and the rate.
     pub fn load(self) -> (usize, Option<f64>) {
-        match self.work {
+        match self.workload {
             RowWorkload::Measure(Benchmark::Watch(WatchScenario::Latency | WatchScenario::LatencyEverything)) => {
                 (LATENCY_WATCHES, Some(self.number as f64))
             }
@@ -107,7 +107,7 @@ impl CompareRow {
 
     /// What its ratio compares.
     pub fn ratio_metric(self) -> RatioMetric {
-        match self.work {
+        match self.workload {
             RowWorkload::Restart => RatioMetric::Latency,
             RowWorkload::Measure(Benchmark::WatchProgress) => RatioMetric::Tail,
             RowWorkload::Measure(_) if self.load().1.is_some() => RatioMetric::Latency,
@@ -117,7 +117,7 @@ impl CompareRow {
 
     /// Whether keys change while it is measured.
     pub fn writes(self) -> bool {
-        match self.work {
+        match self.workload {
             RowWorkload::Measure(Benchmark::Operations(workload)) => workload.writes(),
             RowWorkload::Measure(_) => true,
             RowWorkload::Restart => false,
@@ -126,7 +126,7 @@ impl CompareRow {
 
     /// Whether the cheap client can run it (`RunPlan::light`).
     pub fn is_light(self) -> bool {
-        match self.work {
+        match self.workload {
             RowWorkload::Measure(Benchmark::Operations(workload)) => workload.is_light(),
             RowWorkload::Measure(measure) => measure == Benchmark::PutIdleWatchers,
             RowWorkload::Restart => false,
@@ -135,7 +135,7 @@ impl CompareRow {
 
     /// Its workload, if that consists of operations alone.
     pub fn burst_workload(self) -> anyhow::Result<Workload> {
-        match self.work {
+        match self.workload {
             RowWorkload::Measure(Benchmark::Operations(workload)) if !matches!(workload, Workload::Kubernetes(_)) => {
                 Ok(workload)
             }
@@ -145,7 +145,7 @@ impl CompareRow {
 
     /// Number of keys that it uses, if `loaded` keys are loaded.
     pub fn keys(self, loaded: u64) -> u64 {
-        match self.work {
+        match self.workload {
             RowWorkload::Measure(Benchmark::Operations(Workload::Kubernetes(_))) => loaded.min(PODS_MAX),
             _ => loaded,
         }
@@ -153,13 +153,13 @@ impl CompareRow {
 
     /// Fails if it is impossible with this many keys and members.
     pub fn check(self, keys: u64, members: usize) -> anyhow::Result<()> {
-        if let RowWorkload::Measure(Benchmark::Operations(workload)) = self.work {
+        if let RowWorkload::Measure(Benchmark::Operations(workload)) = self.workload {
             let span = workload.span();
             anyhow::ensure!(keys >= span, "{self} spans {span} keys, and there are {keys}: raise --keys");
             let short = workload.owns_keys() && keys < self.number as u64;
             anyhow::ensure!(!short, "{self} needs a key for each client, and there are {keys}: raise --keys");
         }
-        let too_many = self.work == RowWorkload::Restart && self.number > members;
+        let too_many = self.workload == RowWorkload::Restart && self.number > members;
         anyhow::ensure!(!too_many, "{self}: there are only {members} members to restart");
         Ok(())
     }
@@ -170,19 +170,19 @@ impl FromStr for CompareRow {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || format!("{text:?}: a row looks like put:64, a workload with its number of clients");
-        let (work, number) = text.split_once(':').ok_or_else(wrong)?;
+        let (workload, number) = text.split_once(':').ok_or_else(wrong)?;
         let number = number.parse().ok().filter(|&number| number > 0).ok_or_else(wrong)?;
-        let work = match work {
+        let workload = match workload {
             RESTART => RowWorkload::Restart,
-            _ => RowWorkload::Measure(work.parse().map_err(|error| format!("{error}, {RESTART}"))?),
+            _ => RowWorkload::Measure(workload.parse().map_err(|error| format!("{error}, {RESTART}"))?),
         };
-        Ok(Self { work, number })
+        Ok(Self { workload, number })
     }
 }
 
 impl fmt::Display for CompareRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.work {
+        match self.workload {
             RowWorkload::Measure(measure) => write!(f, "{measure}:{}", self.number),
             RowWorkload::Restart => write!(f, "{RESTART}:{}", self.number),
         }
@@ -215,7 +215,7 @@ mod tests {
             assert_eq!(row(text).to_string(), text);
             assert!(seen.insert(text), "{text} is there twice");
         }
-        assert_eq!(row(ALL[ALL.len() - 1]).work, RowWorkload::Restart);
+        assert_eq!(row(ALL[ALL.len() - 1]).workload, RowWorkload::Restart);
     }
 
     #[test]

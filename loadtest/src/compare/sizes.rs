@@ -167,7 +167,7 @@ pub fn run(
     mut tell: impl FnMut(&str),
 ) -> anyhow::Result<SizesReport> {
     anyhow::ensure!(
-        options.rows.iter().all(|row| row.work != RowWorkload::Restart),
+        options.rows.iter().all(|row| row.workload != RowWorkload::Restart),
         "--sizes has no restarts: use --keys for them"
     );
     let all: Vec<CompareOptions> = sizes.iter().map(|size| options_at(options, *size)).collect::<Result<_, _>>()?;
@@ -245,16 +245,16 @@ fn measure(
     cluster: &ProcessCluster,
     runtime: &Runtime,
 ) -> anyhow::Result<SizeRun> {
-    let RowWorkload::Measure(work) = row.work else { anyhow::bail!("{row} is not measured in a round") };
+    let RowWorkload::Measure(workload) = row.workload else { anyhow::bail!("{row} is not measured in a round") };
     // The counts would include a warm-up. Each row has other keys, so that it does not find those of the row before in a cache.
     let seed = options.seed
         + (round * options.rows.len() + options.rows.iter().take_while(|other| **other != row).count()) as u64;
     let plan = RunPlan { warmup: Duration::ZERO, seed, ..plan(options, row, round as u64, cluster) };
     if !row.is_light() {
-        runtime.block_on(work.fill(&plan))?;
+        runtime.block_on(workload.fill(&plan))?;
     }
     let (before, bar) = (runtime.block_on(counts(cluster))?, progress::timing(&row.to_string(), plan.duration));
-    let mut report = work.run(&plan, options.shape, &bar).with_context(|| row.to_string())?;
+    let mut report = workload.run(&plan, options.shape, &bar).with_context(|| row.to_string())?;
     bar.finish_and_clear();
     if row.writes() {
         let more = CpuPerOp::new(&runtime.block_on(until_quiet(&cluster.pids()))?, report.operations);

@@ -53,7 +53,7 @@ async fn run_checks(context: &PlacementContext, term: Term) {
         super::leader_transfer::check(context, term);
         context.work.notify_one();
         // An operator may have ended just because of the time. Wakes the tasks that are waiting for that.
-        context.auth_notifiers.notify_waiters();
+        context.report_arrived.notify_waiters();
     }
 }
 

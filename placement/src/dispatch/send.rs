@@ -34,7 +34,7 @@ pub async fn send(context: &PlacementContext, term: Term, order: OperatorOrder) 
         log_result(&leader_cache.dispatch, &order);
     }
     context.work.notify_one();
-    context.auth_notifiers.notify_waiters();
+    context.report_arrived.notify_waiters();
 }
 
 /// Waits until another store leads the order's region. A hung leader would otherwise block the operator until its connection fails.

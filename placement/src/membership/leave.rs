@@ -140,7 +140,7 @@ pub async fn reject_loss(
     deadline: Instant,
 ) -> Result<(), String> {
     loop {
-        let news = context.auth_notifiers.notified();
+        let next_report = context.report_arrived.notified();
         context.resync(term);
         let stores = context.replica.read(|state| member_list::stores_of(state, member));
         let answer = context.leader_cache(term).dispatch.can_empty(&stores);
@@ -157,7 +157,7 @@ pub async fn reject_loss(
             Err(RemovalBlocker::Unknown(why)) if Instant::now() >= deadline => return Err(why),
             Err(RemovalBlocker::Unknown(_)) => {}
         }
-        _ = timeout(CHECK_INTERVAL, news).await;
+        _ = timeout(CHECK_INTERVAL, next_report).await;
     }
 }
 

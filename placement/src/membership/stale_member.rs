@@ -40,7 +40,7 @@ const BACKOFF: Backoff = Backoff::from_millis(1_000, 4_000);
 pub(super) async fn wait_until_outdated(context: &PlacementContext) {
     let mut unanswered = 0;
     loop {
-        let news = context.generations.after(context.generations.newest());
+        let next_generation = context.generations.after(context.generations.newest());
         if context.is_outdated() {
             return;
         }
@@ -57,7 +57,7 @@ pub(super) async fn wait_until_outdated(context: &PlacementContext) {
         };
         tokio::select! {
             biased;
-            _ = news => {}
+            _ = next_generation => {}
             next = ask => unanswered = next,
         }
     }

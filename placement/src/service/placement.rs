@@ -162,7 +162,7 @@ impl PlacementService {
         let mut leader_cache = self.context.leader_cache(term);
         leader_cache.liveness.store_joined(id, Instant::now());
         leader_cache.overview.invalidate();
-        self.context.auth_notifiers.notify_waiters();
+        self.context.report_arrived.notify_waiters();
         id
     }
 
@@ -251,7 +251,7 @@ impl PlacementService {
             )));
         }
         loop {
-            let news = self.context.auth_notifiers.notified();
+            let next_report = self.context.report_arrived.notified();
             let (heard_at, up) = {
                 let leader_cache = self.context.leader_cache(term);
                 (leader_cache.liveness.last_seen_at(old), leader_cache.liveness.is_up(old, Instant::now()))
@@ -270,7 +270,7 @@ impl PlacementService {
                 return Err(RegisterFailure::Retry(LEADER_CHANGED.to_owned()));
             }
             // Within seconds it either responds again or counts as silent.
-            _ = tokio::time::timeout(SAME_NAME_POLL_INTERVAL, news).await;
+            _ = tokio::time::timeout(SAME_NAME_POLL_INTERVAL, next_report).await;
         }
     }
 
@@ -341,7 +341,7 @@ impl PlacementService {
             self.context.work.notify_one();
         }
         drop(leader_cache);
-        self.context.auth_notifiers.notify_waiters();
+        self.context.report_arrived.notify_waiters();
     }
 }
 

@@ -325,18 +325,25 @@ impl<R, W> Pipeline<R, W> {
         self.cross_term.lacks_space = lacks_space;
     }
 
-    /// Takes work. `span_ok`: everything that it touches lies in the region that `epoch` refers to.
-    pub fn submit(&mut self, to: R, work: Command, epoch: RegionEpoch, span_ok: bool, effects: &mut Vec<Effect<R, W>>) {
+    /// Takes a command. `span_ok`: everything that it touches lies in the region that `epoch` refers to.
+    pub fn submit(
+        &mut self,
+        to: R,
+        command: Command,
+        epoch: RegionEpoch,
+        span_ok: bool,
+        effects: &mut Vec<Effect<R, W>>,
+    ) {
         let PipelineRole::Leading(leader_state) = &mut self.state else {
-            return self.reject_command(to, &work, (epoch, span_ok), effects);
+            return self.reject_command(to, &command, (epoch, span_ok), effects);
         };
-        if leader_state.queued() >= work.room().limit() {
+        if leader_state.queued() >= command.room().limit() {
             return effects.push(reject(to, busy("the region's queue is full")));
         }
         leader_state.queue.push(QueuedCommand {
             to: Some(to),
             epoch: span_ok.then_some(epoch),
-            ..QueuedCommand::internal(work)
+            ..QueuedCommand::internal(command)
         });
     }
 

@@ -17,7 +17,7 @@ const LEFT_OUT: Duration = Duration::from_secs(5);
 
 /// What is known about leases during a replay.
 pub(super) struct ReplayedLeases<'a> {
-    terms: &'a BTreeMap<i64, LeaseLifetime>,
+    lifetimes: &'a BTreeMap<i64, LeaseLifetime>,
     /// For each revision: the first moment at which a client had seen it or a later one.
     shown: BTreeMap<i64, HistoryTime>,
     /// Ended leases, with the revision at which their keys were deleted.
@@ -29,7 +29,7 @@ pub(super) struct ReplayedLeases<'a> {
 impl<'a> ReplayedLeases<'a> {
     pub fn new(history: &'a KvHistory) -> Self {
         let shown = if history.leases.is_empty() { BTreeMap::new() } else { first_shown(history) };
-        Self { terms: &history.leases, shown, ended: BTreeMap::new(), lost_regions: &history.lost_regions }
+        Self { lifetimes: &history.leases, shown, ended: BTreeMap::new(), lost_regions: &history.lost_regions }
     }
 
     /// The lease whose end may have caused this change: it only deletes keys, and all of them belong to that lease.
@@ -66,7 +66,10 @@ impl<'a> ReplayedLeases<'a> {
     /// Whether a region without a response may keep its keys for now: a server has met one while the lease was ending, or the lease had
     /// been ending for long enough by `revision`.
     fn may_leave_out(&self, lease: i64, revision: i64) -> bool {
-        let begun = self.terms.get(&lease).map(|term| term.revoked.map_or(term.due, |revoked| revoked.min(term.due)));
+        let begun = self
+            .lifetimes
+            .get(&lease)
+            .map(|lifetime| lifetime.revoked.map_or(lifetime.due, |revoked| revoked.min(lifetime.due)));
         let shown = self.shown_by(revision);
         // A server reports the region before it deletes the other keys.
         let has_met_one = self.lost_regions.range(begun.unwrap_or_default()..).any(|at| *at <= shown);
@@ -81,7 +84,9 @@ impl<'a> ReplayedLeases<'a> {
     /// Whether a lease's time was over, or a client had asked to revoke it, when a revision was first shown.
     pub fn is_due(&self, lease: i64, revision: i64) -> bool {
         let by = self.shown_by(revision);
-        self.terms.get(&lease).is_none_or(|term| term.due <= by || term.revoked.is_some_and(|revoked| revoked <= by))
+        self.lifetimes
+            .get(&lease)
+            .is_none_or(|lifetime| lifetime.due <= by || lifetime.revoked.is_some_and(|revoked| revoked <= by))
     }
 
     /// The violation if a lease ended too early.
@@ -100,7 +105,7 @@ impl<'a> ReplayedLeases<'a> {
 
     /// Keys whose leases should have ended long ago.
     pub fn outlived(&self, state: &ReplayState, settled: HistoryTime) -> Vec<Violation> {
-        let over = |lease| self.terms.get(lease).is_some_and(|term: &LeaseLifetime| term.over < settled);
+        let over = |lease| self.lifetimes.get(lease).is_some_and(|lifetime: &LeaseLifetime| lifetime.over < settled);
         let left = state.records().filter(|record| over(&record.lease));
         let text =
             |key: &[u8], lease| format!("{} still exists after the end of its lease {lease:x}", key.escape_ascii());
@@ -114,8 +119,9 @@ pub(super) fn rejected(history: &KvHistory) -> Vec<Violation> {
         let gone = matches!(&op.outcome, OpOutcome::Refused(why) if why.contains("lease not found"));
         let puts = if gone { op.request.puts() } else { Vec::new() };
         let alive = |lease| {
-            let known = history.leases.get(&lease).filter(|term| term.since < op.sent && op.ended < term.due);
-            known.is_some_and(|term| term.revoked.is_none_or(|revoked| revoked > op.ended))
+            let known =
+                history.leases.get(&lease).filter(|lifetime| lifetime.since < op.sent && op.ended < lifetime.due);
+            known.is_some_and(|lifetime| lifetime.revoked.is_none_or(|revoked| revoked > op.ended))
         };
         let all = puts.iter().all(|put| put.lease == 0 || alive(put.lease));
         let text = || format!("a live lease was not found\n  in: {}", op_text(op));

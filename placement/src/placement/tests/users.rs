@@ -57,14 +57,14 @@ async fn a_change_is_answered_when_who_decides_has_asked_again_with_it() {
     );
 
     let mut changing = Box::pin(change(leader, role("one")));
-    let news = tokio::select! {
+    let updates = tokio::select! {
         biased;
         _ = &mut changing => panic!("a proxy still uses the old version"),
-        news = follow(leader, Some(known.version)) => news,
+        updates = follow(leader, Some(known.version)) => updates,
     };
-    assert_eq!((news.version, news.whole), (known.version + 1, false));
+    assert_eq!((updates.version, updates.whole), (known.version + 1, false));
     assert!(changing.as_mut().now_or_never().is_none(), "the proxy has the change, but has not confirmed it");
-    let (changed, _) = tokio::join!(changing, follow(leader, Some(news.version)));
+    let (changed, _) = tokio::join!(changing, follow(leader, Some(updates.version)));
     assert_eq!(changed.expect("answered").error, None);
     group.stop_all().await;
 }

@@ -44,12 +44,12 @@ pub async fn recover(
     context.leader_cache(term).inventory.request(Instant::now());
     let deadline = Instant::now() + CENSUS_TIMEOUT;
     loop {
-        let news = context.auth_notifiers.notified();
+        let next_report = context.report_arrived.notified();
         let is_taken = {
             let leader_cache = context.leader_cache(term);
             older(context, &leader_cache).is_some() || complete_inventory(context, &leader_cache).is_ok()
         };
-        if is_taken || timeout_at(deadline, news).await.is_err() {
+        if is_taken || timeout_at(deadline, next_report).await.is_err() {
             break;
         }
     }

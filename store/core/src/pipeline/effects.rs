@@ -172,8 +172,8 @@ impl Command {
 }
 
 impl From<LeaseCommand> for Command {
-    fn from(work: LeaseCommand) -> Self {
-        Self::Lease(work)
+    fn from(command: LeaseCommand) -> Self {
+        Self::Lease(command)
     }
 }
 

@@ -59,7 +59,7 @@ pub async fn run_to_completion<W: AdminOperation>(
     let deadline = Instant::now() + W::TIMEOUT;
     let mut begun = None;
     loop {
-        let news = context.auth_notifiers.notified();
+        let next_report = context.report_arrived.notified();
         let next = check(&context.leader_cache(term), begun, operation)?;
         let waits_for = match next {
             AdminOperationStep::Done(done) => return Ok(done),
@@ -79,7 +79,7 @@ pub async fn run_to_completion<W: AdminOperation>(
             give_up(&mut context.leader_cache(term), begun);
             return Err(operation.timeout_error(&waits_for));
         }
-        _ = tokio::time::timeout(PAUSE, news).await;
+        _ = tokio::time::timeout(PAUSE, next_report).await;
     }
 }
 

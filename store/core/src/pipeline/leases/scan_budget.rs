@@ -85,7 +85,8 @@ impl<R, W> LeaderState<R, W> {
                 std::mem::take(&mut self.lease_scan_budget);
             let mut again: Vec<_> =
                 waiting.into_iter().chain(interrupted).filter_map(|id| self.queue.take_suspended(id)).collect();
-            let is_query = |work: &Command| matches!(work, Command::Lease(LeaseCommand::Keys { close: false, .. }));
+            let is_query =
+                |command: &Command| matches!(command, Command::Lease(LeaseCommand::Keys { close: false, .. }));
             again.sort_by_key(|queued| is_query(&queued.command) == queries_first);
             (self.lease_scan_budget.sharers, self.lease_scan_budget.queries_first) = (again.len(), !queries_first);
             self.queue.put_first(again);
