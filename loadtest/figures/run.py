@@ -72,7 +72,7 @@ def steps(gigabytes: int, is_quick: bool) -> list[Step]:
             "scaling",
             9,
             "run growth",
-            "--stores 3,24 --rounds 3 --seconds 4 --workloads get,put,create,saturated-watch",
+            "--stores 3,24 --rounds 3 --seconds 6 --workloads get,put,create,saturated-watch",
             "--stores 3,4 --rounds 1 --seconds 0.5",
         ),
         Step("restarts", 2, "run restarts", "", "--seconds 1"),
@@ -80,7 +80,7 @@ def steps(gigabytes: int, is_quick: bool) -> list[Step]:
             "overload",
             8,
             "run overload",
-            "--rounds 2 --keys 10000 --braid-regions 24 --loads 2,4 --deadlines 1,5",
+            "--rounds 3 --keys 10000 --braid-regions 24 --loads 2,4 --deadlines 1,5",
             "--rounds 1 --loads 2 --deadlines 1 --seconds 2",
         ),
         *(
