@@ -111,3 +111,17 @@ fn a_program_that_does_not_load_the_dilation_is_rejected() {
     let error = braid_loadtest::scale::dilation::Dilation::new(&binary, directory.path()).unwrap_err().to_string();
     assert!(error.contains("did not load dilation.so"), "{error}");
 }
+
+#[test]
+#[cfg(target_arch = "x86_64")]
+fn a_computation_without_calls_is_charged_while_it_runs() {
+    let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let dilation = braid_loadtest::scale::dilation::Dilation::new(&binary, directory.path()).unwrap();
+    // The limit kills the shell after a second of CPU time.
+    let mut shell = std::process::Command::new("sh");
+    let mut shell = shell.args(["-c", "ulimit -t 1; while :; do :; done"]).envs(dilation.env()).spawn().unwrap();
+    shell.wait().unwrap();
+    let charged = dilation.threads().unwrap().into_iter().find(|thread| thread.pid == shell.id()).unwrap().cpu;
+    assert!(charged > Duration::from_millis(100), "{charged:?}");
+}

@@ -7,6 +7,7 @@
 #include <link.h>
 #include <linux/futex.h>
 #include <sched.h>
+#include <signal.h>
 #include <stdarg.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -30,6 +31,8 @@
 #define LAG_MAX 100000L
 // Real time. A thread that computes without system calls is charged this often, when it reads a clock.
 #define CHARGE_INTERVAL 250000L
+// CPU time of a process. One that reads no clock either is interrupted this often, or at each tick of the kernel.
+#define INTERRUPT_MICROS 1000
 // Model time. Longer timeouts are cut to this, so that their real length fits into an int of milliseconds.
 #define TIMEOUT_MAX (600 * SECOND)
 
@@ -45,11 +48,12 @@ struct shared {
 
 // Null while the constructors of other libraries run.
 static volatile struct shared *shared;
-static __thread __attribute__((tls_model("initial-exec"))) struct {
+static __thread __attribute__((tls_model("initial-exec"))) volatile struct {
     volatile struct thread *counters;
     // The thread's CPU time that has been charged, and the real time at which its slow core will have done that work.
     int64_t charged_cpu, busy_until;
     int64_t charged_at;
+    sig_atomic_t is_charging;
 } self;
 
 static long kernel(long number, long a, long b, long c, long d, long e, long f) {
@@ -126,6 +130,7 @@ static void sleep_real(int64_t nanos) {
 
 // Counts what the thread has computed, and holds it back until its slow core would have finished. Called before others can see the result.
 static void charge(void) {
+    self.is_charging = 1;
     int64_t cpu = thread_cpu(), now = real_now(), factor = epoch_at(now).factor;
     int64_t work = cpu - self.charged_cpu, earliest = now - LAG_MAX * factor;
     counters()->cpu += work;
@@ -138,6 +143,18 @@ static void charge(void) {
     }
     self.charged_cpu = cpu;
     self.charged_at = now;
+    self.is_charging = 0;
+}
+
+// Otherwise a long computation would be charged all at once at its next call, where the thread may hold a lock that others need.
+static void charge_interrupted(int signal) {
+    if (!self.is_charging && real_now() - self.charged_at > CHARGE_INTERVAL) charge();
+}
+
+static void interrupt_computations(void) {
+    struct sigaction action = {.sa_handler = charge_interrupted, .sa_flags = SA_RESTART};
+    struct itimerval timer = {.it_interval.tv_usec = INTERRUPT_MICROS, .it_value.tv_usec = INTERRUPT_MICROS};
+    if (sigaction(SIGPROF, &action, NULL) != 0 || setitimer(ITIMER_PROF, &timer, NULL) != 0) fail("cannot start a CPU timer");
 }
 
 // A core cannot save up the time in which its thread was blocked.
@@ -308,4 +325,5 @@ __attribute__((constructor)) static void install(void) {
     dl_iterate_phdr(zero_cycle_counter, NULL);
     redirect_vdso_clock();
     charge();
+    interrupt_computations();
 }
