@@ -26,7 +26,7 @@ const SCAN_SLOW: u64 = 50;
 const SCAN_FULL: u64 = 100;
 const EXCESS_SLOW: u64 = 2;
 const EXCESS_FULL: u64 = 8;
-/// After a long scan, further ones are expected for this many checks. Measuring what scans hold would be too late: they start in bursts.
+/// After a long scan, further ones are expected for this many checks.
 const SCAN_EXPECTED_CHECKS: u32 = 600;
 
 /// How far compaction is behind.
