@@ -34,7 +34,7 @@ use crate::state_machine::KvStateMachine;
 use crate::watch::WatchPublisher;
 use braid_world::world;
 
-const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
+pub const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
 
 /// There is no other store.
 struct NoOtherStores;
