@@ -4,7 +4,7 @@
 //!
 //! 1. The monotonic clocks and all timeouts of the servers run K times slower. The cycle counter reads 0, as on a processor without one.
 //! 2. A thread that has computed for a time sleeps until K times as much has passed. So a real core holds up to K busy threads.
-//!    It sleeps at its next wait, socket write or reading of a clock, and at the latest after a tick of the kernel.
+//!    It sleeps at its next wait, socket write or reading of a clock, or when the CPU timer of its process interrupts it.
 //! 3. A sync takes [`SYNC`] on the servers' clocks, and does not reach the disk. The network has no delay.
 //! 4. Each process sees [`CORES`] cores, and no time in the run queue.
 //!
