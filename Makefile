@@ -16,6 +16,7 @@
 # make package  the same without any library of this machine, in packages: target/package
 # make package-test  installs them into a fresh Debian below the temporary folder, as root, and starts what is there
 # make install-test  installs the last commit by `cargo install --git`, starts it, puts a key and gets it
+# make record-release  writes data directories of BRAID=PATH, and its documented commands, flags and metrics, to tests/released
 #
 # All first install what they need and a Debian machine with cargo, gcc and make lacks (as root), or print the command that
 # does; `make setup` does nothing else. RocksDB is built once and kept in $(BRAID_CACHE).
@@ -39,7 +40,7 @@ NEXTEST = $(CARGO) nextest run --locked --workspace
 # With the features of the tests, so that they use what this compiles.
 BUILD = $(CARGO) build --locked -p braid -p braid-features --features braid-features/sabotage --bin braid
 
-.PHONY: help run release package package-test install-test measure figures check test test-all explore fuzz lint-scripts compat compat-tools setup setup-build setup-best fmt-check lint unit doc fmt clean-cache
+.PHONY: help run release package package-test install-test record-release measure figures check test test-all explore fuzz lint-scripts compat compat-tools setup setup-build setup-best fmt-check lint unit doc fmt clean-cache
 
 # Cargo uses all cores by itself, and setup has to come first also with -j.
 .NOTPARALLEL:
@@ -81,6 +82,10 @@ package-test:
 
 install-test: setup-build
 	@.ci/install-test.sh --profile dev
+
+record-release: setup
+	$(if $(BRAID),,$(error set BRAID to the program of the release))
+	python3 -B tests/released/record.py $(BRAID)
 
 check: setup fmt-check
 	@.ci/check.sh $(SINCE)

@@ -71,6 +71,7 @@ have g++ || missing="$missing g++"
     || missing="$missing libclang-common-14-dev"
 # The unchanged client that the tour and the tests drive braid with.
 [ -n "${ETCDCTL:-}" ] || have etcdctl || missing="$missing etcd-client"
+have xz || missing="$missing xz-utils"
 # The client of the examples makes its messages with it when it is built; braid itself does without.
 [ -n "${PROTOC:-}" ] || have protoc || missing="$missing protobuf-compiler libprotobuf-dev"
 

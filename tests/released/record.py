@@ -1,0 +1,301 @@
+#!/usr/bin/env python3
+"""Records what a release has stored and documented, in tests/released/VERSION. Usage: record.py BRAID
+
+directories.tar.xz  the data directories of up to three stopped clusters, with as much state as the release has, and their backups
+checks.json         for each of these clusters, commands and their expected results; tests/cluster/upgrade/fixtures.rs runs them
+names.txt           the documented commands, flags and metrics; src/args/tests/released.rs looks for them
+"""
+
+import json
+import re
+import signal
+import subprocess
+import sys
+import tarfile
+import tempfile
+import textwrap
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from servers import Cluster, Failed, Program, eventually, require
+
+HERE = Path(__file__).resolve().parent
+ALL_KEYS = ("get", "", "--from-key")
+# Leases and holds expire by the clock, and the fixtures must last.
+LEASE_TTL_SECONDS = 3_000_000_000
+HOLD_TTL = "36500d"
+SETTINGS = {"split-keys": "1234567", "operators-max": "17", "leader-tolerance": "0.25"}
+LAST_VALUE = "the last value"
+
+Check = dict[str, Any]
+
+
+def version_numbers(version: str) -> list[int]:
+    return [int(number) for number in version.split(".")]
+
+
+def pick(item: dict[str, Any], *fields: str) -> dict[str, Any]:
+    return {field: item[field] for field in fields if field in item}
+
+
+def etcdctl_check(cluster: Cluster, fields: tuple[str, ...], *args: str) -> Check:
+    """Expects these fields to stay as the release reports them now."""
+    expected = pick(cluster.etcdctl(*args), *fields)
+    require(len(expected) == len(fields), f"etcdctl {' '.join(args)} reports only {expected}")
+    return {"run": ["etcdctl", *cluster.user, "--write-out=json", *args], "equals": expected}
+
+
+def admin_check(cluster: Cluster, included: dict[str, Any], *args: str) -> Check:
+    return {"run": ["braid", "admin", *cluster.user, "--output=json", *args], "includes": included}
+
+
+def closed_check() -> Check:
+    return {"run": ["etcdctl", "--command-timeout=1s", "get", "a"], "fails": "restore"}
+
+
+def write_keys(cluster: Cluster, label: str, lease: str) -> int:
+    """Changes keys of every region, in each way that leaves other rows. Returns the last revision."""
+    for key in ("a", "/shop/cart", "m", "n/\u00e9", "z"):
+        cluster.etcdctl("put", key, f"{label} {key}")
+    for key in (f"b/leased/{label}", f"y/leased/{label}"):
+        cluster.etcdctl("put", key, label, "--lease", lease)
+    cluster.etcdctl("txn", stdin=f"\nput c/{label} 1\nput o/{label} 2\nput x/{label} 3\ndel z\n\n\n")
+    cluster.etcdctl("put", f"d/{label}", "deleted")
+    return int(cluster.etcdctl("del", "d/", "n")["header"]["revision"])
+
+
+def add_users(cluster: Cluster) -> None:
+    for command in (
+        "role add root",
+        "user add root:secret",
+        "user grant-role root root",
+        "role add shop",
+        "role grant-permission shop --prefix readwrite /shop/",
+        "user add ann:annie",
+        "user grant-role ann shop",
+        "auth enable",
+    ):
+        cluster.run("etcdctl", *command.split())
+    cluster.user = ["--user=root:secret"]
+
+
+def user_checks(cluster: Cluster) -> list[Check]:
+    return [
+        etcdctl_check(cluster, ("users",), "user", "list"),
+        etcdctl_check(cluster, ("roles",), "user", "get", "ann"),
+        etcdctl_check(cluster, ("perm",), "role", "get", "shop"),
+        {"run": ["etcdctl", "--user=ann:annie", "get", "/shop/cart"], "prints": "/shop/cart"},
+        {"run": ["etcdctl", "--user=ann:annie", "get", "a"], "fails": "permission denied"},
+        {"run": ["etcdctl", "get", "a"], "fails": "user name is empty"},
+    ]
+
+
+def watch_check(cluster: Cluster, revision: int) -> Check:
+    command = ["etcdctl", *cluster.user, "watch", "", "--prefix", "--prev-kv", f"--rev={revision}"]
+    lines: list[str] = []
+    with subprocess.Popen(command, env=cluster.environment(), stdout=subprocess.PIPE, text=True) as watch:
+        for line in watch.stdout or []:
+            lines.append(line.removesuffix("\n"))
+            if lines[-1] == LAST_VALUE:
+                watch.kill()
+    require(lines[-1:] == [LAST_VALUE], f"the watch has ended after {lines}")
+    return {"run": command, "streams": lines}
+
+
+def configure(cluster: Cluster) -> list[Check]:
+    """Changes what administrators can, and returns the checks of that."""
+    program = cluster.program
+    ids = {store["name"]: str(store["id"]) for store in cluster.admin("store", "list")["stores"]}
+    cluster.change("scheduler", "set", *(f"{name}={value}" for name, value in SETTINGS.items()))
+    cluster.change("scheduler", "pause", "hot")
+    cluster.change("store", "label", ids["n1"], "disk=ssd")
+    cluster.change("store", "weight", ids["n2"], "2")
+    settings = [{"name": name, "value": value} for name, value in SETTINGS.items()]
+    stores: list[dict[str, Any]] = [{"name": name, "id": int(ids[name]), "state": "up"} for name in sorted(ids)]
+    stores[0]["labels"], stores[1]["weight"] = {"disk": "ssd"}, 2
+    if program.has("admin store evict-leaders"):
+        cluster.change("store", "evict-leaders", ids["n3"], "--wait")
+        stores[2] |= pick(cluster.admin("store", "show", ids["n3"])["store"], "labels") | {"leaders": 0}
+    regions = [{"id": region["id"], "start": pick(region["start"], "internal_hex")} for region in cluster.admin("region", "list")["regions"]]
+    checks = [
+        admin_check(cluster, pick(cluster.admin("status"), "cluster_id"), "status"),
+        admin_check(cluster, {"regions": regions}, "region", "list"),
+        admin_check(cluster, {"same": True}, "region", "check"),
+        admin_check(cluster, {"settings": settings}, "scheduler", "settings"),
+        admin_check(cluster, {"schedulers": [{"name": "hot", "paused": True}, {"name": "repair", "paused": False}]}, "scheduler", "list"),
+        admin_check(cluster, {"stores": stores}, "store", "list"),
+    ]
+    if program.has("admin quota"):
+        cluster.change("quota", "set", "/shop/", "--bytes=8GiB")
+        cluster.change("quota", "set", "/blocked\\xff/", "--bytes=0")
+        quotas = [{"prefix": "/shop/", "limit_bytes": 8 << 30, "state": "ok"}, {"prefix": "/blocked\\xff/", "limit_bytes": 0, "state": "blocked"}]
+        checks.append(admin_check(cluster, {"quotas": quotas}, "quota", "list"))
+    return checks
+
+
+def record_primary(program: Program, directory: Path) -> tuple[dict[str, Any], list[Check]]:
+    """Three servers in use. Also returns the checks of a cluster that is restored from their backups."""
+    has_users, has_holds = program.has("server", "--bcrypt-cost"), program.has("admin quota")
+    flags = ["--initial-split-keys=c,n", *(["--bcrypt-cost=4"] if has_users else [])]
+    with Cluster(program, directory, "primary", 3, *flags) as cluster:
+        cluster.start_all()
+        eventually("the first write", lambda: cluster.etcdctl("put", "first", "1"))
+        if has_users:
+            add_users(cluster)
+        lease = f"{cluster.etcdctl('lease', 'grant', str(LEASE_TTL_SECONDS))['ID']:x}"
+        write_keys(cluster, "one", lease)
+        # A restart moves the first writes from RocksDB's log into table files.
+        for server in cluster.peer_urls:
+            cluster.stop(server)
+        cluster.start_all()
+        cluster.change("region", "split", "--key=t")
+        write_keys(cluster, "two", lease)
+        checks, finally_run, restored = configure(cluster), [], []
+        create = ["braid", "backup", "create", *cluster.user, *([f"--next-within={HOLD_TTL}"] if has_holds else [])]
+        lease_check = etcdctl_check(cluster, ("granted-ttl",), "lease", "timetolive", lease)
+        if program.has("backup"):
+            cluster.run(*create, "backups")
+            restored = [etcdctl_check(cluster, ("kvs", "count"), *ALL_KEYS), lease_check, *user_checks(cluster)]
+        compacted = write_keys(cluster, "three", lease)
+        cluster.run("etcdctl", *cluster.user, "compaction", str(compacted))
+        middle = write_keys(cluster, "four", lease)
+        cluster.etcdctl("put", "a", LAST_VALUE)
+
+        checks += [etcdctl_check(cluster, ("kvs", "count"), *ALL_KEYS, f"--rev={revision}") for revision in (0, compacted, middle - 1)]
+        checks += [
+            etcdctl_check(cluster, ("count",), *ALL_KEYS, "--limit=1"),
+            {"run": ["etcdctl", *cluster.user, "get", "a", f"--rev={compacted - 1}"], "fails": "has been compacted"},
+            watch_check(cluster, compacted + 1),
+            lease_check,
+            *(user_checks(cluster) if has_users else []),
+        ]
+        if has_holds:
+            eventually("the hold", lambda: cluster.finding("history_held"))
+            checks.append(admin_check(cluster, {"notices": [{"kind": "history_held"}]}, "health"))
+            finally_run.append({"run": [*create, "backups"], "prints": "changes since the last backup"})
+        finally_run += [
+            {"run": ["etcdctl", *cluster.user, "lease", "revoke", lease], "prints": "revoked"},
+            *(
+                {"run": ["etcdctl", *cluster.user, "--write-out=fields", "get", "--prefix", prefix], "prints": '"Count" : 0'}
+                for prefix in ("b/leased/", "y/leased/")
+            ),
+        ]
+        # The next release also has to read what a crash has left.
+        cluster.kill("n1")
+        cluster.stop("n2")
+        cluster.stop("n3")
+    return {"members": cluster.peer_urls, "checks": checks, "finally": finally_run}, restored
+
+
+def record_standby(program: Program, directory: Path, restored: list[Check]) -> dict[str, Any]:
+    with Cluster(program, directory, "standby", 1) as cluster:
+        cluster.start_all()
+        cluster.spawn("follow", program, "restore", "backups", "--follow")
+        text = eventually("the standby to catch up", lambda: cluster.finding("standby"))
+        cluster.kill("follow")
+        cluster.stop("n1")
+    facts = re.findall(r"standby of cluster \w+|has revision \d+", text)
+    require(len(facts) == 2, f"the notice lacks the cluster or the revision: {text}")
+    checks = [{"run": ["braid", "admin", "--output=json", "health"], "says": fact} for fact in facts]
+    promotion = {"run": ["braid", "restore", "backups"], "says": "restored"}
+    return {"members": cluster.peer_urls, "checks": [*checks, closed_check()], "finally": [promotion, *restored]}
+
+
+def record_unfinished_restore(program: Program, directory: Path, restored: list[Check]) -> dict[str, Any]:
+    with Cluster(program, directory, "restoring", 1) as cluster:
+        cluster.start_all()
+        eventually("the first read", lambda: cluster.etcdctl("get", "a"))
+        restore = cluster.spawn("restore", program, "restore", "backups")
+        # The restore takes only milliseconds. So it runs in short slices, until the cluster knows of it.
+        while True:
+            restore.send_signal(signal.SIGSTOP)
+            if cluster.finding("restore"):
+                break
+            require(restore.poll() is None, "the restore has ended before it could be interrupted; try again")
+            restore.send_signal(signal.SIGCONT)
+            time.sleep(0.0005)
+        cluster.kill("restore")
+        cluster.stop("n1")
+        cluster.start_all()
+        eventually("the unfinished restore", lambda: cluster.finding("restore"))
+        cluster.stop("n1")
+    checks = [admin_check(cluster, {"findings": [{"kind": "restore"}]}, "health"), closed_check()]
+    return {"members": cluster.peer_urls, "checks": checks, "finally": [{"run": ["braid", "restore", "backups"], "says": "restored"}, *restored]}
+
+
+def write_archive(directory: Path, names: list[str], archive: Path) -> None:
+    def neutral(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        # RocksDB's diagnostic log, which nothing reads, names this machine.
+        if re.search(r"/kv/LOG[^/]*$", member.name):
+            return None
+        path = directory / member.name
+        require(not member.isfile() or bytes(directory) not in path.read_bytes(), f"{member.name} contains a path of this machine")
+        member.uid, member.gid, member.uname, member.gname, member.mtime = 0, 0, "", "", 0
+        return member
+
+    with tarfile.open(archive, "w:xz") as tar:
+        for name in names:
+            if (directory / name).exists():
+                tar.add(directory / name, name, filter=neutral)
+
+
+def commands(program: Program, *words: str) -> Iterator[str]:
+    """The command, followed by indented lines with the flags in its help; then the same for its subcommands."""
+    text = program.help(*words)
+    flags = {flag for pair in re.findall(r"^ {2,6}(?:(-\w), )?(--[a-z][\w-]*)", text, re.MULTILINE) for flag in pair} - {"", "-h", "--help"}
+    yield " ".join(("braid", *words))
+    yield from textwrap.wrap(" ".join(sorted(flags)), 140, initial_indent="    ", subsequent_indent="    ", break_on_hyphens=False)
+    for name in re.findall(r"^  ([a-z][\w-]*)", text.partition("Commands:\n")[2].partition("\n\n")[0], re.MULTILINE):
+        if name != "help":
+            yield from commands(program, *words, name)
+
+
+def write_names(program: Program) -> None:
+    """Keeps the lists of the two newest releases: the one that is being prepared, and the one that it is compared with."""
+    releases = sorted((path.parent for path in HERE.glob("*/checks.json")), key=lambda path: version_numbers(path.name))
+    for release in releases[:-2]:
+        (release / "names.txt").unlink(missing_ok=True)
+    if HERE / program.version not in releases[-2:]:
+        return
+    show = ["git", "show", f"{program.commit or 'HEAD'}:docs/operations/metrics.md"]
+    manual = subprocess.run(show, cwd=HERE, stdout=subprocess.PIPE, text=True, check=True).stdout
+    cells = re.findall(r"^\| ([^|]*)\|", manual, re.MULTILINE)
+    metrics = {name for cell in cells for name in re.findall(r"`((?:braid|etcd|grpc_server)_\w+)", cell)}
+    header = f"# The documented commands, flags and metrics of braid {program.version}. Written by `make record-release`."
+    lines = [header, *commands(program), *(f"metric {name}" for name in sorted(metrics))]
+    (HERE / program.version / "names.txt").write_text("\n".join(lines) + "\n")
+
+
+def format_checks(clusters: dict[str, Any]) -> str:
+    """JSON with one check on each line."""
+    return re.sub(r"\n {4,}|\n {3}(?=})", "", json.dumps(clusters, indent=1)) + "\n"
+
+
+def main(path: str) -> None:
+    program = Program(path)
+    with tempfile.TemporaryDirectory(prefix="braid-record-") as temporary:
+        directory = Path(temporary).resolve()
+        primary, restored = record_primary(program, directory)
+        clusters = {"primary": primary}
+        if program.has("restore", "--follow"):
+            clusters["standby"] = record_standby(program, directory, restored)
+        # Before 0.5.0, a restore was one call, which could not be resumed.
+        if version_numbers(program.version) >= [0, 5]:
+            clusters["restoring"] = record_unfinished_restore(program, directory, restored)
+        release = HERE / program.version
+        release.mkdir(exist_ok=True)
+        write_archive(directory, [*clusters, "backups"], release / "directories.tar.xz")
+        (release / "checks.json").write_text(format_checks(clusters))
+    write_names(program)
+    print(f"recorded braid {program.version} in tests/released/{program.version}: {', '.join(clusters)}")
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2:
+        sys.exit(__doc__)
+    try:
+        main(sys.argv[1])
+    except Failed as failure:
+        sys.exit(f"record: {failure}")
