@@ -13,15 +13,22 @@
 //! That fails if other work causes the saturation: calls that take longer than the window would lower the limit in every period. So:
 //!
 //! - **The limit has a floor**, and each client has a few slots beyond the limit. Both hold until the lane is *overloaded*: it rejects a
-//!   call, or admitted calls time out. The floor is then [`LIMIT_MIN`], as it is if the lane closes with a backlog.
+//!   call, or admitted calls time out. The floor is then [`LIMIT_MIN`].
 //! - **A reduction that only lowered the throughput is undone.** If calls exceed the window even at the floor, the window becomes half as
 //!   long again as their *base latency* there. The limit then grows for as long as the throughput grows with it.
 //!
-//! Neither applies to gets and small writes that were *quick* before their queue formed, and have kept half of that throughput. Their
-//! latency is that of their own queue, and a higher limit would only move it to the store, where it is not fair.
+//! A higher limit does harm if gets or small writes wait in their *own queue* at the store: it moves more of them there, where the queue is
+//! not fair. So a lane has neither the higher floor nor a base latency after one of these signs of an own queue:
 //!
-//! A slot *expires* after the period in which its call begins and the next one. Such calls may be stuck, and must not block the others. Or
-//! they are a backlog, which drains only if fewer calls begin than end. So together they occupy at most half of a closed lane.
+//! - The calls were quick before they began to wait.
+//! - The lane has a *backlog*: far more calls in progress than its throughput and latency explain.
+//! - The lane is overloaded, and its latency has risen with the limit. What it took for a base latency was the queue of other proxies.
+//!
+//! If the signs mislead, the lower limit reduces the throughput. So they are dismissed once the mean throughput has halved.
+//!
+//! A slot *expires* after the period in which its call begins and the next one. Such calls may be stuck, and must not block the others, so
+//! together they occupy at most half of a closed lane. But if only expired calls are served, they are the own queue, which drains only
+//! while few calls begin. They then occupy all but an eighth of the lane.
 
 use std::time::Duration;
 
@@ -45,11 +52,22 @@ const TIMEOUT_SHARE: f64 = 0.1;
 const TIMEOUT_WEIGHT: f64 = 1.0 / 16.0;
 /// The window as a multiple of the base latency, and the limit's growth per period towards it.
 const BASE_LATENCY_FACTOR: f64 = 1.5;
+/// A latency of this multiple of the base latency has followed the window, so the calls themselves cause it.
+const RISEN_LATENCY_FACTOR: f64 = 1.4;
+const _: () = assert!(RISEN_LATENCY_FACTOR < BASE_LATENCY_FACTOR);
 /// A lane stays closed after a saturation for as long as that has lasted, up to this time. Limiting a flood interrupts the saturation, and
 /// opening then would start the whole queue at once.
 pub const CLOSED_AFTER_MAX: Duration = Duration::from_secs(1);
-/// A lane that closes with more calls than it serves in this time has a backlog.
+/// A lane has a backlog if its calls in progress take longer than this at the best recent throughput, and longer than
+/// [`BACKLOG_LATENCY_FACTOR`] times their latency.
 const BACKLOG_TIME: Duration = Duration::from_secs(1);
+/// By Little's law, a load that is served has throughput × latency calls in progress. A load of twice the capacity has twice as many.
+const BACKLOG_LATENCY_FACTOR: u32 = 2;
+/// While a backlog drains, the limit divided by this is left for new calls.
+const DRAINING_SHARE: usize = 8;
+/// The time constant of the mean throughput. A store serves the calls of several proxies in runs, so one period can show three times a
+/// proxy's share, or nothing.
+const MEAN_THROUGHPUT_TIME: Duration = Duration::from_secs(2);
 /// Shorter windows make batches smaller, and each call more expensive.
 const READ_WINDOW: Duration = Duration::from_millis(100);
 const WRITE_WINDOW: Duration = Duration::from_millis(150);
@@ -76,9 +94,10 @@ pub struct ConcurrencyLimit {
     pub calls_max: usize,
     /// When the lane closed, and when it opens.
     closed: Option<(Instant, Instant)>,
-    /// Calls served per second in the last period, and the highest recent value.
+    /// Calls served per second in the last period, the highest recent value, and the moving mean.
     throughput: f64,
     throughput_max: f64,
+    throughput_mean: f64,
     /// The mean time from admission to deadline of the last period's calls.
     allowed: Duration,
     /// The moving mean of the calls' timeouts, as a share of [`FLOOR_TIMEOUT`].
@@ -88,10 +107,10 @@ pub struct ConcurrencyLimit {
     recent_timeouts: f64,
     /// The last sign of overload, while that lasts.
     overloaded: Option<Instant>,
-    /// When the lane closed with a backlog, or calls have been queued since, while that is recent.
-    backlogged: Option<Instant>,
-    /// When calls were last quick or have been queued since, and their throughput when they were quick.
-    quick: Option<(Instant, f64)>,
+    /// Set while the latency of the calls is taken to come from their own queue.
+    own_queue: Option<OwnQueue>,
+    /// Whether the last period that served any calls served only expired ones, from the lane's own queue.
+    is_draining: bool,
     /// The end of the last period in which timeouts were common.
     timed_out: Option<Instant>,
     /// The mean latency at the floor if that exceeded the window, or the lowest since.
@@ -108,6 +127,14 @@ pub struct ConcurrencyLimit {
     counts: PeriodCounts,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct OwnQueue {
+    /// The last sign of it, or the last time since at which calls were queued at the proxy.
+    seen: Instant,
+    /// The highest mean throughput since that sign.
+    throughput: f64,
+}
+
 #[derive(Debug, Default)]
 struct PeriodCounts {
     /// A closed lane's period lasts until so many more slots are released. Calls end in batches, and a part of one shows no throughput.
@@ -120,6 +147,8 @@ struct PeriodCounts {
     timeouts: u32,
     /// Whether a served call has begun before `at_floor_from`, or without a slot.
     had_backlog: bool,
+    /// Whether a call was served before its slot expired.
+    served_unexpired: bool,
     was_saturated: bool,
     /// Calls that asked to begin beyond the limit.
     extra: usize,
@@ -133,13 +162,14 @@ impl ConcurrencyLimit {
             closed: None,
             throughput: 0.0,
             throughput_max: 0.0,
+            throughput_mean: 0.0,
             allowed: Duration::ZERO,
             floor_share: None,
             recent_ends: 0.0,
             recent_timeouts: 0.0,
             overloaded: None,
-            backlogged: None,
-            quick: None,
+            own_queue: None,
+            is_draining: false,
             timed_out: None,
             base_latency: None,
             at_floor_from: 0,
@@ -161,8 +191,8 @@ impl ConcurrencyLimit {
     pub fn on_saturated(&mut self, now: Instant) {
         let since = self.closed.filter(|_| self.is_closed(now)).map(|(since, _)| since);
         if since.is_none() {
-            if self.running() > LIMIT_MIN.max((self.throughput_max * BACKLOG_TIME.as_secs_f64()) as usize) {
-                self.backlogged = Some(now);
+            if self.is_backlog(self.running(), Duration::ZERO) {
+                self.suspect_own_queue(now);
             }
             self.calls_max = self.window_calls(self.throughput_max).max(self.running()).max(self.floor());
         }
@@ -189,8 +219,7 @@ impl ConcurrencyLimit {
     /// Records that calls are still queued. An overload does not end before its queue does.
     pub fn on_queued(&mut self, now: Instant) {
         self.overloaded = self.overloaded.and(Some(now));
-        self.backlogged = self.backlogged.and(Some(now));
-        self.quick = self.quick.map(|(_, throughput)| (now, throughput));
+        self.own_queue = self.own_queue.map(|own_queue| OwnQueue { seen: now, ..own_queue });
     }
 
     pub fn has_room(&self) -> bool {
@@ -242,6 +271,7 @@ impl ConcurrencyLimit {
             self.counts.served += 1;
             self.counts.latency += took;
             self.counts.had_backlog |= period.is_none_or(|period| period < self.at_floor_from);
+            self.counts.served_unexpired |= period.is_some_and(|period| period + 1 >= self.period);
         }
         self.counts.timeouts += u32::from(outcome == CallOutcome::TimedOut);
     }
@@ -252,7 +282,6 @@ impl ConcurrencyLimit {
             self.calls_max = self.while_open();
         }
         self.overloaded.take_if(|last| now - *last >= OVERLOAD_MEMORY);
-        self.backlogged.take_if(|last| now - *last >= OVERLOAD_MEMORY);
         let length = match self.class {
             _ if self.closed.is_none() || self.counts.releases_left == 0 => PERIOD,
             CallClass::Scan => SCAN_PERIOD_MAX,
@@ -266,13 +295,15 @@ impl ConcurrencyLimit {
         let fade = (1.0 - lasted.div_duration_f64(OVERLOAD_MEMORY)).max(0.0);
         self.throughput = f64::from(counts.served) / lasted.as_secs_f64();
         self.throughput_max = self.throughput.max(self.throughput_max * fade);
+        self.throughput_mean +=
+            (self.throughput - self.throughput_mean) * lasted.div_duration_f64(MEAN_THROUGHPUT_TIME).min(1.0);
         self.allowed = counts.allowed.checked_div(counts.ended).unwrap_or(self.allowed);
         self.update_timeouts(&counts, fade, now);
-        self.update_quick(&counts, now);
+        self.update_own_queue(&counts, now);
         self.update_base_latency(&counts, now);
         self.calls_max = match self.closed {
             None => self.while_open(),
-            Some(_) if counts.was_saturated => self.while_saturated(counts.timeouts > 0),
+            Some(_) if counts.was_saturated => self.while_saturated(&counts),
             Some(_) => self.calls_max.max(self.occupied() + self.occupied().div_ceil(2)),
         };
         self.expired += self.running[1];
@@ -292,8 +323,10 @@ impl ConcurrencyLimit {
 
     /// The last moment at which a call that has `arrived` is worth beginning: it leaves the time to serve a full lane, and one window more.
     pub fn last_start(&self, arrived: Instant, deadline: Instant) -> Instant {
+        // A call of a flood that begins too late times out, after it has taken the store's time from one that would not have.
+        let throughput = if self.is_flooded() { self.throughput_mean } else { self.throughput_max };
         let drain = |calls: usize| {
-            let time = Duration::try_from_secs_f64(calls as f64 / self.throughput_max);
+            let time = Duration::try_from_secs_f64(calls as f64 / throughput);
             PERIOD + time.unwrap_or(LIGHT_WINDOW).min(SCAN_PERIOD_MAX)
         };
         let spare = self.calls_max.min(self.window_calls(self.throughput_max).max(LIMIT_MIN));
@@ -310,7 +343,12 @@ impl ConcurrencyLimit {
 
     /// The calls that count against the limit.
     pub fn occupied(&self) -> usize {
-        self.running() + if self.closed.is_some() { self.expired.min(self.calls_max / 2) } else { 0 }
+        let expired_max = match self.closed {
+            None => 0,
+            Some(_) if self.is_draining => self.calls_max - (self.calls_max / DRAINING_SHARE).max(1),
+            Some(_) => self.calls_max / 2,
+        };
+        self.running() + self.expired.min(expired_max)
     }
 
     /// Only scans have a limit, which grows as they are served. A burst could otherwise start minutes of work before the first measurement.
@@ -321,33 +359,61 @@ impl ConcurrencyLimit {
         }
     }
 
-    fn while_saturated(&self, had_timeout: bool) -> usize {
+    fn while_saturated(&self, counts: &PeriodCounts) -> usize {
         // One period can misstate the throughput. So a stall only halves the limit, and it rises only halfway.
         let throughput = self.throughput.max(self.throughput_max / 2.0);
         let ideal = self.window_calls(throughput);
         let least = match self.overloaded {
             None => self.floor(),
-            Some(_) if had_timeout => self.served_within(self.allowed).clamp(2, LIMIT_MIN),
+            Some(_) if counts.timeouts > 0 => self.served_within(self.allowed).clamp(2, LIMIT_MIN),
             Some(_) => (self.calls_max + 1).clamp(2, LIMIT_MIN),
         };
-        ideal.min(ideal.midpoint(self.calls_max)).max(least).max(self.base_latency_calls(throughput))
+        // If a flood's calls exceed the window, a high throughput was only a run of this proxy's calls at the store.
+        let most = match self.is_flooded() && counts.latency > LIGHT_WINDOW * counts.served {
+            true => self.calls_max.max(LIMIT_MIN),
+            false => usize::MAX,
+        };
+        ideal.min(ideal.midpoint(self.calls_max)).min(most).max(least).max(self.base_latency_calls(throughput))
+    }
+
+    /// Whether the lane is overloaded by its own calls.
+    fn is_flooded(&self) -> bool {
+        self.overloaded.is_some() && self.own_queue.is_some()
     }
 
     fn floor(&self) -> usize {
-        match self.class.is_light() && self.overloaded.or(self.backlogged).is_none() && self.quick.is_none() {
+        match self.class.is_light() && self.overloaded.is_none() && self.own_queue.is_none() {
             true => LIMIT_MIN.max((BURST as f64 * self.floor_share.unwrap_or(0.0)).round() as usize),
             false => LIMIT_MIN,
         }
     }
 
-    fn update_quick(&mut self, counts: &PeriodCounts, now: Instant) {
-        let still_holds = |(last, throughput): &(Instant, f64)| {
-            now - *last < OVERLOAD_MEMORY && 2.0 * self.throughput_max > *throughput
-        };
-        self.quick = match self.class.is_light() && counts.latency < WRITE_WINDOW * counts.served {
-            true => Some((now, self.throughput)),
-            false => self.quick.filter(still_holds),
-        };
+    /// Whether so many `calls` in progress are a backlog, if served calls have this `latency`.
+    fn is_backlog(&self, calls: usize, latency: Duration) -> bool {
+        let time = BACKLOG_TIME.max(latency * BACKLOG_LATENCY_FACTOR);
+        calls > LIMIT_MIN.max((self.throughput_max * time.as_secs_f64()) as usize)
+    }
+
+    /// Records a sign of an own queue. Only gets and small writes have a floor high enough for that to matter.
+    fn suspect_own_queue(&mut self, now: Instant) {
+        self.own_queue = self.class.is_light().then_some(OwnQueue { seen: now, throughput: self.throughput_mean });
+    }
+
+    fn update_own_queue(&mut self, counts: &PeriodCounts, now: Instant) {
+        let (mean, was_suspected) = (self.throughput_mean, self.own_queue.is_some());
+        self.own_queue = self
+            .own_queue
+            .filter(|own_queue| now - own_queue.seen < OVERLOAD_MEMORY && 2.0 * mean >= own_queue.throughput)
+            .map(|own_queue| OwnQueue { throughput: own_queue.throughput.max(mean), ..own_queue });
+        let Some(latency) = counts.latency.checked_div(counts.served) else { return };
+        let has_new_backlog = !was_suspected && self.closed.is_some() && self.is_backlog(self.in_progress(), latency);
+        let has_risen = self.overloaded.is_some()
+            && self.calls_max > LIMIT_MIN
+            && self.base_latency.is_some_and(|base| latency > base.mul_f64(RISEN_LATENCY_FACTOR));
+        if latency < WRITE_WINDOW || has_new_backlog || has_risen {
+            self.suspect_own_queue(now);
+        }
+        self.is_draining = self.own_queue.is_some() && !counts.served_unexpired;
     }
 
     /// Timeouts are overload if they are common, or if the lane has enough calls to be their cause.
@@ -375,7 +441,7 @@ impl ConcurrencyLimit {
         };
         self.base_latency = match counts.latency.checked_div(counts.served) {
             // After timeouts, the store may still work for callers that have left.
-            _ if self.closed.is_none() || self.has_timeouts(now) || self.quick.is_some() => None,
+            _ if self.closed.is_none() || self.has_timeouts(now) || self.own_queue.is_some() => None,
             None => self.base_latency,
             Some(latency) if is_at_floor => (latency > window).then_some(latency),
             Some(latency) => self.base_latency.map(|base| base.min(latency)),

@@ -150,6 +150,94 @@ async fn floors_of_several_proxies_do_not_move_a_flood_to_the_store() {
     }
 }
 
+/// Floods a store that serves `rate` calls a second with `times` as many, through three proxies. Each proxy reaches the store only after its
+/// delay in milliseconds, and learns of the saturation with its first response. Returns the longest time that a light client has waited in
+/// the second half.
+async fn light_wait_beside_flood(rate: u32, times: u32, delays: [u64; 3], seconds: u32) -> Duration {
+    let (server, begun) = (Server::new(rate, 2 * TICK), Instant::now());
+    let proxies = delays.map(|delay| {
+        let has_response = Arc::new(AtomicBool::new(false));
+        let (knows, free_at) = (Arc::clone(&has_response), Arc::clone(&server.free_at));
+        let is_saturated = move || knows.load(Ordering::Relaxed) && *free_at.lock() > Instant::now() + TICK;
+        let (admission, free_at) = (lane(CallClass::Write, is_saturated), Arc::clone(&server.free_at));
+        (Arc::new(Server { admission, free_at, ..*server }), begun + Duration::from_millis(delay), has_response)
+    });
+    let call = |proxy: usize, connection: u64| {
+        let (proxy, connected, has_response) = proxies[proxy].clone();
+        async move {
+            let work = async {
+                tokio::time::sleep_until(connected).await;
+                proxy.work().await;
+                has_response.store(true, Ordering::Relaxed);
+            };
+            proxy.call_with(connection, 5 * SECOND, work).await
+        }
+    };
+    let flood = offer(rate * times, seconds, |number| call(number as usize % 3, 1));
+    let (_, light) = tokio::join!(flood, offer(3, seconds, |_| call(0, 2)));
+    assert_eq!(served(&light).len(), light.len(), "{times} times {rate}, delays {delays:?}: {light:?}");
+    served(&light).into_iter().max().expect("the light client has sent calls")
+}
+
+#[tokio::test(start_paused = true)]
+async fn flood_gets_no_floor_at_a_proxy_whose_calls_were_never_quick() {
+    for delay in [40, 60, 80, 100, 120] {
+        for (rate, times) in [(200, 2), (100, 4)] {
+            let waited = light_wait_beside_flood(rate, times, [0, 0, delay], 8).await;
+            assert!(waited < SECOND, "{times} times {rate}, delay {delay}: {waited:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_from_the_start_of_a_flood_drains_at_nearly_the_full_speed_of_the_store() {
+    for delays in [[0, 40, 50], [0, 50, 60], [0, 0, 70]] {
+        let waited = light_wait_beside_flood(100, 10, delays, 8).await;
+        assert!(waited < SECOND, "delays {delays:?}: {waited:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lasting_flood_does_not_take_the_queues_of_other_proxies_for_a_base_latency() {
+    for delays in [[0, 10, 20], [0, 30, 30], [0, 20, 50]] {
+        let waited = light_wait_beside_flood(100, 4, delays, 40).await;
+        assert!(waited < SECOND, "delays {delays:?}: {waited:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn overloaded_proxies_do_not_outbid_each_other_for_a_slow_store() {
+    let server = Server::new(100, TICK / 2);
+    // No call is quick and no lane has a backlog, so each lane measures the calls of the others as its base latency.
+    *server.free_at.lock() += SECOND / 2;
+    let proxies = [(); 3].map(|()| {
+        let proxy = Server { admission: overloaded_lane(), free_at: Arc::clone(&server.free_at), ..*server };
+        Arc::new(proxy)
+    });
+    let flood = offer(400, 60, |number| Arc::clone(&proxies[number as usize % 3]).call(1, 5 * SECOND));
+    let (_, light) = tokio::join!(flood, offer(2, 60, |_| Arc::clone(&proxies[0]).call(2, 5 * SECOND)));
+    assert_eq!(served(&light).into_iter().filter(|took| *took < SECOND).count(), light.len(), "{light:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn load_is_served_when_a_neighbour_makes_the_store_respond_in_bursts() {
+    for (rate, burst_ticks) in [(100, 30), (100, 40), (300, 20)] {
+        let (server, begun, interval) = (Server::busy(CallClass::Write, TICK), Instant::now(), burst_ticks * TICK);
+        let call = |_| {
+            let work = async move {
+                // After two calm seconds, a call ends with the third burst that follows it.
+                let bursts = begun.elapsed().div_duration_f64(interval) as u32 + 3;
+                let end = if begun.elapsed() < 2 * SECOND { Instant::now() + TICK } else { begun + bursts * interval };
+                tokio::time::sleep_until(end).await;
+            };
+            let server = Arc::clone(&server);
+            async move { server.call_with(1, 5 * SECOND, work).await }
+        };
+        let ends = offer(rate, 20, call).await;
+        assert_eq!(served(&ends).len(), ends.len(), "{rate} calls a second, bursts every {interval:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_store_that_slows_down_does_not_stop_the_queue_until_its_backlog_is_done() {
     // An overloaded lane has no slots beyond its limit, so the backlog has to expire first.
