@@ -29,6 +29,7 @@ pub mod faults;
 mod files;
 mod health;
 mod identities;
+pub mod kinds;
 mod leader_leases;
 pub mod log_coverage;
 pub mod machine;
@@ -50,6 +51,7 @@ mod shrink;
 mod slow_disk;
 mod store_capacity;
 pub mod subprocess;
+pub mod tally;
 mod yield_budget;
 
 pub use run::{SimReport, run};

@@ -29,7 +29,7 @@ use crate::identities::IdentityChecker;
 use crate::leader_leases::LeaderLeaseChecker;
 use crate::server::{SimDataDir, SimMachine, name};
 use crate::setup::{MINUTE, SimSetup};
-use crate::{crash, machine, memory, net, panics, revision_holes, seeded_random, yield_budget};
+use crate::{crash, machine, memory, net, panics, planted_bugs, revision_holes, seeded_random, tally, yield_budget};
 
 /// A cluster without faults has finished all requests by then. The final checks have as long again.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -78,7 +78,11 @@ impl fmt::Display for SimReport {
             "seed {}: {:?} simulated, {} faults, trace {:016x}",
             self.setup.seed, self.lasted, self.faults, self.trace
         )?;
-        if self.is_ok() { Ok(()) } else { writeln!(f, "{}  {:?}", self.findings(), self.setup) }
+        if self.is_ok() {
+            return Ok(());
+        }
+        let kinds = Vec::from_iter(planted_bugs::found(self)).join(tally::SEPARATOR);
+        writeln!(f, "{}  {:?}\n{}{kinds}", self.findings(), self.setup, tally::KINDS_LINE)
     }
 }
 

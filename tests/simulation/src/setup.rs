@@ -136,8 +136,27 @@ const PINNED_SEEDS: u64 = 60;
 const LONG_OUTAGES: u64 = 11;
 
 impl SimSetup {
-    /// What `seed` decides.
+    /// What `seed` decides, including the [kind of scenario](crate::kinds).
     pub fn of(seed: u64) -> Self {
+        let mut setup = Self::draw(seed);
+        if seed > PINNED_SEEDS {
+            let mut random = setup.draw_more();
+            setup.draw_kind(&mut random);
+        }
+        setup
+    }
+
+    /// Ordinary clients under a mix of faults, which `seed` decides. Every other kind of scenario is derived from this one.
+    pub fn mixed(seed: u64) -> Self {
+        let mut setup = Self::draw(seed);
+        if seed > PINNED_SEEDS {
+            setup.draw_more();
+        }
+        Self { rights: false, ..setup }
+    }
+
+    /// Draws the choices that all seeds have.
+    fn draw(seed: u64) -> Self {
         let mut random = Random::new(seed, 0);
         let mut rate = |none: u64, choices: [u64; 3]| {
             let choice = choices[random.below(3) as usize];
@@ -225,14 +244,11 @@ impl SimSetup {
             1..3 => Some(ALWAYS[random.below(ALWAYS.len() as u64) as usize]),
             _ => None,
         };
-        if seed > PINNED_SEEDS {
-            setup.draw_more();
-        }
         setup
     }
 
-    /// Draws the choices that pinned seeds do not have, from a stream of their own.
-    fn draw_more(&mut self) {
+    /// Draws the choices that pinned seeds do not have, from a random stream of their own. Returns the rest of that stream.
+    fn draw_more(&mut self) -> Random {
         let mut random = Random::new(self.seed, 17_000);
         self.interrupts = random.below(3) == 0;
         let slow = (1 + random.below(self.servers), Duration::from_millis([60, 300][random.below(2) as usize]));
@@ -243,6 +259,11 @@ impl SimSetup {
         self.range_compares = random.below(2) == 0;
         self.ambush = TriggerEvent::ALL.get(random.below(8) as usize).copied().filter(|_| self.orders.is_some());
         self.pods = Random::new(self.seed, 28_000).below(4) == 0;
+        random
+    }
+
+    /// Turns about a third of the setups into another kind of scenario.
+    fn draw_kind(&mut self, random: &mut Random) {
         if self.seed.is_multiple_of(LONG_OUTAGES) {
             *self = long_outage(self.clone());
         } else if let Some(handicap) = PartialFailure::ALL.get(random.below(48) as usize) {

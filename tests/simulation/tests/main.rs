@@ -4,6 +4,7 @@ mod admission;
 mod checkers;
 mod costs;
 mod explore;
+mod kinds;
 mod programs;
 mod recoveries;
 mod rules;

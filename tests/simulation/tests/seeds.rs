@@ -6,7 +6,7 @@ use braid_judges::seeds;
 use braid_simulation::faults::{FaultScenario, MissingDataDir, PartialFailure, SimFaultKind};
 use braid_simulation::log_coverage::LogCoverage;
 use braid_simulation::presets::{
-    contended_keys, crashed_founders, flooded, long_outage, long_work, moved_server, moving_pods, no_data_dirs,
+    contended_keys, crashed_founders, long_outage, long_work, moved_server, moving_pods, no_data_dirs,
     partitioned_follower, restarts, reused_ids, saturated, scale_in, slow_move, small_disks, with_fault_scenario,
     with_partial_failure,
 };
@@ -281,17 +281,6 @@ fn leaders_gather_while_there_is_cpu_to_spare_and_spread_when_there_is_none() {
     ] {
         assert!(logged.concat().contains(text), "no seed came to: {text}");
     }
-}
-
-#[test]
-fn a_flood_leaves_most_of_the_goodput_and_a_light_client_alone() {
-    let seeds: Vec<u64> = (1..=seeds::count(2, 12)).collect();
-    subprocess::each(&seeds, |seed| {
-        let seen = LogCoverage::listen();
-        let report = run(flooded(SimSetup::of(seed)));
-        assert!(report.is_ok(), "{report}");
-        assert!(seen.has("rejecting client requests: a limit was reached"));
-    });
 }
 
 #[test]
