@@ -6,8 +6,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use braid_common::generation::{Generation, GenerationTracker};
+use braid_common::version_tracker::{PeerRelease, VersionTracker};
 use braid_host::{Host, PeerHandle};
 use braid_planner::RegionMap;
+use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, StateSummary, Store};
@@ -34,6 +36,8 @@ use crate::state_machine::{PlacementReplica, PlacementRole, ProposeError, REGION
 use crate::store_admin::StoreOrders;
 use crate::store_overview::{StoreOverview, VersionedAddresses};
 use crate::unsafe_recovery::inventory::InventoryCollector;
+use crate::upgrade::reports::{HeartbeatReports, MemberReports};
+use crate::upgrade::version_state;
 
 /// How long a change waits for the previous one.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -73,6 +77,8 @@ pub struct LeaderCache {
     pub inventory: InventoryCollector,
     /// The process that has last registered for each store.
     pub registered_lives: BTreeMap<StoreId, u64>,
+    /// The releases of stores and proxies.
+    pub releases: HeartbeatReports,
 }
 
 impl LeaderCache {
@@ -91,6 +97,7 @@ impl LeaderCache {
             addresses: VersionedAddresses::default(),
             inventory: InventoryCollector::default(),
             registered_lives: BTreeMap::new(),
+            releases: HeartbeatReports::default(),
         }
     }
 
@@ -153,6 +160,13 @@ pub struct PlacementContext {
     pub has_lost_entries: watch::Sender<bool>,
     /// The newest generation that its process has heard of.
     pub generations: GenerationTracker,
+    /// The version of the cluster if this member founds it.
+    pub first_version: ClusterVersion,
+    /// What its process knows of the cluster version. Gates in placement ask the replicated state instead, which may be older after a
+    /// recovery.
+    pub versions: VersionTracker,
+    /// The releases of the other members.
+    pub member_reports: MemberReports,
     /// Why it has to end, if placement has gone on without it.
     pub left_behind: watch::Sender<Option<&'static str>>,
     /// Asks the other members.
@@ -196,6 +210,8 @@ impl PlacementContext {
         member_dir: MemberDir,
         others: Arc<dyn MemberRpc>,
         generations: GenerationTracker,
+        first_version: ClusterVersion,
+        versions: VersionTracker,
     ) -> Self {
         let leader_cache = LeaderCache::new(Term::INVALID, &setup, Vec::new());
         Self {
@@ -217,6 +233,9 @@ impl PlacementContext {
             forced_from: OnceLock::new(),
             has_lost_entries: watch::Sender::default(),
             generations,
+            first_version,
+            versions,
+            member_reports: MemberReports::default(),
             left_behind: watch::Sender::default(),
             member_client: others,
             host: OnceLock::new(),
@@ -246,6 +265,11 @@ impl PlacementContext {
     /// The group's peer that is in this directory at the moment.
     pub fn peer(&self) -> Option<PeerHandle> {
         self.host.get()?.upgrade()?.handle(REGION)
+    }
+
+    /// The cluster version in this member's copy of the state, or the one with which it would found the cluster.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.replica.read(version_state).map_or(self.first_version, |state| state.version)
     }
 
     /// The generation of this member's copy of the state.
@@ -289,9 +313,9 @@ impl PlacementContext {
         let log = host.and_then(|host| host.all_replicas(Duration::MAX).pop()).unwrap_or_default();
         MemberResponse {
             peer_id,
-            knows_users: true,
-            knows_roll: true,
-            knows_recovery: true,
+            release: Release::CURRENT.to_wire(),
+            min_release: self.versions.saved_min_release().to_wire(),
+            // These three are for 0.6.0, until `Gate::Since0_7`.
             knows_pieces: true,
             knows_quotas: true,
             knows_readmission: true,
@@ -308,24 +332,14 @@ impl PlacementContext {
         }
     }
 
-    /// What another member says about itself, or why there is no answer.
+    /// What another member says about itself, or why there is no answer. The answer of a refused release does not count.
     pub async fn fetch_member_status(&self, member: u64) -> MemberStatusResult {
         let known = self.members().into_iter().find(|known| known.id == member && known.id != self.member);
         let member = known.ok_or_else(|| format!("{member:016x} is not another member of the cluster"))?;
-        self.member_client.get_status(&member).await
-    }
-
-    /// Checks that every other member that answers supports an entry: those before 0.3.0 stop at one that they do not know.
-    ///
-    /// # Errors
-    /// Which member to upgrade.
-    pub async fn members_know(&self, entry: fn(&MemberResponse) -> bool) -> Result<(), String> {
-        for member in self.members().into_iter().filter(|member| member.id != self.member) {
-            if self.fetch_member_status(member.id).await.is_ok_and(|says| !entry(&says)) {
-                return Err(format!("{} runs an older version: upgrade it first", member.name));
-            }
-        }
-        Ok(())
+        let answer = self.member_client.get_status(&member).await;
+        self.member_reports.record(member.id, answer.as_ref().ok());
+        let says = answer?;
+        self.versions.refusal(&member.name, PeerRelease::of_member(&says)).map_or(Ok(says), Err)
     }
 
     /// The term in which this member leads, if it has the lease for it.
@@ -343,7 +357,16 @@ impl PlacementContext {
     /// The header of an answer, and the term in which this member leads. Without the leader lease the header is a refusal.
     pub fn header(&self) -> (PlacementHeader, Option<Term>) {
         let (cluster_id, generation) = (self.cluster_id.0, self.generation().0);
-        let header = PlacementHeader { cluster_id, member: self.member, generation, ..Default::default() };
+        let versions = self.replica.read(version_state);
+        let header = PlacementHeader {
+            cluster_id,
+            member: self.member,
+            generation,
+            release: Release::CURRENT.to_wire(),
+            cluster_version: versions.map_or(0, |state| state.version.to_wire()),
+            min_release: versions.map_or(0, |state| state.min_release.to_wire()),
+            ..Default::default()
+        };
         match self.leader_term() {
             Some(term) => (PlacementHeader { leader: self.member, ..header }, Some(term)),
             None => {

@@ -66,7 +66,12 @@ async fn step(context: &PlacementContext, term: Term, waited: Duration) -> Resul
     match (founded, begun, started) {
         (false, _, _) => {
             let paused = context.setup.paused.clone();
-            let found = FoundCluster { cluster_id: context.cluster_id.0, paused, proxy: None };
+            let found = FoundCluster {
+                cluster_id: context.cluster_id.0,
+                paused,
+                version: context.first_version.to_wire(),
+                old_proxy: None,
+            };
             context.commit(term, Op::FoundCluster(found)).await.map(|_| InitStep::Next)
         }
         (true, false, _) => begin_regions(context, term, waited).await,

@@ -20,6 +20,7 @@
 //!                                                      proxies          the member list that clients see
 //!                                                      membership       who takes part, as which peer; adding and removing members; alarms
 //!  unsafe_recovery  from which replicas to continue after a quorum is lost for good
+//!                                                      upgrade          the release of each process; raises the cluster version
 //!                                                      users            changes of users and roles, and which proxies have them
 //!                                                      placement        one member: open, follow changes of its raft role, stop
 //! ```
@@ -61,6 +62,7 @@ mod state_machine;
 pub mod store_admin;
 mod store_overview;
 mod unsafe_recovery;
+mod upgrade;
 mod users;
 
 pub use braid_planner::REPLICAS_MAX;

@@ -86,7 +86,6 @@ pub struct LastProxyHeartbeat {
     pub restoring: bool,
     /// Stores that do not answer its requests.
     pub unanswering: Vec<StoreId>,
-    pub knows_quotas: bool,
     /// This was its last report: it was told to stop.
     has_stopped: bool,
     at: Instant,
@@ -369,7 +368,6 @@ impl LivenessTracker {
             drops_audit_records: beat.drops_audit_records,
             restoring: beat.restoring,
             unanswering: beat.unanswering_stores.iter().copied().map(StoreId).collect(),
-            knows_quotas: beat.knows_quotas,
             has_stopped: beat.has_stopped,
             at: now,
         };
@@ -545,7 +543,6 @@ mod tests {
             // This report is from a store that was cut off while the dead store was still up.
             let outdated = StoreTimes {
                 said_ms: 5_000_000,
-                silence_as_sent: true,
                 stores: vec![StoreTime { store_id: teller.0, silent_ms: 9_000_000, lived_ms: 0 }],
             };
             liveness.on_store_heartbeat(&beat(stand_in, Some(outdated)), at(since + 1));

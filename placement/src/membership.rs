@@ -176,7 +176,8 @@ fn local_peer_id(host: &Host, group: RegionId) -> u64 {
     host.handle(group).map_or(0, |handle| handle.peer().id)
 }
 
-async fn fetch_all_statuses(context: &PlacementContext) -> Vec<(u64, MemberStatusResult)> {
+/// Asks all other members about themselves.
+pub async fn fetch_all_statuses(context: &PlacementContext) -> Vec<(u64, MemberStatusResult)> {
     let ask = |member| async move { (member, context.fetch_member_status(member).await) };
     join_all(others(context).into_iter().map(|member| ask(member.id))).await
 }

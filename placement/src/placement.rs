@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::generation::GenerationTracker;
+use braid_common::version_tracker::VersionTracker;
 use braid_host::config::{HostConfig, HostTiming};
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, Transport};
 use braid_planner::REPLICAS_MAX;
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::{ClusterId, PeerId, Term};
 use braid_proto::pb::admin_server::AdminServer;
 use braid_proto::pb::backup_state_server::BackupStateServer;
@@ -51,7 +53,7 @@ use crate::state_machine::{
     MEMTABLE_BYTES, PlacementReplica, PlacementRole, PlacementStateMachine, REGION, random_run_id,
 };
 use crate::store_admin::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
-use crate::users;
+use crate::{upgrade, users};
 
 #[cfg(test)]
 mod tests;
@@ -90,6 +92,10 @@ pub struct PlacementConfig {
     pub has_peer_tls: bool,
     /// The internal keys at which the key space is split when the cluster starts.
     pub split_keys: Vec<Bytes>,
+    /// The version of a new cluster.
+    pub first_version: ClusterVersion,
+    /// What the process knows of the cluster version, and has saved in its data directory.
+    pub versions: VersionTracker,
     pub auto_compaction: AutoCompaction,
     /// When to compare the replicas of all regions.
     pub replica_check: CheckSchedule,
@@ -171,6 +177,8 @@ impl PlacementDriver {
             member_dir,
             others,
             generations,
+            config.first_version,
+            config.versions.clone(),
         ));
         force_new_cluster::announce(&context)?;
         let observed = Arc::downgrade(&context);
@@ -193,7 +201,12 @@ impl PlacementDriver {
         context.generations.observe(context.generation());
         let keeping = begin(&config, &context, &host, &gate).await?;
         let planning = PlanningThread::start();
-        let leader = tokio::spawn(lead_when_elected(Arc::clone(&context), planning.clone(), config.auto_compaction));
+        let leader = tokio::spawn(lead_when_elected(
+            Arc::clone(&context),
+            Arc::clone(&gate),
+            planning.clone(),
+            config.auto_compaction,
+        ));
         Ok(Self { host, context, gate, planning, leader, keeping })
     }
 
@@ -220,7 +233,6 @@ impl PlacementDriver {
             .add_service(RelayService::new(move |address| knows.has_process_at(address)))
             .add_service(self.planning.serve(MembersServer::new(MembersService::new(context()))))
             .add_service(self.planning.serve(
-                // Stores before 0.1.0 report all their regions in one message.
                 placement.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX),
             ))
             .add_service(self.context.last_hour.thread().serve(InsightServer::new(PlacementService::new(context()))))
@@ -522,11 +534,19 @@ fn observe(context: &PlacementContext, role: PlacementRole) {
     }
 }
 
-/// Does a leader's work while this member leads, and stops in the middle of it when it no longer does.
-async fn lead_when_elected(context: Arc<PlacementContext>, planning: PlanningThread, auto: AutoCompaction) {
+/// Does a leader's work while this member leads, and stops in the middle of it when it no longer does. Follows the cluster version in
+/// every role.
+async fn lead_when_elected(
+    context: Arc<PlacementContext>,
+    gate: Arc<InboundFilter>,
+    planning: PlanningThread,
+    auto: AutoCompaction,
+) {
     tokio::select! {
         biased;
         () = tick_sequencer(&context) => {}
+        () = upgrade::follow_state(&context) => {}
+        () = upgrade::ignore_old_members(&context, &gate) => {}
         _ = planning.run::<()>(Box::pin(plan_when_elected(Arc::clone(&context), auto))) => {}
     }
 }
@@ -594,6 +614,7 @@ async fn lead(context: &PlacementContext, term: Term) {
         membership::leave::run(context, term),
         membership::change::end_surges(context, term),
         crate::service::admin::unsafe_recovery::run_unattended(context, term),
+        upgrade::run(context, term),
         users::renew_keys(context, term)
     );
 }

@@ -9,6 +9,8 @@ pub mod admin;
 pub mod alarm;
 pub mod byte_size;
 pub mod cert_expiry;
+pub mod cluster_version;
+pub mod command_version;
 pub mod election_timing;
 pub mod error;
 pub mod etcd;

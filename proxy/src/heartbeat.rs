@@ -10,10 +10,12 @@ use arc_swap::ArcSwap;
 use braid_common::backup_status::BackupTracker;
 use braid_common::readiness::ReadinessState;
 use braid_placement_client::{ClientError, PlacementClient};
-use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::alarm;
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::pb::readiness::Known;
 use braid_proto::pb::{
-    FollowingBackup, FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, RaisedAlarm, StoresSize,
+    ClosedBy, FollowingBackup, FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, RaisedAlarm,
+    StoresSize,
 };
 use braid_proto::{cert_expiry, election_timing, error, limits_reached};
 use braid_store_client::RegionClient;
@@ -73,6 +75,8 @@ pub struct ClusterStatus {
     blocked: Blocklist,
     /// Alarms raised by clients.
     pub alarms: Vec<RaisedAlarm>,
+    /// The operations that fill the cluster, and have not opened it yet.
+    pub closed_by: ClosedBy,
     /// Whether a backup is being restored, or that was not completed. Until it is, reads find no keys, or only a part of them.
     pub restoring: bool,
     heard: Option<Instant>,
@@ -95,12 +99,6 @@ pub enum MemberChangeError {
     Rejected(Status),
     /// Placement did not respond in time.
     NoResponse(ClientError),
-}
-
-impl MemberChangeError {
-    fn too_old() -> Self {
-        Self::Rejected(Status::unavailable("braid: the placement leader runs an older version: upgrade it first"))
-    }
 }
 
 impl From<MemberChangeError> for Status {
@@ -151,6 +149,7 @@ impl Heartbeater {
             name: config.name.clone(),
             client_urls: config.client_urls.clone(),
             peer_urls: config.peer_urls.clone(),
+            // For 0.6.0, until `Gate::Since0_7`.
             knows_quotas: true,
             ..Default::default()
         };
@@ -203,7 +202,7 @@ impl Heartbeater {
     /// Whether placement has responded, and knows of no unfinished restore.
     pub fn serves_reads(&self) -> bool {
         let status = self.status.load();
-        status.has_response() && !status.alarms.contains(&UNFINISHED_RESTORE)
+        status.has_response() && !status.closed_by.restore
     }
 
     /// Resolves once a restore is unfinished.
@@ -214,6 +213,11 @@ impl Heartbeater {
                 std::future::pending().await
             }
         }
+    }
+
+    /// The cluster version, as far as this proxy knows.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.placement.cluster_version()
     }
 
     /// Placement's raft term, for headers.
@@ -285,7 +289,9 @@ impl Heartbeater {
         self.on_response(&response, asked);
         match response.not_led {
             Some(why) => Err(MemberChangeError::Rejected(why.into())),
-            None if response.leader_member != member_id => Err(MemberChangeError::too_old()),
+            None if response.leader_member != member_id => {
+                Err(MemberChangeError::Rejected(error::TIMEOUT_LEADER_TRANSFER.into()))
+            }
             None => Ok(()),
         }
     }
@@ -322,7 +328,7 @@ impl Heartbeater {
         self.status
             .rcu(|status| status.after(response, asked, now).recheck_learner(status, response, self.request.member_id));
         self.restore_signal.send_if_modified(|signalled| {
-            let is_unfinished = self.status.load().alarms.contains(&UNFINISHED_RESTORE);
+            let is_unfinished = self.status.load().closed_by.restore;
             std::mem::replace(signalled, is_unfinished) != is_unfinished
         });
         self.status()
@@ -389,6 +395,7 @@ impl ClusterStatus {
             full: Vec::new(),
             blocked: Blocklist::default(),
             alarms: Vec::new(),
+            closed_by: ClosedBy::default(),
             restoring: false,
             heard: None,
             unanswered: 0,
@@ -406,6 +413,7 @@ impl ClusterStatus {
             return self.clone();
         }
         let raft_term = response.raft_term.max(1);
+        let (alarms, closed_by) = alarm::of_heartbeat(response);
         Self {
             members: response.members.clone(),
             leader_member: response.leader_member,
@@ -414,11 +422,10 @@ impl ClusterStatus {
             stores: response.stores.unwrap_or(self.stores),
             full: self.still_full(response),
             blocked: self.blocked.after(response.blocked.as_ref()),
-            alarms: response.alarms.clone(),
+            alarms,
+            closed_by,
             // A new leader may not have heard yet from the proxy that restores.
-            restoring: response.restoring
-                || response.alarms.contains(&UNFINISHED_RESTORE)
-                || self.restoring && raft_term != self.raft_term,
+            restoring: response.restoring || closed_by.restore || self.restoring && raft_term != self.raft_term,
             heard: Some(now),
             unanswered: 0,
             asked,

@@ -14,6 +14,7 @@ use braid_member::raft_transport::RaftTransport;
 use braid_member::registration::{self, register};
 use braid_member::{InitialLayout, PlacementMember};
 use braid_placement_client::PlacementClient;
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::ClusterId;
 use braid_world::world;
 
@@ -72,7 +73,7 @@ pub async fn run(args: DevArgs) -> Result<()> {
     }
 
     let replicas = bootstrap::replicas(None, Some(stores as usize))?;
-    let layout = InitialLayout { replicas, replicas_max: replicas, split_keys: cuts };
+    let layout = InitialLayout { replicas, replicas_max: replicas, split_keys: cuts, version: ClusterVersion::CURRENT };
     let fabric = Arc::new(RaftTransport::within_process(cluster_id));
     let ports = BoundPorts::bind_any().await.context("cannot listen on the loopback address")?;
     let membership = Membership::alone(cluster_id, NAME, ports.urls().remove(0));
@@ -94,7 +95,8 @@ impl DevCluster {
         ports: WaitingPorts,
         peers: &mut PeerPort,
     ) -> Result<()> {
-        let placement = Arc::new(PlacementClient::new(vec![self.membership.me().url.addr.clone()]));
+        let placement = PlacementClient::new(vec![self.membership.me().url.addr.clone()]);
+        let placement = Arc::new(placement.with_versions(self.fabric.versions.clone()));
         placement.generations().follow(self.fabric.generations.followed());
         let links = ClusterClients::new(
             self.membership.cluster_id,

@@ -1,6 +1,6 @@
 //! Gives [`braid_member`] what it needs of the process: its flags, and the cluster port while the member waits for others.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use braid_member::cluster::source::DiscoverySource;
 use braid_member::cluster::{InitialCluster, Membership};
 use braid_member::data_dir::DataDir;
 use braid_member::data_dir::identity::{DataDirIdentity, DataDirRole};
-use braid_member::{InitialLayout, MemberSettings, discovery};
+use braid_member::{InitialLayout, MemberSettings, discovery, release_check};
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::url::Url;
 use tonic::service::Routes;
 use tracing::warn;
@@ -42,7 +43,7 @@ pub fn layout(args: &BootstrapArgs, stores: Option<usize>) -> Result<InitialLayo
     let mut cuts = bootstrap::lease_cuts(args.initial_lease_regions);
     cuts.extend(bootstrap::split_keys(count, named, "initial-regions", "initial-split-keys")?);
     let replicas_max = bootstrap::replicas(args.replicas, None)?;
-    Ok(InitialLayout { replicas, replicas_max, split_keys: cuts })
+    Ok(InitialLayout { replicas, replicas_max, split_keys: cuts, version: ClusterVersion::CURRENT })
 }
 
 /// The settings of a member: its flags, and what its data directory remembers. `args` get the directory's path and name.
@@ -77,6 +78,12 @@ pub fn data_dir(args: &MemberArgs, listed: &InitialCluster) -> Result<PathBuf> {
         ),
         DiscoverySource::Flags | DiscoverySource::Records { .. } => Ok(path),
     }
+}
+
+/// Opens the data directory, unless the other members run a release that this one must not run with.
+pub async fn open_data_dir(path: &Path, listed: &InitialCluster) -> Result<DataDir> {
+    release_check::before_start(listed.others().map(|(_, url)| url.addr.clone()).collect(), path).await?;
+    Ok(DataDir::open(path)?)
 }
 
 /// Adds the members that the flags do not list. `None` if the process should stop.

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use anyhow::Result;
 use braid_common::generation::GenerationTracker;
 use braid_common::pool::PoolPeer;
+use braid_common::version_tracker::VersionTracker;
 use braid_member::PlacementMember;
 use braid_member::cluster::{InitialCluster, Membership};
-use braid_member::data_dir::DataDir;
 use braid_member::data_dir::identity::DataDirRole;
 use braid_member::raft_transport::RaftTransport;
 use braid_placement_client::{PlacementClient, ProcessSampler, report_steps};
@@ -35,7 +35,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let process = ProcessContext::begin(&args.process, &security)?;
     let ports = BoundPorts::bind("--listen-peer-urls", &args.member.listen_peer_urls, security.peer_port()).await?;
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut dir = DataDir::open(&path)?;
+    let mut dir = member::open_data_dir(&path, &listed).await?;
     braid_member::force_new_cluster::record_flag(&settings, &dir)?;
     let found = member::discover(listed, &args.member, DataDirRole::Placement, &dir, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
@@ -45,7 +45,8 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
 
     let run = braid_member::RunMarker::begin(&dir);
     let _own = PoolPeer::own(&membership.me().url.addr, ports.addresses());
-    let fabric = Arc::new(RaftTransport::new(membership.cluster_id, GenerationTracker::default()));
+    let fabric =
+        Arc::new(RaftTransport::new(membership.cluster_id, GenerationTracker::default(), VersionTracker::default()));
     let mut member =
         PlacementMember::open(&membership, settings.is_new, layout, auto_compaction, checks, &dir, &fabric).await?;
     member.persist_addresses_in(dir.path(), membership.roster());

@@ -72,7 +72,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let client_ports = BoundPorts::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let client_ports = process.wait_at(client_ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = DataDir::open(&path)?;
+    let mut folder = member::open_data_dir(&path, &listed).await?;
     braid_member::force_new_cluster::record_flag(&settings, &folder)?;
     let found = member::discover(listed, &args.member, DataDirRole::Server, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
@@ -85,7 +85,11 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let run = braid_member::RunMarker::begin(&folder);
     let _own = PoolPeer::own(&membership.me().url.addr, peer_ports.addresses());
     let placement = Arc::new(PlacementClient::new(membership.endpoints()));
-    let fabric = Arc::new(RaftTransport::new(membership.cluster_id, placement.generations().clone()));
+    let fabric = Arc::new(RaftTransport::new(
+        membership.cluster_id,
+        placement.generations().clone(),
+        placement.versions().clone(),
+    ));
     let mut server =
         ServerProcess { args, membership, client_urls, process, dir: folder, fabric, store: DeferredStore::default() };
     let mut member = PlacementMember::open(

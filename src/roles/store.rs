@@ -8,9 +8,10 @@ use std::sync::Arc;
 use anyhow::{Result, anyhow, bail};
 use braid_member::data_dir::identity::{DataDirRole, IdentityClaim};
 use braid_member::data_dir::saved_endpoints::{self, SavedEndpoints};
-use braid_member::data_dir::{DataDir, STORE, generation, store_addresses};
+use braid_member::data_dir::{DataDir, STORE, generation, store_addresses, version_file};
 use braid_member::raft_transport::RaftTransport;
 use braid_member::registration::{self, placement_client, wait_for_rejection};
+use braid_member::release_check;
 
 use super::cluster_clients::ClusterClients;
 use super::peer_port::{DeferredStore, PeerPort};
@@ -52,6 +53,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         (BoundPorts::bind("--listen-peer-urls", &args.listen_peer_urls, security.peer_port()).await?, None)
     };
     process.serve_pages(security.metrics_ports(&args.process).await?);
+    release_check::before_start(placement.endpoints(), &path).await?;
     let mut folder = DataDir::open(&path)?;
     // A new directory is only written to after placement has admitted the store.
     let claim = IdentityClaim::new(DataDirRole::Store, &args.name);
@@ -77,8 +79,13 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let Some(registered) = process.unless_stopped(joining).await? else { return Ok(()) };
     let run = braid_member::RunMarker::begin(&folder);
     guards.follow(Arc::clone(&placement));
-    let fabric = Arc::new(RaftTransport::new(registered.cluster_id, placement.generations().clone()));
+    let fabric = Arc::new(RaftTransport::new(
+        registered.cluster_id,
+        placement.generations().clone(),
+        placement.versions().clone(),
+    ));
     let _generation = generation::follow(&folder, &fabric.generations)?;
+    let _version = version_file::follow(&folder, &fabric.versions);
     store_addresses::load(folder.path(), &fabric.addresses);
     let remembering =
         tokio::spawn(store_addresses::persist_changes(Arc::from(folder.path()), fabric.addresses.clone()));

@@ -203,6 +203,7 @@ impl HeartbeatWorker {
             unled,
             absorbed,
             quotas: Some(quotas),
+            min_release: self.placement.versions().saved_min_release().to_wire(),
             holdings: Some(self.holdings()),
             times: self.downtimes.report(Instant::now()),
             stores_version: self.stores_version,

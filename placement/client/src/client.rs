@@ -12,6 +12,8 @@ use std::time::Duration;
 use braid_common::generation::{Generation, MINIMUM_HEADER};
 use braid_common::pool::precheck::CLUSTER_KEY;
 use braid_common::pool::{PeerChannel, PoolPeer, explain};
+use braid_common::version_tracker::{PeerRelease, VersionState, VersionTracker};
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::admin_client::AdminClient;
@@ -92,6 +94,7 @@ pub struct PlacementClient {
     is_copy: watch::Sender<bool>,
     /// The address at which placement has this process's store; `None`: it has forgotten that store.
     listed_at: watch::Sender<Option<String>>,
+    versions: VersionTracker,
 }
 
 struct PlacementClientState {
@@ -141,7 +144,24 @@ impl PlacementClient {
             life: world::random_u64().max(1),
             is_copy: watch::Sender::new(false),
             listed_at: watch::Sender::new(None),
+            versions: VersionTracker::default(),
         }
+    }
+
+    /// Makes the client use the tracker that its process has already.
+    #[must_use]
+    pub fn with_versions(self, versions: VersionTracker) -> Self {
+        Self { versions, ..self }
+    }
+
+    /// What this process knows of the cluster version. Every answer of placement updates it, once the cluster is known.
+    pub fn versions(&self) -> &VersionTracker {
+        &self.versions
+    }
+
+    /// The cluster version, for gates in stores and proxies. It may lag by a heartbeat, or until a new proxy has heard placement.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.versions.known().version
     }
 
     /// Sets the cluster of this process. From now on, answers from other clusters are ignored, and its members stay connected.
@@ -323,10 +343,16 @@ impl PlacementClient {
     /// Records which member has answered at the address `member`.
     ///
     /// # Errors
-    /// If it belongs to another cluster, or to a placement that a recovery has replaced.
+    /// If it belongs to another cluster or to a placement that a recovery has replaced, or its release is refused.
     fn record_member(&self, member: &str, header: &PlacementHeader) -> Result<(), String> {
         self.state.lock().member_ids.record_member(member, header).inspect_err(|_| PoolPeer::at(member).reconnect())?;
         self.state.lock().member_ids.record_generation(member, header, self.generations())?;
+        let cluster = self.state.lock().member_ids.cluster;
+        if cluster.is_valid() && cluster.0 == header.cluster_id {
+            self.versions.observe(VersionState::of_header(header));
+            // It has started on a copy of its directory from before the rise.
+            self.versions.refusal(member, PeerRelease::from_wire(header.release)).map_or(Ok(()), Err)?;
+        }
         if !header.refused && header.leader != 0 {
             self.leader.send_if_modified(|known| std::mem::replace(known, header.leader) != header.leader);
         }

@@ -14,7 +14,7 @@ use braid_proto::pb::PlacementHeader;
 pub(crate) struct PlacementLeaderHint {
     /// Its address, as that member spells it.
     pub(crate) address: String,
-    /// Its id; 0: that member has version 0.1.0 (508803b), which does not send it.
+    /// Its id; 0: unknown.
     pub(crate) id: u64,
 }
 
@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(member_ids.record_member("localhost:1", &of(7, 3)), Ok(()));
         assert!(member_ids.is_at("localhost:1", &leader("127.0.0.1:1", 3)));
         assert!(!member_ids.is_at("localhost:1", &leader("127.0.0.1:2", 4)));
-        assert!(!member_ids.is_at("localhost:1", &leader("127.0.0.1:1", 0)), "an older version does not send the id");
+        assert!(!member_ids.is_at("localhost:1", &leader("127.0.0.1:1", 0)), "the id is unknown");
         assert!(member_ids.is_at("localhost:1", &leader("localhost:1", 0)));
         assert!(!member_ids.is_at("b:1", &leader("a:1", 0)));
     }

@@ -15,6 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use braid_common::free_space;
+use braid_common::version_tracker::VersionState;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::user_input::likely_mistake;
 use braid_world::durable;
@@ -29,9 +30,11 @@ pub mod identity;
 pub mod members;
 pub mod saved_endpoints;
 pub mod store_addresses;
+pub mod version_file;
 mod write_retry;
 
 use identity::{DataDirIdentity, IDENTITY_FILE, IdentityClaim, IdentityError};
+use version_file::SavedVersion;
 
 use crate::cluster::known_cluster::KnownCluster;
 
@@ -95,6 +98,7 @@ pub enum DataDirError {
 pub struct DataDir {
     path: PathBuf,
     identity: Option<DataDirIdentity>,
+    version: SavedVersion,
     _reserve: Option<disk_reserve::DiskReserve>,
     _lock: File,
 }
@@ -131,7 +135,8 @@ impl DataDir {
         let identity = DataDirIdentity::read(path)?;
         let needed = if identity.is_some() { free_space::RESTART } else { free_space::STORE.puts };
         check_space(path, space.available, needed)?;
-        Ok(Self { path: path.to_owned(), identity, _reserve: None, _lock: lock })
+        let version = SavedVersion::new(identity.as_ref().map(DataDirIdentity::version).unwrap_or_default());
+        Ok(Self { path: path.to_owned(), identity, version, _reserve: None, _lock: lock })
     }
 
     /// The directory's identity; `None` before its first start.
@@ -185,10 +190,16 @@ impl DataDir {
             None => DataDirIdentity::first(claim)?,
         };
         if self.identity.as_ref() != Some(&identity) {
-            identity.write(&self.path).map_err(|source| self.unwritable(source))?;
+            let version = self.version.lock();
+            identity.clone().with_version(*version).write(&self.path).map_err(|source| self.unwritable(source))?;
             info!(folder = %self.path.display(), file = IDENTITY_FILE, "wrote the identity of the data directory");
         }
         Ok(self.identity.insert(identity))
+    }
+
+    /// Raises the cluster version in the directory's identity. A new directory gets it with its first identity.
+    pub fn raise_version(&self, state: VersionState) -> Result<(), DataDirError> {
+        self.version.raise(&self.path, state).map_err(|source| self.unwritable(source))
     }
 
     fn unwritable(&self, source: io::Error) -> DataDirError {

@@ -6,6 +6,8 @@
 //! 4. [`PlacementMember`] opens placement, and follows the others when they move.
 //! 5. [`registration`] gets the id of a store.
 //!
+//! [`release_check`] keeps the process out of a cluster of another release.
+//!
 //! It reads no flags and opens no ports: the program does both.
 
 pub mod cluster;
@@ -19,6 +21,7 @@ mod member;
 mod member_addresses;
 pub mod raft_transport;
 pub mod registration;
+pub mod release_check;
 mod run_marker;
 mod settings;
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail};
 use braid_placement::{AutoCompaction, CheckSchedule, MemberConfig, PlacementConfig, PlacementDriver};
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::pb::{Domain, ProxyMember};
 use braid_proto::service::InProcessSequencer;
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use tracing::info;
 
 use crate::cluster::Membership;
 use crate::cluster::known_cluster::KnownCluster;
-use crate::data_dir::{DataDir, PLACEMENT, founded_marker, generation};
+use crate::data_dir::{DataDir, PLACEMENT, founded_marker, generation, version_file};
 use crate::member_addresses::{self, MemberAddresses};
 use crate::raft_transport::RaftTransport;
 
@@ -27,6 +28,8 @@ pub struct InitialLayout {
     pub replicas_max: usize,
     /// Internal keys at which the data is split.
     pub split_keys: Vec<Bytes>,
+    /// The program's own, except in tests of upgrades.
+    pub version: ClusterVersion,
 }
 
 /// Fails if the only member of a cluster that has existed has nothing left of placement's data. It would create a second cluster under the
@@ -59,7 +62,8 @@ pub struct PlacementMember {
     member_addresses: MemberAddresses,
     /// Marks the data directory once the member takes part in the group.
     marking: JoinHandle<()>,
-    _remembering: JoinSet<()>,
+    /// Save the generation and the cluster version in the data directory.
+    _remembering: [JoinSet<()>; 2],
 }
 
 impl PlacementMember {
@@ -92,10 +96,15 @@ impl PlacementMember {
             replicas_max: layout.replicas_max,
             has_peer_tls: membership.me().url.has_tls(),
             split_keys: layout.split_keys,
+            first_version: layout.version,
+            versions: raft_transport.versions.clone(),
             auto_compaction,
             replica_check,
         };
-        let remembering = generation::follow(data_dir, &raft_transport.generations)?;
+        let remembering = [
+            generation::follow(data_dir, &raft_transport.generations)?,
+            version_file::follow(data_dir, &raft_transport.versions),
+        ];
         let (addresses, generations) = (raft_transport.addresses.clone(), raft_transport.generations.clone());
         let placement = PlacementDriver::open(config, raft_transport.transport(), addresses, generations).await?;
         if membership.is_founded || data_dir.knows_cluster() {

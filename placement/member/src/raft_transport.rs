@@ -8,13 +8,29 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use braid_common::generation::{Generation, GenerationTracker};
 use braid_common::pool::precheck;
+use braid_common::version_tracker::{PeerRelease, VersionTracker};
 use braid_host::Transport;
 use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService};
+use braid_proto::cluster_version::Release;
 use braid_proto::id::ClusterId;
 use braid_proto::relay;
 use futures::StreamExt as _;
 use tokio::runtime::Handle;
+use tonic::Status;
 use tonic::service::Routes;
+
+/// Calls that a process of any release may make: those of commands, those by which a process finds out about the cluster, and those
+/// whose handlers refuse the caller by name.
+const FOR_ANY_RELEASE: [&str; 8] = [
+    "/braid.Admin/",
+    "/braid.Bundle/",
+    "/braid.Meeting/",
+    "/braid.Nothing/",
+    "/braid.Placement/GetStatus",
+    "/braid.Placement/RegisterStore",
+    "/braid.Placement/ProxyHeartbeat",
+    braid_placement::STORE_HEARTBEAT,
+];
 
 /// The raft transport of a process.
 pub struct RaftTransport {
@@ -24,6 +40,8 @@ pub struct RaftTransport {
     pub addresses: AddressBook,
     /// What the process knows of recoveries.
     pub generations: GenerationTracker,
+    /// What the process knows of the cluster version.
+    pub versions: VersionTracker,
     cluster_id: ClusterId,
     /// Receives from other processes.
     pub raft: RaftService,
@@ -32,9 +50,9 @@ pub struct RaftTransport {
 
 impl RaftTransport {
     /// A transport for hosts of cluster `cluster_id`, in this process and others.
-    pub fn new(cluster_id: ClusterId, generations: GenerationTracker) -> Self {
+    pub fn new(cluster_id: ClusterId, generations: GenerationTracker, versions: VersionTracker) -> Self {
         let addresses = AddressBook::default();
-        Self { generations, ..Self::with(cluster_id, addresses.clone(), addresses) }
+        Self { generations, versions, ..Self::with(cluster_id, addresses.clone(), addresses) }
     }
 
     /// A transport for a cluster whose hosts are all in this process. Addresses are ignored, so a host that is not open yet is not looked
@@ -48,7 +66,8 @@ impl RaftTransport {
         let runtime = Handle::current();
         let transport = Arc::new(GrpcTransport::new(runtime, cluster_id, reached, registry.clone()));
         let raft = RaftService::new(cluster_id, registry.clone());
-        Self { registry, addresses, generations: GenerationTracker::default(), cluster_id, raft, transport }
+        let (generations, versions) = Default::default();
+        Self { registry, addresses, generations, versions, cluster_id, raft, transport }
     }
 
     /// For a host to send with.
@@ -61,12 +80,15 @@ impl RaftTransport {
         Routes::new(self.raft.clone().into_server())
     }
 
-    /// Makes `routes` reject calls that are meant for another process, come too late, or follow another generation of placement.
+    /// Makes `routes` reject calls that are meant for another process, come too late, follow another generation of placement, or come
+    /// from a release that must not take part.
     pub fn guard(&self, routes: Routes) -> Routes {
         let (ours, hosts, generations) = (self.cluster_id, self.registry.clone(), self.generations.clone());
         let refuse =
             middleware::from_fn(move |request, next| checked(ours, hosts.clone(), generations.clone(), request, next));
-        Routes::from(routes.into_axum_router().layer(refuse))
+        let versions = self.versions.clone();
+        let of_release = middleware::from_fn(move |request, next| of_admitted_release(versions.clone(), request, next));
+        Routes::from(routes.into_axum_router().layer(of_release).layer(refuse))
     }
 }
 
@@ -81,6 +103,25 @@ async fn checked(
         Some(refusal) => refusal,
         None => precheck::stamped(in_its_generation(&generations, request, next).await),
     }
+}
+
+/// Serves a call only while the cluster version admits its sender's release.
+async fn of_admitted_release(versions: VersionTracker, mut request: Request, next: Next) -> Response {
+    let (release, path) = (PeerRelease::of_arriving(request.headers_mut()), request.uri().path());
+    let is_open = !path.starts_with("/braid.") || FOR_ANY_RELEASE.iter().any(|open| path.starts_with(open));
+    // The target of a relayed call checks it.
+    if is_open || relay::is_wrapped(&request) {
+        return next.run(request).await;
+    }
+    if let Some(why) = versions.refusal("the calling process", release) {
+        return Status::failed_precondition(why).into_http();
+    }
+    if release.newest() >= Release::CURRENT {
+        return next.run(request).await;
+    }
+    // A proxy that is cut off from placement does not delay the rise, and must not keep its streams afterwards.
+    let is_over = versions.wait_for(move |known| !known.version.admits(release.newest()));
+    next.run(request.map(|body| Body::from_stream(body.into_data_stream().take_until(is_over)))).await
 }
 
 /// Serves a call that states a generation only while that is the newest one (rule G3).
@@ -101,4 +142,46 @@ async fn in_its_generation(generations: &GenerationTracker, request: Request, ne
     // Streams last for days. What is in progress is answered, and the caller then connects again.
     let is_over = generations.after(theirs);
     next.run(request.map(|body| Body::from_stream(body.into_data_stream().take_until(is_over)))).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use axum::Router;
+    use braid_common::version_tracker::{RELEASE_HEADER, VersionState};
+    use braid_proto::cluster_version::ClusterVersion;
+    use bytes::Bytes;
+    use futures::{FutureExt as _, stream};
+    use tonic::codegen::Service as _;
+
+    use super::*;
+
+    /// The refusal of a call at a port that reads each request to its end.
+    async fn refusal(transport: &RaftTransport, path: &str, release: Option<&str>, body: Body) -> Option<String> {
+        let mut port = transport.guard(Routes::from(Router::new().fallback(async |_: Bytes| ()))).into_axum_router();
+        let request = release.into_iter().fold(Request::post(path), |request, it| request.header(RELEASE_HEADER, it));
+        let Ok(response) = port.call(request.body(body).unwrap()).await;
+        Status::from_header_map(response.headers()).map(|status| status.message().to_owned())
+    }
+
+    #[tokio::test]
+    async fn the_rise_ends_the_calls_of_the_previous_release_but_not_those_of_its_commands() {
+        const RAFT: &str = "/braid.Raft/Stream";
+        let transport = RaftTransport::within_process(ClusterId(1));
+        let call = async |path, release| refusal(&transport, path, release, Body::empty()).await;
+        assert_eq!((call(RAFT, None).await, call(RAFT, Some("0.8.0")).await), (None, None));
+        assert!(call(RAFT, Some("0.9.0")).await.is_some_and(|why| why.contains("runs braid 0.9")));
+        let endless = || Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
+        let mut old_stream = Box::pin(refusal(&transport, RAFT, None, endless()));
+        let mut new_stream = Box::pin(refusal(&transport, RAFT, Some("0.7.0"), endless()));
+        assert_eq!(((&mut old_stream).now_or_never(), (&mut new_stream).now_or_never()), (None, None));
+
+        transport.versions.observe(VersionState::at(ClusterVersion::CURRENT));
+        assert_eq!((old_stream.now_or_never(), new_stream.now_or_never()), (Some(None), None));
+        assert!(call(RAFT, None).await.is_some_and(|why| why.contains("runs braid 0.6 or older")));
+        for path in ["/braid.Admin/Health", "/braid.Placement/RegisterStore", "/metrics"] {
+            assert_eq!(call(path, None).await, None, "{path}");
+        }
+    }
 }

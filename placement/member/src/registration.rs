@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use braid_common::generation::Generation;
+use braid_common::version_tracker::VersionState;
 use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{RegisterStoreRequest, StatusRequest};
@@ -15,6 +16,7 @@ use tracing::{info, warn};
 
 use crate::data_dir::identity::{IDENTITY_FILE, IdentityClaim};
 use crate::data_dir::{DataDir, STORE};
+use crate::release_check;
 
 /// Duration of one attempt. After each one, the log says why the process is still waiting.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,6 +72,7 @@ pub async fn admit(
     let offered = register(placement, request.clone()).await?;
     // A directory that rejects the id, or cannot be written to, must not use up one with every start.
     data_dir.check_identity(claim(offered))?;
+    data_dir.raise_version(placement.versions().known())?;
     data_dir.claim(IdentityClaim { store_id: None, ..claim(offered) })?;
     let dir = data_dir.subdir(STORE)?;
     // Without this, a crash just after the id is saved would look like a store of which nothing is left.
@@ -104,7 +107,9 @@ pub async fn register(placement: &PlacementClient, request: RegisterStoreRequest
         let begun = Instant::now();
         match placement.register_store(request.clone(), begun + ATTEMPT_TIMEOUT).await {
             Ok(answer) if answer.failed.is_empty() => {
-                let cluster_id = ClusterId(answer.header.unwrap_or_default().cluster_id);
+                let header = answer.header.unwrap_or_default();
+                release_check::after_answer(&header, placement.endpoints()).await?;
+                let cluster_id = ClusterId(header.cluster_id);
                 return Ok(StoreRegistration { cluster_id, store_id: StoreId(answer.store_id) });
             }
             Ok(answer) => bail!("placement rejected this store: {}", answer.failed),
@@ -174,7 +179,9 @@ pub async fn cluster_of(placement: &PlacementClient) -> Result<ClusterId> {
             Some(cluster) => {
                 placement.set_cluster_id(cluster);
                 if cluster == leads {
+                    release_check::after_answer(&header, placement.endpoints()).await?;
                     placement.generations().observe(Generation(header.generation));
+                    placement.versions().observe(VersionState::of_header(&header));
                     return Ok(cluster);
                 }
             }

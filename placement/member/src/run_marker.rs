@@ -1,7 +1,7 @@
 //! Notices that the previous process has stopped uncleanly: it was killed, has ended with an error, or its machine has failed.
 //!
 //! Each start adds its time to the directory's lock file, and an orderly stop empties that. So every start but the first in the file has
-//! followed a crash. Versions before 0.3.0 ignore the file's content. It only informs administrators, so a failure to write it stops
+//! followed a crash. It only informs administrators, so a failure to write it stops
 //! nothing.
 
 use std::fs::{self, File};

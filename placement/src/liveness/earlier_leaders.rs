@@ -44,10 +44,9 @@ impl EarlierLeaders {
             return;
         }
         // The unresponsive store may have come back since the leader's word, so that time does not count.
-        let added_ms = if word.silence_as_sent { 0 } else { word.said_ms };
         let history = |store: &StoreTime| {
             let StoreTime { store_id, silent_ms, lived_ms } = *store;
-            let [silent, lived] = [silent_ms.saturating_sub(added_ms), lived_ms].map(Duration::from_millis);
+            let [silent, lived] = [silent_ms.saturating_sub(word.said_ms), lived_ms].map(Duration::from_millis);
             (StoreId(store_id), InheritedLiveness { unresponsive: silent, lived })
         };
         (self.word, self.stores) = (Some((now, age)), word.stores.iter().map(history).collect());
@@ -77,18 +76,12 @@ mod tests {
     #[test]
     fn a_silence_counts_up_to_the_last_leaders_word_and_from_this_ones_beginning() {
         let (now, silent) = (Instant::now(), StoreId(7));
-        // There was no leader for an hour. Stores add that time, except those that say that they have not.
-        for (silence_as_sent, silent_ms) in [(true, 20_000), (false, 3_620_000)] {
-            let mut before = EarlierLeaders::default();
-            let time = StoreTime { store_id: silent.0, silent_ms, lived_ms: 0 };
-            before.on_report(&StoreTimes { said_ms: 3_600_000, stores: vec![time], silence_as_sent }, now);
-            assert_eq!(
-                before.unresponsive_for(silent, now),
-                Some(Duration::from_secs(20)),
-                "as sent: {silence_as_sent}"
-            );
-            assert_eq!(before.unresponsive_for(silent, now + Duration::from_secs(5)), Some(Duration::from_secs(25)));
-            assert_eq!(before.known_for(silent, now), None);
-        }
+        // There was no leader for an hour. Stores add that time.
+        let mut before = EarlierLeaders::default();
+        let time = StoreTime { store_id: silent.0, silent_ms: 3_620_000, lived_ms: 0 };
+        before.on_report(&StoreTimes { said_ms: 3_600_000, stores: vec![time] }, now);
+        assert_eq!(before.unresponsive_for(silent, now), Some(Duration::from_secs(20)));
+        assert_eq!(before.unresponsive_for(silent, now + Duration::from_secs(5)), Some(Duration::from_secs(25)));
+        assert_eq!(before.known_for(silent, now), None);
     }
 }

@@ -21,7 +21,7 @@ pub(super) const GOES_ON: Duration = Duration::from_millis(1_500);
 pub struct StoreStart {
     /// Counted by the directory. A copy continues from the same number.
     pub incarnation: u64,
-    /// A random number of the process; 0: it has version 0.1.0 (508803b).
+    /// A random number of the process.
     pub life: u64,
 }
 

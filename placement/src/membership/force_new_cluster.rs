@@ -62,7 +62,7 @@ const LISTENS: u32 = 5;
 const CAMPAIGNS_MAX: u32 = 100;
 /// Pause between two checks, and between two attempts.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Pause between two reports of a loss. A leader of 0.2.0 never takes one.
+/// Pause between two reports of a loss.
 const REPORT_BACKOFF: Backoff = Backoff::from_millis(10, 10_000);
 
 /// Requests that the member in `dir` becomes the only one of its group at its next start. Returns whether it will: not if that has already
@@ -227,9 +227,6 @@ fn rejection_reason(
     }
     sabotage!(G1, return None);
     let copies = || answers.iter().filter(|(says, _)| says.peer_id != 0);
-    if let Some((_, name)) = copies().find(|(says, _)| says.generation == 0) {
-        return Some(format!("{name} runs an older version, which does not report its log position: upgrade it first"));
-    }
     let age = |says: &MemberResponse| (says.generation, says.log_term, says.log_index);
     let (_, name) = copies().filter(|(says, _)| age(says) > age(me)).max_by_key(|(says, _)| age(says))?;
     Some(format!(
@@ -275,7 +272,7 @@ async fn campaign(handle: &PeerHandle) {
 
 /// If entries are lost, the leader of `term` makes up for them, and only then begins to work. The only member also begins a generation.
 pub(crate) async fn compensate_loss(context: &PlacementContext, term: Term) {
-    // If it has joined a recovered leader of 0.2.0, only its state knows the generation that callers will ask for.
+    // Its state may be all that knows the generation that callers will ask for.
     context.generations.observe(context.generation());
     if !*context.has_lost_entries.borrow() {
         return;
@@ -314,7 +311,6 @@ pub(crate) async fn report_loss(context: &PlacementContext, leader: Option<u64>)
     while *context.has_lost_entries.borrow() && !context.is_forced.load(Ordering::Relaxed) {
         if let Some(leader) = super::others(context).into_iter().find(|member| Some(member.id) == leader) {
             let (cluster_id, member_id) = (context.cluster_id.0, context.member);
-            // With the id of its peer, a leader of 0.2.0 changes nothing.
             let peer_id = context.peer().map_or(0, |handle| handle.peer().id);
             let request = JoinRequest { cluster_id, member_id, peer_id, has_lost: true, ..Default::default() };
             if peer_id != 0
@@ -345,7 +341,7 @@ async fn commit_entries(context: &PlacementContext, term: Term) -> Result<(), Co
     if is_alone && members.len() > 1 {
         change::initial_member_list(context, &mut member_list);
         keep_only(&mut member_list, context.member);
-        ops.push(Op::SetRoll(member_list));
+        ops.push(Op::SetMembers(member_list));
     }
     for op in ops {
         context.commit(term, op).await?;
@@ -460,13 +456,12 @@ mod tests {
         assert_eq!(beside(&[log(2, 1, 5, 50), log(3, 1, 4, 90)]), "");
         assert!(beside(&[log(2, 1, 5, 51), log(3, 1, 6, 40)]).starts_with("n3 has a newer log"));
         assert!(beside(&[log(2, 9, 5, 1)]).starts_with("n2 has a newer log"));
-        assert!(beside(&[log(2, 0, 0, 0)]).starts_with("n2 runs an older version"));
     }
 
     #[test]
     fn force_new_cluster_keeps_alarms_that_close_the_cluster() {
         let full = |member_id| RaisedAlarm { member_id, kind: 1 };
-        let kept = vec![alarm::UNFINISHED_RESTORE, alarm::UNFINISHED_MOVE, full(1)];
+        let kept = vec![RaisedAlarm { member_id: 7, kind: 2 }, full(1)];
         let mut member_list = MemberList { alarms: [kept.clone(), vec![full(2)]].concat(), ..MemberList::default() };
         keep_only(&mut member_list, 1);
         assert_eq!(member_list.alarms, kept);

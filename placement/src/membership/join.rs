@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use braid_common::generation::Generation;
+use braid_common::version_tracker::PeerRelease;
 use braid_host::{ChangeRejected, PeerChange};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{JoinRequest, JoinResponse, ListedMember, Peer, Region};
@@ -20,6 +21,7 @@ use crate::membership::{change, dir_trust, force_new_cluster, lost_changes, repl
 use crate::state::PlacementState;
 use crate::state_machine::propose_change;
 use crate::store_overview::address;
+use crate::upgrade;
 
 /// How long the leader works on one request. The member repeats it.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,8 +70,9 @@ fn rejection_reason(request: &JoinRequest, says: &MemberStatusResult) -> Option<
     }
 }
 
-/// Does the next steps for a member, as far as possible. Called by the leader of `term`, for one member at a time.
-pub async fn join(context: &PlacementContext, term: Term, request: JoinRequest) -> JoinResponse {
+/// Does the next steps for a member, as far as possible. Called by the leader of `term`, for one member at a time. `release` is
+/// what the request states.
+pub async fn join(context: &PlacementContext, term: Term, request: JoinRequest, release: PeerRelease) -> JoinResponse {
     if request.has_lost {
         force_new_cluster::compensate_for_another(context).await;
         return JoinResponse { is_made_up_for: true, ..Default::default() };
@@ -78,6 +81,10 @@ pub async fn join(context: &PlacementContext, term: Term, request: JoinRequest) 
     let member = StoreId(request.member_id);
     let Some(handle) = context.peer() else { return waits("the placement group is not bootstrapped".to_owned()) };
     let _one_at_a_time = context.joining.lock().await;
+    if let Some(why) = release_refusal(context, &request, release).await {
+        upgrade::record_refusal(context, term, &why);
+        return waits(why);
+    }
     if let Some(refusal) = check_in(context, term, &request).await {
         return refusal;
     }
@@ -121,6 +128,22 @@ pub async fn join(context: &PlacementContext, term: Term, request: JoinRequest) 
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
     }
+}
+
+/// Why the member must not join with its release.
+async fn release_refusal(
+    context: &PlacementContext,
+    request: &JoinRequest,
+    mut release: PeerRelease,
+) -> Option<String> {
+    let listed = context.replica.read(|state| state.listed_member(request.member_id).cloned());
+    // A new member is asked before its name is stored, because only its answer tells 0.6 from older releases (`Gate::Since0_7`).
+    if let Some(new) = listed.filter(|member| member.name.is_empty() && release == PeerRelease::UNSTATED) {
+        let peer_addr = new.peer_urls.first().map_or("", |url| address(url)).to_owned();
+        let says = context.member_client.get_status(&MemberConfig { id: new.id, name: new.name, peer_addr }).await;
+        release = says.map_or(release, |says| PeerRelease::of_member(&says));
+    }
+    release.refusal(&format!("member {}", request.name), context.cluster_version())
 }
 
 /// Looks a member up in the member list, and stores its name at its first start. Returns a response if the member may not join now.

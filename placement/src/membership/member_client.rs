@@ -58,18 +58,11 @@ impl GrpcMemberRpc {
 
 impl MemberRpc for GrpcMemberRpc {
     fn get_status(&self, member: &MemberConfig) -> BoxFuture<MemberStatusResult> {
-        let (peer, id) = (self.peer(member), member.id);
-        let mut client = MembersClient::new(peer.link().to(Callee::Member(self.cluster_id, id)));
+        let mut client = MembersClient::new(self.peer(member).link().to(Callee::Member(self.cluster_id, member.id)));
         let request = MemberRequest { cluster_id: self.cluster_id.0 };
         Box::pin(async move {
             let answer = tokio::time::timeout(plus_round_trips(REPLY_TIMEOUT), client.get_member(request)).await;
-            let answer = answer.map_err(|_| "no response".to_owned())?.map_err(message)?.into_inner();
-            if answer.member_id != id {
-                // A process of 0.2.0 does not reject calls for others.
-                peer.reconnect();
-                return Err("another member responds at this address".to_owned());
-            }
-            Ok(answer)
+            Ok(answer.map_err(|_| "no response".to_owned())?.map_err(message)?.into_inner())
         })
     }
 
@@ -101,7 +94,7 @@ impl MemberRpc for GrpcMemberRpc {
 fn message(status: Status) -> String {
     match status.code() {
         Code::FailedPrecondition => status.message().to_owned(),
-        Code::Unimplemented => "its version does not support this request".to_owned(),
+        Code::Unimplemented => "the process at its address is not a placement member".to_owned(),
         _ => cause(&status).unwrap_or_else(|| "no response".to_owned()),
     }
 }

@@ -264,11 +264,9 @@ mod tests {
             state.apply(Op::AdmitStore(AdmitStore { name, peer_addr, ..AdmitStore::default() }));
         }
         let moved = ProxyMember { member_id: 1, peer_urls: vec!["http://h3:1".to_owned()], ..ProxyMember::default() };
-        let listed = Some(ProxyListed { member: Some(moved), gone: false });
-        for proxy in [None, listed] {
-            state.apply(Op::FoundCluster(FoundCluster { cluster_id: 7, proxy, ..FoundCluster::default() }));
-        }
-        state.apply(Op::SetRoll(roll(2, 0)));
+        state.apply(Op::FoundCluster(FoundCluster { cluster_id: 7, ..FoundCluster::default() }));
+        state.apply(Op::ListProxy(ProxyListed { member: Some(moved), gone: false }));
+        state.apply(Op::SetMembers(roll(2, 0)));
         assert_eq!(stores_of(&state, &member(1, "n1")), [StoreId(1)]);
         assert_eq!(stores_of(&state, &member(1, "")), [], "a new member was added with an address that is in use");
     }
@@ -281,7 +279,7 @@ mod tests {
                 let (name, peer_addr) = (name.to_owned(), addr.to_owned());
                 state.apply(Op::AdmitStore(AdmitStore { name, peer_addr, ..AdmitStore::default() }));
             }
-            state.apply(Op::SetRoll(MemberList { replicas_max: 3, ..member_list }));
+            state.apply(Op::SetMembers(MemberList { replicas_max: 3, ..member_list }));
             (replica_count(&state), Vec::from_iter(learner_stores(&state)))
         };
         let mut two = roll(2, 0);

@@ -40,6 +40,7 @@ mod removal;
 mod revisions;
 mod scheduling;
 mod stores;
+mod upgrade;
 mod users;
 
 const CLUSTER: ClusterId = ClusterId(77);
@@ -89,6 +90,8 @@ impl Group {
             replicas_max: 3,
             has_peer_tls: false,
             split_keys: vec![Bytes::from_static(b"\x20g"), Bytes::from_static(b"\x20p")],
+            first_version: ClusterVersion::CURRENT,
+            versions: VersionTracker::default(),
             auto_compaction: AutoCompaction::Off,
             replica_check: Default::default(),
         };
@@ -127,7 +130,7 @@ impl Group {
 
     async fn try_open(&self, id: u64) -> Result<PlacementDriver, PlacementError> {
         let dir = self.dirs[&id].path().to_owned();
-        let config = PlacementConfig { dir, member_id: id, ..self.config.clone() };
+        let config = PlacementConfig { dir, member_id: id, versions: VersionTracker::default(), ..self.config.clone() };
         let (port, stores) = (Arc::new(Port(Arc::clone(&self.net))), Arc::clone(&self.stores));
         PlacementDriver::open_with(
             config,

@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::insight;
 use crate::context::{CommitError, PlacementContext};
+use crate::upgrade;
 
 pub mod audit;
 mod balance;
@@ -176,7 +177,7 @@ impl Admin for AdminService {
 
     async fn quota_list(&self, _: Request<QuotaListRequest>) -> Result<Response<QuotaListResponse>, Status> {
         answer!(self, QuotaListResponse, |context, term, answer| {
-            answer = QuotaListResponse { header: answer.header, ..quotas::list(context, term).await };
+            answer = QuotaListResponse { header: answer.header, ..quotas::list(context, term) };
         })
     }
 
@@ -279,5 +280,31 @@ impl Admin for AdminService {
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         Ok(Response::new(super::placement::status(&self.context)))
+    }
+
+    async fn upgrade_status(
+        &self,
+        _: Request<UpgradeStatusRequest>,
+    ) -> Result<Response<UpgradeStatusResponse>, Status> {
+        answer!(self, UpgradeStatusResponse, |context, term, answer| {
+            answer.status = Some(upgrade::status(context, term).await);
+        })
+    }
+
+    async fn upgrade_hold(&self, _: Request<UpgradeHoldRequest>) -> Result<Response<UpgradeHoldResponse>, Status> {
+        answer!(self, UpgradeHoldResponse, |context, term, answer| {
+            answer.failed = upgrade::hold(context, term).await.err().unwrap_or_default();
+            answer.status = Some(upgrade::status(context, term).await);
+        })
+    }
+
+    async fn upgrade_finalize(
+        &self,
+        _: Request<UpgradeFinalizeRequest>,
+    ) -> Result<Response<UpgradeFinalizeResponse>, Status> {
+        answer!(self, UpgradeFinalizeResponse, |context, term, answer| {
+            answer.failed = upgrade::finalize(context, term).await.err().unwrap_or_default();
+            answer.status = Some(upgrade::status(context, term).await);
+        })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use braid_common::version_tracker::PeerRelease;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::members_server::Members;
 use braid_proto::pb::{
@@ -44,11 +45,11 @@ impl Members for MembersService {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        let request = request.into_inner();
+        let (release, request) = (PeerRelease::of_request(&request), request.into_inner());
         self.admit(request.cluster_id)?;
         let (header, term) = self.context.header();
         let answer = match term {
-            Some(term) => join::join(&self.context, term, request).await,
+            Some(term) => join::join(&self.context, term, request, release).await,
             None => JoinResponse::default(),
         };
         let conf_ver = self.context.peer().map_or(0, |handle| handle.region().region_epoch().conf_ver);

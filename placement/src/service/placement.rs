@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::generation::Generation;
-use braid_proto::alarm;
+use braid_common::version_tracker::PeerRelease;
+use braid_proto::cluster_version::Release;
 use braid_proto::id::{ClusterId, Incarnation, Revision, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::placement_server::Placement;
@@ -29,6 +30,7 @@ use crate::membership::stale_member;
 use crate::proxies;
 use crate::state::{PlacementApplyResult, StoreRecord};
 use crate::state_machine::ProposeError;
+use crate::upgrade::{self, reports::ReleaseReport};
 
 /// How many routes one response contains at most.
 const ROUTES_MAX: usize = 1_024;
@@ -54,7 +56,19 @@ impl PlacementService {
         Self { context }
     }
 
-    async fn admit(&self, term: Term, request: &RegisterStoreRequest) -> Result<StoreId, RegisterFailure> {
+    /// Why the store `name` must not take part with its release. Records a refusal.
+    fn release_refusal(&self, term: Term, name: &str, release: PeerRelease) -> Option<String> {
+        let why = release.refusal(&format!("store {name}"), self.context.cluster_version())?;
+        upgrade::record_refusal(&self.context, term, &why);
+        Some(why)
+    }
+
+    async fn admit(
+        &self,
+        term: Term,
+        request: &RegisterStoreRequest,
+        release: PeerRelease,
+    ) -> Result<StoreId, RegisterFailure> {
         let ours = self.context.cluster_id;
         if request.cluster_id != 0 && request.cluster_id != ours.0 {
             return Err(RegisterFailure::Rejected(format!(
@@ -66,6 +80,9 @@ impl PlacementService {
             let what = if request.name.is_empty() { "a name" } else { "an advertised address" };
             return Err(RegisterFailure::Rejected(format!("the store must have {what}")));
         }
+        let check_release =
+            || self.release_refusal(term, &request.name, release).map(RegisterFailure::Rejected).map_or(Ok(()), Err);
+        check_release()?;
         let id = StoreId(request.store_id);
         if let Some(removed) = self.context.record(id).filter(|record| record.removed.is_some()) {
             return self.readmit_removed(term, &removed, request).map(|id| self.joined(term, id));
@@ -92,6 +109,8 @@ impl PlacementService {
             true => None,
             false => Some(self.claim_name(term, &admit, request).await?),
         };
+        // The version may have risen during the waits above.
+        check_release()?;
         // Both stores use the same path on a disk, so only one of them can be there.
         for store in self.context.replica.read(|state| state.same_name_stores(&admit)) {
             self.context.leader_cache(term).liveness.forget_size(store);
@@ -104,10 +123,7 @@ impl PlacementService {
             return Ok(self.joined(term, known));
         }
         let op = match self.is_forgotten(id, request.cluster_id) {
-            true => {
-                self.context.members_know(|says| says.knows_readmission).await.map_err(RegisterFailure::Retry)?;
-                Op::ReadmitStore(admit)
-            }
+            true => Op::ReadmitStore(admit),
             false => Op::AdmitStore(admit),
         };
         self.commit_admission(term, id, op, turn).await
@@ -299,7 +315,13 @@ impl PlacementService {
     }
 
     /// Takes the heartbeat of a known store.
-    fn on_store_heartbeat(&self, term: Term, mut beat: StoreHeartbeatRequest, answer: &mut StoreHeartbeatResponse) {
+    fn on_store_heartbeat(
+        &self,
+        term: Term,
+        mut beat: StoreHeartbeatRequest,
+        release: PeerRelease,
+        answer: &mut StoreHeartbeatResponse,
+    ) {
         let (id, stats) = (StoreId(beat.store_id), beat.stats);
         let (mut leader_cache, now) = (self.context.leader_cache(term), Instant::now());
         match leader_cache.liveness.check_incarnation(&beat, now) {
@@ -321,19 +343,20 @@ impl PlacementService {
         }
         if let Some(stats) = stats {
             // Restores and migrations load keys before the sequencer moves beyond them.
-            let is_closed = self.context.replica.read(|state| state.member_list().alarms.iter().any(alarm::closes));
+            let is_closed = self.context.replica.read(|state| state.is_closed());
             let loads = is_closed || leader_cache.liveness.is_restoring(now);
             let held = if loads { 0 } else { stats.newest_revision };
             let followed = if beat.followed == 0 { self.context.generation() } else { Generation(beat.followed) };
             // Before the store counts as heard (rule G2).
             self.context.sequencer.on_store_revision(Revision(held.max(stats.heard_revision)), followed);
         }
+        leader_cache.releases.stores.insert(id, (ReleaseReport::new(release, beat.min_release), now));
         leader_cache.is_used |= !beat.unused;
         leader_cache.dispatch.begin_heartbeat(&mut beat);
         answer.want_full = leader_cache.liveness.on_store_heartbeat(&beat, now) == HeartbeatOutcome::WantFull;
         answer.drop_below = leader_cache.drop_below;
         super::admin::unsafe_recovery::on_heartbeat(&self.context, &mut leader_cache, &mut beat, answer);
-        answer.quotas = leader_cache.quotas.on_store_report(id, beat.quotas.take(), now);
+        answer.quotas = beat.quotas.take().map(|report| leader_cache.quotas.on_store_report(id, report, now));
         answer.gone = leader_cache.dispatch.on_region_reports(beat);
         answer.doubted = leader_cache.dispatch.suspected_merged();
         answer.move_bytes_per_second = leader_cache.dispatch.move_rate();
@@ -356,12 +379,18 @@ impl Placement for PlacementService {
         &self,
         request: Request<RegisterStoreRequest>,
     ) -> Result<Response<RegisterStoreResponse>, Status> {
+        let release = match PeerRelease::of_request(&request) {
+            PeerRelease::UNSTATED => {
+                Release::parse(&request.get_ref().version).map_or(PeerRelease::UNSTATED, PeerRelease::Exactly)
+            }
+            stated => stated,
+        };
         let request = request.into_inner();
         let (header, term) = self.context.header();
         let Some(term) = term else {
             return Ok(Response::new(RegisterStoreResponse { header: Some(header), ..Default::default() }));
         };
-        let answer = match self.admit(term, &request).await {
+        let answer = match self.admit(term, &request, release).await {
             Ok(id) => {
                 observe::registered(&self.context, term, id, &request);
                 RegisterStoreResponse { header: Some(header), store_id: id.0, failed: String::new() }
@@ -378,6 +407,7 @@ impl Placement for PlacementService {
         &self,
         request: Request<StoreHeartbeatRequest>,
     ) -> Result<Response<StoreHeartbeatResponse>, Status> {
+        let release = PeerRelease::of_request(&request).by_quotas(request.get_ref().quotas.is_some());
         let beat = request.into_inner();
         if beat.cluster_id == self.context.cluster_id.0 && Generation(beat.generation) > self.context.generation() {
             stale_member::confirm(&self.context, StoreId(beat.store_id), Generation(beat.generation)).await;
@@ -400,25 +430,27 @@ impl Placement for PlacementService {
             );
             return Ok(Response::new(answer));
         }
-        if beat.cluster_id != ours.0 || self.context.record(id).is_none() {
+        let Some(record) = self.context.record(id).filter(|_| beat.cluster_id == ours.0) else {
             let theirs = ClusterId(beat.cluster_id);
             answer.failed = format!("{id} of cluster {theirs} is not a store of this cluster, {ours}");
             return Ok(Response::new(answer));
+        };
+        if let Some(why) = self.release_refusal(term, &record.name, release) {
+            answer.failed = why;
+            return Ok(Response::new(answer));
         }
-        // A store has saved an unbound id if it, or the leader at that time, was of version 0.1.0 (508803b). If this fails, the next
-        // heartbeat repeats it.
+        // Data of 0.1.0 (508803b) can have stores whose ids are not bound. If this fails, the next heartbeat repeats it.
         if let Some(binding) = self.context.binding(id).filter(|_| self.is_member(id)) {
             self.context.replica.propose_then(term, binding, Box::new(drop));
         }
         let stores_version = beat.stores_version;
-        self.on_store_heartbeat(term, beat, &mut answer);
+        self.on_store_heartbeat(term, beat, release, &mut answer);
         self.describe(term, id, stores_version, &mut answer);
         answer.placement = self.context.addresses();
         answer.given_up = self.context.given_up_addresses();
         self.context.replica.read(|state| {
             answer.compacted = state.marks().boundary();
-            let holds = backup_state::load(state.scheduling()).holds;
-            answer.held = Some(backup_state::held_revisions(&holds, world::unix_ms()));
+            answer.held = Some(backup_state::held_revisions(state.holds(), world::unix_ms()));
         });
         Ok(Response::new(answer))
     }
@@ -427,6 +459,9 @@ impl Placement for PlacementService {
         &self,
         request: Request<ProxyHeartbeatRequest>,
     ) -> Result<Response<ProxyHeartbeatResponse>, Status> {
+        // The last heartbeat of a proxy of 0.6.0 lacks `knows_quotas` (`Gate::Since0_7`).
+        let release = PeerRelease::of_request(&request)
+            .by_quotas(request.get_ref().knows_quotas || request.get_ref().has_stopped);
         let beat = request.into_inner();
         let (header, term) = self.context.header();
         let Some(term) = term else {
@@ -435,6 +470,10 @@ impl Placement for PlacementService {
         if beat.cluster_id != 0 && beat.cluster_id != self.context.cluster_id.0 {
             let (theirs, ours) = (ClusterId(beat.cluster_id), self.context.cluster_id);
             return Err(Status::failed_precondition(format!("the proxy belongs to cluster {theirs}, this is {ours}")));
+        }
+        self.context.leader_cache(term).releases.on_proxy_heartbeat(&beat, release, Instant::now());
+        if let Some(why) = release.refusal(&format!("proxy {}", beat.name), self.context.cluster_version()) {
+            return Err(Status::failed_precondition(why));
         }
         let answer = proxies::on_heartbeat(&self.context, term, beat).await;
         Ok(Response::new(ProxyHeartbeatResponse {

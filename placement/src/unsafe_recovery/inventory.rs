@@ -33,8 +33,6 @@ pub struct InventoryCollector {
 #[derive(Debug, Default)]
 pub struct InventoryReport {
     incarnation: u64,
-    /// Its version takes no census.
-    pub is_older: bool,
     /// See [`Holdings::fenced`].
     pub fenced: u32,
     /// See [`Holdings::aside`].
@@ -67,7 +65,6 @@ impl InventoryCollector {
         if report.incarnation != incarnation || !is_wanted {
             *report = InventoryReport { incarnation, ..InventoryReport::default() };
         }
-        report.is_older = holdings.is_none();
         let Holdings { census: inventory, fenced, aside, leases_checked, .. } = holdings.unwrap_or_default();
         (report.fenced, report.aside, report.leases_checked) = (fenced, aside, leases_checked);
         if let Some(part) = inventory {

@@ -132,7 +132,6 @@ impl BackupTracker {
                 // 0 would mean that it was not announced again.
                 BackupPhase::Resumed => (ago(word.upto), ago(word.since).max(1)),
             };
-            // Version 0.1.0 (508803b) knows a resumed backup only as a stopped one.
             let (ended, next_ms) = (word.state >= BackupPhase::Stopped, word.next.as_millis() as u64);
             FollowingBackup { place: place.clone(), behind_ms, ended, next_ms, announced_ms }
         };

@@ -21,12 +21,11 @@ use tower::Service;
 use crate::pool::PeerChannel;
 use braid_proto::service::BoxFuture;
 
-/// The header of calls and refusals. Processes of 0.2.0 neither send nor read it.
+/// The header of calls and refusals.
 const HEADER: &str = "braid-generation";
-/// The header of calls to placement. Unlike at a store, an older caller is served, because it learns from the response. Processes of
-/// 0.3.0 neither send nor read it.
+/// The header of calls to placement. Unlike at a store, an older caller is served, because it learns from the response.
 pub const MINIMUM_HEADER: &str = "braid-generation-min";
-/// A generation has so many sequencer epochs. A recovery by 0.2.0 skips as many, so it begins a generation too.
+/// A generation has so many sequencer epochs. Data that 0.2.0 has recovered has skipped as many, so that began a generation too.
 const EPOCHS: u64 = 1 << 20;
 
 /// Later ones are greater.
@@ -34,7 +33,7 @@ const EPOCHS: u64 = 1 << 20;
 pub struct Generation(pub u64);
 
 impl Generation {
-    /// Nothing was heard yet, or only from version 0.2.0.
+    /// Nothing was heard yet.
     pub const UNKNOWN: Self = Self(0);
     /// Placement's group was never recovered.
     pub const FIRST: Self = Self(1);
@@ -183,7 +182,7 @@ mod tests {
         let generations = GenerationTracker::default();
         let refusal = |theirs| generations.rejection::<Body>(Generation(theirs));
         let told = |theirs| Generation::stated(refusal(theirs)?.headers());
-        assert!(refusal(7).is_none(), "its placement may be of a version without generations");
+        assert!(refusal(7).is_none(), "it has not heard from placement yet");
         generations.observe(Generation::FIRST);
         assert_eq!(generations.after(Generation::UNKNOWN).now_or_never(), None, "there was no recovery");
         [9, 5].into_iter().for_each(|heard| generations.observe(Generation(heard)));

@@ -17,3 +17,4 @@ pub mod pool;
 pub mod range_hash;
 pub mod readiness;
 pub mod record_head;
+pub mod version_tracker;

@@ -22,7 +22,7 @@ const _: () = assert!(usize::BITS == 64);
 /// What clients get in place of a CRC of 0, which an empty store has, and which JSON leaves out. It is etcd's hash of no keys.
 pub const EMPTY_HASH: u32 = 1_084_519_789;
 
-/// The hash that clients get for a CRC. Up to version 0.2.0 they got the CRC itself, so hashes are compared in this form.
+/// The hash that clients get for a CRC.
 pub fn never_zero(crc: u32) -> u32 {
     if crc == 0 { EMPTY_HASH } else { crc }
 }

@@ -18,8 +18,6 @@ pub enum ReadinessState {
     Unknown(String),
     /// Data is missing: which, and when placement's leader said so.
     MissingData(String, Duration),
-    /// Placement's leader has version 0.1.0 (508803b), which does not report this.
-    NotReported,
     /// Everything is there.
     Ready,
 }
@@ -34,9 +32,7 @@ impl ReadinessState {
     /// The state after placement's leader has answered `word`.
     #[must_use]
     pub fn after(&self, word: Option<&Readiness>, now: Duration) -> Self {
-        let Some(word) = word else {
-            return if *self == Self::Ready { Self::Ready } else { Self::NotReported };
-        };
+        let Some(word) = word else { return self.clone() };
         match (self, word.known()) {
             (Self::Ready, _) => Self::Ready,
             (_, Known::Ready) if now >= Duration::from_millis(word.from_ms.into()) => Self::Ready,
@@ -55,7 +51,7 @@ impl ReadinessState {
     /// The error says what is missing, or that it is not known.
     pub fn check_ready(&self, now: Duration) -> Result<(), String> {
         match self {
-            Self::Ready | Self::NotReported => Ok(()),
+            Self::Ready => Ok(()),
             Self::Unknown(why) => Err(format!("it is not known whether this server has its data: {why}")),
             Self::MissingData(what, at) if now.saturating_sub(*at) <= FRESH => Err(what.clone()),
             Self::MissingData(what, at) => {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::pb;
 use braid_proto::pb::admin_server::Admin;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::audit;
 use crate::auth::{RightsAge, UserCredentials};
@@ -50,7 +50,8 @@ macro_rules! hand_on {
         let timeouts = $self.context.timeouts($request.metadata());
         let caller = $self.context.caller(&$request, RightsAge::Newest, timeouts).await?;
         caller.require_admin()?;
-        let mut answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(no_hour)?;
+        let mut answer =
+            $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(admin_error)?;
         answer.redact(&caller);
         Ok(Response::new(answer))
     }};
@@ -85,15 +86,5 @@ pub fn admin_error(error: ClientError) -> Status {
     match error {
         ClientError::Refused(status) => status,
         unreachable @ ClientError::Unreachable { .. } => Status::unavailable(format!("braid: {unreachable}")),
-    }
-}
-
-/// The same for a question about the last hour.
-fn no_hour(error: ClientError) -> Status {
-    match admin_error(error) {
-        status if status.code() == Code::Unimplemented => Status::unimplemented(
-            "braid: the placement leader runs version 0.1.0, which does not record the last hour of activity: upgrade it",
-        ),
-        status => status,
     }
 }

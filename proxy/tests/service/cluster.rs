@@ -14,6 +14,7 @@ use braid_proto::etcd::etcdserverpb::MemberListRequest;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::admin_server::{Admin, AdminServer};
+use braid_proto::pb::backup_state_server::{BackupState, BackupStateServer};
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::{Members, MembersServer};
 use braid_proto::pb::placement_server::{Placement, PlacementServer};
@@ -26,6 +27,7 @@ use braid_store_client::RegionClient;
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
@@ -107,6 +109,7 @@ impl Cluster {
             routes_asked: AtomicU64::new(0),
             heartbeats: AtomicU64::new(0),
             word: Mutex::new(word()),
+            held_revision: watch::Sender::new(0),
         });
         let mut placement_process = serve_placement(Arc::clone(&placement));
         before(&mut placement_process);
@@ -160,6 +163,7 @@ fn serve_placement(placement: Arc<FakePlacement>) -> Process {
         .add_service(SequencerServer::from_arc(Arc::clone(&placement)))
         .add_service(MembersServer::from_arc(Arc::clone(&placement)))
         .add_service(UsersServer::from_arc(Arc::clone(&placement)))
+        .add_service(BackupStateServer::from_arc(Arc::clone(&placement)))
         .add_service(AdminServer::from_arc(placement));
     Process::start("127.0.0.1:0", router)
 }
@@ -172,6 +176,8 @@ pub struct FakePlacement {
     heartbeats: AtomicU64,
     /// What proxies are told; they themselves are on the list anyway.
     pub word: Mutex<ProxyHeartbeatResponse>,
+    /// The revision of the last hold on history.
+    pub held_revision: watch::Sender<i64>,
 }
 
 /// Another proxy, which leads.
@@ -221,9 +227,7 @@ impl Placement for FakePlacement {
         let routes = routes.map(|(region, leader)| Route { region: Some(region), leader_store: leader.0 }).collect();
         let store =
             |(id, peer_addr): (&u64, &String)| Store { id: *id, peer_addr: peer_addr.clone(), ..Default::default() };
-        let old =
-            self.world.has_old_store().then(|| Store { id: 9, version: "0.3.0".to_owned(), ..Default::default() });
-        let stores = self.remote.iter().map(store).chain(old).collect();
+        let stores = self.remote.iter().map(store).collect();
         Ok(Response::new(RouteResponse { header: self.header(), routes, stores, not_ready, stores_version: 0 }))
     }
 
@@ -340,6 +344,31 @@ impl Members for FakePlacement {
 
 /// There are no users, and authentication is off.
 #[tonic::async_trait]
+impl BackupState for FakePlacement {
+    async fn hold_history(
+        &self,
+        request: Request<HoldHistoryRequest>,
+    ) -> Result<Response<HoldHistoryResponse>, Status> {
+        self.held_revision.send_replace(request.get_ref().revision);
+        Ok(Response::new(HoldHistoryResponse { header: self.header() }))
+    }
+
+    async fn hold_for_destination(
+        &self,
+        _: Request<DestinationHoldRequest>,
+    ) -> Result<Response<DestinationHoldResponse>, Status> {
+        Err(Status::unimplemented("not for these tests"))
+    }
+
+    async fn checkpoint_restore(
+        &self,
+        _: Request<CheckpointRestoreRequest>,
+    ) -> Result<Response<CheckpointRestoreResponse>, Status> {
+        Err(Status::unimplemented("not for these tests"))
+    }
+}
+
+#[tonic::async_trait]
 impl Users for FakePlacement {
     async fn change_users(&self, _: Request<ChangeUsersRequest>) -> Result<Response<ChangeUsersResponse>, Status> {
         let error = Some(error::ROOT_USER_NOT_EXIST.into());
@@ -425,6 +454,24 @@ impl Admin for FakePlacement {
 
     async fn quota_list(&self, _: Request<QuotaListRequest>) -> Result<Response<QuotaListResponse>, Status> {
         Ok(Response::new(QuotaListResponse { header: self.header(), ..Default::default() }))
+    }
+
+    async fn upgrade_status(
+        &self,
+        _: Request<UpgradeStatusRequest>,
+    ) -> Result<Response<UpgradeStatusResponse>, Status> {
+        Ok(Response::new(UpgradeStatusResponse { header: self.header(), ..Default::default() }))
+    }
+
+    async fn upgrade_hold(&self, _: Request<UpgradeHoldRequest>) -> Result<Response<UpgradeHoldResponse>, Status> {
+        Ok(Response::new(UpgradeHoldResponse { header: self.header(), ..Default::default() }))
+    }
+
+    async fn upgrade_finalize(
+        &self,
+        _: Request<UpgradeFinalizeRequest>,
+    ) -> Result<Response<UpgradeFinalizeResponse>, Status> {
+        Ok(Response::new(UpgradeFinalizeResponse { header: self.header(), ..Default::default() }))
     }
 
     async fn operator_list(&self, _: Request<OperatorListRequest>) -> Result<Response<OperatorListResponse>, Status> {

@@ -149,12 +149,7 @@ impl Host {
         metrics::begin();
         let pace = || ByteRateLimiter::new(lower_rate(config.snapshot_bytes_per_second, SNAPSHOT_BYTES_PER_SECOND));
         let snapshot_pace = Arc::new(pace());
-        let send_context = SnapshotSendContext {
-            pace: pace(),
-            dir: snap_dir.clone(),
-            disk_space: Arc::clone(&room),
-            ..SnapshotSendContext::default()
-        };
+        let send_context = SnapshotSendContext { pace: pace(), ..SnapshotSendContext::default() };
         let core = Arc::new(HostContext {
             cluster_id: config.cluster_id,
             domain: config.domain,

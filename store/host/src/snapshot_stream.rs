@@ -1,6 +1,5 @@
 //! The data of an outgoing raft snapshot, on its way from the thread that reads the region to the transport.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -9,8 +8,6 @@ use braid_world::rate_limiter::ByteRateLimiter;
 use futures::executor::block_on;
 use tokio::sync::{mpsc, watch};
 use tokio::task::unconstrained;
-
-use crate::disk_space::DiskSpace;
 
 /// Most bytes of one chunk. Request threads handle a chunk without yielding.
 pub(crate) const CHUNK_BYTES: usize = 128 << 10;
@@ -25,9 +22,6 @@ pub(crate) struct SnapshotSendContext {
     /// Grows while any of them makes progress.
     pub progress: AtomicU64,
     pub running: AtomicUsize,
-    /// Directory and disk space for temporary files.
-    pub dir: PathBuf,
-    pub disk_space: Arc<DiskSpace>,
 }
 
 /// The right to send one raft snapshot; returned when dropped.

@@ -42,7 +42,7 @@ mod tests {
         let at = |seconds| begun + Duration::from_secs(seconds);
         let word = |said_ms, silent_ms, lived_ms| {
             let stores = vec![StoreTime { store_id: 3, silent_ms, lived_ms }];
-            Some(StoreTimes { said_ms, stores, ..StoreTimes::default() })
+            Some(StoreTimes { said_ms, stores })
         };
         assert_eq!(times.report(at(1)), None);
         times.update(word(0, 5_000, 0), at(1));

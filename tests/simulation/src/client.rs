@@ -50,6 +50,7 @@ mod report_audit;
 mod scale_in;
 mod slow_move;
 mod split_during_txn;
+mod upgrade;
 mod watch_probe;
 
 pub use admissible_load::{AdmissibleLoad, DelayCause};

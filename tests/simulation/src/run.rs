@@ -220,6 +220,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &SimSetup, dir: &Path) ->
             admits_everything: setup.workday.is_some_and(|day| !day.admission_control),
             bug: setup.bug,
             scenario: setup.scenario,
+            first_version: Some(setup.first_version()),
             ..SimMachine::default()
         })
     };
@@ -306,6 +307,9 @@ fn start_clients(computers: &mut Computers<'_>, setup: &SimSetup) -> SimClients 
     }
     if setup.relays {
         clients.push(Box::pin(sim_clients.clone().read_after_write(seed)));
+    }
+    if setup.upgrades() {
+        clients.push(Box::pin(sim_clients.clone().upgrade(setup.clone())));
     }
     if let Some(cpu) = setup.cpu {
         clients.push(Box::pin(sim_clients.clone().follow_leaders(seed, cpu)));

@@ -15,12 +15,13 @@ use braid_common::pool::PoolPeer;
 use braid_host::memory_disk::MemoryDisk;
 use braid_member::cluster::{InitialCluster, Membership};
 use braid_member::data_dir::identity::{DataDirRole, IDENTITY_FILE, IdentityClaim, TEMPORARY_FILE};
-use braid_member::data_dir::{DataDir as DataFolder, PLACEMENT, STORE, generation, store_addresses};
+use braid_member::data_dir::{DataDir as DataFolder, PLACEMENT, STORE, generation, store_addresses, version_file};
 use braid_member::raft_transport::RaftTransport;
 use braid_member::registration::{self, StoreRegistration};
 use braid_member::{InitialLayout, MemberSettings, PlacementMember, force_new_cluster, join};
 use braid_placement::{AutoCompaction, CheckSchedule};
 use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStoreServer;
 use braid_proto::pb::region_watch_server::RegionWatchServer;
@@ -84,6 +85,8 @@ pub struct SimMachine {
     pub has_one_port: bool,
     /// Internal keys at which the first regions are split.
     pub cuts: Vec<Bytes>,
+    /// The version of its cluster at the start; `None`: the program's.
+    pub first_version: Option<ClusterVersion>,
     /// Its current directory.
     pub dir: Mutex<SimDataDir>,
     /// How many microseconds its clock counts in a second, if it is wrong.
@@ -207,6 +210,7 @@ impl SimMachine {
         }
         let is_store = registered.is_some() && member.is_none();
         let _generation = is_store.then(|| generation::follow(&folder, &fabric.generations)).transpose()?;
+        let _version = is_store.then(|| version_file::follow(&folder, &fabric.versions));
         let sequencer = member.as_ref().map(|member| self.sequencer(member.revision_service()));
         let numbers = RevisionClient::start(drawn, Arc::clone(&client), sequencer);
         let policy = if self.has_proxy() { ConnectionPolicy::Warm(2) } else { ConnectionPolicy::OnDemand };
@@ -311,7 +315,7 @@ impl SimMachine {
         let links = |cluster, id, client: PlacementClient| {
             self.dir.lock().cluster = Some(cluster);
             client.set_cluster_id(cluster);
-            let fabric = Arc::new(RaftTransport::new(cluster, client.generations().clone()));
+            let fabric = Arc::new(RaftTransport::new(cluster, client.generations().clone(), client.versions().clone()));
             SimProcessClients {
                 cluster,
                 id,
@@ -344,8 +348,12 @@ impl SimMachine {
         let ip = addresses::of(self.number).expect("a machine that runs has an address");
         let own = PoolPeer::own(&membership.me().url.addr, vec![(ip, port).into()]);
         let links = links(membership.cluster_id, membership.me().id, PlacementClient::new(membership.endpoints()));
-        let layout =
-            InitialLayout { replicas: self.servers.min(3) as usize, replicas_max: 3, split_keys: self.cuts.clone() };
+        let layout = InitialLayout {
+            replicas: self.servers.min(3) as usize,
+            replicas_max: 3,
+            split_keys: self.cuts.clone(),
+            version: self.first_version.unwrap_or(ClusterVersion::CURRENT),
+        };
         let (checks, fabric) = (CheckSchedule::default(), &links.fabric);
         let mut member =
             PlacementMember::open(&membership, true, layout, AutoCompaction::Off, checks, folder, fabric).await?;

@@ -9,3 +9,4 @@ mod programs;
 mod recoveries;
 mod rules;
 mod seeds;
+mod upgrade;

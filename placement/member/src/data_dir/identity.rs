@@ -1,11 +1,18 @@
 //! `identity.toml`: states what a data directory belongs to.
 //!
 //! Read at every start. Replaced atomically (temporary file, fsync, rename, fsync of the directory).
+//!
+//! | Format | Has | Opened by |
+//! |---|---|---|
+//! | 1 | no version | every release; written until the cluster version begins to rise to 0.7 |
+//! | 2 | `min-release` and `cluster-version` | `min-release` and later |
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use braid_common::version_tracker::VersionState;
+use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::user_input::likely_mistake;
 use braid_world::durable;
@@ -15,8 +22,10 @@ use thiserror::Error;
 pub const IDENTITY_FILE: &str = "identity.toml";
 /// Its name while it is being written.
 pub const TEMPORARY_FILE: &str = "identity.toml.tmp";
-/// The version of the directory layout that this program reads and writes.
-pub const FORMAT: u32 = 1;
+/// The newest format of data directories. This program reads all formats up to it.
+pub const FORMAT: u32 = 2;
+/// The format of a directory that releases up to 0.6 may open. Written only until `Gate::Since0_7`.
+const FIRST_FORMAT: u32 = 1;
 
 const HEADER: &str =
     "# Written by braid. It ties this directory to one process of one cluster: do not edit or copy it.\n";
@@ -71,6 +80,10 @@ impl IdentityClaim {
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct DataDirIdentity {
     format: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    min_release: Option<ReleaseText>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_version: Option<ReleaseText>,
     role: DataDirRole,
     name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -81,6 +94,25 @@ pub struct DataDirIdentity {
     store_id: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stores: Option<u32>,
+}
+
+/// A release, written like `"0.7"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+struct ReleaseText(Release);
+
+impl From<ReleaseText> for String {
+    fn from(release: ReleaseText) -> Self {
+        release.0.to_string()
+    }
+}
+
+impl TryFrom<String> for ReleaseText {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Release::parse(&text).map(Self).ok_or_else(|| format!("{text:?} is not a release"))
+    }
 }
 
 /// A 64-bit id as 16 hexadecimal digits, because TOML's numbers are signed.
@@ -118,6 +150,13 @@ pub enum IdentityError {
         path = path.display()
     )]
     Newer { path: PathBuf, found: u32 },
+    #[error(
+        "the data directory {path} is closed to braid {current}, because its cluster has been upgraded and finalized; start it with braid \
+         {min_release} or later",
+        path = path.display(),
+        current = Release::CURRENT
+    )]
+    Closed { path: PathBuf, min_release: Release },
     #[error(
         "the data directory {path} belongs to `braid {found}`, not to `braid {asked}`; run that command, or specify another --data-dir",
         path = path.display()
@@ -167,14 +206,22 @@ impl DataDirIdentity {
         // The format is checked first, because a newer file may contain anything else.
         let table: toml::Table = text.parse().map_err(|error: toml::de::Error| damaged(one_line(&error)))?;
         match table.get("format").and_then(toml::Value::as_integer) {
-            Some(found) if found == i64::from(FORMAT) => {}
+            Some(found) if (i64::from(FIRST_FORMAT)..=i64::from(FORMAT)).contains(&found) => {}
             Some(found) if found > i64::from(FORMAT) => {
                 let found = u32::try_from(found).unwrap_or(u32::MAX);
                 return Err(IdentityError::Newer { path: data_dir.to_owned(), found });
             }
             _ => return Err(damaged("the format field is missing".to_owned())),
         }
-        table.try_into().map_err(|error: toml::de::Error| damaged(one_line(&error)))
+        let min_release = table.get("min-release").and_then(toml::Value::as_str).and_then(Release::parse);
+        if let Some(min_release) = min_release.filter(|oldest| *oldest > Release::CURRENT) {
+            return Err(IdentityError::Closed { path: data_dir.to_owned(), min_release });
+        }
+        let identity: Self = table.try_into().map_err(|error: toml::de::Error| damaged(one_line(&error)))?;
+        match identity.clone().with_version(identity.version()) == identity {
+            true => Ok(identity),
+            false => Err(damaged("its format, min-release and cluster-version do not match".to_owned())),
+        }
     }
 
     /// The identity of a new directory. Its name is permanent, so names that look like mistakes are rejected.
@@ -187,13 +234,33 @@ impl DataDirIdentity {
 
     fn of(claim: IdentityClaim) -> Self {
         Self {
-            format: FORMAT,
+            format: FIRST_FORMAT,
+            min_release: None,
+            cluster_version: None,
             role: claim.role,
             name: claim.name,
             cluster_id: claim.cluster_id.map(|id| HexId(id.0)),
             member_id: claim.member_id.map(HexId),
             store_id: claim.store_id.map(|id| id.0),
             stores: claim.stores,
+        }
+    }
+
+    /// The cluster version that was saved when the identity was read.
+    pub(crate) fn version(&self) -> VersionState {
+        let both = self.cluster_version.zip(self.min_release);
+        both.map(|(version, oldest)| VersionState { version: ClusterVersion(version.0), min_release: oldest.0 })
+            .unwrap_or_default()
+    }
+
+    /// The same identity with `state`, in the oldest format that can hold it.
+    pub(super) fn with_version(self, state: VersionState) -> Self {
+        let state = Some(state).filter(|state| *state != VersionState::default());
+        Self {
+            format: if state.is_some() { FORMAT } else { FIRST_FORMAT },
+            min_release: state.map(|state| ReleaseText(state.min_release)),
+            cluster_version: state.map(|state| ReleaseText(state.version.0)),
+            ..self
         }
     }
 
@@ -257,7 +324,7 @@ impl DataDirIdentity {
             member_id: self.member_id.or(claimed.member_id),
             store_id: self.store_id.or(claimed.store_id),
             stores: self.stores.or(claimed.stores),
-            ..claimed
+            ..self.clone()
         })
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use braid_host::{Inbound, SnapshotStream, Transport};
 use braid_proto::pb::members_server::Members as _;
-use braid_proto::pb::{EventLogCopy, JoinRequest, JoinResponse, MemberRequest, RaftFrame};
+use braid_proto::pb::{EventLogCopy, JoinRequest, JoinResponse, MemberRequest, MemberResponse, RaftFrame};
 use braid_proto::service::BoxFuture;
 use braid_world::world;
 use parking_lot::Mutex;
@@ -20,6 +20,9 @@ use crate::membership::member_list::MemberConfig;
 use crate::placement::PlacementDriver;
 use crate::service::MembersService;
 
+/// Turns a member's answer about itself into that of another release.
+pub type Disguise = fn(&mut MemberResponse);
+
 #[derive(Default)]
 pub struct Net {
     members: Mutex<BTreeMap<u64, Arc<dyn Inbound>>>,
@@ -27,6 +30,7 @@ pub struct Net {
     isolated: Mutex<BTreeSet<u64>>,
     /// Members that answer the requests of others, but get no answers themselves.
     deaf: Mutex<BTreeSet<u64>>,
+    disguises: Mutex<BTreeMap<u64, Option<Disguise>>>,
     pub snapshots: AtomicUsize,
 }
 
@@ -58,6 +62,10 @@ impl Net {
     /// From now on `member` answers the requests of others, but gets no answers itself.
     pub fn deafen(&self, member: u64) {
         self.deaf.lock().insert(member);
+    }
+
+    pub fn disguise(&self, member: u64, disguise: Option<Disguise>) {
+        self.disguises.lock().insert(member, disguise);
     }
 
     pub fn heal(&self) {
@@ -112,9 +120,12 @@ impl MemberRpc for FakeMemberRpc {
     fn get_status(&self, member: &MemberConfig) -> BoxFuture<MemberStatusResult> {
         let service = self.net.service(self.from, member.id).ok_or("no response".to_owned());
         let request = MemberRequest { cluster_id: CLUSTER.0 };
+        let disguise = self.net.disguises.lock().get(&member.id).copied().flatten();
         Box::pin(async move {
             let answer = service?.get_member(Request::new(request)).await.map(Response::into_inner);
-            answer.map_err(|status| status.message().to_owned())
+            let mut answer = answer.map_err(|status| status.message().to_owned())?;
+            disguise.into_iter().for_each(|disguise| disguise(&mut answer));
+            Ok(answer)
         })
     }
 

@@ -125,15 +125,16 @@ async fn a_silent_proxy_is_removed_and_nobody_else() {
     for id in [1, 50, 60] {
         group.proxy_beat(proxy(id)).await;
     }
-    let remove = async |remove_member| group.proxy_beat(ProxyHeartbeatRequest { remove_member, ..proxy(50) }).await;
-    let why = async |id| remove(id).await.not_removed.expect("refused").message;
+    let context = Arc::clone(&group.leader().await.context);
+    let remove = async |id| crate::proxies::remove(&context, context.leader_term().expect("it leads"), id).await;
+    let why = async |id| remove(id).await.expect_err("refused").message;
     assert_eq!(why(7).await, error::MEMBER_NOT_FOUND.message);
     assert!(why(60).await.contains("stop it first"));
     group.silence(60).await;
     group.silence(1).await;
     assert!(why(1).await.contains("x1 is a member of the placement group"));
-    let answer = remove(60).await;
-    assert_eq!((answer.not_removed, ids(&answer.members)), (None, vec![1, 50]));
+    assert_eq!(remove(60).await, Ok(()));
+    assert_eq!(ids(&group.proxy_beat(proxy(50)).await.members), [1, 50]);
     // To be in the list again, it just has to come back.
     assert_eq!(ids(&group.proxy_beat(proxy(60)).await.members), [1, 50, 60]);
     group.stop_all().await;

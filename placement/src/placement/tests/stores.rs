@@ -9,9 +9,9 @@ use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, EpochMismatch, HashResponse,
-    LeaderCause, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Refusal, Region, RegionEpoch, RegionReport,
-    RegionRequest, RegionResponse, SplitRegionRequest, SplitRegionResponse, Store, StoreHeartbeatRequest, StoreStats,
-    TransferLeaderRequest, TransferLeaderResponse, region_response,
+    HashedPiece, LeaderCause, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Refusal, Region, RegionEpoch,
+    RegionReport, RegionRequest, RegionResponse, SplitRegionRequest, SplitRegionResponse, Store, StoreHeartbeatRequest,
+    StoreStats, TransferLeaderRequest, TransferLeaderResponse, region_response,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -46,8 +46,6 @@ struct Inner {
     change_refused: Option<String>,
     /// Whether orders to change peers are lost.
     changes_lost: bool,
-    /// Whether merges are unknown to this version.
-    no_merges: bool,
     /// The next answers of each store to requests for hashes. After them, all replicas have the same hash.
     hashes: BTreeMap<u64, VecDeque<region_response::Result>>,
 }
@@ -103,10 +101,6 @@ impl FakeStores {
 
     pub fn lose_changes(&self) {
         self.0.lock().changes_lost = true;
-    }
-
-    pub fn know_no_merges(&self) {
-        self.0.lock().no_merges = true;
     }
 
     pub fn answer_next_hashes(&self, store: u64, answers: Vec<region_response::Result>) {
@@ -376,7 +370,10 @@ impl StoreOrders for FakeStores {
         self.answer(store, |inner| {
             let Some(led) = inner.regions.get(&request.region_id) else { return RegionResponse::default() };
             let usual = match led.region.epoch == request.epoch {
-                true => region_response::Result::Hash(HashResponse::default()),
+                true => region_response::Result::HashedPiece(HashedPiece {
+                    hash: Some(HashResponse::default()),
+                    ..HashedPiece::default()
+                }),
                 false => region_response::Result::Refusal(Refusal::default()),
             };
             let next = inner.hashes.get_mut(&store.id).and_then(VecDeque::pop_front);
@@ -451,10 +448,6 @@ impl StoreOrders for FakeStores {
         request: MergeRegionRequest,
         _: Duration,
     ) -> OrderResult<MergeRegionResponse> {
-        if self.0.lock().no_merges {
-            let none = OrderError { unknown_order: true, ..OrderError::new(StoreId(store.id), "unimplemented") };
-            return Box::pin(std::future::ready(Err(none)));
-        }
         self.answer(store, |inner| inner.merge(store.id, request))
     }
 }

@@ -56,6 +56,7 @@ mod sequencer;
 mod space;
 mod standby;
 mod stores;
+mod upgrade;
 mod zones;
 
 pub use kind::Kind;
@@ -69,7 +70,7 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type HealthCheckFn = fn(&ClusterView<'_>, &mut HealthFindings);
 
 /// In the order in which problems of the same severity are listed.
-const CHECKS: [HealthCheckFn; 24] = [
+const CHECKS: [HealthCheckFn; 25] = [
     calls::check,
     sequencer::check,
     alarms::check,
@@ -94,6 +95,7 @@ const CHECKS: [HealthCheckFn; 24] = [
     schedulers::check,
     proxies::check,
     proxies::check_saturation,
+    upgrade::check,
 ];
 
 /// How urgent a problem is, the most urgent first.

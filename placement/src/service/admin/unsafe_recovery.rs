@@ -45,10 +45,7 @@ pub async fn recover(
     let deadline = Instant::now() + CENSUS_TIMEOUT;
     loop {
         let next_report = context.report_arrived.notified();
-        let is_taken = {
-            let leader_cache = context.leader_cache(term);
-            older(context, &leader_cache).is_some() || complete_inventory(context, &leader_cache).is_ok()
-        };
+        let is_taken = complete_inventory(context, &context.leader_cache(term)).is_ok();
         if is_taken || timeout_at(deadline, next_report).await.is_err() {
             break;
         }
@@ -74,7 +71,7 @@ pub fn on_heartbeat(
             unled.filter_map(|it| decision::superseded(state.recovery(), leader_cache.map(), it)).collect();
         !state.recovery().copies.is_empty()
     });
-    if (is_open || is_fenced) && older(context, leader_cache).is_none() {
+    if is_open || is_fenced {
         leader_cache.inventory.request(now);
         context.recovering.notify_one();
         let inventory = leader_cache.inventory.of(up(context, leader_cache).into_iter());
@@ -127,7 +124,6 @@ async fn decide(
     if recovery.is_none() {
         return Ok(answer);
     }
-    context.members_know(|says| says.knows_pieces).await?;
     // CRASH: the restore is set back, but nothing is recovered. Safe: the other order could leave a checkpoint that claims lost keys.
     if recovery.is_some_and(|recovery| !recovery.copies.is_empty()) {
         note_recovery(context, term).await?;
@@ -319,13 +315,6 @@ fn up(context: &PlacementContext, leader_cache: &LeaderCache) -> Vec<StoreId> {
     stores(context).into_iter().filter(|store| leader_cache.liveness.is_heartbeating(*store, now)).collect()
 }
 
-/// A store that may have the newest copy of some keys, but takes no census.
-fn older(context: &PlacementContext, leader_cache: &LeaderCache) -> Option<StoreId> {
-    up(context, leader_cache)
-        .into_iter()
-        .find(|store| leader_cache.inventory.report(*store).is_some_and(|report| report.is_older))
-}
-
 /// Stores with damaged replicas whose loss nobody has accepted.
 fn damaged(context: &PlacementContext, leader_cache: &LeaderCache) -> Vec<StoreId> {
     let is_damaged = |store: &StoreId| {
@@ -340,9 +329,6 @@ fn complete_inventory<'a>(
     context: &PlacementContext,
     leader_cache: &'a LeaderCache,
 ) -> Result<ReplicaInventory<'a>, AdminFailure> {
-    if let Some(older) = older(context, leader_cache) {
-        return Err(format!("{} runs an older version: upgrade it first", title(context, older)));
-    }
     let up = up(context, leader_cache);
     let inventory = leader_cache.inventory.of(up.iter().copied());
     match inventory.len() == up.len() {

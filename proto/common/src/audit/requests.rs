@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use braid_proto::etcd::etcdserverpb as etcd;
 use braid_proto::key::TAG_USER;
-use braid_proto::pb;
+use braid_proto::{pb, quota};
 use tonic::Streaming;
 
 use super::{AuditKind, AuditRecord};
@@ -128,11 +128,38 @@ recorded! {
         record.text("start", etcd_key(&it.start)).text("end", etcd_key(&it.end));
         record.text("regions", format!("{:?}", it.region_ids));
     };
-    pb::SchedulerSetRequest => |it, record| {
-        record.text("pause", it.pause.join(",")).text("resume", it.resume.join(","));
-        record.text("settings", pairs(&it.settings));
-    };
     pb::OperatorCancelRequest => |it, record| record.display("region", it.region_id);
+    pb::UpgradeHoldRequest;
+    pb::UpgradeFinalizeRequest;
+}
+
+/// The request also sets and removes quotas ([`quota::setting_name`]). A change of one quota is recorded as a call of its own.
+impl Audited for pb::SchedulerSetRequest {
+    fn describe(&self, record: &mut AuditRecord) {
+        record.kind = AuditKind::Admin;
+        let (mut quotas, mut settings) = (Vec::new(), HashMap::new());
+        for (name, value) in &self.settings {
+            match quota::prefix_of(name) {
+                Some(prefix) => quotas.push((prefix, value)),
+                None => _ = settings.insert(name.clone(), value.clone()),
+            }
+        }
+        let has_others = !(self.pause.is_empty() && self.resume.is_empty() && settings.is_empty());
+        if let ([(prefix, limit)], false) = (&quotas[..], has_others) {
+            record.text("prefix", prefix);
+            record.method = if limit.is_empty() { "QuotaRemove" } else { "QuotaSet" }.into();
+            if !limit.is_empty() {
+                record.text("limit_bytes", limit);
+            }
+            return;
+        }
+        record.text("pause", self.pause.join(",")).text("resume", self.resume.join(","));
+        record.text("settings", pairs(&settings));
+        if !quotas.is_empty() {
+            let limits = quotas.into_iter().map(|(prefix, limit)| (quota::escape(&prefix), limit.clone()));
+            record.text("quotas", pairs(&limits.collect()));
+        }
+    }
 }
 
 impl Audited for pb::RecoverRequest {
@@ -158,4 +185,29 @@ fn etcd_key(internal: &[u8]) -> &[u8] {
 fn pairs(map: &HashMap<String, String>) -> String {
     let sorted: BTreeSet<_> = map.iter().map(|(name, value)| format!("{name}={value}")).collect();
     Vec::from_iter(sorted).join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::audit::RemoteCaller;
+
+    #[test]
+    fn a_quota_is_recorded_as_a_quota() {
+        let recorded = |settings: &[(&str, &str)]| {
+            let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            let mut record = AuditRecord::new("peer", "SchedulerSet".into(), RemoteCaller::default());
+            pb::SchedulerSetRequest { settings, ..Default::default() }.describe(&mut record);
+            assert_eq!(record.kind, AuditKind::Admin);
+            format!("{} {}", record.method(), record.object.replace('"', ""))
+        };
+        let shop = quota::setting_name(b"/shop/");
+        assert_eq!(recorded(&[(&shop, "8388608")]), "QuotaSet prefix:/shop/,limit_bytes:8388608");
+        assert_eq!(recorded(&[(&shop, "")]), "QuotaRemove prefix:/shop/");
+        let mixed = recorded(&[(&shop, "0"), ("replicas", "5")]);
+        assert!(
+            mixed.starts_with("SchedulerSet ") && mixed.ends_with("settings:replicas=5,quotas:/shop/=0"),
+            "{mixed}"
+        );
+    }
 }

@@ -11,6 +11,7 @@ use tower::{Service, ServiceExt as _};
 
 use super::precheck::{CLOCK, STRANGER, TO, UNTIL};
 use super::{Callee, PoolPeer};
+use crate::version_tracker::{OWN_RELEASE, RELEASE_HEADER};
 use braid_proto::relay;
 use braid_proto::service::BoxFuture;
 
@@ -111,6 +112,8 @@ impl Service<Request<Body>> for PeerChannel {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         // The receiver rejects an empty one.
         let header = |text: &str| HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(""));
+        // A relayed call keeps the release of its first sender.
+        request.headers_mut().entry(RELEASE_HEADER).or_insert(HeaderValue::from_static(OWN_RELEASE));
         if let Some(who) = self.who {
             request.headers_mut().insert(TO, header(&who.header()));
         }

@@ -1,7 +1,7 @@
 //! What a process checks before it begins a call: that the call is meant for it (rule P2), and that its caller still waits (rule P4).
 //!
 //! Every answer tells the time on the answering process's monotonic clock. So a caller can state its limit by that clock, and nobody needs
-//! the time of day. Processes of 0.2.0 neither send these headers nor read them.
+//! the time of day.
 
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::Domain;

@@ -24,8 +24,6 @@ use crate::{Inbound, at_low_priority};
 
 /// How long a snapshot waits until this process can receive it.
 pub(super) const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// A sender before 0.4.0 times out if the bytes that the connection buffers are taken much more slowly.
-const OLD_SENDER_RATE_MIN: u64 = 1 << 20;
 /// Chunks that wait between the connection and the thread that writes.
 const CHUNKS_WAITING: usize = 32;
 
@@ -37,7 +35,6 @@ pub(super) struct RaftSnapshotReceiver {
     /// The host's limit for writing snapshots.
     pace: Arc<ByteRateLimiter>,
     is_repair: bool,
-    is_streamed: bool,
 }
 
 impl RaftSnapshotReceiver {
@@ -45,7 +42,6 @@ impl RaftSnapshotReceiver {
     pub(super) fn start(frame: RaftFrame, inbound: Arc<dyn Inbound>) -> Result<Self, Status> {
         let (chunks, mut waiting) = mpsc::channel(CHUNKS_WAITING);
         let (pace, manifest) = (inbound.snapshot_pace(), manifest(&frame)?);
-        let is_streamed = manifest.files.iter().all(|file| file.cf.is_empty());
         let write = async move {
             let receiver = name(frame.domain(), frame.to_host);
             let claim = |bytes| {
@@ -68,13 +64,12 @@ impl RaftSnapshotReceiver {
             true => tokio::spawn(write),
             false => tokio::spawn(async { at_low_priority(|| block_on(write)).await.map_err(failed)? }),
         };
-        Ok(RaftSnapshotReceiver { chunks, writer, pace, is_repair: manifest.is_repair, is_streamed })
+        Ok(RaftSnapshotReceiver { chunks, writer, pace, is_repair: manifest.is_repair })
     }
 
     /// Queues a chunk as soon as the limit permits. False: writing has failed, and [`RaftSnapshotReceiver::finish`] says why.
     pub(super) async fn push_chunk(&mut self, chunk: SnapshotChunk) -> bool {
-        let discount = if self.is_streamed { 1 } else { self.pace.time_for(OLD_SENDER_RATE_MIN).as_secs().max(1) };
-        self.pace.take(chunk.data.len() / discount as usize, self.is_repair).await;
+        self.pace.take(chunk.data.len(), self.is_repair).await;
         // A busy runtime polls its sockets only every 61 tasks, and a snapshot's tasks each take megabytes. Without this, raft messages and
         // requests would wait for most of a region whenever chunks arrive faster than this thread takes them.
         tokio::task::yield_now().await;

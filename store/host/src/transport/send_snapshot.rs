@@ -1,29 +1,23 @@
 //! Sends one raft snapshot: the frame, then its files in chunks, within the host's limit.
 
-use std::fs::File;
-use std::io::{self, Read as _};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_common::pool::{PoolPeer, explain};
 use braid_proto::id::RegionId;
 use braid_proto::pb::raft_client::RaftClient;
-use braid_proto::pb::{RaftDone, RaftFrame, SnapshotChunk};
-use braid_world::world;
+use braid_proto::pb::{RaftFrame, SnapshotChunk};
 use metrics::counter;
-use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::receive_snapshot::{self, RaftSnapshotReceiver};
 use super::snapshot_files::manifest;
 use super::{AddressBook, LocalRegistry, MESSAGE_BYTES_MAX, name};
+use crate::SnapshotStream;
 use crate::metrics::SendMetrics;
-use crate::snapshot_stream::CHUNK_BYTES;
-use crate::{SnapshotStream, at_low_priority};
 
 /// If a receiver makes no progress for this long, sending fails. Longer than the time for which it may let a snapshot wait.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -82,14 +76,8 @@ impl SendSnapshot {
     async fn send(self) -> Result<u64, String> {
         let Self { frame, data, book, local } = self;
         let (domain, to, is_repair) = (frame.domain(), frame.to_host, manifest(&frame).map_err(text)?.is_repair);
-        let mut chunks = ThrottledChunks {
-            data,
-            saved: None,
-            rest: SnapshotChunk::default(),
-            is_repair,
-            bytes: 0,
-            has_ended: false,
-        };
+        let mut chunks =
+            ThrottledChunks { data, rest: SnapshotChunk::default(), is_repair, bytes: 0, has_ended: false };
         let Some(inbound) = local.get(domain, to) else {
             let address =
                 book.get(domain, to).ok_or_else(|| format!("the address of {} is unknown", name(domain, to)))?;
@@ -103,18 +91,10 @@ impl SendSnapshot {
     }
 }
 
-async fn over_the_network(address: &str, mut frame: RaftFrame, mut chunks: ThrottledChunks) -> Result<u64, String> {
+async fn over_the_network(address: &str, frame: RaftFrame, mut chunks: ThrottledChunks) -> Result<u64, String> {
     let channel = PoolPeer::at(address).connect().await.map_err(|error| explain(&error))?;
     let mut client = RaftClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
     let stalled = || format!("the snapshot transfer to {address} stalled");
-    match timeout(STALL_TIMEOUT, client.accepts_streamed_snapshots(RaftDone {})).await.map_err(|_| stalled())? {
-        Ok(_) => {}
-        Err(status) if status.code() == Code::Unimplemented => {
-            (frame, chunks) =
-                at_low_priority(move || chunks.save(frame)).await.map_err(|error| error.to_string())??;
-        }
-        Err(status) => return Err(text(status)),
-    }
     let (sender, body) = mpsc::channel(2);
     // Returns only if it fails. The receiver may then see an end too, which it rejects because the manifest does not match.
     let feed = async {
@@ -151,8 +131,6 @@ fn text(status: Status) -> String {
 /// A snapshot's chunks, at the rate that the host allows.
 struct ThrottledChunks {
     data: SnapshotStream,
-    /// If present, it has all of `data`.
-    saved: Option<SavedSnapshotReader>,
     /// What is left of the last chunk that was read.
     rest: SnapshotChunk,
     is_repair: bool,
@@ -167,16 +145,7 @@ impl ThrottledChunks {
             return Ok(None);
         }
         if self.rest.data.is_empty() {
-            self.rest = match self.saved.take() {
-                None => self.data.next().await?,
-                Some(saved) => {
-                    let read = world::off_thread(move || saved.next()).await.map_err(io::Error::other).flatten();
-                    let read = read.map_err(|error| format!("the snapshot's files cannot be read: {error}"))?;
-                    let Some((chunk, saved)) = read else { return Ok(None) };
-                    self.saved = Some(saved);
-                    chunk
-                }
-            };
+            self.rest = self.data.next().await?;
         }
         let send_context = self.data.send_context();
         let data = self.rest.data.split_to(self.rest.data.len().min(send_context.pace.piece()));
@@ -188,37 +157,5 @@ impl ThrottledChunks {
 
     fn stall_timeout(&self) -> Duration {
         STALL_TIMEOUT + self.data.send_context().pace.time_for(BUFFERED_BYTES)
-    }
-
-    /// Writes all files to disk first, because receivers before 0.4.0 need their checksums in `frame`. Blocks.
-    fn save(mut self, frame: RaftFrame) -> Result<(RaftFrame, Self), String> {
-        let send_context = Arc::clone(self.data.send_context());
-        let (frame, dir) = self.data.save(frame, &send_context.dir)?;
-        let files = 0..manifest(&frame).map_err(text)?.files.len() as u32;
-        self.saved = Some(SavedSnapshotReader { dir, files, open: None });
-        Ok((frame, self))
-    }
-}
-
-/// Reads the files of a snapshot in chunks.
-struct SavedSnapshotReader {
-    dir: TempDir,
-    /// Those that are not open yet.
-    files: std::ops::Range<u32>,
-    open: Option<(u32, File)>,
-}
-
-impl SavedSnapshotReader {
-    fn next(mut self) -> io::Result<Option<(SnapshotChunk, Self)>> {
-        let mut data = Vec::with_capacity(CHUNK_BYTES);
-        loop {
-            if let Some((file, open)) = &self.open
-                && open.take(CHUNK_BYTES as u64).read_to_end(&mut data)? > 0
-            {
-                return Ok(Some((SnapshotChunk { file: *file, data: data.into(), ..SnapshotChunk::default() }, self)));
-            }
-            let Some(file) = self.files.next() else { return Ok(None) };
-            self.open = Some((file, File::open(self.dir.path().join(format!("{file}.sst")))?));
-        }
     }
 }

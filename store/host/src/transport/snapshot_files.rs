@@ -109,14 +109,14 @@ impl<'a> SnapshotFiles<'a> {
 }
 
 impl SnapshotStream {
-    /// Writes all files to a new directory in `parent`, for a receiver that needs the final manifest first. Returns `frame` with that
+    /// Writes all files to a new directory in `parent`, as a receiver does, for the transports of tests. Returns `frame` with the final
     /// manifest. Blocks.
     ///
     /// # Errors
     /// The region cannot be read, or the files cannot be written.
     pub fn save(&mut self, frame: RaftFrame, parent: &Path) -> Result<(RaftFrame, TempDir), String> {
-        let (room, text) = (self.send_context().disk_space.clone(), |status: Status| status.message().to_owned());
-        let claim = |bytes| room.reserve(bytes);
+        let text = |status: Status| status.message().to_owned();
+        let claim = |_| Ok(SpaceReservation::default());
         let mut files = SnapshotFiles::new(frame, parent, &claim).map_err(text)?;
         loop {
             let chunk = block_on(unconstrained(self.next()))?;

@@ -1,7 +1,7 @@
 //! Lists of allowed names and of revoked certificates that are missing, differ, have no flag or can be bypassed; rejected handshakes, and
 //! files that cannot be reloaded.
 //!
-//! Stores and proxies report what they lack in their heartbeats. Members are asked, and so are stores before 0.3.0.
+//! Stores and proxies report what they lack in their heartbeats. Members are asked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,6 @@ use braid_proto::cert_expiry;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Guard, Guards, MemberState};
 use futures::{StreamExt as _, stream};
-use tokio::time::Instant;
 
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
 use crate::context::PlacementContext;
@@ -22,31 +21,13 @@ const AT_ONCE: usize = 64;
 /// The guards of the processes that have answered, by the address of their cluster port.
 pub type GuardsByAddress = BTreeMap<String, Guards>;
 
-/// Asks the processes whose heartbeats do not say enough, if this member leads a cluster with TLS.
+/// Asks the members, if this member leads a cluster with TLS.
 pub async fn fetch(context: &PlacementContext, members: &[MemberState]) -> GuardsByAddress {
-    let (Some(term), Some(_)) = (context.header().1, cert_expiry::first_to_expire()) else {
+    if context.header().1.is_none() || cert_expiry::first_to_expire().is_none() {
         return GuardsByAddress::new();
-    };
-    let mut older = Vec::new();
-    {
-        let (stores, now) = (context.stores(), Instant::now());
-        let leader_cache = context.leader_cache(term);
-        for store in stores.into_iter().filter(|store| leader_cache.liveness.is_heartbeating(StoreId(store.id), now)) {
-            if leader_cache.liveness.certificate(StoreId(store.id)).is_some_and(|told| told.guards.is_none()) {
-                older.push(store.peer_addr);
-            }
-        }
     }
     let answering = members.iter().filter(|member| member.silent.is_empty());
-    let mut asked = fetch_at(answering.map(|member| member.peer_addr.clone()).collect()).await;
-    if asked.values().any(|guards| !guards.lists.is_empty()) {
-        older.retain(|address| !asked.contains_key(address));
-        asked.extend(fetch_at(older).await);
-    }
-    asked
-}
-
-async fn fetch_at(addresses: Vec<String>) -> GuardsByAddress {
+    let addresses: Vec<String> = answering.map(|member| member.peer_addr.clone()).collect();
     let answers = stream::iter(addresses).map(fetch_one).buffer_unordered(AT_ONCE);
     answers.collect::<Vec<_>>().await.into_iter().flatten().collect()
 }
@@ -166,8 +147,8 @@ fn evaluate(
             // A proxy has no peer port, so only its client port is in doubt.
             None if !is_proxy || guard.is_for_clients() => {
                 let text = format!(
-                    "{who} may accept certificates that {owner} rejects by {flag}, because it does not report whether it has that flag: \
-                     upgrade it if it runs an older version, or else check again"
+                    "{who} may accept certificates that {owner} rejects by {flag}, because it has not reported whether it has that flag: \
+                     check again"
                 );
                 found.add(Kind::CertificateList, FindingSeverity::Notice, text);
             }

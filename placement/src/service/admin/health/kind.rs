@@ -82,6 +82,8 @@ kinds! {
     BackupLate = "backup_late",
     SchedulersPaused = "schedulers_paused",
     Drain = "drain",
+    WrongRelease = "wrong_release",
+    UpgradePending = "upgrade_pending",
 }
 
 #[cfg(test)]

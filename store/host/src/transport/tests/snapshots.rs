@@ -2,13 +2,12 @@
 
 use std::fs;
 
-use braid_proto::pb::raft_server::{Raft, RaftServer};
-use braid_proto::pb::{RaftDone, SnapshotChunk, SnapshotFile, SnapshotManifest};
+use braid_proto::pb::{SnapshotChunk, SnapshotFile, SnapshotManifest};
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::Code;
 
 use super::*;
 use crate::DiskAllowance;
@@ -21,8 +20,6 @@ use crate::transport::receive_snapshot::RaftSnapshotReceiver;
 struct Files {
     contents: Vec<Vec<u8>>,
     guards: parking_lot::Mutex<Vec<SnapshotCancelGuard>>,
-    /// The sender's directory.
-    dir: tempfile::TempDir,
 }
 
 impl Files {
@@ -30,7 +27,7 @@ impl Files {
     fn of(sizes: &[usize]) -> Self {
         let content = |index: usize, size: usize| (0..size).map(|at| (at * 31 + index * 7 + at / 251) as u8).collect();
         let contents = sizes.iter().enumerate().map(|(index, &size)| content(index, size)).collect();
-        Files { contents, guards: Default::default(), dir: tempfile::tempdir().unwrap() }
+        Files { contents, guards: Default::default() }
     }
 
     fn stream(&self) -> SnapshotStream {
@@ -38,8 +35,7 @@ impl Files {
     }
 
     fn ending(&self, end: Result<SnapshotManifest, String>) -> SnapshotStream {
-        let send_context =
-            Arc::new(SnapshotSendContext { dir: self.dir.path().to_owned(), ..SnapshotSendContext::default() });
+        let send_context = Arc::new(SnapshotSendContext::default());
         let (mut sink, stream, guard) = channel(SnapshotSendPermit::take(&send_context, false).unwrap(), 1_000);
         for (file, content) in (0..).zip(&self.contents) {
             for data in content.chunks(CHUNK_BYTES) {
@@ -301,46 +297,6 @@ fn a_verdict_comes_even_if_the_runtime_goes_first() {
     let frame = snapshot_frame(2, &SnapshotManifest::default());
     transport.send_snapshot(frame, Files::of(&[]).stream(), Box::new(move |result| done.send(result).unwrap()));
     assert_eq!(ended.recv_timeout(WAIT_TIMEOUT).unwrap(), Err("the process is stopping".into()));
-}
-
-/// A receiver of 0.3.0. It passes on the chunks that it gets.
-struct Older(mpsc::UnboundedSender<SnapshotChunk>);
-
-#[tonic::async_trait]
-impl Raft for Older {
-    async fn stream(&self, _: Request<Streaming<RaftFrame>>) -> Result<Response<RaftDone>, Status> {
-        unreachable!("no frames are sent")
-    }
-
-    async fn accepts_streamed_snapshots(&self, _: Request<RaftDone>) -> Result<Response<RaftDone>, Status> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn snapshot(&self, mut call: Request<Streaming<SnapshotChunk>>) -> Result<Response<RaftDone>, Status> {
-        while let Some(chunk) = call.get_mut().message().await? {
-            self.0.send(chunk).unwrap();
-        }
-        Ok(Response::new(RaftDone {}))
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_older_receiver_gets_the_final_manifest_first() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let transport = transport(&book(2, &listener.local_addr().unwrap().to_string()));
-    let (sender, mut chunks) = mpsc::unbounded_channel();
-    let server = tonic::transport::Server::builder().add_service(RaftServer::new(Older(sender)));
-    tokio::spawn(server.serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener)));
-    let files = Files::of(&[700_000, 3]);
-    assert_eq!(send(&transport, estimate(), files.stream()).await, Ok(()));
-    assert_eq!(chunks.try_recv().unwrap().head, Some(snapshot_frame(2, &files.manifest())));
-    let mut contents = vec![Vec::new(); 2];
-    while let Ok(chunk) = chunks.try_recv() {
-        assert_eq!(chunk.manifest, None);
-        contents[chunk.file as usize].extend_from_slice(&chunk.data);
-    }
-    assert!(contents == files.contents);
-    assert_eq!(fs::read_dir(files.dir.path()).unwrap().count(), 0);
 }
 
 #[tokio::test]
