@@ -14,7 +14,6 @@ use crate::watch::ShapeChange;
 mod check;
 mod compare;
 mod faults;
-mod legacy;
 mod lifecycle;
 mod load;
 mod run;
@@ -38,12 +37,9 @@ enum Command {
     /// Grow, repair and shrink a cluster of a given size under load, and measure each phase
     Lifecycle(lifecycle::LifecycleArgs),
     /// Fill a cluster with objects shaped like a Kubernetes registry
-    #[command(alias = "k8s-load")]
     Load(load::LoadDataArgs),
     /// Check the semantics, consistency or data of a running cluster
     Check(check::CheckCommand),
-    #[command(flatten)]
-    Former(legacy::LegacyCommand),
 }
 
 impl Cli {
@@ -56,7 +52,6 @@ impl Cli {
             Command::Lifecycle(command) => block_on(command.run()),
             Command::Load(command) => block_on(command.run()),
             Command::Check(command) => block_on(command.run()),
-            Command::Former(command) => block_on(command.run()),
         };
         done.map(|()| ExitCode::SUCCESS)
     }
@@ -145,10 +140,9 @@ mod tests {
 
     #[test]
     fn endpoints_are_separated_by_commas() {
-        let cli =
-            Cli::try_parse_from(["loadtest", "k8s-load", "--keys", "5", "--endpoints", "a:1,http://b:2"]).unwrap();
+        let cli = Cli::try_parse_from(["loadtest", "load", "--keys", "5", "--endpoints", "a:1,http://b:2"]).unwrap();
         let Command::Load(command) = cli.command else { panic!("another command") };
         assert_eq!(command.endpoints.endpoints[1].url(), "http://b:2");
-        assert!(Cli::try_parse_from(["loadtest", "k8s-load", "--endpoints", "nonsense"]).is_err());
+        assert!(Cli::try_parse_from(["loadtest", "load", "--endpoints", "nonsense"]).is_err());
     }
 }

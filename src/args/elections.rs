@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use braid_command::duration::duration;
 use braid_proto::election_timing::{ElectionTiming, HEARTBEAT, TIMEOUT};
 use clap::Args;
 
@@ -27,18 +26,14 @@ pub struct ElectionArgs {
     pub election_timeout: u64,
 }
 
-/// Parses a number of milliseconds. Version 0.1.0 (508803b) did not use these flags, and started with every whole number, also one below
-/// 0 or of any size. It did not read the variables at all, so these can have durations.
 fn milliseconds(text: &str) -> Result<u64, String> {
-    let number = braid_proto::user_input::whole_number(text);
-    let number = number.or_else(|| i128::try_from(duration(text.trim())?.as_millis()).ok());
-    let number = number.ok_or_else(|| format!("{text:?} must be a whole number of milliseconds"))?;
-    Ok(u64::try_from(number.max(0)).unwrap_or(u64::MAX))
+    let number = braid_proto::user_input::whole_number(text).and_then(|number| u64::try_from(number).ok());
+    number.ok_or_else(|| format!("{text:?} must be a whole number of milliseconds, without a unit"))
 }
 
 impl ElectionArgs {
-    /// The meaning of both flags together, and a message if other times are used than the given ones. etcd does not start with some of
-    /// those, but braid 0.1.0 (508803b) did, whatever was given. There is also a warning if the servers seem too far apart.
+    /// The meaning of both flags together, and a message if other times are used than the given ones. There is also a warning if the
+    /// servers seem too far apart.
     pub fn read(self) -> (ElectionTiming, Vec<SettingRemark>) {
         let given = [self.heartbeat_interval, self.election_timeout];
         let [heartbeat, timeout] = given.map(Duration::from_millis);
@@ -99,11 +94,11 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_read_as_earlier_versions_accepted_them() {
-        for (text, expect) in [("1000", 1_000), (" +1000 ", 1_000), ("-5", 0), ("1.5s", 1_500)] {
+    fn only_whole_milliseconds_are_read() {
+        for (text, expect) in [("1000", 1_000), (" +1000 ", 1_000)] {
             assert_eq!(milliseconds(text), Ok(expect), "{text:?}");
         }
-        assert!(milliseconds("soon").is_err() && milliseconds("").is_err());
+        assert!(["soon", "", "-1", "100ms"].iter().all(|text| milliseconds(text).is_err()));
     }
 
     #[test]
@@ -115,8 +110,7 @@ mod tests {
             ("--heartbeat-interval=0 --election-timeout=0", [100, 1_000]),
             ("--heartbeat-interval=300", [300, 1_500]),
             ("--election-timeout=60000", [100, 50_000]),
-            ("--heartbeat-interval=18446744073709551616", [10_000, 50_000]),
-            ("--heartbeat-interval=-1", [100, 1_000]),
+            ("--heartbeat-interval=18446744073709551615", [10_000, 50_000]),
         ] {
             let (times, remarks) = read(flags);
             assert_eq!(times, used, "{flags}");

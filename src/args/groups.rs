@@ -33,7 +33,7 @@ pub struct ProcessArgs {
     pub log_level: String,
 
     /// Format of log lines
-    #[arg(long, alias = "log-formats", value_enum, default_value_t = LogFormat::Text)]
+    #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     pub log_format: LogFormat,
 
     /// Log destinations: stderr, stdout, or files to append to

@@ -1,6 +1,6 @@
 //! Warnings about flags that a command accepts, but does not use in the chosen mode.
 //!
-//! They are no errors, because released versions accept these command lines. Variables cause no warning: a shell sets them for many
+//! They are no errors, because the manual promises only a warning. Variables cause no warning: a shell sets them for many
 //! commands. For a server process, every setting that differs from its default counts, whatever its source.
 
 use std::collections::{BTreeMap, BTreeSet};

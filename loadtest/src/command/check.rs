@@ -8,11 +8,11 @@ mod semantics;
 mod serializability;
 mod users;
 
-pub use data::CheckDataArgs;
-pub use durability::CheckDurabilityArgs;
-pub use semantics::CheckSemanticsArgs;
-pub use serializability::CheckSerializabilityArgs;
-pub use users::CheckUsersArgs;
+use data::CheckDataArgs;
+use durability::CheckDurabilityArgs;
+use semantics::CheckSemanticsArgs;
+use serializability::CheckSerializabilityArgs;
+use users::CheckUsersArgs;
 
 /// Flags of `check`.
 #[derive(Debug, Args)]

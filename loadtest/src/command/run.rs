@@ -21,9 +21,9 @@ mod overwrite;
 mod restarts;
 
 pub use control_plane::ControlPlane;
-pub use growth::GrowthArgs;
-pub use moves::MovesArgs;
-pub use overwrite::OverwriteArgs;
+use growth::GrowthArgs;
+use moves::MovesArgs;
+use overwrite::OverwriteArgs;
 
 /// What each workload does, for `run --help`.
 const WORKLOADS: &str = "\

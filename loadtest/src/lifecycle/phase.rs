@@ -113,7 +113,7 @@ impl LifecyclePhase {
 
 async fn join(servers: &mut LifecycleCluster<'_>) -> anyhow::Result<Instant> {
     let new = servers.add_stores(INITIAL_STORES).await?;
-    // Version 0.3.0 reports balance before it has considered new stores.
+    // Balance counts only once the new stores have taken part in it.
     let must_move = active_stores(servers).await?.iter().any(|store| store.replicas > 2);
     servers.balanced(|stores| !must_move || stores.iter().any(|it| it.replicas > 0 && new.contains(&it.name))).await
 }

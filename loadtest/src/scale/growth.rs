@@ -57,12 +57,6 @@ pub enum GrowthPart {
     Joining,
     /// The same from one region: at 70 %
     Uncapped,
-    /// A former name of `Scaling`. Not an alias, because the JSON repeats the name.
-    #[value(hide = true)]
-    Spreading,
-    /// Likewise.
-    #[value(hide = true)]
-    Settled,
     /// CPU of all roles for an operation: 3,6,12,24 stores with 64 regions each
     Cost,
     /// Requests to the sequencer for a watched put: 3,12 stores with 4 regions each
@@ -184,11 +178,11 @@ pub struct GrowthBench<'a> {
 impl GrowthPart {
     /// Whether [`chart`] can draw it.
     pub fn has_chart(self) -> bool {
-        self.is_dilated() || matches!(self, Self::Joining | Self::Uncapped)
+        matches!(self, Self::Scaling | Self::Joining | Self::Uncapped)
     }
 
     fn is_dilated(self) -> bool {
-        matches!(self, Self::Scaling | Self::Spreading | Self::Settled)
+        self == Self::Scaling
     }
 
     fn name(self) -> String {
@@ -230,8 +224,7 @@ impl GrowthPlan {
         self.stores.clone().unwrap_or_else(|| match part {
             GrowthPart::Joining | GrowthPart::Uncapped => vec![6],
             GrowthPart::Scaling | GrowthPart::Cost => vec![3, 6, 12, 24],
-            GrowthPart::Spreading => vec![3, 6, 12],
-            GrowthPart::Settled | GrowthPart::Watch => vec![3, 12],
+            GrowthPart::Watch => vec![3, 12],
             GrowthPart::Idle => vec![24, 100],
             GrowthPart::Placement => vec![1_000],
         })
@@ -254,7 +247,7 @@ impl GrowthPlan {
         self.regions.unwrap_or(match part {
             GrowthPart::Uncapped => 1,
             GrowthPart::Cost => 64 * stores,
-            GrowthPart::Scaling | GrowthPart::Spreading | GrowthPart::Settled => 24 * stores,
+            GrowthPart::Scaling => 24 * stores,
             GrowthPart::Joining | GrowthPart::Watch => 4 * stores,
             GrowthPart::Idle => 8 * stores,
             GrowthPart::Placement => 100 * stores,
@@ -399,7 +392,7 @@ impl GrowthBench<'_> {
             let label = row.label();
             eprintln!("{}: starting {label}", part.name());
             let row = match part {
-                GrowthPart::Scaling | GrowthPart::Spreading | GrowthPart::Settled => {
+                GrowthPart::Scaling => {
                     scaling::run(self, part, stores, tell).await.with_context(|| format!("with {label}"))?;
                     continue;
                 }

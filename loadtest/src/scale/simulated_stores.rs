@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER};
 use braid_proto::key::user_key;
 use braid_proto::pb::placement_client::PlacementClient;
 use braid_proto::pb::{
@@ -20,6 +21,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpSocket;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout, timeout_at};
+use tonic::metadata::AsciiMetadataValue;
 
 use crate::client::{AuthChannel, EndpointAddress};
 use crate::progress;
@@ -123,10 +125,10 @@ impl SimulatedStore {
                 life: self.beat.life,
                 name: format!("simulated-{number}"),
                 peer_addr: self.port.local_addr()?.to_string(),
-                version: env!("CARGO_PKG_VERSION").to_owned(),
+                version: OWN_RELEASE.to_owned(),
                 ..RegisterStoreRequest::default()
             };
-            let response = self.members[self.leader].register_store(request).await;
+            let response = self.members[self.leader].register_store(with_release(request)).await;
             let response = response.map(tonic::Response::into_inner).unwrap_or_default();
             if self.follow(response.header.as_ref()).await {
                 ensure!(response.failed.is_empty(), "a simulated store may not join: {}", response.failed);
@@ -154,7 +156,7 @@ impl SimulatedStore {
             }
             let leaders = led.iter().take(if self.beat.full { led.len() } else { 1 }).cloned().collect();
             let beat = StoreHeartbeatRequest { leaders, ..self.beat.clone() };
-            let response = timeout(ATTEMPT, self.members[self.leader].store_heartbeat(beat)).await;
+            let response = timeout(ATTEMPT, self.members[self.leader].store_heartbeat(with_release(beat))).await;
             let response = response.ok().and_then(Result::ok).map(tonic::Response::into_inner).unwrap_or_default();
             if !self.follow(response.header.as_ref()).await {
                 continue;
@@ -216,4 +218,11 @@ fn report(number: u64, regions: u64, stores: &[u64]) -> RegionReport {
         frozen: Some(false),
         ..RegionReport::default()
     }
+}
+
+/// A request that states the release, as those of real stores do. Placement refuses others.
+fn with_release<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert(RELEASE_HEADER, AsciiMetadataValue::from_static(OWN_RELEASE));
+    request
 }

@@ -1,5 +1,5 @@
 //! Everything at once on few keys in eight regions, while a proxy, a store and the placement leader are killed: what the
-//! clients were told is strictly serializable. `loadtest serializability` does the same for as long as one likes.
+//! clients were told is strictly serializable. `loadtest check serializability` does the same for as long as one likes.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //! histories, correct and damaged ones, both must reach the same verdict.
 //!
 //! Both use the same model of what one request does. The test compares how they judge order, real time and unknown outcomes. The model
-//! itself is compared with real etcd (see `differential`, and `loadtest serializability`).
+//! itself is compared with real etcd (see `differential`, and `loadtest check serializability`).
 
 use std::collections::BTreeMap;
 

@@ -53,12 +53,6 @@ pub struct GrowthArgs {
     /// Keep server logs here, in one subdirectory per cluster
     #[arg(long, value_name = "DIR")]
     logs: Option<PathBuf>,
-    /// Accepted for older scripts; has no effect
-    #[arg(long, value_name = "PERCENT", hide = true)]
-    store_cpu_percent: Option<f64>,
-    /// Accepted for older scripts; has no effect
-    #[arg(long, value_name = "N", hide = true)]
-    capped_rate: Option<f64>,
     /// Scaling: the servers' clocks run slower by this times the number of stores; less for puts at a fixed rate
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     dilation_per_store: u16,
@@ -115,11 +109,6 @@ impl GrowthArgs {
         let (parts, output) = (self.parts(), self.started.output);
         plan.check(&parts)?;
         ensure!(self.chart.is_none() || parts.iter().any(|part| part.has_chart()), "--chart: add scaling to --parts");
-        for (flag, value) in [("--store-cpu-percent", self.store_cpu_percent), ("--capped-rate", self.capped_rate)] {
-            if value.is_some() {
-                eprintln!("{flag} has no effect: stores are not throttled, and scaling uses time dilation");
-            }
-        }
         let mut rows: Vec<GrowthRow> = Vec::new();
         let mut tell = |row: GrowthRow| {
             let text = table::row(&row, rows.last());
@@ -196,7 +185,6 @@ mod tests {
     fn scaling_is_the_default_part() {
         assert_eq!(parse(&[]).parts(), [GrowthPart::Scaling]);
         assert_eq!(parse(&["--stores=3,6", "--shares=70"]).parts(), [GrowthPart::Joining]);
-        assert_eq!(parse(&["--parts=spreading,settled"]).parts(), [GrowthPart::Spreading, GrowthPart::Settled]);
         assert_eq!(parse(&["--stores=3,6", "--parts=idle"]).parts(), [GrowthPart::Idle]);
     }
 
@@ -215,7 +203,7 @@ mod tests {
 
     #[test]
     fn flags_make_a_plan() {
-        let plan = plan(&["--store-cpu-percent", "0", "--stores", "3,5", "--placements", "3"]).unwrap();
+        let plan = plan(&["--stores", "3,5", "--placements", "3"]).unwrap();
         assert_eq!((plan.stores, plan.placements, plan.clients_per_store), (Some(vec![3, 5]), 3, None));
     }
 
@@ -226,9 +214,9 @@ mod tests {
             (&["--proxies=1"], "saturated-watch needs at least 2"),
             (&["--keys=100"], "only 100 keys"),
             (&["--parts=cost", "--workloads=idle"], "only put, get and create"),
-            (&["--store-cpu-percent", "0", "--seconds=-1"], "--seconds"),
+            (&["--seconds=-1"], "--seconds"),
             (&["--shares=70,0"], "--shares"),
-            (&["--store-cpu-percent=3", "--bears=inf"], "--bears"),
+            (&["--bears=inf"], "--bears"),
             (&["--parts=uncapped", "--stores=3"], "a number above 3"),
             (&["--parts=cost", "--seconds=0"], "--seconds"),
             (&["--parts=cost", "--stores=6,3"], "must grow"),
