@@ -245,8 +245,8 @@ impl Auth {
         Ok(revision)
     }
 
-    /// Identifies a caller without a token, with [`RightsAge::Known`]. `braid admin bundle` needs this beside 0.2.0, which has no limited
-    /// tokens.
+    /// Identifies a caller without a token, with [`RightsAge::Known`]. `Gate::Since0_7`: only `braid admin bundle` of 0.6.0 sends a
+    /// password instead of using the diagnosis login.
     pub(crate) async fn caller_by_password(self: &Arc<Self>, name: &str, password: String) -> Result<Caller, Status> {
         self.check_password(name, password).await?;
         self.named(Ok(Some(name.into())))

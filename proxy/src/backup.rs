@@ -130,7 +130,7 @@ async fn make(context: &ProxyContext, responses: mpsc::Sender<Result<SnapshotRes
     let (mut leases, users, spooled) = tokio::select! {
         biased;
         read = read => read?,
-        never = history_hold::keep(context, bound.revision, false) => match never {},
+        never = history_hold::keep(context, bound.revision) => match never {},
     };
     for id in spooled.leases() {
         leases.entry(id as u64).or_insert(ENDED_TTL);

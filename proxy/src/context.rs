@@ -19,7 +19,6 @@ use std::time::Duration;
 use braid_common::audit::Audited;
 use braid_common::budget::{MemoryBudget, WaitQueue};
 use braid_placement_client::{PlacementClient, RevisionClient};
-use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
@@ -181,7 +180,7 @@ impl ProxyContext {
     /// # Errors
     /// The same as etcd's, or placement has not responded since this process started.
     pub async fn may_change(&self, puts: impl FnOnce() -> bool, timeouts: Timeouts) -> Result<ChangePermit, Status> {
-        if self.heartbeater.status().alarms.contains(&UNFINISHED_RESTORE) {
+        if self.heartbeater.status().closed_by.restore {
             // Another server may have completed the restore since this one's last heartbeat, and has told its client so.
             Box::pin(self.heartbeater.fresh_or_last_status()).await;
         }

@@ -1,14 +1,14 @@
 //! braid's Restoration service on the client port: fills an empty cluster with the data of another one.
 //!
 //! ```text
-//!  is it empty? ─► keys, at their own revisions ─► users ─► no foreign writes? ─► the sequencer goes beyond them ─► compaction
-//!                    │ regions in parallel ([`region_queues`])                                                            │
-//!                    └ which regions have keys of which lease ───────────────────────► leases, with their full time ◄─────┘
+//!  is it empty? ─► keys, at their own revisions ─► no foreign writes? ─► the sequencer goes beyond them ─► compaction ─► users
+//!                    │ regions in parallel ([`region_queues`])                                                             │
+//!                    └ which regions have keys of which lease ───────────────────────► leases, with their full time ◄──────┘
 //! ```
 //!
 //! Reads do not see these keys until the sequencer has moved beyond them. So if the restore ends early, the cluster looks empty, and
 //! regions with such keys accept no writes (`store::region::effects`). Leases are restored after the keys, so that none ends before it has
-//! them. Users are restored before the sequencer moves, because without users everyone could read and change the keys.
+//! them. Users are restored before the cluster opens, because without users everyone could read and change the keys.
 //!
 //! The newest revision of a cluster without any write can be higher than those of the keys, because it rises with every change of
 //! placement's leader. Reads have been told then that there is nothing up to there. So the cluster always continues above it. Until then,
@@ -17,7 +17,7 @@
 //! complete, the cluster is closed (`crate::context::closed`), and `/health` rejects clients.
 //!
 //! `braid restore` does this in many calls, with a checkpoint in placement (`resumable`), which lets it compact on the way and count the
-//! keys at the end. Before 0.5.0 it made a single call. `braid migrate` does the same step by step while the other cluster is in use
+//! keys at the end. `braid migrate` does the same step by step while the other cluster is in use
 //! ([`RestoreService::restore_steps`]).
 
 use std::collections::HashMap;
@@ -28,20 +28,19 @@ use std::time::Duration;
 use braid_auth::RequiredPermissions;
 use braid_common::pool::explain;
 use braid_placement_client::{ClientError, RevisionClient};
-use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::alarm;
+use braid_proto::command_version::outdated_request;
 use braid_proto::error;
 use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::id::Revision;
 use braid_proto::key::{KeyRange, all_leases, user_key};
-use braid_proto::pb::change_members_request::Change as MembersChange;
 use braid_proto::pb::restoration_server::Restoration;
 use braid_proto::pb::{
     BeginRestoreRequest, BeginRestoreResponse, CompactRequest, CompactRestoreRequest, CompactRestoreResponse,
     FinishRestoreRequest, GetRestoreRequest, GetRestoreResponse, GrantLeaseRequest, LeaseRange, ListRestoredRequest,
-    ListRestoredResponse, LoadRestoreRequest, LoadRestoreResponse, RaisedAlarm, ReportRestoreRequest,
-    ReportRestoreResponse, ReportStandbyResponse, RestoreDone, RestoreEnd, RestorePart, RestoreRequest, RestoreStep,
-    RestoredChange, RestoredLease, RestoredSetting, RestoredTxn, StandbyReport, UserChange, region_request,
-    region_response,
+    ListRestoredResponse, LoadRestoreRequest, LoadRestoreResponse, ReportRestoreRequest, ReportRestoreResponse,
+    ReportStandbyResponse, RestoreDone, RestoreEnd, RestorePart, RestoreRequest, RestoreStep, RestoredChange,
+    RestoredLease, RestoredSetting, RestoredTxn, StandbyReport, UserChange, region_request, region_response,
 };
 use braid_store_client::read_revision::placement_unavailable;
 use braid_store_client::regions::{CallError, RegionCall};
@@ -102,39 +101,6 @@ pub struct RestoreService {
 impl RestoreService {
     pub fn new(context: Arc<ProxyContext>) -> Self {
         Self { context, report_turn: Mutex::default() }
-    }
-
-    /// Restores everything that a client sends.
-    async fn receive(&self, mut parts: Streaming<RestorePart>) -> Result<RestoreDone, Status> {
-        let mut restoring = RestoreSession::begin(&self.context).await?;
-        let _restores = self.context.heartbeater.restores();
-        self.context.heartbeater.fresh_or_last_status().await;
-        loop {
-            let part = tokio::select! {
-                biased;
-                Some(sent) = restoring.in_flight.join_next() => {
-                    restoring.on_part_sent(sent).await?;
-                    continue;
-                }
-                part = parts.message(), if restoring.lanes.has_room(restoring.context.budget().limit()) => part?,
-            };
-            let Some(part) = part else { return Err(Status::aborted("braid: the backup is incomplete")) };
-            if !part.cuts.is_empty() {
-                pre_split::split_at_keys(&self.context.placement, &part.cuts).await;
-            }
-            if !part.txns.is_empty() {
-                restoring.close().await?;
-            }
-            restoring.spread(RestoreBatch { txns: internal(part.txns), by_key: part.by_key, once_more: false }).await?;
-            restoring.leases.extend(part.leases);
-            restoring.users.extend(part.users);
-            restoring.settings.extend(part.settings);
-            if let Some(end) = part.end {
-                restoring.wait_for_delivery().await?;
-                must_be_unwritten(&self.context, restoring.begun).await?;
-                return restoring.end(end).await;
-            }
-        }
     }
 }
 
@@ -200,12 +166,10 @@ impl Restoration for RestoreService {
         Ok(Response::new(restored))
     }
 
+    /// `Gate::Since0_7`: `braid migrate` of 0.6.0 tells braid from etcd by this error.
     async fn restore(&self, request: Request<Streaming<RestorePart>>) -> Result<Response<RestoreDone>, Status> {
         self.context.require_root(&request).await?;
-        let restored = Box::pin(self.receive(request.into_inner())).await?;
-        // Placement hears at once that it is done.
-        self.context.heartbeater.fresh_or_last_status().await;
-        Ok(Response::new(restored))
+        Err(outdated_request())
     }
 
     async fn report_restore(
@@ -271,10 +235,6 @@ struct RestoreSession<'s> {
     context: &'s Arc<ProxyContext>,
     /// Whether parts may have been received before.
     again: bool,
-    /// The sequencer's epoch and newest revision at the start.
-    begun: (u64, i64),
-    /// Whether placement knows that this restore is unfinished.
-    is_closed: bool,
     /// The ranges with keys of each lease.
     ranges: HashMap<i64, Vec<LeaseRange>>,
     leases: Vec<RestoredLease>,
@@ -294,13 +254,13 @@ struct SentPart {
 impl<'s> RestoreSession<'s> {
     /// Starts in an empty cluster.
     async fn begin(context: &'s Arc<ProxyContext>) -> Result<Self, Status> {
-        let begun = must_be_empty(context, Watches::Reject).await?;
+        must_be_empty(context, Watches::Reject).await?;
         resumable::clear(context).await?;
-        if context.heartbeater.status().alarms.contains(&UNFINISHED_RESTORE) {
+        if context.heartbeater.status().closed_by.restore {
             // An earlier restore ended before any key had arrived.
-            mark_unfinished(context, MembersChange::Lower).await?;
+            mark_finished(context).await?;
         }
-        Ok(Self { begun, again: false, ..Self::again(context) })
+        Ok(Self { again: false, ..Self::again(context) })
     }
 
     /// Continues in a cluster that has received some parts.
@@ -308,8 +268,6 @@ impl<'s> RestoreSession<'s> {
         Self {
             context,
             again: true,
-            begun: (0, 0),
-            is_closed: false,
             ranges: HashMap::new(),
             leases: Vec::new(),
             users: Vec::new(),
@@ -317,19 +275,6 @@ impl<'s> RestoreSession<'s> {
             lanes: RestoreQueues::default(),
             in_flight: JoinSet::new(),
         }
-    }
-
-    /// Has proxies reject changes until the restore is complete.
-    async fn close(&mut self) -> Result<(), Status> {
-        if self.is_closed {
-            return Ok(());
-        }
-        mark_unfinished(self.context, MembersChange::Raise).await?;
-        self.is_closed = true;
-        let timeouts = timeouts();
-        // This proxy hears of it now, the others with their next heartbeats.
-        let heard = self.context.heartbeater.fetch_status(timeouts.deadline).await;
-        heard.map(drop).map_err(|why| placement_unavailable(why, timeouts))
     }
 
     async fn step(&mut self, part: RestorePart) -> Result<RestoreDone, Status> {
@@ -415,14 +360,6 @@ impl<'s> RestoreSession<'s> {
         Ok(groups)
     }
 
-    /// Completes a restore in one call, and makes the data visible.
-    async fn end(self, end: RestoreEnd) -> Result<RestoreDone, Status> {
-        // Before the data: otherwise everyone could read and change it until authentication is on.
-        users::restore(self.context, &self.users).await?;
-        let revision = self.continue_above_reads(end).await?;
-        self.open(revision).await
-    }
-
     /// Like [`Self::make_visible`], at a revision that nothing was read at.
     async fn continue_above_reads(&self, end: RestoreEnd) -> Result<i64, Status> {
         let bound = read_revision::take(&self.context.sequencer, timeouts()).await?;
@@ -436,9 +373,7 @@ impl<'s> RestoreSession<'s> {
         self.grant_all(leases).await?;
         let settings = std::mem::take(&mut self.settings);
         let not_set = until_known(false, |_| settings::set(self.context, settings.clone(), timeouts())).await?;
-        if self.is_closed {
-            mark_unfinished(self.context, MembersChange::Lower).await?;
-        }
+        mark_finished(self.context).await?;
         tracing::info!(revision, ?not_set, "restored a backup");
         Ok(RestoreDone { revision, not_set, leases: granted, leases_without_ttl: 0 })
     }
@@ -611,9 +546,10 @@ where
     }
 }
 
-/// Has placement store that a restore is unfinished, or that none is.
-async fn mark_unfinished(context: &ProxyContext, change: fn(RaisedAlarm) -> MembersChange) -> Result<(), Status> {
-    until_confirmed(|| members::change(context, change(UNFINISHED_RESTORE), timeouts())).await
+/// Has placement store that no restore is unfinished.
+async fn mark_finished(context: &ProxyContext) -> Result<(), Status> {
+    let change = || alarm::set_restoring(false, context.heartbeater.cluster_version());
+    until_confirmed(|| members::change(context, change(), timeouts())).await
 }
 
 /// Makes a change of placement's alarms, and repeats it if placement has not confirmed it: the second time changes nothing. If the last one

@@ -10,3 +10,4 @@ mod migrate;
 pub(crate) mod point_in_time;
 mod resume;
 mod standby;
+mod versions;

@@ -30,7 +30,7 @@ const BLOCK: u64 = 512;
 const PART_BYTES: usize = 4 << 20;
 /// The maximum, if a single transaction is larger.
 const PART_BYTES_MAX: usize = 16 << 20;
-/// A change that would make the part larger than this begins the next one, because 0.3.0 rejects parts of more than 40 MiB.
+/// A change that would make the part larger than this begins the next one, so that a part stays below the size that a proxy accepts.
 const PART_ROOM: usize = 36 << 20;
 const PART_LEASES: usize = 10_000;
 /// Formats in which people keep snapshots: name, and the bytes that show it, with their position.

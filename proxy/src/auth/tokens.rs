@@ -5,7 +5,7 @@
 //! wall clocks; a wrong one only makes tokens live longer or shorter.
 //!
 //! A limited token is issued without a leader, by a password that may have been changed since. It is a simple token behind a prefix, which
-//! the signature covers. So [`TokenProvider::check`] rejects it, and so does 0.2.0.
+//! the signature covers. So [`TokenProvider::check`] rejects it.
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;

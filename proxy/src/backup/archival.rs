@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
+use braid_proto::command_version::outdated_request;
 use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::archival_server::Archival;
 use braid_proto::pb::destination_hold_request::Change;
 use braid_proto::pb::{
-    DestinationHoldRequest, DestinationHoldResponse, FollowedRequest, FollowedResponse, HoldHistoryRequest,
-    KeepHistoryRequest, KeepHistoryResponse, ReadOthersRequest, ReadVersionsRequest, ReadVersionsResponse, RestorePart,
-    RestoredLease, VersionsResponse,
+    DestinationHoldRequest, DestinationHoldResponse, FollowedRequest, FollowedResponse, KeepHistoryRequest,
+    KeepHistoryResponse, ReadOthersRequest, ReadVersionsRequest, ReadVersionsResponse, RestorePart, RestoredLease,
+    VersionsResponse,
 };
 use braid_store_client::read_revision;
 use bytes::Bytes;
@@ -20,15 +21,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{
-    PAGES_READY, PageSink, history_hold, leases, must_be_whole, overtaken, read_in_order, timeouts, users, versions,
-};
+use super::{PAGES_READY, PageSink, history_hold, leases, must_be_whole, overtaken, read_in_order, timeouts, users};
 use crate::audit::{self, Pollers};
 use crate::backup::settings;
 use crate::context::ProxyContext;
 
-/// Maximum number of parts in format 1, whose readers hold one block of each in memory.
-const PARTS_MAX: usize = 64;
 /// Maximum length of the name of a backup's place, in bytes.
 const PLACE_BYTES_MAX: usize = 1_024;
 
@@ -55,10 +52,14 @@ impl Archival for ArchivalService {
         request: Request<KeepHistoryRequest>,
     ) -> Result<Response<Self::KeepHistoryStream>, Status> {
         self.context.require_root(&request).await?;
+        let KeepHistoryRequest { revision, resumable, release, all_cuts } = request.into_inner();
+        // `Gate::Since0_7`. To ignore these would silently drop a hold.
+        if resumable || release {
+            return Err(outdated_request());
+        }
         must_be_whole(&self.context).await?;
         let context = Arc::clone(&self.context);
         let bound = read_revision::take(&context.sequencer, timeouts()).await?;
-        let KeepHistoryRequest { revision, resumable, release, all_cuts } = request.into_inner();
         let revision = if revision == 0 { bound.revision } else { revision };
         if revision < 0 || revision > bound.revision {
             return Err(Status::invalid_argument(format!(
@@ -66,15 +67,12 @@ impl Archival for ArchivalService {
                 bound.revision
             )));
         }
-        if resumable || release {
-            history_hold::send(&context, HoldHistoryRequest { revision, resumable, release }).await;
-        }
         let response = KeepHistoryResponse {
             cluster_id: context.config.cluster_id.0,
             revision,
             newest: bound.revision,
             compacted: bound.compacted,
-            cuts: cuts(&context, if resumable || all_cuts { usize::MAX } else { PARTS_MAX }).await?,
+            cuts: if all_cuts { cuts(&context).await? } else { Vec::new() },
         };
         let (responses, sent) = mpsc::channel(1);
         _ = responses.try_send(Ok(response));
@@ -82,7 +80,7 @@ impl Archival for ArchivalService {
             tokio::select! {
                 biased;
                 () = responses.closed() => {}
-                never = history_hold::keep(&context, revision, resumable) => match never {},
+                never = history_hold::keep(&context, revision) => match never {},
             }
         });
         Ok(Response::new(ReceiverStream::new(sent).boxed()))
@@ -94,6 +92,10 @@ impl Archival for ArchivalService {
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
         self.context.require_root(&request).await?;
         let ReadVersionsRequest { revision, start, end, ordered, block_compacted } = request.into_inner();
+        // `Gate::Since0_7`.
+        if !ordered {
+            return Err(outdated_request());
+        }
         if start.is_empty() {
             self.context.heartbeater.begin_backup(revision);
         }
@@ -102,7 +104,7 @@ impl Archival for ArchivalService {
         let (responses, sent) = mpsc::channel(PAGES_READY);
         tokio::spawn(async move {
             let (sender, mut read) = mpsc::channel(1);
-            let pages = PageSink { sender, block_compacted: block_compacted.filter(|_| ordered) };
+            let pages = PageSink { sender, block_compacted };
             let taken = responses.clone();
             // Ends when the receiver is dropped.
             let passing = async move {
@@ -113,11 +115,7 @@ impl Archival for ArchivalService {
                 }
             };
             let reading = async {
-                let span = KeyRange::user(&start, &end);
-                let floor = match ordered {
-                    true => read_in_order(&context, span, None, revision, &pages).await,
-                    false => versions(&context, span, revision, &pages).await,
-                };
+                let floor = read_in_order(&context, KeyRange::user(&start, &end), None, revision, &pages).await;
                 drop(pages);
                 floor
             };
@@ -182,11 +180,10 @@ fn check_destination_name(name: &str) -> Result<(), Status> {
     Ok(())
 }
 
-/// The start keys of regions, or only some of them if there would be too many parts.
-async fn cuts(context: &ProxyContext, parts_max: usize) -> Result<Vec<Bytes>, Status> {
+/// The start keys of all regions but the first.
+async fn cuts(context: &ProxyContext) -> Result<Vec<Bytes>, Status> {
     let found = context.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts()).await?;
-    let in_each = found.len().div_ceil(parts_max).max(1);
-    let starts = found.iter().skip(in_each).step_by(in_each).filter_map(|(_, piece)| strip_user(&piece.start));
+    let starts = found.iter().skip(1).filter_map(|(_, piece)| strip_user(&piece.start));
     // As the end of a part, the first possible key would mean that it has no end.
     Ok(starts.filter(|start| start[..] != [0]).collect())
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use braid_common::pool::PoolPeer;
 use braid_placement_client::CLUSTER_KEY;
 use braid_proto::address::host_port;
+use braid_proto::frozen_text::USERS_UNKNOWN;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::bundle_client::BundleClient;
 use braid_proto::pb::bundle_server::Bundle;
@@ -37,10 +38,16 @@ impl BundleService {
     async fn require_root(&self, request: &Request<DescribeRequest>, timeouts: Timeouts) -> Result<(), Status> {
         let (auth, DescribeRequest { user, password, .. }) = (&self.context.auth, request.get_ref());
         auth.wait_until_loaded().await?;
-        if user.is_empty() || auth.is_off() {
-            return self.context.caller(request, RightsAge::Known, timeouts).await?.require_root();
+        // `Gate::Since0_7`: the command of 0.6.0 sends a password instead of a token.
+        if !user.is_empty() && !auth.is_off() {
+            return auth.caller_by_password(user, password.clone()).await?.require_root();
         }
-        auth.caller_by_password(user, password.clone()).await?.require_root()
+        // Without a leader, a login yields only a limited token. That age also admits everyone while the users are unknown.
+        let caller = self.context.caller(request, RightsAge::Any, timeouts).await?;
+        if caller.is_anybody() && !auth.is_off() {
+            return Err(Status::unavailable(USERS_UNKNOWN));
+        }
+        caller.require_root()
     }
 
     /// All processes, some of them several times. `listed`: the stores, if placement's leader has answered.

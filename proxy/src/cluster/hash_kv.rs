@@ -67,7 +67,7 @@ pub async fn hash_kv(
         let hashed = tokio::select! {
             biased;
             hashed = hash(context, KeyRange::user(b"", &[0]), revision, overall) => hashed,
-            never = history_hold::keep(context, revision, false) => match never {},
+            never = history_hold::keep(context, revision) => match never {},
         };
         match hashed {
             Ok(hash) => {

@@ -15,7 +15,6 @@
 use std::sync::Arc;
 
 use braid_common::budget;
-use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use braid_proto::etcd::mvccpb::KeyValue;
@@ -320,7 +319,7 @@ async fn counts(
         return Ok(known);
     }
     // Only a restore adds keys to a revision that can be read already.
-    let is_final = !context.heartbeater.status().alarms.contains(&UNFINISHED_RESTORE);
+    let is_final = !context.heartbeater.status().closed_by.restore;
     let count = RangeRequest { count_only: true, ..request.clone() };
     let responses =
         read_parallel(context, pieces.iter().map(|(_, piece)| (piece.clone(), count.clone())).collect(), timeouts);

@@ -5,7 +5,7 @@
 //!
 //! | Request | |
 //! |---|---|
-//! | gRPC's content type, no header that browsers add | accepted |
+//! | gRPC's content type, no header that browsers add | accepted, unless it is from a command of a distant release ([`command_version`]) |
 //! | gRPC's content type, `Origin` or `Sec-Fetch-Site` | rejected: a browser has sent it for a page |
 //! | another content type, for a path that [`crate::paths`] reserves for gRPC | rejected: browsers allow every page to send that |
 //! | another content type, for a path that is not in that table, or not on this port | rejected: there is no such page |
@@ -16,6 +16,7 @@
 //! The server's own pages are no exception, because they use JSON. A page from a domain that was pointed to this machine looks like one of
 //! them.
 
+use braid_proto::command_version;
 use http::header::{CONTENT_TYPE, LOCATION, ORIGIN, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use tonic::Status;
@@ -39,7 +40,7 @@ pub fn rejection<B>(port: PortKind, request: &Request<B>) -> Option<Response<Bod
     let (headers, path) = (request.headers(), request.uri().path());
     let refusal = match is_grpc(headers) {
         true if is_from_browser(headers) => Status::permission_denied(OF_A_PAGE).into_http(),
-        true => return None,
+        true => return command_version::early_response(path, headers).map(Status::into_http),
         false => match paths::find(port, path).map(|row| row.pages) {
             Some(BrowserAccess::Rejected) => plain(StatusCode::UNSUPPORTED_MEDIA_TYPE, NOT_GRPC),
             Some(_) => return redirect(port, request.uri()),
@@ -122,6 +123,14 @@ mod tests {
             assert_eq!(refused(call, &[("content-type", kind)]), Some((415, None)), "{kind}");
         }
         assert_eq!(refused(call, &[]), Some((415, None)));
+    }
+
+    #[test]
+    fn a_command_of_a_distant_release_is_refused() {
+        let from =
+            |agent| refused("/braid.Admin/StoreSet", &[("content-type", "application/grpc"), ("user-agent", agent)]);
+        assert_eq!(from("braid/0.1.0"), Some((200, Some("9".to_owned()))));
+        assert_eq!(from(command_version::COMMAND_AGENT), None);
     }
 
     #[test]

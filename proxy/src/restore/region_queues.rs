@@ -19,7 +19,7 @@ use braid_proto::pb::RestoredTxn;
 use bytes::Bytes;
 use prost::Message as _;
 
-/// Maximum bytes in progress. Beyond it, nothing more is accepted.
+/// Maximum bytes in progress. The command keeps to it.
 const BYTES_MAX: usize = 64 << 20;
 /// Loads are combined up to this size.
 const TOGETHER_MAX: usize = 4 << 20;
@@ -43,8 +43,6 @@ pub struct RestoreQueues {
     ready: VecDeque<Bytes>,
     /// Loads that no lane can accept yet.
     held: VecDeque<RestoreBatch>,
-    /// Total size of all lanes.
-    bytes: usize,
     /// Ranges of regions that have received something, as they were then. They may have newer revisions of other keys.
     sent: Vec<KeyRange>,
 }
@@ -65,11 +63,6 @@ struct RestoreQueue {
 }
 
 impl RestoreQueues {
-    /// Whether more can be added, in a process whose budget has this size.
-    pub fn has_room(&self, budget: usize) -> bool {
-        self.held.is_empty() && self.bytes < bytes_max(budget)
-    }
-
     pub fn add(&mut self, range: &KeyRange, load: RestoreBatch) {
         // The held loads may have the same keys.
         if !self.held.is_empty() || self.is_crossed(range) {
@@ -81,7 +74,6 @@ impl RestoreQueues {
             RestoreQueue { end: range.end.clone(), loads: VecDeque::new() }
         });
         let bytes = load.txns.iter().map(RestoredTxn::encoded_len).sum();
-        self.bytes += bytes;
         lane.loads.push_back((load, bytes));
     }
 
@@ -108,7 +100,7 @@ impl RestoreQueues {
             bytes += size;
             load.txns.extend(lane.loads.pop_front()?.0.txns);
         }
-        // Its size still counts until it has arrived.
+        // The lane stays until the load has arrived.
         lane.loads.push_front((RestoreBatch::default(), bytes));
         let range = KeyRange { start: name.clone(), end: lane.end.clone() };
         let again = self.sent.iter().any(|sent| sent.overlaps(&range));
@@ -121,7 +113,7 @@ impl RestoreQueues {
     /// The current load of a lane has arrived.
     pub fn done(&mut self, name: Bytes) {
         let Some(lane) = self.lanes.get_mut(&name) else { return };
-        self.bytes -= lane.loads.pop_front().map_or(0, |(_, bytes)| bytes);
+        lane.loads.pop_front();
         match lane.loads.is_empty() {
             true => _ = self.lanes.remove(&name),
             false => self.ready.push_back(name),
@@ -133,7 +125,6 @@ impl RestoreQueues {
     pub fn cut(&mut self, name: &Bytes, load: RestoreBatch) -> Vec<RestoreBatch> {
         let mut anew = vec![load];
         if let Some(lane) = self.lanes.remove(name) {
-            self.bytes -= lane.loads.iter().map(|(_, bytes)| bytes).sum::<usize>();
             anew.extend(lane.loads.into_iter().skip(1).map(|(load, _)| load));
         }
         anew.extend(self.held.drain(..));

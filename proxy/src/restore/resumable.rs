@@ -34,7 +34,6 @@ use crate::context::ProxyContext;
 const SOURCE_BYTES_MAX: usize = 1_024;
 /// Two heartbeats, with which other proxies hear that the cluster is closed.
 const CLOSING: Duration = Duration::from_secs(2);
-const OLD_PLACEMENT: &str = "braid: the placement leader is older than 0.6.0";
 
 pub async fn begin(context: &Arc<ProxyContext>, request: BeginRestoreRequest) -> Result<BeginRestoreResponse, Status> {
     let BeginRestoreRequest { source, dry_run, standby } = request;
@@ -61,11 +60,7 @@ pub async fn begin(context: &Arc<ProxyContext>, request: BeginRestoreRequest) ->
                 standby,
                 ..RestoreCheckpoint::default()
             };
-            let stored = unfinished(ask_placement(context, Some(Change::Begin(new))).await?, &source)?;
-            if standby.is_some() && stored.standby.is_none() {
-                clear(context).await?;
-                return Err(Status::unimplemented(OLD_PLACEMENT));
-            }
+            unfinished(ask_placement(context, Some(Change::Begin(new))).await?, &source)?;
             // This proxy rejects clients from now on, the others after their next heartbeats.
             context.heartbeater.fresh_or_last_status().await;
         }
@@ -141,7 +136,7 @@ pub async fn finish(
     context: &Arc<ProxyContext>,
     mut requests: Streaming<FinishRestoreRequest>,
 ) -> Result<RestoreDone, Status> {
-    let mut restoring = RestoreSession { is_closed: true, ..RestoreSession::again(context) };
+    let mut restoring = RestoreSession::again(context);
     let mut ttls = HashMap::new();
     let (source, end, done, unknown_ttl) = loop {
         let request = requests.message().await?.ok_or_else(|| Status::aborted("braid: the backup is incomplete"))?;
@@ -239,20 +234,14 @@ async fn raise_revision(context: &ProxyContext, checkpoint: &RestoreCheckpoint, 
         }
         abort_if_written(context, checkpoint).await?;
         let stored = ask_placement(context, Some(Change::SkipRevisions(checkpoint.source.clone()))).await?;
-        if unfinished(stored, &checkpoint.source)?.begun_epoch != 0 {
-            return Err(Status::unimplemented(OLD_PLACEMENT));
-        }
+        unfinished(stored, &checkpoint.source)?;
     }
     until_known(false, |_| skip_to(&context.sequencer, revision)).await
 }
 
 /// Keeps an earlier restore from resuming among the keys of another source.
 pub async fn clear(context: &ProxyContext) -> Result<(), Status> {
-    match ask_placement(context, Some(Change::Clear(true))).await {
-        // The leader is older than 0.5.0.
-        Err(status) if status.code() == Code::Unimplemented => Ok(()),
-        cleared => cleared.map(drop),
-    }
+    ask_placement(context, Some(Change::Clear(true))).await.map(drop)
 }
 
 /// Ends the restore for good if a client has written, because the next sequencer could not tell.
@@ -285,8 +274,7 @@ async fn advance(context: &ProxyContext, source: &str, progress: RestoreProgress
     let checkpoint = usable(unfinished(ask_placement(context, Some(Change::Advance(reported))).await?, source)?)?;
     if progress_of(&checkpoint).recoveries != recoveries {
         return Err(Status::aborted(
-            "braid: regions were recovered during the restore, so its keys have to be loaded again, by braid restore of \
-             version 0.6.0 or later",
+            "braid: regions were recovered during the restore, so its keys have to be loaded again: run braid restore again",
         ));
     }
     Ok(checkpoint)

@@ -19,6 +19,8 @@ use braid_snapshot::reader::EtcdSnapshot;
 use etcd_client::{Client, Txn, TxnOp};
 use parking_lot::Mutex;
 use serde_json::Value;
+use tonic::Status;
+use tonic::transport::Channel;
 
 use crate::api::etcdctl::Etcdctl;
 use crate::backups::closed::wait_until_probed;
@@ -203,6 +205,42 @@ fn one_key() -> RestorePart {
     RestorePart { txns, by_key: true, ..RestorePart::default() }
 }
 
+const SOURCE: &str = "a backup";
+
+fn end_at(revision: i64) -> RestorePart {
+    RestorePart { end: Some(RestoreEnd { revision, compacted: 0 }), ..RestorePart::default() }
+}
+
+fn load_one_key() -> LoadRestoreRequest {
+    LoadRestoreRequest { source: SOURCE.to_owned(), part: Some(one_key()), progress: None }
+}
+
+async fn begin_with_one_key(endpoint: &str) -> RestorationClient<Channel> {
+    let mut client = RestorationClient::connect(endpoint.to_owned()).await.expect("a connection");
+    let begin = BeginRestoreRequest { source: SOURCE.to_owned(), ..BeginRestoreRequest::default() };
+    client.begin_restore(begin).await.expect("the cluster is empty");
+    client.load_restore(load_one_key()).await.expect("nothing was written");
+    client
+}
+
+async fn finish(client: &mut RestorationClient<Channel>, part: RestorePart) -> Result<(), Status> {
+    let request =
+        FinishRestoreRequest { source: SOURCE.to_owned(), part: Some(part), ..FinishRestoreRequest::default() };
+    client.finish_restore(futures::stream::iter([request])).await.map(drop)
+}
+
+/// Takes a revision, like a put at a proxy that has not heard of the restore yet. The next load ends the restore for good.
+async fn abort_by_foreign_write(client: &mut RestorationClient<Channel>) {
+    let step = futures::stream::iter([RestoreStep { part: Some(end_at(2)), again: true }]);
+    client.restore_steps(step).await.expect("a stream").into_inner().message().await.expect("it is taken");
+    must_abort(&client.load_restore(load_one_key()).await.expect_err("the revision has moved"));
+}
+
+#[track_caller]
+fn must_abort(status: &Status) {
+    assert!(status.message().contains("there were writes"), "{status}");
+}
+
 /// A read has been told that there is nothing up to its newest revision.
 #[test]
 fn a_new_cluster_that_was_restarted_and_read_can_still_be_restored() {
@@ -278,8 +316,7 @@ fn a_restarted_cluster_whose_restore_was_interrupted_is_not_used() {
     let mut cluster = TestCluster::dev(&CHEAP);
     let endpoint = cluster.endpoints[0].clone();
     let interrupted = async {
-        let mut client = RestorationClient::connect(endpoint.clone()).await.expect("a connection");
-        client.restore(futures::stream::iter([one_key()])).await.expect_err("there is no end")
+        finish(&mut begin_with_one_key(&endpoint).await, RestorePart::default()).await.expect_err("there is no end")
     };
     let status = tokio::runtime::Runtime::new().expect("a runtime").block_on(interrupted);
     assert_eq!(status.message(), "braid: the backup is incomplete");
@@ -299,31 +336,18 @@ fn a_restarted_cluster_whose_restore_was_interrupted_is_not_used() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_stays_aborted_after_a_foreign_write_and_a_restart() {
     let mut cluster = TestCluster::dev(&[]);
-    let (endpoint, source) = (cluster.endpoints[0].clone(), "a backup".to_owned());
-    let connect = async || RestorationClient::connect(endpoint.clone()).await.expect("a connection");
-    let end =
-        |revision| Some(RestorePart { end: Some(RestoreEnd { revision, compacted: 0 }), ..RestorePart::default() });
-    let must_abort = |status: tonic::Status| assert!(status.message().contains("there were writes"), "{status}");
-    let begin = BeginRestoreRequest { source: source.clone(), ..BeginRestoreRequest::default() };
-    let load = LoadRestoreRequest { source: source.clone(), part: Some(one_key()), progress: None };
-    let mut client = connect().await;
-    client.begin_restore(begin.clone()).await.expect("the cluster is empty");
-    client.load_restore(load.clone()).await.expect("nothing was written");
-    // Takes a revision, like a put at a proxy that has not heard of the restore yet.
-    let step = futures::stream::iter([RestoreStep { part: end(2), again: true }]);
-    client.restore_steps(step).await.expect("a stream").into_inner().message().await.expect("it is taken");
-    must_abort(client.load_restore(load.clone()).await.expect_err("the revision has moved"));
+    let endpoint = cluster.endpoints[0].clone();
+    abort_by_foreign_write(&mut begin_with_one_key(&endpoint).await).await;
 
     crash(&mut cluster);
     let server = Etcdctl::of(&cluster);
     wait_until_probed(&server);
-    let mut client = connect().await;
+    let mut client = RestorationClient::connect(endpoint).await.expect("a connection");
+    let begin = BeginRestoreRequest { source: SOURCE.to_owned(), ..BeginRestoreRequest::default() };
     let rejected = client.begin_restore(begin).await.expect_err("it cannot be resumed");
     assert!(rejected.message().contains("empty data directories"), "{rejected}");
-    must_abort(client.load_restore(load).await.expect_err("it cannot continue"));
-    let finish =
-        futures::stream::iter([FinishRestoreRequest { source, part: end(5), ..FinishRestoreRequest::default() }]);
-    must_abort(client.finish_restore(finish).await.expect_err("it cannot be completed"));
+    must_abort(&client.load_restore(load_one_key()).await.expect_err("it cannot continue"));
+    must_abort(&finish(&mut client, end_at(5)).await.expect_err("it cannot be completed"));
     assert!(server.error(&["put", "b", "1"], b"").contains("a restore was not completed"));
 }
 
@@ -331,21 +355,14 @@ async fn restore_stays_aborted_after_a_foreign_write_and_a_restart() {
 #[test]
 fn every_server_accepts_writes_as_soon_as_a_restore_is_complete() {
     let cluster = TestCluster::servers(&[]);
-    let (runtime, endpoint) = (tokio::runtime::Runtime::new().expect("a runtime"), cluster.endpoints[0].clone());
-    let (parts, sent) = futures::channel::mpsc::unbounded();
-    parts.unbounded_send(one_key()).expect("it is open");
-    let restored = runtime.spawn(async move {
-        RestorationClient::connect(endpoint).await.expect("a connection").restore(sent).await.expect("it is complete")
-    });
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let mut client = runtime.block_on(begin_with_one_key(&cluster.endpoints[0]));
     for endpoint in &cluster.endpoints {
         wait_for("the server to hear of the restore", || {
             http_get(endpoint, "/health").into_iter().find(|(status, _)| *status == 503)
         });
     }
-    let end = RestorePart { end: Some(RestoreEnd { revision: 5, compacted: 0 }), ..RestorePart::default() };
-    parts.unbounded_send(end).expect("it is open");
-    drop(parts);
-    runtime.block_on(restored).expect("it has not failed");
+    runtime.block_on(finish(&mut client, end_at(5))).expect("it is complete");
     cluster.endpoints.iter().rev().for_each(|endpoint| Etcdctl::at(endpoint).put("b", "1"));
 }
 
@@ -354,18 +371,8 @@ fn every_server_accepts_writes_as_soon_as_a_restore_is_complete() {
 fn keys_that_an_earlier_restore_has_left_keep_the_next_one_out() {
     let cluster = TestCluster::dev(&CHEAP);
     let endpoint = cluster.endpoints[0].clone();
-    let left = async {
-        let mut client = RestorationClient::connect(endpoint.clone()).await.expect("a connection");
-        // Raises the alarm, as every restore and migration does first. Otherwise a heartbeat with the key's revision stops the sequencer.
-        let begun =
-            RestorePart { txns: vec![RestoredTxn { revision: 4, changes: Vec::new() }], ..RestorePart::default() };
-        let status = client.restore(futures::stream::iter([begun])).await.expect_err("it has no end");
-        assert_eq!(status.message(), "braid: the backup is incomplete");
-        // A step is answered once its keys have arrived.
-        let step = futures::stream::iter([RestoreStep { part: Some(one_key()), again: true }]);
-        let mut responses = client.restore_steps(step).await.expect("a stream").into_inner();
-        responses.message().await.expect("it is taken").expect("an answer")
-    };
+    // That drops the checkpoint, so only the key tells of the restore.
+    let left = async { abort_by_foreign_write(&mut begin_with_one_key(&endpoint).await).await };
     tokio::runtime::Runtime::new().expect("a runtime").block_on(left);
     let (done, said) = restore(&["proxy/tests/fixtures/etcd-3.7.1.snapshot", "--endpoints", &endpoint]);
     assert!(!done && said.contains("an earlier restore into this cluster was not completed"), "{said}");
@@ -377,12 +384,9 @@ fn nothing_is_shown_before_its_users_are_restored() {
     let cluster = TestCluster::dev(&CHEAP);
     let endpoint = cluster.endpoints[0].clone();
     let nameless = UserChange { change: Some(Change::AddUser(AuthUserAddRequest::default())) };
-    let end = Some(RestoreEnd { revision: 5, compacted: 0 });
-    let whole = RestorePart { users: vec![nameless], end, ..one_key() };
-    let rejected = async {
-        let mut client = RestorationClient::connect(endpoint).await.expect("a connection");
-        client.restore(futures::stream::iter([whole])).await.expect_err("a user needs a name")
-    };
+    let last = RestorePart { users: vec![nameless], ..end_at(5) };
+    let rejected =
+        async { finish(&mut begin_with_one_key(&endpoint).await, last).await.expect_err("a user needs a name") };
     let status = tokio::runtime::Runtime::new().expect("a runtime").block_on(rejected);
     assert_eq!(status.message(), error::USER_EMPTY.message);
     assert!(Etcdctl::of(&cluster).error(&["get", "a"], b"").contains("a restore was not completed"));

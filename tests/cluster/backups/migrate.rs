@@ -688,9 +688,6 @@ fn etcd_assigns_no_revision_that_clients_have_seen_and_can_move_again() {
     assert_eq!([keys(&old, &[]), keys(&old, &["--rev=2"])], [before.clone(), before], "nothing is added or compacted");
     drop(cluster);
 
-    // Version 0.1.0 left this key behind.
-    old.lines_with(&["txn"], "\nput \"\\x00braid migrate, void\" x\n\n\n");
-    assert!(keys(&old, &[])[0]["key"].as_str().is_some_and(|key| key.starts_with("AGJyYWlk")));
     let cluster = TestCluster::dev(&[]);
     let (new, this) = (Etcdctl::of(&cluster), MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
     this.cuts_over();

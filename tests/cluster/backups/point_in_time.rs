@@ -419,7 +419,7 @@ fn a_backup_goes_on_where_it_was_broken_off_and_a_prefix_comes_back_into_a_clust
     let shown = says(&mut command(&[&prefix[..], &["--dry-run"]].concat()));
     assert!(shown.contains("~ app/one\n+ app/two\n- app/new\n"), "{shown}");
     assert_eq!(server.get("app/one"), ["app/one", "bad"], "nothing has changed");
-    // Scripts for builds before 0.1.0 (768648f) do not say --yes.
+    // Without a terminal, it needs no --yes.
     let restored = says(&mut command(&[&prefix[..], &["--delete"]].concat()));
     assert!(restored.contains("warning: about to put 2 keys and delete 1. This cluster is in use"), "{restored}");
     assert_eq!(server.get("app/one"), ["app/one", &good]);

@@ -61,7 +61,7 @@ fn every_change_arrives_once_and_those_of_a_key_in_order() {
                 0 => _ = real.insert(key(random.below(KEYS))),
                 1 => _ = real.remove(&key(random.below(KEYS))),
                 2 => known.clone_from(&real),
-                3 | 4 if revision < 200 && lanes.has_room(usize::MAX) => {
+                3 | 4 if revision < 200 && lanes.held.is_empty() => {
                     let mut load = RestoreBatch::default();
                     for _ in 0..=random.below(5) {
                         revision += 1;
@@ -89,27 +89,9 @@ fn every_change_arrives_once_and_those_of_a_key_in_order() {
             side_by_side = side_by_side.max(under_way.len());
         }
         assert_eq!(sent, arrived, "seed {seed}");
-        assert!(lanes.has_room(usize::MAX) && lanes.lanes.is_empty() && lanes.bytes == 0, "seed {seed}");
+        assert!(lanes.held.is_empty() && lanes.lanes.is_empty(), "seed {seed}");
         assert!(side_by_side > 1, "seed {seed}");
     }
-}
-
-#[test]
-fn no_more_is_taken_than_there_is_room_for() {
-    let mut lanes = RestoreQueues::default();
-    let large = || {
-        let mut change = change(&key(1));
-        change.kv.as_mut().expect("a key").value = vec![0; BYTES_MAX / 2].into();
-        RestoreBatch { txns: vec![RestoredTxn { revision: 1, changes: vec![change] }], ..RestoreBatch::default() }
-    };
-    lanes.add(&KeyRange::default(), large());
-    assert!(lanes.has_room(usize::MAX));
-    lanes.add(&KeyRange::default(), large());
-    assert!(!lanes.has_room(usize::MAX));
-    let ReadyRestoreBatch { lane, .. } = lanes.next().expect("one may go");
-    assert!(lanes.next().is_none(), "the other one waits for it");
-    lanes.done(lane);
-    assert!(lanes.has_room(usize::MAX) && lanes.next().is_some());
 }
 
 #[test]
@@ -129,7 +111,7 @@ fn what_waits_goes_together_in_order_and_says_whether_its_region_is_new() {
         assert_eq!((revisions(&next.load), next.again), (expected.to_vec(), true));
         lanes.done(next.lane);
     }
-    assert!(lanes.next().is_none() && lanes.bytes == 0);
+    assert!(lanes.next().is_none() && lanes.lanes.is_empty());
 
     // Loads with whole histories of keys are not combined, because the next ones may have happened earlier, or be repetitions.
     for (revision, by_key) in [(1, true), (2, true), (3, false), (4, false)] {

@@ -56,7 +56,7 @@ pub async fn run(program: &dyn ProgramHooks, args: RestoreArgs) -> Result<()> {
             // A wrong backup is reported first, as it is without a cluster.
             BackupSource::open(&args).await.with_context(|| failed(&args))?;
         }
-        if standby::promote::run_if_standby(client, &args, last?.unwrap_or_default()).await? {
+        if standby::promote::run_if_standby(client, &args, last?).await? {
             return Ok(());
         }
     }
@@ -139,12 +139,10 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>, client: Option<Arc<
 /// Prints the result: what was loaded, from which kind of source, and its revision.
 fn say_restored((loaded, source, revision): (String, &str, i64), ending: &Ending, done: &RestoreDone) {
     let kept = if ending.end.compacted == done.revision { ", and earlier history is compacted" } else { "" };
-    // Servers before 0.6.0 do not count leases.
-    let leases = done.leases.max(ending.leases.len() as u64);
     let users = ending.users.users.iter().filter(|user| matches!(user.change, Some(Change::AddUser(_)))).count();
     say(format_args!(
         "restored {loaded}, {} and {}; the {source}'s revision was {revision}, the cluster's is {}{kept}",
-        counted(leases, "lease", "leases"),
+        counted(done.leases, "lease", "leases"),
         counted(users, "user", "users"),
         done.revision
     ));

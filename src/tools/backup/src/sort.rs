@@ -1,7 +1,6 @@
 //! Sorts versions in bounded memory: runs that do not fit are compressed into unnamed temporary files, and merged.
 //!
-//! Full backups of format 2 arrive sorted. This is for etcd's snapshots, format 1, servers before 0.5.0, and very long histories of one
-//! key.
+//! Full backups of format 2 arrive sorted. This is for etcd's snapshots, format 1, and very long histories of one key.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Seek as _};

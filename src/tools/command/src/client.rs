@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use braid_proto::admin::DIAGNOSIS_LOGIN;
+use braid_proto::cluster_version::Release;
+use braid_proto::command_version::is_refusal;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::AuthenticateRequest;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
@@ -29,6 +31,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use crate::security::{EndpointDialler, SecurityArgs};
+use crate::server_version;
 
 mod hedge;
 
@@ -59,6 +62,11 @@ pub struct NoResponseError(String);
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct AuthDeniedError(String);
+
+/// The command and the server are more than one release apart. Only another program helps.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct VersionError(String);
 
 /// The user that makes the calls.
 #[derive(Default)]
@@ -105,6 +113,8 @@ struct EndpointState {
     /// Whether a login has shown that. Each one counts as a rejected call, so [`Self::call`] makes no further one. Other calls do, because
     /// they may go on for days, and migrations turn authentication on.
     is_auth_off: AtomicBool,
+    /// Whether its version has to be checked before the next call.
+    needs_check: AtomicBool,
 }
 
 /// One endpoint, for one call.
@@ -143,10 +153,18 @@ impl CommandClient {
                 url,
                 token: Mutex::default(),
                 is_auth_off: false.into(),
+                needs_check: false.into(),
             })
         };
         let servers = urls.into_iter().map(server).collect::<Result<_>>()?;
         Ok(Self { servers, dial, user, at: AtomicUsize::new(0), answered: AtomicBool::new(false) })
+    }
+
+    /// Checks the version of each endpoint before its first call. Then the endpoints have to be braid.
+    #[must_use]
+    pub fn checking_versions(mut self) -> Self {
+        self.servers.iter_mut().for_each(|server| server.needs_check = true.into());
+        self
     }
 
     /// For tests: a cluster without users behind a single channel.
@@ -156,6 +174,7 @@ impl CommandClient {
             channel,
             token: Mutex::default(),
             is_auth_off: false.into(),
+            needs_check: false.into(),
         }];
         Self {
             servers,
@@ -266,6 +285,7 @@ impl CommandClient {
         let ClientUser { login, rights, flag_prefix } = &self.user;
         let (user, password) = (format!("--{flag_prefix}user"), format!("--{flag_prefix}password"));
         match status.code() {
+            _ if is_refusal(status) => VersionError(format!("{url}: {}", status.message())).into(),
             _ if status.message() == error::USER_EMPTY.message && login.is_none() => AuthDeniedError(format!(
                 "{url} requires authentication; specify {user} and {password} for a user with {rights}"
             ))
@@ -282,7 +302,9 @@ impl CommandClient {
             Code::PermissionDenied => AuthDeniedError(format!("{url}: this requires a user with {rights}")).into(),
             Code::Unimplemented => anyhow!(
                 "{url} is not the client URL of a braid server that supports this request: check the address, and \
-                 whether it or the placement leader runs an older version"
+                 whether it or the placement leader runs an older version; this command has version {}, and needs at least {}",
+                Release::CURRENT,
+                Release::PREVIOUS
             ),
             _ if self.may_help(status) => NoResponseError(format!("{url}: {}", reason(status))).into(),
             _ => anyhow!("{url}: {}", reason(status)),
@@ -326,11 +348,19 @@ impl EndpointState {
     }
 
     async fn session(&self, user: &ClientUser, is_diagnosis: bool) -> Result<EndpointSession, Status> {
+        let session = self.log_in(user, is_diagnosis).await?;
+        if self.needs_check.load(Ordering::Relaxed) {
+            server_version::check(&session).await?;
+            self.needs_check.store(false, Ordering::Relaxed);
+        }
+        Ok(session)
+    }
+
+    async fn log_in(&self, user: &ClientUser, is_diagnosis: bool) -> Result<EndpointSession, Status> {
         let session = |token: Option<Token>| EndpointSession { channel: self.channel.clone(), token, deadline: None };
         let Some((name, password)) = user.login.clone() else { return Ok(session(None)) };
         let mut kept = self.token.lock().await;
-        // A server of 0.2.0 issues no token without a leader, so a diagnosis tries an old one.
-        if let Some((_, token)) = kept.as_ref().filter(|(since, _)| is_diagnosis || since.elapsed() < TOKEN_LASTS) {
+        if let Some((_, token)) = kept.as_ref().filter(|(since, _)| since.elapsed() < TOKEN_LASTS) {
             return Ok(session(Some(token.clone())));
         }
         let mut login = Request::new(AuthenticateRequest { name, password });
@@ -402,6 +432,14 @@ mod tests {
         *user.servers[0].token.lock().await = Some((Instant::now(), Token::from_static("old")));
         user.skip_endpoint();
         assert!(user.servers[0].token.lock().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_refusal_of_the_version_is_final() {
+        let client = open("http://127.0.0.1:1", &SecurityArgs::default(), None);
+        let is_version_error = |status| client.must_end(&status).is_some_and(|error| error.is::<VersionError>());
+        assert!(is_version_error(braid_proto::command_version::outdated_request()));
+        assert!(!is_version_error(Status::failed_precondition("braid: this cluster is in use")));
     }
 
     #[tokio::test]

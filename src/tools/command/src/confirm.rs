@@ -14,7 +14,7 @@ pub fn confirm(yes: bool, what: &str, risk: &str) -> Result<()> {
     confirm_or_warn(yes, what, risk)
 }
 
-/// The same for a command that scripts run without `--yes`, because 0.1.0 (508803b) did not ask. Without a terminal, it only warns.
+/// Like [`confirm`], for a command that the manual lets scripts run without `--yes`. Without a terminal, it only warns.
 pub fn confirm_or_warn(yes: bool, what: &str, risk: &str) -> Result<()> {
     if yes {
         return Ok(());

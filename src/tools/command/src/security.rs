@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use braid_proto::command_version::COMMAND_AGENT;
 use braid_proto::url::{EndpointArg, Url};
 use braid_tls::{Dialler, TlsCredentials, TlsFile, TlsSettings};
 use clap::builder::BoolishValueParser;
@@ -90,12 +91,12 @@ impl EndpointDialler {
         url.socket().map_or_else(|| dialler.clone(), |path| dialler.through(path))
     }
 
-    /// A channel to `url` that connects on first use.
+    /// A channel to `url` that connects on first use. Its calls name the version of this command.
     pub fn channel(&self, url: &Url, configure: impl Fn(Endpoint) -> Endpoint) -> Result<Channel> {
         // tonic needs a host name, even for a connection through a Unix socket.
         let address = if url.socket().is_some() { "http://localhost".to_owned() } else { url.to_string() };
         let endpoint = Endpoint::from_shared(address).with_context(|| format!("{url} is not a valid endpoint"))?;
-        Ok(self.to(url).connect_lazily(&configure(endpoint)))
+        Ok(self.to(url).connect_lazily(&configure(endpoint.user_agent(COMMAND_AGENT)?)))
     }
 
     /// Reads the certificates again, because they may have been renewed. New connections use them.

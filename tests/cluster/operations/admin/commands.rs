@@ -242,7 +242,7 @@ fn wrong_uses(cluster: &TestCluster) {
     assert_eq!(unreachable.status.code(), Some(2), "nobody to ask is no mere warning");
 }
 
-/// Builds before 0.1.0 (768648f) did so without a question.
+/// Without a terminal, that needs no `--yes`.
 fn scripts_can_ask_for_more_replicas_than_there_are_stores(cluster: &TestCluster) {
     let set = cluster.admin_output(&["scheduler", "set", "replicas=5"]);
     let said = String::from_utf8_lossy(&set.stderr);

@@ -51,8 +51,13 @@ pub struct ConnectionArgs {
 }
 
 impl ConnectionArgs {
-    /// A client for long-running work. Dials nothing yet.
+    /// A client of a braid cluster whose version it checks. Dials nothing yet.
     pub(crate) fn client(&self) -> anyhow::Result<CommandClient> {
+        Ok(self.etcd_client()?.checking_versions())
+    }
+
+    /// A client for long-running work with any server that has etcd's API. Dials nothing yet.
+    pub(crate) fn etcd_client(&self) -> anyhow::Result<CommandClient> {
         let user = ClientUser::new(self.user.as_deref(), self.password.as_deref(), "the role root");
         CommandClient::open(&self.endpoints, &self.security, user, |endpoint| {
             let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).keep_alive_while_idle(true);

@@ -228,7 +228,7 @@ fn last_with_keys(links: &[Link]) -> Option<&Link> {
     links.iter().rfind(|(name, _)| !name.is_without_keys())
 }
 
-/// Commands and servers before 0.6.0 record none, and may have added the last links.
+/// The newest id in a chain. Backups written before 0.6.0 have none.
 fn history_id(links: &[Link]) -> Option<String> {
     links.iter().rev().find_map(|(_, manifest)| manifest.history_id.clone())
 }

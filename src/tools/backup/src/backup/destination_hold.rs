@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use braid_command::client::{CommandClient, EndpointSession};
 use braid_proto::pb::DestinationHoldRequest;
 use braid_proto::pb::archival_client::ArchivalClient;
@@ -15,7 +15,7 @@ use braid_proto::pb::destination_hold_request::Change;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{report, warn};
 
@@ -84,23 +84,21 @@ pub async fn renew(client: &CommandClient, dest: &str, ttl: Duration) -> Result<
     change(client, dest, Change::Renew(true), ttl).await
 }
 
-/// Ends the hold of `dest`. Servers before 0.6.0 have none.
+/// Ends the hold of `dest`.
 pub async fn forget(client: &CommandClient, dest: &str) -> Result<()> {
     let request = request(dest, Change::Forget(true), Duration::ZERO);
     client.call_with_retry(async |session| send(&session, request.clone()).await).await.map(drop)
 }
 
-/// See [`braid_archive::manifest::Manifest::history_id`]; `None` from servers before 0.6.0.
-pub async fn history_id(session: &EndpointSession) -> Result<Option<String>, Status> {
+/// See [`braid_archive::manifest::Manifest::history_id`].
+pub async fn history_id(session: &EndpointSession) -> Result<String, Status> {
     send(session, DestinationHoldRequest::default()).await
 }
 
 async fn change(client: &CommandClient, dest: &str, change: Change, ttl: Duration) -> Result<()> {
     let request = request(dest, change, ttl);
     let sent = client.call_with_retry(async |session| send(&session, request.clone()).await);
-    let sent = timeout(REQUEST_TIMEOUT, sent).await.context("the cluster has not confirmed the hold on history")?;
-    ensure!(sent?.is_some(), "servers before 0.6.0 hold no history for a destination");
-    Ok(())
+    timeout(REQUEST_TIMEOUT, sent).await.context("the cluster has not confirmed the hold on history")?.map(drop)
 }
 
 fn request(dest: &str, change: Change, ttl: Duration) -> DestinationHoldRequest {
@@ -108,13 +106,10 @@ fn request(dest: &str, change: Change, ttl: Duration) -> DestinationHoldRequest 
     DestinationHoldRequest { destination: report::bare(dest).to_owned(), change: Some(change), ttl_ms }
 }
 
-/// Returns the id of the history; `None` if the server is too old.
-async fn send(session: &EndpointSession, request: DestinationHoldRequest) -> Result<Option<String>, Status> {
-    match ArchivalClient::new(session.channel.clone()).hold_for_destination(session.request(request)).await {
-        Ok(response) => Ok(Some(response.into_inner().history_id)),
-        Err(status) if status.code() == Code::Unimplemented => Ok(None),
-        Err(status) => Err(status),
-    }
+/// Returns the id of the history.
+async fn send(session: &EndpointSession, request: DestinationHoldRequest) -> Result<String, Status> {
+    let response = ArchivalClient::new(session.channel.clone()).hold_for_destination(session.request(request)).await?;
+    Ok(response.into_inner().history_id)
 }
 
 async fn keep_renewing(

@@ -16,6 +16,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_archive::manifest::Manifest;
 use braid_archive::name::{BackupName, format_time};
 use braid_archive::timeline;
+use braid_command::client::VersionError;
 use braid_command::progress;
 use braid_command::stop::StopSignal;
 use braid_proto::url::Url;
@@ -256,6 +257,7 @@ async fn follow(
 /// Whether it is of no use to try again. Only a new process gets new credentials from its environment.
 fn is_final(error: &anyhow::Error) -> bool {
     error.is::<OtherCluster>()
+        || error.is::<VersionError>()
         || error.is::<SpoolError>()
         || error.is::<WriteOnly>()
         || https::are_credentials_invalid(error)

@@ -95,7 +95,7 @@ impl FullBackupContext {
     /// Whether the cluster is known to have another history by now.
     async fn has_left(&self, history_id: Option<&String>) -> Result<bool> {
         let now = self.client.call_with_retry(async |session| destination_hold::history_id(&session).await).await?;
-        Ok(history_id.zip(now).is_some_and(|(then, now)| *then != now))
+        Ok(history_id.is_some_and(|then| *then != now))
     }
 }
 
@@ -196,7 +196,7 @@ async fn begin(
     let sign = BackupHeartbeat::start(context, name, run).await?;
     let others = (metadata::put(context, name, run, others).await?, moment);
     let compacted = said.compacted;
-    let begun = ResumeState { cuts, metadata: Some(others.clone()), compacted, history_id };
+    let begun = ResumeState { cuts, metadata: Some(others.clone()), compacted, history_id: Some(history_id) };
     context.destination.put(name, &format!("{BEGUN}-{run}"), serde_json::to_vec(&begun)?).await?;
     let ResumeState { cuts, history_id, .. } = begun;
     Ok((sign, FullBackupPlan { history, name, cuts, metadata: others, compacted, history_id, done: Vec::new() }))
@@ -235,7 +235,7 @@ async fn resume(context: &FullBackupContext, name: BackupName, files: &FileSizes
 async fn write(context: &FullBackupContext, plan: FullBackupPlan, run: &str, with_hash: bool) -> Result<Manifest> {
     let FullBackupPlan { history: _held, name, mut cuts, metadata: (others, moment), compacted, history_id, done } =
         plan;
-    // Servers before 0.6.0 also cut at the first possible key, which as the end of a part means that it has none.
+    // A backup begun before 0.6.0 may have stored a cut at the first possible key. As the end of a part, that would mean no end.
     cuts.retain(|cut| cut != "00");
     // Several runs may have written the same part, or divided the keys differently.
     let mut done: HashMap<_, _> =

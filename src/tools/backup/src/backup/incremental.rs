@@ -259,9 +259,7 @@ impl ChangeCollector {
         }
         self.written = (revision, u32::MAX);
         let reading = metadata::read(context, self.cluster, revision).await?;
-        if let Some(id) = &reading.history_id
-            && self.history_id.get_or_insert_with(|| id.clone()) != id
-        {
+        if *self.history_id.get_or_insert_with(|| reading.history_id.clone()) != reading.history_id {
             return Ok(Some(HistoryGap::OtherHistoryId));
         }
         self.logs().for_each(|log| log.timeline.add(reading.moment, &reading.metadata));

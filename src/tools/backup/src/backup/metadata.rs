@@ -24,7 +24,7 @@ pub struct MetadataReading {
     /// Leases, users, roles and settings.
     pub metadata: RestorePart,
     /// Read after everything up to the moment's revision.
-    pub history_id: Option<String>,
+    pub history_id: String,
 }
 
 /// The users, roles and settings that a restore of the newest moment would bring back.
@@ -110,7 +110,7 @@ impl StoredMetadata {
         let moment = reading.moment.after(self.newest);
         let name = BackupName { after: revision, time: moment.time, ..self.newest };
         let files = vec![put(context, name, &full::new_run_id(), reading.metadata.clone()).await?];
-        let (moments, history_id) = (vec![moment], reading.history_id.clone());
+        let (moments, history_id) = (vec![moment], Some(reading.history_id.clone()));
         let manifest = Manifest { revision, after: revision, history_id, moments, files, ..Manifest::default() };
         let manifest = manifest.made_at(name.time);
         context.destination.finish(name, &manifest).await?;

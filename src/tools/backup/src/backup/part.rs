@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use super::file_writer::BackupFileWriter;
 use super::full::FullBackupContext;
 use super::history_hold::must_be;
-use crate::sort::{RUN_BYTES, Sorter, VersionIter};
+use crate::sort::VersionIter;
 
 /// Compressed bytes per write.
 const WRITE_BYTES: usize = 1 << 20;
@@ -87,28 +87,22 @@ impl PartCopier<'_> {
         let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pages = archival.read_versions(session.request(request)).await?.into_inner();
         let mut file = self.context.destination.begin(self.backup, &part.name)?;
-        let (mut encoder, mut unordered) = (PartEncoder::new()?, Sorter::new(ChangeOrder::Key, RUN_BYTES));
+        let mut encoder = PartEncoder::new()?;
         let (compacted, mut last_floor) = (self.compacted, None);
         while let Some(page) = pages.message().await? {
             let bytes =
                 page.block.as_ref().map_or_else(|| page.encoded_len(), |block| block.uncompressed_bytes as usize);
             (self.on_page)(bytes);
             self.context.note_read(bytes).await;
-            let ReadVersionsResponse { versions, floor, ordered, block } = page;
+            let ReadVersionsResponse { versions, floor, block, .. } = page;
             last_floor = last_floor.max(floor);
-            let mut versions = versions.into_iter().filter_map(move |version| visible(version, compacted));
-            if let Some(block) = block {
-                encoder = encoder.write_block(block, &mut file).await?;
-            } else if ordered {
-                encoder = encoder.write(Box::new(versions.map(Ok)), &mut file).await?;
-            } else {
-                // Servers before 0.5.0 interleave the pages of several regions.
-                let add = move || versions.try_for_each(|version| unordered.add(version)).map(|()| unordered);
-                unordered = spawn_blocking(add).await??;
-            }
+            let versions = versions.into_iter().filter_map(move |version| visible(version, compacted));
+            encoder = match block {
+                Some(block) => encoder.write_block(block, &mut file).await?,
+                None => encoder.write(Box::new(versions.map(Ok)), &mut file).await?,
+            };
         }
         let floor = last_floor.ok_or_else(|| Status::unavailable("the response was truncated"))?;
-        let encoder = encoder.write(spawn_blocking(|| unordered.finish()).await??, &mut file).await?;
         let (rest, seal) = encoder.writer.finish().context("cannot compress")?;
         file.add(rest.into()).await?;
         file.end().await?;

@@ -4,8 +4,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::{CommandClient, EndpointSession};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, ResponseHeader};
-use braid_proto::pb::RestorePart;
-use braid_proto::pb::restoration_client::RestorationClient;
+use braid_proto::pb::KeepHistoryRequest;
+use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::url::EndpointArg;
 use tokio::sync::{Mutex, RwLock};
 use tonic::{Code, Status};
@@ -62,7 +62,7 @@ impl Sides {
         if let Some(state) = state.filter(|state| state.has_gate()) {
             (old.user, old.password) = (Some(ROOT.to_owned()), Some(state.password.clone()));
         }
-        let (old, new) = (old.client().context("--from")?, new.client().context("--to")?);
+        let (old, new) = (old.etcd_client().context("--from")?, new.client().context("--to")?);
         Ok(Self {
             old,
             new,
@@ -76,7 +76,7 @@ impl Sides {
 
     /// Another connection to the old side, for work in parallel.
     pub fn reconnect_old(&self) -> Result<CommandClient> {
-        self.args.old_side().client().context("--from")
+        self.args.old_side().etcd_client().context("--from")
     }
 
     /// A separate connection to each address of the new side: those in --to, and `more`. Without `logs_in` they have no user.
@@ -85,7 +85,7 @@ impl Sides {
         if !logs_in {
             (side.user, side.password) = (None, None);
         }
-        let open = |target| ConnectionArgs { endpoints: vec![target], ..side.clone() }.client().context("--to");
+        let open = |target| ConnectionArgs { endpoints: vec![target], ..side.clone() }.etcd_client().context("--to");
         let mut ways: Vec<CommandClient> = side.endpoints.iter().cloned().map(open).collect::<Result<_>>()?;
         let others = more.iter().filter_map(|url| url.parse::<EndpointArg>().ok());
         let others = others.filter(|target| !side.endpoints.contains(target));
@@ -98,7 +98,7 @@ impl Sides {
     pub fn old_each(&self) -> Result<Vec<CommandClient>> {
         let side = ConnectionArgs { user: None, password: None, ..self.args.old_side() };
         let open = |target: &EndpointArg| {
-            ConnectionArgs { endpoints: vec![target.clone()], ..side.clone() }.client().context("--from")
+            ConnectionArgs { endpoints: vec![target.clone()], ..side.clone() }.etcd_client().context("--from")
         };
         side.endpoints.iter().map(open).collect()
     }
@@ -141,11 +141,11 @@ impl Sides {
     /// Fails if the old side is a braid, because its alarms do not block all writes at a single moment.
     pub async fn must_come_from_etcd(&self) -> Result<()> {
         let is_braid = self.old.call_with_retry(async |session| {
-            let nothing = futures::stream::empty::<RestorePart>();
-            let asked = RestorationClient::new(session.channel.clone()).restore(session.request(nothing)).await;
-            match asked {
+            // Every release of braid has this call, and it changes nothing.
+            let request = session.request(KeepHistoryRequest::default());
+            match ArchivalClient::new(session.channel.clone()).keep_history(request).await {
                 Err(status) if status.code() == Code::Unimplemented => Ok(false),
-                Err(status) if matches!(status.code(), Code::Aborted | Code::FailedPrecondition) => Ok(true),
+                Err(status) if status.code() == Code::FailedPrecondition => Ok(true),
                 Err(status) => Err(status),
                 Ok(_) => Ok(true),
             }

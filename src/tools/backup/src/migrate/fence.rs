@@ -21,8 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use super::clusters::UNUSED_KEY;
 
-/// Time for writes that a braid server of 0.1.0 (508803b) let in before it learnt of the fence. Later servers confirm the fence
-/// only once such writes have ended.
+/// Time for writes that a braid server let in before it learnt of the fence, and continues after a pause.
 pub const SETTLED: Duration = Duration::from_secs(3);
 /// Time within which a server must reject writes. Those of braid ask for alarms once a second.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -25,7 +25,7 @@ use super::import_stream::{ImportStream, steps};
 use super::interruption::Interruption;
 use super::replication_lag::ReplicationLag;
 use super::state_dir::{MigrationDir, MigrationStage, MoveState};
-use super::{claim, compaction, fence, lockout, replay, reverse_sync};
+use super::{claim, compaction, fence, lockout, reverse_sync};
 use crate::ProgramHooks;
 use crate::backup::say;
 
@@ -144,8 +144,6 @@ async fn first(sides: &Sides, state_dir: &mut MigrationDir) -> Result<MoveState>
     let id = world::random_u64().max(1);
     // Check this now, not after an hour of copying.
     claim::must_be_free(sides, id).await?;
-    // The way back of 0.1.0 has left it there.
-    replay::delete_void(&sides.old).await?;
     *sides.change_log.lock().await =
         Some(ChangeLog::begin(sides.reconnect_old()?, state_dir.path(CHANGES), old.revision).await?);
     let saved = base_snapshot::take(&sides.old, &state_dir.path(SNAPSHOT)).await?;

@@ -79,13 +79,11 @@ impl Ending {
     }
 }
 
-/// The cluster's last restore; `None` if it is older than 0.6.0.
-pub async fn last_restore(client: &CommandClient) -> Result<Option<GetRestoreResponse>> {
-    let asked = client.call_with_retry(async |session| {
-        let asked = service(&session).get_restore(session.request(GetRestoreRequest {})).await;
-        unless(asked, |status| status.code() == Code::Unimplemented)
-    });
-    Ok(asked.await?.ok())
+/// The cluster's last restore.
+pub async fn last_restore(client: &CommandClient) -> Result<GetRestoreResponse> {
+    let ask =
+        async |session: EndpointSession| service(&session).get_restore(session.request(GetRestoreRequest {})).await;
+    Ok(client.call_with_retry(ask).await?.into_inner())
 }
 
 impl RestoreTarget {
@@ -114,7 +112,7 @@ impl RestoreTarget {
         let (done, revision) = (begun.progress.unwrap_or_default(), scan.summary.revision);
         self.recoveries.set(done.recoveries);
         if done.is_loaded {
-            // A command of 0.5.0 has recorded no count.
+            // A checkpoint written by 0.5.0 has no count.
             return Ok(RestoreProgress { revision, keys: done.keys.filter(|_| done.revision == revision), ..done });
         }
         let bar = progress::items("restoring changes", Some(scan.changes_left));
@@ -229,13 +227,9 @@ impl RestoreTarget {
     /// Discards the history before the checkpoint.
     pub async fn compact(&self) -> Result<()> {
         let request = CompactRestoreRequest { source: self.source.clone() };
-        let compact = async |session: EndpointSession| {
-            let compacted = service(&session).compact_restore(session.request(request.clone())).await;
-            unless(compacted, |status| status.code() == Code::Unimplemented)
-        };
-        if self.retry(&mut 1, compact).await?.is_err() && !self.needs_history.replace(true) {
-            warn("servers before 0.6.0 keep all history until the restore ends");
-        }
+        let compact =
+            async |session: EndpointSession| service(&session).compact_restore(session.request(request.clone())).await;
+        self.retry(&mut 1, compact).await?;
         self.uncompacted_bytes.set(0);
         Ok(())
     }

@@ -7,7 +7,7 @@ use prost::Message as _;
 const BYTES: usize = 4 << 20;
 /// The maximum, if a single transaction is larger.
 const BYTES_MAX: usize = 16 << 20;
-/// A change that would make the part larger than this begins the next one, because 0.3.0 rejects parts of more than 40 MiB.
+/// A change that would make the part larger than this begins the next one, so that a part stays below the size that a proxy accepts.
 const ROOM: usize = 36 << 20;
 
 /// Groups changes, which must be added in order.

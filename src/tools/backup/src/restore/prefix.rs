@@ -27,7 +27,6 @@ use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::text::counted;
 use bytes::Bytes;
 use tokio::time::timeout;
-use tonic::Code;
 
 use super::source::{BackupSource, SortedRange};
 use crate::args::restore::RestoreArgs;
@@ -137,13 +136,10 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, e
     restored
 }
 
-/// Has the cluster log the restore, whose writes it cannot tell from others. Servers before 0.5.0 have no audit log.
+/// Has the cluster log the restore, whose writes it cannot tell from others.
 async fn report(client: &CommandClient, request: &ReportRestoreRequest) {
     let reported = client.call_with_retry(async |session| {
-        match RestorationClient::new(session.channel.clone()).report_restore(session.request(request.clone())).await {
-            Err(status) if status.code() != Code::Unimplemented => Err(status),
-            _ => Ok(()),
-        }
+        RestorationClient::new(session.channel.clone()).report_restore(session.request(request.clone())).await.map(drop)
     });
     if let Ok(Err(error)) | Err(error) = timeout(REPORT_TIMEOUT, reported).await.context("no response") {
         warn(format_args!("cannot record the restore in the cluster's audit log: {error:#}"));

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use braid_archive::ArchiveReadError;
 use braid_archive::manifest::Manifest;
 use braid_archive::name::BackupName;
@@ -75,7 +75,6 @@ impl<'t> StandbyLoader<'t> {
     /// The cluster's checkpoint; `None` if it has none of this standby.
     async fn checkpoint(&self) -> Result<Option<RestoreCheckpoint>> {
         let last = load::last_restore(&self.target.client).await?;
-        let last = last.context("a standby needs servers of version 0.6.0 or later")?;
         let checkpoint = last.checkpoint.filter(|checkpoint| checkpoint.source == self.target.source);
         let checkpoint = checkpoint.filter(|checkpoint| last.is_unfinished || progress_of(checkpoint).is_loaded);
         self.target.recoveries.set(checkpoint.as_ref().map_or(0, |checkpoint| progress_of(checkpoint).recoveries));

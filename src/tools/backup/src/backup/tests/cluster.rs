@@ -272,12 +272,8 @@ impl Archival for Cluster {
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
         let ReadVersionsRequest { revision, start, end, ordered, .. } = request.into_inner();
         let mut versions = versions(&self.held.lock(), revision, &start, &end);
-        // One of the two parts comes from a server before 0.5.0.
-        let ordered = ordered && start.is_empty();
-        if ordered {
-            versions.reverse();
-            versions.sort_by_key(|version| version.kv.as_ref().map(|kv| kv.key.clone()));
-        }
+        versions.reverse();
+        versions.sort_by_key(|version| version.kv.as_ref().map(|kv| kv.key.clone()));
         Ok(Response::new(
             stream::iter([Ok(ReadVersionsResponse { versions, floor: Some(0), ordered, block: None })]).boxed(),
         ))

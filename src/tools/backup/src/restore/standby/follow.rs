@@ -88,7 +88,7 @@ async fn source_cluster(client: &CommandClient, destination: &Destination, chose
     loop {
         let why = match load::last_restore(client).await {
             Ok(last) => {
-                let standby = last.and_then(|last| last.checkpoint?.standby);
+                let standby = last.checkpoint.and_then(|checkpoint| checkpoint.standby);
                 if let Some(standby) = standby.filter(|standby| chosen.is_none_or(|id| id == standby.source_cluster)) {
                     return Ok(standby.source_cluster);
                 }
