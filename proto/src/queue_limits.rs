@@ -98,7 +98,7 @@ impl RegionRequest {
             }
             Some(Op::KeepLease(keep)) if !keep.ids.is_empty() => QueueClass::NonBlocking,
             // A lease that is asked for alone may be ending, and then the answer waits.
-            Some(Op::KeepLease(_) | Op::DetachLease(_)) => QueueClass::LockOwner,
+            Some(Op::KeepLease(_)) => QueueClass::LockOwner,
             Some(Op::AttachedKeys(keys)) if keys.close => QueueClass::LockOwner,
             _ if self.holds_locks => QueueClass::LockOwner,
             _ => QueueClass::Normal,

@@ -1,7 +1,7 @@
 //! How a call is wrapped for a placement member that passes it on to another process (rule V3).
 //!
-//! The member does not decode messages, so this works for every call, also for streams. The path gets a prefix, so that a member of 0.1.0
-//! answers "unimplemented" instead of taking the call for its own.
+//! The member does not decode messages, so this works for every call, also for streams. The path gets a prefix, so that the member does
+//! not take the call for its own.
 
 use tonic::codegen::http::{HeaderValue, Request};
 

@@ -37,7 +37,7 @@ const _: () = assert!(OCCUPIED_PERCENT < BUSY_PERCENT);
 const _: () = assert!(BUSY_PERCENT < GATHER_PERCENT && GATHER_PERCENT < SATURATED_PERCENT);
 
 impl StorePace {
-    /// How long a thread of the store waits for a CPU. The raft thread also waits for syncs, and 0.2.0 reports only that thread.
+    /// How long a thread of the store waits for a CPU. The raft thread also waits for syncs, so their time is subtracted from its delay.
     pub fn cpu_wait_ms(&self) -> u32 {
         self.wake_ms.max(self.late_ms.saturating_sub(self.sync_ms.saturating_mul(2)))
     }

@@ -1,6 +1,6 @@
 //! The requests of one connection that are in progress here. Each ends when its caller has left, whatever it waits for, like a call within
-//! this process. Proxies of 0.1.0 (508803b) do not report that, so it also ends when its time is up. A request that waits for a lost region
-//! would otherwise keep its place forever.
+//! this process. A caller that is paused or cut off cannot report that, so a request also ends when its time is up. One that waits for a
+//! lost region would otherwise keep its place forever.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};

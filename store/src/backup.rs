@@ -1,7 +1,7 @@
 //! Serves backups: pages with all versions of keys ([`crate::engine::EngineSnapshot::versions`]). Any replica can serve them.
 //!
 //! Placement tells all stores which history backups need. A request also holds it in this store alone
-//! ([`crate::engine::CompactionBoundary::hold`]), for replica checks and for clusters with processes before 0.5.0.
+//! ([`crate::engine::CompactionBoundary::hold`]), for replica checks.
 
 use std::sync::Arc;
 use std::time::Duration;

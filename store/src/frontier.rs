@@ -370,7 +370,7 @@ async fn promise(region: &RegionPeer, epoch: RegionEpoch) -> RegionResponse {
         return region.reject_not_leader();
     };
     let index = region.handle().applied_index();
-    let frontier = FrontierResponse { revision, index, newest: false };
+    let frontier = FrontierResponse { revision, index };
     region.response_if_leader(term, epoch, region_response::Result::Frontier(frontier)).await
 }
 
@@ -385,7 +385,7 @@ async fn promise_newest(region: &RegionPeer, epoch: RegionEpoch) -> RegionRespon
         return refusal(busy("writes are in progress"));
     }
     let index = region.handle().applied_index();
-    let frontier = FrontierResponse { revision, index, newest: true };
+    let frontier = FrontierResponse { revision, index };
     region.response_if_leader(term, epoch, region_response::Result::Frontier(frontier)).await
 }
 
@@ -397,7 +397,7 @@ async fn promise_at(region: &Arc<RegionPeer>, wanted: i64, term: Term) -> Region
         return region.reject_not_leader();
     }
     let index = region.handle().applied_index();
-    let frontier = FrontierResponse { revision: wanted, index, newest: false };
+    let frontier = FrontierResponse { revision: wanted, index };
     region.response_if_leader(term, current.region_epoch(), region_response::Result::Frontier(frontier)).await
 }
 
@@ -457,7 +457,7 @@ fn frontier_request(region: &RegionPeer, at_least: i64) -> region_request::Op {
 }
 
 fn frontier_response(revision: i64, index: u64) -> RegionResponse {
-    let frontier = FrontierResponse { revision, index, newest: false };
+    let frontier = FrontierResponse { revision, index };
     RegionResponse { result: Some(region_response::Result::Frontier(frontier)), phases: None }
 }
 

@@ -218,7 +218,7 @@ mod tests {
         let full = vec![FullPrefix { prefix: "/0003/".into(), is_blocked: true }];
         assert_eq!([meter.on_orders(blocked.clone()), meter.on_orders(blocked)], [Some(full), None]);
         assert_eq!(meter.on_orders(QuotaOrders { is_partial: true, ..orders(0) }), None);
-        assert_eq!(meter.on_orders(QuotaOrders::default()), Some(Vec::new()), "a leader of 0.5.0");
+        assert_eq!(meter.on_orders(QuotaOrders::default()), Some(Vec::new()), "all quotas are removed");
         drop(db);
         store.close().await;
     }

@@ -25,7 +25,7 @@ use braid_proto::pb::{
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_proto::span::{txn_within, txn_writes};
 use braid_store_client::operation::rule;
-use braid_store_client::stores::connection::{ACCEPTS_DRAIN_KEY, drained};
+use braid_store_client::stores::connection::drained;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::eval::EvalRequest;
 use braid_store_core::pipeline::{Command, LastAgentTxn, LeaseCommand, busy, timed_out};
@@ -187,11 +187,9 @@ impl LocalRegions {
                 submit_command(&region, epoch, LeaseCommand::Attach(attach.id).into(), true)
             }
             Some(region_request::Op::AttachedKeys(keys)) => {
-                let keys = LeaseCommand::Keys { id: keys.lease, close: keys.close, after: keys.after };
+                let keys =
+                    LeaseCommand::Keys { id: keys.lease, close: keys.close, after: keys.after.unwrap_or_default() };
                 submit_command(&region, epoch, keys.into(), true)
-            }
-            Some(region_request::Op::DetachLease(detach)) => {
-                submit_command(&region, epoch, LeaseCommand::Detach(detach.lease).into(), true)
             }
             None => ready(refusal(busy("this version does not support the requested operation"))),
         }
@@ -529,7 +527,7 @@ impl RegionStore for RegionStoreService {
         if *self.stopped.borrow() {
             return Err(drained(0));
         }
-        let stopped = request.metadata().contains_key(ACCEPTS_DRAIN_KEY).then(|| self.stopped.clone());
+        let stopped = self.stopped.clone();
         let mut frames = request.into_inner();
         let first = frames.message().await?;
         if let Some(frame) = &first {

@@ -168,6 +168,7 @@ pub async fn txn_heartbeat(region: Arc<RegionPeer>, hold: HoldRequest, epoch: Re
     let held = region.with_leader_state(RequestScope { epoch, keys: &[] }, |pipeline, _| HoldResponse {
         over: !pipeline.on_txn_heartbeat(hold.txn.unwrap_or_default()),
         leader: pipeline.leader_token(),
+        // `Gate::Since0_7`.
         evaluates_ranges: true,
     });
     match held {

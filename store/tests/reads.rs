@@ -91,7 +91,7 @@ async fn a_quiet_region_keeps_up_with_the_others() {
             assert_eq!((answer.kvs[0].mod_revision, revision(&answer)), (old, newest), "store {store}");
         }
     }
-    // Without a floor, as from proxies before 0.1.0 (768648f), a read gets what the replica knows.
+    // Without a floor, a read gets what the replica knows.
     assert!(revision(&get(&cluster, 1, 1, "a", 0).await) > old);
 }
 

@@ -1,5 +1,5 @@
-//! Reads many single keys at one revision, with one request for each store. A region that the store has not served, because it is slow,
-//! has another leader, or the store has version 0.1.0, then gets a request of its own.
+//! Reads many single keys at one revision, with one request for each store. A region that the store has not served, because it is slow
+//! or has another leader, then gets a request of its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -89,7 +89,7 @@ impl BatchGet<'_> {
         let served =
             match self.context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.timeouts).await {
                 Ok(region_response::Result::Together(answer)) => answer.responses,
-                Ok(region_response::Result::Range(_)) | Err(CallError::Spread | CallError::TooLarge) => Vec::new(),
+                Err(CallError::Spread | CallError::TooLarge) => Vec::new(),
                 Ok(other) => return Err(unexpected(other)),
                 Err(CallError::Failed(status)) => return Err(status),
             };

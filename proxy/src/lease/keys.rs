@@ -1,31 +1,22 @@
-//! The keys of a lease, from every region that may have some.
-//!
-//! Regions list them in pages. A store of version 0.1.0 lists all at once. If it has more keys than fit into a response, it only returns
-//! their first and last one, and the keys are found by reading the range in between.
+//! The keys of a lease, from every region that may have some. Regions list them in pages.
 
-use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::{
     AttachedKeysRequest, AttachedKeysResponse, LeaseRange, ListedKeys, region_request, region_response,
 };
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::read_revision;
 use braid_store_client::regions::{CallError, RegionCall};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
 use super::list_charge::ListCharge;
 use crate::context::ProxyContext;
-use crate::kv::range::{back_off, next_keys, overtaken};
 use crate::store_response::unexpected;
-use crate::user_range::user_range;
 
 /// Regions that are asked in parallel.
 const FANOUT: usize = 16;
-/// Keys per read, if a region has too many to list.
-const CHUNK: i64 = 10_000;
 /// What a key takes besides its name, which is in memory twice when the response is encoded.
 const KEY_BYTES: usize = 128;
 
@@ -82,15 +73,6 @@ async fn keys_of_piece(
         return Ok(Vec::new());
     }
     match list(context, paid, id, &piece, skipped, timeouts).await {
-        Ok(region_response::Result::AttachedKeys(response)) if response.keys.is_empty() && response.count > 0 => {
-            let mut attempt = 0;
-            loop {
-                match read(context, id, &response, &piece, timeouts).await {
-                    Err(status) if overtaken(&status, 0) => back_off(&mut attempt, timeouts).await?,
-                    keys => return keys,
-                }
-            }
-        }
         Ok(region_response::Result::AttachedKeys(response)) => {
             // Other pieces of the same region are requested separately.
             Ok(response.keys.iter().filter(|key| piece.contains(key)).filter_map(strip_user).collect())
@@ -118,7 +100,7 @@ async fn list(
         let within = |range: &KeyRange| range.contains_range(piece);
         let mut page =
             match context.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts).await? {
-                region_response::Result::AttachedKeys(page) if page.is_page => page,
+                region_response::Result::AttachedKeys(page) => page,
                 other => return Ok(other),
             };
         paid.add(context, page.keys.iter().map(|key| 2 * key.len() + KEY_BYTES).sum()).map_err(CallError::Failed)?;
@@ -128,37 +110,4 @@ async fn list(
         }
         after = ListedKeys { count: page.count, first: page.first, last: page.last, skipped: skipped.clone() };
     }
-}
-
-/// Reads from the first to the last key of a response, limited to `piece`.
-async fn read(
-    context: &ProxyContext,
-    id: i64,
-    response: &AttachedKeysResponse,
-    piece: &KeyRange,
-    timeouts: Timeouts,
-) -> Result<Vec<Bytes>, Status> {
-    let mut end = BytesMut::with_capacity(response.last.len() + 1);
-    end.put_slice(&response.last);
-    end.put_u8(0);
-    let mut span = KeyRange { start: response.first.clone(), end: end.freeze() }.intersect(piece);
-    let bound = read_revision::take(&context.sequencer, timeouts).await?;
-    let mut keys = Vec::new();
-    while !span.is_empty() {
-        let (key, range_end) = user_range(&span);
-        let request = RangeRequest {
-            key,
-            range_end,
-            limit: CHUNK,
-            revision: bound.revision,
-            keys_only: true,
-            ..RangeRequest::default()
-        };
-        let kvs = next_keys(context, request, &mut span, timeouts).await?;
-        if kvs.is_empty() {
-            break;
-        }
-        keys.extend(kvs.into_iter().filter(|kv| kv.lease == id).map(|kv| kv.key));
-    }
-    Ok(keys)
 }

@@ -9,7 +9,7 @@ pub struct OperationMetrics {
     puts: Counter,
     deletes: Counter,
     ranges: Counter,
-    /// The same by its old name, which some dashboards still use.
+    /// The count of ranges under etcd's older name, which some dashboards use.
     debugging_ranges: Counter,
     txns: Counter,
 }

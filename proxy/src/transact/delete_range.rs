@@ -47,7 +47,7 @@ impl DeleteSegments {
     }
 
     /// The number of keys that `changes` stand for.
-    pub fn keys(&self, changes: &[Change]) -> i64 {
+    fn keys(&self, changes: &[Change]) -> i64 {
         changes.iter().map(|change| self.0.get(&change.key).map_or(1, |(_, count)| *count)).sum()
     }
 

@@ -15,14 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::budget::{self, MemoryBudget, RunningCharge};
-use braid_placement_client::ClientError;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::etcdserverpb::{
     Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Change, RouteRequest, TxnShare, region_request, region_response};
+use braid_proto::pb::{Change, TxnShare, region_request, region_response};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::{DecideError, GrantedLock, TxnLocks};
 use braid_store_client::read_revision::{self, ReadBound};
@@ -64,11 +63,6 @@ const UNLOCKED_KEYS_MAX: usize = 1_000;
 const UNLOCKED_READS_MAX: usize = 512;
 /// Ends an evaluation that would outlast its request. Only overlapping deletes get there, because each visits the segments of the others.
 const RECORDS_READ_MAX: usize = 1 << 27;
-/// Maximum number of keys that a Txn may change while the cluster has a store before version 0.4.0. As a leader, it copies the puts
-/// with each chunk of a wipe, and blocks reads until the last one.
-const OLD_LEADER_KEYS_MAX: i64 = 65_536;
-/// The same in bytes. Its raft entries are smaller.
-const OLD_LEADER_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of keys that are evaluated on the thread that serves requests.
 const EVALUATED_HERE_MAX: usize = 1_024;
 /// Reads that regions have left to the coordinator and that run in parallel.
@@ -184,7 +178,6 @@ async fn commit(
 ) -> Result<(i64, TxnShare), TxnAttemptError> {
     let LockedTxn { locks, granted, bound } = locked;
     let prepared = async {
-        check_versions(context, request, &granted, &changes, &segments, timeouts).await?;
         let writes = segments.expand(changes, response)?;
         range_reads::read_historical(context, request, response, bound, timeouts.under_locks()).await?;
         segments.read_previous(context, response, timeouts.under_locks()).await.map_err(retry_if_compacted)?;
@@ -196,38 +189,6 @@ async fn commit(
         Err(error) => return locks::end(context, locks, timeouts).await.and(Err(error)),
     };
     Ok((decide(context, locks, shares, timeouts).await?, visible))
-}
-
-/// Rejects a Txn that changes more than the oldest store supports. Any store may become a leader before the wipes end.
-async fn check_versions(
-    context: &ProxyContext,
-    request: &EvalRequest,
-    granted: &[GrantedLock],
-    changes: &[Change],
-    segments: &DeleteSegments,
-    timeouts: Timeouts,
-) -> Result<(), Status> {
-    let bytes: usize = changes.iter().map(Change::encoded_len).sum();
-    let is_small = segments.keys(changes) <= OLD_LEADER_KEYS_MAX && bytes <= OLD_LEADER_BYTES_MAX;
-    if is_small || !matches!(request, EvalRequest::Txn(_)) {
-        return Ok(());
-    }
-    let old = if let Some(lock) = granted.iter().find(|lock| !lock.changes_first) {
-        format!("the leader of region {}", lock.token.region_id)
-    } else {
-        let routes = context.placement.get_routes(RouteRequest::default(), timeouts.deadline).await;
-        let routes = routes.map_err(|error| match error {
-            ClientError::Refused(status) => status,
-            ClientError::Unreachable { .. } => error::TIMEOUT.into(),
-        })?;
-        let is_old = |version: &str| matches!(version.get(..4), Some("0.1." | "0.2." | "0.3."));
-        let Some(store) = routes.stores.iter().find(|store| is_old(&store.version)) else { return Ok(()) };
-        format!("store {}", store.id)
-    };
-    Err(Status::resource_exhausted(format!(
-        "braid: the transaction changes more than {OLD_LEADER_KEYS_MAX} keys or {OLD_LEADER_BYTES_MAX} bytes, and {old} is \
-         older than version 0.4.0; finish the upgrade, or use a separate DeleteRange, which has no such limit"
-    )))
 }
 
 /// Step 2: responds to a transaction that changes nothing, unless it is expected to write. Otherwise returns the bound, if it has taken one.

@@ -7,7 +7,7 @@
 //!    attempt is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses grow
 //!    until a connection has lasted for a while.
 //! 4. While a store owes a response, the pool probes it, with growing pauses: a frozen process keeps its connections. The stream ends if
-//!    the store is unresponsive. Stores of 0.1.0 (508803b) do not answer everything, so for them only pings detect that.
+//!    the store is unresponsive.
 //! 5. When a [detour](RelayRoutes) to the store begins or ends, the hub replaces the connection without a pause.
 //!
 //! The number of waiting orders is bounded: at most one follow and one unfollow for each piece that exists or has existed since the last
@@ -23,7 +23,7 @@ use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_watch_client::RegionWatchClient;
 use braid_proto::pb::watch_order::Order;
-use braid_proto::pb::{FeedMessage, Joined, WatchFeed, WatchOrder, feed_message};
+use braid_proto::pb::{WatchFeed, WatchOrder, feed_message};
 use braid_proto::service::RegionService;
 use braid_store_client::stores::connection::{self, StoreStreamError};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -151,18 +151,19 @@ async fn serve(
     peer: Option<PoolPeer>,
 ) -> StoreStreamError {
     let is_owed = || owes.load(Ordering::Relaxed) && is_followed();
-    let mut responses = false;
+    // Only a store that has joined a follow answers nudges.
+    let mut has_joined = false;
     loop {
         let next = tokio::select! {
             // Reads everything that has arrived before concluding that nothing has.
             biased;
             next = feeds.next() => next,
-            Some(()) = until_unresponsive(peer.as_ref(), is_owed), if responses => return StoreStreamError::Mute,
+            Some(()) = until_unresponsive(peer.as_ref(), is_owed), if has_joined => return StoreStreamError::Mute,
         };
         owes.store(false, Ordering::Relaxed);
         match next {
             Some(Ok(feed)) => {
-                responses |= feed.news.iter().any(answers_nudges);
+                has_joined |= feed.news.iter().any(|news| matches!(news.news, Some(feed_message::News::Joined(_))));
                 inbox.push(store, feed).await;
             }
             None => return StoreStreamError::Closed,
@@ -189,10 +190,6 @@ async fn until_unresponsive(peer: Option<&PoolPeer>, is_owed: impl Fn() -> bool)
     Some(())
 }
 
-fn answers_nudges(news: &FeedMessage) -> bool {
-    matches!(news.news, Some(feed_message::News::Joined(Joined { answers_nudges: true, .. })))
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
@@ -200,7 +197,9 @@ mod tests {
     use std::net::SocketAddr;
     use std::rc::Rc;
 
-    use braid_proto::pb::{FeedMessage, RegionRequest, RegionResponse, StoreFrontier, feed_message, watch_order};
+    use braid_proto::pb::{
+        FeedMessage, Joined, RegionRequest, RegionResponse, StoreFrontier, feed_message, watch_order,
+    };
     use braid_proto::service::BoxFuture;
     use braid_world::world::{self, ByteStream, SimulatedEnv};
 
@@ -252,15 +251,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_store_that_owes_an_answer_and_says_nothing_is_given_up_soon() {
-        let joined = |answers_nudges| {
-            let joined = Joined { answers_nudges, ..Joined::default() };
-            WatchFeed { news: vec![FeedMessage { news: Some(feed_message::News::Joined(joined)) }] }
+        let joined = |has_joined: bool| {
+            let news = has_joined.then(|| feed_message::News::Joined(Joined::default()));
+            WatchFeed { news: vec![FeedMessage { news }] }
         };
         let inbox = FeedInbox::default();
-        for (responses, owes_it, is_silent) in [(true, true, true), (true, false, false), (false, true, false)] {
+        for (has_joined, owes_it, is_silent) in [(true, true, true), (true, false, false), (false, true, false)] {
             let owes = Arc::new(AtomicBool::new(false));
             let asks = Arc::clone(&owes);
-            let first = stream::once(async move { Ok(joined(responses)) });
+            let first = stream::once(async move { Ok(joined(has_joined)) });
             // It owes a response after the first message; then the process freezes.
             let frozen = stream::once(async move {
                 asks.store(owes_it, Ordering::Relaxed);
@@ -271,7 +270,7 @@ mod tests {
             let peer = PoolPeer::at(&port.local_addr().expect("bound").to_string());
             let serving = serve(&inbox, &|| true, StoreId(3), first.chain(frozen).boxed(), &owes, Some(peer));
             let end = tokio::time::timeout(Duration::from_secs(1), serving).await;
-            assert_eq!(matches!(end, Ok(StoreStreamError::Mute)), is_silent, "answers {responses}, owes {owes_it}");
+            assert_eq!(matches!(end, Ok(StoreStreamError::Mute)), is_silent, "joined {has_joined}, owes {owes_it}");
         }
     }
 

@@ -1,13 +1,11 @@
-//! HashKV, and the comparison of replicas.
+//! HashKV.
 
 use std::time::Duration;
 
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{HashKvRequest, HashKvResponse};
-use braid_proto::pb::checked_region::Verdict;
-use braid_proto::pb::inspect_client::InspectClient;
-use braid_proto::pb::{RegionCheckRequest, region_response};
+use braid_proto::pb::region_response;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
@@ -98,7 +96,7 @@ async fn a_store_that_has_compacted_more_makes_it_begin_again() {
 }
 
 #[tokio::test]
-async fn a_long_hash_has_every_store_keep_its_history() {
+async fn a_long_hash_has_placement_hold_its_history() {
     let cluster = Cluster::local(&[]).await;
     cluster.world.put("a", "1");
     let mut client = MaintenanceClient::new(cluster.channel().await);
@@ -107,27 +105,11 @@ async fn a_long_hash_has_every_store_keep_its_history() {
         cluster.world.script(store, StoreBehaviour::Hold(ended));
         end
     });
-    let since = cluster.world.reached_so_far();
+    let mut held = cluster.placement.held_revision.subscribe();
     let (found, ()) = tokio::join!(hash(&mut client, 0), async {
-        cluster.world.reached(since, 4).await;
+        let is_held = tokio::time::timeout(Duration::from_secs(20), held.wait_for(|revision| *revision == 2));
+        is_held.await.expect("in time").expect("placement runs");
         ends.into_iter().for_each(|end| _ = end.send(()));
     });
     assert_eq!(found.expect("served").hash, cluster.world.hash_of_all(2).crc);
-    let mut calls = cluster.world.take_calls();
-    calls.retain(|call| !call.ends_with("hash"));
-    calls.sort();
-    assert_eq!(calls, ["s1 r1 versions", "s2 r1 versions", "s3 r1 versions"]);
-}
-
-/// The placement of these tests does not have the service.
-#[tokio::test]
-async fn while_an_older_placement_leads_every_region_is_incomplete_with_the_reason() {
-    let (cluster, _) = filled().await;
-    let response = InspectClient::new(cluster.channel().await).region_check(RegionCheckRequest::default()).await;
-    let regions = response.expect("served").into_inner().regions;
-    assert_eq!(regions.len(), 4);
-    for region in regions {
-        assert_eq!((region.verdict(), region.replicas.len()), (Verdict::Incomplete, 3));
-        assert!(region.replicas.iter().all(|replica| replica.failed.contains("runs an older version")), "{region:?}");
-    }
 }

@@ -154,16 +154,6 @@ async fn the_keys_of_a_lease_are_gathered_in_order_from_all_its_regions() {
     // The range in a record remains valid after its region was split.
     cluster.world.split("q");
     assert_eq!(time_to_live(&mut client, 7, true).await.keys, ["a", "q", "z"]);
-    // More than fit into one response.
-    let many: Vec<String> = (0..150).map(|n| format!("r{n:03}")).collect();
-    for key in &many {
-        put(key.clone(), 7).await;
-    }
-    put("r000x".to_owned(), 8).await;
-    put("r1".to_owned(), 0).await;
-    let keys = time_to_live(&mut client, 7, true).await.keys;
-    let expected: Vec<&str> = ["a", "q"].into_iter().chain(many.iter().map(String::as_str)).chain(["z"]).collect();
-    assert_eq!(keys, expected);
 }
 
 /// Three regions hold leases: those below a third of all ids are led by store 1, the next by store 2, the last by store 3.
@@ -271,7 +261,7 @@ async fn the_keys_of_a_lease_are_gathered_from_all_pages() {
     let state = LeaseStateResponse { granted_ttl: 60, ranges: vec![LeaseRange::default()], ..Default::default() };
     cluster.world.script(1, StoreBehaviour::Answer(region_response::Result::LeaseState(state)));
     for (count, key, more) in [(1, b"a", true), (2, b"b", false)] {
-        let page = AttachedKeysResponse { keys: vec![user_key(key)], count, is_page: true, more, ..Default::default() };
+        let page = AttachedKeysResponse { keys: vec![user_key(key)], count, more, ..Default::default() };
         cluster.world.script(1, StoreBehaviour::Answer(region_response::Result::AttachedKeys(page)));
     }
     assert_eq!(time_to_live(&mut client(&cluster).await, 7, true).await.keys, ["a", "b"]);

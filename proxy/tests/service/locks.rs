@@ -58,13 +58,7 @@ impl State {
         });
         let data = data.collect();
         self.locks.push(FakeLock { txn: request.txn, token, ranges, attaches: request.attaches.clone() });
-        let changes_first = !self.has_old_leaders;
-        region_response::Result::Lock(LockResponse {
-            token: Some(token),
-            data,
-            changes_first,
-            ..LockResponse::default()
-        })
+        region_response::Result::Lock(LockResponse { token: Some(token), data, ..LockResponse::default() })
     }
 
     pub(super) fn outcome(&self, region: u64, txn: Option<TxnId>) -> region_response::Result {

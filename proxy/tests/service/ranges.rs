@@ -154,11 +154,6 @@ async fn the_gets_of_a_transaction_take_one_request_for_each_store() {
         let Some(response_op::Response::ResponseRange(found)) = &answer.responses[at].response else { panic!() };
         assert_eq!(found.kvs, cluster.world.oracle(get).kvs);
     }
-    // Version 0.1.0 reads only the first key.
-    let first = braid_proto::pb::region_response::Result::Range(cluster.world.oracle(&gets[1]));
-    cluster.world.script(1, crate::world::StoreBehaviour::Answer(first));
-    assert_eq!(client.txn(txn.clone()).await.expect("served").responses, answer.responses);
-    assert_eq!(cluster.world.take_calls(), ["s1 r1 read", "s1 r1 txn", "s1 r4 txn", "s2 r2 read"]);
     cluster.world.lead(4, 3);
     assert_eq!(client.txn(txn.clone()).await.expect("served").responses, answer.responses);
     cluster.world.split("b");

@@ -370,18 +370,6 @@ async fn a_transaction_deletes_a_large_range_without_listing_it_unless_a_leader_
     let sent = cluster.world.take_sent();
     assert!(sent < 5_000, "{sent} keys were read");
 
-    cluster.world.set_old_leaders(true);
-    let all = client.txn(delete_if(0, put_op("a", "2"))).await;
-    assert_eq!(all.expect_err("too much for version 0.3.0").code(), Code::ResourceExhausted);
-    assert_eq!(client.range(range("k", "l")).await.expect("served").count, 70_000);
-    client.put("k00008", "free").await.expect("nothing is locked");
-
-    cluster.world.set_old_leaders(false);
-    cluster.world.set_old_store(true);
-    let refused = client.txn(delete_if(0, put_op("a", "2"))).await.expect_err("it may become a leader");
-    assert!(refused.message().contains("store 9 is older"), "{refused}");
-
-    cluster.world.set_old_store(false);
     cluster.world.take_sent();
     assert!(client.txn(delete_if(0, put_op("a", "2"))).await.expect("served").succeeded);
     assert_eq!((cluster.world.take_sent(), client.range(range("k", "l")).await.expect("served").count), (0, 0));

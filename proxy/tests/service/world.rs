@@ -83,10 +83,6 @@ struct State {
     tokens: u64,
     /// Of the next locks, this many find no keys and are given up at once.
     fleeting: usize,
-    /// Whether locks are granted as by version 0.3.0.
-    has_old_leaders: bool,
-    /// Whether placement lists a store of version 0.3.0 that leads nothing.
-    has_old_store: bool,
     /// By id.
     leases: BTreeMap<i64, leases::FakeLease>,
     kept_alone: HashSet<i64>,
@@ -147,18 +143,6 @@ impl World {
 
     pub fn kill(&self, store: u64) {
         self.state.lock().dead.push(StoreId(store));
-    }
-
-    pub fn set_old_store(&self, old: bool) {
-        self.state.lock().has_old_store = old;
-    }
-
-    pub fn has_old_store(&self) -> bool {
-        self.state.lock().has_old_store
-    }
-
-    pub fn set_old_leaders(&self, old: bool) {
-        self.state.lock().has_old_leaders = old;
     }
 
     /// The next `count` locks find no keys, and do not last until their coordinator goes on.
@@ -370,7 +354,7 @@ impl RegionService for FakeStore {
     }
 
     fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
-        // Like those of version 0.4.0, these stores cannot be last agents.
+        // These stores cannot be last agents, so they name no term. Transactions lock all their regions then.
         if matches!(request.op, Some(region_request::Op::Hold(hold)) if hold.txn.is_none()) {
             let result = Some(region_response::Result::Hold(HoldResponse::default()));
             return Box::pin(std::future::ready(RegionResponse { result, phases: None }));
@@ -449,7 +433,6 @@ fn op_name(op: Option<&region_request::Op>) -> &'static str {
         Some(region_request::Op::ListLeases(_)) => "list",
         Some(region_request::Op::AttachLease(_)) => "attach",
         Some(region_request::Op::AttachedKeys(_)) => "keys",
-        Some(region_request::Op::DetachLease(_)) => "detach",
         Some(region_request::Op::Absorb(_)) => "absorb",
         Some(region_request::Op::Frozen(_)) => "frozen",
         Some(region_request::Op::Versions(_)) => "versions",
@@ -520,10 +503,9 @@ impl State {
                 region_response::Result::Release(ReleaseResponse {})
             }
             Some(region_request::Op::Frontier(_)) => {
-                region_response::Result::Frontier(FrontierResponse { revision: self.revision, index: 0, newest: false })
+                region_response::Result::Frontier(FrontierResponse { revision: self.revision, index: 0 })
             }
             Some(region_request::Op::Hash(hash)) => self.hash(&region, &hash),
-            Some(region_request::Op::Versions(_)) => region_response::Result::Versions(Default::default()),
             Some(region_request::Op::Hold(_)) => region_response::Result::Hold(HoldResponse::default()),
             Some(op) => self.lease_op(&region, op),
             None => panic!("a request without an operation"),

@@ -12,9 +12,6 @@ use braid_proto::pb::{
 
 use super::{State, World};
 
-/// Keys that a region names at most in one answer.
-const NAMED_MAX: usize = 100;
-
 /// A lease.
 pub struct FakeLease {
     pub ttl: i64,
@@ -140,7 +137,7 @@ impl State {
             count: keys.len() as i64,
             first: keys.first().cloned().unwrap_or_default(),
             last: keys.last().cloned().unwrap_or_default(),
-            keys: if keys.len() > NAMED_MAX { Vec::new() } else { keys },
+            keys,
             revision: self.revision,
             ..AttachedKeysResponse::default()
         }

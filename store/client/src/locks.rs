@@ -87,8 +87,6 @@ pub struct GrantedLock {
     pub ranges: Vec<KeyRange>,
     pub token: LockToken,
     pub data: Vec<LockedData>,
-    /// Whether its leader applies the changes of a share before the wipes.
-    pub changes_first: bool,
 }
 
 /// Leases that must be attached to a region before it can be locked.
@@ -324,15 +322,10 @@ impl TxnLocks {
             }
             Ok(region_response::Result::Lock(LockResponse { fails: true, .. })) => Ok(LockAttempt::Fails),
             Ok(region_response::Result::Lock(LockResponse {
-                token: Some(token),
-                data,
-                decided,
-                changes_first,
-                contended,
-                ..
+                token: Some(token), data, decided, contended, ..
             })) => {
                 let ranges = part.ranges.iter().map(key_range).collect();
-                let lock = GrantedLock { key: part.key().clone(), ranges, token, data, changes_first };
+                let lock = GrantedLock { key: part.key().clone(), ranges, token, data };
                 Ok(LockAttempt::Taken { lock, happened: decided, contended })
             }
             Ok(region_response::Result::Lock(LockResponse { unattached, .. })) if !unattached.is_empty() => {

@@ -27,7 +27,12 @@ pub fn rule(op: &Op) -> OperationRule {
         Op::Frontier(hedged_request) if !hedged_request.leader => ANYWHERE,
         Op::Frontier(_) => LEADER,
         Op::Hash(_) | Op::Versions(_) | Op::UsedLeases(_) => ANYWHERE,
-        Op::Put(_) | Op::DeleteRange(_) | Op::Restore(_) => LEADER_ONCE,
+        Op::Put(_) | Op::Restore(_) => LEADER_ONCE,
+        // If the first one arrives late, it deletes keys that were put after the second (rule L5).
+        Op::DeleteRange(_) => {
+            sabotage!(L5, return LEADER);
+            LEADER_ONCE
+        }
         Op::Txn(txn) => {
             if txn_writes(txn) {
                 LEADER_ONCE
@@ -43,11 +48,6 @@ pub fn rule(op: &Op) -> OperationRule {
         Op::Absorb(_) | Op::Frozen(_) => LEADER,
         // If the first one arrives late, there may be a new lease with the same id (rule L5).
         Op::GrantLease(_) | Op::RevokeLease(_) => LEADER_ONCE,
-        // Likewise. Only version 0.2.0 and older send it.
-        Op::DetachLease(_) => {
-            sabotage!(L5, return LEADER);
-            LEADER_ONCE
-        }
         // A new lease with the same id only gets a range that it does not need, or a region asks once more whether it exists.
         Op::RegisterLease(_) | Op::AttachLease(_) | Op::AttachedKeys(_) => LEADER,
         // A late keep-alive only makes a lease end later.

@@ -14,8 +14,8 @@
 //!
 //! raft-engine, group = region id: the entries, and two keys. `s` has the [`RaftState`]. `r` has a copy of what the database says about the
 //! peer, as far as a host needs it that has lost its database ([`crate::recovery::data_loss::peer_records`]). Group 0 has such a note about
-//! the host itself, and under `t` region id (u64 BE) the note about each region's last destroyed peer. Versions up to 0.5.0 ignore those,
-//! and keep them under the region's `r`. Each start copies them from the database to where its version expects them.
+//! the host itself, and under `t` region id (u64 BE) the note about each region's last destroyed peer. Directories written up to 0.5.0
+//! have those under the region's `r`. Each start copies them from the database to group 0.
 //!
 //! Single keys are never deleted there, because a deleted key may come back after a purge; groups are only cleaned as a whole.
 

@@ -272,7 +272,7 @@ fn database(config: &HostConfig, machine: &dyn StateMachine, fresh: bool) -> Res
     Ok((db, states, incarnation))
 }
 
-/// Puts back what was set aside, because a person wants it. Fails if new replicas have been created since, as version 0.2.0 allows.
+/// Puts back what was set aside, because a person wants it. Fails if new replicas have been created since, as in directories of 0.2.0.
 fn restore_set_aside(config: &HostConfig, machine: &dyn StateMachine) -> Result<(), OpenError> {
     let dir = &config.dir;
     let states = states(dir, &open_db(config, &dir.join("kv"), machine)?)?;

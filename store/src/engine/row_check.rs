@@ -226,7 +226,7 @@ fn leases_crc(snapshot: &EngineSnapshot, keys: &KeyRange) -> Result<u32, Damaged
     Ok(crc)
 }
 
-/// The CRC-32C of a change, which version 0.4.0 can continue with, and the start of its SHA-256.
+/// The CRC-32C of a change, and the start of its SHA-256.
 fn checksums((revision, sub): EventCursor, is_delete: bool, key: &[u8]) -> (u32, u64) {
     let parts = [&revision.to_le_bytes()[..], &sub.to_le_bytes(), &[is_delete.into()], key];
     let mut digest = digest::Context::new(&SHA256);

@@ -30,12 +30,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
 use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::id::RegionId;
-use braid_proto::key::{KeyRange, prefix_end, user_key};
+use braid_proto::key::{KeyRange, prefix_end, strip_user, user_key};
 use braid_proto::pb::{
-    AttachedKeysRequest, AttachedKeysResponse, Change, DetachLeaseRequest, ListedKeys, LockRange, LockRead,
-    RangeDelete, TxnShare, region_request, region_response,
+    AttachedKeysRequest, AttachedKeysResponse, Change, ListedKeys, LockRange, LockRead, RangeDelete, TxnShare,
+    region_request, region_response,
 };
 use braid_proto::service::BoxFuture;
 use braid_store_client::RegionClient;
@@ -317,9 +318,7 @@ impl Revocation<'_> {
             keys = self
                 .page(&piece, ListedKeys { count, first, last, skipped: Vec::new() }, self.closing_timeouts())
                 .await?;
-            if keys.is_page {
-                keys.keys.splice(..0, earlier);
-            }
+            keys.keys.splice(..0, earlier);
             if keys.count > LISTED_KEYS_MAX as i64 || keys.keys.iter().map(Bytes::len).sum::<usize>() > LISTED_BYTES_MAX
             {
                 keys.keys = Vec::new();
@@ -345,7 +344,9 @@ impl Revocation<'_> {
         let anchor = &piece.ranges[0].start;
         let region_call = RegionCall { anchor, within, op: &op };
         sabotage!(L5, {
-            let op = region_request::Op::DetachLease(DetachLeaseRequest { lease: self.lease });
+            let bound = |key: &Bytes| strip_user(key).unwrap_or(Bytes::from_static(&[0]));
+            let (key, range_end) = (bound(anchor), bound(&piece.ranges[0].end));
+            let op = region_request::Op::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false });
             _ = Box::pin(self.cluster.call(RegionCall { anchor, within, op: &op }, timeouts)).await;
         });
         match self.cluster.call(region_call, timeouts).await {

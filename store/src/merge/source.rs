@@ -113,7 +113,7 @@ async fn step(
             });
             let region_call = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
             match cluster.call(region_call, timeouts).await {
-                Ok(region_response::Result::Absorb(AbsorbResponse { absorbed: true, .. })) => {
+                Ok(region_response::Result::Absorb(AbsorbResponse { absorbed: true })) => {
                     if let Some(peer) = source.upgrade()
                         && timeout(DESTROY_TIMEOUT, peer.destroyed()).await.is_err()
                     {

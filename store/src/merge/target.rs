@@ -30,12 +30,8 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
     let source = request.source.unwrap_or_default();
     let epoch = request.epoch.unwrap_or_default();
     let response = || {
-        let target = (*region.handle().region()).clone();
-        let absorbed = has_absorbed(&target, &source);
-        RegionResponse {
-            result: Some(region_response::Result::Absorb(AbsorbResponse { target: Some(target), absorbed })),
-            phases: None,
-        }
+        let absorbed = has_absorbed(&region.handle().region(), &source);
+        RegionResponse { result: Some(region_response::Result::Absorb(AbsorbResponse { absorbed })), phases: None }
     };
     let current = region.handle().region();
     // These are facts, whichever peer knows them. A replica that lags behind the epoch knows none.

@@ -76,7 +76,7 @@ struct MergedElsewhere;
 
 impl RegionService for MergedElsewhere {
     fn call(&self, _: RegionRequest) -> BoxFuture<RegionResponse> {
-        let absorbed = AbsorbResponse { absorbed: true, ..AbsorbResponse::default() };
+        let absorbed = AbsorbResponse { absorbed: true };
         Box::pin(std::future::ready(RegionResponse {
             result: Some(region_response::Result::Absorb(absorbed)),
             phases: None,

@@ -71,7 +71,7 @@ pub async fn serve(
     first: Option<RequestFrame>,
     frames: impl Stream<Item = Result<RequestFrame, Status>> + Unpin,
     outgoing: mpsc::Sender<Result<ResponseFrame, Status>>,
-    stopped: Option<watch::Receiver<bool>>,
+    stopped: watch::Receiver<bool>,
 ) {
     let reader = outgoing.clone();
     let answering = pin!(serve_requests(local, budget, first, frames, outgoing, stopped));
@@ -89,7 +89,7 @@ async fn serve_requests(
     first: Option<RequestFrame>,
     frames: impl Stream<Item = Result<RequestFrame, Status>> + Unpin,
     outgoing: mpsc::Sender<Result<ResponseFrame, Status>>,
-    stopped: Option<watch::Receiver<bool>>,
+    mut stopped: watch::Receiver<bool>,
 ) {
     // There is room for the answers to all requests that may be in progress, so sending one hardly ever waits.
     let (sender, receiver) = mpsc::channel(QueueClass::NonBlocking.limit() + RESERVE);
@@ -97,7 +97,7 @@ async fn serve_requests(
     let writer = tokio::spawn(write(Arc::clone(&local), in_pieces, receiver, outgoing.clone()));
     let mut frames = futures::stream::iter(first.map(Ok)).chain(frames).fuse();
     let (mut in_progress, mut reserve) = (ActiveRequests::new(), QueueReserve::default());
-    let mut stop = pin!(async move { stopped?.wait_for(|stopped| *stopped).await.ok().map(drop) }.fuse());
+    let mut stop = pin!(async move { stopped.wait_for(|stopped| *stopped).await.ok().map(drop) }.fuse());
     let (mut is_draining, mut last_begun_id) = (false, 0_u64);
     while in_progress.len() > 0 || !(is_draining || frames.is_done()) {
         tokio::select! {

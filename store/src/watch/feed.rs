@@ -209,6 +209,7 @@ impl ProxyFeed {
             id: subscription.id,
             term: subscription.term.0,
             frontier: subscription.after,
+            // `Gate::Since0_7`.
             answers_nudges: true,
         };
         self.push_small(feed_message::News::Joined(joined));

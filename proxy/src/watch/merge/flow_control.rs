@@ -8,8 +8,6 @@
 //! 4. Only the revision that the group needs next may exceed a page. So large events of many regions do not pile up.
 //! 5. A private group delivers nothing while all its members are behind, and so fetches nothing. Its live pieces are paused when they have
 //!    filled half of the window.
-//!
-//! Stores up to 0.4.0 ignore limits. `buffer_limits` drops their excess.
 
 use braid_proto::id::StoreId;
 

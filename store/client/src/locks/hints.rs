@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{HoldResponse, LockToken, TxnId};
+use braid_proto::pb::{LockToken, TxnId};
 use braid_world::batch;
 use braid_world::clocks::{DualClockTime, cycles::CycleRate};
 use dashmap::DashMap;
@@ -32,18 +32,8 @@ pub struct LockHints {
 pub(super) struct KnownLeader {
     /// Its term, and the newest seq that it has named.
     pub token: Option<LockToken>,
-    /// What it can do as a last agent, and when it said so. `None`: it was not asked.
-    pub support: Option<(LastAgentSupport, Instant)>,
-}
-
-/// The transactions that a leader can evaluate as a last agent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum LastAgentSupport {
-    /// It is older than 0.5.0.
-    Nothing,
-    /// It is 0.5.0, and must not be sent a range.
-    SingleKeys,
-    Ranges,
+    /// When it last answered the question who leads. `None`: it was not asked.
+    pub asked_at: Option<Instant>,
 }
 
 /// How many transactions are remembered. Their locks are gone within milliseconds, and every lock that is tried names them all.
@@ -62,23 +52,13 @@ impl LockHints {
 
     /// A region's leader has granted the lock `token` of a primary.
     pub(super) fn learn(&self, token: LockToken) {
-        let mut known = self.leaders.entry(RegionId(token.region_id)).or_default();
-        // The new leader may be of another version.
-        if known.token.is_some_and(|known| known.term != token.term) {
-            known.support = None;
-        }
-        known.token = Some(token);
+        self.leaders.entry(RegionId(token.region_id)).or_default().token = Some(token);
     }
 
-    /// The leader of `region`, or of the one that has its keys now, has said who it is.
-    pub(super) fn learn_leader(&self, region: RegionId, response: HoldResponse) -> KnownLeader {
-        let support = match response.leader {
-            None => LastAgentSupport::Nothing,
-            Some(_) if response.evaluates_ranges => LastAgentSupport::Ranges,
-            Some(_) => LastAgentSupport::SingleKeys,
-        };
-        let known = KnownLeader { token: response.leader, support: Some((support, batch::now())) };
-        self.leaders.insert(response.leader.map_or(region, |leader| RegionId(leader.region_id)), known);
+    /// The leader of a region has answered the question who leads with `token`.
+    pub(super) fn learn_leader(&self, token: LockToken) -> KnownLeader {
+        let known = KnownLeader { token: Some(token), asked_at: Some(batch::now()) };
+        self.leaders.insert(RegionId(token.region_id), known);
         known
     }
 

@@ -30,7 +30,7 @@ use tonic::Status;
 
 use super::acquire::{FAILS, UNATTACHED, wait_until_free};
 use super::conflicts::LastAgentChoice;
-use super::hints::{KnownLeader, LastAgentSupport};
+use super::hints::KnownLeader;
 use super::{
     AcquireLocksError, GrantedLock, LockAttempt, LockHints, LockWaitPolicy, RELEASE_TIMEOUT, RegionLockSpec, TxnLocks,
     release,
@@ -46,8 +46,6 @@ const ATTEMPTS_MAX: usize = 6;
 const LOCKED_BYTES_MAX: usize = 1 << 20;
 /// A store that has not responded for this long must do so before it gets a decision.
 const RESPONSIVE_FOR: Duration = Duration::from_millis(100);
-/// How long until a region whose leader is too old is asked again.
-const UNSUPPORTED_FOR: Duration = Duration::from_secs(10);
 
 /// A transaction that reads no history, and whose keys are all in `parts`.
 pub struct LastAgentCommit<'a> {
@@ -99,7 +97,7 @@ impl LastAgentCommit<'_> {
             let contended = conflict.take().filter(|index| *index != choice.agent).or(choice.contended);
             match self.attempt(LastAgentChoice { contended, ..choice }).await? {
                 AttemptEnd::Done(outcome) => return Ok(outcome),
-                // The region is frozen for a merge, or it is older than 0.6.0 and has a lock that may last. The caller pauses.
+                // The region is frozen for a merge. The caller pauses.
                 AttemptEnd::Conflict(index) if contended == Some(index) => {
                     Box::pin(wait_until_free(self.regions, &self.parts[index], self.timeouts)).await?;
                     return Err(AcquireLocksError::Again("conflict"));
@@ -128,14 +126,13 @@ impl LastAgentCommit<'_> {
     /// Steps 1 to 3.
     async fn attempt(&self, choice: LastAgentChoice) -> Result<AttemptEnd, AcquireLocksError> {
         let own = &self.parts[choice.agent];
-        let needed = if self.has_ranges { LastAgentSupport::Ranges } else { LastAgentSupport::SingleKeys };
         let mut known = self.hints.leader(own.region);
-        if known.support.is_none_or(|(support, at)| support < needed && !is_within(UNSUPPORTED_FOR, at)) {
+        if known.asked_at.is_none() {
             known = self.query_leader(own).await?;
         }
-        let (leader, asked_at) = match (known.token, known.support) {
-            (Some(leader), Some((support, at))) if support >= needed => (leader, at),
-            _ => return Ok(AttemptEnd::Done(LastAgentOutcome::Declined("old_leader"))),
+        let KnownLeader { token: Some(leader), asked_at: Some(asked_at) } = known else {
+            // Only a leader that has named its term may decide (rule M10).
+            return Ok(AttemptEnd::Done(LastAgentOutcome::Declined("aborted")));
         };
         let mut locks = TxnLocks::new(self.regions, slice::from_ref(own));
         locks.has_last_agent = true;
@@ -312,7 +309,9 @@ impl LastAgentCommit<'_> {
         let op = region_request::Op::Hold(HoldRequest::default());
         let region_call = RegionCall { anchor: part.key(), within: |range: &KeyRange| part.lies_in(range), op: &op };
         match Box::pin(self.regions.call(region_call, self.timeouts)).await {
-            Ok(region_response::Result::Hold(response)) => Ok(self.hints.learn_leader(part.region, response)),
+            Ok(region_response::Result::Hold(response)) => {
+                Ok(response.leader.map(|token| self.hints.learn_leader(token)).unwrap_or_default())
+            }
             Ok(other) => Err(AcquireLocksError::Answer(other)),
             Err(CallError::Spread | CallError::TooLarge) => Err(AcquireLocksError::Again("split")),
             Err(CallError::Failed(status)) => Err(AcquireLocksError::Failed(status)),

@@ -36,8 +36,6 @@ struct Script {
     decision: Option<DecideResponse>,
     /// The next responses of last agents.
     last_agent: VecDeque<region_response::Result>,
-    /// Whether the leaders are newer than 0.5.0.
-    evaluates_ranges: bool,
     /// The region that has absorbed the one that is asked for its leader.
     merged_into: Option<u64>,
     asked: Vec<String>,
@@ -85,8 +83,7 @@ impl RegionService for Store {
             region_request::Op::Hold(_) => {
                 let region_id = script.merged_into.unwrap_or(region);
                 let leader = Some(LockToken { region_id, term: 4 + script.elections, seq: 1 });
-                let evaluates_ranges = script.evaluates_ranges;
-                region_response::Result::Hold(HoldResponse { over: true, leader, evaluates_ranges })
+                region_response::Result::Hold(HoldResponse { over: true, leader, ..HoldResponse::default() })
             }
             region_request::Op::Decide(DecideRequest { last_agent: Some(sent), .. }) => {
                 let locks: Vec<u64> =

@@ -9,9 +9,8 @@ use thiserror::Error;
 use tokio::time::{error::Elapsed, timeout};
 use tonic::{Response, Status};
 
-/// Metadata key with which the caller of a request stream says that it understands [`drained`]. For others, such as proxies of 0.4.0, the
-/// end of a stream fails all writes on it.
-pub const ACCEPTS_DRAIN_KEY: &str = "braid-accepts-drain";
+/// Metadata key of a request stream. `Gate::Since0_7`: without it, a stopping store of 0.6.0 does not end the stream with [`drained`].
+pub(super) const ACCEPTS_DRAIN_KEY: &str = "braid-accepts-drain";
 const LAST_REQUEST_KEY: &str = "braid-last-request";
 /// Time limit for the first answer.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);

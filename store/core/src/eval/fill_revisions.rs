@@ -23,7 +23,6 @@ pub fn fill(response: &mut region_response::Result, lookup: &dyn Fn(u64) -> i64,
         region_response::Result::GrantLease(response) => fill.revision(&mut response.revision),
         region_response::Result::RevokeLease(response) => fill.revision(&mut response.revision),
         region_response::Result::AttachedKeys(response) => fill.revision(&mut response.revision),
-        region_response::Result::DetachLease(response) => fill.revision(&mut response.revision),
         // Nothing in them depends on a number.
         region_response::Result::Refusal(_)
         | region_response::Result::Error(_)

@@ -165,7 +165,7 @@ impl Command {
             | Self::CleanUpLocks => QueueClass::NonBlocking,
             // A keep-alive waits for it.
             Self::Lease(LeaseCommand::ClearCheckpoint(_)) => QueueClass::NonBlocking,
-            Self::Lease(LeaseCommand::Keys { close: true, .. } | LeaseCommand::Detach(_)) => QueueClass::LockOwner,
+            Self::Lease(LeaseCommand::Keys { close: true, .. }) => QueueClass::LockOwner,
             Self::Evaluate(_) | Self::Lease(_) | Self::Restore(_) | Self::Load(_) => QueueClass::Normal,
         }
     }

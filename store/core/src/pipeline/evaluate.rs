@@ -57,9 +57,7 @@ impl<R, W> Evaluator<'_, R, W> {
         }
         let needs_caller = matches!(
             head.command,
-            Command::Evaluate(_)
-                | Command::LastAgent(_)
-                | Command::Lease(LeaseCommand::Keys { .. } | LeaseCommand::Detach(_))
+            Command::Evaluate(_) | Command::LastAgent(_) | Command::Lease(LeaseCommand::Keys { .. })
         );
         if needs_caller && head.to.as_ref().is_some_and(self.cross_term.is_cancelled) {
             // With a slow disk, most clients may give up before it is their turn. Their requests would delay those who still wait.

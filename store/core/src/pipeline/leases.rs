@@ -8,7 +8,7 @@
 //! | another region | register | adds its range to the record |
 //! | itself | remove, rest, clear rest | deletes the record, or stores how much time is left |
 //! | coordinator | attach | asks the lease's region, for a lock that names the lease (`attached`) |
-//! | the lease's region | attached keys, detach | lists or deletes the keys here that have the lease (`keys`) |
+//! | the lease's region | attached keys | lists the keys here that have the lease (`keys`) |
 
 use std::sync::LazyLock;
 
@@ -34,7 +34,7 @@ mod scan_budget;
 mod table;
 
 pub use attached::{AttachedLeases, RegisterOutcome};
-pub use keys::{LeaseKeyListing, lease_keys_per_entry};
+pub use keys::lease_keys_per_entry;
 pub use lease::RenewOutcome;
 use lease::TrackedLease;
 pub use revoke_waiters::{RevokeWaiters, revocation_continues};
@@ -77,11 +77,9 @@ pub enum LeaseCommand {
         id: i64,
         /// Also close it here, so that no more keys can be attached.
         close: bool,
-        /// List only the page after these keys. `None`: all keys, for version 0.1.0.
-        after: Option<ListedKeys>,
+        /// List the page that follows these keys.
+        after: ListedKeys,
     },
-    /// Close it here, and delete the keys of this region that have it. Only version 0.2.0 and older ask for this (rule L5).
-    Detach(i64),
 }
 
 /// The state of a lease, for clients that ask for it.
@@ -220,7 +218,7 @@ impl<R, W> Evaluator<'_, R, W> {
             LeaseCommand::Revoke(id) if leases.get(id).is_none() => {
                 self.reply_if_leader(head.to, region_response::Result::Error(error::LEASE_NOT_FOUND.into()));
             }
-            LeaseCommand::Revoke(_) | LeaseCommand::Expire(_) | LeaseCommand::Keys { .. } | LeaseCommand::Detach(_)
+            LeaseCommand::Revoke(_) | LeaseCommand::Expire(_) | LeaseCommand::Keys { .. }
                 if self.leader_state.lease_scan_budget.is_over() && !head.was_parked =>
             {
                 self.await_turn(head);
@@ -236,7 +234,6 @@ impl<R, W> Evaluator<'_, R, W> {
             LeaseCommand::ClearCheckpoint(id) => self.clear_checkpoint(head.to, id),
             LeaseCommand::Attach(id) => self.attach(head, id),
             LeaseCommand::Keys { id, close, after } => self.keys(head, id, close, after)?,
-            LeaseCommand::Detach(id) => self.detach(head, id)?,
         }
         Ok(())
     }

@@ -13,7 +13,6 @@ use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
 use braid_proto::pb::{LockRequest, RegionEpoch, TxnId};
 
-use super::leases::LeaseKeyListing;
 use super::recent_revisions::RecentRevisions;
 use super::two_phase::{AccessSet, LockTable};
 use super::{BatchId, Command};
@@ -39,8 +38,6 @@ pub struct QueuedCommand<R> {
     pub late_at_ms: u64,
     /// Its keys, if others stay parked because it is about to lock them. They must be woken if it does not.
     pub contended: Option<Box<KeySet>>,
-    /// The keys of a lease that it has listed so far.
-    pub listing: Option<Box<LeaseKeyListing>>,
     /// For a list of a lease's keys: the newest seq when it was first evaluated. It does not wait for later locks.
     pub arrived: Option<u64>,
 }
@@ -58,7 +55,6 @@ impl<R> QueuedCommand<R> {
             position: ParkPosition::NEW,
             late_at_ms: u64::MAX,
             contended: None,
-            listing: None,
             arrived: None,
         }
     }
@@ -187,10 +183,9 @@ impl<R> CommandQueue<R> {
         self.unblock(|awaited| matches!(awaited, AwaitedWrite::Revision(of) if numbers.contains(of)));
     }
 
-    /// Writes were cancelled. What is waited for may be among them. Lists of keys that have seen them may be wrong, and start again.
+    /// Writes were cancelled. What is waited for may be among them.
     pub fn on_rolled_back(&mut self) {
         self.blocked = None;
-        self.ready.iter_mut().chain(self.suspended.values_mut()).for_each(|queued| queued.listing = None);
     }
 
     /// Lets evaluation continue if what it waits for `has_happened`.

@@ -345,8 +345,7 @@ impl SupportTable {
             grant_seq: support.request_seq,
             grant_incarnation: from_incarnation,
             grant_ms: self.config.period.as_millis() as u64,
-            // Always true of this host. A request that waits for the same frame is sent with these values.
-            takes_loaded: true,
+            // A request that waits for the same frame is sent with these values.
             patience_ms: self.config.grace.as_millis() as u64,
             fitness: self.stall_detector.fitness(now).into(),
             shortage: self.disk_space.allowance().shortage.into(),
@@ -462,7 +461,7 @@ impl SupportPairState {
         self.sent_at = Some(sent.at);
         self.outstanding.push_back((self.seq, sent));
         let grace_ms = config.grace.as_millis() as u64;
-        Some(pb::Support { request_seq: self.seq, takes_loaded: true, patience_ms: grace_ms, ..Default::default() })
+        Some(pb::Support { request_seq: self.seq, patience_ms: grace_ms, ..Default::default() })
     }
 
     /// When request `seq` was sent. Removes it and the older ones, which cannot extend the support any further.

@@ -12,7 +12,7 @@ pub(super) const LAG_MAX: u64 = 256;
 /// Unacknowledged appends to a follower that is behind, when each append is full. Both raft workers handle all of them in one pass, while
 /// other regions wait.
 const INFLIGHT_BEHIND_MAX: usize = 4;
-/// The applied index of a peer without usable data. 0 stands for version 0.2.0, which reports none.
+/// The applied index of a peer without usable data. `Gate::Since0_7`: a leader of 0.6.0 takes 0 for the peer's commit index.
 const NOTHING_APPLIED: u64 = 1;
 
 const _: () = assert!(NOTHING_APPLIED < INITIAL_INDEX);
@@ -27,8 +27,7 @@ pub(super) struct ApplyProgress {
 
 impl ApplyProgress {
     pub fn of(response: &Message, committed: u64) -> Self {
-        let index = if response.index == 0 { response.commit } else { response.index };
-        Self { index, lag: committed.saturating_sub(index) }
+        Self { index: response.index, lag: committed.saturating_sub(response.index) }
     }
 }
 

@@ -103,7 +103,7 @@ fn is_in_order(message: &Message) -> bool {
 /// With `batch_append`, raft adds entries to an empty append that is still waiting, even if it has gone back in the log since. A follower
 /// acknowledges the index plus the number of entries, so it would acknowledge entries that it never got. The empty append is correct, and
 /// raft sends the entries again like any that were lost.
-pub(super) fn without_stray_entries(mut message: Message) -> Message {
+fn without_stray_entries(mut message: Message) -> Message {
     if !is_in_order(&message) {
         tracing::debug!(from = %PeerId(message.from), to = %PeerId(message.to), index = message.index, "stray entries were dropped");
         message.entries.clear();

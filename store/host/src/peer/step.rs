@@ -6,7 +6,6 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::catch_up::ApplyProgress;
 use super::leader_state::FollowerContact;
-use super::send::without_stray_entries;
 use super::transfer_leader::cause_in;
 use super::{InitState, PeerContext, RaftPeer};
 use crate::liveness::leader_lease::VoterAck;
@@ -69,8 +68,7 @@ impl RaftPeer {
         self.must_have_acknowledged(&message, env);
         let (term, leading) = (message.term, from_leader(&message));
         let summons = cause_in(&message).filter(|_| self.raw.raft.term <= term);
-        // Servers of version 0.1.0 may send such entries.
-        let Some(message) = self.limit_to_disk_space(without_stray_entries(message), now, env) else { return };
+        let Some(message) = self.limit_to_disk_space(message, now, env) else { return };
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(region = %RegionId(self.region_id()), %error, "raft rejected a message");
         }

@@ -1,6 +1,6 @@
 //! Audits find every row that is lost beside the keys, and nothing in a sound replica, however the keys are divided into pieces.
 
-use braid_proto::pb::{EventsBalance, HashRequest};
+use braid_proto::pb::HashRequest;
 use braid_rows::IteratorMode;
 
 use super::*;
@@ -28,16 +28,6 @@ fn replica(seed: u64) -> RegionData {
 }
 
 fn flaws(data: &RegionData, boundary: i64, revision: i64, piece_bytes: u64) -> String {
-    flaws_through(data, (boundary, revision), piece_bytes, |balance| balance)
-}
-
-/// `relay` passes the balance from each piece to the next.
-fn flaws_through(
-    data: &RegionData,
-    (boundary, revision): (i64, i64),
-    piece_bytes: u64,
-    relay: fn(EventsBalance) -> EventsBalance,
-) -> String {
     let snapshot = data.snapshot().expect("readable");
     let (mut rest, mut flaws) = (snapshot.range().clone(), Vec::new());
     let mut request = HashRequest { boundary, revision, piece_bytes, ..Default::default() };
@@ -45,7 +35,7 @@ fn flaws_through(
         let piece = data.audit(&snapshot, &rest, &request, &|| true).expect("audited");
         let audit = piece.audit.expect("an audit");
         flaws.push(audit.flaw);
-        (rest.start, request.audit) = (piece.next_key, audit.events.map(relay).map(Box::new));
+        (rest.start, request.audit) = (piece.next_key, audit.events.map(Box::new));
         if rest.start.is_empty() {
             return flaws.concat();
         }
@@ -84,13 +74,6 @@ fn a_lost_event_a_lost_index_row_and_a_wrong_count_are_found() {
     counts[0] ^= 1;
     db.put_cf(family(EVENTS), row, counts).expect("written");
     assert_found("counts");
-}
-
-#[test]
-fn a_balance_relayed_by_version_0_4_0_raises_no_false_alarm() {
-    let data = replica(1);
-    let relay = |balance| EventsBalance { digest_sum: None, ..balance };
-    assert_eq!(flaws_through(&data, (0, data.max_applied()), 700, relay), "");
 }
 
 #[test]

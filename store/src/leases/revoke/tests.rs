@@ -426,7 +426,7 @@ async fn revocation_waits_for_regions_that_make_progress() {
     // One region with many pages, and many regions with one.
     for cuts in [&keys[1..2], &keys[1..]] {
         let world = FakeRegions::new(cuts, &keys.iter().map(|key| (*key, LEASE)).collect::<Vec<_>>());
-        world.state().page_keys = Some(4);
+        world.state().page_keys = 4;
         world.state().key_time = Duration::from_secs(1);
         assert_eq!(world.revoke(&[("", "")]).await, 101);
         assert_eq!(world.deleted().len(), keys.len());
@@ -439,7 +439,7 @@ async fn revocation_waits_for_regions_that_make_progress() {
 async fn a_long_list_is_not_made_again_while_its_range_is_locked() {
     let world = FakeRegions::new(&["m"], &[]);
     (0..=LISTED_KEYS_MAX).for_each(|number| world.put(&format!("k{number:04}"), LEASE));
-    world.state().page_keys = Some(1_000);
+    world.state().page_keys = 1_000;
     world.state().hold("k0007", other_txn());
     let mut revocation = pin!(world.revoke(&[("", "")]));
     assert!(timeout(3 * WAIT_TIMEOUT, &mut revocation).await.is_err());
@@ -447,19 +447,6 @@ async fn a_long_list_is_not_made_again_while_its_range_is_locked() {
     revocation.await;
     assert_eq!(world.keys(), [""; 0]);
     assert_eq!(world.state().listed, LISTED_KEYS_MAX + 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_leader_that_knows_no_pages_replaces_those_before() {
-    let world = FakeRegions::new(&["m"], &[("a", LEASE), ("b", LEASE), ("c", LEASE)]);
-    world.state().page_keys = Some(2);
-    world.on("keys", |state, request| {
-        let page = state.serve(request);
-        state.page_keys = None;
-        Some(page)
-    });
-    world.revoke(&[("", "")]).await;
-    assert_eq!(world.locks_asked(), ["r1 lock wait a,b,c"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Answers of all sizes over a real connection, to proxies of this version and those before 0.3.0.
+//! Answers of all sizes over a real connection, to proxies and to placement.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -16,7 +16,6 @@ use braid_proto::pb::{
 use braid_proto::queue_limits::RESERVE_PER_REGION;
 use braid_proto::service::BoxFuture;
 use braid_store_client::stores::ConnectionPolicy::Warm;
-use braid_store_client::stores::connection::ACCEPTS_DRAIN_KEY;
 use braid_store_client::stores::remote::{RemoteStore, complete_response};
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -95,23 +94,17 @@ impl RegionStore for Port {
     type ServeStream = BoxStream<'static, Result<ResponseFrame, Status>>;
 
     async fn serve(&self, request: Request<Streaming<RequestFrame>>) -> Result<Response<Self::ServeStream>, Status> {
-        let accepts_drain = request.metadata().contains_key(ACCEPTS_DRAIN_KEY);
         let mut frames = request.into_inner();
         let first = frames.message().await?;
         let (answers, outgoing) = mpsc::channel(FRAMES_READY);
         match self.0.clone() {
-            Some(service) => tokio::spawn(super::serve(service, MemoryBudget::default(), first, frames, answers, None)),
+            Some(service) => {
+                tokio::spawn(super::serve(service, MemoryBudget::default(), first, frames, answers, never_stopped()))
+            }
             None => tokio::spawn(async move {
-                let (unread, stopped) = (frames.message().await.expect("a frame"), watch::channel(accepts_drain).1);
-                super::serve(
-                    Arc::new(Contended::default()),
-                    MemoryBudget::default(),
-                    unread,
-                    frames,
-                    answers,
-                    Some(stopped),
-                )
-                .await;
+                let (unread, stopped) = (frames.message().await.expect("a frame"), watch::channel(true).1);
+                super::serve(Arc::new(Contended::default()), MemoryBudget::default(), unread, frames, answers, stopped)
+                    .await;
             }),
         };
         Ok(Response::new(ReceiverStream::new(outgoing).boxed()))
@@ -142,6 +135,10 @@ impl RegionStore for Port {
     ) -> Result<Response<CreateRegionsResponse>, Status> {
         unreachable!("nobody asks here")
     }
+}
+
+fn never_stopped() -> watch::Receiver<bool> {
+    watch::channel(false).1
 }
 
 /// Sends a request at once.
@@ -267,7 +264,7 @@ async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves
 }
 
 #[tokio::test]
-async fn an_older_proxy_gets_whole_answers() {
+async fn placement_gets_whole_answers() {
     let channel = braid_common::pool::PoolPeer::at(&port().await).connect().await.expect("a connection");
     let mut client = RegionStoreClient::new(channel).max_decoding_message_size(usize::MAX);
     let request = |id| TaggedRequest { id, request: Some(values(id)) };
@@ -299,7 +296,7 @@ async fn a_region_whose_requests_wait_does_not_take_the_whole_connection() {
         Some(frame),
         futures::stream::pending(),
         answers,
-        None,
+        never_stopped(),
     ));
     let rejected = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
     assert_eq!((requests.len(), rejected.responses[0].id), (taken + 1, taken as u64 + 2));
@@ -319,7 +316,7 @@ async fn request_past_deadline_is_not_started() {
         Some(frame),
         futures::stream::pending(),
         answers,
-        None,
+        never_stopped(),
     ));
     let rejected = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
     assert_eq!((requests.len(), rejected.responses[0].id), (1, 2));
@@ -388,14 +385,7 @@ async fn a_draining_connection_begins_nothing_and_ends_after_its_last_answer() {
         RequestFrame { requests: vec![TaggedRequest { id, request }], ..RequestFrame::default() }
     };
     let frames = ReceiverStream::new(frames);
-    tokio::spawn(serve(
-        Arc::new(Blocked(begun)),
-        MemoryBudget::default(),
-        Some(frame(1)),
-        frames,
-        answers,
-        Some(stopped),
-    ));
+    tokio::spawn(serve(Arc::new(Blocked(begun)), MemoryBudget::default(), Some(frame(1)), frames, answers, stopped));
     let mut next = async || timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open");
     let _first = requests.recv().await.expect("it is begun");
     stop.send_replace(true);

@@ -296,7 +296,7 @@ impl World {
                     return store.words.push_back(StoreFeedMsg::Compacted(follow.id, self.compacted));
                 }
                 store.words.push_back(StoreFeedMsg::Joined(follow.id, follow.after));
-                // An event counts as one byte. The last store ignores limits, like version 0.4.0.
+                // An event counts as one byte. The last store ignores limits, so that `buffer_limits` has an excess to drop.
                 let (limit, mut sent) = (follow.limit.filter(|_| id.0 < STORES), 0);
                 for (revision, deed) in region.applied.range(follow.after + 1..) {
                     let part = within(&follow, deed);

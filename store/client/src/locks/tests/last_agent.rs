@@ -14,7 +14,7 @@ fn committed() -> region_response::Result {
 
 impl World {
     /// Commits in all three regions, while the last agent gives these `responses`. Returns why it has not committed.
-    async fn commit(&self, has_ranges: bool, responses: Vec<region_response::Result>) -> Option<&'static str> {
+    async fn commit(&self, responses: Vec<region_response::Result>) -> Option<&'static str> {
         self.store.0.lock().last_agent = responses.into();
         let parts = [part(1, "a", &[]), part(2, "n", &[]), part(3, "u", &[])];
         let commit = LastAgentCommit {
@@ -22,7 +22,7 @@ impl World {
             hints: &self.hints,
             txn: &TxnRequest::default(),
             parts: &parts,
-            has_ranges,
+            has_ranges: false,
             timeouts: timeouts(),
         };
         match commit.run().await {
@@ -36,7 +36,7 @@ impl World {
 #[tokio::test]
 async fn lock_conflict_is_waited_for_without_locking_the_last_agent() {
     let world = World::new([Locked, Conflict]);
-    assert_eq!(world.commit(false, vec![committed()]).await, None);
+    assert_eq!(world.commit(vec![committed()]).await, None);
     let expected = ["r2 lock", "r3 lock", "r2 release", "r3 lock wait", "r2 lock", "r1 decide in 4 with [2, 3]"];
     assert_eq!(world.asked(), expected);
 }
@@ -44,7 +44,7 @@ async fn lock_conflict_is_waited_for_without_locking_the_last_agent() {
 #[tokio::test]
 async fn aborted_transaction_returns_to_its_last_agent() {
     let world = World::new([Locked, Locked, Fails]);
-    assert_eq!(world.commit(false, vec![ABORTED, committed()]).await, None);
+    assert_eq!(world.commit(vec![ABORTED, committed()]).await, None);
     let attempt = ["r2 lock", "r3 lock", "r1 decide in 4 with [2, 3]"];
     assert_eq!(world.asked(), [&attempt[..], &["r2 release", "r3 release", "r1 lock wait"], &attempt].concat());
 }
@@ -52,24 +52,13 @@ async fn aborted_transaction_returns_to_its_last_agent() {
 #[tokio::test]
 async fn transaction_is_planned_again_if_its_last_agent_was_merged_away() {
     let world = World::new([]);
-    assert_eq!(world.commit(false, vec![committed()]).await, None);
+    assert_eq!(world.commit(vec![committed()]).await, None);
     world.store.0.lock().merged_into = Some(9);
-    assert_eq!(world.commit(false, vec![ABORTED]).await, Some("split"));
+    assert_eq!(world.commit(vec![ABORTED]).await, Some("split"));
 }
 
 #[tokio::test]
 async fn transaction_that_is_always_aborted_falls_back() {
     let world = World::new((0..6).flat_map(|_| [Locked, Locked, Fails]));
-    assert_eq!(world.commit(false, vec![ABORTED; 6]).await, Some("aborted"));
-}
-
-#[tokio::test(start_paused = true)]
-async fn ranges_go_only_to_a_last_agent_that_evaluates_them() {
-    let world = World::new([]);
-    assert_eq!(world.commit(true, Vec::new()).await, Some("old_leader"));
-    assert!(world.asked().is_empty());
-    assert_eq!(world.commit(false, vec![committed()]).await, None);
-    world.store.0.lock().evaluates_ranges = true;
-    tokio::time::advance(Duration::from_secs(10)).await;
-    assert_eq!(world.commit(true, vec![committed()]).await, None, "an upgrade is noticed");
+    assert_eq!(world.commit(vec![ABORTED; 6]).await, Some("aborted"));
 }

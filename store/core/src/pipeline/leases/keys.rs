@@ -1,28 +1,24 @@
 //! The keys of a region that have a lease. A request that lists or deletes them waits for transactions over several regions that have
 //! locked them, or may still attach the lease here.
 //!
-//! A lease may have very many keys, and others wait while they are read. So a list is made in steps, and others get their turn in between.
-//! The list then contains the keys that had the lease when their step was made. If the lease is being revoked, it was closed before the
-//! first step, so no key can be missing. A step also sees writes in flight. If some of them are cancelled, the list starts again.
-//!
-//! Each step is a request of its own, a page, so that the caller sees progress and needs no time limit for the whole list. Only callers of
-//! version 0.1.0 ask for all steps at once.
+//! A lease may have very many keys, and others wait while they are read. So they are listed in pages, each a request of its own. Others get
+//! their turn in between, and the caller sees progress and needs no time limit for the whole list. The list then contains the keys that had
+//! the lease when their page was read. If the lease is being revoked, it was closed before the first page, so no key can be missing. A page
+//! also sees writes in flight, and is sent only once they are applied.
 
 use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
-use braid_proto::pb::{AttachedKeysResponse, Change, DetachLeaseResponse, ListedKeys, region_response};
+use braid_proto::pb::{AttachedKeysResponse, Change, ListedKeys, region_response};
 use bytes::Bytes;
 
 use super::ranges::key_ranges;
 use crate::eval::{RECORDS_READ_MAX, eval_records_max};
 use crate::pipeline::evaluate::Evaluator;
 use crate::pipeline::queue::QueuedCommand;
-use crate::pipeline::responses::too_large;
 use crate::pipeline::two_phase::{TxnLock, delete_chunk_keys, delete_cost_bytes, is_delete_chunk_full};
-use crate::pipeline::unproposed::{EvaluatedItem, RevisionSource};
-use crate::placeholder::{BEFORE, OWN};
+use crate::placeholder::BEFORE;
 use crate::view::Damaged;
 
 /// The maximum number of a lease's keys that are deleted in one entry. If there are more, the protocol for several regions is used: its
@@ -34,11 +30,10 @@ pub fn lease_keys_per_entry() -> usize {
 /// The maximum size of the keys in one response, in bytes. A page ends with the key that exceeds it.
 const KEYS_BYTES_MAX: usize = 8 << 20;
 
-/// A list of a lease's keys that is being made.
-#[derive(Debug, Default)]
-pub struct LeaseKeyListing {
+/// A page of a lease's keys that is being read.
+struct LeaseKeyListing {
     found: AttachedKeysResponse,
-    /// The size of all keys found so far, in bytes.
+    /// The size of the page's keys, in bytes.
     bytes: usize,
     /// Keys that the caller does not need.
     skipped: KeySet,
@@ -48,6 +43,7 @@ impl LeaseKeyListing {
     /// An empty page that follows these keys.
     fn after(ListedKeys { count, first, last, skipped }: ListedKeys) -> Self {
         Self {
+            // `Gate::Since0_7`: only callers of 0.6.0 read `is_page`.
             found: AttachedKeysResponse { count, first, last, is_page: true, ..Default::default() },
             bytes: 0,
             skipped: key_ranges(&skipped).collect(),
@@ -55,7 +51,7 @@ impl LeaseKeyListing {
     }
 
     fn is_full_page(&self) -> bool {
-        self.found.is_page && self.bytes > KEYS_BYTES_MAX
+        self.bytes > KEYS_BYTES_MAX
     }
 
     fn add(&mut self, key: &Bytes) {
@@ -65,10 +61,7 @@ impl LeaseKeyListing {
         self.found.last = key.clone();
         self.found.count += 1;
         self.bytes += key.len() + 8;
-        match self.bytes > KEYS_BYTES_MAX && !self.found.is_page {
-            true => self.found.keys = Vec::new(),
-            false => self.found.keys.push(key.clone()),
-        }
+        self.found.keys.push(key.clone());
     }
 }
 
@@ -81,16 +74,8 @@ pub struct LeaseKeyDeletes {
 }
 
 impl<R, W> Evaluator<'_, R, W> {
-    pub fn keys(
-        &mut self,
-        mut head: QueuedCommand<R>,
-        id: i64,
-        close: bool,
-        after: Option<ListedKeys>,
-    ) -> Result<(), Damaged> {
-        // If it is parked, it starts again.
-        let mut listing =
-            head.listing.take().unwrap_or_else(|| after.map(LeaseKeyListing::after).unwrap_or_default().into());
+    pub fn keys(&mut self, mut head: QueuedCommand<R>, id: i64, close: bool, after: ListedKeys) -> Result<(), Damaged> {
+        let mut listing = LeaseKeyListing::after(after);
         // Only these transactions can have been acknowledged before the request. Waiting for later ones too might never end.
         let arrived = *head.arrived.get_or_insert(self.cross_term.seq);
         let may_be_earlier = |lock: &TxnLock| lock.created_seq <= arrived && !(lock.is_record() && lock.is_undecided());
@@ -103,14 +88,10 @@ impl<R, W> Evaluator<'_, R, W> {
             return Ok(());
         }
         // A client gets the keys of one moment, unless there are very many.
-        let is_shared = listing.found.is_page && (close || listing.found.count > 0);
+        let is_shared = close || listing.found.count > 0;
         let most = if is_shared { self.leader_state.lease_scan_budget.share() } else { eval_records_max() };
         let listed = self.list_more(id, &mut listing, most);
         let more = !self.readable(&mut head.to, listed)?;
-        if more && !listing.found.is_page {
-            self.interrupt(QueuedCommand { listing: Some(listing), ..head });
-            return Ok(());
-        }
         let found = AttachedKeysResponse { revision: BEFORE, more, ..listing.found };
         let awaited = match close {
             // The revocation then goes on without this region, as if it were lost, instead of waiting with all the others.
@@ -142,39 +123,13 @@ impl<R, W> Evaluator<'_, R, W> {
         if !locks.any(TxnLock::is_overdue) {
             return None;
         }
-        let are_named = found.is_page || found.keys.len() as i64 == found.count;
-        let accesses: Vec<_> = match are_named && found.count <= RECORDS_READ_MAX as i64 {
+        let accesses: Vec<_> = match found.count <= RECORDS_READ_MAX as i64 {
             true => found.keys.iter().map(|key| (KeyRange::single(key.clone()), true)).collect(),
             false => {
                 vec![(KeyRange { start: found.first.clone(), end: KeyRange::single(found.last.clone()).end }, true)]
             }
         };
         locks.are_overdue_at(&accesses).then_some(accesses)
-    }
-
-    pub fn detach(&mut self, mut head: QueuedCommand<R>, id: i64) -> Result<(), Damaged> {
-        self.leader_state.attached.close(id);
-        let found = self.find_attached(id);
-        let found = self.readable(&mut head.to, found)?;
-        if found.too_large {
-            self.reject(head.to, too_large());
-            return Ok(());
-        }
-        if let Some(accesses) = self.blocked_accesses(id, &found) {
-            self.park(head, accesses);
-            return Ok(());
-        }
-        let response = |revision| region_response::Result::DetachLease(DetachLeaseResponse { revision });
-        if found.changes.is_empty() {
-            let depends_on = self.leader_state.overlay.newest_write();
-            self.push_bound(head.to, response(BEFORE), depends_on);
-            return Ok(());
-        }
-        let seq = self.cross_term.next_seq();
-        self.leader_state.overlay.push(seq, self.max_seen_revision, &found.changes);
-        let item = EvaluatedItem::new(head.to, response(OWN), seq);
-        self.leader_state.push(EvaluatedItem { revision_source: RevisionSource::Own, changes: found.changes, ..item });
-        Ok(())
     }
 
     /// The deletes of all keys that have the lease.
@@ -223,19 +178,14 @@ impl<R, W> Evaluator<'_, R, W> {
         Ok(is_whole)
     }
 
-    /// What the `found` deletes have to wait for, if a transaction over several regions has locked their keys, or may still attach the
-    /// lease here.
-    pub fn blocked_accesses(&self, id: i64, found: &LeaseKeyDeletes) -> Option<Vec<(KeyRange, bool)>> {
+    /// Whether a transaction over several regions has locked keys of the `found` deletes, or may still attach the lease here.
+    pub fn is_blocked(&self, id: i64, found: &LeaseKeyDeletes) -> bool {
         let locks = &self.leader_state.locks;
         if locks.is_empty() {
-            return None;
-        }
-        // They may wait for long, so they do not keep others from their keys. The end of such a lock wakes all parked work.
-        if locks.any(|lock| lock.is_overdue() && lock.attaches(id)) {
-            return Some(Vec::new());
+            return false;
         }
         let accesses: Vec<_> =
             found.changes.iter().map(|change| (KeyRange::single(change.key.clone()), true)).collect();
-        (locks.attaches(id) || locks.conflict_with(&accesses)).then_some(accesses)
+        locks.attaches(id) || locks.conflict_with(&accesses)
     }
 }

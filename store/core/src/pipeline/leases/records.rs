@@ -60,7 +60,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let found = if row.ranges == elsewhere { Ok(LeaseKeyDeletes::default()) } else { self.find_attached(id) };
         let found = self.readable(&mut head.to, found)?;
         // It never waits for a lock without the mark: meanwhile, new transactions could use the lease without end.
-        if elsewhere.is_empty() && !found.too_large && self.blocked_accesses(id, &found).is_none() {
+        if elsewhere.is_empty() && !found.too_large && !self.is_blocked(id, &found) {
             self.leader_state.attached.close(id);
             self.delete_lease(head.to, id, found.changes);
             return Ok(());

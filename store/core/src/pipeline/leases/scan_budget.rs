@@ -28,8 +28,6 @@ pub struct LeaseScanBudget {
     next: Option<u64>,
     /// The ids of the work that is set aside until then, in order of arrival.
     waiting: Vec<u64>,
-    /// Work that has had its turn, and is not done. It continues after the others.
-    interrupted: Vec<u64>,
     /// How much work has waited for this turn.
     sharers: usize,
     /// Whether queries go before revocations in this turn.
@@ -56,24 +54,13 @@ impl LeaseScanBudget {
 impl<R, W> Evaluator<'_, R, W> {
     /// `head` has not started to read, and waits for the next turn.
     pub fn await_turn(&mut self, head: QueuedCommand<R>) {
-        let id = self.set_aside_for_turn(head);
-        self.leader_state.lease_scan_budget.waiting.push(id);
-    }
-
-    /// `head` has read as much as one turn allows, and continues in the next.
-    pub fn interrupt(&mut self, head: QueuedCommand<R>) {
-        let id = self.set_aside_for_turn(head);
-        self.leader_state.lease_scan_budget.interrupted.push(id);
-    }
-
-    fn set_aside_for_turn(&mut self, head: QueuedCommand<R>) -> u64 {
         let id = self.cross_term.next_id();
         self.leader_state.queue.suspend(QueuedCommand { was_parked: false, ..head }, id);
         if self.leader_state.lease_scan_budget.next.is_none() {
             self.leader_state.lease_scan_budget.next = Some(id);
             self.effects.push(Effect::Resume { work: id });
         }
-        id
+        self.leader_state.lease_scan_budget.waiting.push(id);
     }
 }
 
@@ -81,10 +68,8 @@ impl<R, W> LeaderState<R, W> {
     /// Starts the next turn, if this leadership has requested it with the id `work`.
     pub fn next_turn(&mut self, work: u64) {
         if self.lease_scan_budget.next == Some(work) {
-            let LeaseScanBudget { waiting, interrupted, queries_first, .. } =
-                std::mem::take(&mut self.lease_scan_budget);
-            let mut again: Vec<_> =
-                waiting.into_iter().chain(interrupted).filter_map(|id| self.queue.take_suspended(id)).collect();
+            let LeaseScanBudget { waiting, queries_first, .. } = std::mem::take(&mut self.lease_scan_budget);
+            let mut again: Vec<_> = waiting.into_iter().filter_map(|id| self.queue.take_suspended(id)).collect();
             let is_query =
                 |command: &Command| matches!(command, Command::Lease(LeaseCommand::Keys { close: false, .. }));
             again.sort_by_key(|queued| is_query(&queued.command) == queries_first);

@@ -2,15 +2,13 @@
 
 use braid_proto::error;
 use braid_proto::pb::{
-    AttachedKeysResponse, DetachLeaseResponse, GrantLeaseResponse, LeaseRange, LockRange, LockRequest,
-    RegisterLeaseResponse, RevokeLeaseResponse, StoredLease, TxnId,
+    AttachedKeysResponse, GrantLeaseResponse, LeaseRange, ListedKeys, LockRange, LockRequest, RegisterLeaseResponse,
+    RevokeLeaseResponse, StoredLease, TxnId,
 };
 
 use super::*;
 use crate::eval::RECORDS_READ_MAX;
-use crate::pipeline::leases::{
-    EXPIRING_MAX, RenewOutcome, TURN_KEYS, checkpoint_ms, extension_ms, lease_keys_per_entry,
-};
+use crate::pipeline::leases::{EXPIRING_MAX, RenewOutcome, TURN_KEYS, checkpoint_ms, extension_ms};
 use crate::pipeline::{BarrierCondition, LeaseCommand, RegisterOutcome};
 
 mod contended;
@@ -153,7 +151,7 @@ fn keys_are_named_although_a_later_write_was_taken_back() {
     script.submit(3, put("b", 7));
     let (batch, _) = script.asked();
     script.pipeline.on_revisions_failed(batch, "no sequencer", &mut script.effects);
-    script.work(4, LeaseCommand::Keys { id: 7, close: false, after: None }.into());
+    script.work(4, first_page(7, false));
     let (batch, _) = script.asked();
     script.numbered(batch, 11);
     assert_eq!(script.answered(4), None, "it depends on the first put");
@@ -173,7 +171,12 @@ fn with_many_keys() -> (PipelineFixture, Vec<Bytes>) {
     (script, keys)
 }
 
-/// The answer that lists these keys.
+/// Asks for the first page of the keys of lease `id`.
+fn first_page(id: i64, close: bool) -> Command {
+    LeaseCommand::Keys { id, close, after: ListedKeys::default() }.into()
+}
+
+/// The only page, with these keys.
 fn listed(keys: Vec<Bytes>, revision: i64) -> region_response::Result {
     let (count, first, last) = (keys.len() as i64, keys[0].clone(), keys[keys.len() - 1].clone());
     region_response::Result::AttachedKeys(AttachedKeysResponse {
@@ -182,7 +185,8 @@ fn listed(keys: Vec<Bytes>, revision: i64) -> region_response::Result {
         last,
         keys,
         revision,
-        ..Default::default()
+        is_page: true,
+        more: false,
     })
 }
 
@@ -190,29 +194,32 @@ fn listed(keys: Vec<Bytes>, revision: i64) -> region_response::Result {
 #[test]
 fn others_are_served_while_the_keys_of_a_lease_are_listed() {
     let (mut script, keys) = with_many_keys();
-    script.work(2, LeaseCommand::Keys { id: 7, close: true, after: None }.into());
+    script.work(4, first_page(7, true));
+    script.work(2, first_page(7, true));
     script.submit(3, put("a", 0));
     assert_eq!(script.go_on(10), 11);
     assert!(matches!(script.answer(3), region_response::Result::Put(_)));
     assert_eq!(script.answered(2), None);
     script.resume();
     script.go_on(11);
-    assert_eq!(script.answer(2), listed(keys, 11));
+    assert!(matches!(script.answer(2), region_response::Result::AttachedKeys(page) if page.keys == keys[..TURN_KEYS]));
 }
 
 /// Otherwise many leases that end together would silence their store, although each reads only a little.
 #[test]
 fn all_leases_share_what_may_be_read_in_one_turn() {
-    let (mut script, _) = with_many_keys();
-    let in_one_turn = TURN_KEYS.div_ceil(lease_keys_per_entry());
-    (2..).take(2 * in_one_turn + 1).for_each(|id| script.work(id, LeaseCommand::Detach(7).into()));
+    let ((mut script, keys), in_one_turn) = (with_many_keys(), 4);
+    script.applied.0.retain(|key, _| *key < keys[TURN_KEYS / in_one_turn]);
+    (2..).take(2 * in_one_turn + 1).for_each(|id| script.work(id, first_page(7, false)));
     for answered in [in_one_turn, in_one_turn] {
+        script.go_on(10);
         let is_resume = |effect: &mut Effect<u32, u32>| matches!(effect, Effect::Resume { .. });
         let resumes: Vec<_> = script.effects.extract_if(.., is_resume).collect();
         assert_eq!((script.answers().len(), resumes.len()), (answered, 1));
         script.effects.extend(resumes);
         script.resume();
     }
+    script.go_on(10);
     assert_eq!((script.answers().len(), script.effects.len()), (1, 0));
 }
 
@@ -226,7 +233,7 @@ fn work_that_has_waited_for_a_lock_waits_for_no_turn() {
     let request = LockRequest { primary, ranges, wait: true, ..LockRequest::default() };
     let [first, second] = [1, 2].map(|low| TxnId { high: 1, low });
     script.work(2, Command::Lock(LockRequest { txn: Some(first), ..request.clone() }));
-    script.work(3, LeaseCommand::Keys { id: 7, close: false, after: None }.into());
+    script.work(3, first_page(7, false));
     script.work(4, Command::Lock(LockRequest { txn: Some(second), ..request }));
     script.go_on(10);
     assert_eq!(script.answered(3), None);
@@ -235,34 +242,19 @@ fn work_that_has_waited_for_a_lock_waits_for_no_turn() {
     assert_eq!(script.answer(3), listed(keys[..TURN_KEYS].to_vec(), 10));
 }
 
-#[test]
-fn a_long_list_of_keys_lets_other_leases_go_first() {
-    let (mut script, _) = with_many_keys();
-    let record = Record { create_revision: 5, mod_revision: 5, version: 1, lease: 7, value: Bytes::new() };
-    script
-        .applied
-        .0
-        .extend((0..RECORDS_READ_MAX).map(|number| (user_key(format!("x{number}").as_bytes()), record.clone())));
-    script.work(2, LeaseCommand::Keys { id: 7, close: true, after: None }.into());
-    script.work(3, LeaseCommand::Keys { id: 8, close: true, after: None }.into());
-    script.resume();
-    script.go_on(10);
-    assert!(script.answered(3).is_some() && script.answered(2).is_none());
-}
-
 /// O4: otherwise a revocation could miss a key, which would then stay forever.
 #[test]
-fn a_key_is_listed_although_a_step_saw_its_delete_before_that_was_taken_back() {
+fn a_key_is_listed_although_a_page_saw_its_delete_before_that_was_taken_back() {
     let (mut script, keys) = with_many_keys();
     script.submit(2, delete("00000"));
     let (batch, _) = script.asked();
-    script.work(3, LeaseCommand::Keys { id: 7, close: true, after: None }.into());
+    script.work(3, first_page(7, true));
     script.pipeline.on_revisions_failed(batch, "no sequencer", &mut script.effects);
-    assert_eq!(script.answers(), ["2 timed out"]);
-    script.resume();
+    assert_eq!(script.answers(), ["2 timed out", "3 timed out"]);
+    script.work(4, first_page(7, true));
     script.resume();
     script.go_on(10);
-    assert_eq!(script.answer(3), listed(keys, 10));
+    assert!(matches!(script.answer(4), region_response::Result::AttachedKeys(page) if page.first == keys[0]));
 }
 
 #[test]
@@ -312,9 +304,9 @@ fn closing_lease_invalidates_in_flight_registration() {
     let mut script = PipelineFixture::leading(10);
     script.submit(1, put("a", 8));
     script.asks_for(8);
-    script.work(2, LeaseCommand::Keys { id: 8, close: true, after: None }.into());
+    script.work(2, first_page(8, true));
     script.go_on(10);
-    let none = AttachedKeysResponse { revision: 10, ..Default::default() };
+    let none = AttachedKeysResponse { revision: 10, is_page: true, ..Default::default() };
     assert_eq!(script.answer(2), region_response::Result::AttachedKeys(none));
     script.tell(8, RegisterOutcome::Found);
     script.asks_for(8);
@@ -326,15 +318,17 @@ fn closing_lease_invalidates_in_flight_registration() {
 /// Otherwise the entry would be too large, and rejected in every term.
 #[test]
 fn very_long_keys_of_a_lease_are_not_deleted_in_one_entry() {
-    let mut script = PipelineFixture::leading(10);
+    let mut script = PipelineFixture::with_lease();
+    script.submit(2, put("a", 7));
+    let newest = script.go_on(10);
     for n in 0..3 {
         let key = user_key(format!("{}{n}", "k".repeat(600 << 10)).as_bytes());
-        let record = Record { create_revision: 5, mod_revision: 5, version: 1, lease: 8, value: Bytes::new() };
+        let record = Record { create_revision: 5, mod_revision: 5, version: 1, lease: 7, value: Bytes::new() };
         script.applied.0.insert(key, record);
     }
-    script.work(2, LeaseCommand::Detach(8).into());
-    let region_response::Result::Refusal(why) = script.answer(2) else { panic!("they were deleted") };
-    assert!(matches!(why.reason, Some(refusal::Reason::TooLarge(_))));
+    script.work(3, LeaseCommand::Revoke(7).into());
+    script.go_on(newest);
+    assert!(script.live("a") && script.pipeline.lease_is_ending(7), "the revocation goes on under locks");
 }
 
 #[test]
@@ -343,10 +337,9 @@ fn a_lease_that_is_closed_is_asked_for_again() {
     script.submit(1, put("a", 8));
     script.tell(8, RegisterOutcome::Found);
     script.go_on(10);
-    script.work(2, LeaseCommand::Detach(8).into());
+    script.work(2, first_page(8, true));
     script.go_on(11);
-    assert_eq!(script.answer(2), region_response::Result::DetachLease(DetachLeaseResponse { revision: 12 }));
-    assert!(!script.live("a"));
+    assert_eq!(script.answer(2), listed(vec![user_key(b"a")], 11));
     script.effects.clear();
     script.submit(3, put("b", 8));
     script.asks_for(8);
@@ -711,7 +704,7 @@ fn an_answer_to_a_question_of_a_former_term_does_not_count() {
     let former = script.question;
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
     script.pipeline.on_leader(Term(7), Vec::new(), Vec::new(), &mut script.effects);
-    script.work(2, LeaseCommand::Keys { id: 8, close: true, after: None }.into());
+    script.work(2, first_page(8, true));
     script.submit(3, put("b", 8));
     script.asks_for(8);
     script.pipeline.on_lease_registered(8, former, RegisterOutcome::Found, &mut script.effects);
@@ -757,13 +750,11 @@ fn a_lock_names_leases_that_are_attached_and_keeps_them_open() {
     script.go_on(10);
     assert!(matches!(script.answer(3), region_response::Result::Lock(response) if response.token.is_some()));
 
-    script.work(4, LeaseCommand::Keys { id: 8, close: true, after: None }.into());
-    script.work(5, LeaseCommand::Detach(8).into());
-    assert_eq!((script.answered(4), script.answered(5)), (None, None), "the transaction may still attach it");
+    script.work(4, first_page(8, true));
+    assert_eq!(script.answered(4), None, "the transaction may still attach it");
     script.work(6, Command::Release(TxnId { high: 1, low: 2 }));
     script.go_on(10);
     assert!(matches!(script.answer(4), region_response::Result::AttachedKeys(_)));
-    assert!(matches!(script.answer(5), region_response::Result::DetachLease(_)));
     script.effects.clear();
     script.work(7, lock(true));
     assert!(matches!(script.answer(7), region_response::Result::Lock(response) if response.unattached == [8]));

@@ -223,11 +223,11 @@ impl<R, W> Evaluator<'_, R, W> {
         let (is_early, urgency) = (request.early && is_settled && lock.is_record(), lock.urgency);
         let locks = vec![LockRow { key: lock.row_key(), token: Some(token), lock: Some(row) }];
         self.leader_state.locks.insert(lock);
+        // `Gate::Since0_7`: only a coordinator of 0.6.0 reads `changes_first`.
         let response = LockResponse {
             token: Some(token),
             data,
             decided,
-            returnable: true,
             changes_first: true,
             contended,
             ..LockResponse::default()
@@ -320,7 +320,7 @@ fn read_span(view: &OverlayView<'_>, read: &LockRead, budget: &ReadBudget) -> Re
     if read.count_only {
         return Ok(LockedData { count: view.count(&range)? as i64, ..LockedData::default() });
     }
-    // Coordinators of version 0.1.0 (508803b) cannot read it in another way.
+    // A lease revocation cannot read the keys in another way.
     let all = ReadBudget::new(usize::MAX);
     let budget = if read.may_be_left && !range.is_single() { budget } else { &all };
     let found = match &read.compare {

@@ -139,7 +139,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let last = row.wipes.is_empty();
         let (changes, subs) = if last {
             row.ranges.clear();
-            // A leader before version 0.4.0 leaves the other changes in the row.
+            // A row written before 0.4.0 still has the other changes.
             chunk.into_changes(std::mem::take(&mut row.changes), std::mem::take(&mut row.subs))
         } else {
             chunk.into_changes(Vec::new(), Vec::new())

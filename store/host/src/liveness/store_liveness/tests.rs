@@ -419,12 +419,3 @@ fn the_clock_goes_forward() {
     assert!(before <= after && before > MonotonicTime(0));
     assert!(after.since(before) < Duration::from_secs(60));
 }
-
-#[test]
-fn hosts_of_0_2_0_are_told_that_this_one_takes_loaded_rows() {
-    let (a, b) = (SupportTable::new(1, 1, config()), SupportTable::new(2, 1, config()));
-    let asked = request(&b, 1, ms(10));
-    assert!(asked.takes_loaded);
-    let granted = a.on_frame(2, 1, &asked, ms(10)).expect("a grant");
-    assert!(granted.takes_loaded, "a request that waits for the same frame is sent with this value");
-}

@@ -57,10 +57,10 @@ pub struct FakeRegionsState {
     pub lost: BTreeSet<u64>,
     pub locks: Vec<Held>,
     tokens: u64,
-    /// Maximum number of keys that an answer lists.
+    /// A region with more keys only counts them, which stands for more than are locked one by one.
     pub keys_named_max: usize,
-    /// The number of keys in a page. `None`: regions list all keys at once, as in version 0.1.0.
-    pub page_keys: Option<usize>,
+    /// The number of keys in a page.
+    pub page_keys: usize,
     /// How long it takes to list one key.
     pub key_time: Duration,
     /// How many keys were listed.
@@ -105,7 +105,7 @@ impl FakeRegions {
             locks: Vec::new(),
             tokens: 0,
             keys_named_max: usize::MAX,
-            page_keys: None,
+            page_keys: usize::MAX,
             key_time: Duration::ZERO,
             listed: 0,
             late: Vec::new(),
@@ -265,20 +265,12 @@ impl FakeRegionsState {
                 assert!(close, "the lease is being revoked");
                 self.closed.insert(region.id);
                 let keys = self.attached(&region_range(&region), lease);
-                let mut keys: Vec<Bytes> = keys.iter().map(|key| user_key(key.as_bytes())).collect();
-                if let Some((after, most)) = after.zip(self.page_keys) {
-                    return Answer::AttachedKeys(AttachedKeysResponse {
-                        revision: self.revision,
-                        ..page(keys, after, most)
-                    });
+                let keys = keys.iter().map(|key| user_key(key.as_bytes())).collect();
+                let mut page = page(keys, after.expect("the pages so far"), self.page_keys);
+                if page.keys.len() > self.keys_named_max {
+                    page.keys.clear();
                 }
-                let (count, revision) = (keys.len() as i64, self.revision);
-                let first = keys.first().cloned().unwrap_or_default();
-                let last = keys.last().cloned().unwrap_or_default();
-                if keys.len() > self.keys_named_max {
-                    keys.clear();
-                }
-                Answer::AttachedKeys(AttachedKeysResponse { keys, count, first, last, revision, ..Default::default() })
+                Answer::AttachedKeys(AttachedKeysResponse { revision: self.revision, ..page })
             }
             Op::Lock(lock) => self.lock(region.id, lock),
             Op::Release(release) => {

@@ -1,6 +1,6 @@
 //! Leases that transactions over several regions keep using.
 
-use braid_proto::pb::{Change, ListedKeys, LockResponse};
+use braid_proto::pb::{Change, LockResponse};
 
 use super::super::locking::{M, change, commit, lock, share};
 use super::*;
@@ -42,7 +42,7 @@ fn a_list_waits_for_earlier_transactions_that_attach_the_lease_and_not_for_later
     script.submit(2, put("b", 7));
     script.go_on(10);
     let token = script.lock_to_attach(M, "a").token.expect("granted");
-    script.work(3, LeaseCommand::Keys { id: 7, close: false, after: Some(ListedKeys::default()) }.into());
+    script.work(3, first_page(7, false));
     assert!(script.lock_to_attach(LATER, "b").token.is_some());
     assert_eq!(script.answered(3), None, "the first may have been acknowledged");
     let put = Change { lease: 7, create_revision: 12, ..change("a", "v", 0) };

@@ -5,10 +5,6 @@ use braid_proto::pb::{Change, ListedKeys, RangeDelete, TxnShare};
 use super::super::locking::{M, change, commit, share};
 use super::*;
 
-fn first_page(close: bool) -> Command {
-    LeaseCommand::Keys { id: 7, close, after: Some(ListedKeys::default()) }.into()
-}
-
 impl PipelineFixture {
     /// The page for request `id`, and how many turns it has waited.
     fn page(&mut self, id: u32) -> (AttachedKeysResponse, usize) {
@@ -31,7 +27,7 @@ fn pages_add_up_to_all_keys() {
         let (mut script, keys) = with_many_keys();
         let (mut found, mut after) = (Vec::new(), ListedKeys::default());
         for number in 1..=pages {
-            script.work(2, LeaseCommand::Keys { id: 7, close, after: Some(after) }.into());
+            script.work(2, LeaseCommand::Keys { id: 7, close, after }.into());
             let (page, _) = script.page(2);
             assert_eq!((page.is_page, page.more), (true, number < pages));
             found.extend(page.keys);
@@ -50,8 +46,8 @@ fn pages_add_up_to_all_keys() {
 fn a_revocation_gets_its_page_soon_behind_many_others() {
     for close in [true, false] {
         let (mut script, _) = with_many_keys();
-        (0..32).for_each(|_| script.work(2, first_page(close)));
-        script.work(3, first_page(true));
+        (0..32).for_each(|_| script.work(2, first_page(7, close)));
+        script.work(3, first_page(7, true));
         let (_, turns) = script.page(3);
         assert!(turns <= 2, "{turns} turns");
     }
@@ -60,7 +56,9 @@ fn a_revocation_gets_its_page_soon_behind_many_others() {
 #[test]
 fn keys_are_not_listed_for_a_caller_that_has_left() {
     let (mut script, _) = with_many_keys();
-    script.work(2, LeaseCommand::Keys { id: 7, close: true, after: None }.into());
+    script.work(2, first_page(7, true));
+    assert!(script.page(2).0.more, "the turn is used up");
+    script.work(3, first_page(7, true));
     script.pipeline = script.pipeline.with_cancel_check(|_| true);
     script.resume();
     assert!(script.effects.is_empty() && script.pipeline.depth() == (0, 0), "{:?}", script.effects);
@@ -110,7 +108,7 @@ fn skipped_ranges_are_not_listed() {
     let (mut script, keys) = with_many_keys();
     let range = |start: usize, end: usize| LeaseRange { start: keys[start].clone(), end: keys[end].clone() };
     let last = keys.len() - 1;
-    let after = Some(ListedKeys { skipped: vec![range(1, 9), range(10, last)], ..ListedKeys::default() });
+    let after = ListedKeys { skipped: vec![range(1, 9), range(10, last)], ..ListedKeys::default() };
     script.work(2, LeaseCommand::Keys { id: 7, close: false, after }.into());
     let (page, _) = script.page(2);
     assert_eq!((page.keys, page.more), ([0, 9, last].map(|at| keys[at].clone()).to_vec(), false));
@@ -126,7 +124,7 @@ fn lease_key_listing_waits_for_puts_but_not_delete_range() {
     script.work(2, Command::Lock(request));
     script.go_on(10);
     let region_response::Result::Lock(lock) = script.answer(2) else { panic!("not locked") };
-    script.work(3, first_page(false));
+    script.work(3, first_page(7, false));
     // Pauses the wipe.
     script.pipeline.set_lacks_space(true);
     let (token, range_deletes) =
@@ -136,7 +134,7 @@ fn lease_key_listing_waits_for_puts_but_not_delete_range() {
     script.go_on(11);
     let region_response::Result::AttachedKeys(page) = script.answer(3) else { panic!("not listed") };
     assert_eq!(page.keys, [user_key(b"note")]);
-    script.work(5, first_page(true));
+    script.work(5, first_page(7, true));
     assert_eq!(script.page(5).0.keys, [user_key(b"note")], "a revocation does not wait for deleted keys either");
     assert!(script.pipeline.has_locks());
 }

@@ -36,10 +36,9 @@ fn a_lease_that_is_over_is_tried_again_after_growing_pauses() {
 #[test]
 fn requests_for_keys_that_cannot_be_read_get_an_error() {
     let mut script = PipelineFixture::with_leased_key();
-    let command =
-        [LeaseCommand::Revoke(7), LeaseCommand::Keys { id: 7, close: false, after: None }, LeaseCommand::Detach(7)];
+    let command = [LeaseCommand::Revoke(7).into(), first_page(7, false)];
     for (id, command) in (3..).zip(command) {
-        script.pipeline.submit(id, command.into(), EPOCH, true, &mut script.effects);
+        script.pipeline.submit(id, command, EPOCH, true, &mut script.effects);
         assert!(script.misses(&KeyRange::default()));
         assert_eq!(error_of(&script.answer(id)), error::CORRUPT.message);
     }

@@ -29,7 +29,7 @@ fn wiping_beside(others: &[&str]) -> PipelineFixture {
     script
 }
 
-/// Applies the next entry. Every delete has the position of its key, and the rest stays in the order that versions before 0.3.0 expect.
+/// Applies the next entry. Every delete has the position of its key, and the rest stays in key order.
 fn step(script: &mut PipelineFixture) {
     let next = script.proposed();
     for txn in RegionEntry::decode(next.1.clone()).expect("an entry").txns {
