@@ -67,6 +67,8 @@ const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(500);
 const LOST_REGION_TRY_TIME: Duration = Duration::from_millis(200);
 /// After this many attempts, a hint that replaces another hint does not skip the pause: replicas may name each other as the leader.
 const REDIRECTS_MAX: u32 = 3;
+/// After this many attempts, a store that rejects a watch as busy may have been replaced as the leader (rule V2).
+const BUSY_ATTEMPTS_MAX: u32 = 3;
 
 /// The way to the regions of a cluster: sends a request to its region, wherever that is.
 pub struct RegionClient {
@@ -522,6 +524,10 @@ impl RegionClient {
         attempt: u32,
         timeouts: Timeouts,
     ) {
+        // A former leader whose log hangs, or whose data is damaged, stays busy for ever and names no successor.
+        if attempt >= BUSY_ATTEMPTS_MAX && matches!(refusal, Some(Refusal { reason: Some(refusal::Reason::Busy(_)) })) {
+            self.spawn_leader_check(key, store);
+        }
         let lost = Refusal { reason: Some(refusal::Reason::NotLeader(NotLeader { leader: None })) };
         let step = retry::decide(RetryClass::Read, refusal.unwrap_or(lost), attempt);
         let RetryDecision::Again { mut update, refresh, pause, .. } = step else { return };

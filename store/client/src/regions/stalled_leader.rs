@@ -89,7 +89,8 @@ impl RegionClient {
         }
     }
 
-    /// `store` has not finished a request for `key` in time. Finds out in the background whether another store leads.
+    /// `store` has not finished a request for `key` in time, or keeps rejecting a watch as busy. Finds out in the background whether
+    /// another store leads.
     pub(super) fn spawn_leader_check(&self, key: &[u8], store: StoreId) {
         let (Some(regions), Some(route)) = (self.me.upgrade(), self.router.find_cached(key)) else { return };
         sabotage!(V2, return);

@@ -9,10 +9,10 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, PutResponse, RangeRequest};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::region_store_server::{RegionStore, RegionStoreServer};
 use braid_proto::pb::{
-    ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, FrontierRequest,
-    FrontierResponse, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, ReadRequest, Region,
-    RegionEpoch, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse,
-    Store, TaggedRequest, TaggedResponse, TransferLeaderRequest, TransferLeaderResponse,
+    Busy, ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, FrontierRequest,
+    FrontierResponse, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, ReadRequest, Refusal,
+    Region, RegionEpoch, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest,
+    SplitRegionResponse, Store, TaggedRequest, TaggedResponse, TransferLeaderRequest, TransferLeaderResponse,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use futures::StreamExt as _;
@@ -268,6 +268,24 @@ async fn requests_fail_over_from_stalled_leader() {
         assert!(matches!(ask(&regions, put.clone()).await, Ok(region_response::Result::Put(_))));
         assert_eq!(successor.puts.load(Ordering::SeqCst), 1, "the first put is not repeated");
     }
+}
+
+/// No request of this proxy finds the new leader for the watch.
+#[tokio::test(start_paused = true)]
+async fn watch_leaves_a_former_leader_that_stays_busy() {
+    let (regions, successor) = led_by(&PausedStore::default()).await;
+    let route = regions.router.find_cached(b"k").expect("known");
+    let store_after = async |attempt| {
+        let busy = Refusal { reason: Some(refusal::Reason::Busy(Busy::default())) };
+        regions.on_region_error(b"k", FROZEN, Some(busy), attempt, Timeouts::within(LONG)).await;
+        regions.likely_leader(&route, attempt + 1)
+    };
+    assert_eq!((store_after(0).await, successor.asked.load(Ordering::SeqCst)), (FROZEN, 0), "a short wait is usual");
+    assert_eq!(store_after(10).await, FROZEN, "a leader that is only busy keeps the watch");
+    // Until the next check is allowed.
+    sleep(OVERDUE).await;
+    successor.leads.store(true, Ordering::SeqCst);
+    assert_eq!(store_after(11).await, HEIR);
 }
 
 #[tokio::test]
