@@ -395,6 +395,21 @@ async fn a_store_that_has_just_fallen_silent_prevents_a_freeze() {
     assert_eq!(merge(&cluster, 'n', 'a').await.id, 1);
 }
 
+/// A store whose database is stuck answers raft and reports the same fitness, but would never apply the freeze.
+#[tokio::test(start_paused = true)]
+async fn unfit_store_prevents_a_freeze() {
+    let cluster = Cluster::start().await;
+    for store in 1..=3 {
+        cluster.is_heard(store, true).await;
+    }
+    cluster.drain(3).await;
+    let before = cluster.world.leader(&anchor('n')).await.0.epoch;
+    let refused = cluster.order_merge('n', 'a').await.refusal.and_then(|refusal| refusal.reason);
+    let Some(refusal::Reason::Busy(busy)) = refused else { panic!("{refused:?}") };
+    assert_eq!(busy.what, "s3 has a peer of r2, and cannot finish requests or is shutting down");
+    assert_eq!(cluster.world.leader(&anchor('n')).await.0.epoch, before, "it was not frozen");
+}
+
 /// A transaction is over. Its primary was in the source, and the target has not heard of the outcome: only the frozen region can tell.
 #[tokio::test(start_paused = true)]
 async fn a_target_learns_from_the_frozen_source_what_became_of_a_transaction() {

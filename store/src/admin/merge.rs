@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_host::ChangeRejected;
+use braid_host::liveness::store_liveness::MonotonicTime;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{MergeRegionRequest, MergeRegionResponse, Refusal, Region};
+use braid_proto::pb::{Fitness, MergeRegionRequest, MergeRegionResponse, Refusal, Region};
 use braid_store_core::pipeline::{BarrierCondition, busy, unknown};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -57,8 +58,8 @@ impl AdminExecutor {
         if let Some(wrong) = wrong {
             return failed(wrong);
         }
-        if let Some(silent) = self.unresponsive_store(&current) {
-            return rejected(silent);
+        if let Some(refusal) = self.unavailable_store(&current) {
+            return rejected(refusal);
         }
         let undrained = |why| match why {
             BarrierError::Rejected(refusal) => rejected(refusal),
@@ -71,9 +72,9 @@ impl AdminExecutor {
             Ok(drained) => drained,
             Err(why) => return undrained(why),
         };
-        if let Some(silent) = self.unresponsive_store(&current) {
+        if let Some(refusal) = self.unavailable_store(&current) {
             region.release_barrier(barrier);
-            return rejected(silent);
+            return rejected(refusal);
         }
         let (sender, receiver) = oneshot::channel();
         region.handle().propose_freeze(term, target.clone(), Box::new(move |ended| _ = sender.send(ended)));
@@ -90,12 +91,21 @@ impl AdminExecutor {
         }
     }
 
-    /// The refusal if a store of `region` does not answer just now. It could not confirm the freeze, and nobody would serve the keys until
-    /// the merge is cancelled. Its peer counts as down only after seconds in one term, and every split begins new terms.
-    fn unresponsive_store(&self, region: &Region) -> Option<Refusal> {
-        let mut stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
-        let silent = stores.find(|store| *store != self.store_id && !self.host.is_responsive(store.0))?;
-        Some(busy(&format!("{silent} has a peer of {}, and is unresponsive", region.region_id())))
+    /// The refusal if a store of `region` does not answer just now, or reports that it is unfit. It might not confirm the freeze, and
+    /// nobody would serve the keys until the merge is cancelled. Its peer counts as down only after seconds in one term, and never if only
+    /// its database is stuck.
+    fn unavailable_store(&self, region: &Region) -> Option<Refusal> {
+        let stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
+        stores.filter(|store| *store != self.store_id).find_map(|store| {
+            let why = if !self.host.is_responsive(store.0) {
+                "is unresponsive"
+            } else if self.host.support().fitness_of(store.0, MonotonicTime::monotonic()) == Some(Fitness::Unfit) {
+                "cannot finish requests or is shutting down"
+            } else {
+                return None;
+            };
+            Some(busy(&format!("{store} has a peer of {}, and {why}", region.region_id())))
+        })
     }
 
     /// Waits for the outcome for a region that is frozen to be merged into `target`.

@@ -149,6 +149,11 @@ impl Cluster {
         open.store.close().await;
     }
 
+    /// Has a store announce that it is unfit, and transfer its leaders. It keeps running.
+    pub async fn drain(&self, id: u64) {
+        self.stores[id as usize - 1].as_ref().expect("an open store").store.drain(None).await;
+    }
+
     /// Reconnects all stores, and reopens those that were killed.
     pub async fn heal(&mut self) {
         self.world.faults.reconnect();
