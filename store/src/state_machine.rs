@@ -126,6 +126,8 @@ impl StateMachine for KvStateMachine {
 
     fn on_snapshot(&self, db: &DB, region: &Region, manifest: &SnapshotManifest) -> Result<(), String> {
         let boundary = &self.regions.context().boundary;
+        // The sender's floor may be lower, and its files may still have rows below its own.
+        boundary.note_late_history();
         engine::adopt_counts(db, boundary, region.region_id(), manifest.series).map_err(|damage| damage.0)?;
         if manifest.needs_no_index {
             return Ok(());

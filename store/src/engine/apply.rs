@@ -130,6 +130,9 @@ impl RegionData {
             inner.publish_locks(locks);
             inner.publish(newest, &changes)
         };
+        if txns.iter().any(|txn| txn.revision <= self.floor()) {
+            self.boundary.note_late_history();
+        }
         if deleted > 0 {
             self.written.lock().deleted.add(deleted, newest);
         }

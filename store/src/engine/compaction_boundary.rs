@@ -38,6 +38,8 @@ pub struct CompactionBoundary {
     floor: Arc<AtomicI64>,
     /// See [`Self::dropped`].
     dropped: AtomicI64,
+    /// See [`Self::note_late_history`].
+    has_late_history: AtomicBool,
     /// Set once, when the database is open.
     db: OnceLock<Arc<DB>>,
     /// Held while the row is written.
@@ -66,6 +68,8 @@ impl CompactionBoundary {
             self.value.fetch_max(floor, Ordering::SeqCst);
             self.floor.fetch_max(floor, Ordering::SeqCst);
             self.dropped.fetch_max(dropped, Ordering::SeqCst);
+            // The previous process may have written some.
+            self.note_late_history();
         }
         _ = self.db.set(Arc::clone(db));
         Ok(())
@@ -165,6 +169,24 @@ impl CompactionBoundary {
         self.write(self.floor(), below, false)?;
         self.dropped.fetch_max(below, Ordering::SeqCst);
         Ok(())
+    }
+
+    /// Records that history below the floor may have been written after the last pass began: a lagging replica has applied old entries, or
+    /// a raft snapshot has brought it. Call it after the write.
+    pub fn note_late_history(&self) {
+        if self.floor() > 0 {
+            self.has_late_history.store(true, Ordering::SeqCst);
+        }
+    }
+
+    /// Whether [`Self::note_late_history`] was called since [`Self::take_late_history`].
+    pub fn has_late_history(&self) -> bool {
+        self.has_late_history.load(Ordering::SeqCst)
+    }
+
+    /// Like [`Self::has_late_history`], for a pass that is about to flush and so covers that history.
+    pub fn take_late_history(&self) -> bool {
+        self.has_late_history.swap(false, Ordering::SeqCst)
     }
 
     fn write(&self, floor: i64, dropped: i64, sync: bool) -> Result<(), Damaged> {

@@ -5,6 +5,8 @@
 //!
 //! There is one exception. RocksDB filters a row before it creates the file that begins with it, so a compaction that the floor overtakes
 //! may put one dead row into a newer file. Such files are rewritten last.
+//!
+//! A replica that lags writes history below the floor after the pass for that floor. A store that is short of space then repeats the pass.
 
 use braid_rows::{DB, LiveFile};
 use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
@@ -101,6 +103,7 @@ impl HistoryGc {
             // What was in memory needs another pass.
             if flush_families(db, &HISTORY_FAMILIES)? {
                 self.current = None;
+                boundary.note_late_history();
             }
             return Ok(false);
         }
@@ -121,16 +124,20 @@ impl HistoryGc {
         need: ReclaimDemand,
     ) -> Result<Option<GcPass>, ReclaimError> {
         let (floor, dropped) = (boundary.floor(), boundary.dropped());
-        if !need.is_awaited && floor <= dropped && self.deleted_bytes == 0 {
+        let is_repeated = need.pressure > SpacePressure::Nothing && boundary.has_late_history();
+        if !need.is_awaited && !is_repeated && floor <= dropped && self.deleted_bytes == 0 {
             return Ok(None);
         }
         let before = bytes(db);
-        let is_needed = need.is_awaited || need.pressure >= SpacePressure::WasFull;
+        let is_needed = need.is_awaited || is_repeated || need.pressure >= SpacePressure::WasFull;
         if self.deleted_bytes >= DEAD_BYTES_MIN.max(before / SHARE_MIN) {
             // The deletes may have been applied after their compaction.
             self.young = None;
         } else if !is_needed && !is_worth_it(before, dropped, floor, need.newest) {
             return Ok(None);
+        }
+        if boundary.take_late_history() {
+            self.young = None;
         }
         let (begun, is_flushed) = (Instant::now(), flush_families(db, &HISTORY_FAMILIES)?);
         if db.disk().is_none() {

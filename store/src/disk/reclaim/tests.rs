@@ -3,7 +3,7 @@
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use braid_proto::id::RegionId;
 use braid_proto::key::user_key;
-use braid_proto::pb::{Change, LockRow, LockToken, RangeDelete, TxnEffect, region_request, region_response};
+use braid_proto::pb::{Change, LockRow, LockToken, RangeDelete, Region, TxnEffect, region_request, region_response};
 use braid_rows::{IteratorMode, LiveFile, WouldBlockReason, WriteBatch, try_nonblocking};
 use braid_scripts::rng::TestRng;
 use braid_store_core::record::put_varint;
@@ -11,7 +11,7 @@ use rocksdb::perf;
 
 use super::*;
 use crate::disk::space::{SpaceLimits, SpaceMonitor};
-use crate::engine::{EngineOptions, MemtableSizes, StoredKey, column_families};
+use crate::engine::{EngineOptions, MemtableSizes, RegionData, StoredKey, column_families};
 use crate::tests::{TestStore, until};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -157,6 +157,46 @@ fn a_full_store_begins_with_its_history_and_no_kind_of_rewrite_starves() {
     };
     assert_eq!(order(SpacePressure::Nothing, 6), "rjfrjf");
     assert_eq!(order(SpacePressure::Full, 20), "f".repeat(16) + "rjff");
+}
+
+/// Applies the puts of one key at `revisions`, which continue those from revision 2 on.
+fn overwrite(data: &RegionData, revisions: std::ops::Range<i64>) {
+    for revision in revisions {
+        let supersedes = if revision == 2 { 0 } else { revision - 1 };
+        let change =
+            Change { key: user_key(b"k"), supersedes, create_revision: 2, version: revision - 1, ..Change::default() };
+        let txn = TxnEffect { revision, changes: vec![change], ..TxnEffect::default() };
+        data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
+    }
+}
+
+/// Such a store accepts puts, but no leaders or replicas. Drains that need it would wait until the next compaction.
+#[test]
+fn store_short_of_space_drops_history_that_a_lagging_replica_writes_after_the_pass() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (db, boundary) = open(&dir);
+    let region = Region { id: 1, ..Region::default() };
+    let data = RegionData::open(Arc::clone(&db), &region, Arc::clone(&boundary));
+    let versions_after = |pressure, db: &Arc<DB>, boundary: &Arc<CompactionBoundary>| {
+        work(&mut Reclaimer::new(Arc::clone(db), Arc::clone(boundary)), wanting(pressure), None, Instant::now());
+        db.iterator_cf(db.cf_handle(HISTORY).expect("a family"), IteratorMode::Start).count()
+    };
+    overwrite(&data, 2..10);
+    boundary.raise(100).expect("written");
+    assert_eq!((versions_after(SpacePressure::WasFull, &db, &boundary), boundary.dropped()), (0, 100));
+
+    overwrite(&data, 10..20);
+    assert_eq!(versions_after(SpacePressure::Nothing, &db, &boundary), 10, "a store with space leaves it to RocksDB");
+    assert_eq!(versions_after(SpacePressure::Short, &db, &boundary), 0);
+    assert!(!boundary.has_late_history(), "one pass is enough");
+
+    overwrite(&data, 20..30);
+    db.spill().expect("written");
+    drop((data, boundary, db));
+    let (db, boundary) = open(&dir);
+    let history = db.cf_handle(HISTORY).expect("a family");
+    assert_eq!(db.iterator_cf(history, IteratorMode::Start).count(), 10);
+    assert_eq!(versions_after(SpacePressure::Short, &db, &boundary), 0, "after a restart too");
 }
 
 #[test]
