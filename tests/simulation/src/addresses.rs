@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::net::ComputerId;
-use crate::server;
+use crate::{computers, server};
 
 /// How DNS answers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,6 +36,8 @@ struct AddressTable {
     /// What DNS says about them, if that is not their first address.
     published: BTreeMap<ComputerId, IpAddr>,
     dns: Dns,
+    /// When the last look-up that each computer has begun ends.
+    look_ups_end: BTreeMap<ComputerId, Duration>,
 }
 
 thread_local! {
@@ -90,11 +92,25 @@ pub async fn look_up(host: String) -> io::Result<Vec<IpAddr>> {
     let (dns, ip) = ADDRESSES.with_borrow(|addresses| (addresses.dns, addresses.published.get(&computer).copied()));
     match dns {
         Dns::Works => {}
-        Dns::Slow(time) => sleep(time).await,
+        Dns::Slow(time) => wait_for_dns(time).await,
         Dns::Dead => {
-            sleep(GIVEN_UP).await;
+            wait_for_dns(GIVEN_UP).await;
             return Err(io::Error::other("Temporary failure in name resolution"));
         }
     }
     Ok(vec![ip.unwrap_or(first(computer))])
+}
+
+/// Whether a look-up of `computer` still waits for DNS that was slow or dead when it began.
+pub fn is_looking_up(computer: ComputerId) -> bool {
+    ADDRESSES.with_borrow(|addresses| addresses.look_ups_end.get(&computer) >= Some(&computers::elapsed()))
+}
+
+async fn wait_for_dns(time: Duration) {
+    let computer = computers::current().expect("only computers look names up");
+    ADDRESSES.with_borrow_mut(|addresses| {
+        let end = addresses.look_ups_end.entry(computer).or_default();
+        *end = (computers::elapsed() + time).max(*end);
+    });
+    sleep(time).await;
 }

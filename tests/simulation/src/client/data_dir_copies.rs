@@ -9,9 +9,9 @@ use tokio::time::sleep;
 
 use super::SimClients;
 use crate::computers::{self, ComputerExit};
-use crate::files;
 use crate::identities::ONE_ID_TWICE;
 use crate::server::name;
+use crate::{addresses, files};
 
 /// Pause between two copies.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -26,7 +26,11 @@ impl SimClients {
         let [old, copy] = ["old", "copy"].map(|name| current().with_file_name(name));
         self.wait_first_response().await;
         while *self.busy.borrow() > 0 {
-            if machine.is_member_open.load(Ordering::Relaxed) && machine.dir.lock().cluster.is_some() {
+            // A real copy is a new process, and looks its original up itself. Here all copies share one resolver, which would dial an
+            // outdated address for as long as the look-up of an earlier copy hangs.
+            let is_like_new_process = !addresses::is_looking_up(computers::CLIENTS);
+            let is_open = machine.is_member_open.load(Ordering::Relaxed) && machine.dir.lock().cluster.is_some();
+            if is_like_new_process && is_open {
                 if !old.exists() {
                     files::duplicate(&current(), &old);
                 }
