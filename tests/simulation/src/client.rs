@@ -58,6 +58,8 @@ pub use overload::FloodSetup;
 
 /// How long a client waits for an answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Within this time after a fault, its regions serve again.
+const FAILOVER: Duration = Duration::from_secs(5);
 /// Pause after an error.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -207,6 +209,7 @@ impl SimClients {
             let server = name(self.any_proxy(&mut random));
             let channel = connect_to(&server);
             let length = Duration::from_millis(200 + random.below(4_000));
+            let begun = computers::elapsed();
             let watch = self.record.borrow_mut().watches(&server, create.clone());
             // After a split it may lag for longer than events outlast a compaction, if that time is shortened.
             if self.crawls && world::span(MINUTE) < MINUTE {
@@ -221,6 +224,9 @@ impl SimClients {
                 while let Some(response) = told.message().await? {
                     let last = response.events.last().and_then(|event| Some(event.kv.as_ref()?.mod_revision));
                     tracing::trace!(?watch, last, compacted = response.compact_revision, "a watch has a response");
+                    if response.compact_revision > 0 && self.may_have_outlasted_history(begun) {
+                        self.record.borrow_mut().on_fault(&server);
+                    }
                     self.record.borrow_mut().on_watch_response(watch, now(), response);
                 }
                 Ok::<_, Status>(())
@@ -231,6 +237,14 @@ impl SimClients {
         }
         *self.beside.borrow_mut() -= 1;
         Ok(())
+    }
+
+    /// Whether a fault of any server may have delayed a watch that has `begun` then for longer than events outlast a compaction. Real
+    /// stores keep them for 30 seconds, which covers a failover or a cancelled merge (rule C1). With a short minute, they keep them for less
+    /// time than those take.
+    fn may_have_outlasted_history(&self, begun: Duration) -> bool {
+        let since = begun.saturating_sub(FAILOVER);
+        world::span(MINUTE) < MINUTE && !self.cluster_state.history.borrow().harmed(since).is_empty()
     }
 }
 
