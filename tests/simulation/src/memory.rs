@@ -3,18 +3,16 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
-use std::thread::LocalKey;
 
 use mimalloc::MiMalloc;
 
 use crate::computers;
-use crate::net::ComputerId;
 
 /// The most computers in a simulation. 0 is the clients' computer, and also stands for everything outside the simulation.
 const COMPUTERS_MAX: usize = 16;
 /// The most that a server may ever hold, including its disks. It starts with one or two MiB, and gets few keys.
 const MOST_BYTES: i64 = 32 << 20;
-/// The most that it may hold at the end.
+/// The most that it may hold at the end, without its disks.
 const LEFT_BYTES: i64 = 8 << 20;
 /// The size of a block's header: the computer that allocated it, and padding for alignment.
 const HEAD: usize = 16;
@@ -29,15 +27,35 @@ thread_local! {
     static MOST: AllocatedBytes = const { [const { Cell::new(0) }; COMPUTERS_MAX] };
 }
 
-/// Describes the servers that hold too much now that the load is over, or did before. A block that a server has passed to others counts as
-/// its own until they free it.
-pub fn judge(servers: u64) -> Vec<String> {
-    let name = crate::server::name;
-    let read = |all: &'static LocalKey<AllocatedBytes>, server: ComputerId| all.with(|all| all[server as usize].get());
-    let most = (1..=servers).map(|server| (server, read(&MOST, server))).filter(|(_, most)| *most > MOST_BYTES);
-    let left = (1..=servers).map(|server| (server, read(&HELD, server))).filter(|(_, left)| *left > LEFT_BYTES);
-    let most = most.map(|(server, most)| format!("{} has held {most} bytes at once", name(server)));
-    most.chain(left.map(|(server, left)| format!("{} holds {left} bytes after its load", name(server)))).collect()
+/// What the servers hold when their load is over. A block that a server has passed to others counts as its own until they free it.
+pub struct MemoryAfterLoad {
+    held: AllocatedBytes,
+    most: AllocatedBytes,
+}
+
+impl MemoryAfterLoad {
+    /// Call it while the servers still run.
+    pub fn measure() -> Self {
+        Self { held: HELD.with(Clone::clone), most: MOST.with(Clone::clone) }
+    }
+
+    /// Describes the servers that held too much then, or did before. Call it after they have ended.
+    ///
+    /// What `erase_disks` frees is subtracted. A real server keeps its rows and logs in files, so they are no memory that it fails to free.
+    pub fn judge(self, servers: u64, erase_disks: impl FnOnce()) -> Vec<String> {
+        let with_disks = HELD.with(Clone::clone);
+        erase_disks();
+        let mut found = Vec::new();
+        for server in 1..=servers {
+            let (name, at) = (crate::server::name(server), server as usize);
+            let on_disks = with_disks[at].get() - HELD.with(|held| held[at].get());
+            let (most, left) = (self.most[at].get(), self.held[at].get() - on_disks);
+            found.extend((most > MOST_BYTES).then(|| format!("{name} has held {most} bytes at once")));
+            found.extend((left > LEFT_BYTES).then(|| format!("{name} holds {left} bytes after its load")));
+            tracing::debug!(server, most, left, on_disks, "a server's memory");
+        }
+        found
+    }
 }
 
 /// Forgets the most that the servers have held. The result tells the most that one of them has held in addition since.

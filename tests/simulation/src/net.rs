@@ -619,6 +619,10 @@ impl AsyncRead for SimConnection {
         }
         into.put_slice(&state.bytes[..length]);
         state.bytes.advance(length);
+        // A kernel frees delivered bytes. A buffer that kept its largest size would count as memory of the writer's process.
+        if state.bytes.is_empty() {
+            state.bytes = BytesMut::new();
+        }
         state.there -= length;
         state.writer.take().inspect(Waker::wake_by_ref);
         Poll::Ready(Ok(()))

@@ -27,9 +27,10 @@ use crate::destroyed_replicas::DestroyChecker;
 use crate::faults::{FaultContext, FaultScenario, PartialFailure, SimFaultInjector};
 use crate::identities::IdentityChecker;
 use crate::leader_leases::LeaderLeaseChecker;
+use crate::memory::MemoryAfterLoad;
 use crate::server::{SimDataDir, SimMachine, name};
 use crate::setup::{MINUTE, SimSetup};
-use crate::{crash, machine, memory, net, panics, planted_bugs, revision_holes, seeded_random, tally, yield_budget};
+use crate::{crash, machine, net, panics, planted_bugs, revision_holes, seeded_random, tally, yield_budget};
 
 /// A cluster without faults has finished all requests by then. The final checks have as long again.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -162,11 +163,13 @@ fn run_here(setup: SimSetup, turns: &AtomicU64) -> SimReport {
         check,
     );
     let (lasted, dealt) = (computers.elapsed(), faults.injected);
-    let kept = memory::judge(setup.processes());
+    let memory = MemoryAfterLoad::measure();
     drop(computers);
     let (destroyed, has_ended) =
         (destructions.found(&sim_clients.cluster_state), sim_clients.cluster_state.has_ended());
     unmount_all();
+    machines.iter().for_each(|machine| *machine.leases.lock() = None);
+    let kept = memory.judge(setup.processes(), || machines.iter().for_each(|machine| machine.erase_disks()));
     let mut record = Rc::into_inner(sim_clients.record).expect("all clients have gone").into_inner();
     counters.lost_regions().into_iter().for_each(|at| record.lost_region(at));
     let trace = trace(&record);

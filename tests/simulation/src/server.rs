@@ -270,6 +270,12 @@ impl SimMachine {
         Ok(())
     }
 
+    /// Frees the contents of its disks, after its last process has ended.
+    pub fn erase_disks(&self) {
+        machine::set_disk(self.number, None);
+        self.dir.lock().disks = Default::default();
+    }
+
     /// Whether it has a member of placement's group. The separate store and proxy have the numbers after these.
     pub fn has_member(&self) -> bool {
         self.number <= self.servers
