@@ -66,7 +66,6 @@ async function post(path, body, isLogin = false) {
       : `Cannot parse the response: ${text.slice(0, 200)}`, 2);
   }
   if (response.ok) return answer;
-  if (answer.code === 12 && !answer.message) throw new Refusal("The placement leader runs an older version that does not support this request.", 12);
   const refusal = new Refusal(answer.message || answer.error || response.statusText, answer.code);
   if (!isLogin && refusal.wantsUser && (user.token !== token || await logIn())) return post(path, body);
   throw refusal;

@@ -67,7 +67,7 @@ export function gaps({ coverage = {}, redacted }) {
   const names = missing.map(({ store_id, name }) => (store_id ? `store ${visible(name)} (s${store_id})` : `proxy ${visible(name)}`)).join(", ");
   const more = missing_count > missing.length ? ` and ${count(missing_count - missing.length)} more` : "";
   const notes = [
-    missing_count > 0 && `No reports from ${names}${more}: down, unreachable, or running version 0.1.0.`,
+    missing_count > 0 && `No reports from ${names}${more}: down or unreachable.`,
     Number(complete_from_ms) > Number(from_ms) && `Metrics before ${clock(complete_from_ms)} may be incomplete.`,
     redacted && "Keys and users that you are not permitted to read are hidden.",
   ].filter(Boolean);

@@ -3,7 +3,7 @@
 import { paged } from "./address.js";
 import { admin } from "./api.js";
 import { bar, el, section, table, tag } from "./page.js";
-import { fromBase64, keyText, size, visible } from "./text.js";
+import { fromBase64, keyText, size } from "./text.js";
 
 const STATES = { OK: ["ok", "good"], NEARLY_FULL: ["nearly full", "warning"], BLOCKED: ["blocked", "error"] };
 
@@ -19,12 +19,11 @@ export function quotaSection() {
 const share = ({ used_bytes, limit_bytes }) => (limit_bytes ? Number(used_bytes || 0) / Number(limit_bytes) : 1);
 
 /** @param {QuotaListResponse} answer */
-const listing = ({ quotas, not_enforced_by }) => section("Quotas",
+const listing = ({ quotas }) => section("Quotas",
   paged([...quotas].sort((a, b) => share(b) - share(a)), (page) => table([
     ["Prefix", (quota) => el("span", { class: "key" }, keyText(fromBase64(quota.prefix))), "wide"],
     ["Used", (quota) => size(quota.used_bytes), "number"],
     ["Limit", (quota) => size(quota.limit_bytes), "number"],
     ["", (quota) => bar(share(quota), 1, quota.state === "BLOCKED" ? "error" : "")],
     ["State", (quota) => tag(STATES[quota.state]?.[0] || "not measured yet", STATES[quota.state]?.[1])],
-  ], page), { name: "quotas", length: 10 }),
-  not_enforced_by && el("p", { class: "note" }, `Not enforced by ${visible(not_enforced_by.join(", "))}: upgrade to 0.6.0 or later.`));
+  ], page), { name: "quotas", length: 10 }));

@@ -62,7 +62,7 @@ async function readHour(store_id, listing) {
   const all = (/** @type {string} */ screen) => el("p", {}, el("a", { href: link(screen, { store: store_id }) }, "Show all"));
   return el("div", {},
     suspectList((calls.suspects || []).filter((suspect) => suspect.store_id === store_id), stores),
-    vitals ? newest(vitals) : el("p", {}, "No metrics from this store: it has just started, is down or unreachable, or runs version 0.1.0."),
+    vitals ? newest(vitals) : el("p", {}, "No metrics from this store: it has just started, or is down or unreachable."),
     el("div", { class: "beside" }, history.length > 0 && timeline(axis, charts(axis, history), lanes(axis, events)),
       vitals && el("div", {}, roundTrips(vitals, stores), threads(vitals))),
     section("Slow requests on this store", slowTable(requests, stores), requests.length > 0 && all("slow")),

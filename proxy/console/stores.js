@@ -28,9 +28,8 @@ const FIGURES = [
 export async function show(_, page) {
   const { id, sort, search = "" } = address().query;
   if (id) return showStore(id, page);
-  // A leader of version 0.1.0 has no figures, but its stores can be listed.
-  const [{ stores = [] }, vitals] = await Promise.all([admin("StoreList"), admin("Vitals").catch((/** @type {Error} */ error) => error)]);
-  const figures = new Map(vitals instanceof Error ? [] : vitals.stores?.map((one) => [one.store_id, one.figures]));
+  const [{ stores = [] }, vitals] = await Promise.all([admin("StoreList"), admin("Vitals")]);
+  const figures = new Map(vitals.stores?.map((one) => [one.store_id, one.figures]));
   const order = FIGURES.find(([name]) => name === sort)?.[1] || ((/** @type {Row} */ row) => row.state !== "up" || Boolean(row.drain || row.stats?.full));
   const rows = stores.filter((store) => store.state !== "removed" && matches(store, search))
     .map((store) => ({ ...store, figures: figures.get(store.store.id) }))
@@ -45,7 +44,7 @@ export async function show(_, page) {
       ["Space", ({ stats = {} }) => [bar(Number(stats.used_bytes || 0), Number(stats.capacity_bytes), stats.full && "error"),
         `${size(stats.available_bytes)} free`]],
     ], shown, "No store matches.")),
-    vitals instanceof Error ? el("p", { class: "note" }, `Metrics are not available: ${vitals.message}`) : [gaps(vitals), others(vitals)],
+    gaps(vitals), others(vitals),
   ];
 }
 

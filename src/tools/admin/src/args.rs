@@ -17,6 +17,7 @@ pub mod size;
 pub mod store;
 pub mod top;
 pub mod types;
+pub mod upgrade;
 pub mod usage;
 
 use member::MemberCommand;
@@ -27,6 +28,7 @@ use region::RegionCommand;
 use scheduler::{OperatorCommand, SchedulerCommand};
 use store::StoreCommand;
 use types::{EndpointArg, OutputFormat, seconds};
+use upgrade::UpgradeCommand;
 
 /// `braid admin`.
 #[derive(Args, Clone, Debug)]
@@ -100,6 +102,9 @@ pub enum AdminCommand {
     /// Manages quotas, which limit the disk space of key prefixes
     #[command(subcommand)]
     Quota(QuotaCommand),
+    /// Manages the cluster version, which rises after an upgrade and then prevents a downgrade
+    #[command(subcommand)]
+    Upgrade(UpgradeCommand),
     /// Shows rebalancing progress until the cluster is balanced; exits with 1 if it does not reach balance
     Rebalance {
         /// Only report the current state; exits with 1 if the cluster is not balanced

@@ -46,7 +46,8 @@ pub struct AdminSession {
     done: Option<String>,
 }
 
-/// An endpoint, or the placement leader behind it, does not know the call.
+/// An endpoint, or the placement leader behind it, does not know the call. `Gate::Since0_7`: only `upgrade` tells this from other
+/// errors.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct UnsupportedError(String);
@@ -107,7 +108,7 @@ impl AdminSession {
 
     /// Returns the answer of placement's leader.
     pub async fn query<Q: AdminRpc>(&mut self, question: Q) -> Result<Q::Answer> {
-        let call = |session| send(session, question.clone());
+        let call = |session| ask(session, question.clone());
         let mut asked = self.client.call_hedged(self.timeout, Q::IS_DIAGNOSIS, call).await;
         // A server may learn that authentication is on between the login and the call.
         let needs_login = asked.as_ref().is_err_and(|failures| failures.iter().any(|(_, failed)| failed.needs_login()));
@@ -147,7 +148,7 @@ impl AdminSession {
         let mut is_sent = false;
         let sending = self.client.call_once(self.timeout, |session| {
             is_sent = true;
-            send(session, order)
+            async move { send(&session, order).await }
         });
         let answer = sending.await;
         answer.or_else(|failed| {
@@ -225,7 +226,16 @@ impl AdminSession {
     }
 }
 
-async fn send<Q: AdminRpc>(session: EndpointSession, question: Q) -> Result<Q::Answer, QueryError<Q::Answer>> {
+/// Sends a query. `Gate::Since0_7`: a leader that states no release may be too old for this command.
+async fn ask<Q: AdminRpc>(session: EndpointSession, question: Q) -> Result<Q::Answer, QueryError<Q::Answer>> {
+    let answer = send(&session, question).await?;
+    if Q::header(&answer).is_some_and(|header| header.release == 0) {
+        braid_command::server_version::check_unversioned(&session).await?;
+    }
+    Ok(answer)
+}
+
+async fn send<Q: AdminRpc>(session: &EndpointSession, question: Q) -> Result<Q::Answer, QueryError<Q::Answer>> {
     let mut client = AdminClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
     let answer = Q::send(&mut client, session.request(question)).await?.into_inner();
     match Q::header(&answer) {

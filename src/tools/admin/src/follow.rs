@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use braid_command::client::AuthDeniedError;
+use braid_command::client::{AuthDeniedError, VersionError};
 use indicatif::{HumanDuration, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::MissedTickBehavior;
 
@@ -74,7 +74,7 @@ pub async fn follow<T>(
                 progress.show(Some(share), &said);
                 said
             }
-            Err(error) if error.is::<AuthDeniedError>() => return Err(error),
+            Err(error) if error.is::<AuthDeniedError>() || error.is::<VersionError>() => return Err(error),
             Err(error) => {
                 let said = format!("{error:#}");
                 progress.show(None, &said);

@@ -38,6 +38,7 @@ pub mod stderr;
 mod store;
 pub mod table;
 pub mod top;
+mod upgrade;
 mod usage;
 
 use connection::AdminSession;
@@ -74,6 +75,7 @@ async fn dispatch(args: AdminArgs, version: &'static str, export: fn(&Path) -> R
         AdminCommand::Scheduler(command) => scheduler::run(connection, output, command).await,
         AdminCommand::Operator(command) => operator::run(connection, output, command).await,
         AdminCommand::Quota(command) => quota::run(connection, output, command).await,
+        AdminCommand::Upgrade(command) => upgrade::run(connection, output, command).await,
         AdminCommand::Rebalance { status: true, .. } => cluster::rebalance::status(connection, output).await,
         AdminCommand::Rebalance { timeout, .. } => cluster::rebalance::run(connection, output, timeout).await,
         AdminCommand::CanStop(args) => cluster::can_stop::run(connection, output, &args).await,

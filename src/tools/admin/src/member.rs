@@ -1,6 +1,6 @@
 //! `braid admin member`: the members of the placement group.
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use braid_proto::pb::{CancelRemovalRequest, HealthRequest, MemberState};
 use serde::Serialize;
 
@@ -56,11 +56,7 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: M
 }
 
 pub async fn list(connection: &mut AdminSession) -> Result<MemberListView> {
-    let members = connection.query(HealthRequest {}).await?.members;
-    if members.is_empty() {
-        bail!("the placement leader runs an older version, which does not report the state of its members: upgrade it");
-    }
-    Ok(MemberListView::from(members))
+    Ok(MemberListView::from(connection.query(HealthRequest {}).await?.members))
 }
 
 impl From<Vec<MemberState>> for MemberListView {

@@ -3,16 +3,16 @@
 use anyhow::{Result, bail};
 use braid_command::key_text::escape;
 use braid_proto::pb::quota::State;
-use braid_proto::pb::{Quota, QuotaListRequest, QuotaListResponse, SchedulerSetRequest, StatusRequest};
+use braid_proto::pb::{Quota, QuotaListRequest, QuotaListResponse, SchedulerSetRequest};
 use braid_proto::quota::setting_name;
 use serde::Serialize;
 
 use crate::args::quota::QuotaCommand;
 use crate::args::types::{KeyArg, OutputFormat};
-use crate::connection::{AdminSession, UnsupportedError};
+use crate::connection::AdminSession;
 use crate::output::{CommandOutput, print};
 use crate::stderr::print_stderr;
-use crate::table::{TextTable, plain, size};
+use crate::table::{TextTable, size};
 
 /// Below this, the unflushed writes of a few stores are a large part of a quota.
 const PRECISE_BYTES_MIN: u64 = 256 << 20;
@@ -20,7 +20,8 @@ const PRECISE_BYTES_MIN: u64 = 256 << 20;
 #[derive(Serialize)]
 struct QuotaList {
     quotas: Vec<QuotaView>,
-    not_enforced_by: Vec<String>,
+    /// Always empty, because every release that can take part enforces quotas. The manual shows the field.
+    not_enforced_by: [String; 0],
     auto_compaction: bool,
 }
 
@@ -34,7 +35,7 @@ struct QuotaView {
 
 /// Runs one command, and then shows the quotas.
 pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: QuotaCommand) -> Result<()> {
-    let before = list(connection).await?;
+    let before = connection.query(QuotaListRequest {}).await?;
     let (prefix, value, verb) = match command {
         QuotaCommand::List => return print(output, &QuotaList::from(before)),
         QuotaCommand::Set { prefix: KeyArg(prefix), bytes } => (prefix, Some(bytes), "set"),
@@ -52,20 +53,7 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: Q
             size(PRECISE_BYTES_MIN)
         ));
     }
-    print(output, &QuotaList::from(list(connection).await?))
-}
-
-async fn list(connection: &mut AdminSession) -> Result<QuotaListResponse> {
-    match connection.query(QuotaListRequest {}).await {
-        Err(error) if error.is::<UnsupportedError>() => {
-            let leader = connection.query(StatusRequest {}).await?.leader_name;
-            bail!(
-                "the placement leader {leader}, or every endpoint, runs a version before 0.6.0 and enforces no quotas; \
-                 upgrade it, and stored quotas apply again"
-            )
-        }
-        listed => listed,
-    }
+    print(output, &QuotaList::from(connection.query(QuotaListRequest {}).await?))
 }
 
 impl From<QuotaListResponse> for QuotaList {
@@ -83,7 +71,7 @@ impl From<QuotaListResponse> for QuotaList {
         };
         Self {
             quotas: response.quotas.iter().map(view).collect(),
-            not_enforced_by: response.not_enforced_by,
+            not_enforced_by: [],
             auto_compaction: response.has_auto_compaction,
         }
     }
@@ -96,10 +84,6 @@ impl CommandOutput for QuotaList {
             table.row(vec![quota.prefix.clone(), size(quota.used_bytes), size(quota.limit_bytes), quota.state.into()]);
         }
         let mut text = table.to_string();
-        if !self.not_enforced_by.is_empty() {
-            let names = plain(&self.not_enforced_by.join(", "));
-            text += &format!("\nNot enforced by {names}: upgrade to 0.6.0 or later.\n");
-        }
         if !self.auto_compaction && !self.quotas.is_empty() {
             text += "\nAutomatic compaction is off, so usage only grows until root compacts: see --auto-compaction-retention.\n";
         }
@@ -122,9 +106,7 @@ mod tests {
         let response = QuotaListResponse { quotas: vec![quota], has_auto_compaction: true, ..Default::default() };
         let table = "PREFIX  USED     LIMIT    STATE\n/shop/  7.0 GiB  8.0 GiB  nearly-full\n";
         assert_eq!(QuotaList::from(response.clone()).text(), table);
-        let not_enforced_by = vec!["n2".to_owned(), "n3".to_owned()];
-        let text =
-            QuotaList::from(QuotaListResponse { not_enforced_by, has_auto_compaction: false, ..response }).text();
-        assert!(text.contains("Not enforced by n2, n3:") && text.contains("Automatic compaction is off"), "{text}");
+        let text = QuotaList::from(QuotaListResponse { has_auto_compaction: false, ..response }).text();
+        assert!(text.contains("Automatic compaction is off"), "{text}");
     }
 }

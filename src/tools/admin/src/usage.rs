@@ -86,7 +86,8 @@ pub async fn run(connect_args: &AdminConnectArgs, args: &UsageArgs) -> Result<Us
             let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(connect_args.timeout());
             endpoint.connect_timeout(CONNECT_TIMEOUT.min(connect_args.timeout()))
         },
-    )?;
+    )?
+    .checking_versions();
     let mut tally = UsageCounter { prefix, depth: args.depth, ..UsageCounter::default() };
     match args.bytes {
         true => measure(&mut tally, &client, connect_args).await?,

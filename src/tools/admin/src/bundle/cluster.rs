@@ -19,7 +19,7 @@ use crate::member::MemberListView;
 use crate::recent::{calls::CallsReport, events::EventList, load::LoadView, slow::SlowList, vitals::VitalsList};
 use crate::region::view::RegionStateView;
 use crate::store::{self, list::StoreList};
-use crate::{operator, scheduler};
+use crate::{operator, scheduler, upgrade};
 
 /// Regions in one answer, and in one file.
 const PAGE_REGIONS: u32 = 2_000;
@@ -58,7 +58,7 @@ pub(super) async fn add(bundle: &mut Bundle, given: &AdminConnectArgs, endpoints
 }
 
 fn has_leader(health: &HealthResponse) -> bool {
-    health.members.is_empty() || health.members.iter().any(|member| member.leads)
+    health.members.iter().any(|member| member.leads)
 }
 
 async fn fetch_health(connect_args: &AdminConnectArgs) -> Result<HealthResponse> {
@@ -88,6 +88,7 @@ async fn add_recent(bundle: &mut Bundle, connection: &mut AdminSession, stores: 
 
 async fn add_scheduling(bundle: &mut Bundle, connection: &mut AdminSession) -> Result<()> {
     bundle.add("status", status::run(connection).await)?;
+    bundle.add("upgrade", upgrade::status(connection).await)?;
     bundle.add("why", why::run(connection).await)?;
     bundle.add("settings", scheduler::shown(connection).await.map(|(_, settings)| settings))?;
     bundle.add("operators", operator::list::run(connection, true, None).await)

@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use braid_command::client::reason;
+use braid_command::client::{CommandClient, EndpointSession, reason};
 use braid_command::security::EndpointDialler;
 use braid_proto::error;
 use braid_proto::pb::bundle_client::BundleClient;
@@ -18,12 +19,12 @@ use braid_proto::pb::{DescribeRequest, DescribeResponse, HealthResponse, KnownPr
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
 use tokio::time::timeout;
-use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request, Response, Status};
 
 use super::Bundle;
 use crate::args::AdminConnectArgs;
-use crate::args::types::Url;
+use crate::args::types::{EndpointArg, Url};
 use crate::connection::CONNECT_TIMEOUT;
 use crate::output::json;
 use crate::redact;
@@ -40,15 +41,22 @@ pub struct DescribeClient {
     urls: Vec<Url>,
     dial: EndpointDialler,
     timeout: Duration,
-    /// With only the user and the password. For `urls` alone.
-    signed: DescribeRequest,
+    connect_args: Arc<AdminConnectArgs>,
+}
+
+/// How a process is reached.
+enum Route {
+    /// Through one of `--endpoints`, as the user.
+    Endpoint(Arc<CommandClient>),
+    /// At an address that the cluster has named, without a login.
+    Direct(Channel),
 }
 
 /// An endpoint that has answered.
 pub struct ReachedEndpoint {
     pub url: Url,
     pub health: Option<HealthResponse>,
-    channel: Channel,
+    client: Arc<CommandClient>,
     member_id: u64,
     known: Vec<KnownProcess>,
 }
@@ -75,20 +83,20 @@ impl ReachedEndpoint {
 /// Adds the endpoints, and returns those that have answered. Fails if none has.
 pub(super) async fn add_endpoints(bundle: &mut Bundle, caller: &DescribeClient) -> Result<Vec<ReachedEndpoint>> {
     let ask = |url: Url| async move {
-        let request = DescribeRequest { with_cluster: true, log_bytes_max: u32::MAX, ..caller.signed.clone() };
-        let channel = caller.channel(&url)?;
-        let answer = caller.describe(channel.clone(), request).await;
-        anyhow::Ok((url, channel, answer))
+        let request = DescribeRequest { with_cluster: true, log_bytes_max: u32::MAX, ..Default::default() };
+        let client = caller.client(&url)?;
+        let answer = caller.describe(Route::Endpoint(Arc::clone(&client)), request).await;
+        anyhow::Ok((url, client, answer))
     };
     let mut answers = stream::iter(caller.urls.clone()).map(ask).buffer_unordered(AT_ONCE);
     let (mut endpoints, mut failures) = (Vec::new(), Vec::new());
     while let Some(asked) = answers.next().await {
-        let (url, channel, answer) = asked?;
+        let (url, client, answer) = asked?;
         match answer {
             Ok(answer) => {
                 add(bundle, &answer)?;
                 let DescribeResponse { health, member_id, known, .. } = answer;
-                endpoints.push(ReachedEndpoint { url, health, channel, member_id, known });
+                endpoints.push(ReachedEndpoint { url, health, client, member_id, known });
             }
             Err(error) => {
                 failures.push(format!("{url}: {error:#}"));
@@ -120,10 +128,10 @@ pub(super) async fn add_others(
     // In tasks, so that their time does not run out while this one compresses.
     let asked = others.into_iter().map(|((place, _), (known, endpoint))| {
         let what = format!("{} at {place}", if known.name.is_empty() { "placement member" } else { &known.name });
-        let (connect_args, member_id, caller) = (caller.route_to(known, endpoint), known.member_id, caller.clone());
+        let (route, member_id, caller) = (caller.route_to(known, endpoint), known.member_id, caller.clone());
         let answer = async move {
-            let (channel, request) = connect_args?;
-            let answer = caller.describe(channel, DescribeRequest { log_bytes_max, ..request }).await?;
+            let (route, request) = route?;
+            let answer = caller.describe(route, DescribeRequest { log_bytes_max, ..request }).await?;
             ensure!(
                 [0, member_id].contains(&answer.member_id),
                 "another proxy responds at this address; add it to --endpoints"
@@ -173,40 +181,57 @@ fn add(bundle: &mut Bundle, answer: &DescribeResponse) -> Result<()> {
 impl DescribeClient {
     pub fn new(connect_args: &AdminConnectArgs) -> Result<Self> {
         let (urls, dial) = EndpointDialler::of(&connect_args.endpoints, &connect_args.security)?;
-        let (user, password) = connect_args.user().login.unwrap_or_default();
-        let signed = DescribeRequest { user, password, ..Default::default() };
-        Ok(Self { urls, dial, timeout: connect_args.timeout(), signed })
+        Ok(Self { urls, dial, timeout: connect_args.timeout(), connect_args: Arc::new(connect_args.clone()) })
     }
 
-    fn channel(&self, url: &Url) -> Result<Channel> {
-        self.dial.channel(url, |endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT.min(self.timeout)))
+    fn configure(&self, endpoint: Endpoint) -> Endpoint {
+        endpoint.connect_timeout(CONNECT_TIMEOUT.min(self.timeout))
+    }
+
+    /// A client of one of `--endpoints`.
+    fn client(&self, url: &Url) -> Result<Arc<CommandClient>> {
+        let (endpoints, args) = ([EndpointArg::Url(url.clone())], &self.connect_args);
+        CommandClient::open(&endpoints, &args.security, args.user(), |endpoint| self.configure(endpoint)).map(Arc::new)
+    }
+
+    fn direct(&self, url: &Url) -> Result<Route> {
+        self.dial.channel(url, |endpoint| self.configure(endpoint)).map(Route::Direct)
     }
 
     /// Where to send which request for a process that `endpoint` knows.
-    fn route_to(&self, known: &KnownProcess, endpoint: &ReachedEndpoint) -> Result<(Channel, DescribeRequest)> {
+    fn route_to(&self, known: &KnownProcess, endpoint: &ReachedEndpoint) -> Result<(Route, DescribeRequest)> {
         let peer_addr = known.peer_addr.clone();
         if peer_addr.is_empty() {
             let mut urls = known.client_urls.iter().filter_map(|url| url.parse::<Url>().ok());
             let Some(url) = urls.find(|url| is_like(url, &endpoint.url)) else {
                 bail!("it advertises no address like {}; add it to --endpoints", endpoint.url);
             };
-            Ok((self.channel(&url)?, DescribeRequest::default()))
+            Ok((self.direct(&url)?, DescribeRequest::default()))
         } else if endpoint.is_proxy() {
-            Ok((endpoint.channel.clone(), DescribeRequest { peer_addr, ..self.signed.clone() }))
+            Ok((Route::Endpoint(Arc::clone(&endpoint.client)), DescribeRequest { peer_addr, ..Default::default() }))
         } else {
-            Ok((self.channel(&Url { addr: peer_addr, scheme: endpoint.url.scheme })?, DescribeRequest::default()))
+            Ok((self.direct(&Url { addr: peer_addr, scheme: endpoint.url.scheme })?, DescribeRequest::default()))
         }
     }
 
-    async fn describe(&self, channel: Channel, message: DescribeRequest) -> Result<DescribeResponse> {
-        let is_password_withheld = message.user != self.signed.user;
-        let mut request = Request::new(message);
-        request.set_timeout(self.timeout);
-        let answer = timeout(self.timeout, BundleClient::new(channel).describe(request)).await;
+    async fn describe(&self, route: Route, message: DescribeRequest) -> Result<DescribeResponse> {
+        let login = self.connect_args.user().login;
+        let is_password_withheld = login.is_some() && matches!(route, Route::Direct(_));
+        let answer = match route {
+            Route::Endpoint(client) => {
+                let call = move |session| describe_as_user(session, message.clone(), login.clone());
+                client.call_hedged(self.timeout, true, call).await.map_err(|mut failures| failures.remove(0).1)
+            }
+            Route::Direct(channel) => {
+                let mut request = Request::new(message);
+                request.set_timeout(self.timeout);
+                let answer = timeout(self.timeout, BundleClient::new(channel).describe(request)).await;
+                answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(""))).map(Response::into_inner)
+            }
+        };
         let status = match answer {
-            Ok(Ok(answer)) => return Ok(answer.into_inner()),
-            Ok(Err(status)) => status,
-            Err(_) => Status::deadline_exceeded(""),
+            Ok(answer) => return Ok(answer),
+            Err(status) => status,
         };
         let is_denied = status.code() == Code::PermissionDenied || status.message() == error::USER_EMPTY.message;
         Err(match status.code() {
@@ -215,11 +240,27 @@ impl DescribeClient {
             }
             _ if is_denied => anyhow!("a bundle requires the role root; specify --user and --password"),
             _ if status.message() == error::AUTH_FAILED.message => anyhow!("--user: wrong name or password"),
-            Code::Unimplemented => anyhow!("it is not braid 0.2.0 or later"),
+            Code::Unimplemented => anyhow!("it is not a braid process"),
             Code::DeadlineExceeded | Code::Cancelled => anyhow!("no response within {} s", self.timeout.as_secs()),
             _ => anyhow!("{}", reason(&status).trim_start_matches("braid: ")),
         })
     }
+}
+
+async fn describe_as_user(
+    session: EndpointSession,
+    message: DescribeRequest,
+    login: Option<(String, String)>,
+) -> Result<DescribeResponse, Status> {
+    let mut client = BundleClient::new(session.channel.clone());
+    let answer = match (client.describe(session.request(message.clone())).await, login) {
+        // `Gate::Since0_7`: without a placement leader, 0.6 accepts only a password for this call.
+        (Err(status), Some((user, password))) if status.message() == error::INVALID_AUTH_TOKEN.message => {
+            client.describe(session.request(DescribeRequest { user, password, ..message })).await
+        }
+        (answer, _) => answer,
+    };
+    answer.map(Response::into_inner)
 }
 
 /// Whether `advertised` is reached in the same way as `endpoint`. On another machine, "localhost" is not the proxy.

@@ -6,7 +6,7 @@
 //! 3. A region that accepts puts must also keep a quorum with space.
 //! 4. While some keys have no known leader, the answer is no (rule K2).
 //!
-//! It is computed from lists that every release serves, because it is needed most during an upgrade. It reserves nothing.
+//! It reserves nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -135,7 +135,6 @@ impl ClusterLists {
         tokio::time::sleep(REPORT_AGE).await;
         let replicas = value_of(&connection.query(SchedulerListRequest {}).await?.settings, "replicas")?.parse()?;
         let members = connection.query(HealthRequest {}).await?.members;
-        ensure!(!members.is_empty(), "the placement leader runs an older version, which does not report its members");
         let regions = connection.query(RegionListRequest::default()).await?.regions;
         let stores = connection.query(StoreListRequest {}).await?.stores;
         let by_id = |state: StoreState| Some((StoreId(state.store.as_ref()?.id), state));

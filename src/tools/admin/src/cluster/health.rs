@@ -47,8 +47,7 @@ struct CheckPassesView {
 pub struct FindingView {
     /// "error" or "warning"; "notice" for a notice.
     pub severity: String,
-    /// A name that scripts can rely on. Version 0.2.0 gives none.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    /// A name that scripts can rely on.
     pub kind: String,
     /// What is wrong, and what to do about it.
     pub text: String,

@@ -49,12 +49,10 @@ pub struct BalanceView {
 
 impl From<BalanceResponse> for BalanceView {
     fn from(answer: BalanceResponse) -> Self {
-        // Placement of 0.2.0 counts only these.
-        let counted = answer.operators.max(answer.replicas_to_repair).max(answer.leaders_to_move);
         Self {
             balanced: answer.balanced,
-            moves_left: if answer.moves_left > 0 { answer.moves_left } else { counted.into() },
-            bytes_left: answer.bytes_left.max(answer.bytes_to_move),
+            moves_left: answer.moves_left,
+            bytes_left: answer.bytes_left,
             bytes_to_move: answer.bytes_to_move,
             leaders_to_move: answer.leaders_to_move,
             replicas_to_repair: answer.replicas_to_repair,
@@ -227,7 +225,9 @@ mod tests {
     use super::*;
 
     fn to_go(bytes_to_move: u64, leaders_to_move: u32, operators: u32) -> BalanceView {
-        BalanceResponse { bytes_to_move, leaders_to_move, operators, ..BalanceResponse::default() }.into()
+        let (moves_left, bytes_left) = (leaders_to_move.max(operators).into(), bytes_to_move);
+        BalanceResponse { moves_left, bytes_left, bytes_to_move, leaders_to_move, operators, ..Default::default() }
+            .into()
     }
 
     fn ended(state: TaskState<RebalanceOutcome>) -> Option<RebalanceOutcome> {

@@ -158,8 +158,7 @@ impl CallKindView {
                 unix_ms: from_ms + at as u64 * step_ms,
                 requests: *series.requests.get(at)?,
                 errors: *series.errors.get(at)?,
-                // Version 0.2.0 does not count them.
-                refused: series.refused.get(at).copied().unwrap_or(0),
+                refused: *series.refused.get(at)?,
                 p50_micros: *series.p50_micros.get(at)?,
                 p99_micros: *series.p99_micros.get(at)?,
             })

@@ -47,6 +47,7 @@ fn one_bad_step_shows_in_the_hour() {
         kind: "all".to_owned(),
         requests: vec![1_000; 360],
         errors: vec![0; 360],
+        refused: vec![0; 360],
         p50_micros: vec![500; 360],
         p99_micros: vec![20_000; 360],
         total: Some(CallSummary { requests: 360_000, errors: 7, refused: 0, p50_micros: 500, p99_micros: 20_000 }),

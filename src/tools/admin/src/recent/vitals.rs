@@ -228,10 +228,7 @@ impl CommandOutput for StoreDetail {
         let mut sheet = self.store.details();
         match &self.vitals {
             Some(vitals) => vitals.add_to(&mut sheet),
-            None => sheet.add_field(
-                "vitals",
-                "not reported: the store has just started, is unresponsive, or runs version 0.1.0",
-            ),
+            None => sheet.add_field("vitals", "not reported: the store has just started, or is unresponsive"),
         }
         if self.history.is_empty() {
             return sheet.to_string();

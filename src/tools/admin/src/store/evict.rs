@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use braid_planner::SchedulerKind;
-use braid_planner::schedulers::leader_zones::EVICT_LABEL;
+use braid_proto::admin::EVICT_LABEL;
 use braid_proto::pb::{SchedulerListRequest, SchedulerState, StoreSetRequest};
 
 use super::list;
@@ -75,7 +75,7 @@ async fn label(connection: &mut AdminSession, store: &StoreStateView, value: &st
 async fn scheduler(connection: &mut AdminSession) -> Result<SchedulerState> {
     let schedulers = connection.query(SchedulerListRequest {}).await?.schedulers;
     let found = schedulers.into_iter().find(|scheduler| scheduler.name == SchedulerKind::Zones.name());
-    found.context("the placement leader runs a version that cannot evict leaders; upgrade it first")
+    found.context("the placement leader does not list the scheduler that evicts leaders")
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use anyhow::{Context as _, Result, bail};
 use braid_planner::{RegionMap, StoreAvailability};
 use braid_proto::id::StoreId;
-use braid_proto::pb::{StoreListRequest, StoreState};
+use braid_proto::pb::StoreListRequest;
 use serde::Serialize;
 
 use super::view::StoreStateView;
@@ -25,23 +25,9 @@ pub struct StoreList {
 
 pub async fn run(connection: &mut AdminSession) -> Result<StoreList> {
     let answer = connection.query(StoreListRequest {}).await?;
-    let by_older = answer.header.as_ref().is_some_and(|header| header.member == 0);
-    let mut stores: Vec<StoreStateView> = answer.stores.into_iter().map(|store| view(store, by_older)).collect();
+    let mut stores: Vec<StoreStateView> = answer.stores.into_iter().map(StoreStateView::from).collect();
     stores.sort_by_key(|store| store.id);
     Ok(StoreList { stores, all: false })
-}
-
-/// Placement's view of a store. After its election, a leader of 0.1.0 (508803b) says that all drains are done until it has reports on the
-/// regions. So there, a store that is up must have said itself that it is empty.
-fn view(mut store: StoreState, by_older: bool) -> StoreStateView {
-    if by_older
-        && store.state == "up"
-        && let Some(drain) = &mut store.drain
-    {
-        let held = store.stats.as_ref().map_or(1, |stats| stats.regions);
-        drain.replicas_left = drain.replicas_left.max(held);
-    }
-    StoreStateView::from(store)
 }
 
 impl StoreList {
@@ -165,26 +151,11 @@ impl CommandOutput for StoreList {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{DrainProgress, StoreStats};
-
     use super::*;
     use crate::store::view::tests::store;
 
     fn listed(stores: Vec<StoreStateView>) -> StoreList {
         StoreList { stores, all: false }
-    }
-
-    #[test]
-    fn an_older_leader_may_not_know_yet_what_a_store_holds() {
-        let is_done = |regions: Option<u32>, state: &str, by_older| {
-            let stats = regions.map(|regions| StoreStats { regions, ..StoreStats::default() });
-            let drain = Some(DrainProgress { replicas_at_start: 4, ..DrainProgress::default() });
-            let store = StoreState { stats, drain, state: state.to_owned(), ..StoreState::default() };
-            view(store, by_older).drain.unwrap().is_done()
-        };
-        assert!(!is_done(None, "up", true) && !is_done(Some(4), "up", true));
-        assert!(is_done(Some(0), "up", true) && is_done(None, "down", true));
-        assert!(is_done(Some(4), "up", false));
     }
 
     #[test]

@@ -59,7 +59,7 @@ pub struct OverviewStats {
     pub operators: u32,
     /// What the remaining work is waiting for.
     pub waits_for: Vec<String>,
-    /// Recent requests, or why they are unknown. Version 0.1.0 has all other figures.
+    /// Recent requests, or why they are unknown.
     pub calls: Result<Box<CallsReport>, String>,
 }
 
