@@ -58,6 +58,8 @@
 //! - `security::auth`: users, roles and permissions, compared with etcd.
 //! - `security::inherited_guards`: a process that joins rejects what the members reject; the manual's TLS, and its growth, word for word.
 //! - `security::tls`: certificates on every port: good ones, bad ones, new ones.
+//! - `upgrade::commands`: `braid admin upgrade`, and how a pending cluster version is shown.
+//! - `upgrade::fixtures`: the data directories of every release open with all their data and state.
 //!
 //! Clusters start on free loopback ports below the range of outgoing connections, so that a killed process finds its
 //! port free when it comes back. Few clusters run at a time: they share the machine's few cores.
@@ -74,3 +76,4 @@ mod operations;
 mod recovery;
 mod resources;
 mod security;
+mod upgrade;

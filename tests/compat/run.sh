@@ -241,11 +241,13 @@ run_quota() {
     fi
 }
 
-# From a released version to this one, back, and again, under load and while regions change.
+# From a released version to this one, back, and again, under load and while regions change. Then the same with every kind of state and
+# a standby, until the cluster version has risen.
 run_upgrade() {
     if [ -n "${RELEASED:-}" ]; then
         go build -o "$work/rounds-go" ./go
         "$work/drive" --braid "$braid" --server "$RELEASED" --replace "$braid" --regions c,lock,m,records/,records/m --reshape "$work/rounds-go"
+        python3 -B ../released/rolling.py "$RELEASED" "$braid"
         echo "Upgrade: from $("$RELEASED" --version) to $("$braid" --version), and back"
     else
         echo "Upgrade: left out, because RELEASED does not name a released braid"

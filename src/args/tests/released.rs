@@ -1,34 +1,82 @@
-//! Command lines that worked with a released program still work.
+//! The commands, flags and metrics that the last release documented still exist, unless the changelog names them.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
-use clap::error::ErrorKind;
+use super::{ROLES, must_reject, read};
 
-use super::{ROLES, line, must_reject, read};
+const CHANGELOG: &str = include_str!("../../../docs/CHANGELOG.md");
+/// Another test compares this page with the program.
+const METRICS: &str = include_str!("../../../docs/operations/metrics.md");
 
-#[test]
-fn every_released_command_and_flag_is_still_known() {
-    // With `-h` at the end, flags and values are parsed, but required arguments may be missing.
-    let mut parser = crate::args::command();
-    let mut refusal = |words: &str| match parser.try_get_matches_from_mut(line(&format!("{words} -h"))) {
-        Err(error) if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => None,
-        other => Some(format!("{other:?}")),
-    };
-    for wrong in ["server --no-such-flag", "server --max-txn-ops=many", "admin no-such-command", "top --once=5"] {
-        assert!(refusal(wrong).is_some(), "{wrong}");
-    }
-    for paragraph in include_str!("released.txt").split("\n\n") {
-        let flags = paragraph.lines().filter(|line| line.starts_with(' ')).flat_map(str::split_whitespace);
-        let flags: Vec<&str> = flags.collect();
-        for command in paragraph.lines().filter_map(|line| line.strip_prefix("braid")) {
-            // All at once is quicker, but only roles take a flag twice.
-            if refusal(&format!("{command} {}", flags.join(" "))).is_some() {
-                for flag in [""].iter().chain(&flags) {
-                    assert_eq!(refusal(&format!("{command} {flag}")), None, "braid{command} {flag}");
-                }
+/// The version of the newest release before this program, and its `names.txt`.
+fn last_release() -> (String, String) {
+    let numbers = |version: &str| version.split('.').map(|number| number.parse().ok()).collect::<Option<Vec<u32>>>();
+    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released");
+    let versions = released.read_dir().unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let earlier = versions.filter(|version| numbers(version) < numbers(env!("CARGO_PKG_VERSION")));
+    let version = earlier.max_by_key(|version| numbers(version)).unwrap();
+    let names = std::fs::read_to_string(released.join(&version).join("names.txt")).unwrap();
+    (version, names)
+}
+
+/// Whether `text` has `name`, and not merely a longer name that contains it.
+fn mentions(text: &str, name: &str) -> bool {
+    let is_in_name = |letter: char| letter.is_alphanumeric() || matches!(letter, '-' | '_');
+    let is_whole = |at: usize| !text[..at].ends_with(is_in_name) && !text[at + name.len()..].starts_with(is_in_name);
+    text.match_indices(name).any(|(at, _)| is_whole(at))
+}
+
+fn has_flag(command: &clap::Command, flag: &str) -> bool {
+    command.get_arguments().any(|known| {
+        let longs = known.get_long().into_iter().chain(known.get_all_aliases().unwrap_or_default());
+        let shorts = known.get_short().into_iter().chain(known.get_all_short_aliases().unwrap_or_default());
+        longs.map(|long| format!("--{long}")).chain(shorts.map(|short| format!("-{short}"))).any(|name| name == flag)
+    })
+}
+
+/// The entries of a `names.txt` that this program lacks, and that `changes` does not name.
+fn silently_removed(names: &str, changes: &str) -> Vec<String> {
+    let mut program = crate::args::command();
+    program.build();
+    let (mut removed, mut current) = (Vec::new(), None);
+    for line in names.lines().filter(|line| !line.starts_with('#')) {
+        if let Some(metric) = line.strip_prefix("metric ") {
+            if !mentions(METRICS, metric) && !mentions(changes, metric) {
+                removed.push(line.to_owned());
             }
+        } else if let Some(words) = line.strip_prefix("braid") {
+            let command = words.split_whitespace().try_fold(&program, |command, word| command.find_subcommand(word));
+            if command.is_none() && !mentions(changes, words.trim()) {
+                removed.push(line.to_owned());
+            }
+            current = command.map(|command| (line, command));
+        } else if let Some((words, command)) = current {
+            let flags = line.split_whitespace().filter(|flag| !has_flag(command, flag) && !mentions(changes, flag));
+            removed.extend(flags.map(|flag| format!("{words} {flag}")));
         }
     }
+    removed
+}
+
+#[test]
+fn no_documented_name_of_the_last_release_is_removed_without_a_changelog_entry() {
+    let (version, names) = last_release();
+    let mut sections = CHANGELOG.split("\n## ").skip(1).map(|section| section.lines().next().unwrap());
+    let previous = sections.find(|heading| *heading != env!("CARGO_PKG_VERSION"));
+    assert_eq!(previous, Some(version.as_str()), "run `make record-release` with the last release");
+    let (changes, _) = CHANGELOG.split_once(&format!("\n## {version}\n")).unwrap();
+    assert!(names.contains("\nbraid server\n    --") && names.contains("\nmetric braid_"), "{names}");
+    assert_eq!(silently_removed(&names, changes), Vec::<String>::new(), "documented by {version}");
+}
+
+#[test]
+fn a_removed_name_is_found_unless_the_changelog_has_exactly_that_name() {
+    let names = "braid admin store list\n    --all --endpoints --gone -o\nbraid admin gone\n    --yes\n\
+                 metric braid_build_info\nmetric braid_build\n";
+    let removed = ["braid admin store list --gone", "braid admin gone", "metric braid_build"];
+    assert_eq!(silently_removed(names, "`--gone-too`, `admin goner` and `braid_build_info`"), removed);
+    assert_eq!(silently_removed(names, "`--gone`, `braid admin gone` and `braid_build`"), Vec::<String>::new());
 }
 
 #[test]

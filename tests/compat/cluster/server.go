@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"slices"
 	"strconv"
 	"syscall"
 	"time"
@@ -23,7 +22,6 @@ type Server struct {
 	Name    string
 	program string
 	args    []string
-	more    []string // flags of this start
 	env     []string
 	log     string
 	access  Access // to it alone
@@ -40,7 +38,7 @@ func (s *Server) Start() error {
 		return err
 	}
 	defer log.Close()
-	process := exec.Command(s.program, append(slices.Clone(s.args), s.more...)...)
+	process := exec.Command(s.program, s.args...)
 	process.Env, process.Stdout, process.Stderr = s.env, log, log
 	// Nothing stays behind if the driver is killed. Of its own group, so that Ctrl-C reaches only the driver, which cleans up.
 	process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
@@ -56,26 +54,9 @@ func (s *Server) Start() error {
 	return nil
 }
 
-// Use has the server run another program, with more flags, from its next start on.
-func (s *Server) Use(program string, flags ...string) {
-	s.program, s.more = program, flags
-}
-
-// Refuses starts the server, which must end by itself and say `why`.
-func (s *Server) Refuses(why string) error {
-	if err := s.Start(); err != nil {
-		return err
-	}
-	select {
-	case <-s.ended:
-	case <-time.After(Patience):
-		return fmt.Errorf("%s should have refused to start:\n%s", s.Name, s.tail())
-	}
-	if said := s.tail(); s.process.ProcessState.Success() || !bytes.Contains(said, []byte(why)) {
-		return fmt.Errorf("%s should have failed with %q, not with %v:\n%s", s.Name, why, s.process.ProcessState, said)
-	}
-	s.process = nil
-	return nil
+// Use has the server run another program from its next start on.
+func (s *Server) Use(program string) {
+	s.program = program
 }
 
 // End sends a signal and waits until the process is gone.

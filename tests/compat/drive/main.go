@@ -46,9 +46,7 @@ func main() {
 	switch {
 	case *replace != "":
 		both := &upgrade{*server, *replace}
-		if err = drive(options, both.run, *reshape, flag.Args()); err == nil {
-			err = both.wayBackEnds()
-		}
+		err = drive(options, both.run, *reshape, flag.Args())
 	case *restart:
 		err = drive(options, restarts, *reshape, flag.Args())
 	default:

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"errors"
 	"fmt"
 	"os/exec"
 	"strings"
@@ -39,7 +38,7 @@ func (u *upgrade) run(lines *lines, servers *cluster.Cluster) error {
 			if err := server.Ready(); err != nil {
 				return err
 			}
-			if err := u.admin(servers.Access.Endpoints, "region", "check"); err != nil && !lacksComparison(err) {
+			if err := u.admin(servers.Access.Endpoints, "region", "check"); err != nil {
 				return err
 			}
 		}
@@ -48,58 +47,6 @@ func (u *upgrade) run(lines *lines, servers *cluster.Cluster) error {
 		return err
 	}
 	return lines.progress("all servers were upgraded")
-}
-
-// Whether a server of the next version could not compare replicas, because a released one leads placement.
-func lacksComparison(err error) bool {
-	return strings.Contains(err.Error(), "not compared: placement's leader runs an older version")
-}
-
-// Has a cluster of the next version write something that the released one cannot read. That one must refuse the folder then, and leave it
-// as it is.
-func (u *upgrade) wayBackEnds() (failed error) {
-	if exec.Command(u.released, "admin", "recover", "--help").Run() == nil {
-		fmt.Println("The released version reads all that this one writes: it is never too late to go back")
-		return nil
-	}
-	servers, err := cluster.Start(cluster.Options{Program: u.next, Braid: u.next})
-	if err != nil {
-		return err
-	}
-	defer func() { failed = errors.Join(failed, servers.Close()) }()
-	released, err := servers.Install(u.released)
-	if err != nil {
-		return err
-	}
-	next, err := servers.Install(u.next)
-	if err != nil {
-		return err
-	}
-	for _, server := range servers.Servers {
-		if err := server.End(syscall.SIGKILL); err != nil {
-			return err
-		}
-	}
-	left := servers.Servers[0]
-	left.Use(next, "--force-new-cluster")
-	if err := left.Start(); err != nil {
-		return err
-	}
-	if err := u.admin(servers.Access.Endpoints[:1], "recover", "--lost", "n2,n3", "--yes"); err != nil {
-		return err
-	}
-	if err := left.End(syscall.SIGTERM); err != nil {
-		return err
-	}
-	left.Use(released)
-	if err := left.Refuses("placement's data"); err != nil {
-		return err
-	}
-	left.Use(next)
-	if err := left.Start(); err != nil {
-		return err
-	}
-	return left.Ready()
 }
 
 // Runs `braid admin` until it succeeds: a cluster that is changing refuses some commands for a moment.
@@ -111,7 +58,7 @@ func (u *upgrade) admin(endpoints []string, args ...string) error {
 			return nil
 		}
 		err = fmt.Errorf("braid %s: %w: %s", strings.Join(args, " "), err, said)
-		if time.Now().After(late) || lacksComparison(err) {
+		if time.Now().After(late) {
 			return err
 		}
 	}
