@@ -97,5 +97,4 @@ monitoring:
   labels: {}                 # labels that your Prometheus selects
   runbooks: ""               # base URL of this repository's files, prepended to docs/operations/alerts.md
 
-ipv6: false                  # listen on [::]; only images before 0.3.0 need it
 token: ""                    # --initial-cluster-token; change it after total data loss

@@ -71,7 +71,6 @@ preferredDuringSchedulingIgnoredDuringExecution:
 {{- /* One process: `role` with its own `args`, and what the values have for it (`of`). */}}
 {{- define "braid.pod" -}}
 {{- $root := .root }}{{ $v := $root.Values }}
-{{- $any := ternary "[::]" "0.0.0.0" $v.ipv6 }}
 {{- $serves := has .role (list "server" "proxy") }}
 {{- $keeps := ne .role "proxy" -}}
 metadata:
@@ -118,13 +117,13 @@ spec:
     {{- if $keeps }}
     # A subdirectory, because the volume's root may contain lost+found.
     - --data-dir=/data/braid
-    - --listen-peer-urls={{ include "braid.scheme.peers" $root }}://{{ $any }}:2380
+    - --listen-peer-urls={{ include "braid.scheme.peers" $root }}://0.0.0.0:2380
     {{- end }}
     {{- if $serves }}
-    - --listen-client-urls={{ include "braid.scheme.clients" $root }}://{{ $any }}:2379
+    - --listen-client-urls={{ include "braid.scheme.clients" $root }}://0.0.0.0:2379
     {{- with include "braid.tls.clients" $root | trim }}{{ . | nindent 4 }}{{ end }}
     {{- end }}
-    - --listen-metrics-urls=http://{{ $any }}:2381
+    - --listen-metrics-urls=http://0.0.0.0:2381
     {{- with include "braid.tls.peers" $root | trim }}{{ . | nindent 4 }}{{ end }}
     {{- range .args }}
     - {{ . }}
