@@ -1,7 +1,5 @@
 //! What backups and restores keep in placement: holds on history, like TiKV's GC safepoint, and the checkpoint of a restore. Pure.
 //!
-//! It is stored among the names of paused schedulers, like the planner's notes, so that members of every version replicate it.
-//!
 //! A hold belongs to the running calls that read a revision, or to a backup destination. The latter is like a replication slot: it stays
 //! at the last saved revision between two backups.
 //!
@@ -11,48 +9,19 @@ pub mod checkpoint;
 
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use braid_proto::alarm::UNFINISHED_RESTORE;
-use braid_proto::frozen_text::BACKUP_STATE_PREFIX;
 use braid_proto::pb::destination_hold_request::Change as HoldChange;
-use braid_proto::pb::{
-    DestinationHold, DestinationHoldRequest, HeldRevisions, HistoryHold, HoldHistoryRequest, SetScheduling, Standby,
-    StoredBackupState,
-};
-use prost::Message as _;
+use braid_proto::pb::{DestinationHold, DestinationHoldRequest, HeldRevisions, HistoryHold, Standby};
 
-use crate::state::{PlacementState, SchedulingRecord};
+use crate::state::PlacementState;
 
 /// How long a hold counts as in use after a renewal. Proxies renew it several times meanwhile.
 const ACTIVE: Duration = Duration::from_secs(60);
-/// How long the hold of a full backup by a command of 0.5.0 lasts.
-const RESUMABLE: Duration = Duration::from_secs(90 * 60);
 /// A destination's hold is renewed for this long without a backup, or for its TTL. Otherwise a failing job would hold history for ever.
 const OUTAGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Beyond this many holds, the one that expires first is dropped.
 const HOLDS_MAX: usize = 64;
 /// A standby that lags by more has a backlog.
 const STANDBY_LAG_USUAL: Duration = Duration::from_secs(20);
-
-fn names(scheduling: &SchedulingRecord) -> impl Iterator<Item = &String> {
-    scheduling.paused.iter().filter(|name| name.starts_with(BACKUP_STATE_PREFIX))
-}
-
-pub fn load(scheduling: &SchedulingRecord) -> StoredBackupState {
-    let decode =
-        |name: &String| StoredBackupState::decode(&STANDARD.decode(&name[BACKUP_STATE_PREFIX.len()..]).ok()?[..]).ok();
-    names(scheduling).find_map(decode).unwrap_or_default()
-}
-
-/// The command that stores `state`; `None` if it is stored.
-pub fn save(scheduling: &SchedulingRecord, state: &StoredBackupState) -> Option<SetScheduling> {
-    (*state != load(scheduling)).then(|| SetScheduling {
-        pause: vec![format!("{BACKUP_STATE_PREFIX}{}", STANDARD.encode(state.encode_to_vec()))],
-        resume: names(scheduling).cloned().collect(),
-        ..SetScheduling::default()
-    })
-}
 
 /// A renewal in the future ages too, so that a clock that was far ahead leaves no lasting hold.
 fn age(hold: &HistoryHold, now_ms: u64) -> Duration {
@@ -66,23 +35,16 @@ pub fn is_active(hold: &HistoryHold, now_ms: u64) -> bool {
 
 /// Zero if it has expired.
 pub fn time_left(hold: &HistoryHold, now_ms: u64) -> Duration {
-    let ttl = match &hold.destination {
-        Some(destination) => Duration::from_millis(destination.ttl_ms),
-        None if hold.resumable => RESUMABLE,
-        None => ACTIVE,
-    };
+    let ttl = hold.destination.as_ref().map_or(ACTIVE, |destination| Duration::from_millis(destination.ttl_ms));
     ttl.saturating_sub(age(hold, now_ms))
 }
 
-/// A released hold stays until its last renewal expires, because another backup may use the same revision.
-pub fn hold(holds: &mut Vec<HistoryHold>, request: HoldHistoryRequest, now_ms: u64) {
-    let HoldHistoryRequest { revision, resumable, release } = request;
+/// Creates or renews the hold of the running calls that read `revision`. It ends only by expiring, because several calls may share it.
+pub fn hold(holds: &mut Vec<HistoryHold>, revision: i64, now_ms: u64) {
     holds.retain(|hold| !time_left(hold, now_ms).is_zero());
     match holds.iter_mut().find(|hold| hold.revision == revision && hold.destination.is_none()) {
-        Some(hold) if release => hold.resumable = false,
-        Some(hold) => (hold.renewed_ms, hold.resumable) = (now_ms, hold.resumable || resumable),
-        None if release => {}
-        None => holds.push(HistoryHold { revision, renewed_ms: now_ms, resumable, destination: None }),
+        Some(hold) => hold.renewed_ms = now_ms,
+        None => holds.push(HistoryHold { revision, renewed_ms: now_ms, destination: None }),
     }
     limit(holds, now_ms);
 }
@@ -110,7 +72,7 @@ pub fn hold_for_destination(holds: &mut Vec<HistoryHold>, request: DestinationHo
         }
     };
     let destination = Some(DestinationHold { name, ttl_ms: ttl_ms.max(left_ms), set_ms, is_lasting });
-    holds.push(HistoryHold { revision, renewed_ms: now_ms, resumable: true, destination });
+    holds.push(HistoryHold { revision, renewed_ms: now_ms, destination });
     limit(holds, now_ms);
 }
 
@@ -130,13 +92,12 @@ pub fn held_revisions(holds: &[HistoryHold], now_ms: u64) -> HeldRevisions {
 
 /// The state of this cluster as a standby; `None` if it is not one, or was promoted.
 pub fn standby(state: &PlacementState) -> Option<Standby> {
-    let is_unfinished = state.member_list().alarms.contains(&UNFINISHED_RESTORE);
-    is_unfinished.then(|| load(state.scheduling()).restore?.standby).flatten()
+    state.restore().checkpoint.as_ref().filter(|_| state.closed_by().restore)?.standby
 }
 
 /// Whether a check of the restored keys has failed, or a recovery may have lost some. A standby cannot be promoted then.
 pub fn keys_differ(state: &PlacementState) -> bool {
-    load(state.scheduling()).restore.is_some_and(|checkpoint| checkpoint.keys_differ)
+    state.restore().checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.keys_differ)
 }
 
 /// How far a standby lags behind its backups; `None` until it has caught up for the first time.
@@ -146,8 +107,7 @@ pub fn standby_lag(standby: &Standby, now_ms: u64) -> Option<Duration> {
 
 /// Whether a restore loads at full speed and in key order, which makes sizes and loads misleading. A standby does so only while it lags.
 pub fn is_loading(state: &PlacementState, now_ms: u64) -> bool {
-    state.member_list().alarms.contains(&UNFINISHED_RESTORE)
-        && !standby(state).is_some_and(|standby| keeps_up(&standby, now_ms))
+    state.closed_by().restore && !standby(state).is_some_and(|standby| keeps_up(&standby, now_ms))
 }
 
 fn keeps_up(standby: &Standby, now_ms: u64) -> bool {
@@ -157,7 +117,7 @@ fn keeps_up(standby: &Standby, now_ms: u64) -> bool {
 /// See [`braid_proto::pb::DestinationHoldResponse::history_id`]. Each recovery of regions gives them a higher epoch than any before.
 pub fn history_id(state: &PlacementState, generation: u64) -> String {
     let recovered = state.recovery().epoch.unwrap_or_default().version;
-    format!("{generation}.{recovered}.{}", load(state.scheduling()).fills)
+    format!("{generation}.{recovered}.{}", state.restore().fills)
 }
 
 #[cfg(test)]
@@ -180,21 +140,13 @@ mod tests {
     #[test]
     fn abandoned_holds_expire() {
         let mut holds = Vec::new();
-        for (revision, resumable) in [(7, true), (5, false), (7, false)] {
-            hold(&mut holds, HoldHistoryRequest { revision, resumable, release: false }, 100 * MINUTE);
+        for (revision, now_ms) in [(7, 100 * MINUTE), (5, 100 * MINUTE), (7, 100 * MINUTE + 10)] {
+            hold(&mut holds, revision, now_ms);
         }
         assert_eq!(held(&holds, 100 * MINUTE), (Some(5), None));
-        assert_eq!(held(&holds, 189 * MINUTE), (None, Some(7)));
-        assert_eq!(held(&holds, 190 * MINUTE), (None, None));
+        assert_eq!(held(&holds, 101 * MINUTE), (Some(7), None));
+        assert_eq!(held(&holds, 102 * MINUTE), (None, None));
         assert_eq!(held(&holds, 0), (None, None), "the previous leader's clock was ahead");
-    }
-
-    #[test]
-    fn released_hold_lasts_until_another_user_renews_it() {
-        let mut holds = Vec::new();
-        hold(&mut holds, HoldHistoryRequest { revision: 7, resumable: true, release: false }, 0);
-        hold(&mut holds, HoldHistoryRequest { revision: 7, resumable: false, release: true }, 1);
-        assert_eq!([MINUTE - 1, MINUTE].map(|now| held(&holds, now)), [(Some(7), None), (None, None)]);
     }
 
     fn change(holds: &mut Vec<HistoryHold>, change: HoldChange, ttl_minutes: u64, minute: u64) {
@@ -210,7 +162,7 @@ mod tests {
     fn destination_has_one_hold_that_yields_and_that_no_command_shortens() {
         let mut holds = Vec::new();
         change(&mut holds, HoldChange::Saved(5), 120, 0);
-        hold(&mut holds, HoldHistoryRequest { revision: 5, resumable: false, release: true }, 0);
+        hold(&mut holds, 5, 0);
         change(&mut holds, HoldChange::Begin(8), 90, 10);
         assert_eq!(held(&holds, 10 * MINUTE), (None, Some(5)));
         change(&mut holds, HoldChange::Saved(8), 0, 20);

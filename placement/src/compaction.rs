@@ -13,7 +13,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::alarm;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::{Revision, StoreId, Term};
 use braid_proto::pb::Compact;
@@ -181,7 +180,7 @@ pub async fn run_auto_compaction(context: &PlacementContext, mode: AutoCompactio
 /// An empty cluster may be about to get some, and its newest revision rises with every change of placement's leader.
 fn must_wait(context: &PlacementContext, term: Term) -> bool {
     // As in etcd, where `CORRUPT` forbids compactions, too.
-    let is_closed = context.replica.read(|state| state.member_list().alarms.iter().any(alarm::closes));
+    let is_closed = context.replica.read(|state| state.is_closed());
     let leader_cache = context.leader_cache(term);
     is_closed || !leader_cache.is_used || leader_cache.liveness.is_restoring(Instant::now())
 }

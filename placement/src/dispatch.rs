@@ -28,7 +28,6 @@ use braid_planner::{
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{AbsorbedRegion, Region, StalePeer, StoreHeartbeatRequest};
-use braid_proto::quota;
 use braid_world::{sabotage, world};
 use tokio::time::Instant;
 
@@ -327,7 +326,7 @@ impl OperatorDispatcher {
         let can_start = state.regions_started() && ids_at_hand;
         if !self.ready && can_start && there.all(|record| heard(StoreId(record.store.id))) {
             self.ready = true;
-            self.read_notes();
+            self.read_notes(state.notes());
         }
     }
 
@@ -393,7 +392,6 @@ impl OperatorDispatcher {
     }
 }
 
-/// The settings of the schedulers themselves.
 fn pairs(values: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &str)> {
-    values.iter().filter(|(name, _)| !quota::is_setting(name)).map(|(name, value)| (name.as_str(), value.as_str()))
+    values.iter().map(|(name, value)| (name.as_str(), value.as_str()))
 }

@@ -1,7 +1,7 @@
 //! What every member remembers of the cluster's recent past: its events, and how far replicas have been compared.
 //!
 //! The leader writes it ([`crate::event_recorder`], [`crate::replica_check`]), and copies it to the other members. So it lasts as long as
-//! one member runs. It is not in the group's log: it must not delay the sequencer's windows, and version 0.1.0 would stop at such entries.
+//! one member runs. It is not in the group's log: it must not delay the sequencer's windows.
 
 use std::collections::BTreeMap;
 

@@ -22,8 +22,8 @@ use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::readiness::Known;
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{
-    ClusterEvent, EtcdError, FoundCluster, FullStore, ListedMember, MemberList, ProxyHeartbeatRequest,
-    ProxyHeartbeatResponse, ProxyListed, ProxyMember, Store, StoresSize,
+    ClusterEvent, EtcdError, FullStore, ListedMember, MemberList, ProxyHeartbeatRequest, ProxyHeartbeatResponse,
+    ProxyListed, ProxyMember, Store, StoresSize,
 };
 use tokio::time::Instant;
 use tonic::Code;
@@ -33,7 +33,7 @@ use crate::event_log::event;
 use crate::liveness::{LivenessTracker, PROXY_DOWN, member};
 use crate::membership::change;
 use crate::readiness::{self, ProcessRef};
-use crate::state::{PROXIES_KEPT_MAX, PlacementState};
+use crate::state::{PROXIES_KEPT_MAX, PlacementState, old_forms};
 
 /// A proxy that has been unresponsive for this long leaves the list, unless a member of placement's group is in the same process: it was
 /// stopped for good without being removed. If it does return, its first heartbeat lists it again.
@@ -61,10 +61,6 @@ pub async fn on_heartbeat(
     } else if !is_removed && is_news(context, &myself) {
         list(context, term, myself, false).await;
     }
-    let not_removed = match beat.remove_member {
-        0 => None,
-        id => remove(context, term, id).await.err(),
-    };
     let not_led = match beat.lead_member {
         0 => None,
         id => move_leader(context, term, id).await.err(),
@@ -94,7 +90,7 @@ pub async fn on_heartbeat(
             tracing::debug!(?marked, "failed to record that a new member is ready; its next heartbeat repeats that");
         }
     }
-    ProxyHeartbeatResponse { not_removed, not_led, ..response }
+    ProxyHeartbeatResponse { not_led, ..response }
 }
 
 /// What the proxy in `process` is told about the cluster.
@@ -114,13 +110,14 @@ fn respond(context: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> 
     let serves = members.contains_key(&context.member)
         && leader_cache.liveness.proxy_unresponsive_for(context.member, now) < PROXY_DOWN;
     let leader_member = if serves { context.member } else { advertised_leader(context.member, &up) };
-    let (members, alarms) = context.replica.read(|state| {
-        (with_member_list(state.member_list(), members, context.has_peer_tls), state.member_list().alarms.clone())
+    let (members, alarms, closed_by) = context.replica.read(|state| {
+        let members = with_member_list(state.member_list(), members, context.has_peer_tls);
+        (members, old_forms::write::proxy_alarms(state), state.closed_by())
     });
     ProxyHeartbeatResponse {
         members,
-        is_whole: true,
         alarms,
+        closed_by: Some(closed_by),
         placement: context.addresses(),
         given_up: context.given_up_addresses(),
         leader_member,
@@ -182,8 +179,7 @@ fn is_news(context: &PlacementContext, proxy: &ProxyMember) -> bool {
 
 /// Has placement's group add a proxy to the list, or remove it. Returns whether that was committed in time.
 async fn list(context: &PlacementContext, term: Term, proxy: ProxyMember, gone: bool) -> bool {
-    let listed = ProxyListed { member: Some(proxy), gone };
-    let op = Op::FoundCluster(FoundCluster { proxy: Some(listed), ..Default::default() });
+    let op = Op::ListProxy(ProxyListed { member: Some(proxy), gone });
     match tokio::time::timeout(COMMIT_TIMEOUT, context.commit(term, op)).await {
         Ok(Ok(_)) => true,
         Ok(Err(error)) => {

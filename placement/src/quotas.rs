@@ -1,7 +1,7 @@
 //! Space quotas by prefix: what the leader knows about their usage, and which prefixes it blocks. Pure.
 //!
 //! ```text
-//!  settings ── sync ──► QuotaTracker ── prefixes, and which are full ──► stores: measure, reclaim
+//!  limits ─── sync ───► QuotaTracker ── prefixes, and which are full ──► stores: measure, reclaim
 //!  stores ── bytes by region ──┘   └─── blocked prefixes ──────────────► proxies: reject puts
 //! ```
 //!
@@ -36,14 +36,14 @@ const REPORT_DELAY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub struct QuotaTracker {
-    /// The settings from which `quotas` were read; `None`: they have not been read yet.
-    stored: Option<Vec<(String, String)>>,
+    /// Whether `quotas` were read from the replicated state yet.
+    has_limits: bool,
     /// Sorted by prefix.
     quotas: Vec<Quota>,
     /// A hash of the prefixes, so every leader has the same; 0: there are none.
     prefixes_version: u64,
-    /// The checksum of each store's last measurement; `None`: its version has no quotas.
-    stores: BTreeMap<StoreId, Option<u64>>,
+    /// The checksum of each store's last measurement.
+    stores: BTreeMap<StoreId, u64>,
     /// The newest measurement of each region, and when it arrived.
     regions: BTreeMap<u64, (RegionQuotaUsage, Instant)>,
     /// Indexes into `quotas`, so that heartbeats need not look at all of them.
@@ -60,7 +60,7 @@ pub struct QuotaTracker {
 impl QuotaTracker {
     pub fn new(now: Instant) -> Self {
         Self {
-            stored: None,
+            has_limits: false,
             quotas: Vec::new(),
             prefixes_version: 0,
             stores: BTreeMap::new(),
@@ -83,14 +83,9 @@ impl QuotaTracker {
         self.evaluations
     }
 
-    /// Whether a store runs a version without quotas.
-    pub fn is_outdated(&self, store: StoreId) -> bool {
-        self.stores.get(&store) == Some(&None)
-    }
-
-    /// Follows the stored `settings`, and decides on the measurements so far.
-    pub fn update(&mut self, settings: &BTreeMap<String, String>, map: &RegionMap, now: Instant) {
-        self.sync(settings);
+    /// Follows the stored `limits`, and decides on the measurements so far.
+    pub fn update(&mut self, limits: &BTreeMap<Bytes, u64>, map: &RegionMap, now: Instant) {
+        self.sync(limits);
         if std::mem::take(&mut self.is_dirty) {
             self.evaluate(map, now);
         }
@@ -98,25 +93,14 @@ impl QuotaTracker {
     }
 
     /// Takes the `report` in a store's heartbeat, and returns the response.
-    pub fn on_store_report(
-        &mut self,
-        store: StoreId,
-        report: Option<QuotaReport>,
-        now: Instant,
-    ) -> Option<QuotaOrders> {
-        let Some(report) = report else {
-            self.stores.insert(store, None);
-            // It may have become the leader of a region.
-            self.is_dirty |= !self.quotas.is_empty();
-            return None;
-        };
-        let mut usage_checksum = self.stores.get(&store).copied().flatten().unwrap_or(0);
+    pub fn on_store_report(&mut self, store: StoreId, report: QuotaReport, now: Instant) -> QuotaOrders {
+        let mut usage_checksum = self.stores.get(&store).copied().unwrap_or(0);
         if let Some(usage) = report.usage.filter(|usage| usage.prefixes_version == self.prefixes_version) {
             usage_checksum = usage.checksum;
             self.add_usage(usage, now);
         }
-        self.stores.insert(store, Some(usage_checksum));
-        let prefixes_version = if self.stored.is_some() { self.prefixes_version } else { report.prefixes_version };
+        self.stores.insert(store, usage_checksum);
+        let prefixes_version = if self.has_limits { self.prefixes_version } else { report.prefixes_version };
         let prefixes = match prefixes_version == report.prefixes_version {
             true => Vec::new(),
             false => self.quotas.iter().map(|quota| quota.prefix.clone()).collect(),
@@ -125,7 +109,7 @@ impl QuotaTracker {
         let blocked =
             self.blocked.iter().copied().filter(|index| self.quotas[*index as usize].limit_bytes > 0).collect();
         let (nearly_full, is_partial) = (self.nearly_full.clone(), self.partial_until.is_some());
-        Some(QuotaOrders { prefixes_version, prefixes, usage_checksum, nearly_full, blocked, is_partial })
+        QuotaOrders { prefixes_version, prefixes, usage_checksum, nearly_full, blocked, is_partial }
     }
 
     /// What proxies are told; `None`: nothing is blocked.
@@ -136,22 +120,19 @@ impl QuotaTracker {
         (is_partial || !prefixes.is_empty()).then_some(BlockedPrefixes { prefixes, is_partial })
     }
 
-    fn sync(&mut self, all: &BTreeMap<String, String>) {
-        let is_same = |stored: &Vec<(String, String)>| {
-            stored.iter().map(|(name, value)| (name, value)).eq(settings::entries(all))
-        };
-        if self.stored.as_ref().is_some_and(is_same) {
+    fn sync(&mut self, limits: &BTreeMap<Bytes, u64>) {
+        let known = self.quotas.iter().map(|quota| (&quota.prefix, &quota.limit_bytes));
+        if self.has_limits && known.eq(limits) {
             return;
         }
-        self.stored = Some(settings::entries(all).map(|(name, value)| (name.clone(), value.clone())).collect());
-        let limits = settings::limits(all);
+        self.has_limits = true;
         let mut hasher = DefaultHasher::new();
         limits.keys().for_each(|prefix| prefix.hash(&mut hasher));
         let version = if limits.is_empty() { 0 } else { hasher.finish().max(1) };
         if std::mem::replace(&mut self.prefixes_version, version) != version {
             // Measurements name prefixes by their indexes.
             self.regions.clear();
-            self.stores.values_mut().flatten().for_each(|checksum| *checksum = 0);
+            self.stores.values_mut().for_each(|checksum| *checksum = 0);
         }
         let before = std::mem::take(&mut self.quotas);
         let continued = |(prefix, limit_bytes): (Bytes, u64)| {
@@ -164,7 +145,7 @@ impl QuotaTracker {
             }
             quota
         };
-        self.quotas = limits.into_iter().map(continued).collect();
+        self.quotas = limits.iter().map(|(prefix, limit)| continued((prefix.clone(), *limit))).collect();
         self.is_dirty = true;
     }
 
@@ -201,7 +182,7 @@ impl QuotaTracker {
         }
     }
 
-    /// The measured bytes of a prefix, and whether those cover all its keys. What an outdated store leads counts as empty.
+    /// The measured bytes of a prefix, and whether those cover all its keys.
     fn sum(&self, index: usize, map: &RegionMap) -> (u64, bool) {
         let range = key_range(&self.quotas[index].prefix);
         let (mut sum, mut covered) = (0_u64, range.start.clone());
@@ -211,7 +192,7 @@ impl QuotaTracker {
                 self.regions.get(&region.id).filter(|(usage, _)| usage.version == region.region_epoch().version);
             let measured =
                 usage.and_then(|(usage, _)| usage.bytes.get(index.checked_sub(usage.first as usize)?).copied());
-            let Some(bytes) = self.is_outdated(view.leader_store()).then_some(0).or(measured) else { continue };
+            let Some(bytes) = measured else { continue };
             sum = sum.saturating_add(bytes);
             let KeyRange { start, end } = range.intersect(&region.range());
             if start == covered {

@@ -5,8 +5,9 @@
 //!
 //! The state contains:
 //!
-//! - the cluster's identity, the regions it started with, and the counter for ids;
-//! - its stores with the administrators' settings for them, and the settings of schedulers;
+//! - the cluster's identity and version, the regions it started with, and the counter for ids;
+//! - its stores with the administrators' settings for them, the settings of schedulers, the planner's notes, and quotas;
+//! - holds on history, the checkpoint of a restore, and what has closed the cluster;
 //! - the sequencer's window, and the marks that each of its answers contains;
 //! - the proxies in the clients' member list, and the members of placement's group, once they have changed;
 //! - users and roles;
@@ -14,42 +15,49 @@
 //!
 //! It does not contain where regions are now, which their own raft groups know and report, nor which processes are alive. Both are in the
 //! leader's memory.
+//!
+//! Releases up to 0.6 store several of these parts in other forms. Only `old_forms` knows them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_auth::AuthStore;
 use braid_common::generation::Generation;
+use braid_planner::handover_notes::HandoverNote;
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
-    CloseWindow, FirstRegions, FoundCluster, MemberList, OpenWindow, ProxyMember, Recovery, Region, SetScheduling,
-    UserChange,
+    ChangeNotes, CloseWindow, ClosedBy, FirstRegions, FoundCluster, HistoryHold, MemberList, OpenWindow,
+    PendingUpgrade, ProxyMember, Recovery, Region, RestoreState, SetQuotas, SetScheduling, UserChange,
 };
+use bytes::Bytes;
 
 use crate::sequencer::{LastResponse, RevisionMarks, WindowRecord};
 
 mod member_list;
+pub(crate) mod old_forms;
 mod proxies;
 mod recovery;
 pub mod rows;
 mod stores;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 pub use proxies::PROXIES_KEPT_MAX;
 use rows::StateRow;
 pub use stores::{DrainRecord, StoreRecord};
 
-/// Version of the format of all rows and entries. A member that finds a newer one does not start.
-pub const FORMAT: u32 = 1;
+/// Version of the format of all rows. A member that finds a newer one does not start. Format 1 is that of cluster version 0.6.
+pub const FORMAT: u32 = 2;
 /// How many ids one entry may allocate: enough for the first regions of a large cluster, with all their peers.
 pub const IDS_MAX: u64 = 1_000_000;
 
 /// The administrators' settings for schedulers. This module does not interpret the names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SchedulingRecord {
-    /// The names of paused schedulers, and the notes of `dispatch::handover_notes`.
+    /// The names of paused schedulers.
     pub paused: BTreeSet<String>,
     /// Settings that differ from their defaults.
     pub settings: BTreeMap<String, String>,
@@ -75,6 +83,8 @@ pub enum PlacementApplyResult {
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlacementState {
     cluster_id: ClusterId,
+    version: ClusterVersion,
+    upgrade: PendingUpgrade,
     /// The lowest id that was never allocated. Only grows.
     next_id: u64,
     stores: BTreeMap<StoreId, StoreRecord>,
@@ -86,6 +96,14 @@ pub struct PlacementState {
     /// did it.
     compacted_before: Option<i64>,
     scheduling: SchedulingRecord,
+    notes: BTreeSet<HandoverNote>,
+    /// The limit of each prefix, in bytes.
+    quotas: BTreeMap<Bytes, u64>,
+    holds: Vec<HistoryHold>,
+    restore: RestoreState,
+    /// The names in which `holds` and `restore` are stored at cluster version 0.6 ([`old_forms`]); empty afterwards.
+    old_backup_names: BTreeSet<String>,
+    closed_by: ClosedBy,
     proxies: BTreeMap<u64, ProxyMember>,
     users: AuthStore,
     member_list: MemberList,
@@ -96,6 +114,8 @@ impl Default for PlacementState {
     fn default() -> Self {
         Self {
             cluster_id: ClusterId::INVALID,
+            version: ClusterVersion::INITIAL,
+            upgrade: PendingUpgrade::default(),
             next_id: 1,
             stores: BTreeMap::new(),
             first_regions: BTreeMap::new(),
@@ -104,6 +124,12 @@ impl Default for PlacementState {
             marks: RevisionMarks::default(),
             compacted_before: None,
             scheduling: SchedulingRecord::default(),
+            notes: BTreeSet::new(),
+            quotas: BTreeMap::new(),
+            holds: Vec::new(),
+            restore: RestoreState::default(),
+            old_backup_names: BTreeSet::new(),
+            closed_by: ClosedBy::default(),
             proxies: BTreeMap::new(),
             users: AuthStore::default(),
             member_list: MemberList::default(),
@@ -125,6 +151,25 @@ impl PlacementState {
 
     pub fn scheduling(&self) -> &SchedulingRecord {
         &self.scheduling
+    }
+
+    /// What the planners of earlier leaders have left to the next one.
+    pub fn notes(&self) -> &BTreeSet<HandoverNote> {
+        &self.notes
+    }
+
+    /// The limit of each prefix that has a quota, in bytes.
+    pub fn quotas(&self) -> &BTreeMap<Bytes, u64> {
+        &self.quotas
+    }
+
+    /// The holds on history. Some may have expired ([`crate::backup_state`]).
+    pub fn holds(&self) -> &[HistoryHold] {
+        &self.holds
+    }
+
+    pub fn restore(&self) -> &RestoreState {
+        &self.restore
     }
 
     /// Every store that ever joined, by id.
@@ -180,7 +225,23 @@ impl PlacementState {
     }
 
     /// Applies one entry. Returns the result and the rows whose value has changed.
+    ///
+    /// # Panics
+    /// The entry cannot be decoded. To skip it would lose state, and make this member diverge.
     pub fn apply(&mut self, op: Op) -> (PlacementApplyResult, Vec<StateRow>) {
+        let ops = old_forms::read::entry(self, op)
+            .unwrap_or_else(|error| panic!("a committed entry of the placement log cannot be decoded: {error}"));
+        let (mut result, mut rows) = (PlacementApplyResult::Done, Vec::new());
+        // If an entry stands for several operations, none of them has a result of its own.
+        for op in ops {
+            let (applied, changed) = self.apply_typed(op);
+            result = applied;
+            rows.extend(changed);
+        }
+        (result, old_forms::write::changed_rows(self, rows))
+    }
+
+    fn apply_typed(&mut self, op: Op) -> (PlacementApplyResult, Vec<StateRow>) {
         match op {
             Op::FoundCluster(found) => self.init_cluster(found),
             Op::AdmitStore(admit) => self.admit_store(&admit),
@@ -198,22 +259,42 @@ impl PlacementState {
             Op::HoldPeers(hold) => self.hold_peers(StoreId(hold.store_id)),
             Op::SetScheduling(set) => self.set_scheduling(set),
             Op::ChangeUsers(change) => self.change_users(change),
-            Op::SetRoll(member_list) => self.set_member_list(member_list),
+            Op::OldSetMembers(_) => unreachable!("`old_forms::read` translates this operation"),
             Op::Recover(recovery) => self.recover(recovery),
             Op::ReadmitStore(admit) => self.readmit_store(&admit),
+            Op::RaiseVersion(version) => self.raise_version(ClusterVersion::from_wire(version)),
+            Op::SetUpgrade(upgrade) => {
+                self.upgrade = upgrade;
+                (PlacementApplyResult::Done, vec![StateRow::Upgrade])
+            }
+            Op::SetMembers(member_list) => self.set_member_list(member_list),
+            Op::SetClosedBy(closed_by) => {
+                self.closed_by = closed_by;
+                (PlacementApplyResult::Done, vec![StateRow::ClosedBy])
+            }
+            Op::ListProxy(listed) => self.list_proxy(listed),
+            Op::SetQuotas(set) => self.set_quotas(set),
+            Op::SetHolds(set) => {
+                self.holds = set.holds;
+                (PlacementApplyResult::Done, vec![StateRow::Holds])
+            }
+            Op::SetRestore(restore) => {
+                self.restore = restore;
+                (PlacementApplyResult::Done, vec![StateRow::Restore])
+            }
+            Op::ChangeNotes(change) => self.change_notes(change),
         }
     }
 
     fn init_cluster(&mut self, found: FoundCluster) -> (PlacementApplyResult, Vec<StateRow>) {
-        if let Some(listed) = found.proxy {
-            return self.list_proxy(listed);
-        }
         if self.cluster_id.is_valid() {
             return rejected(format!("already bootstrapped as cluster {}", self.cluster_id));
         }
         self.cluster_id = ClusterId(found.cluster_id);
         self.scheduling.paused = found.paused.into_iter().collect();
-        (PlacementApplyResult::Done, vec![StateRow::Cluster, StateRow::Scheduling])
+        let mut rows = vec![StateRow::Cluster, StateRow::Scheduling];
+        rows.extend(self.raise_version(ClusterVersion::from_wire(found.version)).1);
+        (PlacementApplyResult::Done, rows)
     }
 
     fn set_scheduling(&mut self, set: SetScheduling) -> (PlacementApplyResult, Vec<StateRow>) {
@@ -223,6 +304,30 @@ impl PlacementState {
         kept.settings.extend(set.settings);
         kept.settings.retain(|_, value| !value.is_empty());
         (PlacementApplyResult::Done, vec![StateRow::Scheduling])
+    }
+
+    fn set_quotas(&mut self, set: SetQuotas) -> (PlacementApplyResult, Vec<StateRow>) {
+        let mut rows = Vec::new();
+        for quota in set.quotas {
+            // A copy, because the prefix would keep the whole entry in memory.
+            let prefix = Bytes::copy_from_slice(&quota.prefix);
+            match quota.limit_bytes {
+                Some(limit) => _ = self.quotas.insert(prefix.clone(), limit),
+                None => _ = self.quotas.remove(&prefix),
+            }
+            rows.push(StateRow::Quota(prefix));
+        }
+        (PlacementApplyResult::Done, rows)
+    }
+
+    fn change_notes(&mut self, change: ChangeNotes) -> (PlacementApplyResult, Vec<StateRow>) {
+        let known = |note| {
+            HandoverNote::from_stored(note)
+                .expect("the placement log contains a note unknown to this version; start the newer version")
+        };
+        self.notes.extend(change.added.into_iter().map(known));
+        change.removed.into_iter().for_each(|note| _ = self.notes.remove(&known(note)));
+        (PlacementApplyResult::Done, vec![StateRow::Notes])
     }
 
     fn change_users(&mut self, change: UserChange) -> (PlacementApplyResult, Vec<StateRow>) {

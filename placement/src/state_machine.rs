@@ -10,6 +10,7 @@ use braid_host::{
     ChangeRejected, DataEntry, DataRange, PeerChange, PeerHandle, ProposalOutcome, RegionMachine, StateMachine,
     restart_if_corrupt,
 };
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{MemberList, Peer, PlacementCommand, Region};
@@ -21,7 +22,7 @@ use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 
 use crate::state::rows::StateRow;
-use crate::state::{PlacementApplyResult, PlacementState};
+use crate::state::{PlacementApplyResult, PlacementState, old_forms};
 
 /// The single region of placement.
 pub const REGION: RegionId = RegionId(1);
@@ -90,6 +91,8 @@ pub struct PlacementReplica {
     role: watch::Sender<PlacementRole>,
     /// A copy of the member list in the state.
     member_list: watch::Sender<MemberList>,
+    /// See [`Self::cluster_version`].
+    cluster_version: watch::Sender<Option<(ClusterVersion, bool)>>,
     observer: OnceLock<RoleObserver>,
 }
 
@@ -105,6 +108,7 @@ impl PlacementReplica {
             handle: RwLock::default(),
             role: watch::Sender::new(PlacementRole::Follows(Term::INVALID, None)),
             member_list: watch::Sender::default(),
+            cluster_version: watch::Sender::default(),
             observer: OnceLock::new(),
         })
     }
@@ -136,6 +140,18 @@ impl PlacementReplica {
         });
     }
 
+    /// The cluster version in the rows that were written, and whether its rise has begun. `None` before the cluster's first entry.
+    pub fn cluster_version(&self) -> watch::Receiver<Option<(ClusterVersion, bool)>> {
+        self.cluster_version.subscribe()
+    }
+
+    fn publish_cluster_version(&self) {
+        let version = self.read(|state| {
+            state.cluster_id().is_valid().then(|| (state.cluster_version(), state.upgrade().is_finalizing))
+        });
+        self.cluster_version.send_if_modified(|known| std::mem::replace(known, version) != version);
+    }
+
     /// Sets the function that is called for each change of role. Must be called once, before the host opens.
     pub fn set_observer(&self, observer: RoleObserver) {
         assert!(self.observer.set(observer).is_ok(), "the observer was set twice");
@@ -152,6 +168,7 @@ impl PlacementReplica {
         }
         waiting.insert(number, callback);
         drop(waiting);
+        let op = self.read(|state| old_forms::write::entry(state, op));
         let command = PlacementCommand { member: self.member, incarnation: self.life, number, op: Some(op) };
         let replica = Arc::clone(self);
         let done = Box::new(move |outcome| match outcome {
@@ -199,6 +216,7 @@ impl PlacementReplica {
         *self.state.write() = loaded
             .unwrap_or_else(|error| panic!("the placement data in {} cannot be used: {error}", db.path().display()));
         self.publish_member_list();
+        self.publish_cluster_version();
     }
 }
 
@@ -269,6 +287,7 @@ impl RegionMachine for PlacementRegionMachine {
         if has_member_list {
             self.replica.publish_member_list();
         }
+        self.replica.publish_cluster_version();
         for (number, applied) in results {
             self.replica.tell(number, Ok(applied));
         }

@@ -16,7 +16,7 @@ use braid_proto::pb::{
 };
 use braid_proto::service::BoxFuture;
 use tokio::time::Instant;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use crate::state::PlacementState;
 use crate::state_machine::PlacementReplica;
@@ -30,22 +30,17 @@ pub struct OrderError {
     pub store: StoreId,
     /// The error of the connection.
     pub why: String,
-    /// The store's version does not support this order.
-    pub unknown_order: bool,
 }
 
 impl OrderError {
     pub fn new(store: StoreId, why: impl Into<String>) -> Self {
-        Self { store, why: why.into(), unknown_order: false }
+        Self { store, why: why.into() }
     }
 }
 
 impl fmt::Display for OrderError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.unknown_order {
-            true => write!(f, "{} runs a version that does not support this ({})", self.store, self.why),
-            false => write!(f, "{} does not respond: {}", self.store, self.why),
-        }
+        write!(f, "{} does not respond: {}", self.store, self.why)
     }
 }
 
@@ -177,10 +172,7 @@ async fn in_time<T>(
 ) -> Result<T, OrderError> {
     match tokio::time::timeout(timeout, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => {
-            let unknown_order = status.code() == Code::Unimplemented;
-            Err(OrderError { unknown_order, ..OrderError::new(store, status.message()) })
-        }
+        Ok(Err(status)) => Err(OrderError::new(store, status.message())),
         Err(_) => Err(OrderError::new(store, format!("no response within {} s", timeout.as_secs()))),
     }
 }

@@ -114,7 +114,7 @@ pub(crate) fn behind(context: &PlacementContext, term: Term, version: u64) -> Op
     context.followers(term).behind(version, Instant::now())
 }
 
-/// Proxies before 0.1.0, and those that do not reach placement, would continue to serve everyone.
+/// Proxies that do not reach placement would continue to serve everyone.
 async fn proxies_know(context: &PlacementContext, term: Term) -> Result<(), AuthChangeError> {
     let mut followed = context.users.followed.subscribe();
     let until = Instant::now() + WAIT;
@@ -143,7 +143,7 @@ fn non_following_proxy_advice(context: &PlacementContext, term: Term) -> Option<
         let followers = context.followers(term);
         match (followers.follows(id), followers.has_requested(id, lately)) {
             (false, _) => Some(format!(
-                "{name} serves clients but does not enforce authentication: upgrade it, or stop it, and try again"
+                "{name} serves clients but does not enforce authentication yet: wait for it, or stop it, and try again"
             )),
             (true, false) => Some(cut_off(name)),
             (true, true) => None,

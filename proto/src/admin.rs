@@ -8,7 +8,7 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("admi
 /// token is valid for nothing else.
 pub const DIAGNOSIS_LOGIN: &str = "braid-diagnosis";
 
-/// Metadata key of an error about a change of users that has taken effect nevertheless. Set since 0.6.0.
+/// Metadata key of an error about a change of users that has taken effect nevertheless.
 pub const TOOK_EFFECT: &str = "braid-took-effect";
 
 /// Metadata key of a watch stream whose watches may start below the compacted revision, as far as stores still hold that history. It needs
@@ -17,6 +17,9 @@ pub const HELD_HISTORY: &str = "braid-held-history";
 
 /// Metadata key of a range that accepts the incomplete data of an unfinished restore.
 pub const PARTIAL_DATA: &str = "braid-partial-data";
+
+/// How the admin service spells an eviction of leaders: as this label in `StoreSet` and in the list of stores. An empty value stops it.
+pub const EVICT_LABEL: (&str, &str) = ("evict-leaders", "true");
 
 /// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
 pub const COUNTED_BYTES_MAX: u64 = 16 << 20;
@@ -78,6 +81,12 @@ macro_rules! admin_calls {
             health(HealthRequest) -> HealthResponse: diagnosis, Freely;
             /// State of placement, for administrators.
             status(StatusRequest) -> StatusResponse: question, Freely;
+            /// The cluster version, the release of each process, and what a pending version waits for.
+            upgrade_status(UpgradeStatusRequest) -> UpgradeStatusResponse: question, Freely;
+            /// Keeps the cluster version from rising by itself. A late copy would hold the next upgrade.
+            upgrade_hold(UpgradeHoldRequest) -> UpgradeHoldResponse: order, IfNotDone;
+            /// Raises the cluster version. A late copy would end a later hold.
+            upgrade_finalize(UpgradeFinalizeRequest) -> UpgradeFinalizeResponse: order, IfNotDone;
         }
     };
 }

@@ -1,4 +1,5 @@
-//! Texts that one process compares with another's. Released versions send and expect these exact bytes, so none may be reworded.
+//! Texts that one process compares with another's. Neighbouring releases run together, so a text can be reworded only over two
+//! releases: the first one accepts both spellings, and the second one sends the new spelling.
 //!
 //! New code decides by a code or a field instead. etcd's error messages are equally fixed, and are in [`crate::error`]. Identifiers, such
 //! as metadata keys and the names of states, stay with their messages.
@@ -6,7 +7,7 @@
 /// Why the outcome of a write is unknown if its connection broke. Distinguishes this case from a leader that was replaced.
 pub const CONNECTION_LOST: &str = "connection lost";
 
-/// Store to caller: why a region is busy for a request that may wait beyond its timeout. Callers of version 0.1.0 simply retry.
+/// Store to caller: why a region is busy for a request that may wait beyond its timeout.
 pub const LARGE_DELETE_RUNNING: &str = "a large delete of these keys advances";
 
 /// Store to caller: why it is busy for a request that may fit into memory later.
@@ -41,12 +42,6 @@ pub const USERS_UNKNOWN: &str = "braid: this server has not heard from a leader 
 /// The end of the placeholder peer URL that a proxy has in the member list. The domain `invalid` never resolves.
 pub const PROXY_PEER_URL_SUFFIX: &str = ".proxy.invalid:2380";
 
-/// Placement leader to its successor: begins a planner's note among the names of paused schedulers. No scheduler's name begins with it.
-pub const NOTE_PREFIX: &str = "note ";
-
-/// Placement leader to its successor: begins the state of backups among the names of paused schedulers.
-pub const BACKUP_STATE_PREFIX: &str = "backup-state ";
-
 /// Placement to the console's region map (`map.js`): begins an operator's step, which ends with `on` and the store.
 pub const STEP_ADD_LEARNER: &str = "add learner";
 
@@ -78,8 +73,6 @@ mod tests {
              give --endpoints its --listen-peer-urls instead"
         );
         assert_eq!(PROXY_PEER_URL_SUFFIX, ".proxy.invalid:2380");
-        assert_eq!(NOTE_PREFIX, "note ");
-        assert_eq!(BACKUP_STATE_PREFIX, "backup-state ");
         assert_eq!(STEP_ADD_LEARNER, "add learner");
         assert_eq!(STEP_REMOVE_PEER, "remove peer on");
         assert_eq!(STEP_TRANSFER_LEADER, "transfer leader to");

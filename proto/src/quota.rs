@@ -1,7 +1,7 @@
-//! Space quotas by prefix as settings: `quota "/shop/"` has the limit in bytes as its value.
+//! The prefixes of space quotas, and how the admin service and backups spell a quota: as a setting `quota "/shop/"`, whose value is the
+//! limit in bytes.
 //!
-//! Members of every version replicate settings that they do not know, and backups and audit records contain settings. So quotas need no
-//! command or format of their own. The quotes make a bundle hide the prefix, like any key in a text.
+//! Backups contain these names, so the spelling is a stored format. The quotes make a bundle hide the prefix, like any key in a text.
 
 use bytes::Bytes;
 

@@ -1,59 +1,96 @@
-//! What a leader of placement leaves to the next one, because no report shows it. Without it, the next one would undo moves.
-//!
-//! | Note | Says |
-//! |---|---|
-//! | `note spreading` | Load is spread. The stores' usage does not show that: it is low because of the spreading |
-//! | `note strength 2 0.64` | Store 2 bears that much of what the others do |
-//! | `note leader 7 3` | An administrator has made store 3 the leader of region 7 |
-//! | `note move 7 drain 1,2,4 0` | `schedulers::drain` is moving region 7 to these stores. The last figure is the store that should lead; 0: any |
+//! What a leader of placement leaves to the next one, because no report shows it. Without these notes, the next leader would undo moves.
 
 use std::collections::BTreeSet;
 
-use braid_proto::frozen_text::NOTE_PREFIX;
 use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::PlannerNote;
+use braid_proto::pb::planner_note::{self, Note};
 
 use super::map::{RegionMap, RegionView, TargetPlacement};
 use super::{OperatorPlan, OperatorStep, PlanOrigin, PlanPriority, Planner, SchedulerKind};
 use crate::schedulers::load::utilisation::{MEMORY_MS, STRENGTH_MIN};
 
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HandoverNote {
+    /// Load is spread. The stores' usage does not show that: it is low because of the spreading.
+    Spreading,
+    /// The store's capacity is this percentage of the others'.
+    Strength { store: StoreId, percent: u32 },
+    /// An administrator has made the store the leader of the region.
+    Leader { region: RegionId, store: StoreId },
+    /// The region is moving to `stores`. `by` names a scheduler, or the administrator.
+    Move { region: RegionId, by: String, stores: Vec<StoreId>, leader: Option<StoreId> },
+}
+
+impl HandoverNote {
+    /// `None` if the note is of a kind that this release does not know.
+    pub fn from_stored(stored: PlannerNote) -> Option<Self> {
+        Some(match stored.note? {
+            Note::Spreading(_) => Self::Spreading,
+            Note::Strength(note) => Self::Strength { store: StoreId(note.store_id), percent: note.percent },
+            Note::Leader(note) => Self::Leader { region: RegionId(note.region_id), store: StoreId(note.store_id) },
+            Note::Move(note) => Self::Move {
+                region: RegionId(note.region_id),
+                by: note.by,
+                stores: note.store_ids.into_iter().map(StoreId).collect(),
+                leader: Some(StoreId(note.leader_store_id)).filter(|id| id.is_valid()),
+            },
+        })
+    }
+
+    pub fn to_stored(&self) -> PlannerNote {
+        let note = match self {
+            Self::Spreading => Note::Spreading(planner_note::Spreading {}),
+            Self::Strength { store, percent } => {
+                Note::Strength(planner_note::Strength { store_id: store.0, percent: *percent })
+            }
+            Self::Leader { region, store } => {
+                Note::Leader(planner_note::Leader { region_id: region.0, store_id: store.0 })
+            }
+            Self::Move { region, by, stores, leader } => Note::Move(planner_note::Move {
+                region_id: region.0,
+                by: by.clone(),
+                store_ids: stores.iter().map(|id| id.0).collect(),
+                leader_store_id: leader.map_or(0, |id| id.0),
+            }),
+        };
+        PlannerNote { note: Some(note) }
+    }
+}
+
 /// The notes that hold now.
-pub fn write(planner: &Planner) -> BTreeSet<String> {
+pub fn write(planner: &Planner) -> BTreeSet<HandoverNote> {
     let map = planner.map();
     let plans = planner.operators().active().map(|operator| &operator.plan);
     let running = plans.filter(|plan| plan.steps.iter().any(OperatorStep::changes_voters));
     let running = running.map(|plan| move_note(plan.region, &plan.by.to_string(), &plan.goal));
     let moves = running.chain(map.interrupted.iter().map(|(region, (by, goal))| move_note(*region, by, goal)));
-    let spreading = map.balance.spreads().then(|| format!("{NOTE_PREFIX}spreading"));
-    let weak = map.stores().filter(|store| store.utilisation.strength < 1.0);
-    let weak = weak.map(|store| format!("{NOTE_PREFIX}strength {} {:.2}", store.id.0, store.utilisation.strength));
-    let chosen =
-        map.chosen_leaders.iter().map(|(region, store)| format!("{NOTE_PREFIX}leader {} {}", region.0, store.0));
+    let spreading = map.balance.spreads().then_some(HandoverNote::Spreading);
+    let weak = map.stores().filter(|store| store.utilisation.strength < 1.0).map(|store| HandoverNote::Strength {
+        store: store.id,
+        percent: (store.utilisation.strength * 100.0).round() as u32,
+    });
+    let chosen = map.chosen_leaders.iter().map(|(&region, &store)| HandoverNote::Leader { region, store });
     weak.chain(chosen).chain(spreading).chain(moves).collect()
 }
 
-/// Takes over one note of an earlier leader. Returns `None` if this version does not know it.
-pub fn read(map: &mut RegionMap, note: &str, now_ms: u64) -> Option<()> {
-    match note.strip_prefix(NOTE_PREFIX)?.split(' ').collect::<Vec<_>>()[..] {
-        ["spreading"] => map.balance.spreads_until_ms = Some(now_ms + MEMORY_MS),
-        ["strength", store, strength] => {
-            let id = StoreId(store.parse().ok()?);
-            let strength = strength.parse().ok().filter(|strength| (STRENGTH_MIN..=1.0).contains(strength))?;
+/// Takes over one note of an earlier leader.
+pub fn read(map: &mut RegionMap, note: &HandoverNote, now_ms: u64) {
+    match note.clone() {
+        HandoverNote::Spreading => map.balance.spreads_until_ms = Some(now_ms + MEMORY_MS),
+        HandoverNote::Strength { store: id, percent } => {
+            let strength = (f64::from(percent) / 100.0).clamp(STRENGTH_MIN, 1.0);
             map.stores_mut().filter(|store| store.id == id).for_each(|store| store.utilisation.strength = strength);
         }
-        ["leader", region, store] => map.choose_leader(RegionId(region.parse().ok()?), StoreId(store.parse().ok()?)),
-        ["move", region, by, stores, leader] => {
-            let stores = stores.split(',').map(|id| id.parse().ok().map(StoreId)).collect::<Option<_>>()?;
-            let leader = Some(StoreId(leader.parse().ok()?)).filter(|id| id.is_valid());
-            map.interrupted.insert(RegionId(region.parse().ok()?), (by.to_owned(), TargetPlacement { stores, leader }));
+        HandoverNote::Leader { region, store } => map.choose_leader(region, store),
+        HandoverNote::Move { region, by, stores, leader } => {
+            map.interrupted.insert(region, (by, TargetPlacement { stores, leader }));
         }
-        _ => return None,
     }
-    Some(())
 }
 
-fn move_note(region: RegionId, by: &str, goal: &TargetPlacement) -> String {
-    let stores: Vec<String> = goal.stores.iter().map(|id| id.0.to_string()).collect();
-    format!("{NOTE_PREFIX}move {} {by} {} {}", region.0, stores.join(","), goal.leader.map_or(0, |id| id.0))
+fn move_note(region: RegionId, by: &str, goal: &TargetPlacement) -> HandoverNote {
+    HandoverNote::Move { region, by: by.to_owned(), stores: goal.stores.clone(), leader: goal.leader }
 }
 
 impl Planner {

@@ -530,12 +530,10 @@ impl Operator {
     }
 }
 
-/// Whether the new peer on `store` can work. A leader of 0.3.0 does not list an unresponsive peer for ten seconds. It refuses to promote
-/// that peer, but would hand over its leadership, and so abort the copy.
+/// Whether the new peer on `store` can work.
 fn has_caught_up(region: &RegionView, map: &RegionMap, store: StoreId) -> bool {
-    let may_be_unlisted = region.reported.copying && region.reported.catch_up_progress == 0;
     let is_well = region.reported.region.peer_on(store).is_some_and(|peer| region.is_peer_healthy(map, peer));
-    is_well && !may_be_unlisted && map.store(store).is_some_and(StoreView::is_fresh)
+    is_well && map.store(store).is_some_and(StoreView::is_fresh)
 }
 
 /// Whether the keys after a region belong to no known region.

@@ -189,12 +189,6 @@ impl OperatorPlan {
             return Ok(());
         }
         let urgent = self.priority >= PlanPriority::Repair;
-        if !urgent && !region.can_send(map, region.reported.bytes) {
-            let (leader, id) = (map.title(region.leader_store()), self.region);
-            return Err(format!(
-                "the disk of {leader} has no space to prepare a raft snapshot of {id}: free some space, or split {id}"
-            ));
-        }
         let receiving_max = config.snapshots_receiving_max;
         let receiving_max = if urgent { receiving_max } else { (receiving_max - 1).max(1) };
         let sender = map.store(region.leader_store());

@@ -2,8 +2,8 @@
 //! parse it.
 //!
 //! Only changed settings are stored, as text by name; all others have their default. Times are in seconds and may have a fraction; bytes
-//! may have a unit. Every number has a range, so that calculations with it cannot overflow. Version 0.1.0 (508803b) accepted
-//! some numbers outside of it. If one of these is stored, or was possible until there was a limit, the nearest possible number applies.
+//! may have a unit. Every number has a range, so that calculations with it cannot overflow. Earlier releases may have stored
+//! a number outside of its range; then the nearest possible number applies.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -27,22 +27,6 @@ const STORE_DOWN_MS_MIN: u64 = 5_000;
 const OPERATORS_MAX: usize = 10_000;
 /// Every ended operator takes a few hundred bytes.
 const HISTORY_MAX: usize = 100_000;
-
-/// Settings that had no upper limit in version 0.1.0 (508803b). A number above the limit stands for the limit, because scripts may set
-/// it to switch something off.
-const ONCE_UNLIMITED: [&str; 11] = [
-    "hot-bytes-min",
-    "hot-ops-min",
-    "merge-bytes",
-    "merge-keys",
-    "move-bytes-per-second",
-    "regions-per-store-min",
-    "snapshots-receiving-max",
-    "snapshots-sending-max",
-    "split-bytes",
-    "split-keys",
-    "split-ops",
-];
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct SchedulerSettings {
@@ -138,16 +122,14 @@ impl SchedulerSettings {
         (setting.parse)(self, value).map_err(|why| format!("{name} cannot be {value:?}: {why}"))?;
         let given = setting.value(self);
         (setting.limit)(self);
-        // Their lower limits are 0 and 1, so any other number that is outside of the range is too large.
-        let is_capped = given != "0" && ONCE_UNLIMITED.contains(&name);
-        match is_capped || setting.value(self) == given {
+        match setting.value(self) == given {
             true => Ok(()),
             false => Err(format!("{name} cannot be {value:?}: expected {}", (setting.range)())),
         }
     }
 
-    /// How to store the value of a setting, after it has become part of these settings: as it is printed, because every version can read
-    /// that, whatever unit people write. An empty value is stored as it is, and means the default.
+    /// How to store the value of a setting, after it has become part of these settings: as it is printed, whatever unit people
+    /// write. An empty value is stored as it is, and means the default.
     pub fn stored_value(&self, name: &str, value: String) -> String {
         match SettingSpec::named(name) {
             Some(setting) if !value.is_empty() => setting.value(self),
@@ -420,7 +402,7 @@ mod tests {
         ];
         let settings = SchedulerSettings::default().with(values).unwrap();
         assert_eq!((settings.config.split_bytes, settings.config.store_down_ms_max), (1 << 30, 7_500));
-        assert_eq!(settings.stored_value("merge-bytes", "8MB".to_owned()), "8000000", "older versions know no MB");
+        assert_eq!(settings.stored_value("merge-bytes", "8MB".to_owned()), "8000000", "it is stored without a unit");
         assert_eq!(settings.stored_value("merge-bytes", String::new()), "", "the default again");
         assert_eq!(settings.location_labels, ["dc", "host"]);
         assert_eq!(SettingSpec::named("store-down-seconds-max").unwrap().value(&settings), "7.5");
@@ -443,6 +425,7 @@ mod tests {
             ("replicas", "9", "1 to 7"),
             ("snapshots-sending-max", "0", "1 to 10000"),
             ("split-keys", "0", "1 to 1000000000000"),
+            ("split-keys", "18446744073709551615", "1 to 1000000000000"),
             ("balance-tolerance", "0", "0.01 to 1"),
             ("hot-factor", "inf", "1 to 1000"),
             ("store-down-seconds-max", "4.9", "5 to 315360000"),
@@ -453,19 +436,9 @@ mod tests {
         assert!(wrong("hot-factor", "NaN").contains("a number of at least 0"));
         assert!(wrong("merge-bytes", "1GiB").contains("at most a quarter"));
         assert!(wrong("split-bytes", "17000000TiB").contains("a number of bytes"));
-        assert!(wrong("merge-bytes", "2000TiB").contains("at most a quarter"));
+        assert!(wrong("merge-bytes", "2000TiB").contains("expected 0"));
         // Together they do not contradict each other.
         assert!(settings.with([("merge-bytes", "1GiB"), ("split-bytes", "4GiB")]).is_ok());
-    }
-
-    #[test]
-    fn numbers_that_had_no_limit_stand_for_the_largest_possible_one() {
-        for name in ONCE_UNLIMITED.into_iter().filter(|name| !name.starts_with("merge")) {
-            let settings = SchedulerSettings::default().with([(name, "18446744073709551615")]).expect(name);
-            let kept = settings.stored_value(name, "18446744073709551615".to_owned());
-            assert_eq!(settings.with([(name, kept.as_str())]), Ok(settings.clone()), "{name} = {kept}");
-            assert!(kept.len() < 20, "{name} = {kept}");
-        }
     }
 
     #[test]
@@ -480,7 +453,7 @@ mod tests {
         assert_eq!((replicas, unused.len()), (5, 2), "{unused:?}");
         let (settings, unused) =
             SchedulerSettings::default().with_stored([("regions-per-store-min", "18446744073709551615")]);
-        assert_eq!((settings.config.regions_per_store_min, unused), (1_000_000, vec![]));
+        assert_eq!((settings.config.regions_per_store_min, unused.len()), (1_000_000, 1));
         // As many contradictory values as possible are used. The first one depends on the last.
         let sound = [("merge-bytes", "1GiB"), ("replicas", "5"), ("split-bytes", "4GiB")];
         assert_eq!(with(&sound), (5, 1 << 30, 4 << 30, vec![]));

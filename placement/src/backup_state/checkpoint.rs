@@ -110,8 +110,8 @@ mod tests {
         let mut checkpoint = at("a", revision(5, 9));
         advance(&mut checkpoint, at("a", revision(3, 4)));
         assert_eq!(checkpoint, at("a", revision(5, 9)));
-        let of_0_5_0 = RestoreProgress { revision: 7, ..RestoreProgress::default() };
-        advance(&mut checkpoint, at("a", of_0_5_0));
+        let uncounted = RestoreProgress { revision: 7, ..RestoreProgress::default() };
+        advance(&mut checkpoint, at("a", uncounted));
         assert_eq!(checkpoint, at("a", RestoreProgress { keys: None, ..revision(7, 9) }));
     }
 

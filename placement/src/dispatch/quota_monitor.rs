@@ -24,7 +24,7 @@ pub struct QuotaMonitor {
 /// Brings the leader's quotas up to date.
 pub fn update(context: &PlacementContext, leader_cache: &mut LeaderCache) {
     let LeaderCache { quotas, dispatch, .. } = leader_cache;
-    context.replica.read(|state| quotas.update(&state.scheduling().settings, dispatch.planner().map(), Instant::now()));
+    context.replica.read(|state| quotas.update(state.quotas(), dispatch.planner().map(), Instant::now()));
 }
 
 impl QuotaMonitor {

@@ -88,10 +88,7 @@ async fn call_store(context: &PlacementContext, term: Term, order: &OperatorOrde
             answer.map(|answer| region(answer.refusal, answer.region, answer.failed))
         }
     };
-    given.unwrap_or_else(|silence| match silence.unknown_order {
-        true => OrderResponse::Never(silence.to_string()),
-        false => OrderResponse::RetryLater(silence.to_string()),
-    })
+    given.unwrap_or_else(|silence| OrderResponse::RetryLater(silence.to_string()))
 }
 
 async fn change_peers(

@@ -71,7 +71,7 @@ impl OperatorDispatcher {
         store.unresponsive_ms = liveness.unresponsive_for(id, now).as_millis() as u64;
         store.pace = liveness.pace(id);
         store.is_warming_up = liveness.is_warming_up(id, now);
-        store.streams_snapshots = !matches!(record.store.version.get(..4), Some("0.1." | "0.2." | "0.3."));
+        store.evicts_leaders = record.evicts_leaders;
         // A removed store that comes back serves as long as regions depend on it, and is drained meanwhile.
         store.draining = if removed { speaks } else { emptied || record.drain.is_some() };
         store.removal = match (removed, emptied) {

@@ -1,11 +1,10 @@
 //! Makes events of what administrators have changed. They are recorded at once: a change may move placement's leader.
 
-use braid_planner::schedulers::leader_zones::EVICT_LABEL;
-use braid_proto::alarm::{UNFINISHED_MOVE, UNFINISHED_RESTORE};
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::{ClusterEvent, RaisedAlarm, SetScheduling, SetStore};
+use braid_proto::pb::{ClosedBy, ClusterEvent, QuotaLimit, RaisedAlarm, SetScheduling, SetStore};
+use braid_proto::{byte_size, quota};
 
 use super::{ClusterEventLog, event, store_event};
 
@@ -17,13 +16,11 @@ pub fn store_set(event_log: &ClusterEventLog, term: Term, name: &str, set: &SetS
     if let Some(has_begun) = set.drain {
         record(Kind::StoreDrain, format!("the drain of {name} {}", how(has_begun)));
     }
+    if let Some(has_begun) = set.evict_leaders {
+        record(Kind::StoreEviction, format!("the eviction of the leaders of {name} {}", how(has_begun)));
+    }
     for (label, value) in &set.labels {
-        if label == EVICT_LABEL.0 {
-            let how = how(value == EVICT_LABEL.1);
-            record(Kind::StoreEviction, format!("the eviction of the leaders of {name} {how}"));
-        } else {
-            record(Kind::Setting, format!("the label {label} of {name} {}", set_to(value)));
-        }
+        record(Kind::Setting, format!("the label {label} of {name} {}", set_to(value)));
     }
     if let Some(weight) = set.weight {
         record(Kind::Setting, format!("the weight of {name} was set to {weight}"));
@@ -49,13 +46,31 @@ pub fn alarms_set(event_log: &ClusterEventLog, term: Term, before: &[RaisedAlarm
     for (alarm, is_raised) in raised.chain(lowered) {
         let name = AlarmType::try_from(alarm.kind).unwrap_or_default().as_str_name();
         let what = if is_raised { "raised" } else { "disarmed" };
-        let text = || match (*alarm == UNFINISHED_RESTORE, is_raised) {
-            (true, true) => "a restore has closed the cluster".to_owned(),
-            (true, false) => "a restore has opened the cluster".to_owned(),
-            _ if *alarm == UNFINISHED_MOVE => format!("the alarm {name} of a migration was {what}"),
-            _ => format!("the alarm {name} was {what}"),
-        };
+        let text = || format!("the alarm {name} was {what}");
         event_log.record(ClusterEvent { is_warning: is_raised, ..event(term, Kind::Alarm) }, text);
+    }
+}
+
+pub fn closed_by_set(event_log: &ClusterEventLog, term: Term, before: ClosedBy, after: ClosedBy) {
+    let record = |is_warning, text: String| {
+        event_log.record(ClusterEvent { is_warning, ..event(term, Kind::Alarm) }, || text);
+    };
+    if before.restore != after.restore {
+        record(after.restore, format!("a restore has {} the cluster", if after.restore { "closed" } else { "opened" }));
+    }
+    if before.migration != after.migration {
+        let what = if after.migration { "raised" } else { "disarmed" };
+        record(after.migration, format!("the alarm CORRUPT of a migration was {what}"));
+    }
+}
+
+pub fn quotas_set(event_log: &ClusterEventLog, term: Term, quotas: &[QuotaLimit]) {
+    for QuotaLimit { prefix, limit_bytes } in quotas {
+        let what = match limit_bytes {
+            Some(limit) => format!("was set to {}", byte_size::rounded(*limit)),
+            None => "was removed".to_owned(),
+        };
+        event_log.record(event(term, Kind::QuotaSet), || format!("the quota of \"{}\" {what}", quota::escape(prefix)));
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_common::version_tracker::PeerRelease;
+use braid_proto::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
 use braid_proto::election_timing;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::{StoreId, Term};
@@ -10,11 +11,12 @@ use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::readiness::Known;
 use braid_proto::pb::{
-    AddMember, ChangeMembersRequest, EtcdError, JoinRequest, ListedMember, MemberList, RaisedAlarm, Readiness,
-    UpdateMember,
+    AddMember, ChangeMembersRequest, ClosedBy, EtcdError, JoinRequest, ListedMember, MemberList, RaisedAlarm,
+    Readiness, UpdateMember,
 };
 use braid_world::world;
 use futures::future::join_all;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
@@ -86,31 +88,12 @@ pub async fn change(
         Some(Change::Promote(id)) => promote(context, term, id, strict, client_timeout).await?,
         Some(Change::Update(update)) => move_to(context, term, update).await?,
         Some(Change::Keep(id)) => cancel_removal(context, term, id).await?,
-        Some(Change::Raise(alarm)) => {
-            if alarm == UNFINISHED_RESTORE {
-                context.leader_cache(term).liveness.note_restore(Instant::now());
-            }
-            edit(context, term, |member_list| {
-                if !member_list.alarms.contains(&alarm) && member_list.alarms.len() < ALARMS_MAX {
-                    member_list.alarms.push(alarm);
-                    member_list.alarms.sort_unstable_by_key(|alarm| (alarm.member_id, alarm.kind));
-                }
-                Ok(())
-            })
-            .await?;
-        }
-        Some(Change::Lower(meant)) => {
-            let is_meant = |alarm: &RaisedAlarm| match *alarm == UNFINISHED_RESTORE {
-                // Clients do not see it in the list of alarms, so whoever lowers all of them does not mean it.
-                true => meant == UNFINISHED_RESTORE,
-                false => [0, alarm.member_id].contains(&meant.member_id) && [0, alarm.kind].contains(&meant.kind),
-            };
-            edit(context, term, |member_list| {
-                member_list.alarms.retain(|alarm| !is_meant(alarm));
-                Ok(())
-            })
-            .await?;
-        }
+        Some(Change::SetRestoring(is_restoring)) => set_restoring(context, term, is_restoring).await?,
+        // Gate::Since0_7: proxies use these two until they hear that the version has risen.
+        Some(Change::Raise(OLD_RESTORE_ALARM)) => set_restoring(context, term, true).await?,
+        Some(Change::Lower(OLD_RESTORE_ALARM)) => set_restoring(context, term, false).await?,
+        Some(Change::Raise(alarm)) => raise(context, term, alarm).await?,
+        Some(Change::Lower(meant)) => lower(context, term, meant).await?,
         None => {
             return Err(MemberListChangeError::NotDone(
                 "this version does not support the requested change".to_owned(),
@@ -118,6 +101,67 @@ pub async fn change(
         }
     }
     Ok(0)
+}
+
+/// Closes the cluster for a restore, or opens it after one.
+pub async fn set_restoring(
+    context: &PlacementContext,
+    term: Term,
+    is_restoring: bool,
+) -> Result<(), MemberListChangeError> {
+    if is_restoring {
+        context.leader_cache(term).liveness.note_restore(Instant::now());
+    }
+    edit_closed_by(context, term, |closed_by| closed_by.restore = is_restoring).await
+}
+
+async fn raise(context: &PlacementContext, term: Term, alarm: RaisedAlarm) -> Result<(), MemberListChangeError> {
+    if alarm == UNFINISHED_MOVE {
+        return edit_closed_by(context, term, |closed_by| closed_by.migration = true).await;
+    }
+    edit(context, term, |member_list| {
+        if member_list.alarms.contains(&alarm) {
+            return Ok(());
+        }
+        if member_list.alarms.len() >= ALARMS_MAX {
+            return Err(rejected(format!("{ALARMS_MAX} alarms are raised, which is the limit; disarm some first")));
+        }
+        member_list.alarms.push(alarm);
+        member_list.alarms.sort_unstable_by_key(|alarm| (alarm.member_id, alarm.kind));
+        Ok(())
+    })
+    .await
+}
+
+/// Disarms the listed alarms that match `meant`. A restore is not among them, so the cluster stays closed for it.
+async fn lower(context: &PlacementContext, term: Term, meant: RaisedAlarm) -> Result<(), MemberListChangeError> {
+    let is_meant =
+        |alarm: &RaisedAlarm| [0, alarm.member_id].contains(&meant.member_id) && [0, alarm.kind].contains(&meant.kind);
+    edit(context, term, |member_list| {
+        member_list.alarms.retain(|alarm| !is_meant(alarm));
+        Ok(())
+    })
+    .await?;
+    if is_meant(&UNFINISHED_MOVE) {
+        edit_closed_by(context, term, |closed_by| closed_by.migration = false).await?;
+    }
+    Ok(())
+}
+
+async fn edit_closed_by(
+    context: &PlacementContext,
+    term: Term,
+    change: impl FnOnce(&mut ClosedBy),
+) -> Result<(), MemberListChangeError> {
+    let turn = context.lock_changes().await.map_err(MemberListChangeError::NotDone)?;
+    let before = context.replica.read(|state| state.closed_by());
+    let mut closed_by = before;
+    change(&mut closed_by);
+    if closed_by != before {
+        commit(context, term, turn, Op::SetClosedBy(closed_by)).await?;
+        admin_changes::closed_by_set(&context.event_log, term, before, closed_by);
+    }
+    Ok(())
 }
 
 /// Changes the member list and commits it. Only one change at a time, so that none is lost. `change` has to check everything that it relies
@@ -138,11 +182,21 @@ pub async fn edit<T>(
         return Ok(changed);
     }
     let alarms = member_list.alarms.clone();
-    match timeout(TIMEOUT, context.commit_locked(turn, term, Op::SetRoll(member_list))).await {
+    commit(context, term, turn, Op::SetMembers(member_list)).await?;
+    admin_changes::alarms_set(&context.event_log, term, &before.alarms, &alarms);
+    Ok(changed)
+}
+
+async fn commit(
+    context: &PlacementContext,
+    term: Term,
+    turn: OwnedMutexGuard<()>,
+    op: Op,
+) -> Result<(), MemberListChangeError> {
+    match timeout(TIMEOUT, context.commit_locked(turn, term, op)).await {
         Ok(Ok(_)) => {
-            admin_changes::alarms_set(&context.event_log, term, &before.alarms, &alarms);
             context.resync(term);
-            Ok(changed)
+            Ok(())
         }
         Ok(Err(error)) => Err(error.into()),
         Err(_) => Err(MemberListChangeError::Unknown(
@@ -359,13 +413,13 @@ async fn promote(
     }
     let may_promote = |member_list: &MemberList| if strict { member_list::may_promote(member_list) } else { Ok(()) };
     may_promote(&begun(context))?;
-    let peer_id = loop {
+    let (peer_id, release) = loop {
         let says = context.fetch_member_status(id).await;
         // The member may have ended since the last check, or be back with an empty directory and another peer.
         let why = match (says, in_sync()) {
             (Err(why), _) => why,
             (Ok(says), Some(peer)) if says.peer_id == peer => match missing_data(context, term, member) {
-                None => break peer,
+                None => break (peer, PeerRelease::of_member(&says)),
                 Some(why) => why,
             },
             (Ok(_), _) => "it does not have the placement log yet".to_owned(),
@@ -395,7 +449,7 @@ async fn promote(
         name: member.name.clone(),
         ..JoinRequest::default()
     };
-    let answer = join::join(context, term, request).await;
+    let answer = join::join(context, term, request, release).await;
     if !answer.joined {
         return Err(MemberListChangeError::Unknown(format!("it is not a voter yet: {}", answer.waits)));
     }

@@ -5,7 +5,7 @@
 //! reports every difference, even if the dropped state was merely older.
 
 use braid_auth::AuthRowKey;
-use braid_proto::frozen_text::{BACKUP_STATE_PREFIX, NOTE_PREFIX};
+use braid_proto::admin::EVICT_LABEL;
 use braid_proto::id::Term;
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::{JoinRequest, StateSummary};
@@ -14,6 +14,7 @@ use prost::Message as _;
 
 use crate::context::PlacementContext;
 use crate::event_log::event;
+use crate::quotas;
 use crate::state::PlacementState;
 
 /// Summarizes this member's state, which outlasts its peer until the next one opens. `None`: it has no state.
@@ -40,14 +41,16 @@ pub fn report(context: &PlacementContext, term: Term, request: &JoinRequest) {
 fn summarize(state: &PlacementState, applied_index: u64) -> StateSummary {
     let users =
         state.users().rows().into_iter().filter(|row| AuthRowKey::from_key(&row.name) != Some(AuthRowKey::Settings));
-    let scheduling = state.scheduling();
-    let is_note = |name: &str| name.starts_with(NOTE_PREFIX) || name.starts_with(BACKUP_STATE_PREFIX);
-    let paused = scheduling.paused.iter().filter(|name| !is_note(name));
-    let mut settings: Vec<String> = paused.cloned().collect();
-    settings.extend(scheduling.settings.iter().map(|(name, value)| format!("{name}={value}")));
+    // Members of neighbouring releases compare their checksums, so these texts and their order are fixed.
+    let mut settings = Vec::from_iter(state.scheduling().paused.iter().cloned());
+    let mut values = state.scheduling().settings.clone();
+    values.extend(quotas::settings::listed(state.quotas()).into_iter().map(|quota| (quota.name, quota.value)));
+    settings.extend(values.iter().map(|(name, value)| format!("{name}={value}")));
     for record in state.stores() {
         let id = record.store.id;
-        settings.extend(record.set_labels.iter().map(|(name, value)| format!("{id}:{name}={value}")));
+        let mut labels = record.set_labels.clone();
+        labels.extend(record.evicts_leaders.then(|| (EVICT_LABEL.0.to_owned(), EVICT_LABEL.1.to_owned())));
+        settings.extend(labels.iter().map(|(name, value)| format!("{id}:{name}={value}")));
         settings.extend(record.weight.total_cmp(&1.0).is_ne().then(|| format!("{id}:{}", record.weight)));
     }
     StateSummary {
@@ -79,7 +82,7 @@ fn lost(dropped: &StateSummary, current: &StateSummary, fork: Option<&StateSumma
 #[cfg(test)]
 mod tests {
     use braid_proto::pb::placement_command::Op;
-    use braid_proto::pb::{AdmitStore, SetScheduling};
+    use braid_proto::pb::{AdmitStore, ChangeNotes, QuotaLimit, SetQuotas, SetScheduling, SetStore};
 
     use super::*;
 
@@ -102,10 +105,18 @@ mod tests {
             |name: &str| Op::SetScheduling(SetScheduling { pause: vec![name.to_owned()], ..Default::default() });
         let mut state = PlacementState::default();
         let before = summarize(&state, 0);
-        state.apply(pause(NOTE_PREFIX));
+        let added = vec![braid_planner::handover_notes::HandoverNote::Spreading.to_stored()];
+        state.apply(Op::ChangeNotes(ChangeNotes { added, removed: Vec::new() }));
         state.apply(Op::AdmitStore(AdmitStore { name: "n1".to_owned(), ..Default::default() }));
         assert_eq!(summarize(&state, 0), before);
-        state.apply(pause("hot"));
-        assert_eq!(lost(&summarize(&state, 1), &before, None), ["other settings of schedulers or stores"]);
+        let quotas = vec![QuotaLimit { prefix: "/a/".into(), limit_bytes: Some(0) }];
+        let evict = SetStore { store_id: 1, evict_leaders: Some(true), ..Default::default() };
+        for change in [pause("hot"), Op::SetQuotas(SetQuotas { quotas }), Op::SetStore(evict)] {
+            let before = summarize(&state, 0);
+            state.apply(change);
+            assert_eq!(lost(&summarize(&state, 1), &before, None), ["other settings of schedulers or stores"]);
+        }
+        let of_0_6_0 = crc32c_append(0, b"hot\nquota \"/a/\"=0\n1:evict-leaders=true");
+        assert_eq!(summarize(&state, 1).settings_checksum, of_0_6_0);
     }
 }

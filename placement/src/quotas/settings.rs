@@ -1,54 +1,58 @@
-//! Reads quotas from the stored settings, and checks changes to them. Pure.
+//! Quotas as the admin service lists and changes them: among the settings ([`braid_proto::quota`]). Pure.
 
 use std::collections::{BTreeMap, HashMap};
 
 use braid_proto::byte_size;
-use braid_proto::pb::Setting;
-use braid_proto::quota::{escape, is_setting, prefix_of};
+use braid_proto::pb::{QuotaLimit, Setting};
+use braid_proto::quota::{escape, is_setting, prefix_of, setting_name};
 use bytes::Bytes;
 
-/// These two keep all quotas within one message and one row.
+/// These two keep all quotas within one message.
 const QUOTAS_MAX: usize = 4_096;
 const PREFIX_BYTES_MAX: usize = 128;
 /// Files are measured in blocks, which neighbours share. A smaller limit has most likely lost its unit.
 const LIMIT_BYTES_MIN: u64 = 1 << 20;
 const LIMIT_BYTES_MAX: u64 = 1 << 50;
 
-/// The settings that are quotas.
-pub fn entries(settings: &BTreeMap<String, String>) -> impl Iterator<Item = (&String, &String)> {
-    settings.iter().filter(|(name, _)| is_setting(name))
-}
-
-/// The limit of each prefix.
-pub fn limits(settings: &BTreeMap<String, String>) -> BTreeMap<Bytes, u64> {
-    entries(settings).filter_map(|(name, value)| Some((prefix_of(name)?, byte_size::parse(value)?))).collect()
-}
-
 /// Quotas as they are listed among the settings, from which backups take them.
-pub fn listed(settings: &BTreeMap<String, String>) -> Vec<Setting> {
-    let setting =
-        |(name, value): (&String, &String)| Setting { name: name.clone(), value: value.clone(), ..Setting::default() };
-    entries(settings).map(setting).collect()
+pub fn listed(limits: &BTreeMap<Bytes, u64>) -> Vec<Setting> {
+    let setting = |(prefix, limit): (&Bytes, &u64)| Setting {
+        name: setting_name(prefix),
+        value: limit.to_string(),
+        ..Setting::default()
+    };
+    limits.iter().map(setting).collect()
 }
 
-/// Checks the quotas among `changes`, in which an empty value removes one.
+/// Takes the quotas out of the `settings` of a request, in which an empty value removes one.
 ///
 /// # Errors
 /// What is wrong, for the administrator.
-pub fn check(stored: &BTreeMap<String, String>, changes: &HashMap<String, String>) -> Result<(), String> {
-    let changes: BTreeMap<&String, &String> = changes.iter().filter(|(name, _)| is_setting(name)).collect();
-    if changes.is_empty() {
-        return Ok(());
-    }
-    let mut limits = limits(stored);
-    for (name, value) in changes {
-        let prefix = prefix_of(name).ok_or_else(|| format!("{name} names no prefix; use `braid admin quota set`"))?;
+pub fn take(settings: &mut HashMap<String, String>) -> Result<Vec<QuotaLimit>, String> {
+    let quotas: BTreeMap<String, String> = settings.extract_if(|name, _| is_setting(name)).collect();
+    let parse = |(name, value): (String, String)| {
+        let prefix = prefix_of(&name).ok_or_else(|| format!("{name} names no prefix; use `braid admin quota set`"))?;
         if value.is_empty() {
-            limits.remove(&prefix);
+            Ok(QuotaLimit { prefix, limit_bytes: None })
         } else if (1..=PREFIX_BYTES_MAX).contains(&prefix.len()) {
-            limits.insert(prefix, parse_limit(value)?);
+            Ok(QuotaLimit { prefix, limit_bytes: Some(parse_limit(&value)?) })
         } else {
-            return Err(format!("the prefix has {} bytes; 1 to {PREFIX_BYTES_MAX} are allowed", prefix.len()));
+            Err(format!("the prefix has {} bytes; 1 to {PREFIX_BYTES_MAX} are allowed", prefix.len()))
+        }
+    };
+    quotas.into_iter().map(parse).collect()
+}
+
+/// Checks that `changes` fit the `stored` quotas and each other.
+///
+/// # Errors
+/// What is wrong, for the administrator.
+pub fn check(stored: &BTreeMap<Bytes, u64>, changes: &[QuotaLimit]) -> Result<(), String> {
+    let mut limits = stored.clone();
+    for change in changes {
+        match change.limit_bytes {
+            Some(limit) => _ = limits.insert(change.prefix.clone(), limit),
+            None => _ = limits.remove(&change.prefix),
         }
     }
     if limits.len() > QUOTAS_MAX {
@@ -75,16 +79,14 @@ fn parse_limit(value: &str) -> Result<u64, String> {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::quota::setting_name;
-
     use super::*;
 
     #[test]
     fn overlapping_prefixes_and_absurd_sizes_are_rejected() {
-        let stored = BTreeMap::from([(setting_name(b"/a/"), "0".to_owned()), ("replicas".to_owned(), "5".to_owned())]);
+        let stored = BTreeMap::from([(Bytes::from("/a/"), 0)]);
         let change = |changes: &[(&str, &str)]| {
             let changes = changes.iter().map(|(prefix, value)| (setting_name(prefix.as_bytes()), (*value).to_owned()));
-            check(&stored, &changes.collect()).err().unwrap_or_default()
+            take(&mut changes.collect()).and_then(|changes| check(&stored, &changes)).err().unwrap_or_default()
         };
         assert_eq!(change(&[("/a/", "1048576"), ("/a0", "0"), ("/b/", "")]), "");
         assert_eq!(change(&[("/a/", ""), ("/a/b/", "0")]), "");

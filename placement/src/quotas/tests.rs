@@ -3,7 +3,6 @@
 use braid_planner::{Planner, PlannerConfig, ReportedRegion};
 use braid_proto::key::user_key;
 use braid_proto::pb::{Peer, Region, RegionEpoch, RegionReport};
-use braid_proto::quota::setting_name;
 
 use super::*;
 
@@ -11,7 +10,7 @@ use super::*;
 struct Leader {
     tracker: QuotaTracker,
     planner: Planner,
-    settings: BTreeMap<String, String>,
+    limits: BTreeMap<Bytes, u64>,
     now: Instant,
 }
 
@@ -19,15 +18,15 @@ impl Leader {
     /// Regions 1 and 2 meet within the prefix. Each is led by the store with its id.
     fn new() -> Self {
         let (now, planner) = (Instant::now(), Planner::new(PlannerConfig::default(), Vec::new()).unwrap());
-        let mut leader = Self { tracker: QuotaTracker::new(now), planner, settings: BTreeMap::new(), now };
+        let mut leader = Self { tracker: QuotaTracker::new(now), planner, limits: BTreeMap::new(), now };
         leader.lead(1, (1, 1), 1, "/a".."/b/m");
         leader.lead(2, (1, 1), 2, "/b/m".."/c");
-        leader.set_limit("100");
+        leader.set_limit(100);
         leader
     }
 
-    fn set_limit(&mut self, limit: &str) -> (u64, State) {
-        self.settings.insert(setting_name(b"/b/"), limit.to_owned());
+    fn set_limit(&mut self, limit: u64) -> (u64, State) {
+        self.limits.insert("/b/".into(), limit);
         self.update()
     }
 
@@ -43,12 +42,12 @@ impl Leader {
         let prefixes_version = self.tracker.prefixes_version;
         let regions = vec![RegionQuotaUsage { region_id, version, term, first: 0, bytes: vec![bytes] }];
         let usage = Some(QuotaUsage { prefixes_version, checksum: bytes, regions });
-        self.tracker.on_store_report(StoreId(1), Some(QuotaReport { prefixes_version, usage }), self.now);
+        self.tracker.on_store_report(StoreId(1), QuotaReport { prefixes_version, usage }, self.now);
         self.update()
     }
 
     fn update(&mut self) -> (u64, State) {
-        self.tracker.update(&self.settings, self.planner.map(), self.now);
+        self.tracker.update(&self.limits, self.planner.map(), self.now);
         let quota = self.tracker.quotas().last().expect("a quota");
         (quota.used_bytes, quota.state())
     }
@@ -61,9 +60,9 @@ fn states_end_lower_than_they_begin_unless_the_limit_changes() {
     let (ok, nearly_full, blocked) = (State::Ok, State::NearlyFull, State::Blocked);
     let steps = [79, 80, 99, 100, 95, 94, 75, 74, 100].map(|bytes| leader.measure(2, (1, 1), bytes).1);
     assert_eq!(steps, [ok, nearly_full, nearly_full, blocked, blocked, nearly_full, nearly_full, ok, blocked]);
-    assert_eq!(leader.set_limit("101"), (100, nearly_full));
+    assert_eq!(leader.set_limit(101), (100, nearly_full));
     leader.measure(2, (1, 1), 0);
-    assert_eq!(leader.set_limit("0"), (0, blocked));
+    assert_eq!(leader.set_limit(0), (0, blocked));
 }
 
 #[test]
@@ -90,15 +89,6 @@ fn leader_changes_splits_and_merges_neither_block_nor_unblock() {
 }
 
 #[test]
-fn what_an_outdated_store_leads_counts_as_empty() {
-    let mut leader = Leader::new();
-    leader.measure(1, (1, 1), 10);
-    assert_eq!(leader.measure(2, (1, 1), 100).1, State::Blocked);
-    assert_eq!(leader.tracker.on_store_report(StoreId(2), None, leader.now), None);
-    assert_eq!(leader.update(), (10, State::Ok));
-}
-
-#[test]
 fn a_new_leader_is_partial_until_it_has_all_measurements_but_not_for_long() {
     let partial = Some(BlockedPrefixes { prefixes: Vec::new(), is_partial: true });
     let mut leader = Leader::new();
@@ -113,17 +103,17 @@ fn a_new_leader_is_partial_until_it_has_all_measurements_but_not_for_long() {
     assert_eq!(leader.tracker.blocked_prefixes(), None);
 
     let report = QuotaReport { prefixes_version: 7, usage: None };
-    let orders = QuotaTracker::new(leader.now).on_store_report(StoreId(1), Some(report), leader.now).unwrap();
-    assert_eq!((orders.prefixes_version, orders.is_partial), (7, true), "it has not read the settings yet");
+    let orders = QuotaTracker::new(leader.now).on_store_report(StoreId(1), report, leader.now);
+    assert_eq!((orders.prefixes_version, orders.is_partial), (7, true), "it has not read the limits yet");
 }
 
 #[test]
 fn idle_heartbeats_with_a_thousand_quotas_are_small_and_cause_no_evaluation() {
     let mut leader = Leader::new();
-    leader.settings = (0..1_000).map(|id| (setting_name(format!("/a/{id}/").as_bytes()), "100".to_owned())).collect();
+    leader.limits = (0..1_000).map(|id| (format!("/a/{id}/").into(), 100)).collect();
     leader.update();
     let mut beat = |report| {
-        let orders = leader.tracker.on_store_report(StoreId(1), Some(report), leader.now).unwrap();
+        let orders = leader.tracker.on_store_report(StoreId(1), report, leader.now);
         leader.update();
         (orders, leader.tracker.evaluations(), leader.tracker.blocked_prefixes())
     };

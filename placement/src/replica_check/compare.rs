@@ -4,10 +4,10 @@
 //! history rejects, and the piece is tried again. Only a restore writes below a revision that was read, so no difference counts during one.
 //! Even without one, a difference counts only if it appears a second time.
 //!
-//! Each replica also audits the rows that the hash does not cover, unless its version is older than 0.4.0. Lease records have no revision,
-//! so they are compared only if no entry has changed them between the indexes at which the replicas have read them.
+//! Each replica also audits the rows that the hash does not cover. Lease records have no revision, so they are compared only if no entry
+//! has changed them between the indexes at which the replicas have read them.
 //!
-//! Equal CRCs do not prove equal data, so the SHA-256 digests are compared too, between the replicas that send one: 0.4.0 does not.
+//! Equal CRCs do not prove equal data, so the SHA-256 digests are compared too.
 //!
 //! The pieces of a region share one revision. So followers ask their leader once how far it is, and nothing is added to its log.
 //!
@@ -18,7 +18,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use braid_insight::hash_mismatch::minority;
-use braid_proto::alarm;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
@@ -66,8 +65,6 @@ pub struct ReplicaComparer<'a> {
     pub term: Term,
     /// Limits its requests.
     pub pace: Mutex<CheckThrottle>,
-    /// Stores that have hashed a whole region instead of a piece, with their versions. They are left alone until they are upgraded.
-    older: Mutex<BTreeMap<StoreId, String>>,
     /// When an administrator needs the result; `None` in the background.
     deadline: Option<Instant>,
 }
@@ -131,7 +128,7 @@ impl ComparisonAttempt {
         let leases: Vec<_> = audits().filter(|_| are_comparable).map(|(store, it)| (store, it.leases_crc)).collect();
         let leases = minority(&leases).into_iter().map(|store| (store, "its lease records differ".to_owned()));
         let hashes_match = minority(&self.pieces).is_empty();
-        let digests = audits().filter(|(_, it)| hashes_match && !it.digest.is_empty());
+        let digests = audits().filter(|_| hashes_match);
         let digests: Vec<_> = digests.map(|(store, it)| (store, &it.digest)).collect();
         leases
             .chain(
@@ -165,7 +162,7 @@ impl ComparisonAttempt {
 impl<'a> ReplicaComparer<'a> {
     /// Compares in the background, for the leader of `term`.
     pub fn new(context: &'a PlacementContext, term: Term) -> Self {
-        Self { context, term, pace: Mutex::default(), older: Mutex::default(), deadline: None }
+        Self { context, term, pace: Mutex::default(), deadline: None }
     }
 
     /// Compares for an administrator, who waits until `deadline`.
@@ -180,9 +177,7 @@ impl<'a> ReplicaComparer<'a> {
     }
 
     fn is_filled(&self) -> bool {
-        let fills = [alarm::UNFINISHED_RESTORE, alarm::UNFINISHED_MOVE];
-        let is_marked =
-            self.context.replica.read(|state| fills.iter().any(|fill| state.member_list().alarms.contains(fill)));
+        let is_marked = self.context.replica.read(|state| state.closed_by().restore || state.closed_by().migration);
         is_marked || self.context.leader_cache(self.term).liveness.is_restoring(Instant::now())
     }
 
@@ -413,11 +408,7 @@ impl<'a> ReplicaComparer<'a> {
 
     /// The hash of one replica, without what differs between equal replicas.
     async fn fetch_hash(&self, id: StoreId, request: RegionRequest) -> Result<HashedPiece, PieceHashError> {
-        const OLDER: PieceHashError = PieceHashError::Lasting("the store runs version 0.1.0");
         let store = self.context.store(id).ok_or(PieceHashError::Lasting("the store was removed"))?;
-        if self.older.lock().get(&id) == Some(&store.version) {
-            return Err(OLDER);
-        }
         if request.timeout_ms == 0 {
             return Err(PieceHashError::Lasting(TIME_IS_OVER));
         }
@@ -427,13 +418,6 @@ impl<'a> ReplicaComparer<'a> {
             Ok(Some(region_response::Result::HashedPiece(piece))) => {
                 self.pace.lock().charge(id.0, piece.read_bytes, Instant::now());
                 return Ok(HashedPiece { read_bytes: 0, ..piece });
-            }
-            Ok(Some(region_response::Result::Hash(hash))) if self.deadline.is_some() => {
-                return Ok(HashedPiece { hash: Some(hash), ..HashedPiece::default() });
-            }
-            Ok(Some(region_response::Result::Hash(_))) => {
-                self.older.lock().insert(id, store.version);
-                return Err(OLDER);
             }
             Ok(Some(region_response::Result::Error(error))) => error.message,
             Ok(Some(region_response::Result::Refusal(Refusal { reason: Some(Reason::TimedOut(late)) }))) => late.what,
@@ -469,7 +453,7 @@ fn concatenate(first: HashedPiece, next: HashedPiece) -> HashedPiece {
         applied_index: first.applied_index.min(next.applied_index),
         flaw: if first.flaw.is_empty() { next.flaw } else { first.flaw },
         events: next.events,
-        // Equal replicas have the same pieces. The result is empty if the store ran 0.4.0 for one of them.
+        // Equal replicas have the same pieces.
         digest: first.digest.iter().zip(&next.digest).map(|(first, next)| first ^ next).collect(),
     });
     HashedPiece { hash: Some(hash), audit: audit.map(Box::new), ..next }
@@ -480,7 +464,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digests_of_all_pieces_are_compared_between_the_replicas_that_have_them() {
+    fn digests_of_all_pieces_are_compared() {
         let differing = |replicas: [[&'static str; 2]; 3]| {
             let piece = |digest: &'static str| {
                 let audit = Audit { digest: digest.into(), ..Audit::default() };
@@ -492,9 +476,8 @@ mod tests {
                 .differing()
         };
         assert_eq!(differing([["a", "b"], ["x", "b"], ["a", "b"]]), [2]);
-        assert_eq!(differing([["a", "b"], ["", ""], ["a", "x"]]), [1, 3]);
-        assert!(differing([["a", "b"], ["", ""], ["", ""]]).is_empty(), "two run 0.4.0");
-        assert!(differing([["a", "b"], ["a", "b"], ["", "b"]]).is_empty(), "one was upgraded meanwhile");
+        assert_eq!(differing([["a", "b"], ["a", "b"], ["a", "x"]]), [3]);
+        assert!(differing([["a", "b"]; 3]).is_empty());
     }
 
     #[test]
@@ -516,6 +499,6 @@ mod tests {
         };
         assert_eq!(differing(&[(7, 10, 15), (7, 10, 12), (8, 11, 11)]), [3]);
         assert!(differing(&[(7, 10, 15), (7, 10, 12), (8, 6, 9)]).is_empty(), "the third one lags");
-        assert!(differing(&[(7, 10, 15)]).is_empty(), "the others run an older version");
+        assert!(differing(&[(7, 10, 15)]).is_empty(), "the others have not answered");
     }
 }

@@ -1,13 +1,12 @@
 //! Changes holds on history and the checkpoint of a restore for proxies.
 
-use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::id::Term;
 use braid_proto::pb::backup_state_server::BackupState;
 use braid_proto::pb::checkpoint_restore_request::Change;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
-    ChangeMembersRequest, CheckpointRestoreRequest, CheckpointRestoreResponse, DestinationHoldRequest,
-    DestinationHoldResponse, HoldHistoryRequest, HoldHistoryResponse, StoredBackupState, change_members_request,
+    CheckpointRestoreRequest, CheckpointRestoreResponse, DestinationHoldRequest, DestinationHoldResponse, HistoryHold,
+    HistoryHolds, HoldHistoryRequest, HoldHistoryResponse, RestoreState,
 };
 use braid_world::world;
 use tokio::time::Instant;
@@ -17,56 +16,60 @@ use super::PlacementService;
 use crate::backup_state::{self, checkpoint};
 use crate::context::PlacementContext;
 use crate::membership::change::{self, MemberListChangeError};
-use crate::state::{PlacementState, StoreRecord};
+use crate::state::PlacementState;
 
-impl PlacementService {
-    /// Commits what `edit` changes, one change at a time. All of them can be repeated.
-    async fn edit_backup_state(
-        &self,
-        term: Term,
-        edit: impl FnOnce(&mut StoredBackupState, &PlacementState),
-    ) -> Result<(), Status> {
-        let turn = self.context.lock_changes().await.map_err(Status::unavailable)?;
-        let command = self.context.replica.read(|state| {
-            let mut stored = backup_state::load(state.scheduling());
-            edit(&mut stored, state);
-            backup_state::save(state.scheduling(), &stored)
-        });
-        let Some(command) = command else { return Ok(()) };
-        let committed = self.context.commit_locked(turn, term, Op::SetScheduling(command)).await;
-        committed.map(drop).map_err(|error| Status::unavailable(error.to_string()))
-    }
+/// Commits the operation that `decide` returns, if any, one change at a time. All of them can be repeated.
+async fn commit(
+    context: &PlacementContext,
+    term: Term,
+    decide: impl FnOnce(&PlacementState) -> Option<Op>,
+) -> Result<(), String> {
+    let turn = context.lock_changes().await?;
+    let Some(op) = context.replica.read(decide) else { return Ok(()) };
+    context.commit_locked(turn, term, op).await.map(drop).map_err(|error| error.to_string())
+}
 
-    async fn close_for_restore(&self, term: Term) -> Result<(), Status> {
-        let raise = Some(change_members_request::Change::Raise(UNFINISHED_RESTORE));
-        match change::change(&self.context, term, ChangeMembersRequest { change: raise, ..Default::default() }).await {
-            Ok(_) => Ok(()),
-            Err(MemberListChangeError::Judged(error)) => Err(error.into()),
-            Err(MemberListChangeError::NotLeader) => Err(Status::unavailable("the placement leader has changed")),
-            Err(MemberListChangeError::NotDone(why) | MemberListChangeError::Unknown(why)) => {
-                Err(Status::unavailable(why))
-            }
-        }
-    }
+async fn edit_holds(
+    context: &PlacementContext,
+    term: Term,
+    edit: impl FnOnce(&mut Vec<HistoryHold>),
+) -> Result<(), Status> {
+    let decide = |state: &PlacementState| {
+        let mut holds = state.holds().to_vec();
+        edit(&mut holds);
+        (holds != state.holds()).then_some(Op::SetHolds(HistoryHolds { holds }))
+    };
+    commit(context, term, decide).await.map_err(Status::unavailable)
+}
+
+/// `edit` is also told whether a restore is unfinished.
+async fn edit_restore(
+    context: &PlacementContext,
+    term: Term,
+    edit: impl FnOnce(&mut RestoreState, bool),
+) -> Result<(), String> {
+    let decide = |state: &PlacementState| {
+        let mut restore = state.restore().clone();
+        edit(&mut restore, state.closed_by().restore);
+        (restore != *state.restore()).then_some(Op::SetRestore(restore))
+    };
+    commit(context, term, decide).await
+}
+
+async fn close_for_restore(context: &PlacementContext, term: Term) -> Result<(), Status> {
+    change::set_restoring(context, term, true).await.map_err(|error| match error {
+        MemberListChangeError::Judged(error) => error.into(),
+        MemberListChangeError::NotLeader => Status::unavailable("the placement leader has changed"),
+        MemberListChangeError::NotDone(why) | MemberListChangeError::Unknown(why) => Status::unavailable(why),
+    })
 }
 
 /// Tells an unfinished restore that a recovery may lose what it has loaded.
 pub(super) async fn note_recovery(context: &PlacementContext, term: Term) -> Result<(), String> {
-    if !context.replica.read(is_unfinished) {
+    if !context.replica.read(|state| state.closed_by().restore) {
         return Ok(());
     }
-    let turn = context.lock_changes().await?;
-    let command = context.replica.read(|state| {
-        let mut stored = backup_state::load(state.scheduling());
-        stored.restore.iter_mut().for_each(checkpoint::on_recovery);
-        backup_state::save(state.scheduling(), &stored)
-    });
-    let Some(command) = command else { return Ok(()) };
-    context.commit_locked(turn, term, Op::SetScheduling(command)).await.map(drop).map_err(|error| error.to_string())
-}
-
-fn is_unfinished(state: &PlacementState) -> bool {
-    state.member_list().alarms.contains(&UNFINISHED_RESTORE)
+    edit_restore(context, term, |restore, _| restore.checkpoint.iter_mut().for_each(checkpoint::on_recovery)).await
 }
 
 #[tonic::async_trait]
@@ -78,12 +81,9 @@ impl BackupState for PlacementService {
         let ((header, term), request) = (self.context.header(), request.into_inner());
         if let Some(term) = term {
             let now_ms = world::unix_ms();
-            self.edit_backup_state(term, |stored, _| backup_state::hold(&mut stored.holds, request, now_ms)).await?;
+            edit_holds(&self.context, term, |holds| backup_state::hold(holds, request.revision, now_ms)).await?;
         }
-        let is_old =
-            |record: &StoreRecord| matches!(record.store.version.get(..4), Some("0.1." | "0.2." | "0.3." | "0.4."));
-        let has_old_stores = self.context.replica.read(|state| state.present_stores().any(is_old));
-        Ok(Response::new(HoldHistoryResponse { header: Some(header), has_old_stores }))
+        Ok(Response::new(HoldHistoryResponse { header: Some(header) }))
     }
 
     async fn hold_for_destination(
@@ -93,10 +93,7 @@ impl BackupState for PlacementService {
         let ((header, term), request) = (self.context.header(), request.into_inner());
         if let Some(term) = term.filter(|_| request.change.is_some()) {
             let now_ms = world::unix_ms();
-            self.edit_backup_state(term, |stored, _| {
-                backup_state::hold_for_destination(&mut stored.holds, request, now_ms);
-            })
-            .await?;
+            edit_holds(&self.context, term, |holds| backup_state::hold_for_destination(holds, request, now_ms)).await?;
         }
         let history_id = self.context.replica.read(|state| backup_state::history_id(state, header.generation));
         Ok(Response::new(DestinationHoldResponse { header: Some(header), history_id }))
@@ -111,10 +108,10 @@ impl BackupState for PlacementService {
             self.context.leader_cache(term).liveness.note_restore(Instant::now());
             let begins = matches!(change, Change::Begin(_));
             let fills = begins || matches!(change, Change::Clear(_));
-            self.edit_backup_state(term, |stored, state| {
+            edit_restore(&self.context, term, |stored, is_unfinished| {
                 stored.fills += u64::from(fills);
-                match (change, stored.restore.as_mut().filter(|_| is_unfinished(state))) {
-                    (Change::Begin(new), None) => stored.restore = Some(new),
+                match (change, stored.checkpoint.as_mut().filter(|_| is_unfinished)) {
+                    (Change::Begin(new), None) => stored.checkpoint = Some(new),
                     (Change::Advance(reported), Some(checkpoint)) => checkpoint::advance(checkpoint, reported),
                     (Change::SkipRevisions(source), Some(checkpoint)) => {
                         checkpoint::skip_revisions(checkpoint, &source)
@@ -122,18 +119,19 @@ impl BackupState for PlacementService {
                     (Change::Report(report), Some(checkpoint)) => {
                         checkpoint::report(checkpoint, report, world::unix_ms())
                     }
-                    (Change::Clear(_), _) => stored.restore = None,
+                    (Change::Clear(_), _) => stored.checkpoint = None,
                     (Change::Begin(_), Some(_))
                     | (Change::Advance(_) | Change::SkipRevisions(_) | Change::Report(_), None) => {}
                 }
             })
-            .await?;
-            // CRASH: a checkpoint without the alarm. Safe: no key is loaded without both, and the next restore replaces it.
+            .await
+            .map_err(Status::unavailable)?;
+            // CRASH: a checkpoint in an open cluster. Safe: no key is loaded before it is closed, and the next restore replaces it.
             if begins {
-                self.close_for_restore(term).await?;
+                close_for_restore(&self.context, term).await?;
             }
         }
-        let read = |state: &PlacementState| (backup_state::load(state.scheduling()).restore, is_unfinished(state));
+        let read = |state: &PlacementState| (state.restore().checkpoint.clone(), state.closed_by().restore);
         let (checkpoint, is_unfinished) = self.context.replica.read(read);
         Ok(Response::new(CheckpointRestoreResponse { header: Some(header), checkpoint, is_unfinished }))
     }

@@ -5,7 +5,7 @@ use braid_proto::pb::{ProxyListed, ProxyMember};
 use super::rows::StateRow;
 use super::{PlacementApplyResult, PlacementState, rejected};
 
-/// How many proxies are stored at most. They are all in one row.
+/// How many proxies are stored at most. Every heartbeat of a proxy is answered with all of them.
 pub const PROXIES_KEPT_MAX: usize = 1_000;
 
 impl PlacementState {
@@ -23,7 +23,7 @@ impl PlacementState {
         let Some(member) = member.filter(|_| self.cluster_id.is_valid()) else {
             return rejected("proxies are listed only after the cluster has started".into());
         };
-        let known = self.proxies.contains_key(&member.member_id);
+        let (row, known) = (StateRow::Proxy(member.member_id), self.proxies.contains_key(&member.member_id));
         match gone {
             true => _ = self.proxies.remove(&member.member_id),
             false if !known && self.proxies.len() >= PROXIES_KEPT_MAX => {
@@ -31,6 +31,6 @@ impl PlacementState {
             }
             false => _ = self.proxies.insert(member.member_id, member),
         }
-        (PlacementApplyResult::Done, vec![StateRow::Cluster])
+        (PlacementApplyResult::Done, vec![row])
     }
 }

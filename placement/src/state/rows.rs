@@ -1,30 +1,43 @@
 //! How [`PlacementState`] is stored in RocksDB: one row for each thing that changes on its own, in the column family `placement`.
 //!
-//! | Key                      | Value              | Contents                                     |
-//! |--------------------------|--------------------|----------------------------------------------|
-//! | `c`                      | `StoredCluster`    | format, ids, progress, listed proxies        |
-//! | `r`, region id, 8 bytes  | `Region`           | a region that the cluster started with       |
-//! | `p`                      | `StoredScheduling` | paused schedulers, changed settings          |
-//! | `s`, store id, 8 bytes   | `StoredStore`      | a store                                      |
-//! | `w`                      | `StoredWindow`     | the sequencer's window                       |
-//! | `x`                      | `StoredMarks`      | compacted revision, auth revision            |
-//! | `m`                      | `MemberList`       | members after changes, alarms raised by hand |
-//! | `l`                      | `Recovery`         | stores given up after regions lost quorum    |
-//! | `a`, `o`, `u`            | see `braid_auth`   | roles and users                              |
+//! | Key                      | Value              | Contents                                       |
+//! |--------------------------|--------------------|------------------------------------------------|
+//! | `c`                      | `StoredCluster`    | format, ids, progress                          |
+//! | `v`                      | `StoredVersion`    | the cluster version                            |
+//! | `g`                      | `PendingUpgrade`   | what the next rise of the version depends on   |
+//! | `r`, region id, 8 bytes  | `Region`           | a region that the cluster started with         |
+//! | `p`                      | `StoredScheduling` | paused schedulers, changed settings            |
+//! | `n`                      | `StoredNotes`      | the planner's notes for the next leader        |
+//! | `q`, prefix              | `QuotaLimit`       | a quota                                        |
+//! | `s`, store id, 8 bytes   | `StoredStore`      | a store                                        |
+//! | `y`, member id, 8 bytes  | `ProxyMember`      | a proxy in the clients' member list            |
+//! | `w`                      | `StoredWindow`     | the sequencer's window                         |
+//! | `x`                      | `StoredMarks`      | compacted revision, auth revision              |
+//! | `h`                      | `HistoryHolds`     | holds on history                               |
+//! | `k`                      | `RestoreState`     | a restore's checkpoint, a standby's state      |
+//! | `f`                      | `ClosedBy`         | a restore or migration that fills the cluster  |
+//! | `m`                      | `MemberList`       | members after changes, alarms raised by hand   |
+//! | `l`                      | `Recovery`         | stores given up after regions lost quorum      |
+//! | `a`, `o`, `u`            | see `braid_auth`   | roles and users                                |
 //!
-//! Ids are big-endian. Only rows of roles and users are ever deleted.
+//! Ids are big-endian. Only rows of quotas, proxies, roles and users are ever deleted. A cluster of version 0.6 has fewer rows
+//! ([`super::old_forms`]). New keys sort after `c`, so that an older release reads the format first, and says what is wrong.
 
 use std::collections::BTreeMap;
 
 use braid_auth::AuthRowKey;
+use braid_planner::handover_notes::HandoverNote;
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
 use braid_proto::pb::{
-    Region, Store, StoredCluster, StoredDrain, StoredLabel, StoredMarks, StoredNumberResponse, StoredScheduling,
-    StoredStore, StoredWindow,
+    HistoryHolds, ProxyMember, QuotaLimit, Region, Store, StoredCluster, StoredDrain, StoredLabel, StoredMarks,
+    StoredNotes, StoredNumberResponse, StoredScheduling, StoredStore, StoredVersion, StoredWindow,
 };
+use bytes::Bytes;
 use prost::Message;
 use thiserror::Error;
 
+use super::old_forms::{self, read::OldFormError};
 use super::{DrainRecord, FORMAT, PlacementState, SchedulingRecord, StoreRecord};
 use crate::sequencer::{LastResponse, RevisionMarks, WindowRecord};
 
@@ -32,16 +45,32 @@ use crate::sequencer::{LastResponse, RevisionMarks, WindowRecord};
 pub enum StateRow {
     /// `c`
     Cluster,
+    /// `v`
+    Version,
+    /// `g`
+    Upgrade,
     /// `r`
     FirstRegion(u64),
     /// `p`
     Scheduling,
+    /// `n`
+    Notes,
+    /// `q`
+    Quota(Bytes),
+    /// `y`
+    Proxy(u64),
     /// `s`
     Store(StoreId),
     /// `w`
     Window,
     /// `x`
     Marks,
+    /// `h`
+    Holds,
+    /// `k`
+    Restore,
+    /// `f`
+    ClosedBy,
     /// `m`
     MemberList,
     /// `l`
@@ -58,6 +87,15 @@ pub enum StateRowError {
     /// The value cannot be decoded, or contradicts its key.
     #[error("row {0:?} of the placement data is damaged")]
     Damaged(StateRow),
+    /// The format requires this row.
+    #[error("row {0:?} of the placement data is missing")]
+    Missing(StateRow),
+    /// The row is in the form of an earlier release, and a part of it cannot be decoded.
+    #[error("the placement data is damaged: {0}")]
+    OldForm(#[from] OldFormError),
+    /// A newer release has raised the cluster version.
+    #[error("the cluster version is {0}, which this program does not support: start the newer version")]
+    NewerVersion(ClusterVersion),
     /// A newer version wrote it.
     #[error("the placement data has format {0}, this version supports formats up to {FORMAT}: start the newer version")]
     Newer(u32),
@@ -71,6 +109,14 @@ impl StateRow {
             StateRow::FirstRegion(id) => with_id(b'r', *id),
             StateRow::Scheduling => vec![b'p'],
             StateRow::Store(id) => with_id(b's', id.0),
+            StateRow::Version => vec![b'v'],
+            StateRow::Upgrade => vec![b'g'],
+            StateRow::Notes => vec![b'n'],
+            StateRow::Quota(prefix) => [&b"q"[..], &prefix[..]].concat(),
+            StateRow::Proxy(id) => with_id(b'y', *id),
+            StateRow::Holds => vec![b'h'],
+            StateRow::Restore => vec![b'k'],
+            StateRow::ClosedBy => vec![b'f'],
             StateRow::Window => vec![b'w'],
             StateRow::Marks => vec![b'x'],
             StateRow::MemberList => vec![b'm'],
@@ -83,6 +129,14 @@ impl StateRow {
         let row = match key.split_first() {
             Some((b'c', [])) => Some(StateRow::Cluster),
             Some((b'p', [])) => Some(StateRow::Scheduling),
+            Some((b'v', [])) => Some(StateRow::Version),
+            Some((b'g', [])) => Some(StateRow::Upgrade),
+            Some((b'n', [])) => Some(StateRow::Notes),
+            Some((b'h', [])) => Some(StateRow::Holds),
+            Some((b'k', [])) => Some(StateRow::Restore),
+            Some((b'f', [])) => Some(StateRow::ClosedBy),
+            Some((b'q', prefix)) => Some(StateRow::Quota(Bytes::copy_from_slice(prefix))),
+            Some((b'y', id)) => id.try_into().ok().map(|id| StateRow::Proxy(u64::from_be_bytes(id))),
             Some((b'w', [])) => Some(StateRow::Window),
             Some((b'x', [])) => Some(StateRow::Marks),
             Some((b'm', [])) => Some(StateRow::MemberList),
@@ -100,21 +154,32 @@ impl PlacementState {
     pub fn has(&self, row: &StateRow) -> bool {
         match row {
             StateRow::Users(name) => self.users.row(name).is_some(),
+            StateRow::Quota(prefix) => self.quotas.contains_key(prefix),
+            StateRow::Proxy(id) => self.proxies.contains_key(id),
             _ => true,
         }
     }
 
     /// The value of a row; empty if the state does not have it.
     pub fn value(&self, row: &StateRow) -> Vec<u8> {
+        if let Some(value) = old_forms::write::row(self, row) {
+            return value;
+        }
         match row {
-            StateRow::Cluster => StoredCluster {
-                format: FORMAT,
-                cluster_id: self.cluster_id.0,
-                next_id: self.next_id,
-                regions_started: self.regions_started,
-                proxies: self.proxies().cloned().collect(),
+            StateRow::Cluster => self.stored_cluster().encode_to_vec(),
+            StateRow::Version => StoredVersion { version: self.version.to_wire() }.encode_to_vec(),
+            StateRow::Upgrade => self.upgrade.encode_to_vec(),
+            StateRow::Notes => {
+                StoredNotes { notes: self.notes.iter().map(HandoverNote::to_stored).collect() }.encode_to_vec()
             }
-            .encode_to_vec(),
+            StateRow::Quota(prefix) => {
+                let stored = |limit: &u64| QuotaLimit { prefix: prefix.clone(), limit_bytes: Some(*limit) };
+                self.quotas.get(prefix).map(|limit| stored(limit).encode_to_vec()).unwrap_or_default()
+            }
+            StateRow::Proxy(id) => self.proxies.get(id).map(Message::encode_to_vec).unwrap_or_default(),
+            StateRow::Holds => HistoryHolds { holds: self.holds.clone() }.encode_to_vec(),
+            StateRow::Restore => self.restore.encode_to_vec(),
+            StateRow::ClosedBy => self.closed_by.encode_to_vec(),
             StateRow::FirstRegion(id) => self.first_regions.get(id).map(Message::encode_to_vec).unwrap_or_default(),
             StateRow::Store(id) => {
                 self.stores.get(id).map(|record| stored_store(record).encode_to_vec()).unwrap_or_default()
@@ -135,11 +200,31 @@ impl PlacementState {
         }
     }
 
+    pub(super) fn stored_cluster(&self) -> StoredCluster {
+        StoredCluster {
+            format: FORMAT,
+            cluster_id: self.cluster_id.0,
+            next_id: self.next_id,
+            regions_started: self.regions_started,
+            old_proxies: Vec::new(),
+        }
+    }
+
+    /// The state that `rows` contain, whichever release wrote them.
     pub fn load(rows: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>) -> Result<Self, StateRowError> {
-        let mut state = PlacementState::default();
+        let (mut state, mut cluster) = (PlacementState::default(), StoredCluster::default());
         for (key, value) in rows {
             let row = StateRow::from_key(key.as_ref())?;
+            if row == StateRow::Cluster {
+                cluster = decode(&row, value.as_ref())?;
+            }
             state.set(row, value.as_ref())?;
+        }
+        match (cluster.format <= old_forms::FORMAT, state.version == ClusterVersion::INITIAL) {
+            (true, true) => old_forms::read::rows(&mut state, cluster.old_proxies)?,
+            (true, false) => return Err(StateRowError::Damaged(StateRow::Cluster)),
+            (false, true) => return Err(StateRowError::Missing(StateRow::Version)),
+            (false, false) => {}
         }
         Ok(state)
     }
@@ -154,8 +239,34 @@ impl PlacementState {
                 self.cluster_id = ClusterId(cluster.cluster_id);
                 self.next_id = cluster.next_id;
                 self.regions_started = cluster.regions_started;
-                self.proxies = cluster.proxies.into_iter().map(|proxy| (proxy.member_id, proxy)).collect();
             }
+            StateRow::Version => {
+                self.version = ClusterVersion::from_wire(decode::<StoredVersion>(&row, value)?.version);
+                if self.version > ClusterVersion::CURRENT {
+                    return Err(StateRowError::NewerVersion(self.version));
+                }
+            }
+            StateRow::Upgrade => self.upgrade = decode(&row, value)?,
+            StateRow::Notes => {
+                let notes = decode::<StoredNotes>(&row, value)?.notes.into_iter().map(HandoverNote::from_stored);
+                self.notes = notes.collect::<Option<_>>().ok_or(StateRowError::Damaged(row))?;
+            }
+            StateRow::Quota(ref prefix) => match decode::<QuotaLimit>(&row, value)? {
+                QuotaLimit { prefix: stored, limit_bytes: Some(limit) } if stored == *prefix => {
+                    self.quotas.insert(stored, limit);
+                }
+                _ => return Err(StateRowError::Damaged(row)),
+            },
+            StateRow::Proxy(id) => {
+                let proxy: ProxyMember = decode(&row, value)?;
+                if proxy.member_id != id {
+                    return Err(StateRowError::Damaged(row));
+                }
+                self.proxies.insert(id, proxy);
+            }
+            StateRow::Holds => self.holds = decode::<HistoryHolds>(&row, value)?.holds,
+            StateRow::Restore => self.restore = decode(&row, value)?,
+            StateRow::ClosedBy => self.closed_by = decode(&row, value)?,
             StateRow::FirstRegion(id) => {
                 let region: Region = decode(&row, value)?;
                 if region.id != id {
@@ -196,7 +307,7 @@ fn decode<M: Message + Default>(row: &StateRow, value: &[u8]) -> Result<M, State
     M::decode(value).map_err(|_| StateRowError::Damaged(row.clone()))
 }
 
-fn stored_store(record: &StoreRecord) -> StoredStore {
+pub(super) fn stored_store(record: &StoreRecord) -> StoredStore {
     let brought: BTreeMap<String, String> =
         record.store.labels.iter().map(|(name, value)| (name.clone(), value.clone())).collect();
     let drain = |drain: DrainRecord| {
@@ -212,12 +323,13 @@ fn stored_store(record: &StoreRecord) -> StoredStore {
         held_peers: record.held_peers,
         set_labels: stored_labels(&record.set_labels),
         weight: Some(record.weight),
+        evicts_leaders: record.evicts_leaders,
         drain: record.drain.map(drain),
         removed: record.removed.clone(),
     }
 }
 
-fn stored_labels(labels: &BTreeMap<String, String>) -> Vec<StoredLabel> {
+pub(super) fn stored_labels(labels: &BTreeMap<String, String>) -> Vec<StoredLabel> {
     labels.iter().map(|(name, value)| StoredLabel { name: name.clone(), value: value.clone() }).collect()
 }
 
@@ -238,6 +350,7 @@ fn store(stored: StoredStore) -> StoreRecord {
         held_peers: stored.held_peers,
         set_labels: labels(stored.set_labels),
         weight: stored.weight.unwrap_or(1.0),
+        evicts_leaders: stored.evicts_leaders,
         drain: stored.drain.map(drain),
         removed: stored.removed,
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use braid_proto::admin::EVICT_LABEL;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{AdmitStore, RemoveStore, SetStore, Store};
 
@@ -21,6 +22,8 @@ pub struct StoreRecord {
     pub set_labels: BTreeMap<String, String>,
     /// Its share of replicas and leaders relative to other stores.
     pub weight: f64,
+    /// An administrator has told the store to give its leaders away.
+    pub evicts_leaders: bool,
     /// Set while it is being drained.
     pub drain: Option<DrainRecord>,
     /// Why it was removed. It receives no more replicas, and is rejected as soon as no region depends on it.
@@ -39,7 +42,16 @@ pub struct DrainRecord {
 impl StoreRecord {
     fn new(store: Store, name: String) -> Self {
         let set_labels = BTreeMap::new();
-        Self { store, name, held_peers: false, set_labels, weight: 1.0, drain: None, removed: None }
+        Self {
+            store,
+            name,
+            held_peers: false,
+            set_labels,
+            weight: 1.0,
+            evicts_leaders: false,
+            drain: None,
+            removed: None,
+        }
     }
 
     /// Its labels, where those set by an administrator override its own.
@@ -136,6 +148,11 @@ impl PlacementState {
         };
         record.set_labels.extend(set.labels);
         record.weight = set.weight.unwrap_or(record.weight);
+        record.evicts_leaders = set.evict_leaders.unwrap_or(record.evicts_leaders);
+        if record.evicts_leaders {
+            // The admin service shows the eviction under this name.
+            record.set_labels.remove(EVICT_LABEL.0);
+        }
         match set.drain {
             Some(true) if record.drain.is_none() => {
                 let begun = set.begun.unwrap_or_default();

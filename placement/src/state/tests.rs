@@ -37,14 +37,14 @@ fn region(id: u64, stores: &[u64]) -> Region {
 }
 
 /// Applies entries as a member does: only the rows that `apply` returns are written.
-#[derive(Default)]
-struct Member {
-    state: PlacementState,
-    disk: BTreeMap<Vec<u8>, Vec<u8>>,
+#[derive(Clone, Default)]
+pub(super) struct Member {
+    pub state: PlacementState,
+    pub disk: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl Member {
-    fn apply(&mut self, op: Op) -> PlacementApplyResult {
+    pub fn apply(&mut self, op: Op) -> PlacementApplyResult {
         let (applied, rows) = self.state.apply(op);
         for row in rows {
             match self.state.has(&row) {
@@ -56,7 +56,7 @@ impl Member {
         applied
     }
 
-    fn admit(&mut self, store_id: u64, name: &str, addr: &str) -> PlacementApplyResult {
+    pub fn admit(&mut self, store_id: u64, name: &str, addr: &str) -> PlacementApplyResult {
         self.apply(Op::AdmitStore(admit(store_id, name, addr)))
     }
 }
@@ -132,11 +132,15 @@ fn a_store_whose_record_is_lost_comes_back_under_its_id() {
 fn the_cluster_is_founded_and_begins_once() {
     let mut member = Member::default();
     assert_eq!(
-        member.apply(Op::FoundCluster(FoundCluster { cluster_id: 5, paused: vec!["merge".into()], proxy: None })),
+        member.apply(Op::FoundCluster(FoundCluster {
+            cluster_id: 5,
+            paused: vec!["merge".into()],
+            ..Default::default()
+        })),
         PlacementApplyResult::Done
     );
     assert!(matches!(
-        member.apply(Op::FoundCluster(FoundCluster { cluster_id: 6, paused: vec![], proxy: None })),
+        member.apply(Op::FoundCluster(FoundCluster { cluster_id: 6, paused: vec![], ..Default::default() })),
         PlacementApplyResult::Refused(_)
     ));
     assert_eq!(member.state.cluster_id(), ClusterId(5));
@@ -169,7 +173,11 @@ fn windows_are_opened_and_closed_through_entries() {
 fn equal_entries_make_equal_states_on_every_member() {
     let mut members = [Member::default(), Member::default()];
     for member in &mut members {
-        member.apply(Op::FoundCluster(FoundCluster { cluster_id: 5, paused: vec!["merge".into()], proxy: None }));
+        member.apply(Op::FoundCluster(FoundCluster {
+            cluster_id: 5,
+            paused: vec!["merge".into()],
+            ..Default::default()
+        }));
         member.admit(0, "n2", "h2:1");
         member.admit(0, "n1", "h1:1");
         member.apply(Op::FirstRegions(FirstRegions { regions: vec![region(50, &[2, 1]), region(51, &[1, 2])] }));
@@ -217,13 +225,13 @@ fn every_row_key_reads_back() {
 }
 
 #[test]
-fn the_roll_is_replaced_as_a_whole() {
+fn the_member_list_is_replaced_as_a_whole() {
     let mut member = Member::default();
     let listed = |id| ListedMember { id, name: format!("n{id}"), ..Default::default() };
     let member_list = MemberList { members: vec![listed(1), listed(2)], replicas_max: 3, ..Default::default() };
-    assert_eq!(member.apply(Op::SetRoll(member_list)), PlacementApplyResult::Done);
+    assert_eq!(member.apply(Op::SetMembers(member_list)), PlacementApplyResult::Done);
     assert_eq!(member.state.listed_member(2), Some(&listed(2)));
-    member.apply(Op::SetRoll(MemberList { members: vec![listed(1)], ..Default::default() }));
+    member.apply(Op::SetMembers(MemberList { members: vec![listed(1)], ..Default::default() }));
     assert_eq!((member.state.listed_member(2), member.state.member_list().replicas_max), (None, 0));
 }
 
@@ -330,7 +338,7 @@ fn whoever_takes_the_place_of_a_store_removes_it() {
 #[test]
 fn what_schedulers_go_by_is_kept_by_name() {
     let mut member = Member::default();
-    member.apply(Op::FoundCluster(FoundCluster { cluster_id: 5, paused: vec!["merge".into()], proxy: None }));
+    member.apply(Op::FoundCluster(FoundCluster { cluster_id: 5, paused: vec!["merge".into()], ..Default::default() }));
     let pairs = |pairs: &[(&str, &str)]| pairs.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();
     let set = |pause: &str, resume: &str, settings: &[(&str, &str)]| {
         let (pause, resume) = (vec![pause.to_owned()], vec![resume.to_owned()]);
@@ -350,15 +358,12 @@ fn what_schedulers_go_by_is_kept_by_name() {
 fn the_list_of_proxies_is_kept_and_bounded() {
     let mut member = Member::default();
     let proxy = |member_id: u64| ProxyMember { member_id, name: format!("x{member_id}"), ..Default::default() };
-    let listed = |member, gone| {
-        let proxy = Some(ProxyListed { member: Some(member), gone });
-        Op::FoundCluster(FoundCluster { proxy, ..Default::default() })
-    };
+    let listed = |member, gone| Op::ListProxy(ProxyListed { member: Some(member), gone });
     assert!(
         matches!(member.apply(listed(proxy(1), false)), PlacementApplyResult::Refused(_)),
         "there is no cluster yet"
     );
-    member.apply(Op::FoundCluster(FoundCluster { cluster_id: 5, paused: vec!["merge".into()], proxy: None }));
+    member.apply(Op::FoundCluster(FoundCluster { cluster_id: 5, paused: vec!["merge".into()], ..Default::default() }));
     for id in 1..=PROXIES_KEPT_MAX as u64 {
         assert_eq!(member.apply(listed(proxy(id), false)), PlacementApplyResult::Done);
     }

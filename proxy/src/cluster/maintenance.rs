@@ -59,6 +59,11 @@ impl Maintenance for MaintenanceService {
         let timeouts = self.context.timeouts(request.metadata());
         let request = request.into_inner();
         let meant = RaisedAlarm { member_id: request.member_id, kind: request.alarm };
+        if request.action() != AlarmAction::Get && AlarmType::try_from(request.alarm).is_err() {
+            // No such alarm is listed, so a client cannot mean it. Placement would take one of these numbers for the end of a restore.
+            let header = self.context.header(self.context.revision().await);
+            return Ok(Response::new(AlarmResponse { header, alarms: Vec::new() }));
+        }
         match request.action() {
             AlarmAction::Activate if request.alarm() == AlarmType::None => {}
             AlarmAction::Activate => {

@@ -9,7 +9,6 @@
 
 use std::collections::BTreeSet;
 
-use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use braid_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
@@ -18,7 +17,7 @@ use tonic::Code;
 
 use crate::heartbeat::ClusterStatus;
 
-/// The error for clients while [`UNFINISHED_RESTORE`] is set, and for backups during any restore.
+/// The error for clients while a restore has closed the cluster, and for backups during any restore.
 pub const RESTORING: EtcdStatus = EtcdStatus {
     code: Code::Unavailable,
     message: "braid: a backup is being restored, or a restore was not completed",
@@ -27,7 +26,7 @@ pub const RESTORING: EtcdStatus = EtcdStatus {
 /// The active alarms, according to placement's last response. `myself` is the member that answers.
 pub fn raised(status: &ClusterStatus, myself: u64) -> Vec<AlarmMember> {
     let mut all = raised_by(&status.full, &status.members, myself);
-    for alarm in status.alarms.iter().filter_map(raised_manually) {
+    for alarm in status.alarms.iter().map(|alarm| AlarmMember { member_id: alarm.member_id, alarm: alarm.kind }) {
         if !all.contains(&alarm) {
             all.push(alarm);
         }
@@ -35,23 +34,18 @@ pub fn raised(status: &ClusterStatus, myself: u64) -> Vec<AlarmMember> {
     all
 }
 
-fn raised_manually(alarm: &RaisedAlarm) -> Option<AlarmMember> {
-    (*alarm != UNFINISHED_RESTORE).then_some(AlarmMember { member_id: alarm.member_id, alarm: alarm.kind })
-}
-
 /// Fails while an alarm raised by a client, or an unfinished restore, forbids a change. `puts` says whether the change needs space.
 ///
 /// # Errors
 /// For alarms the same as etcd's.
 pub fn forbid(status: &ClusterStatus, puts: impl FnOnce() -> bool) -> Result<(), EtcdStatus> {
-    forbidden(&status.alarms, puts)
+    if status.closed_by.restore { Err(RESTORING) } else { forbidden(&status.alarms, puts) }
 }
 
 fn forbidden(alarms: &[RaisedAlarm], puts: impl FnOnce() -> bool) -> Result<(), EtcdStatus> {
     let is_raised = |kind: AlarmType| alarms.iter().any(|alarm| alarm.kind == i32::from(kind));
     match () {
         () if alarms.is_empty() => Ok(()),
-        () if alarms.contains(&UNFINISHED_RESTORE) => Err(RESTORING),
         () if is_raised(AlarmType::Corrupt) => Err(error::CORRUPT),
         () if is_raised(AlarmType::Nospace) && puts() => Err(error::NO_SPACE),
         () => Ok(()),
@@ -113,12 +107,6 @@ mod tests {
         assert_eq!((forbidden(&full, || true), forbidden(&full, || false)), (Err(error::NO_SPACE), Ok(())));
         let both = raised(&[AlarmType::Nospace, AlarmType::Corrupt]);
         assert_eq!(forbidden(&both, || false), Err(error::CORRUPT));
-    }
-
-    #[test]
-    fn an_unfinished_restore_forbids_changes_and_is_not_listed() {
-        assert_eq!(forbidden(&[UNFINISHED_RESTORE], || false), Err(RESTORING));
-        assert_eq!(raised_manually(&UNFINISHED_RESTORE), None);
     }
 
     #[test]

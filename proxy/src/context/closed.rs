@@ -9,9 +9,8 @@
 
 use std::time::Duration;
 
-use braid_proto::alarm::{UNFINISHED_MOVE, UNFINISHED_RESTORE};
 use braid_proto::error::EtcdStatus;
-use braid_proto::pb::RaisedAlarm;
+use braid_proto::pb::ClosedBy;
 use braid_store_client::deadline::Timeouts;
 use tonic::{Code, Status};
 
@@ -27,10 +26,8 @@ pub const MIGRATING: EtcdStatus = EtcdStatus {
 };
 
 /// The error of a closed cluster; `None` if it is open.
-pub fn reason(alarms: &[RaisedAlarm]) -> Option<EtcdStatus> {
-    [(UNFINISHED_MOVE, MIGRATING), (UNFINISHED_RESTORE, RESTORING)]
-        .into_iter()
-        .find_map(|(alarm, error)| alarms.contains(&alarm).then_some(error))
+pub fn reason(closed_by: ClosedBy) -> Option<EtcdStatus> {
+    closed_by.migration.then_some(MIGRATING).or(closed_by.restore.then_some(RESTORING))
 }
 
 impl ProxyContext {
@@ -39,7 +36,7 @@ impl ProxyContext {
     /// # Errors
     /// See [`reason`].
     pub async fn must_be_open(&self) -> Result<(), Status> {
-        reason(&self.heartbeater.fresh_or_last_status().await.alarms).map_or(Ok(()), |error| Err(error.into()))
+        reason(self.heartbeater.fresh_or_last_status().await.closed_by).map_or(Ok(()), |error| Err(error.into()))
     }
 
     /// Fails while a restore is unfinished. `linearizable` has the timeouts of a request that needs placement in any case.
@@ -62,6 +59,6 @@ impl ProxyContext {
                 status = self.heartbeater.wait_for_status(until).await.unwrap_or(status);
             }
         }
-        if status.alarms.contains(&UNFINISHED_RESTORE) { Err(RESTORING.into()) } else { Ok(()) }
+        if status.closed_by.restore { Err(RESTORING.into()) } else { Ok(()) }
     }
 }

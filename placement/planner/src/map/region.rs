@@ -178,13 +178,6 @@ impl RegionView {
         leader.map_or(StoreId::INVALID, |peer| StoreId(peer.store_id))
     }
 
-    /// Whether its leader's disk has room to send a copy of this size. A tiny region is always worth a try. Streaming needs no room,
-    /// but both ends must support it.
-    pub fn can_send(&self, map: &RegionMap, bytes: u64) -> bool {
-        map.store(self.leader_store()).is_none_or(|leader| bytes <= leader.sendable_bytes.max(REGION_BYTES_MIN))
-            || map.stores().all(|store| store.streams_snapshots || !store.may_come_back())
-    }
-
     /// Whether there is nothing to copy: no keys, and no history to speak of. It may have been filled since its report, so that counts
     /// only if heartbeats arrive from its leader's store, and show no writes there. Then it has at most the writes of a few seconds.
     pub fn has_no_data(&self, map: &RegionMap) -> bool {

@@ -58,7 +58,7 @@ pub struct ReportedRegion {
     pub down: Vec<PeerId>,
     /// Peers that have not caught up.
     pub catching_up: Vec<PeerId>,
-    /// Changes whenever one of them makes progress. Always 0 from leaders of 0.3.0.
+    /// Changes whenever one of them makes progress.
     pub catch_up_progress: u64,
     /// Peers that need a raft snapshot, and why the last one failed.
     pub failed_snapshots: Vec<(PeerId, String)>,

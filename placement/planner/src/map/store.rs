@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_common::free_space;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{StorePace, StoreStats};
@@ -88,10 +87,6 @@ pub struct StoreView {
     pub available_bytes: u64,
     /// How fast that changes.
     pub trend: SpaceTrend,
-    /// The largest region that it can send as a leader, if it has to write the raft snapshot to its own disk first.
-    pub sendable_bytes: u64,
-    /// Whether it can send and receive raft snapshots without that, as all stores can since 0.4.0.
-    pub streams_snapshots: bool,
     /// It may have restarted in the last seconds, so balancing gives it nothing yet.
     pub is_warming_up: bool,
     /// Whether it responds.
@@ -124,6 +119,8 @@ pub struct StoreView {
     /// When a replica last left it.
     pub replica_left_ms: Option<u64>,
     pub draining: bool,
+    /// An administrator has told the store to give its leaders away.
+    pub evicts_leaders: bool,
     pub removal: StoreRemovalState,
     /// Regions with a peer on this store.
     pub replicas: BTreeSet<RegionId>,
@@ -156,8 +153,6 @@ impl StoreView {
             weighed_bytes: 0,
             capacity_bytes: 0,
             available_bytes: 0,
-            sendable_bytes: u64::MAX,
-            streams_snapshots: true,
             is_warming_up: false,
             trend: SpaceTrend::default(),
             state: StoreAvailability::Up,
@@ -175,6 +170,7 @@ impl StoreView {
             has_received: false,
             replica_left_ms: None,
             draining: false,
+            evicts_leaders: false,
             removal: StoreRemovalState::None,
             replicas: BTreeSet::new(),
             leaders: BTreeSet::new(),
@@ -338,7 +334,7 @@ impl RegionMap {
         }
     }
 
-    /// Updates whether a store is full, whether its replicas are set aside, and what it can send, according to its own report.
+    /// Updates whether a store is full, and whether its replicas are set aside, according to its own report.
     pub fn set_full(&mut self, id: StoreId, stats: &StoreStats) {
         if let Some(store) = self.stores.get_mut(&id) {
             let full = stats.refuses_leaders || stats.full() != Full::NotFull;
@@ -348,12 +344,6 @@ impl RegionMap {
             store.full = full;
             store.is_stopping = stats.is_stopping;
             store.is_set_aside = stats.damaged_replicas > 0 && stats.regions == 0;
-            store.sendable_bytes = match stats.disk_free_bytes {
-                // Unknown.
-                0 => u64::MAX,
-                // Sizes of regions are estimates.
-                free => free.saturating_sub(free_space::STORE.deletes) / 4 * 3,
-            };
         }
     }
 }

@@ -42,7 +42,7 @@ impl StepTimers {
             }
         }
         let has_leader = map.store(region.leader_store()).is_some_and(StoreView::is_up);
-        // Leaders of 0.3.0 have no counter. Every leader aborts a copy that stalls.
+        // The leader itself aborts a copy that stalls.
         if now_ms < self.progresses_until_ms || (has_leader && reported.copying) {
             return;
         }

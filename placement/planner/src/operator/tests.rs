@@ -180,12 +180,11 @@ fn a_copy_that_fails_again_and_again_is_no_progress() {
 }
 
 #[test]
-fn a_learner_that_an_older_leader_does_not_list_has_not_caught_up() {
-    let unlisted = |copying| ReportedRegion { catching_up: Vec::new(), copying, ..catching_up(true, 0) };
+fn a_learner_on_an_unresponsive_store_has_not_caught_up() {
     let mut bench = Bench::new();
-    assert_eq!(ordered(&bench.report(unlisted(true), 0)), "wait");
     bench.map.store_mut(StoreId(4)).unresponsive_ms = 3_000;
-    assert_eq!(ordered(&bench.report(unlisted(false), 0)), "wait");
+    let caught_up = ReportedRegion { catching_up: Vec::new(), ..catching_up(true, 0) };
+    assert_eq!(ordered(&bench.report(caught_up, 0)), "wait");
     assert_eq!(bench.operator.at, 0);
 }
 
@@ -227,7 +226,7 @@ fn schedule_merges_a_region_that_was_thawed_since_it_was_planned() {
     let region = bench.map.region(RegionId(7)).unwrap();
     bench.operator = Operator::new(OperatorId(2), plan(region, &bench.map), region, 0);
     assert_eq!(ordered(&bench.check(0)), "s1: merge into r8");
-    assert_eq!(ordered(&bench.report(report(3, None), 6_000)), "wait", "stores of older versions do not report this");
+    assert_eq!(ordered(&bench.report(report(3, None), 6_000)), "wait", "its leader has not said whether it is frozen");
     assert_eq!(ordered(&bench.report(report(3, Some(false)), 7_000)), "s1: merge into r8");
     assert_eq!(ordered(&bench.report(report(4, Some(true)), 8_000)), "wait", "now it is frozen for this merge");
     assert_eq!(ordered(&bench.report(report(5, Some(false)), 9_000)), "failed: r7 was split or merged concurrently");

@@ -1,4 +1,4 @@
-//! Where an administrator wants leaders: in the zones of the setting `leader-zones`, and off stores with [`EVICT_LABEL`].
+//! Where an administrator wants leaders: in the zones of the setting `leader-zones`, and off stores that evict them.
 //! `schedulers::evict_leaders` moves them.
 //!
 //! These are preferences, and no data moves for them. Any voter may still be elected, and takes over from a store that is slow, full or
@@ -7,9 +7,6 @@
 use crate::PlannerConfig;
 use crate::map::{RegionMap, StoreView};
 pub use crate::store_condition::LeaderExclusion;
-
-/// The name and value of the label with which a store gives its leaders away. As a label, every version stores and shows it.
-pub const EVICT_LABEL: (&str, &str) = ("evict-leaders", "true");
 
 impl LeaderExclusion {
     /// The text that follows the store's name.
@@ -29,13 +26,12 @@ pub fn zone_of<'a>(store: &'a StoreView, location_labels: &[String]) -> Option<&
 /// Sets the aversions of all stores. While the scheduler is paused, there are none.
 pub(crate) fn update_exclusions(map: &mut RegionMap, config: &PlannerConfig, is_paused: bool) {
     let location_labels = map.location_labels().to_vec();
-    let is_evicted = |store: &StoreView| store.labels.get(EVICT_LABEL.0).is_some_and(|value| value == EVICT_LABEL.1);
     let is_inside =
         |store: &StoreView| zone_of(store, &location_labels).is_some_and(|zone| config.leader_zones.contains(zone));
-    let zones_are_up = map.stores().any(|store| is_inside(store) && store.is_fit_to_lead() && !is_evicted(store));
+    let zones_are_up = map.stores().any(|store| is_inside(store) && store.is_fit_to_lead() && !store.evicts_leaders);
     for store in map.stores_mut() {
         let outside = (zones_are_up && !is_inside(store)).then_some(LeaderExclusion::Zone);
         store.leader_exclusion =
-            is_evicted(store).then_some(LeaderExclusion::Evicted).or(outside).filter(|_| !is_paused);
+            store.evicts_leaders.then_some(LeaderExclusion::Evicted).or(outside).filter(|_| !is_paused);
     }
 }

@@ -226,7 +226,7 @@ fn is_allowed(pass: &SchedulerPass, one: &LoadMove) -> bool {
 fn is_soon(pass: &SchedulerPass, one: &LoadMove) -> bool {
     let region = one.region;
     let is_healthy = || region.is_healthy() || ignores_learners(pass, one);
-    let is_well = || pass.is_free(region) && is_healthy() && region.can_send(pass.map, region.reported.bytes);
+    let is_well = || pass.is_free(region) && is_healthy();
     one.to.is_fresh() && (region.goal.is_some() || is_well())
 }
 

@@ -99,7 +99,7 @@ fn relieve(pass: &SchedulerPass, source: &StoreView) -> SchedulerProposal {
     let mut regions: Vec<&RegionView> = regions.take(CHECKED_MAX).collect();
     // The smallest region that is enough, or else the largest.
     regions.sort_by_key(|region| (region.reported.bytes < excess, region.reported.bytes.abs_diff(excess)));
-    let moves = regions.iter().filter(|region| region.can_send(pass.map, region.reported.bytes)).flat_map(|&region| {
+    let moves = regions.iter().flat_map(|&region| {
         let mut taking: Vec<&StoreView> = targets.taking(region, region.reported.bytes).collect();
         taking.sort_by_cached_key(|to| {
             (is_last_resort(to, pass.config), !pass.map.copysets().keeps(region, source.id, to.id))
@@ -123,8 +123,7 @@ fn split(targets: &SpaceTargets, regions: &[&RegionView]) -> PlanCandidate {
     let helps = |region: &&&RegionView| {
         let piece = region.reported.bytes / PIECE_PARTS;
         let has_failed = region.split_backoff.remaining_ms(pass.kind.priority(), pass.now_ms).is_some();
-        let can_send = region.can_send(pass.map, PIECE_PARTS * REGION_BYTES_MIN);
-        piece >= REGION_BYTES_MIN && can_send && !has_failed && targets.taking(region, piece).next().is_some()
+        piece >= REGION_BYTES_MIN && !has_failed && targets.taking(region, piece).next().is_some()
     };
     let region = regions.iter().filter(helps).min_by_key(|region| region.reported.bytes)?;
     if pass.now_ms < region.range_since_ms + pass.config.load_settle_ms {

@@ -44,7 +44,7 @@ fn others_lead_the_regions_of_a_full_store_until_it_has_room() {
 }
 
 #[test]
-fn a_store_of_an_older_version_is_full_once_it_refuses_puts() {
+fn a_store_that_rejects_puts_loses_its_leaders() {
     let mut sim = even();
     let stats = StoreStats { full: Full::Disk.into(), ..StoreStats::default() };
     sim.planner.map_mut().set_full(StoreId(2), &stats);

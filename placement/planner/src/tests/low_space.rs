@@ -179,21 +179,6 @@ fn streamed_snapshot_needs_no_space_on_its_sender() {
 }
 
 #[test]
-fn a_region_that_its_leader_cannot_send_is_split_first() {
-    let mut cluster = Cluster::new(&[400, 400, 400, 4_000], 1, 400);
-    cluster.sim.planner.map_mut().store_mut(StoreId(4)).streams_snapshots = false;
-    cluster.disks.iter_mut().for_each(|disk| disk.free_mib = 40);
-    cluster.settle();
-    cluster.check_stays("no space to prepare a raft snapshot: free some space");
-    assert_eq!((cluster.sim.counts.copies, cluster.sim.counts.splits), (0, 0));
-    cluster.disks.iter_mut().for_each(|disk| disk.free_mib = 120);
-    cluster.settle();
-    assert_eq!(cluster.full(), 0);
-    let mut moved = cluster.sim.regions.values().filter(|reported| reported.region.peer_on(StoreId(4)).is_some());
-    assert!(moved.all(|reported| reported.bytes < 72 * MIB));
-}
-
-#[test]
 fn a_full_zone_is_not_relieved_by_another_one() {
     let mut cluster = Cluster::new(&[400, 4_000, 4_000, 4_000], 20, 20);
     let label = |cluster: &mut Cluster, id, zone: &str| {

@@ -165,9 +165,10 @@ impl Sim {
             map.set_space(store.id, store.capacity_bytes, store.available_bytes);
             let known = map.store_mut(store.id);
             (known.pace, known.state, known.draining) = (store.pace, store.state, store.draining);
+            known.evicts_leaders = store.evicts_leaders;
         }
         self.regions.values().for_each(|reported| _ = map.on_leader_report(reported.clone(), self.now_ms));
-        handover_notes::write(&last).iter().for_each(|note| handover_notes::read(map, note, self.now_ms).unwrap());
+        handover_notes::write(&last).iter().for_each(|note| handover_notes::read(map, note, self.now_ms));
     }
 
     pub fn kill(&mut self, store: u64) {

@@ -4,7 +4,6 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::StoreStats;
 
 use super::sim::{Sim, config, labels};
-use crate::schedulers::leader_zones::EVICT_LABEL;
 use crate::{PlannerConfig, ReportedLoad, SchedulerKind};
 
 /// One store in each of the zones 1, 2 and 3. The last one leads everything.
@@ -39,8 +38,7 @@ fn leaders_leave_their_zone_only_while_it_is_down_or_full() {
 fn an_eviction_outranks_the_zone_and_leaders_stay_if_all_stores_evict() {
     let mut sim = cluster(&["3"]);
     for (id, expected) in [(3, [6, 6, 0]), (2, [12, 0, 0]), (1, [12, 0, 0])] {
-        let evicts = labels(&[("zone", format!("{id}")), (EVICT_LABEL.0, EVICT_LABEL.1.to_owned())]);
-        sim.add_store(id, evicts, 1.0);
+        sim.planner.map_mut().store_mut(StoreId(id)).evicts_leaders = true;
         assert_eq!(led(&mut sim), expected);
     }
     assert!(sim.planner.propose(SchedulerKind::Zones, sim.now_ms).stays);

@@ -1,6 +1,5 @@
 //! Compaction over real raft groups: revisions are checked as in etcd, and every later answer of a sequencer contains the boundary.
 
-use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::pb::backup_state_server::BackupState as _;
@@ -199,7 +198,7 @@ async fn nothing_is_compacted_by_itself_while_changes_are_refused() {
         assert_eq!(answer.error, None);
     };
     let corrupt = RaisedAlarm { member_id: 7, kind: AlarmType::Corrupt.into() };
-    change(Change::Raise(UNFINISHED_RESTORE)).await;
+    change(Change::SetRestoring(true)).await;
     group.register(newcomer("s1")).await;
     group.hear_store(false).await;
     group.number(1, 99).await;
@@ -208,7 +207,7 @@ async fn nothing_is_compacted_by_itself_while_changes_are_refused() {
         eventually("several windows to pass", async || (begin.elapsed() > 3 * window).then_some(())).await;
         assert_eq!(group.status().await.compacted, 0);
         change(next).await;
-        change(Change::Lower(UNFINISHED_RESTORE)).await;
+        change(Change::SetRestoring(false)).await;
     }
     eventually("a compaction", async || (group.status().await.compacted > 0).then_some(())).await;
     group.stop_all().await;
@@ -217,7 +216,7 @@ async fn nothing_is_compacted_by_itself_while_changes_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn history_hold_reaches_a_store_that_joins_later() {
     let mut group = Group::start(1).await;
-    let hold = HoldHistoryRequest { revision: 1, resumable: true, release: false };
+    let hold = HoldHistoryRequest { revision: 1 };
     group.leader().await.service().hold_history(Request::new(hold)).await.expect("it is committed");
     let change = Some(destination_hold_request::Change::Saved(2));
     let hold = DestinationHoldRequest { destination: "bucket".to_owned(), change, ttl_ms: 3_600_000 };

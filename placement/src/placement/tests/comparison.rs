@@ -1,6 +1,5 @@
 //! Replicas are compared on request, and a difference is believed only if nothing else explains it.
 
-use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::id::RegionId;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::checked_region::Verdict;
@@ -55,7 +54,8 @@ async fn start() -> (World, u64) {
 }
 
 fn other_hashes(count: usize) -> Vec<region_response::Result> {
-    vec![region_response::Result::Hash(HashResponse { crc: 1, ..HashResponse::default() }); count]
+    let hash = Some(HashResponse { crc: 1, ..HashResponse::default() });
+    vec![region_response::Result::HashedPiece(HashedPiece { hash, ..HashedPiece::default() }); count]
 }
 
 #[tokio::test(start_paused = true)]
@@ -69,7 +69,7 @@ async fn a_difference_counts_the_second_time_and_never_during_a_restore() {
     let (verdict, _, why) = world.verdict(region, Duration::from_millis(400)).await;
     assert!(verdict == Verdict::Incomplete && why.contains("--command-timeout"), "no time for a second check: {why}");
 
-    world.change_alarm(Change::Raise(UNFINISHED_RESTORE)).await;
+    world.change_alarm(Change::SetRestoring(true)).await;
     let filled = "a restore or migration is filling it".to_owned();
     assert_eq!(world.verdict(region, LIMIT).await, (Verdict::Incomplete, vec![], filled));
     world.group.stop_all().await;

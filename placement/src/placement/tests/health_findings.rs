@@ -1,6 +1,5 @@
 //! What administrators read first when servers and stores fail, one or two at a time.
 
-use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::StoreId;
 use braid_proto::pb::admin_server::Admin as _;
@@ -60,14 +59,17 @@ async fn a_server_that_is_down_is_one_finding_which_also_names_a_full_disk() {
 async fn a_cluster_that_refuses_changes_is_not_healthy() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
-    for (alarm, why) in [
-        (UNFINISHED_RESTORE, "error: all writes are rejected, because a restore into this cluster was not completed"),
+    for (change, why) in [
         (
-            RaisedAlarm { member_id: 1, kind: AlarmType::Corrupt.into() },
+            Change::SetRestoring(true),
+            "error: all writes are rejected, because a restore into this cluster was not completed",
+        ),
+        (
+            Change::Raise(RaisedAlarm { member_id: 1, kind: AlarmType::Corrupt.into() }),
             "error: all writes are rejected as \"corrupt cluster\"",
         ),
     ] {
-        world.change_alarm(Change::Raise(alarm)).await;
+        world.change_alarm(change).await;
         let health = world.health().await;
         assert!(health.contains(why), "{health}");
         assert!(!health.contains("empty data directories"), "the proxy of a restore has yet to report: {health}");
@@ -89,9 +91,9 @@ async fn data_at_revisions_that_were_never_assigned_is_an_error_except_in_a_rest
         health.findings.iter().any(|finding| finding.text.contains("the sequencer has stopped"))
     };
     assert!(!is_found(&world, assigned).await);
-    world.change_alarm(Change::Raise(UNFINISHED_RESTORE)).await;
+    world.change_alarm(Change::SetRestoring(true)).await;
     assert!(!is_found(&world, assigned + 1).await);
-    world.change_alarm(Change::Lower(UNFINISHED_RESTORE)).await;
+    world.change_alarm(Change::SetRestoring(false)).await;
     assert!(is_found(&world, assigned + 1).await);
     world.group.stop_all().await;
 }
@@ -238,6 +240,16 @@ async fn events_say_what_administrators_have_done_and_which_stores_were_full() {
     }
     let labels = [("evict-leaders".to_owned(), "true".to_owned())].into();
     assert_eq!(world.set_store(StoreSetRequest { store_id: id, labels, ..Default::default() }).await, "");
+    let shown = async || {
+        let stores = world.admin().await.store_list(Request::new(Default::default())).await.expect("answered");
+        let store = stores.into_inner().stores.into_iter().filter_map(|state| state.store).find(|store| store.id == id);
+        store.expect("it is listed").labels.get("evict-leaders").cloned()
+    };
+    assert!(context.record(StoreId(id)).is_some_and(|record| record.evicts_leaders && record.set_labels.is_empty()));
+    assert_eq!(shown().await.as_deref(), Some("true"));
+    let labels = [("evict-leaders".to_owned(), String::new())].into();
+    assert_eq!(world.set_store(StoreSetRequest { store_id: id, labels, ..Default::default() }).await, "");
+    assert_eq!(shown().await, None);
     set_zone(&world, id, "a").await;
     assert_eq!(world.schedule(&[], &["split"], &[("gather-ops", "0")]).await, "");
     let alarm = RaisedAlarm { member_id: 1, kind: AlarmType::Nospace.into() };
@@ -248,6 +260,7 @@ async fn events_say_what_administrators_have_done_and_which_stores_were_full() {
         format!("the drain of {name} has started"),
         format!("the drain of {name} was stopped"),
         format!("the eviction of the leaders of {name} has started"),
+        format!("the eviction of the leaders of {name} was stopped"),
         format!("the label zone of {name} was set to a"),
         "schedulers were resumed: split".to_owned(),
         "the setting gather-ops was set to 0".to_owned(),

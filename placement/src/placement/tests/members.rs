@@ -1,6 +1,6 @@
 //! Adding and removing members, as clients request it.
 
-use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
@@ -122,14 +122,34 @@ async fn a_change_whose_client_has_gone_is_not_undone_by_the_next() {
 #[tokio::test(start_paused = true)]
 async fn whoever_lowers_all_alarms_does_not_open_a_cluster_with_an_unfinished_restore() {
     let mut group = Group::start(1).await;
-    for alarm in [UNFINISHED_RESTORE, RaisedAlarm { member_id: 1, kind: 1 }] {
-        assert_eq!(refusal(&group.wish(Change::Raise(alarm)).await), None);
+    let full = RaisedAlarm { member_id: 1, kind: 1 };
+    for change in [Change::SetRestoring(true), Change::Raise(UNFINISHED_MOVE), Change::Raise(full)] {
+        assert_eq!(refusal(&group.wish(change).await), None);
     }
-    let alarms = async || group.leader().await.member_list().borrow().alarms.clone();
+    let stored =
+        async || group.leader().await.context.replica.read(|state| (state.listed_alarms(), state.closed_by().restore));
+    assert_eq!(stored().await, (vec![full, UNFINISHED_MOVE], true));
+    assert_eq!(group.leader().await.member_list().borrow().alarms, [full], "a migration is not stored as an alarm");
     assert_eq!(refusal(&group.wish(Change::Lower(RaisedAlarm::default())).await), None);
-    assert_eq!(alarms().await, [UNFINISHED_RESTORE]);
-    assert_eq!(refusal(&group.wish(Change::Lower(UNFINISHED_RESTORE)).await), None);
-    assert!(alarms().await.is_empty());
+    assert_eq!(stored().await, (vec![], true));
+    // Gate::Since0_7: as a proxy asks that has not heard of the rise.
+    for (change, is_closed) in [(Change::Lower(OLD_RESTORE_ALARM), false), (Change::Raise(OLD_RESTORE_ALARM), true)] {
+        assert_eq!(refusal(&group.wish(change).await), None);
+        assert_eq!(stored().await, (vec![], is_closed));
+    }
+    group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn too_many_alarms_are_rejected_and_do_not_keep_a_restore_from_closing_the_cluster() {
+    let mut group = Group::start(1).await;
+    let raise = |member_id| Change::Raise(RaisedAlarm { member_id, kind: 1 });
+    for member_id in 1..=100 {
+        assert_eq!(refusal(&group.wish(raise(member_id)).await), None);
+    }
+    assert!(group.wish(raise(101)).await.error.is_some_and(|error| error.message.contains("100 alarms are raised")));
+    assert_eq!(refusal(&group.wish(Change::SetRestoring(true)).await), None);
+    assert!(group.leader().await.context.replica.read(|state| state.closed_by().restore));
     group.stop_all().await;
 }
 
@@ -166,7 +186,7 @@ async fn a_cluster_with_more_members_than_can_be_added_starts_and_shrinks() {
     let member_list = MemberList { members: ids.clone().map(listed).collect(), replicas_max: 3, ..Default::default() };
     let leader = group.leader().await;
     let term = leader.context.leader_term().expect("the only member leads");
-    leader.context.commit(term, Op::SetRoll(member_list)).await.expect("committed");
+    leader.context.commit(term, Op::SetMembers(member_list)).await.expect("committed");
     group.stop(1).await;
     let member = |id| MemberConfig { id, name: format!("n{id}"), peer_addr: format!("n{id}:1") };
     group.config.members = ids.map(member).collect();

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use braid_proto::id::StoreId;
+use braid_planner::handover_notes::{self, HandoverNote};
+use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::region_plan_request::Plan as Wanted;
@@ -359,10 +360,9 @@ async fn a_leader_that_an_administrator_has_placed_stays_when_placement_has_anot
     world.group.kill(first).await;
     world.until_ready().await;
     let context = Arc::clone(&world.group.leader().await.context);
-    let notes = braid_planner::handover_notes::write(
-        context.leader_cache(context.leader_term().expect("it leads")).dispatch.planner(),
-    );
-    assert_eq!(Vec::from_iter(notes), [format!("note leader {region_id} {to_store}")]);
+    let notes =
+        handover_notes::write(context.leader_cache(context.leader_term().expect("it leads")).dispatch.planner());
+    assert_eq!(Vec::from_iter(notes), [HandoverNote::Leader { region: RegionId(region_id), store: StoreId(to_store) }]);
     world.group.stop_all().await;
 }
 
@@ -514,14 +514,6 @@ async fn operators_split_merge_and_move_what_an_administrator_names() {
     let moved = world.group.stores.regions()[4].clone();
     assert!(moved.peer_on(StoreId(free)).is_some() && moved.peer_on(StoreId(from)).is_none(), "{moved:?}");
     assert_eq!(world.group.stores.leader_of(left.region_id()), free);
-
-    world.group.stores.know_no_merges();
-    let (one, other) = (world.group.stores.regions()[0].id, world.group.stores.regions()[1].id);
-    world.beat_all().await;
-    let operator = world.plan(Wanted::Merge(MergeInto { region_id: one, target_id: other })).await.expect("begun");
-    let ended = world.until_ended(operator.id).await;
-    assert_eq!(ended.state, "failed");
-    assert!(ended.said.contains("runs a version that does not support this"), "{}", ended.said);
     world.group.stop_all().await;
 }
 

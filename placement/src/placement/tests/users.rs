@@ -1,5 +1,4 @@
-//! Users and roles: a change is answered when it applies everywhere, and nothing is written that a member of an older version would stop
-//! at.
+//! Users and roles: a change is answered when it applies everywhere.
 
 use braid_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
@@ -8,8 +7,8 @@ use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::users_server::Users as _;
 use braid_proto::pb::{
-    ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, FoundCluster,
-    ProxyHeartbeatRequest, ProxyListed, ProxyMember, UserChange,
+    ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, ProxyHeartbeatRequest,
+    ProxyListed, ProxyMember, UserChange,
 };
 use futures::FutureExt;
 use tokio::time::Instant;
@@ -154,8 +153,7 @@ async fn proxy_unseen_by_new_leader_is_reported() {
     eventually("the cluster is founded", is_founded).await;
     let term = leader.context.leader_term().expect("it leads");
     let member = ProxyMember { member_id: 8, name: "x8".into(), ..Default::default() };
-    let proxy = Some(ProxyListed { member: Some(member), gone: false });
-    let list = Op::FoundCluster(FoundCluster { proxy, ..Default::default() });
+    let list = Op::ListProxy(ProxyListed { member: Some(member), gone: false });
     assert!(leader.context.commit(term, list).await.is_ok());
 
     let enable = || change(leader, Change::Enable(AuthEnableRequest {}));

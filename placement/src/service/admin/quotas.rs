@@ -1,37 +1,29 @@
-//! Lists the quotas. They are changed as settings ([`super::schedulers`]).
+//! Lists and changes the quotas.
 
-use std::collections::BTreeSet;
+use braid_proto::id::Term;
+use braid_proto::pb::placement_command::Op;
+use braid_proto::pb::{QuotaLimit, QuotaListResponse, SetQuotas};
 
-use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::QuotaListResponse;
-use futures::future::join_all;
-use tokio::time::Instant;
-
+use super::{AdminFailure, not_committed};
 use crate::context::PlacementContext;
 use crate::dispatch::quota_monitor;
+use crate::event_log::admin_changes;
+use crate::quotas::settings;
 
 /// The response without its header.
-pub async fn list(context: &PlacementContext, term: Term) -> QuotaListResponse {
-    let mut outdated = BTreeSet::new();
-    let quotas = {
-        let mut leader_cache = context.leader_cache(term);
-        quota_monitor::update(context, &mut leader_cache);
-        context.replica.read(|state| {
-            let stores =
-                state.present_stores().filter(|record| leader_cache.quotas.is_outdated(StoreId(record.store.id)));
-            outdated.extend(stores.map(|record| record.name.clone()));
-        });
-        let proxies = leader_cache.liveness.proxies(Instant::now()).into_iter().filter(|proxy| !proxy.knows_quotas);
-        outdated.extend(proxies.map(|proxy| proxy.member.name.clone()));
-        leader_cache.quotas.quotas().to_vec()
-    };
-    let members = context.members();
-    let statuses = join_all(members.iter().map(|member| context.fetch_member_status(member.id))).await;
-    for (member, status) in members.iter().zip(statuses) {
-        if status.is_ok_and(|status| !status.knows_quotas) {
-            outdated.insert(member.name.clone());
-        }
-    }
-    let (not_enforced_by, has_auto_compaction) = (outdated.into_iter().collect(), context.setup.has_auto_compaction);
-    QuotaListResponse { header: None, quotas, not_enforced_by, has_auto_compaction }
+pub fn list(context: &PlacementContext, term: Term) -> QuotaListResponse {
+    let mut leader_cache = context.leader_cache(term);
+    quota_monitor::update(context, &mut leader_cache);
+    let (quotas, has_auto_compaction) = (leader_cache.quotas.quotas().to_vec(), context.setup.has_auto_compaction);
+    QuotaListResponse { quotas, has_auto_compaction, ..QuotaListResponse::default() }
+}
+
+/// Sets and removes quotas: all of them, or none.
+pub async fn set(context: &PlacementContext, term: Term, quotas: Vec<QuotaLimit>) -> Result<(), AdminFailure> {
+    let turn = context.lock_changes().await?;
+    context.replica.read(|state| settings::check(state.quotas(), &quotas))?;
+    let op = Op::SetQuotas(SetQuotas { quotas: quotas.clone() });
+    context.commit_locked(turn, term, op).await.map_err(not_committed)?;
+    admin_changes::quotas_set(&context.event_log, term, &quotas);
+    Ok(())
 }

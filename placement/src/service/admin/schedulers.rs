@@ -9,7 +9,6 @@ use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
     OperatorListRequest, OperatorState, SchedulerSetRequest, SchedulerState, SetScheduling, Setting as SettingState,
 };
-use braid_proto::quota;
 
 use super::{AdminFailure, not_committed, texts};
 use crate::context::PlacementContext;
@@ -48,7 +47,7 @@ pub fn list(context: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec
         about: setting.about(),
         default_value: setting.value(&context.setup.defaults),
     });
-    let quotas = context.replica.read(|state| quotas::settings::listed(&state.scheduling().settings));
+    let quotas = context.replica.read(|state| quotas::settings::listed(state.quotas()));
     (schedulers.collect(), settings.chain(quotas).collect())
 }
 
@@ -57,8 +56,25 @@ fn describe_paused(planner: &Planner, kind: SchedulerKind, defaults_paused: &[St
     format!("{}; if resumed: {}", texts::paused(kind, defaults_paused), planner.propose(kind, now_ms).message)
 }
 
-/// Pauses and resumes schedulers, and changes settings.
-pub async fn set(context: &PlacementContext, term: Term, request: SchedulerSetRequest) -> Result<(), AdminFailure> {
+/// Pauses and resumes schedulers, and changes settings and quotas. Nothing changes if any part of the request is invalid.
+pub async fn set(context: &PlacementContext, term: Term, mut request: SchedulerSetRequest) -> Result<(), AdminFailure> {
+    let limits = quotas::settings::take(&mut request.settings)?;
+    if limits.is_empty() {
+        return set_scheduling(context, term, request).await;
+    }
+    if request != SchedulerSetRequest::default() {
+        context.replica.read(|state| quotas::settings::check(state.quotas(), &limits))?;
+        // CRASH: the settings without the quotas. Safe: the caller gets no confirmation, and can repeat the request.
+        set_scheduling(context, term, request).await?;
+    }
+    super::quotas::set(context, term, limits).await
+}
+
+async fn set_scheduling(
+    context: &PlacementContext,
+    term: Term,
+    request: SchedulerSetRequest,
+) -> Result<(), AdminFailure> {
     let (pause, resume) = (named(&request.pause)?, named(&request.resume)?);
     if let Some(both) = pause.iter().find(|name| resume.contains(name)) {
         return Err(format!("{both} cannot be paused and resumed at once"));
@@ -78,8 +94,7 @@ pub async fn set(context: &PlacementContext, term: Term, request: SchedulerSetRe
     let (in_use, _) = context.setup.defaults.with_stored(pairs);
     let usable = |name: &String| Some((name.clone(), settings::SettingSpec::named(name)?.value(&in_use)));
     let mut settings: BTreeMap<String, String> = stored.keys().filter_map(usable).collect();
-    quotas::settings::check(&stored, &request.settings)?;
-    for (name, value) in request.settings.iter().filter(|(name, _)| !quota::is_setting(name)) {
+    for (name, value) in &request.settings {
         if settings::SettingSpec::named(name).is_none() {
             return Err(format!("there is no setting {name}; `braid admin scheduler settings` shows them"));
         }

@@ -1,7 +1,10 @@
 //! Stores: the list, their settings, and removing them.
 
+use std::collections::HashMap;
+
 use braid_planner::map::WEIGHT_MIN;
 use braid_planner::{SchedulerKind, StoreView};
+use braid_proto::admin::EVICT_LABEL;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
@@ -52,8 +55,10 @@ fn state(leader_cache: &LeaderCache, record: StoreRecord, unknown: &str) -> Stor
         waits_for: drain_waits(&leader_cache.dispatch, id),
         seconds_left: planner.seconds_for(held.bytes, now_ms).filter(|_| goes_on()).unwrap_or(0),
     });
+    let mut store = record.as_seen();
+    store.labels.extend(record.evicts_leaders.then(|| (EVICT_LABEL.0.to_owned(), EVICT_LABEL.1.to_owned())));
     StoreState {
-        store: Some(record.as_seen()),
+        store: Some(store),
         stats: leader_cache.liveness.stats(id),
         state: if record.removed.is_some() { "removed" } else { leader_cache.liveness.state(id, now) }.to_owned(),
         seconds_since_heartbeat: leader_cache.liveness.unresponsive_across_terms(id, now).as_secs(),
@@ -88,14 +93,27 @@ pub async fn set(context: &PlacementContext, term: Term, request: StoreSetReques
     if request.drain == Some(true) && record.drain.is_none() {
         begun = Some(begin_drain(context, term, id)?);
     }
-    let StoreSetRequest { store_id, labels, weight, drain } = request;
-    let set = SetStore { store_id, labels, weight, drain, begun };
+    let StoreSetRequest { store_id, mut labels, weight, drain } = request;
+    let evict_leaders = take_eviction(&mut labels, &record);
+    let set = SetStore { store_id, labels, weight, drain, begun, evict_leaders };
     context.commit_locked(turn, term, Op::SetStore(set.clone())).await.map_err(not_committed)?;
     // A command may repeat a drain, only to follow it.
     let drain = drain.filter(|drain| *drain != record.drain.is_some());
     admin_changes::store_set(&context.event_log, term, &record.name, &SetStore { drain, ..set });
     context.resync(term);
     Ok(())
+}
+
+/// Whether the `labels` of a request start or stop an eviction. Any other value under that name is an ordinary label, and replaces an
+/// eviction as it would replace a label.
+fn take_eviction(labels: &mut HashMap<String, String>, record: &StoreRecord) -> Option<bool> {
+    let value = labels.get(EVICT_LABEL.0)?;
+    let starts = value == EVICT_LABEL.1;
+    if starts || (value.is_empty() && !record.labels().contains_key(EVICT_LABEL.0)) {
+        labels.remove(EVICT_LABEL.0);
+        return Some(starts);
+    }
+    record.evicts_leaders.then_some(false)
 }
 
 /// The store's record, if it has joined and is not removed.

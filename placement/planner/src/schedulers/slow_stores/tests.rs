@@ -346,7 +346,7 @@ fn the_wait_for_a_cpu_is_ruled_out_before_a_disk_or_a_network_is_blamed() {
         ("a network", [2, 5, 300, 10], WELL, Some(Network)),
         ("late workers", [2, 5, 300, 80], WELL, Some(Processor)),
         ("late workers at the other ends", [2, 5, 300, 0], pace([2, 0, 1, 80]), Some(Processor)),
-        ("starved, in version 0.2.0", [2, 200, 400, 0], WELL, Some(Processor)),
+        ("starved, without late workers", [2, 200, 400, 0], WELL, Some(Processor)),
         ("a sync that waits for a CPU", [120, 90, 90, 70], WELL, Some(Processor)),
         ("a disk that holds up the raft thread", [300, 500, 1, 0], WELL, Some(Disk)),
         ("a disk among distant sites", [120, 0, 400, 0], pace([2, 0, 400, 0]), Some(Disk)),

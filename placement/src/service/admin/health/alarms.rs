@@ -6,7 +6,7 @@ use braid_proto::pb::RaisedAlarm;
 use super::{ClusterView, HealthFindings, Kind};
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    if let Some(text) = cluster_view.context.replica.read(|state| evaluate(&state.member_list().alarms)) {
+    if let Some(text) = cluster_view.context.replica.read(|state| evaluate(&state.listed_alarms())) {
         found.outage(Kind::Alarm, text.to_owned());
     }
 }

@@ -1,23 +1,26 @@
 //! A restore that is under way or was not completed, and backups that have fallen behind, have never worked, or whose command no longer
 //! runs: `braid backup follow`, and `create --next-within`. Also history that is held for a backup.
 
-use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::pb::HistoryHold;
 use braid_world::world;
 
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
-use crate::backup_state::{self, is_active, time_left};
+use crate::backup_state::time_left;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    let (stored, is_unfinished, compacted) = cluster_view.context.replica.read(|state| {
-        let is_unfinished = state.member_list().alarms.contains(&UNFINISHED_RESTORE);
-        (backup_state::load(state.scheduling()), is_unfinished, state.marks().boundary())
+    let (holds, checkpoint, is_unfinished, compacted) = cluster_view.context.replica.read(|state| {
+        (
+            state.holds().to_vec(),
+            state.restore().checkpoint.clone(),
+            state.closed_by().restore,
+            state.marks().boundary(),
+        )
     });
     let is_recent = cluster_view.leader_cache.liveness.may_be_restoring(cluster_view.now);
-    if is_unfinished && stored.restore.as_ref().is_some_and(|restore| restore.standby.is_some()) {
+    if is_unfinished && checkpoint.as_ref().is_some_and(|restore| restore.standby.is_some()) {
         // This is no fault, and has findings of its own.
     } else if cluster_view.leader_cache.liveness.is_restoring(cluster_view.now)
-        || is_unfinished && is_recent && stored.restore.is_some()
+        || is_unfinished && is_recent && checkpoint.is_some()
     {
         found.warning(
             Kind::Restore,
@@ -25,7 +28,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
                 .to_owned(),
         );
     } else if is_unfinished {
-        let advice = match &stored.restore {
+        let advice = match &checkpoint {
             Some(restore) => format!("unless `braid restore` is running, run it again to resume {:?}", restore.source),
             None if is_recent => "it may still be in progress, so check again in a few seconds".to_owned(),
             None => "start again with empty data directories".to_owned(),
@@ -35,7 +38,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
             format!("all writes are rejected, because a restore into this cluster was not completed: {advice}"),
         );
     }
-    check_holds(&stored.holds, compacted, found);
+    check_holds(&holds, compacted, found);
     for late in cluster_view.leader_cache.liveness.backups.late(cluster_view.now) {
         let (place, minutes) = (late.place, late.by.as_secs() / 60);
         let what = match late.is_empty {
@@ -67,8 +70,7 @@ fn check_holds(holds: &[HistoryHold], compacted: i64, found: &mut HealthFindings
             "for up to {minutes} min, so that `braid backup create` can complete the full backup in {:?}",
             destination.name
         ),
-        None if is_active(hold, now_ms) => "for a backup or a hash, until a minute after its end".to_owned(),
-        None => format!("for another {minutes} min, so that `braid backup create` can resume an interrupted backup"),
+        None => "for a backup or a hash, until a minute after its end".to_owned(),
     };
     let text = format!("compacted history from revision {} on stays on disk {reason}", hold.revision);
     found.add(Kind::HistoryHeld, FindingSeverity::Notice, text);

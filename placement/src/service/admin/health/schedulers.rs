@@ -73,6 +73,7 @@ mod tests {
                 held_peers: false,
                 set_labels: BTreeMap::new(),
                 weight: 1.0,
+                evicts_leaders: false,
                 drain,
                 removed: None,
             };

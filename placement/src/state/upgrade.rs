@@ -1,0 +1,53 @@
+//! The cluster version, and the entry that raises it. `crate::upgrade` decides when that entry is proposed.
+
+use braid_proto::cluster_version::ClusterVersion;
+use braid_proto::pb::PendingUpgrade;
+
+use super::rows::StateRow;
+use super::{PlacementApplyResult, PlacementState, rejected};
+
+impl PlacementState {
+    /// The cluster version; [`ClusterVersion::INITIAL`] before the cluster's first entry.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.version
+    }
+
+    /// What the next rise of the version depends on.
+    pub fn upgrade(&self) -> PendingUpgrade {
+        self.upgrade
+    }
+
+    /// The state in memory is the same at every version, and only its rows differ. So the conversion is to write all rows again.
+    pub(super) fn raise_version(&mut self, version: ClusterVersion) -> (PlacementApplyResult, Vec<StateRow>) {
+        assert!(
+            version <= ClusterVersion::CURRENT,
+            "the cluster version has risen to {version}, which this program does not support; start the newer version"
+        );
+        if !self.cluster_id.is_valid() {
+            return rejected("the cluster has not started yet".to_owned());
+        }
+        if version < self.version {
+            return rejected(format!("the cluster version is {}, and cannot fall to {version}", self.version));
+        }
+        if version == self.version {
+            return (PlacementApplyResult::Done, Vec::new());
+        }
+        self.version = version;
+        self.upgrade = PendingUpgrade::default();
+        self.old_backup_names.clear();
+        // CRASH: these rows are written in one batch with the applied index. Safe: a member has all old rows and applies the entry again,
+        // or has all new ones.
+        (PlacementApplyResult::Done, self.versioned_rows())
+    }
+
+    /// All rows whose form depends on the cluster version.
+    fn versioned_rows(&self) -> Vec<StateRow> {
+        use StateRow::{ClosedBy, Cluster, Holds, MemberList, Notes, Restore, Scheduling, Upgrade, Version};
+
+        let mut rows = vec![Cluster, Version, Upgrade, Scheduling, Notes, Holds, Restore, MemberList, ClosedBy];
+        rows.extend(self.stores.keys().copied().map(StateRow::Store));
+        rows.extend(self.proxies.keys().copied().map(StateRow::Proxy));
+        rows.extend(self.quotas.keys().cloned().map(StateRow::Quota));
+        rows
+    }
+}
