@@ -18,6 +18,8 @@ pub enum ReadinessState {
     Unknown(String),
     /// Data is missing: which, and when placement's leader said so.
     MissingData(String, Duration),
+    /// Placement's leader does not tell a store whose process has a proxy, because it tells that proxy.
+    NotReported,
     /// Everything is there.
     Ready,
 }
@@ -32,7 +34,9 @@ impl ReadinessState {
     /// The state after placement's leader has answered `word`.
     #[must_use]
     pub fn after(&self, word: Option<&Readiness>, now: Duration) -> Self {
-        let Some(word) = word else { return self.clone() };
+        let Some(word) = word else {
+            return if *self == Self::Ready { Self::Ready } else { Self::NotReported };
+        };
         match (self, word.known()) {
             (Self::Ready, _) => Self::Ready,
             (_, Known::Ready) if now >= Duration::from_millis(word.from_ms.into()) => Self::Ready,
@@ -51,7 +55,7 @@ impl ReadinessState {
     /// The error says what is missing, or that it is not known.
     pub fn check_ready(&self, now: Duration) -> Result<(), String> {
         match self {
-            Self::Ready => Ok(()),
+            Self::Ready | Self::NotReported => Ok(()),
             Self::Unknown(why) => Err(format!("it is not known whether this server has its data: {why}")),
             Self::MissingData(what, at) if now.saturating_sub(*at) <= FRESH => Err(what.clone()),
             Self::MissingData(what, at) => {
@@ -88,7 +92,7 @@ mod tests {
         assert!(not_known(after(&[ready(1_500)])), "the process has not run for 1.5 s");
         assert_eq!(after(&[ready(1_500), ready(1_500)]), Ok(()));
         assert_eq!(after(&[ready(0), unknown, lacks.clone()]), Ok(()), "it stays ready");
-        assert_eq!(after(&[None]), Ok(()), "an older version does not report it");
+        assert_eq!(after(&[None]), Ok(()), "the proxy of the same process is told instead");
         assert!(after(&[None, lacks]).is_err());
     }
 
