@@ -160,8 +160,8 @@ pub struct PlacementContext {
     pub has_lost_entries: watch::Sender<bool>,
     /// The newest generation that its process has heard of.
     pub generations: GenerationTracker,
-    /// The version of the cluster if this member founds it.
-    pub first_version: ClusterVersion,
+    /// See [`Self::founding_version`].
+    first_version: ClusterVersion,
     /// What its process knows of the cluster version. Gates in placement ask the replicated state instead, which may be older after a
     /// recovery.
     pub versions: VersionTracker,
@@ -269,7 +269,15 @@ impl PlacementContext {
 
     /// The cluster version in this member's copy of the state, or the one with which it would found the cluster.
     pub fn cluster_version(&self) -> ClusterVersion {
-        self.replica.read(version_state).map_or(self.first_version, |state| state.version)
+        self.replica.read(version_state).map_or_else(|| self.founding_version(), |state| state.version)
+    }
+
+    /// The version with which this member would found the cluster. A member of the previous release could not apply the entries of a newer
+    /// one, so it lowers the version.
+    pub fn founding_version(&self) -> ClusterVersion {
+        let reports = self.founders.iter().filter_map(|founder| self.member_reports.get(founder.id));
+        let releases = reports.map(|(report, _)| report.release.newest().max(Release::PREVIOUS));
+        ClusterVersion(releases.fold(self.first_version.0, Release::min))
     }
 
     /// The generation of this member's copy of the state.

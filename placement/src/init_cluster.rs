@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use crate::bootstrap::{self, BootstrapPlan};
 use crate::context::{CommitError, PlacementContext};
+use crate::membership::fetch_all_statuses;
 use crate::state::StoreRecord;
 
 /// How long a store may take to create its first peers.
@@ -65,11 +66,16 @@ async fn step(context: &PlacementContext, term: Term, waited: Duration) -> Resul
         .read(|state| (state.cluster_id().is_valid(), state.first_regions().len() > 0, state.regions_started()));
     match (founded, begun, started) {
         (false, _, _) => {
+            let is_known = |id| id == context.member || context.member_reports.get(id).is_some();
+            if !context.founders.iter().all(|founder| is_known(founder.id)) {
+                // The version depends on their releases. They have all answered before, unless this member has restarted since.
+                fetch_all_statuses(context).await;
+            }
             let paused = context.setup.paused.clone();
             let found = FoundCluster {
                 cluster_id: context.cluster_id.0,
                 paused,
-                version: context.first_version.to_wire(),
+                version: context.founding_version().to_wire(),
                 old_proxy: None,
             };
             context.commit(term, Op::FoundCluster(found)).await.map(|_| InitStep::Next)

@@ -9,9 +9,11 @@ use anyhow::{Context as _, Result};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::middleware::map_request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER};
 use braid_proto::id::ClusterId;
 use braid_proto::service::BoxFuture;
 use braid_proxy::config::Describe;
@@ -165,7 +167,7 @@ impl ProcessContext {
     pub fn with_pages(&self, services: Routes) -> Routes {
         let services = services.into_axum_router();
         // A process can have several such ports only if it has a proxy, which answers for all parts.
-        *self.services() = services.clone();
+        *self.services() = services.clone().layer(map_request(with_own_release));
         Routes::from(services.merge(self.pages()))
     }
 
@@ -178,6 +180,12 @@ impl ProcessContext {
             }
         });
     }
+}
+
+/// The process's own health checks pass the guard of its cluster port, which takes a call without a release for one of 0.6.
+async fn with_own_release(mut request: Request) -> Request {
+    request.headers_mut().insert(RELEASE_HEADER, HeaderValue::from_static(OWN_RELEASE));
+    request
 }
 
 async fn starting() -> (StatusCode, &'static str) {

@@ -379,6 +379,7 @@ impl Placement for PlacementService {
         &self,
         request: Request<RegisterStoreRequest>,
     ) -> Result<Response<RegisterStoreResponse>, Status> {
+        // Until `Gate::Since0_7`, only its version string tells a store of 0.6 from an older one.
         let release = match PeerRelease::of_request(&request) {
             PeerRelease::UNSTATED => {
                 Release::parse(&request.get_ref().version).map_or(PeerRelease::UNSTATED, PeerRelease::Exactly)

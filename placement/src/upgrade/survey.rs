@@ -101,7 +101,7 @@ impl Survey {
             proxies.retain(|proxy| processes.iter().all(|member| member.id != proxy.id));
             processes.extend(stores(state, leader_cache, heard_after));
             processes.extend(proxies);
-            let version = super::version_state(state).map_or(context.first_version, |known| known.version);
+            let version = super::version_state(state).map_or_else(|| context.founding_version(), |known| known.version);
             Self::new(version, state.upgrade(), processes)
         })
     }

@@ -248,6 +248,25 @@ async fn finalize_changes_nothing_while_a_process_is_down_or_runs_the_previous_r
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_cluster_has_the_version_of_its_oldest_founder() {
+    let mut group = Group::start(3).await;
+    let version = async |group: &Group| {
+        let stated = async || Some(group.status().await.header?.cluster_version).filter(|version| *version != 0);
+        ClusterVersion::from_wire(eventually("the founding entry", stated).await)
+    };
+    assert_eq!(version(&group).await, ClusterVersion::CURRENT);
+    group.stop_all().await;
+    for id in 1..=3 {
+        group.dirs.insert(id, TempDir::new().expect("a directory"));
+        // Whichever member leads, it meets one of these.
+        group.net.disguise(id, (id > 1).then_some(as_0_6 as net::Disguise));
+        group.open(id).await;
+    }
+    assert_eq!(version(&group).await, ClusterVersion::INITIAL);
+    group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_removed_store_delays_the_version_only_while_it_runs() {
     let mut upgrade = Upgrade::start(1).await;
     upgrade.store_runs(None);
