@@ -43,6 +43,14 @@ def put(url: str, pairs: dict[str, bytes]) -> int:
         raise Failed(f"put at {url}: {error}") from error
 
 
+def is_ready(url: str) -> bool:
+    try:
+        with urllib.request.urlopen(f"{url}/readyz", timeout=10):
+            return True
+    except (OSError, http.client.HTTPException) as error:
+        raise Failed(f"{url}/readyz: {error}") from error
+
+
 def read(cluster: Cluster, prefix: str) -> dict[str, dict[str, Any]]:
     kvs = cluster.etcdctl("--command-timeout=60s", "get", "--prefix", prefix).get("kvs", [])
     return {base64.b64decode(kv["key"]).decode(): kv for kv in kvs}
@@ -155,6 +163,8 @@ class Scenario:
 
     def check(self) -> None:
         revision = self.load.next_revision()
+        urls = [*self.primary.client_urls.values(), *self.standby.client_urls.values(), self.proxy_url, self.store_url]
+        eventually("every process to be ready", lambda: all(is_ready(url) for url in urls))
         eventually("the primary's state", self.check_primary)
         eventually(f"the standby to reach revision {revision}", lambda: self.standby_revision() >= revision)
         refused = self.standby.attempt("etcdctl", "--command-timeout=200ms", "get", "a")
