@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use braid_common::generation::Generation;
 use braid_common::version_tracker::PeerRelease;
-use braid_proto::cluster_version::Release;
+use braid_proto::cluster_version::{Gate, Release};
+use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::{ClusterId, Incarnation, Revision, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::placement_server::Placement;
 use braid_proto::pb::{
     AdmitStore, AwaitDroppedRequest, AwaitDroppedResponse, CompactRequest, CompactResponse, PlacementHeader,
-    ProxyHeartbeatRequest, ProxyHeartbeatResponse, RegisterStoreRequest, RegisterStoreResponse, RouteRequest,
-    RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
+    ProxyHeartbeatRequest, ProxyHeartbeatResponse, RaisedAlarm, RegisterStoreRequest, RegisterStoreResponse,
+    RouteRequest, RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
 use braid_world::world;
 use tokio::sync::{OwnedMutexGuard, oneshot};
@@ -473,7 +474,19 @@ impl Placement for PlacementService {
             return Err(Status::failed_precondition(format!("the proxy belongs to cluster {theirs}, this is {ours}")));
         }
         self.context.leader_cache(term).releases.on_proxy_heartbeat(&beat, release, Instant::now());
-        if let Some(why) = release.refusal(&format!("proxy {}", beat.name), self.context.cluster_version()) {
+        let version = self.context.cluster_version();
+        if let Some(why) = release.refusal(&format!("proxy {}", beat.name), version) {
+            // A listed proxy may have been running since before the upgrade, and would keep serving by its last response. Stores cannot
+            // tell it from one of 0.6 yet, so an alarm makes it reject all changes itself.
+            let is_listed = self.context.replica.read(|state| state.proxy(beat.member_id).is_some());
+            if is_listed && release.newest() < version.0 && !version.allows(Gate::Since0_7) {
+                let alarms = vec![RaisedAlarm { member_id: beat.member_id, kind: AlarmType::Corrupt.into() }];
+                return Ok(Response::new(ProxyHeartbeatResponse {
+                    header: Some(header),
+                    alarms,
+                    ..Default::default()
+                }));
+            }
             return Err(Status::failed_precondition(why));
         }
         let answer = proxies::on_heartbeat(&self.context, term, beat).await;

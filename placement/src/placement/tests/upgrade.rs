@@ -2,13 +2,15 @@
 
 use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER, VersionState};
 use braid_proto::cluster_version::Release;
+use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
     AddMember, ChangeMembersRequest, HealthRequest, JoinRequest, MemberResponse, PendingUpgrade, ProxyHeartbeatRequest,
-    QuotaReport, RemoveStore, UpgradeFinalizeRequest, UpgradeHoldRequest, UpgradeStatus, UpgradeStatusRequest,
+    QuotaReport, RaisedAlarm, RemoveStore, UpgradeFinalizeRequest, UpgradeHoldRequest, UpgradeStatus,
+    UpgradeStatusRequest,
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -345,6 +347,18 @@ async fn stores_and_proxies_of_other_releases_are_refused_by_name_and_leave_no_r
 
     assert_eq!((upgrade.hold().await.as_str(), upgrade.status().await.is_held), ("", true));
     assert_eq!((upgrade.finalize().await.as_str(), upgrade.status().await.is_held), ("", false));
+    upgrade.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_proxy_that_is_too_old_and_has_served_before_is_made_to_reject_changes() {
+    let mut upgrade = Upgrade::start(1).await;
+    assert_eq!(upgrade.proxy_beat(UNSTATED, true, false).await, Ok(()));
+    let beat = ProxyHeartbeatRequest { member_id: 50, name: "p".into(), ..Default::default() };
+    let answer = upgrade.group.leader().await.service().proxy_heartbeat(stating(UNSTATED, beat)).await;
+    let alarms = answer.expect("a refusal would leave it with its last response").into_inner().alarms;
+    assert_eq!(alarms, [RaisedAlarm { member_id: 50, kind: AlarmType::Corrupt.into() }]);
+    assert_eq!(upgrade.health("wrong_release").await.len(), 1);
     upgrade.group.stop_all().await;
 }
 

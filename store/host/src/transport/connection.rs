@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use braid_common::pool::{PeerName, ReconnectBackoff, explain};
+use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, RaftMessage, Support};
@@ -18,6 +19,8 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout};
+use tonic::Request;
+use tonic::metadata::AsciiMetadataValue;
 use tracing::{debug, info, warn};
 
 use super::reachability::HostLink;
@@ -155,7 +158,10 @@ impl RaftConnection {
         let mut client = RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        match client.stream(body).await {
+        // This connection is not a `PeerChannel`, which would add the release.
+        let mut request = Request::new(body);
+        request.metadata_mut().insert(RELEASE_HEADER, AsciiMetadataValue::from_static(OWN_RELEASE));
+        match client.stream(request).await {
             Ok(_) => "the remote side closed the stream".into(),
             Err(status) => format!("{:?}: {}", status.code(), explain(&status)),
         }
