@@ -366,7 +366,7 @@ impl Drop for AdmissionSlot {
         if !is_released {
             state.release(self.key);
         }
-        state.limit.record(self.key.period, outcome, allowed);
+        state.limit.record(self.key.period, outcome, allowed, now);
         self.lane.advance(&mut state, now);
     }
 }

@@ -13,18 +13,20 @@
 //! That fails if other work causes the saturation: calls that take longer than the window would lower the limit in every period. So:
 //!
 //! - **The limit has a floor**, and each client has a few slots beyond the limit. Both hold until the lane is *overloaded*: it rejects a
-//!   call, or admitted calls time out. The floor is then [`LIMIT_MIN`].
+//!   call, or admitted calls time out. The floor is then [`LIMIT_MIN`], as it is if the lane closes with a backlog.
 //! - **A reduction that only lowered the throughput is undone.** If calls exceed the window even at the floor, the window becomes half as
 //!   long again as their *base latency* there. The limit then grows for as long as the throughput grows with it.
 //!
 //! A higher limit does harm if gets or small writes wait in their *own queue* at the store: it moves more of them there, where the queue is
-//! not fair. So a lane has neither the higher floor nor a base latency after one of these signs of an own queue:
+//! not fair. So a lane with an own queue has neither the higher floor nor a base latency. An own queue is *suspected* if the calls were
+//! quick before they began to wait. Each of these signs *confirms* one:
 //!
-//! - The calls were quick before they began to wait.
-//! - The lane has a *backlog*: far more calls in progress than its throughput and latency explain.
-//! - The lane is overloaded, and its latency has risen with the limit. What it took for a base latency was the queue of other proxies.
+//! - The calls were quick, and now only expired ones are served.
+//! - The store serves the calls in order, and far more are in progress than their throughput and latency explain.
+//! - The store serves the calls in order, the lane has closed with a backlog, and the latency rises.
+//! - The lane is overloaded, and the latency has risen with the limit. What seemed a base latency was the queue of other proxies.
 //!
-//! If the signs mislead, the lower limit reduces the throughput. So they are dismissed once the mean throughput has halved.
+//! If the signs mislead, the lower limit reduces the throughput. So they are dismissed once the throughput has halved.
 //!
 //! A slot *expires* after the period in which its call begins and the next one. Such calls may be stuck, and must not block the others, so
 //! together they occupy at most half of a closed lane. But if only expired calls are served, they are the own queue, which drains only
@@ -52,7 +54,7 @@ const TIMEOUT_SHARE: f64 = 0.1;
 const TIMEOUT_WEIGHT: f64 = 1.0 / 16.0;
 /// The window as a multiple of the base latency, and the limit's growth per period towards it.
 const BASE_LATENCY_FACTOR: f64 = 1.5;
-/// A latency of this multiple of the base latency has followed the window, so the calls themselves cause it.
+/// A latency has risen if it is this multiple of the base latency, or of the previous period's latency.
 const RISEN_LATENCY_FACTOR: f64 = 1.4;
 const _: () = assert!(RISEN_LATENCY_FACTOR < BASE_LATENCY_FACTOR);
 /// A lane stays closed after a saturation for as long as that has lasted, up to this time. Limiting a flood interrupts the saturation, and
@@ -63,8 +65,12 @@ pub const CLOSED_AFTER_MAX: Duration = Duration::from_secs(1);
 const BACKLOG_TIME: Duration = Duration::from_secs(1);
 /// By Little's law, a load that is served has throughput × latency calls in progress. A load of twice the capacity has twice as many.
 const BACKLOG_LATENCY_FACTOR: u32 = 2;
+/// A queue would not serve a call after one that began this much later. Responses can swap places by less on their way back.
+const OVERTAKING_MIN: Duration = PERIOD.saturating_mul(2);
 /// While a backlog drains, the limit divided by this is left for new calls.
 const DRAINING_SHARE: usize = 8;
+/// The throughput of quick calls counts up to this multiple of the mean, which reaches that share of it in about half a second.
+const QUICK_TO_MEAN_MAX: f64 = 4.0;
 /// The time constant of the mean throughput. A store serves the calls of several proxies in runs, so one period can show three times a
 /// proxy's share, or nothing.
 const MEAN_THROUGHPUT_TIME: Duration = Duration::from_secs(2);
@@ -107,10 +113,16 @@ pub struct ConcurrencyLimit {
     recent_timeouts: f64,
     /// The last sign of overload, while that lasts.
     overloaded: Option<Instant>,
+    /// When the lane closed with a backlog, or calls have been queued since, while that is recent.
+    backlogged: Option<Instant>,
     /// Set while the latency of the calls is taken to come from their own queue.
     own_queue: Option<OwnQueue>,
     /// Whether the last period that served any calls served only expired ones, from the lane's own queue.
     is_draining: bool,
+    /// The mean latency of the previous period, if it served any calls.
+    previous_latency: Option<Duration>,
+    /// The latest time at which a call that was served had begun.
+    latest_served_start: Option<Instant>,
     /// The end of the last period in which timeouts were common.
     timed_out: Option<Instant>,
     /// The mean latency at the floor if that exceeded the window, or the lowest since.
@@ -131,8 +143,11 @@ pub struct ConcurrencyLimit {
 struct OwnQueue {
     /// The last sign of it, or the last time since at which calls were queued at the proxy.
     seen: Instant,
-    /// The highest mean throughput since that sign.
-    throughput: f64,
+    is_confirmed: bool,
+    /// The throughput of the last period with quick calls; 0 if it was never merely suspected.
+    quick_throughput: f64,
+    /// The highest mean throughput since it was suspected or confirmed.
+    mean_throughput_max: f64,
 }
 
 #[derive(Debug, Default)]
@@ -149,6 +164,8 @@ struct PeriodCounts {
     had_backlog: bool,
     /// Whether a call was served before its slot expired.
     served_unexpired: bool,
+    /// Whether a call was served after one that began [`OVERTAKING_MIN`] later.
+    had_overtaking: bool,
     was_saturated: bool,
     /// Calls that asked to begin beyond the limit.
     extra: usize,
@@ -168,8 +185,11 @@ impl ConcurrencyLimit {
             recent_ends: 0.0,
             recent_timeouts: 0.0,
             overloaded: None,
+            backlogged: None,
             own_queue: None,
             is_draining: false,
+            previous_latency: None,
+            latest_served_start: None,
             timed_out: None,
             base_latency: None,
             at_floor_from: 0,
@@ -192,7 +212,7 @@ impl ConcurrencyLimit {
         let since = self.closed.filter(|_| self.is_closed(now)).map(|(since, _)| since);
         if since.is_none() {
             if self.is_backlog(self.running(), Duration::ZERO) {
-                self.suspect_own_queue(now);
+                self.backlogged = Some(now);
             }
             self.calls_max = self.window_calls(self.throughput_max).max(self.running()).max(self.floor());
         }
@@ -219,6 +239,7 @@ impl ConcurrencyLimit {
     /// Records that calls are still queued. An overload does not end before its queue does.
     pub fn on_queued(&mut self, now: Instant) {
         self.overloaded = self.overloaded.and(Some(now));
+        self.backlogged = self.backlogged.and(Some(now));
         self.own_queue = self.own_queue.map(|own_queue| OwnQueue { seen: now, ..own_queue });
     }
 
@@ -263,8 +284,8 @@ impl ConcurrencyLimit {
         self.counts.releases_left = self.counts.releases_left.saturating_sub(1);
     }
 
-    /// Counts a call that has ended. `period` is that of its slot, and `allowed` the time from its admission to its deadline.
-    pub fn record(&mut self, period: Option<u64>, outcome: CallOutcome, allowed: Duration) {
+    /// Counts a call that has ended `now`. `period` is that of its slot, and `allowed` the time from its admission to its deadline.
+    pub fn record(&mut self, period: Option<u64>, outcome: CallOutcome, allowed: Duration, now: Instant) {
         self.counts.ended += 1;
         self.counts.allowed += allowed;
         if let CallOutcome::Served(took) = outcome {
@@ -272,6 +293,9 @@ impl ConcurrencyLimit {
             self.counts.latency += took;
             self.counts.had_backlog |= period.is_none_or(|period| period < self.at_floor_from);
             self.counts.served_unexpired |= period.is_some_and(|period| period + 1 >= self.period);
+            let start = now - took;
+            self.counts.had_overtaking |= self.latest_served_start > Some(start + OVERTAKING_MIN);
+            self.latest_served_start = self.latest_served_start.max(Some(start));
         }
         self.counts.timeouts += u32::from(outcome == CallOutcome::TimedOut);
     }
@@ -282,6 +306,7 @@ impl ConcurrencyLimit {
             self.calls_max = self.while_open();
         }
         self.overloaded.take_if(|last| now - *last >= OVERLOAD_MEMORY);
+        self.backlogged.take_if(|last| now - *last >= OVERLOAD_MEMORY);
         let length = match self.class {
             _ if self.closed.is_none() || self.counts.releases_left == 0 => PERIOD,
             CallClass::Scan => SCAN_PERIOD_MAX,
@@ -382,7 +407,7 @@ impl ConcurrencyLimit {
     }
 
     fn floor(&self) -> usize {
-        match self.class.is_light() && self.overloaded.is_none() && self.own_queue.is_none() {
+        match self.class.is_light() && self.overloaded.or(self.backlogged).is_none() && self.own_queue.is_none() {
             true => LIMIT_MIN.max((BURST as f64 * self.floor_share.unwrap_or(0.0)).round() as usize),
             false => LIMIT_MIN,
         }
@@ -394,26 +419,55 @@ impl ConcurrencyLimit {
         calls > LIMIT_MIN.max((self.throughput_max * time.as_secs_f64()) as usize)
     }
 
-    /// Records a sign of an own queue. Only gets and small writes have a floor high enough for that to matter.
-    fn suspect_own_queue(&mut self, now: Instant) {
-        self.own_queue = self.class.is_light().then_some(OwnQueue { seen: now, throughput: self.throughput_mean });
+    /// Only gets and small writes have a floor high enough for an own queue to matter.
+    fn update_own_queue(&mut self, counts: &PeriodCounts, now: Instant) {
+        if !self.class.is_light() {
+            return;
+        }
+        let (latency, mean) = (counts.latency.checked_div(counts.served), self.throughput_mean);
+        if self.own_queue.is_some_and(|own_queue| self.refutes(&own_queue, now))
+            && latency.is_none_or(|it| it >= WRITE_WINDOW)
+        {
+            // The floor returns. The calls that it admits at once are no backlog, and the next period's throughput does not show them yet.
+            (self.own_queue, self.is_draining, self.previous_latency) = (None, false, None);
+            return;
+        }
+        self.own_queue =
+            self.own_queue.map(|it| OwnQueue { mean_throughput_max: it.mean_throughput_max.max(mean), ..it });
+        if let Some(latency) = latency {
+            let new = OwnQueue { seen: now, is_confirmed: false, quick_throughput: 0.0, mean_throughput_max: mean };
+            if latency < WRITE_WINDOW {
+                // The first proxy of a flood has the store to itself for a moment. The mean tells that from a lasting throughput.
+                let quick_throughput = self.throughput.min(QUICK_TO_MEAN_MAX * mean);
+                self.own_queue = Some(OwnQueue { quick_throughput, ..new });
+            } else if self.closed.is_some() && self.confirms_own_queue(counts, latency) {
+                self.own_queue = Some(OwnQueue { is_confirmed: true, ..self.own_queue.unwrap_or(new) });
+            }
+            self.is_draining = (self.own_queue.is_some() || self.backlogged.is_some()) && !counts.served_unexpired;
+        }
+        self.previous_latency = latency;
     }
 
-    fn update_own_queue(&mut self, counts: &PeriodCounts, now: Instant) {
-        let (mean, was_suspected) = (self.throughput_mean, self.own_queue.is_some());
-        self.own_queue = self
-            .own_queue
-            .filter(|own_queue| now - own_queue.seen < OVERLOAD_MEMORY && 2.0 * mean >= own_queue.throughput)
-            .map(|own_queue| OwnQueue { throughput: own_queue.throughput.max(mean), ..own_queue });
-        let Some(latency) = counts.latency.checked_div(counts.served) else { return };
-        let has_new_backlog = !was_suspected && self.closed.is_some() && self.is_backlog(self.in_progress(), latency);
-        let has_risen = self.overloaded.is_some()
-            && self.calls_max > LIMIT_MIN
-            && self.base_latency.is_some_and(|base| latency > base.mul_f64(RISEN_LATENCY_FACTOR));
-        if latency < WRITE_WINDOW || has_new_backlog || has_risen {
-            self.suspect_own_queue(now);
-        }
-        self.is_draining = self.own_queue.is_some() && !counts.served_unexpired;
+    /// Whether `own_queue` is outdated, or the lower limit has only reduced the throughput.
+    fn refutes(&self, own_queue: &OwnQueue, now: Instant) -> bool {
+        now - own_queue.seen >= OVERLOAD_MEMORY
+            || 2.0 * self.throughput_mean < own_queue.mean_throughput_max
+            || (!own_queue.is_confirmed && 2.0 * self.throughput_max <= own_queue.quick_throughput)
+    }
+
+    /// Whether a period with these `counts` and this mean `latency` shows one of the signs in the module's documentation.
+    fn confirms_own_queue(&self, counts: &PeriodCounts, latency: Duration) -> bool {
+        let has_risen_from = |earlier: Option<Duration>| {
+            latency > LIGHT_WINDOW && earlier.is_some_and(|earlier| latency > earlier.mul_f64(RISEN_LATENCY_FACTOR))
+        };
+        let has_closed_with_backlog = self.backlogged.is_some();
+        // The first period that serves calls may have served them for only a part of its time.
+        let knows_throughput = self.previous_latency.is_some() || has_closed_with_backlog;
+        let grows = (knows_throughput && self.is_backlog(self.in_progress(), latency))
+            || (has_closed_with_backlog && has_risen_from(self.previous_latency));
+        (self.own_queue.is_some() && !counts.served_unexpired)
+            || (grows && !counts.had_overtaking)
+            || (self.overloaded.is_some() && self.calls_max > LIMIT_MIN && has_risen_from(self.base_latency))
     }
 
     /// Timeouts are overload if they are common, or if the lane has enough calls to be their cause.

@@ -238,6 +238,20 @@ async fn load_is_served_when_a_neighbour_makes_the_store_respond_in_bursts() {
     }
 }
 
+/// The first calls that end show only a part of the throughput, which must not count as the capacity.
+#[tokio::test(start_paused = true)]
+async fn load_on_a_store_that_a_neighbour_has_slowed_is_no_backlog() {
+    for (rate, shortest_ms, spread_ms) in [(100, 500, 1), (100, 250, 500), (300, 400, 800)] {
+        let server = Server::busy(CallClass::Write, TICK);
+        let call = |number: u64| {
+            let (server, latency) = (Arc::clone(&server), shortest_ms + number * 7_919 % spread_ms);
+            async move { server.call_with(1, 5 * SECOND, async { sleep(Duration::from_millis(latency)).await }).await }
+        };
+        let ends = offer(rate, 16, call).await;
+        assert_eq!(served(&ends).len(), ends.len(), "{rate} calls a second of {shortest_ms} ms and more");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_store_that_slows_down_does_not_stop_the_queue_until_its_backlog_is_done() {
     // An overloaded lane has no slots beyond its limit, so the backlog has to expire first.

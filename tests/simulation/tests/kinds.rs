@@ -8,11 +8,12 @@ use braid_simulation::{run, subprocess};
 /// A fault that one flood in ten shows escapes so many with a chance of 1.5 %.
 const FLOODS: u64 = 40;
 /// The other cheap kinds, and how many seeds of each `make test` runs. `make test-all` runs three times as many.
-const CHEAP_KINDS: [(&str, u64); 8] = [
+const CHEAP_KINDS: [(&str, u64); 9] = [
     ("mixed", 8),
     ("permissions", 4),
     ("partial-failure", 6),
     ("long-work", 4),
+    ("small-disks", 4),
     ("fault-scenario", 8),
     ("reused-ids", 4),
     ("partitioned-follower", 4),
