@@ -199,6 +199,7 @@ fn others_are_served_while_the_keys_of_a_lease_are_listed() {
     script.submit(3, put("a", 0));
     assert_eq!(script.go_on(10), 11);
     assert!(matches!(script.answer(3), region_response::Result::Put(_)));
+    assert!(matches!(script.answer(4), region_response::Result::AttachedKeys(page) if page.more));
     assert_eq!(script.answered(2), None);
     script.resume();
     script.go_on(11);
