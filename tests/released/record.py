@@ -114,7 +114,7 @@ def configure(cluster: Cluster) -> list[Check]:
     cluster.change("store", "weight", ids["n2"], "2")
     settings = [{"name": name, "value": value} for name, value in SETTINGS.items()]
     stores: list[dict[str, Any]] = [{"name": name, "id": int(ids[name]), "state": "up"} for name in sorted(ids)]
-    stores[0]["labels"], stores[1]["weight"] = {"disk": "ssd"}, 2
+    stores[0]["labels"], stores[1]["weight"] = {"disk": "ssd"}, 2.0
     if program.has("admin store evict-leaders"):
         cluster.change("store", "evict-leaders", ids["n3"], "--wait")
         stores[2] |= pick(cluster.admin("store", "show", ids["n3"])["store"], "labels") | {"leaders": 0}
