@@ -11,8 +11,11 @@ use braid_host::{Host, PeerHandle};
 use braid_planner::RegionMap;
 use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::{ClusterId, StoreId, Term};
+use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, StateSummary, Store};
+use braid_proto::pb::{
+    AllocateIds, ClusterEvent, HoldPeers, MemberResponse, PlacementHeader, Region, StateSummary, Store,
+};
 use braid_world::{crashes, world};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use thiserror::Error;
@@ -22,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use crate::auth_versions::{AuthFollowers, AuthNotifiers};
 use crate::bootstrap::BootstrapPlan;
 use crate::dispatch::{DispatchConfig, OperatorDispatcher};
-use crate::event_log::ClusterEventLog;
+use crate::event_log::{ClusterEventLog, event};
 use crate::heatmap::HeatmapHistory;
 use crate::last_hour::LastHour;
 use crate::liveness::LivenessTracker;
@@ -31,13 +34,12 @@ use crate::membership::member_client::{MemberRpc, MemberStatusResult};
 use crate::membership::member_dir::MemberDir;
 use crate::membership::member_list::{self, MemberConfig};
 use crate::quotas::QuotaTracker;
+use crate::release_reports::{HeartbeatReports, MemberReports};
 use crate::state::{PlacementApplyResult, PlacementState, StoreRecord};
 use crate::state_machine::{PlacementReplica, PlacementRole, ProposeError, REGION};
 use crate::store_admin::StoreOrders;
 use crate::store_overview::{StoreOverview, VersionedAddresses};
 use crate::unsafe_recovery::inventory::InventoryCollector;
-use crate::upgrade::reports::{HeartbeatReports, MemberReports};
-use crate::upgrade::version_state;
 
 /// How long a change waits for the previous one.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -269,7 +271,7 @@ impl PlacementContext {
 
     /// The cluster version in this member's copy of the state, or the one with which it would found the cluster.
     pub fn cluster_version(&self) -> ClusterVersion {
-        self.replica.read(version_state).map_or_else(|| self.founding_version(), |state| state.version)
+        self.replica.read(PlacementState::version_state).map_or_else(|| self.founding_version(), |state| state.version)
     }
 
     /// The version with which this member would found the cluster. A member of the previous release could not apply the entries of a newer
@@ -278,6 +280,14 @@ impl PlacementContext {
         let reports = self.founders.iter().filter_map(|founder| self.member_reports.get(founder.id));
         let releases = reports.map(|(report, _)| report.release.newest().max(Release::PREVIOUS));
         ClusterVersion(releases.fold(self.first_version.0, Release::min))
+    }
+
+    /// Logs that a process was refused for its release, and makes an event of it. The process may keep trying.
+    pub fn record_refusal(&self, term: Term, why: &str) {
+        let refusal = ClusterEvent { is_warning: true, ..event(term, Kind::ClusterVersion) };
+        if self.event_log.record_once(refusal, why.to_owned()) {
+            tracing::warn!(why, "refused a process of another release");
+        }
     }
 
     /// The generation of this member's copy of the state.
@@ -365,7 +375,7 @@ impl PlacementContext {
     /// The header of an answer, and the term in which this member leads. Without the leader lease the header is a refusal.
     pub fn header(&self) -> (PlacementHeader, Option<Term>) {
         let (cluster_id, generation) = (self.cluster_id.0, self.generation().0);
-        let versions = self.replica.read(version_state);
+        let versions = self.replica.read(PlacementState::version_state);
         let header = PlacementHeader {
             cluster_id,
             member: self.member,

@@ -54,6 +54,7 @@ mod planning_thread;
 mod proxies;
 mod quotas;
 mod readiness;
+mod release_reports;
 mod replica_check;
 pub mod sequencer;
 mod service;

@@ -204,9 +204,7 @@ pub async fn remove(context: &PlacementContext, term: Term, id: u64) -> Result<(
     };
     let name = &proxy.name;
     if context.members().iter().any(|member| member.id == id) {
-        let why = format!(
-            "braid: {name} is a member of the placement group, and this server's version is too old to remove it"
-        );
+        let why = format!("braid: {name} is a member of the placement group, which is changing; repeat the command");
         return Err(refused(Code::FailedPrecondition, why));
     }
     if context.leader_cache(term).liveness.proxy_unresponsive_for(id, Instant::now()) < PROXY_DOWN {

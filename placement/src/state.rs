@@ -48,6 +48,7 @@ mod upgrade;
 pub use proxies::PROXIES_KEPT_MAX;
 use rows::StateRow;
 pub use stores::{DrainRecord, StoreRecord};
+pub(crate) use upgrade::rising_if;
 
 /// Version of the format of all rows. A member that finds a newer one does not start. Format 1 is that of cluster version 0.6.
 pub const FORMAT: u32 = 2;

@@ -12,23 +12,22 @@
 use std::time::Duration;
 
 use braid_common::version_tracker::VersionState;
-use braid_proto::cluster_version::{ClusterVersion, Gate, Release};
+use braid_proto::cluster_version::{ClusterVersion, Gate};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::Term;
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{ClusterEvent, PendingUpgrade, UpgradeStatus};
+use braid_proto::pb::{PendingUpgrade, UpgradeStatus};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::context::PlacementContext;
 use crate::event_log::event;
 use crate::membership::{InboundFilter, fetch_all_statuses};
-use crate::state::PlacementState;
+use crate::state::{PlacementState, rising_if};
 use countdown::{Countdown, CountdownStep};
 use survey::Survey;
 
 pub mod countdown;
-pub mod reports;
 pub mod survey;
 
 /// How often processes are checked while a version is pending.
@@ -39,15 +38,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time, `finalize` responds even if the version is still rising. Shorter than clients wait.
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// What `state` tells processes about the version; `None` before the cluster is founded.
-pub fn version_state(state: &PlacementState) -> Option<VersionState> {
-    state.cluster_id().is_valid().then(|| rising_if(state.cluster_version(), state.upgrade().is_finalizing))
-}
-
-fn rising_if(version: ClusterVersion, is_finalizing: bool) -> VersionState {
-    VersionState { version, min_release: if is_finalizing { Release::CURRENT } else { version.0 } }
-}
 
 /// Passes the version in this member's state on to its process, for as long as it is polled.
 pub async fn follow_state(context: &PlacementContext) {
@@ -88,7 +78,7 @@ pub async fn ignore_old_members(context: &PlacementContext, gate: &InboundFilter
 pub async fn run(context: &PlacementContext, term: Term) {
     let mut countdown = Countdown::default();
     loop {
-        let (state, pending) = context.replica.read(|state| (version_state(state), state.upgrade()));
+        let (state, pending) = context.replica.read(|state| (state.version_state(), state.upgrade()));
         let stepped = match state {
             None => Ok(()),
             Some(state) if state.version < ClusterVersion::CURRENT => step(context, term, &mut countdown).await,
@@ -165,14 +155,6 @@ pub async fn finalize(context: &PlacementContext, term: Term) -> Result<(), Stri
     let has_risen = states.wait_for(|state| state.is_some_and(|(version, _)| version > survey.version));
     _ = tokio::time::timeout_at(deadline, has_risen).await;
     Ok(())
-}
-
-/// Logs that a process was refused, and makes an event of it. The process may keep trying.
-pub fn record_refusal(context: &PlacementContext, term: Term, why: &str) {
-    let refusal = ClusterEvent { is_warning: true, ..event(term, Kind::ClusterVersion) };
-    if context.event_log.record_once(refusal, why.to_owned()) {
-        tracing::warn!(why, "refused a process of another release");
-    }
 }
 
 /// Asks all members, and takes the last reports of stores and proxies.

@@ -267,9 +267,8 @@ impl GuardInheritance {
 ///
 /// In cases 1 and 3, revocation lists are [merged](union_of_crls) instead.
 fn choose(held: Option<&Guard>, offered: &[&Guard], is_complete: bool) -> Option<Guard> {
-    // A member of 0.2.0 cannot send its revocation lists.
-    let usable = offered.iter().copied().filter(|guard| guard.has_names() || guard.digest != 0);
-    let (saved, mut flagged): (Vec<&Guard>, Vec<&Guard>) = usable.partition(|guard| guard.is_inherited);
+    let (saved, mut flagged): (Vec<&Guard>, Vec<&Guard>) =
+        offered.iter().copied().partition(|guard| guard.is_inherited);
     // One member's `*` does not open a peer port that the list of another closes.
     if !flagged.iter().all(|guard| guard.allows_all()) {
         flagged.retain(|guard| guard.kind() != GuardKind::PeerNames || !guard.allows_all());
@@ -386,6 +385,5 @@ mod tests {
         let chosen = |digest| choose(Some(&held), &[&list(digest)], true).expect("a member has one");
         assert_eq!(chosen(1), held);
         assert!(lacks_contents(&chosen(2)));
-        assert_eq!(chosen(0), held, "a member of an older version cannot send its own");
     }
 }

@@ -21,7 +21,6 @@ use crate::membership::{change, dir_trust, force_new_cluster, lost_changes, repl
 use crate::state::PlacementState;
 use crate::state_machine::propose_change;
 use crate::store_overview::address;
-use crate::upgrade;
 
 /// How long the leader works on one request. The member repeats it.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -82,7 +81,7 @@ pub async fn join(context: &PlacementContext, term: Term, request: JoinRequest, 
     let Some(handle) = context.peer() else { return waits("the placement group is not bootstrapped".to_owned()) };
     let _one_at_a_time = context.joining.lock().await;
     if let Some(why) = release_refusal(context, &request, release).await {
-        upgrade::record_refusal(context, term, &why);
+        context.record_refusal(term, &why);
         return waits(why);
     }
     if let Some(refusal) = check_in(context, term, &request).await {

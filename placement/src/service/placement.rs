@@ -29,9 +29,9 @@ use crate::init_cluster;
 use crate::liveness::{HeartbeatOutcome, IncarnationVerdict};
 use crate::membership::stale_member;
 use crate::proxies;
+use crate::release_reports::ReleaseReport;
 use crate::state::{PlacementApplyResult, StoreRecord};
 use crate::state_machine::ProposeError;
-use crate::upgrade::{self, reports::ReleaseReport};
 
 /// How many routes one response contains at most.
 const ROUTES_MAX: usize = 1_024;
@@ -60,7 +60,7 @@ impl PlacementService {
     /// Why the store `name` must not take part with its release. Records a refusal.
     fn release_refusal(&self, term: Term, name: &str, release: PeerRelease) -> Option<String> {
         let why = release.refusal(&format!("store {name}"), self.context.cluster_version())?;
-        upgrade::record_refusal(&self.context, term, &why);
+        self.context.record_refusal(term, &why);
         Some(why)
     }
 

@@ -1,12 +1,23 @@
 //! The cluster version, and the entry that raises it. `crate::upgrade` decides when that entry is proposed.
 
-use braid_proto::cluster_version::ClusterVersion;
+use braid_common::version_tracker::VersionState;
+use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::pb::PendingUpgrade;
 
 use super::rows::StateRow;
 use super::{PlacementApplyResult, PlacementState, rejected};
 
+/// What processes are told about a cluster of `version`. Once it `is_finalizing`, they close their directories to the previous release.
+pub fn rising_if(version: ClusterVersion, is_finalizing: bool) -> VersionState {
+    VersionState { version, min_release: if is_finalizing { Release::CURRENT } else { version.0 } }
+}
+
 impl PlacementState {
+    /// What this state tells processes about the version; `None` before the cluster is founded.
+    pub fn version_state(&self) -> Option<VersionState> {
+        self.cluster_id.is_valid().then(|| rising_if(self.version, self.upgrade.is_finalizing))
+    }
+
     /// The cluster version; [`ClusterVersion::INITIAL`] before the cluster's first entry.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.version

@@ -16,8 +16,8 @@ use braid_proto::text::counted;
 use tokio::time::Instant;
 
 use super::countdown::{RISE_AFTER, UpgradeReadiness};
-use super::reports::ReleaseReport;
 use crate::context::{LeaderCache, PlacementContext};
+use crate::release_reports::ReleaseReport;
 use crate::state::PlacementState;
 
 /// How many processes a text names.
@@ -101,7 +101,7 @@ impl Survey {
             proxies.retain(|proxy| processes.iter().all(|member| member.id != proxy.id));
             processes.extend(stores(state, leader_cache, heard_after));
             processes.extend(proxies);
-            let version = super::version_state(state).map_or_else(|| context.founding_version(), |known| known.version);
+            let version = state.version_state().map_or_else(|| context.founding_version(), |known| known.version);
             Self::new(version, state.upgrade(), processes)
         })
     }

@@ -10,6 +10,7 @@ use std::future::poll_fn;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER};
 use braid_loadtest::process::{ChildProcess, free_port};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
@@ -153,7 +154,9 @@ impl AccessServer {
         body: &str,
         headers: &[&str],
     ) -> Vec<AccessOutcome> {
-        let body = self.files.path(body);
+        // Without a release, a peer port takes a call for one of 0.6, and refuses it whatever its path is.
+        let release = format!("{RELEASE_HEADER}: {OWN_RELEASE}");
+        let (body, headers) = (self.files.path(body), &[headers, &[&release]].concat());
         match version {
             Version::HTTP_2 => {
                 let body = Bytes::from(fs::read(body).expect("written"));

@@ -88,12 +88,14 @@ fn a_pending_version_is_shown_can_be_held_and_waits_for_a_server_that_is_down() 
     drop(browser);
 
     let before = formats(&cluster);
-    cluster.process("n3").kill().unwrap();
+    let mut n3 = cluster.processes.pop().unwrap();
+    n3.kill().unwrap();
     wait_for_state(&mut cluster, "waiting");
     let (_, refusal) = cluster.admin_gives_up(&["upgrade", "finalize", "--yes"]);
     assert!(refusal.starts_with("cannot finalize the upgrade: ") && refusal.contains("n3"), "{refusal}");
     assert_eq!(formats(&cluster), before);
-    cluster.process("n3").restart().unwrap();
+    n3.restart().unwrap();
+    cluster.processes.push(n3);
     wait_for_state(&mut cluster, "held");
 
     let status = cluster.admin(&["upgrade", "finalize", "--yes"]);

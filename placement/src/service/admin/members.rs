@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_proto::cluster_version::Release;
 use braid_proto::election_timing;
 use braid_proto::pb::{HealthResponse, MemberState, PlacementHeader, RegionReport};
 use futures::future::join_all;
@@ -120,8 +121,10 @@ pub fn without_leader(context: &PlacementContext, members: Vec<MemberState>) -> 
     let text = leaderless(me.map_or("", |me| &me.name), &members);
     let mut found = HealthFindings::default();
     found.outage(Kind::NoPlacementLeader, text);
+    // Without the release, the caller would take this member for one of 0.6, and might refuse its answer.
+    let (cluster_id, release) = (context.cluster_id.0, Release::CURRENT.to_wire());
     HealthResponse {
-        header: Some(PlacementHeader { cluster_id: context.cluster_id.0, ..PlacementHeader::default() }),
+        header: Some(PlacementHeader { cluster_id, release, ..PlacementHeader::default() }),
         members,
         ..found.into_response()
     }

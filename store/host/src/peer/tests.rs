@@ -261,9 +261,9 @@ impl Leader {
 fn a_target_is_told_to_take_over_only_when_it_has_applied_every_change_of_peers() {
     let mut leader = Leader::new();
     let ended = leader.transfer(Some(LeaderCause::Ordered));
-    assert!(!leader.hear(MessageType::MsgHeartbeatResponse, 1, 0), "it could not campaign");
+    assert!(!leader.hear(MessageType::MsgHeartbeatResponse, 1, Leader::COMMITTED), "it could not campaign");
     assert!(!leader.hear(MessageType::MsgHeartbeatResponse, 2, 1), "it has no data yet");
-    assert!(leader.hear(MessageType::MsgHeartbeatResponse, 2, 0));
+    assert!(leader.hear(MessageType::MsgHeartbeatResponse, 2, Leader::COMMITTED));
     assert!(ended.try_recv().is_err());
 }
 
@@ -289,15 +289,6 @@ fn a_restarted_target_is_told_to_take_over_only_when_it_can_get_votes() {
     let ended = leader.transfer(Some(LeaderCause::Ordered));
     assert!(!leader.hear(MessageType::MsgHeartbeatResponse, 2, Leader::COMMITTED), "it is another incarnation");
     assert!(ended.try_recv().is_err());
-}
-
-#[test]
-fn an_heir_that_never_says_what_it_has_applied_only_has_to_answer() {
-    let mut leader = Leader::new();
-    let ended = leader.transfer(None);
-    assert!(ended.try_recv().is_err());
-    leader.wait(1, 0);
-    assert_eq!(ended.try_recv(), Ok(Ok(())));
 }
 
 #[test]

@@ -196,12 +196,12 @@ mod tests {
         let notices = vec![finding("notice", "calls_refused", "all calls are refused")];
         let alone = HealthView::from(HealthResponse { notices: notices.clone(), ..HealthResponse::default() });
         assert_eq!((alone.code(), alone.healthy, alone.text().as_str()), (0, true, "all calls are refused\n"));
-        let findings = vec![finding("warning", "", "s3")];
+        let findings = vec![finding("warning", "space", "s3")];
         let both = HealthView::from(HealthResponse { findings, notices, ..HealthResponse::default() });
         assert_eq!(both.text(), "all calls are refused\n\nSEVERITY  FINDING\nwarning   s3\n");
         let json = serde_json::to_value(both).unwrap();
         assert_eq!(json["notices"][0]["kind"], "calls_refused");
-        assert_eq!(json["findings"], serde_json::json!([{"severity": "warning", "text": "s3"}]));
+        assert_eq!(json["findings"], serde_json::json!([{"severity": "warning", "kind": "space", "text": "s3"}]));
     }
 
     #[test]

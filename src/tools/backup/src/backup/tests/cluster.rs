@@ -186,7 +186,10 @@ impl Cluster {
 
     /// Takes reports at a port until the runtime ends.
     pub fn listen(&self, port: TcpListener) {
-        let served = Server::builder().add_service(ArchivalServer::new(self.clone()));
+        let accepted = [("content-type", "application/grpc"), ("grpc-status", "0")];
+        let routes = Routes::new(ArchivalServer::new(self.clone())).into_axum_router();
+        let routes = routes.route("/braid.Version/Check", post(move || ready(accepted)));
+        let served = Server::builder().add_routes(routes.into());
         tokio::spawn(served.serve_with_incoming(TcpListenerStream::new(port)));
     }
 
