@@ -20,6 +20,7 @@ use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, AuthUserAddRequest, PutRequest, RangeRequest};
+use braid_proto::pb::ClosedBy;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::{sleep, timeout};
@@ -112,6 +113,18 @@ fn play(site: &Rc<RecoveryScenario>, seed: u64) -> Result<(), String> {
     Ok(())
 }
 
+/// Whether the key and the value of a row of placement hold a certain thing.
+type RowMatcher = fn(&[u8], &[u8]) -> bool;
+
+fn has_user(key: &[u8], value: &[u8]) -> bool {
+    [key, value].iter().any(|bytes| bytes.windows(USER.len()).any(|part| part == USER.as_bytes()))
+}
+
+/// See `placement/src/state/rows.rs`.
+fn is_closed_by_migration(key: &[u8], value: &[u8]) -> bool {
+    key.ends_with(b"f") && value == ClosedBy { migration: true, restore: false }.encode_to_vec()
+}
+
 /// The machines, and what the operator and the client know.
 #[derive(Default)]
 struct RecoveryScenario {
@@ -123,8 +136,8 @@ struct RecoveryScenario {
     running: RefCell<BTreeSet<ComputerId>>,
     /// Why processes have ended by themselves since they were last started.
     ends: RefCell<BTreeMap<ComputerId, String>>,
-    /// What no recovery may lose, as it appears in placement's rows, until one has had to.
-    guarded: RefCell<Vec<(&'static str, Vec<u8>)>>,
+    /// What no recovery may lose, and how to recognise its row, until one has had to.
+    guarded: RefCell<Vec<(&'static str, RowMatcher)>>,
     recoveries: Cell<u32>,
     /// The newest revision that a put has got. Its key is the number of puts until then.
     newest: Cell<i64>,
@@ -171,9 +184,9 @@ impl RecoveryScenario {
         let behind = 1 + random.below(self.servers);
         let other = 1 + behind % self.servers;
         self.kill(behind).await;
-        self.guarded.borrow_mut().push(("a user", USER.into()));
+        self.guarded.borrow_mut().push(("a user", has_user));
         if closes {
-            self.guarded.borrow_mut().push(("the alarm that closes the cluster", UNFINISHED_MOVE.encode_to_vec()));
+            self.guarded.borrow_mut().push(("the alarm that closes the cluster", is_closed_by_migration));
         }
         let began = computers::elapsed();
         while self.known_by(other).len() < self.guarded.borrow().len() {
@@ -348,11 +361,8 @@ impl RecoveryScenario {
     /// Which of the guarded things are in the rows of `member`.
     fn known_by(&self, member: ComputerId) -> Vec<&'static str> {
         let rows = self.machine(member).dir.lock().disks[0].rows("placement");
-        let has = |bytes: &[u8]| {
-            let is_in = |text: &[u8]| text.windows(bytes.len()).any(|part| part == bytes);
-            rows.iter().any(|(key, value)| is_in(key) || is_in(value))
-        };
-        self.guarded.borrow().iter().filter(|(_, bytes)| has(bytes)).map(|(thing, _)| *thing).collect()
+        let has = |matches: RowMatcher| rows.iter().any(|(key, value)| matches(key, value));
+        self.guarded.borrow().iter().filter(|(_, matches)| has(*matches)).map(|(thing, _)| *thing).collect()
     }
 
     fn machine(&self, server: ComputerId) -> &SimMachine {

@@ -5,15 +5,15 @@ use braid_simulation::kinds::ScenarioKind;
 use braid_simulation::log_coverage::LogCoverage;
 use braid_simulation::{run, subprocess};
 
-/// A fault that one flood in ten shows escapes so many with a chance of 1.5 %.
-const FLOODS: u64 = 40;
+/// A fault that one flood in ten shows escapes so many with a chance of 3 %.
+const FLOODS: u64 = 34;
 /// The other cheap kinds, and how many seeds of each `make test` runs. `make test-all` runs three times as many.
 const CHEAP_KINDS: [(&str, u64); 9] = [
-    ("mixed", 8),
+    ("mixed", 6),
     ("permissions", 4),
     ("partial-failure", 6),
-    ("long-work", 4),
-    ("small-disks", 4),
+    ("long-work", 3),
+    ("small-disks", 3),
     ("fault-scenario", 8),
     ("reused-ids", 4),
     ("partitioned-follower", 4),

@@ -208,11 +208,14 @@ pub fn is_found_without_its_rule(scenario: FaultScenario) {
         FaultScenario::SlowMove | FaultScenario::Partition | FaultScenario::ScaleIn => unreachable!("it tests no rule"),
     };
     // As for every broken rule, leaders must not gather: a breach then shows only by chance.
-    let setup = || SimSetup { cpu: None, ..with_fault_scenario(scenario, SimSetup::of(1)) };
-    let report = run(SimSetup { broken: Some(rule), ..setup() });
-    assert!(report.findings().contains(symptom), "{scenario:?} without {rule}: {report}");
+    let setup = |seed| SimSetup { cpu: None, ..with_fault_scenario(scenario, SimSetup::of(seed)) };
+    // A breach of K3 shows only if a question falls between two reports, and every change of the servers shifts those.
+    let seeds = if rule == "K3" { 1..=6 } else { 1..=1 };
+    let mut reports = seeds.map(|seed| run(SimSetup { broken: Some(rule), ..setup(seed) }));
+    let report = reports.find(|report| report.findings().contains(symptom));
+    let report = report.unwrap_or_else(|| panic!("{scenario:?} without {rule} shows no {symptom:?}"));
     assert_eq!(report.faults == 0, scenario == FaultScenario::Handover);
-    let control = run(setup());
+    let control = run(setup(report.setup.seed));
     assert!(control.is_ok(), "{scenario:?} with {rule}: {control}");
 }
 
