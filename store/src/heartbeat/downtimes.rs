@@ -26,7 +26,7 @@ impl StoreDowntimes {
             lived_ms: later(store.lived_ms),
         };
         let stores = word.stores.iter().map(store).collect();
-        Some(StoreTimes { said_ms: word.said_ms + passed, stores, ..StoreTimes::default() })
+        Some(StoreTimes { said_ms: word.said_ms + passed, stores })
     }
 }
 
