@@ -29,8 +29,8 @@
 //! If the signs mislead, the lower limit reduces the throughput. So they are dismissed once the throughput has halved.
 //!
 //! A slot *expires* after the period in which its call begins and the next one. Such calls may be stuck, and must not block the others, so
-//! together they occupy at most half of a closed lane. But if only expired calls are served, they are the own queue, which drains only
-//! while few calls begin. They then occupy all but an eighth of the lane.
+//! together they occupy at most half of a closed lane. But if only expired calls are served, and slowly, they are the own queue, which
+//! drains only while few calls begin. They then occupy all but an eighth of the lane.
 
 use std::time::Duration;
 
@@ -443,7 +443,9 @@ impl ConcurrencyLimit {
             } else if self.closed.is_some() && self.confirms_own_queue(counts, latency) {
                 self.own_queue = Some(OwnQueue { is_confirmed: true, ..self.own_queue.unwrap_or(new) });
             }
-            self.is_draining = (self.own_queue.is_some() || self.backlogged.is_some()) && !counts.served_unexpired;
+            // On a fast store, periods are short, and slots also expire without a backlog. Fewer calls would only make its batches smaller.
+            let serves_backlog = !counts.served_unexpired && latency > LIGHT_WINDOW;
+            self.is_draining = serves_backlog && (self.own_queue.is_some() || self.backlogged.is_some());
         }
         self.previous_latency = latency;
     }
