@@ -5,6 +5,7 @@ use braid_proto::id::RegionId;
 
 use super::RaftPeer;
 use super::conf_change::proposal_callback;
+use super::proposals::WaitingProposal;
 use crate::ProposalOutcome;
 use crate::admin::conf_change::{AdminCallback, ChangeRejected};
 use crate::admin::merge::{bumped, frozen, merged, thawed};
@@ -28,6 +29,15 @@ impl RaftPeer {
             }
         };
         let answer = proposal_callback(done);
+        if matches!(entry, AdminEntry::Bump(_)) {
+            // Nobody serves the source's keys until the merge is cancelled, and the target has not drained. Its writes may take all room in
+            // the log for as long as they last, so the entry waits for its turn among them.
+            let (context, data) = entry.encode();
+            if let Err(proposal) = self.append_in_order(WaitingProposal { context, data, done: answer }) {
+                (proposal.done)(ProposalOutcome::Dropped);
+            }
+            return;
+        }
         if !self.append_admin(&entry) {
             return answer(ProposalOutcome::Dropped);
         }

@@ -89,6 +89,8 @@ impl ProposalQueue {
 }
 
 pub struct WaitingProposal {
+    /// The kind of one of the host's own entries. Empty for a data entry.
+    pub context: Bytes,
     pub data: Bytes,
     pub done: ProposalCallback,
 }
@@ -195,7 +197,9 @@ mod tests {
         proposals.appended(8, 3, done(&seen, 8));
         proposals.appended(12, 3, done(&seen, 12));
         let mut waiting = WaitingProposals::default();
-        assert!(waiting.push(WaitingProposal { data: Bytes::new(), done: done(&seen, 99) }).is_ok());
+        assert!(
+            waiting.push(WaitingProposal { context: Bytes::new(), data: Bytes::new(), done: done(&seen, 99) }).is_ok()
+        );
         proposals.on_snapshot(10, 3);
         assert_eq!(*seen.lock(), [(8, ProposalOutcome::Unknown)]);
         drop(waiting);
@@ -216,7 +220,8 @@ mod tests {
     #[test]
     fn waiting_is_bounded_and_keeps_its_order() {
         let mut waiting = WaitingProposals::default();
-        let proposal = |bytes| WaitingProposal { data: vec![0; bytes].into(), done: Box::new(|_| ()) };
+        let proposal =
+            |bytes| WaitingProposal { context: Bytes::new(), data: vec![0; bytes].into(), done: Box::new(|_| ()) };
         assert!(waiting.push(proposal(WAITING_BYTES_MAX)).is_ok());
         assert!(waiting.push(proposal(1)).is_err());
         let first = waiting.pop().unwrap();

@@ -28,20 +28,24 @@ impl RaftPeer {
             done(ProposalOutcome::Dropped);
             return self.step_down(term);
         }
-        let done = metrics::proposed(done);
-        let is_next = self.leader_state().is_none_or(|leader_state| leader_state.waiting.is_empty());
-        sabotage!(O3, let is_next = true);
-        if is_next && self.append_data(&data) {
-            return self.track_last_proposal(done);
-        }
-        let proposal = WaitingProposal { data, done };
-        let waits = match self.leader_state_mut() {
-            Some(leader_state) => leader_state.waiting.push(proposal),
-            None => Err(proposal),
-        };
-        if let Err(proposal) = waits {
+        let proposal = WaitingProposal { context: Bytes::new(), data, done: metrics::proposed(done) };
+        if let Err(proposal) = self.append_in_order(proposal) {
             (proposal.done)(ProposalOutcome::Dropped);
             self.step_down(term);
+        }
+    }
+
+    /// Appends a proposal after all earlier ones, at once or when raft has room for it. Returns the proposal if too many are waiting.
+    pub(super) fn append_in_order(&mut self, proposal: WaitingProposal) -> Result<(), WaitingProposal> {
+        let is_next = self.leader_state().is_none_or(|leader_state| leader_state.waiting.is_empty());
+        sabotage!(O3, let is_next = true);
+        if is_next && self.append_proposal(&proposal) {
+            self.track_last_proposal(proposal.done);
+            return Ok(());
+        }
+        match self.leader_state_mut() {
+            Some(leader_state) => leader_state.waiting.push(proposal),
+            None => Err(proposal),
         }
     }
 
@@ -52,7 +56,7 @@ impl RaftPeer {
         };
         let mut waiting = std::mem::take(&mut leader_state.waiting);
         while let Some(oldest) = waiting.pop() {
-            if self.append_data(&oldest.data) {
+            if self.append_proposal(&oldest) {
                 self.track_last_proposal(oldest.done);
                 continue;
             }
@@ -86,8 +90,9 @@ impl RaftPeer {
         self.handle.applied_index() < freeze || self.handle.frozen().is_some()
     }
 
-    fn append_data(&mut self, data: &Bytes) -> bool {
-        let appended = self.append(Entry { data: data.clone(), ..Entry::default() });
+    fn append_proposal(&mut self, proposal: &WaitingProposal) -> bool {
+        let (context, data) = (proposal.context.clone(), proposal.data.clone());
+        let appended = self.append(Entry { context, data, ..Entry::default() });
         if appended {
             self.mark_commit_sent();
         }

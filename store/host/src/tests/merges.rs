@@ -13,6 +13,7 @@ use super::kv::{Event, Kv, assert_indexed, merge_row};
 use super::net::is;
 use crate::log::{LogOp, LogWrite};
 use crate::meta::RaftState;
+use crate::peer::UNCOMMITTED_BYTES_MAX;
 use crate::{ChangeRejected, Frozen, PeerChange, PeerHandle, ProposalOutcome, SplitSpec, open};
 
 mod chaos;
@@ -488,4 +489,25 @@ fn a_host_that_has_missed_a_merge_applies_it_with_any_number_of_threads() {
         assert!(cluster.handle(3, 2).is_none());
         assert_indexed(&cluster.nodes[&3].host);
     }
+}
+
+#[test]
+fn a_merge_is_cancelled_although_writes_fill_the_log_of_its_target() {
+    let cluster = steady_two();
+    let (_, target, term) = cluster.leader(1);
+    let epoch = target.region().region_epoch();
+    cluster.net.delay(MessageType::MsgAppendResponse);
+    let (mut filling, value) = (Vec::new(), "x".repeat((1 << 20) - "k=".len()));
+    for _ in 0..UNCOMMITTED_BYTES_MAX >> 20 {
+        filling.push(propose(&target, term, "k", &value));
+        // Waits for the worker, whose queue is shorter than the log.
+        assert_eq!(bump(&target, Term(0), epoch), Err(ChangeRejected::NotLeader));
+    }
+    let (sender, cancelled) = mpsc::channel();
+    target.propose_bump(term, epoch, Box::new(move |ended| _ = sender.send(ended)));
+    assert_eq!(bump(&target, Term(0), epoch), Err(ChangeRejected::NotLeader));
+    cluster.net.deliver_late();
+    assert_eq!(cancelled.recv(), Ok(Ok(())));
+    assert_eq!(target.region().region_epoch().version, epoch.version + 1);
+    assert!(filling.iter().all(|outcome| outcome.recv() == Ok(ProposalOutcome::Applied)));
 }
