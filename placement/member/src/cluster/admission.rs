@@ -233,7 +233,9 @@ fn reject_mismatch(
     if known_cluster.names() != listed.names() {
         return Err(JoinError::Names { name, url, known: known_cluster.names(), given: listed.names() });
     }
-    if answer.name != name {
+    // If the cluster has the name at this URL too, the flag is right. DNS then still has an address that another member has taken over.
+    let is_registered = known_cluster.members.iter().any(|known| known.name == name && known.url.addr == url.addr);
+    if answer.name != name && !is_registered {
         return Err(JoinError::Name { name, url, found: answer.name.clone() });
     }
     reject_elsewhere(listed, (name, url), answer)
@@ -372,6 +374,12 @@ mod tests {
         let met = [IdentifyResult::Member(says("n3", 7)), nobody()];
         let refused = decide_admission(&exchanged, true, &met).expect_err("the names are swapped").to_string();
         assert!(refused.contains("has n2 at http://c:1, but n3 responds there"), "{refused}");
+    }
+
+    #[test]
+    fn a_member_that_responds_at_the_former_address_of_another_names_the_cluster() {
+        let step = decide_admission(&three(), true, &[nobody(), met("n2", 7)]);
+        assert!(matches!(&step, Ok(AdmissionStep::Join(known)) if known.cluster_id == ClusterId(7)), "{step:?}");
     }
 
     #[test]
