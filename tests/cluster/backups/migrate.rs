@@ -4,15 +4,22 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::sync::Arc;
 
+use braid_proto::admin::RESTORE_SECRET;
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
+use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType};
+use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::{RestorePart, RestoreStep, RestoredChange, RestoredLease, RestoredTxn};
+use braid_proto::pb::{
+    LoadRestoreRequest, ReadRestoredRequest, RestorePart, RestoreProgress, RestoredChange, RestoredTxn,
+};
 use etcd_client::{Client, PutOptions, Txn, TxnOp};
 use parking_lot::Mutex;
 use serde_json::Value;
+use tokio::runtime::Runtime;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
 
 use crate::api::etcdctl::Etcdctl;
 use crate::faults::kill::counted;
@@ -22,9 +29,15 @@ use crate::harness::{TestCluster, braid, free_url, wait_for};
 use crate::operations::consistency::SAME_CRC;
 use crate::security::tls::CertificateDir;
 
+mod closed_sides;
+
 const PAGE: &str = include_str!("../../../docs/operations/migration.md");
 /// The lease with which a move claims its etcd.
 const CLAIM: &str = "0000006272616964";
+/// What the new side tells clients until the cut-over.
+const FILLED: &str = "being filled by braid migrate";
+/// What it tells them after an undo.
+const LEFT: &str = "moved clients back to etcd";
 
 /// `braid migrate` from one cluster to another, with its notes in a directory of its own.
 struct MigrateRun {
@@ -100,15 +113,28 @@ impl MigrateRun {
         std::fs::write(self.notes.path().join("migration.json"), notes.to_string()).expect("room");
     }
 
+    /// The option with which etcdctl passes the lock on the old side.
+    fn login(&self) -> String {
+        let notes = self.noted();
+        let [user, password] = [&notes["lock"]["user"], &notes["password"]].map(|text| text.as_str().expect("text"));
+        format!("--user={user}:{password}")
+    }
+
+    /// The name of the migration in the new side's checkpoint.
+    fn source(&self) -> String {
+        format!("braid migrate {:x}", self.noted()["id"].as_u64().expect("a number"))
+    }
+
+    fn with_secret<T>(&self, message: T) -> Request<T> {
+        let (mut request, secret) = (Request::new(message), self.noted()["secret"].as_str().expect("text").parse());
+        request.metadata_mut().insert(RESTORE_SECRET, secret.expect("ASCII"));
+        request
+    }
+
     /// Closes the new side, as if a command had done so and had been killed then.
     fn closes_new_side(&self) {
         let member_id = self.noted()["id"].as_u64().expect("a number");
-        let alarm = AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: AlarmType::Corrupt.into() };
-        let raised = async {
-            let mut client = MaintenanceClient::connect(self.to.clone()).await.expect("a connection");
-            client.alarm(alarm).await.expect("it is raised");
-        };
-        tokio::runtime::Runtime::new().expect("a runtime").block_on(raised);
+        set_alarm(&self.to, member_id, AlarmAction::Activate);
         wait_for("that side to be closed", || is_closed(&Etcdctl::at(&self.to), &[]).then_some(()));
     }
 
@@ -122,6 +148,27 @@ impl MigrateRun {
     }
 }
 
+/// Makes calls without the retries of etcd's clients.
+fn call<T>(url: &str, calls: impl AsyncFnOnce(Channel) -> T) -> T {
+    let endpoint = Endpoint::from_shared(url.to_owned()).expect("a URL");
+    Runtime::new().expect("a runtime").block_on(async { calls(endpoint.connect().await.expect("a connection")).await })
+}
+
+fn set_alarm(url: &str, member_id: u64, action: AlarmAction) {
+    let alarm = AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Corrupt.into() };
+    call(url, async |channel| MaintenanceClient::new(channel).alarm(alarm).await.expect("it is changed"));
+}
+
+/// Fails unless a linearizable and a serializable get without a login are both rejected, and say `why`.
+#[track_caller]
+fn rejects_gets(url: &str, why: &str) {
+    for serializable in [false, true] {
+        let get = RangeRequest { key: "a".into(), serializable, ..RangeRequest::default() };
+        let response = call(url, async |channel| KvClient::new(channel).range(get).await);
+        assert!(response.as_ref().is_err_and(|status| status.message().contains(why)), "{response:?}");
+    }
+}
+
 /// Whether an alarm blocks the writes of a client with these options.
 fn is_closed(server: &Etcdctl, options: &[&str]) -> bool {
     let rejected = server.output(&[options, &["del", "nothing"]].concat(), b"").stderr;
@@ -129,8 +176,8 @@ fn is_closed(server: &Etcdctl, options: &[&str]) -> bool {
 }
 
 /// The revision that a read is answered at.
-fn newest_revision(server: &Etcdctl) -> i64 {
-    server.json(&["get", "a"])["header"]["revision"].as_i64().expect("a revision")
+fn newest_revision(server: &Etcdctl, options: &[&str]) -> i64 {
+    server.json(&[&["get", "a"], options].concat())["header"]["revision"].as_i64().expect("a revision")
 }
 
 /// All keys with their revisions, versions, leases and values.
@@ -139,8 +186,8 @@ fn keys(server: &Etcdctl, options: &[&str]) -> Value {
 }
 
 /// The ids of all clients' leases.
-fn leases(server: &Etcdctl) -> Vec<String> {
-    let mut ids = server.lines(&["lease", "list"]);
+fn leases(server: &Etcdctl, options: &[&str]) -> Vec<String> {
+    let mut ids = server.lines(&[&["lease", "list"], options].concat());
     ids.retain(|id| id != CLAIM && !id.starts_with("found"));
     ids.sort_unstable();
     ids
@@ -205,7 +252,7 @@ async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
     wait_for("the load to go on", || (acknowledged() > begun + 100).then_some(()));
     let running = this.follow("behind");
     assert!(this.run(&["cut-over"]).1.contains("stop that first"));
-    assert!(new.error(&["put", "early", "1"], b"").contains("corrupt cluster"), "clients are kept away");
+    assert!(new.error(&["put", "early", "1"], b"").contains(FILLED), "clients are kept away");
     cluster.admin(&["region", "split", "a/1"]);
     let begun = acknowledged();
     wait_for("the load to go on", || (acknowledged() > begun + 100).then_some(()));
@@ -219,25 +266,26 @@ async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
         let why = writer.await.expect("it does not panic");
         assert!(why.contains("corrupt cluster"), "{why}");
     }
-    let moved = keys(&new, &[]);
-    assert_eq!(moved, keys(&old, &[]));
+    let (moved, login) = (keys(&new, &[]), this.login());
+    assert_eq!(moved, keys(&old, &[&login]));
     let found = moved.as_array().expect("keys").len();
     let acked = std::mem::take(&mut *acked.lock());
     assert!(found > 200 && found >= acked.keys.len(), "{found} keys, {} acknowledged", acked.keys.len());
     for (key, value) in acked.keys.iter().step_by(17) {
         assert_eq!(new.get(key), [key.clone(), value.clone()]);
     }
-    let past = ["--rev", &(acked.revision - 150).to_string()];
-    assert_eq!(keys(&new, &past), keys(&old, &past));
-    assert_eq!(leases(&new), leases(&old));
+    let past = format!("--rev={}", acked.revision - 150);
+    assert_eq!(keys(&new, &[&past]), keys(&old, &[&past, &login]));
+    assert_eq!(leases(&new, &[]), leases(&old, &[&login]));
 
     // Watches go on with the revisions that clients know.
     let from = (acked.revision - 100).to_string();
-    let watch = |server: &Etcdctl| {
-        let running = RunningProgram::start(server.command().args(["watch", "", "--prefix", "--rev", &from]));
+    let watch = |server: &Etcdctl, options: &[&str]| {
+        let running =
+            RunningProgram::start(server.command().args(["watch", "", "--prefix", "--rev", &from]).args(options));
         (0..300).map(|_| running.line()).collect::<Vec<_>>()
     };
-    assert_eq!(watch(&new), watch(&old));
+    assert_eq!(watch(&new, &[]), watch(&old, &[&login]));
 
     // The old side is kept equal, and clients go back as they came.
     let running = this.follow("behind");
@@ -258,10 +306,10 @@ async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
     let (done, said) = this.run(&["undo", "--at-most", "1s"]);
     assert!(!done && said.contains("clients stay"), "its servers hear of it later: {said}");
     new.put("while", "it is given up");
+    let last = (keys(&new, &[]), leases(&new, &[]));
     let (done, said) = this.run(&["undo"]);
     assert!(done, "{said}");
-    assert_eq!(keys(&old, &[]), keys(&new, &[]));
-    assert_eq!(leases(&old), leases(&new));
+    assert_eq!((keys(&old, &[]), leases(&old, &[])), last);
     old.put("after", "1");
     assert!(new.error(&["put", "after", "1"], b"").contains("corrupt cluster"));
     assert!(this.run(&["follow"]).1.contains("this migration was undone"));
@@ -373,8 +421,7 @@ fn etcd_is_kept_in_sync_and_goes_on_when_the_new_cluster_is_gone() {
     drop(running);
     let running = this.follow("behind");
     wait_for("etcd to be compacted, too", || {
-        let user = format!("--user=root:{}", this.noted()["password"].as_str().expect("text"));
-        let past = old.output(&[&user, "get", "a", &format!("--rev={}", newest - 1)], b"");
+        let past = old.output(&[&this.login(), "get", "a", &format!("--rev={}", newest - 1)], b"");
         String::from_utf8_lossy(&past.stderr).contains("has been compacted").then_some(())
     });
     new.put("last", "1");
@@ -427,7 +474,7 @@ fn no_server_of_the_new_side_is_passed_over_and_leases_outlive_the_way_back() {
     alive.kill();
 
     wait_for("the lease to run out at etcd", || {
-        let left = old.lines(&["lease", "timetolive", &lease]).concat();
+        let left = old.lines(&["lease", "timetolive", &lease, &this.login()]).concat();
         (left.contains("already expired") || left.contains("remaining(-")).then_some(())
     });
     // The last stage is that of an undo that was killed before it had reopened etcd.
@@ -492,9 +539,6 @@ fn what_etcd_compacts_while_its_snapshot_is_copied_is_not_missed() {
     assert!(done, "{said}");
     let new = Etcdctl::of(&cluster);
     assert_eq!(new.get("small"), ["small", "2"]);
-    // A cut-over that was killed does not know which leases it has granted.
-    (0..2).for_each(|_| grant_as_a_cut_over_does(&cluster.endpoints[0]));
-    assert!(leases(&new).contains(&format!("{:016x}", 77)));
 
     // The next sequencer skips the revisions that this one has reserved, which are always at least 500. etcd has to take each of them.
     cluster.process("dev").kill().expect("it can be killed");
@@ -520,11 +564,18 @@ fn what_etcd_compacts_while_its_snapshot_is_copied_is_not_missed() {
     old.put("goes", "on");
     assert!(new.error(&["put", "late", "1"], b"").contains("corrupt cluster"));
 
-    // As if an undo had been killed after closing the new side. Then etcd is lost.
-    this.is_at("returning");
+    // As if that undo had been killed before it opened etcd. Then etcd is lost.
     etcd.process.kill().expect("it can be killed");
-    let (done, said) = this.run(&["cut-over"]);
-    assert!(done, "{said}");
+    this.is_at("returning");
+    this.rejects(&["cut-over"], "outdated copy");
+    this.is_at("leaving");
+    this.does(&["cut-over", "--old-side-is-gone"]);
+    assert_eq!(new.get("small"), ["small", "lost"]);
+
+    // As if an undo had been killed earlier, when the new side rejected only writes.
+    this.closes_new_side();
+    this.is_at("returning");
+    this.does(&["cut-over"]);
     new.put("clients", "stay");
 }
 
@@ -536,13 +587,27 @@ fn a_cluster_that_may_have_leases_follows_no_more_and_one_that_has_lost_its_etcd
     old.put("a", "1");
     let cluster = TestCluster::dev(&[]);
     let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
-    _ = this.follow("behind").interrupt().remaining_output();
-    // This one has ended at etcd since.
-    grant_as_a_cut_over_does(&cluster.endpoints[0]);
-    this.is_at("granting");
-    let (done, said) = this.run(&["cut-over"]);
-    assert!(!done && said.contains("only the new side has the lease 4d"), "{said}");
-    assert!(said.contains("start again with empty directories"), "{said}");
+    old.lines(&["lease", "grant", "600"]);
+    let granted = leases(&old, &[]);
+    this.cuts_over();
+    let is_killed_while_granting = || {
+        this.closes_new_side();
+        this.note("opened", 0.into());
+        this.is_at("granting");
+    };
+    // It does not know how much the new side has received.
+    is_killed_while_granting();
+    this.rejects(&["follow"], "a cut-over was interrupted");
+    this.does(&["cut-over"]);
+    assert_eq!(leases(&Etcdctl::of(&cluster), &[]), granted);
+    is_killed_while_granting();
+    this.does(&["undo"]);
+    assert_eq!(leases(&old, &[]), granted);
+    wait_for("the new side to hear of it", || {
+        let get = RangeRequest { key: "a".into(), ..RangeRequest::default() };
+        call(&this.to, async |channel| KvClient::new(channel).range(get).await).err()
+    });
+    rejects_gets(&this.to, LEFT);
     assert!(this.run(&["follow"]).1.contains("this migration was undone"));
     drop(cluster);
 
@@ -602,7 +667,9 @@ fn the_commands_of_the_manual_can_each_be_given_twice_and_leave_etcd_as_it_was()
         let key = format!("step/{step}");
         open.put(&key, command);
         written.extend([key, command.to_owned()]);
-        assert!(!closed.output(&["put", "late", "1"], b"").status.success(), "after {command}, step {step}");
+        for request in [&["put", "late", "1"][..], &["get", "late"]] {
+            assert!(!closed.output(request, b"").status.success(), "{request:?} after {command}, step {step}");
+        }
     }
     drop((this, cluster));
     assert_eq!(old.lines(&["get", "", "--prefix"]), written);
@@ -626,16 +693,17 @@ fn an_etcd_belongs_to_one_move_at_a_time() {
     first.does(&["cut-over"]);
     assert_eq!(Etcdctl::at(&first.to).lines(&["lease", "list"]), ["found 0 leases"], "the claim is not copied");
     // The later stages are those of a cut-over that was killed.
+    let user = first.login();
     for stage in ["following", "moving", "granting"] {
         second.is_at(stage);
-        second.rejects(&["cut-over"], "an alarm of another migration");
+        second.rejects(&["cut-over", &user], "an alarm of another migration");
     }
-    second.rejects(&["undo"], "still blocks writes");
-    assert!(is_closed(&old, &[]) && is_closed(&Etcdctl::at(&second.to), &[]));
+    second.rejects(&["undo", &user], "still blocks writes");
+    assert!(is_closed(&old, &[]));
+    rejects_gets(&second.to, "braid migrate");
 
     _ = first.follow("behind").interrupt().remaining_output();
     second.is_at("following");
-    let user = format!("--user=root:{}", first.noted()["password"].as_str().expect("text"));
     second.rejects(&["cut-over", &user], "belongs to another migration");
     first.does(&["undo", "--lose-writes"]);
     old.put("a", "2");
@@ -644,28 +712,29 @@ fn an_etcd_belongs_to_one_move_at_a_time() {
 
 #[test]
 fn of_two_moves_into_one_cluster_the_later_one_gives_way() {
-    let etcd = EtcdProcess::start();
-    Etcdctl::at(&etcd.url).put("a", "1");
+    let etcds = [EtcdProcess::start(), EtcdProcess::start()];
+    Etcdctl::at(&etcds[0].url).put("a", "1");
     let cluster = TestCluster::dev(&[]);
-    let [first, second] = [(); 2].map(|()| MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
+    let [first, second] = etcds.each_ref().map(|etcd| MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
     _ = first.follow("behind").interrupt().remaining_output();
-    // The second one has found the cluster empty, too, and has raised its fence a moment later.
-    let mut notes = first.noted();
-    notes["id"] = 7.into();
+    second.rejects(&["follow"], "being filled by another migration");
+
+    // The second one has found the cluster empty, too, and claims it a moment later.
+    let (mut notes, other) = (first.noted(), Etcdctl::at(&second.from));
+    (notes["id"], notes["revision"]) = (7.into(), 0.into());
+    notes["from"] = other.json(&["get", "a"])["header"]["cluster_id"].take();
     std::fs::write(second.notes.path().join("migration.json"), notes.to_string()).expect("room");
     second.is_at("begun");
-    second.closes_new_side();
+    second.rejects(&["follow"], "being filled by another migration");
+    assert_eq!(other.lines(&["lease", "list"]), ["found 0 leases"], "its claim is withdrawn");
 
+    set_alarm(&first.to, 7, AlarmAction::Activate);
     first.rejects(&["cut-over"], "an alarm of another migration");
-    second.rejects(&["follow"], "another migration");
+    set_alarm(&first.to, 7, AlarmAction::Deactivate);
     first.does(&["cut-over"]);
-    let new = Etcdctl::of(&cluster);
-    new.put("a", "2");
-
-    // Its fence arrives only after the first one has finished.
-    second.closes_new_side();
+    second.rejects(&["follow"], "this cluster is in use");
     second.does(&["undo"]);
-    wait_for("the new side to accept writes", || (!is_closed(&new, &[])).then_some(()));
+    Etcdctl::of(&cluster).put("a", "2");
 }
 
 /// The new cluster crashes after the first move, and has a write after the second one.
@@ -681,10 +750,10 @@ fn etcd_assigns_no_revision_that_clients_have_seen_and_can_move_again() {
     cluster.process("dev").kill().expect("it can be killed");
     cluster.process("dev").restart().expect("it starts again");
     cluster.wait_healthy();
-    let seen = newest_revision(&Etcdctl::of(&cluster));
-    assert!(seen > newest_revision(&old));
+    let seen = newest_revision(&Etcdctl::of(&cluster), &[]);
+    assert!(seen > newest_revision(&old, &[&this.login()]));
     this.does(&["undo"]);
-    assert!(newest_revision(&old) >= seen);
+    assert!(newest_revision(&old, &[]) >= seen);
     assert_eq!([keys(&old, &[]), keys(&old, &["--rev=2"])], [before.clone(), before], "nothing is added or compacted");
     drop(cluster);
 
@@ -692,7 +761,7 @@ fn etcd_assigns_no_revision_that_clients_have_seen_and_can_move_again() {
     let (new, this) = (Etcdctl::of(&cluster), MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
     this.cuts_over();
     new.put("a", "lost");
-    let next = format!("--rev={}", newest_revision(&new) + 1);
+    let next = format!("--rev={}", newest_revision(&new, &[]) + 1);
     this.does(&["undo", "--lose-writes"]);
     assert!(old.error(&["get", "a", &next], b"").contains("has been compacted"), "so a watch from there ends");
 }
@@ -737,7 +806,7 @@ fn a_client_that_passes_the_lock_on_etcd_is_expected_and_stopped() {
     let running = RunningProgram::start(this.command(&follow).arg("--no-root-certificate"));
     while !running.line().contains("behind") {}
     // etcd treats the password like such a certificate.
-    let root = format!("--user=root:{}", this.noted()["password"].as_str().expect("text"));
+    let root = this.login();
     old.lines(&[&root, "put", "a", "foreign"]);
     wait_for("the write to be noticed", || (this.noted()["has_diverged"] == true).then_some(()));
     drop(running);
@@ -759,14 +828,13 @@ fn new_side_is_compacted_like_etcd_and_takes_no_users_from_clients() {
     this.reaches(5);
     old.lines(&["compaction", "4"]);
     wait_for("the new side to be compacted", || {
-        let error = new.output(&["get", "a", "--rev", "3"], b"").stderr;
-        String::from_utf8_lossy(&error).contains("has been compacted").then_some(())
+        read_closed(&this, 3).err().filter(|status| status.message().contains("has been compacted"))
     });
-    assert_eq!(new.lines(&["get", "a", "--rev", "4"]), ["a", "3"]);
+    assert_eq!(read_closed(&this, 4).expect("it is not compacted")[0].value, "3");
     _ = following.interrupt().remaining_output();
-    assert!(new.error(&["role", "add", "app"], b"").contains("being filled by braid migrate"));
+    assert!(new.error(&["role", "add", "app"], b"").contains(FILLED));
     this.does(&["cut-over"]);
-    assert_eq!(newest_revision(&new), 5);
+    assert_eq!(newest_revision(&new, &[]), 5);
     new.lines(&["role", "add", "app"]);
 }
 
@@ -779,7 +847,7 @@ fn a_cluster_is_backed_up_only_once_it_has_been_opened() {
     _ = this.follow("behind").interrupt().remaining_output();
     let file = cluster.path("saved");
     let save = ["snapshot", "save", &file];
-    assert!(new.error(&save, b"").contains("being filled by braid migrate"));
+    assert!(new.error(&save, b"").contains(FILLED));
     this.does(&["cut-over"]);
     // What etcd lacks can still be saved.
     this.does(&["undo", "--lose-writes"]);
@@ -794,7 +862,13 @@ fn replicate_wrongly(this: &MigrateRun, revision: i64, puts: &[(&'static str, &'
         RestoredChange { kv: Some(kv), sub, deleted: false }
     };
     let txns = vec![RestoredTxn { revision, changes: (0..).zip(puts).map(change).collect() }];
-    send_step(&this.to, RestorePart { txns, ..RestorePart::default() });
+    let request = this.with_secret(LoadRestoreRequest {
+        source: this.source(),
+        part: Some(RestorePart { txns, ..RestorePart::default() }),
+        progress: Some(RestoreProgress { sent: revision, ..RestoreProgress::default() }),
+        ..LoadRestoreRequest::default()
+    });
+    call(&this.to, async |channel| RestorationClient::new(channel).load_restore(request).await.expect("it is loaded"));
     this.note("revision", revision.into());
 }
 
@@ -835,7 +909,7 @@ fn cut_over_survives_compactions_and_reads_only_changed_keys_behind_the_fence() 
     const KEYS: usize = 5_000;
     let (etcd, cluster) = (EtcdProcess::start(), TestCluster::dev(&["--regions", "4"]));
     let (old, this) = (Etcdctl::at(&etcd.url), MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("a runtime");
     let mut client = runtime.block_on(Client::connect([&etcd.url], None)).expect("a client");
     for first in (0..KEYS).step_by(100) {
         let puts: Vec<_> =
@@ -866,20 +940,13 @@ fn cut_over_survives_compactions_and_reads_only_changed_keys_behind_the_fence() 
     let said = running.remaining_output();
     let passes = (sent() - before) / (KEYS * VALUE_BYTES) as f64;
     assert!((1.0..2.0).contains(&passes), "etcd's keys were read {passes} times: {said:?}");
-    assert!(keys(&Etcdctl::of(&cluster), &[]) == keys(&old, &[]));
+    assert!(keys(&Etcdctl::of(&cluster), &[]) == keys(&old, &[&this.login()]));
 }
 
-fn grant_as_a_cut_over_does(url: &str) {
-    let lease = RestoredLease { id: 77, ttl: 600, keys: Vec::new() };
-    send_step(url, RestorePart { leases: vec![lease], ..RestorePart::default() });
-}
-
-fn send_step(url: &str, part: RestorePart) {
-    let granted = async {
-        let mut client = RestorationClient::connect(url.to_owned()).await.expect("a connection");
-        let step = futures::stream::iter([RestoreStep { part: Some(part), again: true }]);
-        let mut responses = client.restore_steps(step).await.expect("a stream").into_inner();
-        responses.message().await.expect("it is granted").expect("an answer")
-    };
-    tokio::runtime::Runtime::new().expect("a runtime").block_on(granted);
+/// Reads the key `a` from the closed new side, as the comparison does.
+fn read_closed(this: &MigrateRun, revision: i64) -> Result<Vec<KeyValue>, Status> {
+    let ranges = vec![RangeRequest { key: "a".into(), revision, ..RangeRequest::default() }];
+    let request = this.with_secret(ReadRestoredRequest { source: this.source(), ranges });
+    let response = call(&this.to, async |channel| RestorationClient::new(channel).read_restored(request).await)?;
+    Ok(response.into_inner().ranges.remove(0).kvs)
 }

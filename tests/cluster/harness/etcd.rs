@@ -62,7 +62,10 @@ impl EtcdProcess {
         self.process.kill().expect("it can be killed");
         self.process.restart().expect("it starts again");
         wait_for("etcd to answer again", || {
-            Etcdctl::at(&self.url).output(&["get", "a"], b"").status.success().then_some(())
+            let output = Etcdctl::at(&self.url).output(&["get", "a"], b"");
+            // etcd checks the login only once it has a leader.
+            (output.status.success() || String::from_utf8_lossy(&output.stderr).contains("user name is empty"))
+                .then_some(())
         });
     }
 }

@@ -2,20 +2,23 @@
 //!
 //! ```text
 //!  follow    old side ─ snapshot ─► file ─► new side ◄─ every change, at its own revision ─ watch ─ old side
-//!  cut-over  all keys compared ─► old side refuses writes ─► last changes copied and compared ─► leases, users ─► new side opens
+//!  cut-over  all keys compared ─► old side refuses writes ─► last changes copied and compared ─► old side locked
+//!            ─► leases, users ─► new side opens
 //!            if the old side is lost before that: new side opens with what it has
-//!  undo      new side refuses writes ─► no client has written to it? ─► old side opens again, also if the new side is gone
+//!  undo      new side refuses writes ─► no client has written to it? ─► new side refuses reads ─► old side opens again
 //!
 //!  follow    after that cut-over: old side ◄─ every revision, as one transaction ─ watch ─ new side
-//!  undo      after that: new side refuses writes ─► the last revisions ─► both sides compared ─► old side opens
+//!  undo      after that: new side refuses writes ─► the last revisions ─► both sides compared ─► the same two steps
 //! ```
 //!
 //! `cut-over` only ever opens the new side, and `undo` the old one. Each fails unless it has done so, and either may be repeated.
 //!
-//! A move has a [`claim`] on each side. At most one of the two accepts writes; the other is blocked by a [`fence`], which survives
-//! restarts. The progress is saved in the [`state_dir`]. They may lag behind, because the new side skips what it already has.
+//! A move has a [`claim`] on each side, and at most one of the two serves clients. The new side is closed while its [`import`] is
+//! unfinished, like a standby. A [`fence`] blocks the writes of either side, and a [`lockout`] the other requests to etcd. All of these
+//! survive restarts. The progress is saved in the [`state_dir`]. It may lag behind, because the new side skips what it already has.
 
 use anyhow::{Context as _, Result};
+use braid_command::client::AuthDeniedError;
 
 use crate::ProgramHooks;
 use crate::args::migrate::{MigrateArgs, MigrateCommand};
@@ -28,14 +31,16 @@ mod clusters;
 mod compaction;
 mod compare;
 mod cut_over;
+mod etcd_lock;
 mod events;
 mod fence;
 mod follow;
-mod import_stream;
+mod import;
 mod interruption;
 mod lease_renewal;
 mod leases;
 mod lockout;
+mod part_loader;
 mod reads;
 mod replay;
 mod replication_lag;
@@ -48,7 +53,7 @@ mod undo;
 mod users;
 
 use clusters::Sides;
-use state_dir::{MigrationDir, MigrationStage};
+use state_dir::{MigrationDir, MigrationStage, MoveState};
 use undo::AcceptedLosses;
 
 pub async fn run(program: &dyn ProgramHooks, args: MigrateArgs) -> Result<()> {
@@ -67,10 +72,16 @@ pub async fn run(program: &dyn ProgramHooks, args: MigrateArgs) -> Result<()> {
             undo::run(program, &sides, &mut state_dir, at_most, given_up).await
         }
     };
-    // Another move may have won the new side, and this one's fence would block it.
+    // Authentication may have been enabled after the users were saved.
+    if ended.as_ref().is_err_and(|why| why.is::<AuthDeniedError>())
+        && let Some(state) = state_dir.begun().cloned()
+    {
+        state_dir.set_state(MoveState { has_required_login: true, ..state })?;
+    }
+    // Another move may have won the new side, and this one's claim would block the old one.
     let Some(state) = state_dir.begun().filter(|state| state.stage == MigrationStage::Begun) else { return ended };
     let withdrawn = claim::withdraw(&sides, state).await;
-    match (ended, withdrawn.context("this migration may still hold its claims: run braid migrate undo")) {
+    match (ended, withdrawn.context("this migration may still hold its claim: run braid migrate undo")) {
         (Err(why), Err(left)) => Err(why.context(format!("{left:#}"))),
         (ended, withdrawn) => ended.and(withdrawn),
     }

@@ -9,7 +9,7 @@ use braid_command::client::CommandClient;
 use braid_command::progress;
 use braid_proto::etcd::etcdserverpb::SnapshotRequest;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use braid_proto::pb::RestoredTxn;
+use braid_proto::pb::{RestoredTxn, UserChange};
 use braid_snapshot::reader::{EtcdSnapshot, EtcdSnapshotSummary};
 use braid_world::durable::BulkWriter;
 use tokio::sync::mpsc;
@@ -52,19 +52,29 @@ pub async fn take(client: &CommandClient, place: &Path) -> Result<EtcdSnapshot> 
     Ok(saved)
 }
 
+/// The changes that create the snapshot's users and roles. Also returns the snapshot.
+pub async fn users(saved: EtcdSnapshot) -> Result<(EtcdSnapshot, Vec<UserChange>)> {
+    let read = tokio::task::spawn_blocking(move || saved.users().map(|users| (saved, users)));
+    read.await?.with_context(|| format!("users of {OLD}"))
+}
+
 /// Reads the whole snapshot once, before anything is done with it. The result's compacted revision is the one for the new side.
+/// It can be one above the snapshot's revision, where the new side opens at the earliest.
 pub async fn check(saved: EtcdSnapshot) -> Result<EtcdSnapshotSummary> {
     let bar = progress::items("verifying the snapshot's changes", None);
     let read = tokio::task::spawn_blocking(move || {
-        saved.read(&mut |part| {
+        let mut last_change = 0;
+        let summary = saved.read(&mut |part| {
             bar.inc(count_changes(&part.txns));
+            last_change = part.txns.last().map_or(last_change, |txn| txn.revision);
             true
-        })
+        });
+        summary.map(|summary| (summary, last_change))
     });
-    let summary = read.await?.with_context(|| format!("the snapshot of {OLD} cannot be used"))?;
-    // Unlike a restore, a move cannot skip a revision to compact it: the old side may still assign that one.
-    let compacted = summary.compacted_when_restored().min(summary.revision);
-    Ok(EtcdSnapshotSummary { compacted, ..summary })
+    let (mut summary, last_change) = read.await?.with_context(|| format!("the snapshot of {OLD} cannot be used"))?;
+    // Older releases of etcd drop a delete at the compacted revision.
+    summary.has_delete_at_compacted |= last_change < summary.compacted;
+    Ok(EtcdSnapshotSummary { compacted: summary.compacted_when_restored(), ..summary })
 }
 
 /// The snapshot's transactions in parts, and the outcome of reading them.

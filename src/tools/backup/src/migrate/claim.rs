@@ -2,19 +2,19 @@
 //! notes may be an outdated copy.
 //!
 //! The claim on the old side is a lease with a fixed id. Only one move can grant it, it takes no revision, and it disturbs no client. Its
-//! TTL, more than a century, says which move has it. The claim on the new side is the move's [`fence`], until that side has clients.
+//! TTL, more than a century, says which move has it. The claim on the new side is the checkpoint of the move's [`Import`].
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use braid_command::client::NoResponseError;
-use braid_proto::alarm::UNFINISHED_MOVE;
+use braid_proto::alarm::{LEFT, UNFINISHED_MOVE};
 use tokio::time::timeout;
 
 use super::clusters::{self, NEW, OLD, Sides};
-use super::import_stream::ImportStream;
-use super::state_dir::MoveState;
-use super::{fence, leases, lockout};
+use super::import::{self, Import};
+use super::state_dir::{MigrationStage, MoveState};
+use super::{fence, leases, users};
 use crate::backup::say;
 
 /// The id of the lease: "braid" in ASCII.
@@ -25,11 +25,10 @@ const TTL_MIN: u64 = 4_000_000_000;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fails unless the move `id` could claim both sides.
-pub async fn must_be_free(sides: &Sides, id: u64) -> Result<()> {
+pub async fn must_be_free(sides: &Sides, id: u64, import: &Import) -> Result<()> {
     has_old(sides, id).await?;
     fence::must_be_alone(&sides.new, id).await.context(NEW)?;
-    // The new side itself checks whether it is empty, and the error says what it has.
-    sides.new.call_with_retry(async |session| ImportStream::begin(&session, false).await.map(drop)).await.context(NEW)
+    import.must_be_possible(&sides.new).await.context(NEW)
 }
 
 /// Claims the old side. Idempotent.
@@ -42,12 +41,11 @@ pub async fn take_old(sides: &Sides, id: u64) -> Result<()> {
     Ok(())
 }
 
-/// Claims the new side, which must be empty. Idempotent.
-pub async fn take_new(sides: &Sides, id: u64) -> Result<()> {
-    must_be_free(sides, id).await?;
-    fence::raise(&sides.new, id).await.context(NEW)?;
-    // Of two moves from different etcds, at least the later one sees the other now.
-    must_be_free(sides, id).await
+/// Claims and closes the new side, which must be empty. Idempotent.
+pub async fn take_new(sides: &Sides, state: &MoveState) -> Result<()> {
+    let import = Import::of(state)?;
+    must_be_free(sides, state.id, &import).await?;
+    import.begin(&sides.new).await.context(NEW)
 }
 
 /// Leaves the old side to other moves. Idempotent.
@@ -58,11 +56,9 @@ pub async fn release_old(sides: &Sides, id: u64) -> Result<()> {
     Ok(())
 }
 
-/// Takes back both claims of a move that has copied nothing.
+/// Takes back the claim of a move that has copied nothing.
 pub async fn withdraw(sides: &Sides, state: &MoveState) -> Result<()> {
-    let both = async { tokio::join!(fence::withdraw(&sides.new, state.id), release_old(sides, state.id)) };
-    let (new, old) = timeout(RESPONSE_TIMEOUT, both).await?;
-    new.context(NEW).and(old)
+    timeout(RESPONSE_TIMEOUT, release_old(sides, state.id)).await?
 }
 
 /// Lets clients write to the new side, unless the old one says that it is open. Idempotent.
@@ -70,7 +66,14 @@ pub async fn open_new(sides: &Sides, state: &MoveState) -> Result<()> {
     if fence::is_up(&sides.new, state.id).await.context(NEW)? {
         unless_unresponsive(OLD, old_must_be_closed(sides, state)).await?;
     }
-    fence::withdraw(&sides.new, UNFINISHED_MOVE.member_id).await.context(NEW)?;
+    ensure!(
+        !fence::is_up(&sides.new, LEFT.member_id).await.context(NEW)?,
+        "an undo has moved clients back from {NEW}, which stays closed. The state directory is an outdated copy"
+    );
+    // `Gate::Since0_7`: release 0.6.0 closed the new side with this alarm.
+    if state.secret.is_none() {
+        fence::withdraw(&sides.new, UNFINISHED_MOVE.member_id).await.context(NEW)?;
+    }
     fence::lower(&sides.new, state.id).await.context(NEW)
 }
 
@@ -79,7 +82,7 @@ pub async fn old_must_be_closed(sides: &Sides, state: &MoveState) -> Result<()> 
     // If it was lost, another cluster may have its addresses by now.
     let is_closed = clusters::now(&sides.old).await.context(OLD)?.cluster != state.from
         || fence::is_up(&sides.old, state.id).await.context(OLD)?
-        || state.has_gate() && lockout::has_users(&sides.old).await.context(OLD)?;
+        || state.stage == MigrationStage::Returning && users::exist(&sides.old).await.context(OLD)?;
     ensure!(is_closed, is_open(OLD));
     Ok(())
 }
@@ -88,11 +91,24 @@ pub async fn old_must_be_closed(sides: &Sides, state: &MoveState) -> Result<()> 
 pub async fn new_must_be_closed(sides: &Sides, state: &MoveState) -> Result<()> {
     let asked = async {
         // If its directories were emptied, it is another cluster.
-        let is_ours = clusters::now(&sides.new).await.context(NEW)?.cluster == state.to;
-        ensure!(!is_ours || fence::is_up(&sides.new, state.id).await.context(NEW)?, is_open(NEW));
+        let is_closed = fence::cluster(&sides.new).await? != state.to
+            || fence::is_up(&sides.new, state.id).await?
+            || import::is_unfinished(&sides.new).await?;
+        ensure!(is_closed, is_open(NEW));
         Ok(())
     };
     unless_unresponsive(NEW, asked).await
+}
+
+/// Makes a new side that no client was told to use reject reads, which it serves once it has its leases and users.
+pub async fn abandon_new(sides: &Sides, state: &MoveState) -> Result<()> {
+    let raised = async {
+        if fence::cluster(&sides.new).await.context(NEW)? == state.to {
+            fence::activate(&sides.new, LEFT.member_id).await.context(NEW)?;
+        }
+        Ok(())
+    };
+    unless_unresponsive(NEW, raised).await
 }
 
 /// Whether the move `id` has claimed the old side. Fails if another one has, or has fenced it.
@@ -111,7 +127,7 @@ fn ttl(id: u64) -> i64 {
     (TTL_MIN + id % TTL_MIN) as i64
 }
 
-fn is_open(side: &str) -> String {
+pub fn is_open(side: &str) -> String {
     format!(
         "{side} is not closed by this migration, so clients may be using it; the other side is left unchanged. The \
          state directory is an outdated copy, or the migration's alarm was disarmed"

@@ -11,15 +11,13 @@ use tokio::sync::{Mutex, RwLock};
 use tonic::{Code, Status};
 
 use super::change_log::ChangeLog;
+use super::etcd_lock::ROOT;
 use super::events::SideWatch;
-use super::lockout::ROOT;
+use super::fence::{self, UNUSED_KEY};
 use super::state_dir::MoveState;
 use crate::args::backup::ConnectionArgs;
 use crate::args::migrate::SidesArgs;
 use crate::lag_metrics::LagMetrics;
-
-/// A key that does not exist, so reading or deleting it changes nothing.
-pub const UNUSED_KEY: &[u8] = b"\0braid migrate";
 
 /// The names of the two sides in messages.
 pub const OLD: &str = "the old side (--from)";
@@ -59,8 +57,10 @@ impl Sides {
         let (mut old, new) = (args.old_side(), args.new_side());
         ensure!(!old.endpoints.is_empty(), "--from is missing: specify the client URLs of the source etcd cluster");
         ensure!(!new.endpoints.is_empty(), "--to is missing: specify the client URLs of the new cluster");
-        if let Some(state) = state.filter(|state| state.has_gate()) {
-            (old.user, old.password) = (Some(ROOT.to_owned()), Some(state.password.clone()));
+        if let Some(state) = state
+            && let Some(lock) = state.lock.as_ref().filter(|lock| lock.has_login)
+        {
+            (old.user, old.password) = (Some(lock.user.clone()), Some(state.password.clone()));
         }
         let (old, new) = (old.etcd_client().context("--from")?, new.client().context("--to")?);
         Ok(Self {
@@ -108,34 +108,34 @@ impl Sides {
         Ok(Self { behind: self.behind.clone(), ..Self::open(&self.args, Some(state))? })
     }
 
-    /// The current state of both clusters.
-    pub async fn now(&self) -> Result<(ClusterRevision, ClusterRevision)> {
-        Ok((now(&self.old).await.context(OLD)?, now(&self.new).await.context(NEW)?))
+    /// The current state of the old side, and the id of the new one, which may be closed.
+    pub async fn now(&self) -> Result<(ClusterRevision, u64)> {
+        Ok((now(&self.old).await.context(OLD)?, fence::cluster(&self.new).await.context(NEW)?))
     }
 
-    /// Fails unless these are the clusters of the move in the notes.
-    pub async fn must_be(&self, state: &MoveState) -> Result<(ClusterRevision, ClusterRevision)> {
+    /// Fails unless these are the clusters of the move in the notes. Returns the old side's revision.
+    pub async fn must_be(&self, state: &MoveState) -> Result<i64> {
         let (old, new) = self.now().await?;
         ensure!(
-            (old.cluster, new.cluster) == (state.from, state.to),
+            (old.cluster, new) == (state.from, state.to),
             "the directory belongs to a migration from cluster {:x} to {:x}, but these are {:x} and {:x}: use the \
              same --from and --to, or another directory for another migration",
             state.from,
             state.to,
             old.cluster,
-            new.cluster
+            new
         );
-        Ok((old, new))
+        Ok(old.revision)
     }
 
     /// Fails unless the old side is that of the move in the notes. For when the new side is gone.
     pub async fn must_be_old(&self, state: &MoveState) -> Result<()> {
-        must_be_cluster(now(&self.old).await.context(OLD)?, OLD, state.from)
+        must_be_cluster(now(&self.old).await.context(OLD)?.cluster, OLD, state.from)
     }
 
     /// The same for the new side, for when the old one may be gone.
     pub async fn must_be_new(&self, state: &MoveState) -> Result<()> {
-        must_be_cluster(now(&self.new).await.context(NEW)?, NEW, state.to)
+        must_be_cluster(fence::cluster(&self.new).await.context(NEW)?, NEW, state.to)
     }
 
     /// Fails if the old side is a braid, because its alarms do not block all writes at a single moment.
@@ -156,14 +156,17 @@ impl Sides {
         Ok(())
     }
 
+    pub fn has_old_certificate(&self) -> bool {
+        self.args.from_cert.is_some()
+    }
+
     /// Whether the old side may take a client for the user [`ROOT`] because of its certificate.
     pub fn may_have_root_certificate(&self) -> bool {
-        self.args.from_cert.is_some() && !self.args.no_root_certificate
+        self.has_old_certificate() && !self.args.no_root_certificate
     }
 }
 
-fn must_be_cluster(state: ClusterRevision, side: &str, cluster: u64) -> Result<()> {
-    let found = state.cluster;
+fn must_be_cluster(found: u64, side: &str, cluster: u64) -> Result<()> {
     ensure!(
         found == cluster,
         "the directory belongs to a migration with cluster {cluster:x}, but {side} is cluster {found:x}"

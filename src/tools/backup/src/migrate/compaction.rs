@@ -4,11 +4,10 @@ use braid_command::client::EndpointSession;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
-use braid_proto::pb::{RestoreEnd, RestorePart};
 use tonic::Status;
 
-use super::clusters::UNUSED_KEY;
-use super::import_stream::one_step;
+use super::fence::UNUSED_KEY;
+use super::import::Import;
 use super::interruption::Interruption;
 use super::state_dir::MigrationDir;
 
@@ -27,8 +26,7 @@ pub async fn follow(
     }
     // A later run must not send changes again whose history is gone, because regions could not tell that they have them.
     state_dir.write()?;
-    let part = RestorePart { end: Some(RestoreEnd { revision, compacted: found }), ..RestorePart::default() };
-    one_step(new, part).await.map_err(Interruption::New)?;
+    Import::of(state_dir.state()?)?.compact(new, revision, found).await.map_err(Interruption::New)?;
     Ok(found)
 }
 

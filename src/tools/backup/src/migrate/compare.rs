@@ -27,6 +27,7 @@ use tokio::time::Instant;
 
 use super::changed_keys::{ActiveSide, ChangedKeys, MissedChanges};
 use super::clusters::{NEW, OLD, Sides};
+use super::import::Import;
 use super::reads::{Compacted, FIRST, PAGE_BYTES, SideReader};
 use crate::backup::say;
 
@@ -88,16 +89,17 @@ impl SideComparison {
     }
 
     /// Continues with the old and the new side at these revisions, at which they must be equal. Scans for about `scan_time`. Returns the
-    /// result, for people, once all keys are known to be equal.
+    /// result, for people, once all keys are known to be equal. `import` is set while the new side is closed.
     pub async fn round(
         &mut self,
         sides: &Sides,
+        import: Option<&Import>,
         (old, new): (i64, i64),
         scan_time: Duration,
     ) -> Result<Option<String>> {
         let views = [
-            SideReader { client: &sides.old, side: OLD, revision: old },
-            SideReader { client: &sides.new, side: NEW, revision: new },
+            SideReader { client: &sides.old, side: OLD, revision: old, import: None },
+            SideReader { client: &sides.new, side: NEW, revision: new, import },
         ];
         let why = match self.advance(views, scan_time).await {
             Ok(keys) => {

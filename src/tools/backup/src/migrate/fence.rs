@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use braid_command::client::CommandClient;
-use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -19,8 +18,8 @@ use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmResponse, AlarmType, DeleteRangeRequest};
 use tokio::time::{Instant, sleep};
 
-use super::clusters::UNUSED_KEY;
-
+/// A key that does not exist, so reading or deleting it changes nothing.
+pub const UNUSED_KEY: &[u8] = b"\0braid migrate";
 /// Time for writes that a braid server let in before it learnt of the fence, and continues after a pause.
 pub const SETTLED: Duration = Duration::from_secs(3);
 /// Time within which a server must reject writes. Those of braid ask for alarms once a second.
@@ -30,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Blocks writes, and verifies that.
 pub async fn raise(client: &CommandClient, id: u64) -> Result<()> {
-    alarm(client, AlarmAction::Activate, id).await?;
+    activate(client, id).await?;
     let raised = Instant::now();
     while !rejects_writes(client).await? {
         ensure!(
@@ -40,6 +39,11 @@ pub async fn raise(client: &CommandClient, id: u64) -> Result<()> {
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+/// Raises the alarm without verifying it, as for a cluster that is closed anyway.
+pub async fn activate(client: &CommandClient, id: u64) -> Result<()> {
+    alarm(client, AlarmAction::Activate, id).await.map(drop)
 }
 
 /// Removes this fence, and verifies that writes are accepted.
@@ -71,6 +75,11 @@ pub async fn is_up(client: &CommandClient, id: u64) -> Result<bool> {
     Ok(raised(client).await?.contains(&id))
 }
 
+/// The id of a cluster. Even a closed one lists its alarms.
+pub async fn cluster(client: &CommandClient) -> Result<u64> {
+    Ok(alarm(client, AlarmAction::Get, 0).await?.header.unwrap_or_default().cluster_id)
+}
+
 /// Whether a cluster has a fence, or is full.
 pub async fn has_any_alarm(client: &CommandClient) -> Result<bool> {
     Ok(!alarm(client, AlarmAction::Get, 0).await?.alarms.is_empty())
@@ -85,7 +94,7 @@ async fn raised(client: &CommandClient) -> Result<Vec<u64>> {
 
 /// The number of a fence other than `id`, if one is up.
 async fn foreign(client: &CommandClient, id: u64) -> Result<Option<u64>> {
-    Ok(raised(client).await?.into_iter().find(|other| ![id, UNFINISHED_MOVE.member_id].contains(other)))
+    Ok(raised(client).await?.into_iter().find(|other| *other != id))
 }
 
 async fn alarm(client: &CommandClient, action: AlarmAction, id: u64) -> Result<AlarmResponse> {

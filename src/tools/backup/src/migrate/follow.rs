@@ -1,13 +1,12 @@
 //! `braid migrate follow`: copies the old side's snapshot to the new side, and then every change. The watch for the changes is opened
 //! before the snapshot is taken ([`super::change_log`]).
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::NoResponseError;
-use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::error;
 use braid_proto::pb::{RestorePart, RestoredTxn};
 use braid_proto::text::counted;
@@ -15,26 +14,31 @@ use braid_proto::url::Url;
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use tokio::sync::Notify;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_stream::StreamExt as _;
 
 use super::base_snapshot::{self, SnapshotParts};
 use super::change_log::{ChangeLog, OldSideChanges};
 use super::clusters::{NEW, OLD, Sides, now};
-use super::import_stream::{ImportStream, steps};
+use super::import::Import;
 use super::interruption::Interruption;
+use super::part_loader::{self, PartLoader, steps};
 use super::replication_lag::ReplicationLag;
 use super::state_dir::{MigrationDir, MigrationStage, MoveState};
-use super::{claim, compaction, fence, lockout, reverse_sync};
+use super::{claim, compaction, fence, lockout, reverse_sync, users};
 use crate::ProgramHooks;
 use crate::backup::say;
 
 /// Names of the files for the snapshot and for the changes after it.
 pub const SNAPSHOT: &str = "snapshot";
 const CHANGES: &str = "changes";
+/// Name of the file for a later snapshot, from which only the users are read.
+const USERS_SNAPSHOT: &str = "users-snapshot";
+/// After a snapshot for changed users, the next one waits for this many times as long as it took.
+const SNAPSHOT_REST: u32 = 4;
 /// Time between two queries for the old side's revision.
 const ASK_EVERY: Duration = Duration::from_millis(500);
-/// Time between two queries for the old side's compacted revision.
+/// Time between two queries for the old side's compacted revision, and for the version of its users.
 const COMPACT_EVERY: Duration = Duration::from_secs(2);
 /// How long a full new side may take to drop compacted history. It keeps that for a little longer than the old one.
 const FULL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,6 +54,8 @@ const SAY_AGAIN: Duration = Duration::from_secs(60);
 pub enum FollowUntil {
     /// Only when it is cancelled.
     Never,
+    /// When users or roles of the old side are no longer the saved ones.
+    UsersChange,
     /// When the following side lags behind by at most this many revisions.
     Near(i64),
     /// When it has everything up to this revision.
@@ -60,7 +66,7 @@ impl FollowUntil {
     /// Whether a side at `revision` has reached the goal. `newest` is the other side's revision, if known.
     pub fn is_reached(self, revision: i64, newest: Option<i64>) -> bool {
         match self {
-            Self::Never => false,
+            Self::Never | Self::UsersChange => false,
             Self::Near(lag) => newest.is_some_and(|newest| newest - revision <= lag),
             Self::Revision(wanted) => revision >= wanted,
         }
@@ -79,7 +85,7 @@ pub async fn run(program: &dyn ProgramHooks, sides: &Sides, state_dir: &mut Migr
             begin(sides, state_dir).await?;
             // The next cut-over may be days away.
             state_dir.set_compared(None)?;
-            until(sides, state_dir, FollowUntil::Never).await
+            replicate(sides, state_dir).await
         } => ended?,
         () = stop.requested() => {}
     }
@@ -90,18 +96,54 @@ pub async fn run(program: &dyn ProgramHooks, sides: &Sides, state_dir: &mut Migr
     Ok(())
 }
 
+/// Follows until it is cancelled, and keeps the saved users current, because a take-over has no others.
+async fn replicate(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
+    loop {
+        until(sides, state_dir, FollowUntil::UsersChange).await?;
+        let begun = Instant::now();
+        retry_unanswered(async || save_users(sides, state_dir).await).await?;
+        let rested = Instant::now() + begun.elapsed() * SNAPSHOT_REST;
+        let rest = async || {
+            sleep_until(rested).await;
+            Ok(())
+        };
+        retry_unanswered(async || during(sides, state_dir, rest()).await).await?;
+    }
+}
+
+/// Saves the old side's users and roles, unless they are known to be saved. Keeps following meanwhile.
+pub async fn save_users(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
+    let version = users::version(&sides.old).await.context(OLD)?;
+    if version.is_some() && version == state_dir.state()?.saved_users {
+        return Ok(());
+    }
+    if version.is_some_and(|version| version.is_enabled) {
+        state_dir.set_state(MoveState { has_required_login: true, ..state_dir.state()?.clone() })?;
+    }
+    let mut changes = Vec::new();
+    if users::exist(&sides.old).await.context(OLD)? || users::roles_exist(&sides.old).await.context(OLD)? {
+        let place = state_dir.path(USERS_SNAPSHOT);
+        let saved = during(sides, state_dir, base_snapshot::take(&sides.old, &place)).await?;
+        changes = base_snapshot::users(saved).await?.1;
+        // If it cannot be deleted, it only takes up space.
+        _ = std::fs::remove_file(place);
+    }
+    state_dir.save(users::FILE, &users::part(changes, version))?;
+    state_dir.set_state(MoveState { saved_users: version, has_required_login: false, ..state_dir.state()?.clone() })
+}
+
 /// Checks that both sides belong to this move, and starts the move if necessary.
 pub async fn begin(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
     let state = match state_dir.begun() {
         Some(state) => state.clone(),
         None => first(sides, state_dir).await?,
     };
-    let (old, _) = sides.must_be(&state).await?;
+    let old_revision = sides.must_be(&state).await?;
     ensure!(
-        old.revision >= state.revision,
+        old_revision >= state.revision,
         "{OLD} is at revision {}, but the new one has everything up to {}: the old side was restored from an older \
          copy. Start again with empty directories for the new cluster and for this migration",
-        old.revision,
+        old_revision,
         state.revision
     );
     match state.stage {
@@ -111,7 +153,7 @@ pub async fn begin(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
              migrate undo"
         ),
         MigrationStage::Moved | MigrationStage::Returning => bail!("this migration is finished"),
-        MigrationStage::Undoing | MigrationStage::Reopening => {
+        MigrationStage::Leaving | MigrationStage::Undoing => {
             bail!("clients are being moved back to the old side: run braid migrate undo again")
         }
         MigrationStage::Undone => bail!(
@@ -119,22 +161,19 @@ pub async fn begin(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
              for it and for this migration"
         ),
     }
+    let import = Import::of(&state)?;
     claim::take_old(sides, state.id).await?;
     if state.stage == MigrationStage::Begun {
-        claim::take_new(sides, state.id).await?;
+        claim::take_new(sides, &state).await?;
         state_dir.is_at(MigrationStage::Following)?;
     }
-    ensure!(
-        fence::is_up(&sides.new, state.id).await.context(NEW)?,
-        "{NEW} has no record of this migration: its data directories were emptied, or the alarm that blocks writes \
-         was disarmed. Start again with empty directories for the new cluster and for this migration"
-    );
+    import.progress(&sides.new).await.context(NEW)?;
     // Another fence would keep the new side closed at the end of a cut-over.
     fence::must_be_alone(&sides.new, state.id).await.context(NEW)?;
-    if let Some(why) = lockout::leak(sides).await? {
+    if let Some(why) = lockout::leak(sides, &state).await? {
         say(why);
     }
-    fence::raise(&sides.new, UNFINISHED_MOVE.member_id).await.context(NEW)
+    Ok(())
 }
 
 /// Takes the snapshot, and creates the notes.
@@ -142,29 +181,28 @@ async fn first(sides: &Sides, state_dir: &mut MigrationDir) -> Result<MoveState>
     let (old, new) = sides.now().await?;
     sides.must_come_from_etcd().await?;
     let id = world::random_u64().max(1);
+    let secret = random_text();
     // Check this now, not after an hour of copying.
-    claim::must_be_free(sides, id).await?;
+    claim::must_be_free(sides, id, &Import::new(id, &secret)?).await?;
+    // Before the snapshot, so that a change during it is noticed.
+    let saved_users = users::version(&sides.old).await.context(OLD)?;
     *sides.change_log.lock().await =
         Some(ChangeLog::begin(sides.reconnect_old()?, state_dir.path(CHANGES), old.revision).await?);
     let saved = base_snapshot::take(&sides.old, &state_dir.path(SNAPSHOT)).await?;
+    let (saved, changes) = base_snapshot::users(saved).await?;
+    state_dir.save(users::FILE, &users::part(changes, saved_users))?;
     let summary = base_snapshot::check(saved).await?;
     let state = MoveState {
         id,
         from: old.cluster,
-        to: new.cluster,
+        to: new,
         base: summary.revision.max(1),
         base_changes: Some(summary.changes),
         compacted: summary.compacted,
-        revision: 0,
-        opened: 0,
-        users: None,
-        old_users: None,
-        servers: BTreeSet::new(),
-        password: format!("{:016x}{:016x}", world::random_u64(), world::random_u64()),
-        has_diverged: false,
-        seen: None,
-        compared: None,
-        stage: MigrationStage::Begun,
+        saved_users,
+        password: random_text(),
+        secret: Some(secret),
+        ..MoveState::default()
     };
     say(format_args!(
         "the snapshot has {} up to revision {}",
@@ -173,6 +211,10 @@ async fn first(sides: &Sides, state_dir: &mut MigrationDir) -> Result<MoveState>
     ));
     state_dir.set_state(state.clone())?;
     Ok(state)
+}
+
+fn random_text() -> String {
+    format!("{:016x}{:016x}", world::random_u64(), world::random_u64())
 }
 
 pub async fn until(sides: &Sides, state_dir: &mut MigrationDir, goal: FollowUntil) -> Result<()> {
@@ -276,7 +318,8 @@ pub async fn retry_unanswered<T>(mut attempt: impl AsyncFnMut() -> Result<T>) ->
 async fn session(sides: &Sides, state_dir: &mut MigrationDir, goal: FollowUntil) -> Result<(), Interruption> {
     let old = sides.old.session().await.map_err(Interruption::Old)?;
     let new = sides.new.session().await.map_err(Interruption::New)?;
-    let mut filling = ImportStream::begin(&new, true).await.map_err(Interruption::New)?;
+    let import = Import::of(state_dir.state()?)?;
+    let mut filling = PartLoader::new(&import, &new);
     if state_dir.state()?.revision < state_dir.state()?.base {
         fill(&mut filling, state_dir).await?;
     }
@@ -291,27 +334,32 @@ async fn session(sides: &Sides, state_dir: &mut MigrationDir, goal: FollowUntil)
     let mut newest = pin!(
         tokio_stream::iter(std::iter::repeat(())).throttle(ASK_EVERY).then(|()| now(&sides.old)).filter_map(Result::ok)
     );
-    let mut is_ending = false;
+    let (mut is_ending, mut have_users_changed) = (false, false);
     // Not in the short sessions of a cut-over, which clients may be waiting for.
     let compacts = !matches!(goal, FollowUntil::Revision(_));
     let (mut compacted, mut compact_at) = (0, Instant::now());
     loop {
         if compacts && Instant::now() >= compact_at {
             compacted = compaction::follow(&old, &new, state_dir, compacted).await?;
+            if matches!(goal, FollowUntil::UsersChange) {
+                let version = users::version_by(&old).await.map_err(Interruption::Old)?;
+                have_users_changed = version != state_dir.state()?.saved_users;
+            }
             compact_at = Instant::now() + COMPACT_EVERY;
         }
-        if filling.has_room() {
+        if !filling.is_busy() {
             // Everything that has arrived in the meantime is sent together.
             if ready.is_empty() {
                 (ready, bytes) = (steps(std::mem::take(&mut waiting)), 0);
             }
             if let Some((part, revision)) = ready.pop_front() {
-                filling.begin_step(part, revision).await;
+                part_loader::keep(state_dir, &part, revision)?;
+                filling.start(state_dir.state()?.revision, part, revision);
                 continue;
             }
         }
         let revision = state_dir.state()?.revision;
-        is_ending |= events.is_live() && goal.is_reached(revision, distance.newest());
+        is_ending |= events.is_live() && (have_users_changed || goal.is_reached(revision, distance.newest()));
         // All that was received has been copied, so the next session can continue with the same watch.
         if is_ending && !filling.is_busy() {
             events.reached(revision);
@@ -339,18 +387,18 @@ async fn session(sides: &Sides, state_dir: &mut MigrationDir, goal: FollowUntil)
 }
 
 /// Copies the snapshot to the new side.
-async fn fill(filling: &mut ImportStream, state_dir: &mut MigrationDir) -> Result<(), Interruption> {
+async fn fill(filling: &mut PartLoader<'_>, state_dir: &mut MigrationDir) -> Result<(), Interruption> {
     let (place, base) = (state_dir.path(SNAPSHOT), state_dir.state()?.base);
     let SnapshotParts { mut ready, reading } =
         base_snapshot::read(&place, state_dir.state()?.revision, state_dir.state()?.base_changes);
     let mut goes_on = true;
     while goes_on || filling.is_busy() {
         tokio::select! {
-            txns = ready.recv(), if goes_on && filling.has_room() => match txns {
+            txns = ready.recv(), if goes_on && !filling.is_busy() => match txns {
                 Some(txns) => {
                     // The last transaction may continue in the next part.
                     let before = txns.last().map_or(0, |txn| txn.revision - 1);
-                    filling.begin_step(RestorePart { txns, ..RestorePart::default() }, before).await;
+                    filling.start(state_dir.state()?.revision, RestorePart { txns, ..RestorePart::default() }, before);
                 }
                 None => goes_on = false,
             },

@@ -91,7 +91,7 @@ fn must_be_alive(renewed: Option<Duration>) -> Result<Duration> {
 }
 
 /// Renews leases. Returns the shortest TTL, or `None` if a lease has expired.
-pub async fn renew(client: &CommandClient, ids: &BTreeSet<i64>) -> Result<Option<Duration>> {
+async fn renew(client: &CommandClient, ids: &BTreeSet<i64>) -> Result<Option<Duration>> {
     let ids: Vec<i64> = ids.iter().copied().collect();
     let parts = ids.chunks(ids.len().div_ceil(AT_ONCE).max(1)).map(|part| renew_part(client, part));
     let renewed: Option<Vec<Duration>> = try_join_all(parts).await?.into_iter().collect();

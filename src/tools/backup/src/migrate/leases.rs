@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use braid_command::client::CommandClient;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
@@ -22,16 +22,6 @@ const AT_ONCE: usize = 32;
 pub async fn of(client: &CommandClient) -> Result<Vec<RestoredLease>> {
     let asked = stream::iter(ids(client).await?).map(|id| one(client, id)).buffer_unordered(AT_ONCE);
     Ok(asked.try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
-}
-
-/// Fails unless both sides have the same leases.
-pub async fn are_the_same(old: &[RestoredLease], new: &CommandClient) -> Result<()> {
-    let (old, new): (BTreeSet<i64>, _) = (old.iter().map(|lease| lease.id).collect(), ids(new).await?);
-    if let Some(id) = old.symmetric_difference(&new).next() {
-        let only = if old.contains(id) { "old" } else { "new" };
-        bail!("only the {only} side has the lease {id:x}");
-    }
-    Ok(())
 }
 
 /// Grants the old side the leases that only the new one has. Revokes those that have ended on the new side, once their keys are gone.

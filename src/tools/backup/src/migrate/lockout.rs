@@ -1,27 +1,38 @@
-//! Locks everyone but the move out of the old side while that is kept in sync with the new one.
+//! Locks everyone but the migration out of the old side, from the cut-over until an undo. [`EtcdLock`] has the changes that do it.
 //!
-//! A [`super::fence`] would lock out the move too. So etcd gets a user whose password is only in the notes. From then on, etcd serves no
-//! other client, and changes of users take no revision. An etcd that already has users cannot be locked this way, because clients know
-//! their passwords. Nor can a client be locked out whose certificate has the name of that user, which etcd does not let anybody choose.
+//! Behind a [`super::fence`] alone, etcd would serve outdated reads and renew leases, so its clients would keep locks that others have
+//! taken on the new side. And the fence has to be removed while the old side is kept in sync.
+//!
+//! A client whose certificate has the common name root cannot be locked out: etcd does not let anybody choose that name.
 
 use anyhow::{Context as _, Result};
 use braid_command::client::{CommandClient, EndpointSession};
-use braid_proto::error;
+use braid_proto::error::{self, EtcdStatus};
+use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
-use braid_proto::etcd::etcdserverpb::{
-    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthUserAddRequest,
-    AuthUserDeleteRequest, AuthUserGrantRoleRequest, AuthUserListRequest,
-};
-use tonic::Status;
+use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
+use braid_proto::pb::user_change::Change;
+use futures::stream;
+use tonic::{Code, Request, Status};
 
+use super::claim;
 use super::clusters::{OLD, Sides};
+use super::etcd_lock::{EtcdLock, ROOT};
+use super::state_dir::{MigrationDir, MoveState};
+use super::users;
+use crate::backup::warn;
 
-/// The user with all rights, and its role. etcd requires this name for both.
-pub const ROOT: &str = "root";
+/// Errors which say that a change was made before, or that there is nothing left to change.
+const REPEATED: [EtcdStatus; 4] =
+    [error::USER_EXISTS, error::USER_NOT_FOUND, error::ROLE_NOT_FOUND, error::ROLE_NOT_GRANTED];
 
-/// Why clients could write to the old side in spite of the lock; `None` if they could not.
-pub async fn leak(sides: &Sides) -> Result<Option<String>> {
-    if has_users(&sides.old).await.context(OLD)? {
+/// Why the old side cannot be kept in sync; `None` if it can.
+pub async fn leak(sides: &Sides, state: &MoveState) -> Result<Option<String>> {
+    let has_users = match &state.lock {
+        Some(lock) => lock.had_users,
+        None => users::exist(&sides.old).await.context(OLD)?,
+    };
+    if has_users {
         return Ok(Some(format!(
             "{OLD} has users, so it cannot be kept in sync after the cut-over. Once clients have written to the new \
              cluster, their writes can only return to etcd through a snapshot"
@@ -36,50 +47,82 @@ pub async fn leak(sides: &Sides) -> Result<Option<String>> {
     }))
 }
 
-pub async fn has_users(client: &CommandClient) -> Result<bool> {
-    let users = client.call_with_retry(async |session| {
-        Ok(auth(&session).user_list(session.request(AuthUserListRequest {})).await?.into_inner().users)
+/// Applies the lock that is recorded in the state directory. Returns connections that pass it. Idempotent.
+pub async fn close(sides: &Sides, state_dir: &mut MigrationDir) -> Result<Sides> {
+    let state = state_dir.state()?.clone();
+    let mut lock = state.lock.clone().context("the state directory has no lock for the old side")?;
+    apply(&sides.old, lock.add_user(&state.password)).await?;
+    // Releases without this call would take a hash for an empty password.
+    if users::version(&sides.old).await.context(OLD)?.is_none() {
+        lock.keep_root_password();
+    }
+    lock.has_login = true;
+    let sides = record(sides, state_dir, Some(lock.clone()))?;
+    apply(&sides.old, lock.withdraw_rights(&state.password)).await?;
+    Ok(sides)
+}
+
+/// Reverts the lock, if there is one. Returns connections with the operator's login. Idempotent.
+pub async fn open(sides: &Sides, state_dir: &mut MigrationDir) -> Result<Sides> {
+    if let Some(mut lock) = state_dir.state()?.lock.clone() {
+        if std::mem::take(&mut lock.has_login) {
+            apply(&sides.old, lock.restore_rights()).await?;
+        }
+        let sides = record(sides, state_dir, Some(lock.clone()))?;
+        apply(&sides.old, lock.delete_user()).await?;
+    }
+    record(sides, state_dir, None)
+}
+
+/// Warns if the locked old side still renews leases. Older releases of etcd do that for anybody, and nothing can stop them.
+pub async fn report_gaps(sides: &Sides) -> Result<()> {
+    let renewed = sides.old.call_with_retry(async |session| {
+        // Without a token. The claim belongs to no client, and does not expire.
+        let request = Request::new(stream::iter([LeaseKeepAliveRequest { id: claim::LEASE }]));
+        let mut lessor = LeaseClient::new(session.channel.clone());
+        match async { lessor.lease_keep_alive(request).await?.into_inner().message().await }.await {
+            Err(status) if matches!(status.code(), Code::InvalidArgument | Code::PermissionDenied) => Ok(false),
+            response => response.map(|_| true),
+        }
     });
-    Ok(!users.await?.is_empty())
+    // A client certificate counts as a login, and a lease without keys needs no rights.
+    if !sides.has_old_certificate() && renewed.await.context(OLD)? {
+        warn(
+            "this release of etcd renews leases without a login, so its clients will not notice that they lose their \
+             locks: move all of them now, or stop etcd",
+        );
+    }
+    Ok(())
 }
 
-/// Locks out everyone without `password`. Idempotent.
-pub async fn close(client: &CommandClient, password: &str) -> Result<()> {
-    let closed = client.call_with_retry(async |session| {
-        let mut auth = auth(&session);
-        let role = AuthRoleAddRequest { name: ROOT.to_owned() };
-        unless(auth.role_add(session.request(role)).await, &[error::ROLE_EXISTS.message])?;
-        let (name, password) = (ROOT.to_owned(), password.to_owned());
-        let user = AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() };
-        unless(auth.user_add(session.request(user)).await, &[error::USER_EXISTS.message])?;
-        let grant = AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
-        auth.user_grant_role(session.request(grant)).await?;
-        auth.auth_enable(session.request(AuthEnableRequest {})).await.map(drop)
-    });
-    closed.await.context(OLD)
+/// Saves `lock`. Returns connections with the login that works from now on.
+fn record(sides: &Sides, state_dir: &mut MigrationDir, lock: Option<EtcdLock>) -> Result<Sides> {
+    state_dir.set_state(MoveState { lock, ..state_dir.state()?.clone() })?;
+    sides.reconnect(state_dir.state()?)
 }
 
-/// Serves everyone again. Idempotent.
-pub async fn open(client: &CommandClient) -> Result<()> {
-    let opened = client.call_with_retry(async |session| {
-        let mut auth = auth(&session);
-        auth.auth_disable(session.request(AuthDisableRequest {})).await?;
-        let user = AuthUserDeleteRequest { name: ROOT.to_owned() };
-        unless(auth.user_delete(session.request(user)).await, &[error::USER_NOT_FOUND.message])?;
-        let role = AuthRoleDeleteRequest { role: ROOT.to_owned() };
-        unless(auth.role_delete(session.request(role)).await, &[error::ROLE_NOT_FOUND.message])
-    });
-    opened.await.context(OLD)
+async fn apply(old: &CommandClient, changes: Vec<Change>) -> Result<()> {
+    for change in changes {
+        let applied = old.call_with_retry(async |session| match send(&session, change.clone()).await {
+            Err(status) if REPEATED.iter().any(|repeated| repeated.message == status.message()) => Ok(()),
+            sent => sent,
+        });
+        applied.await.context(OLD)?;
+    }
+    Ok(())
 }
 
-fn auth(session: &EndpointSession) -> AuthClient<tonic::transport::Channel> {
-    AuthClient::new(session.channel.clone())
-}
-
-/// Ignores errors which say that the change was already made.
-fn unless<T>(response: Result<T, Status>, texts: &[&str]) -> Result<(), Status> {
-    match response {
-        Err(status) if !texts.contains(&status.message()) => Err(status),
-        _ => Ok(()),
+async fn send(session: &EndpointSession, change: Change) -> Result<(), Status> {
+    let mut auth = AuthClient::new(session.channel.clone());
+    match change {
+        Change::Enable(request) => auth.auth_enable(session.request(request)).await.map(drop),
+        Change::Disable(request) => auth.auth_disable(session.request(request)).await.map(drop),
+        Change::AddUser(request) => auth.user_add(session.request(request)).await.map(drop),
+        Change::DeleteUser(request) => auth.user_delete(session.request(request)).await.map(drop),
+        Change::ChangePassword(request) => auth.user_change_password(session.request(request)).await.map(drop),
+        Change::GrantRole(request) => auth.user_grant_role(session.request(request)).await.map(drop),
+        Change::RevokeRole(request) => auth.user_revoke_role(session.request(request)).await.map(drop),
+        Change::DeleteRole(request) => auth.role_delete(session.request(request)).await.map(drop),
+        _ => Err(Status::invalid_argument("a lock makes no such change of users")),
     }
 }

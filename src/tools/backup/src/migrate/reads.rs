@@ -9,9 +9,9 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use bytes::Bytes;
 use futures::stream::{self, Stream};
 use prost::Message as _;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::import::Import;
 use super::replay::VOID;
 
 /// The first possible key.
@@ -36,6 +36,8 @@ pub struct SideReader<'a> {
     /// The side's name in errors.
     pub side: &'static str,
     pub revision: i64,
+    /// Set if the side is still closed, and so can only be read through its import.
+    pub import: Option<&'a Import>,
 }
 
 /// All keys of a range.
@@ -76,20 +78,15 @@ impl SideReader<'_> {
 
     /// Those of `keys` that exist, in the same order.
     pub async fn get_all(self, keys: &[Bytes]) -> Result<Vec<KeyValue>> {
-        let get = |key: &Bytes| RequestOp { request: Some(request_op::Request::RequestRange(self.get(key.clone()))) };
         let found = self.send_request(async |session| {
             let (mut found, mut rest, mut ops_max) = (Vec::new(), keys, keys.len());
             while !rest.is_empty() {
                 let (batch, later) = rest.split_at(ops_max.min(rest.len()));
-                let txn = TxnRequest { success: batch.iter().map(get).collect(), ..TxnRequest::default() };
-                match kv(&session, batch.len() > 1).txn(session.request(txn)).await {
+                let gets = batch.iter().map(|key| self.get(key.clone())).collect();
+                match self.read(&session, gets, batch.len() > 1).await {
                     Err(status) if batch.len() > 1 && is_too_large(&status) => ops_max = batch.len() / 2,
                     response => {
-                        for op in response?.into_inner().responses {
-                            if let Some(response_op::Response::ResponseRange(range)) = op.response {
-                                found.extend(range.kvs);
-                            }
-                        }
+                        found.extend(response?.into_iter().flat_map(|range| range.kvs));
                         rest = later;
                     }
                 }
@@ -103,9 +100,9 @@ impl SideReader<'_> {
         let page = self.send_request(async |session| {
             loop {
                 let request = RangeRequest { range_end: END.into(), limit, ..self.get(start.clone()) };
-                match kv(&session, limit > 1).range(session.request(request)).await {
+                match self.read(&session, vec![request], limit > 1).await {
                     Err(status) if limit > 1 && is_too_large(&status) => limit = (limit / 8).max(1),
-                    response => return Ok(response?.into_inner()),
+                    response => return only(response?),
                 }
             }
         });
@@ -117,10 +114,32 @@ impl SideReader<'_> {
     }
 
     async fn range(self, request: RangeRequest) -> Result<RangeResponse> {
-        self.send_request(async |session| {
-            Ok(kv(&session, false).range(session.request(request.clone())).await?.into_inner())
-        })
-        .await
+        self.send_request(async |session| only(self.read(&session, vec![request.clone()], false).await?)).await
+    }
+
+    /// `can_shrink`: the caller asks for fewer keys if the response is too large.
+    async fn read(
+        self,
+        session: &EndpointSession,
+        mut ranges: Vec<RangeRequest>,
+        can_shrink: bool,
+    ) -> Result<Vec<RangeResponse>, Status> {
+        let bytes_max = if can_shrink { PAGE_BYTES_MAX } else { usize::MAX };
+        if let Some(import) = self.import {
+            return import.read(session, ranges, bytes_max).await;
+        }
+        let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(bytes_max);
+        if ranges.len() == 1 {
+            return Ok(vec![kv.range(session.request(ranges.remove(0))).await?.into_inner()]);
+        }
+        let op = |range| RequestOp { request: Some(request_op::Request::RequestRange(range)) };
+        let txn = TxnRequest { success: ranges.into_iter().map(op).collect(), ..TxnRequest::default() };
+        let responses = kv.txn(session.request(txn)).await?.into_inner().responses;
+        let ranges = responses.into_iter().filter_map(|op| match op.response {
+            Some(response_op::Response::ResponseRange(range)) => Some(range),
+            _ => None,
+        });
+        Ok(ranges.collect())
     }
 
     async fn send_request<T>(self, mut call: impl AsyncFnMut(EndpointSession) -> Result<T, Status>) -> Result<T> {
@@ -132,13 +151,8 @@ impl SideReader<'_> {
     }
 }
 
-/// `can_shrink`: the caller asks for fewer keys if the response is too large.
-fn kv(session: &EndpointSession, can_shrink: bool) -> KvClient<Channel> {
-    KvClient::new(session.channel.clone()).max_decoding_message_size(if can_shrink {
-        PAGE_BYTES_MAX
-    } else {
-        usize::MAX
-    })
+fn only(mut responses: Vec<RangeResponse>) -> Result<RangeResponse, Status> {
+    responses.pop().ok_or_else(|| Status::internal("the response has no range"))
 }
 
 /// Whether the request or its response may have exceeded a limit of the server, or our own.

@@ -1,7 +1,7 @@
 //! The way back: after the cut-over, the old side is kept in sync with the new one, revision by revision, until clients return to it or
 //! this is stopped.
 //!
-//! 1. A [`lockout`] locks out everyone else, and only then is the fence removed.
+//! 1. The [`lockout`] keeps everyone else out, so the fence can be removed.
 //! 2. Both sides are compared at the old side's revision, which also shows where to continue after a crash.
 //! 3. Each revision of the new side is [`replay`]ed as one transaction. A revision that no transaction has is replayed as a put to a key
 //!    that only the move uses.
@@ -21,13 +21,14 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use super::changed_keys::ActiveSide;
 use super::clusters::{self, NEW, OLD, Sides};
 use super::compare::{Mismatch, SideComparison};
+use super::etcd_lock::EtcdLock;
 use super::events::{ChangeBatch, SideWatch};
 use super::follow::{FollowUntil, retry_unanswered, through};
 use super::interruption::Interruption;
 use super::replay::{Diverged, compact, must_be_at, replay, void};
 use super::replication_lag::ReplicationLag;
 use super::state_dir::{MigrationDir, MigrationStage, MoveState};
-use super::{claim, fence, lease_renewal, leases, lockout, servers, undo};
+use super::{claim, fence, lease_renewal, leases, lockout, servers, undo, users};
 use crate::backup::{history_hold, say};
 
 /// Time between two queries for the new side's revision.
@@ -63,27 +64,28 @@ pub async fn begin(sides: &Sides, state_dir: &mut MigrationDir) -> Result<Sides>
         "an undo was interrupted, and {NEW} rejects writes: run braid migrate undo again, or cut-over to stay there"
     );
     if state_dir.state()?.stage == MigrationStage::Moved {
-        if let Some(why) = lockout::leak(sides).await? {
+        if let Some(why) = lockout::leak(sides, state_dir.state()?).await? {
             bail!(why);
         }
         claim::old_must_be_closed(sides, state_dir.state()?).await?;
         fence::must_be_alone(&sides.old, state_dir.state()?.id).await.context(OLD)?;
         // Before anything changes, because an expired lease would end at once.
         lease_renewal::renew_all(&sides.old).await?;
-        state_dir.is_at(MigrationStage::Returning)?;
+        let state = state_dir.state()?.clone();
+        // A cut-over by release 0.6.0 has not locked the old side.
+        let lock = state.lock.clone().or_else(|| Some(EtcdLock::new(state.id, &[])));
+        state_dir.set_state(MoveState { lock, stage: MigrationStage::Returning, ..state })?;
     }
-    let sides = sides.reconnect(state_dir.state()?)?;
-    lock(&sides, state_dir).await?;
-    Ok(sides)
+    lock(sides, state_dir).await
 }
 
-/// Locks everyone else out of the old side, and removes its fence. Idempotent.
-async fn lock(sides: &Sides, state_dir: &MigrationDir) -> Result<()> {
-    let state = state_dir.state()?;
-    ensure!(!state.has_diverged, DIVERGED);
-    claim::old_must_be_closed(sides, state).await?;
-    lockout::close(&sides.old, &state.password).await?;
-    lease_renewal::lower_fence(&sides.old, state.id).await
+/// Locks everyone else out of the old side, and removes its fence. Returns connections that can write to it. Idempotent.
+async fn lock(sides: &Sides, state_dir: &mut MigrationDir) -> Result<Sides> {
+    ensure!(!state_dir.state()?.has_diverged, DIVERGED);
+    claim::old_must_be_closed(sides, state_dir.state()?).await?;
+    let sides = lockout::close(sides, state_dir).await?;
+    lease_renewal::lower_fence(&sides.old, state_dir.state()?.id).await?;
+    Ok(sides)
 }
 
 /// Keeps the old side in sync until `goal` is reached.
@@ -107,7 +109,12 @@ async fn fence_if_diverged<T>(sides: &Sides, state_dir: &mut MigrationDir, resul
 }
 
 async fn compare_and_follow(sides: &Sides, state_dir: &mut MigrationDir, goal: FollowUntil) -> Result<SyncState> {
-    let at = clusters::now(&sides.old).await.context(OLD)?.revision;
+    let (mut at, opened) = (clusters::now(&sides.old).await.context(OLD)?.revision, state_dir.state()?.opened);
+    // The new side has no changes between the cut-over and that revision, and may be compacted there.
+    if at < opened {
+        void(&sides.old, at, opened).await?;
+        at = opened;
+    }
     must_be_at(at.min(clusters::now(&sides.new).await.context(NEW)?.revision), at)?;
     let mut sync = SyncState { at, comparison: SideComparison::new(ActiveSide::New) };
     say(compare(sides, state_dir, &mut sync).await.context("cannot keep the old side in sync")?);
@@ -124,7 +131,7 @@ async fn compare_and_follow(sides: &Sides, state_dir: &mut MigrationDir, goal: F
 /// Compares and replays in turn, until both sides are known to be equal at the old side's revision.
 async fn compare(sides: &Sides, state_dir: &mut MigrationDir, sync: &mut SyncState) -> Result<String> {
     loop {
-        if let Some(same) = sync.comparison.round(sides, (sync.at, sync.at), SCAN_TIME).await? {
+        if let Some(same) = sync.comparison.round(sides, None, (sync.at, sync.at), SCAN_TIME).await? {
             return Ok(same);
         }
         let newest = clusters::now(&sides.new).await.context(NEW)?.revision;
@@ -247,7 +254,7 @@ pub async fn run(sides: &Sides, state_dir: &mut MigrationDir, at_most: Duration,
         }
         Err(why) => why,
     };
-    if state_dir.state()?.stage == MigrationStage::Reopening {
+    if matches!(state_dir.state()?.stage, MigrationStage::Leaving | MigrationStage::Undoing) {
         return Err(
             why.context("the old side may be open, and the new one rejects writes: run braid migrate undo again")
         );
@@ -285,7 +292,7 @@ async fn prepare(sides: &Sides, state_dir: &mut MigrationDir) -> Result<SyncStat
 /// Fails if the new side has users. Nobody can read their passwords, so the old side would serve everyone.
 async fn must_have_no_users(sides: &Sides) -> Result<()> {
     ensure!(
-        !lockout::has_users(&sides.new).await.context(NEW)?,
+        !users::exist(&sides.new).await.context(NEW)?,
         "{NEW} has users. They cannot be copied back, so the old side would allow unauthenticated access. Disable \
          authentication and delete them, or restore a snapshot of the new side"
     );
@@ -295,9 +302,8 @@ async fn must_have_no_users(sides: &Sides) -> Result<()> {
 async fn go(sides: &Sides, state_dir: &mut MigrationDir, sync: &mut SyncState) -> Result<()> {
     let closed = lease_renewal::during(sides, close(sides, state_dir, sync)).await;
     fence_if_diverged(sides, state_dir, closed).await?;
-    state_dir.is_at(MigrationStage::Reopening)?;
-    claim::new_must_be_closed(sides, state_dir.state()?).await?;
-    undo::reopen(sides, state_dir).await
+    state_dir.is_at(MigrationStage::Leaving)?;
+    undo::back(sides, state_dir, undo::AcceptedLosses::default()).await
 }
 
 /// Makes the new side reject writes, and brings the rest to the old one.
@@ -305,7 +311,7 @@ async fn close(sides: &Sides, state_dir: &mut MigrationDir, sync: &mut SyncState
     let state = state_dir.state()?.clone();
     say("the new side rejects writes from now on");
     fence::raise(&sides.new, state.id).await.context(NEW)?;
-    servers::must_reject(sides, &state).await?;
+    servers::must_reject(sides, &state, state.id).await?;
     let mut settled = Instant::now() + fence::SETTLED;
     // Most writes that were let in before end within moments.
     sleep(MOMENT).await;
@@ -316,7 +322,7 @@ async fn close(sides: &Sides, state_dir: &mut MigrationDir, sync: &mut SyncState
         leases::copy_back(sides).await?;
         sleep_until(settled).await;
         let asked = Instant::now();
-        servers::must_reject(sides, &state).await?;
+        servers::must_reject(sides, &state, state.id).await?;
         if asked.elapsed() > PAUSED {
             // A server that was paused may only now continue with what it had let in.
             settled = Instant::now() + fence::SETTLED;

@@ -46,11 +46,11 @@ pub async fn must_respond(sides: &Sides, state: &MoveState) -> Result<()> {
     }
 }
 
-/// Fails unless every server knows of the fence, and so rejects writes. Servers say so only once the writes that they had let in have
-/// ended.
-pub async fn must_reject(sides: &Sides, state: &MoveState) -> Result<()> {
-    match find_unconfirmed(sides, state, |word| word.fences.contains(&state.id)).await? {
-        Some(server) => bail!("{server} does not confirm that it rejects writes. {ADVICE}"),
+/// Fails unless every server knows of the alarm `fence`, and so rejects what that forbids. Servers say so only once the writes that they
+/// had let in have ended.
+pub async fn must_reject(sides: &Sides, state: &MoveState, fence: u64) -> Result<()> {
+    match find_unconfirmed(sides, state, |word| word.fences.contains(&fence)).await? {
+        Some(server) => bail!("{server} does not confirm that it rejects clients. {ADVICE}"),
         None => Ok(()),
     }
 }

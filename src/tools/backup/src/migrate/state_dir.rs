@@ -6,11 +6,15 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
+use braid_proto::pb::RestorePart;
 use braid_world::durable;
+use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant};
 
 use super::compare::Checkpoint;
+use super::etcd_lock::EtcdLock;
+use super::users::UsersVersion;
 
 const NOTES: &str = "migration.json";
 /// Locked while a command is running.
@@ -20,7 +24,7 @@ const REACHED: &str = "reached";
 /// Maximum age of the synced notes. After a failure of the machine, a command repeats some of the work.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct MoveState {
     /// The number of the move, by which both sides know it.
     pub id: u64,
@@ -37,19 +41,28 @@ pub struct MoveState {
     pub compacted: i64,
     /// The new side has everything up to this revision.
     pub revision: i64,
-    /// The new side's newest revision when it started to accept writes; 0 if it never did.
+    /// A revision of the new side before all writes of clients; 0 if it never accepted any.
     pub opened: i64,
     /// The number of changes of users and roles on the new side at that time.
     #[serde(default)]
     pub users: Option<u64>,
-    /// The same on the old side when the new one began to receive its users.
+    /// The version of the old side's users and roles that are saved in the directory.
     #[serde(default)]
-    pub old_users: Option<u64>,
+    pub saved_users: Option<UsersVersion>,
+    /// The old side has required a login since its users were saved.
+    #[serde(default)]
+    pub has_required_login: bool,
     /// The client addresses of the new side's servers.
     #[serde(default)]
     pub servers: BTreeSet<String>,
-    /// The password for the old side while it is kept in sync with the new one.
+    /// The password for the old side while it is locked.
     pub password: String,
+    /// Only calls with this secret can fill, read or open the new side while it is closed. `None`: release 0.6.0 began the migration.
+    #[serde(default)]
+    pub secret: Option<String>,
+    /// Set while the old side may be locked.
+    #[serde(default)]
+    pub lock: Option<EtcdLock>,
     /// Something else has written to the old side while it was kept in sync.
     #[serde(default)]
     pub has_diverged: bool,
@@ -73,28 +86,17 @@ pub struct ClosedRevisions {
     pub is_lost: bool,
 }
 
-impl MoveState {
-    /// Whether the old side may be locked with [`Self::password`].
-    pub fn has_gate(&self) -> bool {
-        matches!(self.stage, MigrationStage::Returning | MigrationStage::Reopening)
-    }
-
-    /// Whether users and roles of the old side, which have changed `now` times, are others than an interrupted command began to copy.
-    pub fn has_outdated_users(&self, now: Option<u64>) -> bool {
-        self.stage == MigrationStage::Granting && self.old_users.is_some() && self.old_users != now
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MigrationStage {
-    /// The snapshot is saved. The new side may be fenced, but has received nothing.
+    /// The snapshot is saved. The new side may be closed, but has received nothing.
+    #[default]
     Begun,
     /// The new side is receiving changes.
     Following,
     /// The old side may be fenced.
     Moving,
-    /// The old side is fenced, and the new one is receiving its leases and users.
+    /// The old side is fenced, or lost. It is being locked, and the new side is receiving its leases and users.
     Granting,
     /// The new side may accept writes.
     Opening,
@@ -102,9 +104,10 @@ pub enum MigrationStage {
     Moved,
     /// Clients use the new side, and the old one is kept in sync.
     Returning,
-    /// The old side, which was kept in sync, may accept writes again.
-    Reopening,
-    /// The old side, which is as it was at the cut-over, may accept writes again.
+    /// The new side rejects writes for good, but may still serve reads and renew leases.
+    Leaving,
+    /// The old side may accept writes again. Release 0.6.0 had a separate stage for an old side that was kept in sync.
+    #[serde(alias = "reopening")]
     Undoing,
     /// Clients use the old side again, and the new one can no longer be used.
     Undone,
@@ -134,7 +137,7 @@ impl MigrationDir {
             Err(TryLockError::Error(error)) => return Err(error).with_context(failed),
         }
         let state = match fs::read(dir.join(NOTES)) {
-            Ok(text) => Some(serde_json::from_slice::<MoveState>(&text).with_context(|| format!("{NOTES} is damaged"))),
+            Ok(text) => Some(parse(&text).with_context(|| format!("{NOTES} is damaged"))),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => Some(Err(error.into())),
         };
@@ -194,6 +197,18 @@ impl MigrationDir {
         if self.written.elapsed() < SYNC_INTERVAL { Ok(()) } else { self.write() }
     }
 
+    /// Writes the file `name` to disk atomically.
+    pub fn save(&self, name: &str, part: &RestorePart) -> Result<()> {
+        let written = durable::replace(&self.dir, name, "part.next", &part.encode_to_vec());
+        written.with_context(|| format!("cannot write {}", self.path(name).display()))
+    }
+
+    /// Reads a file of [`Self::save`].
+    pub fn load(&self, name: &str) -> Result<RestorePart> {
+        let failed = || format!("cannot read {}", self.path(name).display());
+        RestorePart::decode(&fs::read(self.path(name)).with_context(failed)?[..]).with_context(failed)
+    }
+
     /// Writes the notes to disk atomically.
     pub fn write(&mut self) -> Result<()> {
         let Some(state) = &self.state else { return Ok(()) };
@@ -202,6 +217,16 @@ impl MigrationDir {
         self.written = Instant::now();
         Ok(())
     }
+}
+
+fn parse(text: &[u8]) -> serde_json::Result<MoveState> {
+    let fields: serde_json::Value = serde_json::from_slice(text)?;
+    let mut state = MoveState::deserialize(&fields)?;
+    // Release 0.6.0 recorded its lock only by the stage.
+    if fields.get("lock").is_none() && matches!(fields["stage"].as_str(), Some("returning" | "reopening")) {
+        state.lock = Some(EtcdLock::of_release_0_6());
+    }
+    Ok(state)
 }
 
 /// The contents of [`REACHED`]: the number of the move, the revision, and both combined as a check.
@@ -224,24 +249,7 @@ mod tests {
     use super::*;
 
     fn state() -> MoveState {
-        MoveState {
-            id: u64::MAX,
-            from: 1,
-            to: 2,
-            base: 10,
-            base_changes: None,
-            compacted: 3,
-            revision: 10,
-            opened: 0,
-            users: None,
-            old_users: None,
-            servers: BTreeSet::new(),
-            password: String::new(),
-            has_diverged: false,
-            seen: None,
-            compared: None,
-            stage: MigrationStage::Following,
-        }
+        MoveState { id: u64::MAX, base: 10, revision: 10, stage: MigrationStage::Following, ..MoveState::default() }
     }
 
     #[test]
@@ -263,17 +271,23 @@ mod tests {
     }
 
     #[test]
-    fn users_that_have_changed_after_a_kill_are_not_mixed_with_those_from_before() {
-        let killed = MoveState { old_users: Some(4), stage: MigrationStage::Granting, ..state() };
-        assert!(killed.has_outdated_users(Some(5)) && !killed.has_outdated_users(Some(4)));
-        assert!(
-            !MoveState { stage: MigrationStage::Moving, ..killed }.has_outdated_users(Some(5)),
-            "none are copied yet"
-        );
-        assert!(
-            !MoveState { stage: MigrationStage::Granting, ..state() }.has_outdated_users(Some(5)),
-            "an older version's notes"
-        );
+    fn notes_of_release_0_6_have_no_secret_and_a_lock_by_their_stage() {
+        use MigrationStage::{Following, Moved, Returning, Undoing};
+        for (name, stage, is_locked) in [
+            ("following", Following, false),
+            ("moved", Moved, false),
+            ("returning", Returning, true),
+            ("reopening", Undoing, true),
+            ("undoing", Undoing, false),
+        ] {
+            let text = format!(
+                r#"{{"id": 7, "from": 1, "to": 2, "base": 4, "base_changes": 3, "compacted": 0, "revision": 4, "opened": 4,
+                "users": 1, "old_users": 1, "servers": [], "password": "p", "has_diverged": false, "seen": null,
+                "compared": null, "stage": "{name}"}}"#
+            );
+            let state = parse(text.as_bytes()).expect("it is read");
+            assert_eq!((state.stage, state.lock.is_some(), state.secret), (stage, is_locked, None));
+        }
     }
 
     #[test]

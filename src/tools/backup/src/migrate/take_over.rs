@@ -1,41 +1,41 @@
 //! `braid migrate cut-over --old-side-is-gone`: opens the new side after the old one was lost for good.
 //!
-//! The new side has what `braid migrate follow` has brought it. Later changes are lost, and so is everything that only a cut-over copies.
+//! The new side has what `braid migrate follow` has brought it. Later changes are lost.
 //!
-//! 1. The newest revision rises by [`SKIPPED`], because clients may have seen revisions that are lost. History up to there is compacted, so
+//! 1. The last part is loaded again, because it may have reached only some regions.
+//! 2. The revision rises as after a restore, because clients may have seen revisions that are lost. History up to there is compacted, so
 //!    that their watches begin again.
-//! 2. Leases that keys belong to are granted for [`TTL`]. Clients that are still there renew them.
-//! 3. The new side accepts writes.
+//! 3. The new side receives the users that `follow` has saved, and grants the leases that its keys belong to.
+//! 4. The new side accepts writes.
 //!
-//! Every step is idempotent.
+//! Every step is idempotent. A cut-over that was interrupted after it had saved everything is completed instead, without a loss.
 
-use std::collections::BTreeMap;
-use std::pin::pin;
-
-use anyhow::{Context as _, Result, ensure};
-use braid_command::progress;
-use braid_proto::pb::RestoredLease;
-use bytes::Bytes;
-use futures::TryStreamExt as _;
+use anyhow::{Context as _, Result, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use braid_proto::alarm::LEFT;
+use braid_proto::etcd::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+use braid_proto::loss::SKIPPED;
+use braid_proto::pb::user_change::Change;
+use braid_proto::pb::{RestoreEnd, RestorePart, UserChange};
+use braid_world::world;
 
 use super::clusters::{NEW, OLD, Sides};
-use super::cut_over::{grant_leases, make_visible, open};
+use super::cut_over::{self, ENDING};
+use super::etcd_lock::ROOT;
 use super::follow::SNAPSHOT;
-use super::reads::{FIRST, SideReader};
-use super::state_dir::{MigrationDir, MigrationStage};
-use super::{lease_renewal, leases, servers};
-use crate::backup::say;
+use super::import::{Import, UNKNOWN_TTL};
+use super::state_dir::{MigrationDir, MigrationStage, MoveState};
+use super::{fence, part_loader, servers, users};
+use crate::backup::{say, warn};
 
-/// As many revisions as `braid restore` skips.
-const SKIPPED: i64 = 1_000_000_000;
-/// TTL in seconds. Only the old side knew the leases' own. Most clients renew theirs several times a minute, and the keys of clients that
-/// have ended should not stay for long.
-const TTL: i64 = 60;
+/// etcd's default.
+const BCRYPT_COST: u32 = 10;
 
 pub async fn run(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
     let state = state_dir.state()?.clone();
     ensure!(
-        state.stage != MigrationStage::Undone,
+        !matches!(state.stage, MigrationStage::Undoing | MigrationStage::Undone),
         "this migration was undone, so {NEW} lacks what clients have written to {OLD} since: start a new cluster from \
          a backup"
     );
@@ -48,37 +48,84 @@ pub async fn run(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
     );
     sides.must_be_new(&state).await?;
     servers::old_must_be_gone(sides, &state).await?;
-
-    let revision = state.revision + SKIPPED;
-    let newest = make_visible(sides, revision, revision).await?;
-    let leases = lost_leases(sides, newest).await?;
-    grant_leases(sides, &leases).await?;
-    // A command that was killed may have granted some of them long ago.
-    let granted = leases::ids(&sides.new).await.context(NEW)?;
-    lease_renewal::renew(&sides.new, &granted).await.context(NEW)?;
-    open(sides, state_dir).await?;
-    say(format_args!(
-        "clients can use the new cluster, from revision {newest} on. It has everything up to revision {} of the old \
-         side. Later changes are lost, as are users and roles that were not copied. {} leases expire in {TTL} s, with \
-         their keys, unless clients renew them",
-        state.revision,
-        leases.len()
-    ));
+    match state.stage {
+        // The undo has not opened the old side, so the new one lacks nothing.
+        MigrationStage::Leaving => {
+            fence::withdraw(&sides.new, LEFT.member_id).await.context(NEW)?;
+            state_dir.set_state(MoveState { seen: None, stage: MigrationStage::Opening, ..state })?;
+        }
+        MigrationStage::Granting => {}
+        _ if state.secret.is_none() => bail!(
+            "this migration was begun by braid 0.6.0, which has saved no users. Run this command with that release, \
+             against servers of that release"
+        ),
+        _ => save_ending(sides, state_dir).await?,
+    }
+    cut_over::open(sides, state_dir).await?;
+    let MoveState { opened, revision, lock, .. } = state_dir.state()?;
+    // Only a cut-over locks the old side.
+    if lock.is_some() {
+        say("clients can use the new cluster. It has all changes of the old side");
+    } else {
+        say(format_args!(
+            "clients can use the new cluster, from revision {opened} on. It has everything up to revision {revision} of \
+             the old side, and the users and roles that braid migrate follow saved last. Later changes are lost. Leases \
+             expire in {UNKNOWN_TTL} s, with their keys, unless clients renew them"
+        ));
+    }
     Ok(())
 }
 
-/// The leases that keys of the new side belong to, and that it does not have.
-async fn lost_leases(sides: &Sides, revision: i64) -> Result<Vec<RestoredLease>> {
-    let known = leases::ids(&sides.new).await.context(NEW)?;
-    let new = SideReader { client: &sides.new, side: NEW, revision };
-    let bar = progress::items("reading the leases of keys", Some(new.count().await?.unsigned_abs()));
-    let (mut pages, mut lost) = (pin!(new.pages(FIRST.into())), BTreeMap::<i64, Vec<Bytes>>::new());
-    while let Some(page) = pages.try_next().await? {
-        bar.inc(page.kvs.len() as u64);
-        for kv in page.kvs.iter().filter(|kv| kv.lease != 0 && !known.contains(&kv.lease)) {
-            // A copy, because a slice would keep the whole page in memory.
-            lost.entry(kv.lease).or_default().push(Bytes::copy_from_slice(&kv.key));
-        }
+async fn save_ending(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
+    cut_over::fence_new(sides, state_dir.state()?).await?;
+    let import = Import::of(state_dir.state()?)?;
+    let progress = import.progress(&sides.new).await.context(NEW)?;
+    let mut loaded = state_dir.state()?.revision.max(progress.revision);
+    if let Some((part, revision)) = part_loader::kept(state_dir)?.filter(|(_, revision)| *revision > loaded) {
+        let sent = sides.new.call_with_retry(async |session| import.load(&session, loaded, part.clone()).await);
+        sent.await.context(NEW)?;
+        loaded = revision;
     }
-    Ok(lost.into_iter().map(|(id, keys)| RestoredLease { id, ttl: TTL, keys }).collect())
+    let state = state_dir.state()?.clone();
+    if progress.sent > loaded {
+        warn(format_args!("{NEW} may have only some of the changes from revision {} to {}", loaded + 1, progress.sent));
+    }
+    let mut ending = state_dir.load(users::FILE)?;
+    if state.has_required_login && !enables_authentication(&ending.users) {
+        ending.users = with_root_password(ending.users, &state.password);
+        warn(format_args!(
+            "authentication was enabled on {OLD} after its users were saved. It is enabled on the new cluster too: log \
+             in as {ROOT} with the password in {}, and check all users and roles",
+            state_dir.path("migration.json").display()
+        ));
+    } else if state.has_required_login {
+        warn("users or roles may have changed after they were saved: check them on the new cluster");
+    }
+    let revision = loaded.max(progress.sent) + SKIPPED;
+    let end = Some(RestoreEnd { revision, compacted: revision, bump: SKIPPED });
+    state_dir.save(ENDING, &RestorePart { end, ..ending })?;
+    state_dir.set_state(MoveState { revision: loaded, stage: MigrationStage::Granting, ..state })
+}
+
+fn enables_authentication(users: &[UserChange]) -> bool {
+    users.iter().any(|change| matches!(change.change, Some(Change::Enable(_))))
+}
+
+/// Replaces the user root by one with `password`, and enables authentication.
+fn with_root_password(mut users: Vec<UserChange>, password: &str) -> Vec<UserChange> {
+    users.retain(|change| match &change.change {
+        Some(Change::AddUser(user)) => user.name != ROOT,
+        Some(Change::GrantRole(grant)) => grant.user != ROOT,
+        _ => true,
+    });
+    let salt = ((u128::from(world::random_u64()) << 64) | u128::from(world::random_u64())).to_le_bytes();
+    let hash = bcrypt::hash_with_salt(password, BCRYPT_COST, salt).expect("the cost is valid");
+    let hashed_password = STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA));
+    let changes = [
+        Change::AddUser(AuthUserAddRequest { name: ROOT.to_owned(), hashed_password, ..Default::default() }),
+        Change::GrantRole(AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() }),
+        Change::Enable(AuthEnableRequest {}),
+    ];
+    users.extend(changes.map(|change| UserChange { change: Some(change) }));
+    users
 }

@@ -3,11 +3,15 @@
 //! An old side that `braid migrate follow` keeps in sync gets the last writes first ([`mod@reverse_sync`]). Otherwise it has the data from
 //! when it was fenced. What clients have written to the new side beyond that is lost, so that has to be confirmed. If the new side is gone
 //! for good, nothing is asked of it.
+//!
+//! The new side is closed in two steps. First it rejects writes, which can be reverted if clients have to stay. Then every server stops to
+//! serve reads and to renew leases, and only after that is the old side unlocked.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::{CommandClient, NoResponseError};
+use braid_proto::alarm::LEFT;
 use tokio::time::{sleep, timeout};
 
 use super::clusters::{self, NEW, OLD, Sides};
@@ -52,6 +56,7 @@ pub async fn run(
             back(sides, state_dir, given_up).await?;
         }
     }
+    let sides = &sides.reconnect(state_dir.state()?)?;
     claim::release_old(sides, state.id).await?;
     must_be_as_before(sides, &state).await?;
     say(match state_dir.state()?.stage {
@@ -78,7 +83,7 @@ async fn must_reach(sides: &Sides, state: &MoveState, given_up: AcceptedLosses) 
             sides.must_be_old(state).await?;
             servers::must_be_gone(sides, state).await
         }
-        MigrationStage::Opening | MigrationStage::Moved | MigrationStage::Returning => {
+        MigrationStage::Opening | MigrationStage::Moved | MigrationStage::Returning | MigrationStage::Leaving => {
             let hint = "cannot reach both clusters; if the new one is permanently lost, use --new-side-is-gone";
             sides.must_be(state).await.context(hint).map(drop)
         }
@@ -89,10 +94,12 @@ async fn must_reach(sides: &Sides, state: &MoveState, given_up: AcceptedLosses) 
 
 /// Fails if the old side still has the lock or the fence of this move. It is asked without the password in the notes, as after their loss.
 async fn must_be_as_before(sides: &Sides, before: &MoveState) -> Result<()> {
-    let old = sides.reconnect_old()?;
     let keep = "keep the state directory, and run braid migrate undo again";
-    let is_locked = before.has_gate() && lockout::has_users(&old).await.context(OLD).context(keep)?;
-    let is_fenced = fence::is_up(&old, before.id).await.context(OLD).context(keep)?;
+    let is_locked = match &before.lock {
+        Some(lock) => users::names(&sides.old).await.context(OLD).context(keep)?.contains(&lock.user),
+        None => false,
+    };
+    let is_fenced = fence::is_up(&sides.old, before.id).await.context(OLD).context(keep)?;
     ensure!(!is_locked && !is_fenced, "{OLD} is still closed by this migration: {keep}");
     Ok(())
 }
@@ -113,7 +120,27 @@ pub async fn back(sides: &Sides, state_dir: &mut MigrationDir, given_up: Accepte
         _ if given_up.new_side => {}
         _ => claim::new_must_be_closed(sides, state_dir.state()?).await?,
     }
+    let stage = state_dir.state()?.stage;
+    if matches!(stage, MigrationStage::Granting | MigrationStage::Leaving) {
+        let state = state_dir.state()?;
+        match stage {
+            _ if given_up.new_side => {}
+            MigrationStage::Granting => claim::abandon_new(sides, state).await?,
+            _ => lease_renewal::during(sides, leave(sides, state, given_up.writes)).await?,
+        }
+        state_dir.is_at(MigrationStage::Undoing)?;
+    }
     reopen(sides, state_dir).await
+}
+
+/// Makes every server of the new side reject reads and renewals of leases. Otherwise its clients would keep their locks.
+async fn leave(sides: &Sides, state: &MoveState, may_skip_servers: bool) -> Result<()> {
+    fence::activate(&sides.new, LEFT.member_id).await.context(NEW)?;
+    match servers::must_reject(sides, state, LEFT.member_id).await {
+        Err(why) if may_skip_servers => say(format_args!("{why:#}. It may still serve old data")),
+        confirmed => confirmed.context("both sides are closed: run braid migrate undo again")?,
+    }
+    Ok(())
 }
 
 /// Notes that clients go back, and which revisions they may have seen.
@@ -131,8 +158,7 @@ async fn note_closed(sides: &Sides, state_dir: &mut MigrationDir, given_up: Acce
         say(format_args!("the old side has everything up to revision {old}; later writes are lost"));
     }
     let seen = (is_lost || new > old).then_some(ClosedRevisions { old, new, is_lost });
-    let stage = if state.has_gate() { MigrationStage::Reopening } else { MigrationStage::Undoing };
-    state_dir.set_state(MoveState { seen, stage, ..state })
+    state_dir.set_state(MoveState { seen, stage: MigrationStage::Leaving, ..state })
 }
 
 /// Gives the leases of the old side their full time again, because it ends those that have run out as soon as it is reopened.
@@ -146,7 +172,7 @@ async fn renew_leases(sides: &Sides, state_dir: &MigrationDir) -> Result<()> {
 /// Makes every server of the new side reject writes. Unless writes may be lost, this fails if clients have changed anything there.
 async fn close(sides: &Sides, state: &MoveState, may_lose_writes: bool) -> Result<()> {
     fence::raise(&sides.new, state.id).await.context(NEW)?;
-    match servers::must_reject(sides, state).await {
+    match servers::must_reject(sides, state, state.id).await {
         Err(why) if may_lose_writes => say(format_args!("{why:#}. Any writes that it still accepts are lost")),
         refused => refused?,
     }
@@ -215,12 +241,23 @@ async fn has_changes(new: &CommandClient, since: i64, newest: i64) -> Result<boo
     found.await
 }
 
-/// Lets clients write to the old side. The new side rejects writes by now. Idempotent.
-pub async fn reopen(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
+/// Lets clients use the old side. The new side is closed by now. Idempotent.
+async fn reopen(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
     let state = state_dir.state()?.clone();
     match state.stage {
-        // An earlier command may have been killed here long ago. In the other stages, clients renew their leases on the old side.
-        MigrationStage::Undoing | MigrationStage::Reopening => lease_renewal::lower_fence(&sides.old, state.id).await?,
+        // An earlier command may have been killed here long ago.
+        MigrationStage::Undoing if state.opened > 0 => lease_renewal::lower_fence(&sides.old, state.id).await?,
+        MigrationStage::Undoing => {
+            // The lock has kept clients from renewing their leases. But a lease may also have run out because its client has ended, and
+            // that must not keep a failed cut-over from reopening the only side that clients know.
+            if fence::is_up(&sides.old, state.id).await.context(OLD)?
+                && let Err(why) = lease_renewal::renew_all(&sides.old).await
+            {
+                say(format_args!("leases that have run out now end on the old side ({why:#})"));
+            }
+            fence::lower(&sides.old, state.id).await.context(OLD)?;
+        }
+        // Clients renew their leases on the old side.
         _ => fence::lower(&sides.old, state.id).await.context(OLD)?,
     }
     if matches!(state.stage, MigrationStage::Begun | MigrationStage::Following | MigrationStage::Moving) {
@@ -235,9 +272,9 @@ pub async fn reopen(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
         }
     }
     replay::delete_void(&sides.old).await?;
-    if state.has_gate() {
-        lockout::open(&sides.old).await?;
-    }
-    claim::release_old(sides, state.id).await?;
-    state_dir.set_state(MoveState { seen: None, stage: MigrationStage::Undone, ..state })
+    // From here on clients may write, so a repeated command must not compact.
+    state_dir.set_state(MoveState { seen: None, ..state })?;
+    let sides = lockout::open(sides, state_dir).await?;
+    claim::release_old(&sides, state_dir.state()?.id).await?;
+    state_dir.is_at(MigrationStage::Undone)
 }

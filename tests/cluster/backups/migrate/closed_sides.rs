@@ -1,0 +1,208 @@
+//! Only one side of a migration serves clients, and the new side never opens without the users or with half of a change.
+
+use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
+use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
+use braid_proto::pb::restoration_client::RestorationClient;
+use braid_proto::pb::{FinishRestoreRequest, ListRestoredRequest, ReadRestoredRequest, RestoreEnd, RestorePart};
+use futures::stream::{self, StreamExt as _};
+use tokio::sync::mpsc;
+use tonic::Code;
+
+use super::{FILLED, LEFT, MigrateRun, call, rejects_gets};
+use crate::api::etcdctl::Etcdctl;
+use crate::harness::clients::RunningProgram;
+use crate::harness::etcd::EtcdProcess;
+use crate::harness::{TestCluster, wait_for};
+
+const ROOT: &str = "--user=root:secret";
+const ANN: &str = "--user=ann:pass";
+const NO_LOGIN: &str = "user name is empty";
+const TAKE_OVER: [&str; 2] = ["cut-over", "--old-side-is-gone"];
+
+/// An etcd with the key `a`, and an empty cluster.
+fn sides() -> (EtcdProcess, TestCluster, MigrateRun) {
+    let (etcd, cluster) = (EtcdProcess::with_flags(&["--bcrypt-cost=4"]), TestCluster::dev(&["--bcrypt-cost", "4"]));
+    Etcdctl::at(&etcd.url).put("a", "1");
+    let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
+    (etcd, cluster, this)
+}
+
+fn enable_users(server: &Etcdctl) {
+    for line in [
+        "user add root:secret",
+        "user grant-role root root",
+        "role add app",
+        "role grant-permission app readwrite a",
+        "user add ann:pass",
+        "user grant-role ann app",
+        "auth enable",
+    ] {
+        server.lines(&line.split(' ').collect::<Vec<_>>());
+    }
+}
+
+fn follow_as_root(this: &MigrateRun) -> RunningProgram {
+    let running = RunningProgram::start(&mut this.command(&["follow", ROOT]));
+    while !running.line().contains("behind") {}
+    running
+}
+
+#[test]
+fn new_side_gives_no_data_without_the_secret_and_a_take_over_keeps_the_users() {
+    let (mut etcd, cluster, this) = sides();
+    enable_users(&Etcdctl::at(&etcd.url));
+    let running = follow_as_root(&this);
+    rejects_gets(&this.to, FILLED);
+    let source = || this.source();
+    let codes = call(&this.to, async |channel| {
+        let mut client = RestorationClient::new(channel);
+        let end = Some(RestoreEnd { revision: 2, ..RestoreEnd::default() });
+        let part = Some(RestorePart { end, ..RestorePart::default() });
+        let finish = FinishRestoreRequest { source: source(), part, ..Default::default() };
+        [
+            client.read_restored(ReadRestoredRequest { source: source(), ranges: Vec::new() }).await.err(),
+            client.list_restored(ListRestoredRequest { source: source(), ..Default::default() }).await.err(),
+            client.finish_restore(stream::iter([finish])).await.err(),
+        ]
+    });
+    assert_eq!(codes.map(|status| status.map(|status| status.code())), [Some(Code::PermissionDenied); 3]);
+    _ = running.interrupt().remaining_output();
+    this.does(&["undo", ROOT]);
+    rejects_gets(&this.to, FILLED);
+
+    etcd.process.kill().expect("it can be killed");
+    this.does(&[TAKE_OVER[0], TAKE_OVER[1], ROOT]);
+    rejects_gets(&this.to, NO_LOGIN);
+    assert_eq!(Etcdctl::of(&cluster).lines(&[ANN, "get", "a"]), ["a", "1"]);
+}
+
+#[test]
+fn take_over_has_the_users_that_were_added_while_following() {
+    let (mut etcd, cluster, this) = sides();
+    let running = follow_as_root(&this);
+    enable_users(&Etcdctl::at(&etcd.url));
+    wait_for("the users to be saved", || (this.noted()["saved_users"]["is_enabled"] == true).then_some(()));
+    running.kill();
+    etcd.process.kill().expect("it can be killed");
+    this.does(&[TAKE_OVER[0], TAKE_OVER[1], ROOT]);
+    rejects_gets(&this.to, NO_LOGIN);
+    assert_eq!(Etcdctl::of(&cluster).lines(&[ANN, "get", "a"]), ["a", "1"]);
+}
+
+#[test]
+fn take_over_requires_a_login_if_the_users_could_not_be_saved() {
+    let (mut etcd, cluster, this) = sides();
+    let running = this.follow("behind");
+    enable_users(&Etcdctl::at(&etcd.url));
+    assert!(!running.end().1.success(), "it has no login");
+    etcd.process.kill().expect("it can be killed");
+    let said = this.does(&TAKE_OVER);
+    assert!(said.contains("log in as root"), "{said}");
+    rejects_gets(&this.to, NO_LOGIN);
+    let root = format!("--user=root:{}", this.noted()["password"].as_str().expect("text"));
+    assert_eq!(Etcdctl::of(&cluster).lines(&[&root, "get", "a"]), ["a", "1"]);
+}
+
+#[test]
+fn take_over_completes_the_part_that_was_being_loaded() {
+    let (mut etcd, cluster, this) = sides();
+    _ = this.follow("behind").interrupt().remaining_output();
+    this.does(&["undo"]);
+    // Another migration writes the file that this one would have written just before it was killed.
+    let other_cluster = TestCluster::dev(&[]);
+    let other = MigrateRun::new(&etcd.url, &other_cluster.endpoints[0]);
+    let running = other.follow("behind");
+    Etcdctl::at(&etcd.url).lines_with(&["txn"], "\nput a 2\nput z 2\n\n\n");
+    other.reaches(3);
+    running.kill();
+    std::fs::copy(other.notes.path().join("last-part"), this.notes.path().join("last-part")).expect("it is copied");
+    etcd.process.kill().expect("it can be killed");
+    assert!(this.does(&TAKE_OVER).contains("everything up to revision 3 "));
+    assert_eq!(Etcdctl::of(&cluster).lines(&["get", "", "--prefix"]), ["a", "2", "z", "2"]);
+}
+
+#[test]
+fn cut_over_locks_out_the_users_of_etcd_and_undo_restores_them() {
+    let (etcd, cluster, this) = sides();
+    let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
+    enable_users(&old);
+    let auth_revision = |server: &Etcdctl| server.json(&[ROOT, "auth", "status"])["authRevision"].as_u64();
+    let before = auth_revision(&old).expect("a revision");
+    _ = follow_as_root(&this).interrupt().remaining_output();
+    this.does(&["cut-over", ROOT]);
+    assert!(old.error(&[ANN, "get", "a"], b"").contains("permission denied"));
+    assert!(old.error(&[ROOT, "get", "a"], b"").contains("authentication failed"));
+    assert_eq!(new.lines(&[ANN, "get", "a"]), ["a", "1"]);
+    assert_eq!(new.lines(&[ROOT, "user", "list"]), ["ann", "root"], "the lock is not copied");
+    assert!(auth_revision(&new) > Some(before), "tokens that etcd has revoked stay invalid");
+
+    let mut lock = this.noted()["lock"].take();
+    this.does(&["undo", ROOT]);
+    // As if it had been killed before it could record that it had deleted its user.
+    lock["has_login"] = false.into();
+    this.note("lock", lock);
+    this.is_at("undoing");
+    this.does(&["undo", ROOT]);
+    assert_eq!(old.lines(&[ANN, "put", "a", "2"]), ["OK"]);
+    assert_eq!(old.lines(&[ROOT, "user", "list"]), ["ann", "root"]);
+    rejects_gets(&this.from, NO_LOGIN);
+}
+
+#[test]
+fn side_that_clients_have_left_rejects_gets_and_braid_also_open_keep_alive_streams() {
+    let (etcd, _cluster, this) = sides();
+    let old = Etcdctl::at(&etcd.url);
+    let id = old.json(&["lease", "grant", "600"])["ID"].as_i64().expect("an id");
+    this.cuts_over();
+    rejects_gets(&this.from, NO_LOGIN);
+
+    call(&this.to, async |channel| {
+        let (renewal, mut lessor) = (LeaseKeepAliveRequest { id }, LeaseClient::new(channel));
+        let (requests, mut queued) = mpsc::unbounded_channel();
+        let sent = stream::iter([renewal]).chain(stream::poll_fn(move |context| queued.poll_recv(context)));
+        let mut responses = lessor.lease_keep_alive(sent).await.expect("a stream").into_inner();
+        assert_eq!(responses.message().await.expect("it is renewed").map(|response| response.ttl), Some(600));
+        this.does(&["undo"]);
+        // The stream may have ended already.
+        _ = requests.send(renewal);
+        let on_open_stream = responses.message().await;
+        let on_new_stream =
+            async { lessor.lease_keep_alive(stream::iter([renewal])).await?.into_inner().message().await };
+        for response in [on_open_stream, on_new_stream.await] {
+            assert!(response.as_ref().is_err_and(|status| status.message().contains(LEFT)), "{response:?}");
+        }
+    });
+    rejects_gets(&this.to, LEFT);
+    assert_eq!(old.get("a"), ["a", "1"]);
+}
+
+#[test]
+fn watch_from_a_final_delete_at_which_etcd_was_compacted_is_cancelled_and_etcd_can_follow_back() {
+    let (etcd, cluster, this) = sides();
+    let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
+    old.put("k", "1");
+    old.lines(&["del", "k"]);
+    old.lines(&["compaction", "4", "--physical"]);
+    this.cuts_over();
+    assert!(new.error(&["get", "k", "--rev=4"], b"").contains("has been compacted"), "so a watch from there ends");
+    let running = this.follow("behind");
+    new.put("b", "1");
+    this.reaches(new.revision_of("b"));
+    _ = running.interrupt().remaining_output();
+    this.does(&["undo"]);
+    assert_eq!(old.get("b"), ["b", "1"]);
+}
+
+#[test]
+fn migration_of_release_0_6_is_not_continued_but_undone() {
+    let (etcd, _cluster, this) = sides();
+    _ = this.follow("behind").interrupt().remaining_output();
+    this.note("secret", serde_json::Value::Null);
+    for command in ["follow", "cut-over"] {
+        this.rejects(&[command], "begun by braid 0.6.0");
+    }
+    this.does(&["undo"]);
+    let old = Etcdctl::at(&etcd.url);
+    old.put("a", "2");
+    assert_eq!(old.lines(&["lease", "list"]), ["found 0 leases"]);
+}
