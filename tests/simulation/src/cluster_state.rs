@@ -46,6 +46,8 @@ pub struct SimClusterState {
     likely_lagging: Cell<Option<ComputerId>>,
     /// A fault that a client has called for, until it is dealt.
     requested_fault: Cell<Option<RequestedFault>>,
+    /// The server whose hidden pause has begun.
+    paused: Cell<Option<ComputerId>>,
     /// The members that lead placement, a bit for each, and since when.
     leaders: Cell<(u64, Duration)>,
     /// What the judge of `health` remembers.
@@ -143,6 +145,16 @@ impl SimClusterState {
     /// The fault that a client has called for. Only the first caller gets it.
     pub fn take_requested_fault(&self) -> Option<RequestedFault> {
         self.requested_fault.take()
+    }
+
+    /// Notes which server is paused.
+    pub fn note_paused(&self, server: Option<ComputerId>) {
+        self.paused.set(server);
+    }
+
+    /// Whether the hidden pause of `server` has begun.
+    pub fn is_paused(&self, server: ComputerId) -> bool {
+        self.paused.get() == Some(server)
     }
 
     /// Notes who leads placement. A member that is killed or cut off may seem to lead beside its successor.

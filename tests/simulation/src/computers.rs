@@ -46,9 +46,11 @@ thread_local! {
 #[derive(Clone, Copy)]
 struct CurrentComputer {
     computer: ComputerId,
-    /// When it was started: in the simulation, and by its own clock.
+    /// When it was started: in the simulation, plus its hidden pauses since, and by its own clock.
     begun: Duration,
     origin: Instant,
+    /// For how long it has been paused, in all its starts. Its clocks have not counted that time.
+    hidden: Duration,
 }
 
 /// The computer whose turn it is.
@@ -61,11 +63,18 @@ pub fn elapsed() -> Duration {
     HERE.get().map_or(Duration::from_millis(NOW.get()), |here| here.begun + here.origin.elapsed())
 }
 
+/// The same without the pauses that were hidden from the calling computer's clocks.
+pub fn counted() -> Duration {
+    elapsed() - HERE.get().map_or(Duration::ZERO, |here| here.hidden)
+}
+
 /// All computers. 0 is the clients', the servers begin with 1.
 pub struct Computers<'a> {
     computers: Vec<Computer<'a>>,
     random: Random,
     patrol: u64,
+    /// See [`Self::allow_pauses`].
+    allows_pauses: bool,
 }
 
 struct Computer<'a> {
@@ -73,30 +82,45 @@ struct Computer<'a> {
     running: Option<ComputerRuntime>,
     /// It runs no tasks, but its clock continues.
     frozen: bool,
+    /// Since when it is frozen together with its clocks.
+    paused_since: Option<Duration>,
+    /// See [`CurrentComputer::hidden`].
+    hidden: Duration,
 }
 
 impl<'a> Computers<'a> {
     /// Starts without computers. `seed` decides their order when several have work.
     pub fn new(seed: u64) -> Self {
         NOW.set(0);
-        Self { computers: Vec::new(), random: Random::new(seed, 10_000), patrol: 0 }
+        Self { computers: Vec::new(), random: Random::new(seed, 10_000), patrol: 0, allows_pauses: false }
+    }
+
+    /// Computers that start from now on can be [paused](Self::pause) between any two polls of their tasks. That is slower.
+    pub fn allow_pauses(&mut self) {
+        self.allows_pauses = true;
     }
 
     /// Adds a computer. Each time it is started, it runs the future that `start` returns.
     pub fn add<F: Future<Output = ComputerExit> + 'static>(&mut self, start: impl Fn() -> F + 'a) {
         // `panics` has already recorded a panic.
         let program = move || AssertUnwindSafe(start()).catch_unwind().map(|ended| ended.unwrap_or(Ok(())));
-        self.computers.push(Computer { start: Box::new(move || Box::pin(program())), running: None, frozen: false });
+        self.computers.push(Computer {
+            start: Box::new(move || Box::pin(program())),
+            running: None,
+            frozen: false,
+            paused_since: None,
+            hidden: Duration::ZERO,
+        });
         self.start(self.computers.len() as ComputerId - 1);
     }
 
     /// Starts a computer that is down.
     pub fn start(&mut self, computer: ComputerId) {
-        let Computer { start, running, frozen } = &mut self.computers[computer as usize];
+        let Computer { start, running, frozen, paused_since, hidden } = &mut self.computers[computer as usize];
         assert!(running.is_none(), "computer {computer} runs");
-        *frozen = false;
+        (*frozen, *paused_since) = (false, None);
         net::start(computer);
-        *running = Some(ComputerRuntime::new(computer, start()));
+        *running = Some(ComputerRuntime::new(computer, start(), *hidden, self.allows_pauses));
     }
 
     /// Ends everything that runs on a computer.
@@ -119,6 +143,32 @@ impl<'a> Computers<'a> {
             && let Some(running) = &mut computer.running
         {
             running.jumps = true;
+        }
+    }
+
+    /// Pauses a computer together with its clocks, after its tasks were polled so many more times. That is usually in the middle of a turn,
+    /// between what one task has checked and what the next does. A pause within a poll would be no different, because no other computer
+    /// could tell it from one before or after that poll.
+    pub fn pause(&mut self, computer: ComputerId, polls: u64) {
+        if let Some(running) = &mut self.computers[computer as usize].running {
+            running.polls_until_pause = Some(polls);
+        }
+    }
+
+    /// Whether the pause of a computer has begun.
+    pub fn is_paused(&self, computer: ComputerId) -> bool {
+        self.computers[computer as usize].paused_since.is_some()
+    }
+
+    /// Ends the pause of a computer. Its clocks continue where they have stopped.
+    pub fn resume(&mut self, computer: ComputerId) {
+        let now = self.elapsed();
+        let Computer { running, frozen, paused_since, hidden, .. } = &mut self.computers[computer as usize];
+        let length = paused_since.take().map_or(Duration::ZERO, |since| now - since);
+        (*frozen, *hidden) = (false, *hidden + length);
+        if let Some(running) = running {
+            running.polls_until_pause = None;
+            running.here = CurrentComputer { begun: running.here.begun + length, hidden: *hidden, ..running.here };
         }
     }
 
@@ -156,8 +206,13 @@ impl<'a> Computers<'a> {
             due.swap(last, self.random.below(last as u64 + 1) as usize);
         }
         for computer in due {
-            if let Some(running) = &mut self.computers[computer as usize].running {
+            if let Computer { running: Some(running), frozen, paused_since, .. } =
+                &mut self.computers[computer as usize]
+            {
                 running.step(now).map_err(|error| format!("computer {computer}: {error}"))?;
+                if running.polls_until_pause == Some(0) {
+                    (*frozen, *paused_since) = (true, Some(Duration::from_millis(now)));
+                }
             } else {
                 net::arrive(computer);
             }
@@ -182,6 +237,8 @@ struct ComputerRuntime {
     rest: Arc<IdleSignal>,
     /// It was frozen, so its clock jumps at its next turn.
     jumps: bool,
+    /// See [`Computers::pause`].
+    polls_until_pause: Option<u64>,
 }
 
 /// Tells when no task has anything to do.
@@ -203,22 +260,26 @@ impl IdleSignal {
 }
 
 impl ComputerRuntime {
-    fn new(computer: ComputerId, program: ComputerProgram) -> Self {
+    fn new(computer: ComputerId, program: ComputerProgram, hidden: Duration, allows_pauses: bool) -> Self {
         let rest = Arc::<IdleSignal>::default();
         let resting = Arc::clone(&rest);
         let mut runtime = Builder::new_current_thread();
         runtime.enable_time().start_paused(true).on_thread_park(move || resting.on_idle());
+        if allows_pauses {
+            // The future that `step` blocks on can then run after every task.
+            runtime.event_interval(1);
+        }
         let runtime = runtime.build().expect("a runtime without threads and files");
         let origin = runtime.block_on(async { Instant::now() });
-        let here = CurrentComputer { computer, begun: Duration::from_millis(NOW.get()), origin };
-        Self { runtime, here, program: Some(program), rest, jumps: false }
+        let here = CurrentComputer { computer, begun: Duration::from_millis(NOW.get()), origin, hidden };
+        Self { runtime, here, program: Some(program), rest, jumps: false, polls_until_pause: None }
     }
 
     fn step(&mut self, now: u64) -> ComputerExit {
         HERE.set(Some(self.here));
-        machine::set_time(Duration::from_millis(now));
+        machine::set_time(Duration::from_millis(now) - self.here.hidden);
         let until = self.here.origin + Duration::from_millis(now).saturating_sub(self.here.begun);
-        let Self { runtime, program, rest, jumps, .. } = self;
+        let Self { runtime, program, rest, jumps, polls_until_pause, .. } = self;
         if std::mem::take(jumps) {
             runtime.block_on(async { advance(until.saturating_duration_since(Instant::now())).await });
         }
@@ -242,10 +303,14 @@ impl ComputerRuntime {
         runtime.block_on(poll_fn(|context| {
             go_on(context);
             rest.waker.register(context.waker());
-            match rest.is_there.swap(false, Ordering::Relaxed) {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
+            if rest.is_there.swap(false, Ordering::Relaxed) || *polls_until_pause == Some(0) {
+                return Poll::Ready(());
             }
+            if let Some(polls) = polls_until_pause {
+                *polls -= 1;
+                context.waker().wake_by_ref();
+            }
+            Poll::Pending
         }));
         rest.wanted.store(false, Ordering::Relaxed);
         // The result of a process that has crashed during this turn is ignored.

@@ -36,6 +36,8 @@ enum ActiveFault {
     /// The server runs with an empty directory. This is its real one.
     Without(ComputerId, SimDataDir),
     Frozen(ComputerId),
+    /// The server is paused together with its clocks. Afterwards, what it has missed arrives within so many milliseconds.
+    Paused(ComputerId, u64),
     /// The server's disk takes no rows.
     Stuck(ComputerId),
     /// The server was asked to stop, and has not done so yet.
@@ -63,6 +65,7 @@ impl ActiveFault {
             Self::Down(server)
             | Self::Without(server, _)
             | Self::Frozen(server)
+            | Self::Paused(server, _)
             | Self::Stuck(server)
             | Self::Stopping(server)
             | Self::Failing(server)
@@ -103,7 +106,7 @@ impl ActiveFault {
 
     /// Whether it makes a server unavailable.
     fn takes_one(&self) -> bool {
-        matches!(self, Self::Down(_) | Self::Frozen(_) | Self::Stopping(_) | Self::Vanished(..))
+        matches!(self, Self::Down(_) | Self::Frozen(_) | Self::Paused(..) | Self::Stopping(_) | Self::Vanished(..))
     }
 }
 
@@ -132,6 +135,8 @@ pub enum SimFaultKind {
     Folder,
     /// It freezes.
     Freeze,
+    /// It is paused in the middle of its work, and none of its clocks notices, as in a live migration of a virtual machine.
+    Pause,
     /// Its process ends, or it loses power, between two writes.
     Midway,
     /// Its process ends, or it loses power, while its store installs a raft snapshot or destroys a peer.
@@ -163,6 +168,11 @@ pub const ALWAYS: [SimFaultKind; 9] = [
 const FLAPS: u64 = 40;
 /// Faults that last are recorded again after this time, because they also hit watches and questions that have begun meanwhile.
 pub(crate) const REMINDER: Duration = Duration::from_millis(20);
+
+/// A pause begins within so many polls of the server's tasks, which are a few turns of a busy server.
+const POLLS_BEFORE_PAUSE: u64 = 200;
+/// After a pause, TCP retransmits within one of these times, in milliseconds.
+const RETRANSMISSIONS: [u64; 4] = [0, 200, 800, 1_600];
 
 /// Within this time, pings have found that a machine is gone, and its name was looked up again.
 const NOTICED: Duration = Duration::from_secs(5);
@@ -239,6 +249,7 @@ impl SimFaultInjector {
         if kinds.is_empty() {
             kinds.extend(ALWAYS);
         }
+        kinds.extend(setup.pauses.then_some(SimFaultKind::Pause));
         kinds.extend(setup.interrupts.then_some(SimFaultKind::Interrupt));
         kinds.extend(setup.file_crashes.then_some(SimFaultKind::Sync));
         kinds.extend([SimFaultKind::Vanish, SimFaultKind::Dns].into_iter().filter(|_| setup.pods));
@@ -288,6 +299,8 @@ impl SimFaultInjector {
     pub fn step(&mut self, mut on: FaultContext<'_, '_>, over: bool) {
         let now = on.computers.elapsed();
         let began = *self.began.get_or_insert(now);
+        let paused = (1..=on.machines.len() as u64).find(|server| on.computers.is_paused(*server));
+        on.sim_clients.cluster_state.note_paused(paused);
         if over {
             crash::disarm();
         }
@@ -376,7 +389,9 @@ impl SimFaultInjector {
         let lasts = 50 + self.random.below(3_000);
         if let Some(active_fault) = self.draw(on, server) {
             // It takes a while after a split until another store leads one of the parts.
-            let lasts = if matches!(active_fault, ActiveFault::Stuck(_)) { 2 * lasts } else { lasts };
+            // And a pause matters only if it outlasts an election.
+            let is_long = matches!(active_fault, ActiveFault::Stuck(_) | ActiveFault::Paused(..));
+            let lasts = if is_long { 2 * lasts } else { lasts };
             self.add(on.computers.elapsed() + Duration::from_millis(lasts), active_fault);
         }
     }
@@ -423,6 +438,7 @@ impl SimFaultInjector {
         let kept = if random.below(2) == 0 { 1_000 } else { random.below(1_001) };
         match kind {
             SimFaultKind::Freeze => Some(on.freeze(server)),
+            SimFaultKind::Pause => Some(on.pause(server, random)),
             SimFaultKind::Stop => Some(on.stop(server)),
             SimFaultKind::Vanish => {
                 on.vanish(server);
@@ -577,6 +593,14 @@ impl FaultContext<'_, '_> {
         ActiveFault::Frozen(server)
     }
 
+    fn pause(&mut self, server: ComputerId, random: &mut Random) -> ActiveFault {
+        self.is_away(server);
+        self.sim_clients.cluster_state.mark_unresponsive(true, self.computers.elapsed());
+        self.sim_clients.cluster_state.mark_faulty(server);
+        self.computers.pause(server, random.below(POLLS_BEFORE_PAUSE));
+        ActiveFault::Paused(server, RETRANSMISSIONS[random.below(RETRANSMISSIONS.len() as u64) as usize])
+    }
+
     fn hang_disk(&mut self, server: ComputerId, stuck: DiskHang) -> ActiveFault {
         self.disturb(server, server);
         self.sim_clients.cluster_state.mark_faulty(server);
@@ -717,6 +741,16 @@ impl FaultContext<'_, '_> {
                 self.sim_clients.cluster_state.mark_available(server, now);
                 self.sim_clients.cluster_state.mark_unresponsive(false, now);
                 self.computers.thaw(server);
+            }
+            ActiveFault::Paused(server, retransmitted) => {
+                tracing::info!(server, "a server resumes, and its clocks have not noticed the pause");
+                let now = self.computers.elapsed();
+                self.sim_clients.cluster_state.mark_available(server, now);
+                self.sim_clients.cluster_state.mark_unresponsive(false, now);
+                let heard = now + Duration::from_millis(retransmitted);
+                self.sim_clients.cluster_state.history.borrow_mut().record_fault(server, server, heard);
+                net::retransmit_to(server, retransmitted);
+                self.computers.resume(server);
             }
             ActiveFault::Without(server, right) => {
                 crash::changes_dir(server);

@@ -1,9 +1,9 @@
 //! The kinds of scenario, by name. A seed alone draws its kind, and most kinds are rare: about one seed in 40 is a flood. A name and a seed
 //! together always give a scenario of that kind.
 
-use crate::SimSetup;
 use crate::faults::{FaultScenario, PartialFailure};
 use crate::presets::{self, Situation};
+use crate::{SimSetup, disaster};
 
 /// A kind of scenario that [`SimSetup::of`] can draw.
 pub struct ScenarioKind {
@@ -13,7 +13,7 @@ pub struct ScenarioKind {
     situation: Situation,
 }
 
-pub const KINDS: [ScenarioKind; 12] = [
+pub const KINDS: [ScenarioKind; 15] = [
     ScenarioKind { name: "mixed", situation: |setup| setup },
     ScenarioKind { name: "permissions", situation: |setup| SimSetup { rights: true, ..setup } },
     ScenarioKind { name: "long-outage", situation: presets::long_outage },
@@ -32,6 +32,12 @@ pub const KINDS: [ScenarioKind; 12] = [
     ScenarioKind { name: "slow-move", situation: presets::slow_move },
     ScenarioKind { name: "partitioned-follower", situation: presets::partitioned_follower },
     ScenarioKind { name: "scale-in", situation: presets::scale_in },
+    ScenarioKind { name: "hidden-pause", situation: presets::any_hidden_pause },
+    ScenarioKind {
+        name: "long-distance",
+        situation: |setup| presets::with_clockless_scenario(FaultScenario::LongDistance, setup),
+    },
+    ScenarioKind { name: "disaster", situation: disaster::preset },
 ];
 
 impl ScenarioKind {

@@ -22,6 +22,7 @@ pub mod costs;
 mod counters;
 mod crash;
 mod destroyed_replicas;
+pub mod disaster;
 mod disk_state;
 mod failing_store;
 pub mod fault_trigger;

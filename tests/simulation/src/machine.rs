@@ -141,7 +141,7 @@ impl Drop for SimWorldGuard {
 impl SimulatedEnv for SimWorld {
     fn clock(&self) -> u64 {
         let rate = computers::current().and_then(|computer| RATES.with_borrow(|rates| rates.get(&computer).copied()));
-        let counted = computers::elapsed().as_nanos() * u128::from(rate.unwrap_or(1_000_000)) / 1_000_000;
+        let counted = computers::counted().as_nanos() * u128::from(rate.unwrap_or(1_000_000)) / 1_000_000;
         BEGIN_NANOS + counted as u64
     }
 

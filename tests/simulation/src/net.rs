@@ -123,6 +123,10 @@ struct SimNetwork {
     /// Additional milliseconds for every second connection between two computers.
     slow: BTreeMap<(ComputerId, ComputerId), u64>,
     late: Option<DelayedTraffic>,
+    /// The least time that traffic between two servers takes, in milliseconds.
+    distance: u64,
+    /// By receiver and connection: when TCP retransmits what a paused computer has missed. Nothing arrives before that.
+    retransmissions: BTreeMap<(ComputerId, u64), u64>,
     listeners: BTreeMap<(ComputerId, u16), Arc<Mutex<AcceptQueue>>>,
     /// Both ends of each connection, by its number.
     ends: BTreeMap<u64, [ConnectionEnd; 2]>,
@@ -200,6 +204,8 @@ impl SimNetwork {
             timeouts: VecDeque::new(),
             slow: BTreeMap::new(),
             late: None,
+            distance: 0,
+            retransmissions: BTreeMap::new(),
             listeners: BTreeMap::new(),
             ends: BTreeMap::new(),
             connections: 0,
@@ -214,7 +220,9 @@ impl SimNetwork {
         let way = 1 + self.random.below(spread) * self.random.below(spread) / spread;
         let slow = self.slow.get(&wire.way).filter(|_| wire.connection.is_multiple_of(2)).copied().unwrap_or_default();
         let late = self.late.filter(|late| late.delays(wire)).map_or(0, |late| late.by);
-        (self.now + way + slow + late).next_multiple_of(self.step)
+        let (from, to) = wire.way;
+        let distance = if from == to || from == CLIENTS || to == CLIENTS { 0 } else { self.distance };
+        (self.now + way + slow + late + distance).next_multiple_of(self.step)
     }
 
     /// What holds up the traffic of `wire`, if something does.
@@ -310,6 +318,10 @@ fn deliver(computer: ComputerId, what: NetEvent, now: u64) {
     if wire.is_given_up() {
         return;
     }
+    let retransmitted = NET.with_borrow(|net| net.retransmissions.get(&(computer, wire.connection)).copied());
+    if let Some(at) = retransmitted.filter(|at| *at > now) {
+        return NET.with_borrow_mut(|net| net.send(at, what));
+    }
     let forgotten_at = wire.state.lock().forgotten_at;
     let is_cut = NET.with_borrow_mut(|net| net.held_up(&wire).is_some());
     if is_cut || forgotten_at.is_some_and(|ip| addresses::owner(ip).is_none()) {
@@ -362,6 +374,27 @@ pub fn is_cut(from: ComputerId, to: ComputerId) -> bool {
 /// Slows this traffic down from now on, and no other.
 pub fn comes_late(late: Option<DelayedTraffic>) {
     NET.with_borrow_mut(|net| net.late = late);
+}
+
+/// From now on, traffic between two servers takes at least so many milliseconds.
+pub fn set_distance(one_way: u64) {
+    NET.with_borrow_mut(|net| net.distance = one_way);
+}
+
+/// The machine of `computer` was paused, and has dropped what other servers sent meanwhile. Each of these connections continues when TCP
+/// next retransmits, within so many milliseconds.
+pub fn retransmit_to(computer: ComputerId, within: u64) {
+    NET.with_borrow_mut(|net| {
+        let missed = net.coming.values().map(NetEvent::wire).filter(|wire| wire.way.1 == computer);
+        let missed: BTreeSet<u64> =
+            missed.filter(|wire| ![CLIENTS, computer].contains(&wire.way.0)).map(|wire| wire.connection).collect();
+        let now = net.now;
+        net.retransmissions.retain(|_, at| *at > now);
+        for connection in missed {
+            let at = (now + net.random.below(within + 1)).next_multiple_of(net.step);
+            net.retransmissions.insert((computer, connection), at);
+        }
+    });
 }
 
 /// From now on, all traffic arrives only at multiples of so many milliseconds.
@@ -520,8 +553,9 @@ impl HalfConnection {
             }
             let mut state = self.state.lock();
             let last = state.coming.back().map(|(at, _)| *at);
-            // What leaves while something is still on its way goes with it.
-            let at = last.filter(|at| *at > net.now).unwrap_or_else(|| net.arrival(self));
+            // What leaves while something is still on its way goes with it, unless that would shorten a long distance.
+            let joined = last.filter(|at| *at > net.now && net.distance == 0);
+            let at = joined.unwrap_or_else(|| net.arrival(self).max(last.unwrap_or_default()));
             write(&mut state, at);
             drop(state);
             if last != Some(at) {

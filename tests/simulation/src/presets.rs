@@ -53,6 +53,7 @@ fn busy(setup: SimSetup) -> SimSetup {
         flood: None,
         scenario: None,
         reuses_ids: false,
+        disaster: false,
         ..calm
     };
     SimSetup { clients: 4, requests: 60, rest: Duration::from_millis(20), cuts: vec!["b/", "c/", "x/"], ..calm }
@@ -233,7 +234,7 @@ pub fn long_outage(setup: SimSetup) -> SimSetup {
     let setup = SimSetup { orders: setup.orders.or(Some(Duration::from_millis(100))), ..setup };
     let outage = Some(Outage { left: 3, from, length: Duration::from_secs(40) });
     let steady = SimSetup { faults: None, ambush: None, late: None, slow_disks: Vec::new(), rights: false, ..setup };
-    let steady = SimSetup { disks: Vec::new(), scenario: None, reuses_ids: false, ..steady };
+    let steady = SimSetup { disks: Vec::new(), scenario: None, reuses_ids: false, disaster: false, ..steady };
     SimSetup { servers: 5, outage, separate: false, requests: 30, rest: Duration::from_millis(1_500), ..steady }
 }
 
@@ -285,6 +286,37 @@ pub fn partitioned_follower(setup: SimSetup) -> SimSetup {
 pub fn scale_in(setup: SimSetup) -> SimSetup {
     let (servers, cuts) = (4 + setup.seed % 2, SimSetup::prefixes()[1..].to_vec());
     SimSetup { servers, cuts, step: Duration::from_millis(5), ..with_fault_scenario(FaultScenario::ScaleIn, setup) }
+}
+
+/// One of the scenarios in which no clock can tell a server that it is out of date.
+pub fn with_clockless_scenario(scenario: FaultScenario, setup: SimSetup) -> SimSetup {
+    // With two ports, a server's store and its member have connections of their own.
+    let cpu = setup.cpu.map(|_| CpuProfile { percent: 30, saturated_from: None });
+    let setup = SimSetup { cpu, pauses: true, copies: false, ..with_fault_scenario(scenario, setup) };
+    match scenario {
+        FaultScenario::PausedSequencer => SimSetup { cuts: SimSetup::prefixes()[1..].to_vec(), ..setup },
+        FaultScenario::CutOffProxy => SimSetup { separate: true, bare: false, cpu: None, ..setup },
+        _ => setup,
+    }
+}
+
+/// Servers are paused at random points of their work, unknown to their clocks. Clients read, watch and renew leases at all of them.
+pub fn hidden_pauses(setup: SimSetup) -> SimSetup {
+    let (faults, only) = (Some(Duration::from_millis(1_500)), Some(SimFaultKind::Pause));
+    let loaded = SimSetup { relays: true, watchers: 2, leases: true, rest: Duration::from_millis(300), ..busy(setup) };
+    SimSetup { faults, only, pauses: true, requests: 40, ..loaded }
+}
+
+/// Consecutive seeds get each scenario that aims a hidden pause, and then random pauses under load and while permissions change.
+pub fn any_hidden_pause(setup: SimSetup) -> SimSetup {
+    match setup.seed % 6 {
+        0 => with_clockless_scenario(FaultScenario::PausedRegionLeader, setup),
+        1 => with_clockless_scenario(FaultScenario::PausedSequencer, setup),
+        2 => with_clockless_scenario(FaultScenario::PausedProxy, setup),
+        3 => with_clockless_scenario(FaultScenario::CutOffProxy, setup),
+        4 => hidden_pauses(setup),
+        _ => SimSetup { rights: true, ..hidden_pauses(setup) },
+    }
 }
 
 /// The ids of leases are used again, under the faults of the seed.

@@ -12,6 +12,7 @@ use std::{fmt, panic, thread};
 use braid_host::memory_disk::unmount_all;
 use braid_judges::serializability::WorkloadKeys;
 use braid_judges::{HistoryRecorder, Violation};
+use braid_proto::election_timing::{self, ElectionTiming};
 use braid_proto::key::user_key;
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -121,6 +122,9 @@ pub fn run(setup: SimSetup) -> SimReport {
 
 /// `turns` counts the steps of simulated time.
 fn run_here(setup: SimSetup, turns: &AtomicU64) -> SimReport {
+    if setup.disaster {
+        return crate::disaster::run(setup, turns);
+    }
     // Before the seed applies: finding a free name may take random numbers.
     let dir = tempfile::tempdir().expect("a temporary folder");
     seeded_random::set_seed(setup.seed);
@@ -132,7 +136,13 @@ fn run_here(setup: SimSetup, turns: &AtomicU64) -> SimReport {
     crash::begin();
     net::begin(setup.seed, setup.latency.as_millis() as u64, setup.step.as_millis() as u64);
     net::comes_late(setup.late);
+    if setup.scenario == Some(FaultScenario::LongDistance) {
+        move_apart(FaultScenario::LONG_ROUND_TRIP);
+    }
     let mut computers = Computers::new(setup.seed);
+    if setup.pauses {
+        computers.allow_pauses();
+    }
     let sim_clients = start_clients(&mut computers, &setup);
     let machines = start_servers(&mut computers, &setup, dir.path());
     sim_clients.cluster_state.set(machines.clone());
@@ -148,7 +158,10 @@ fn run_here(setup: SimSetup, turns: &AtomicU64) -> SimReport {
         + setup.scenario.map_or(Duration::ZERO, FaultScenario::length);
     let mut identities = IdentityChecker::default();
     let check = |computers: &Computers<'_>| {
-        leases.check(computers, &machines);
+        // A leader that was paused cannot know that its lease has ended.
+        if !setup.pauses {
+            leases.check(computers, &machines);
+        }
         destructions.check(&sim_clients.cluster_state);
         sim_clients.cluster_state.note_leaders(computers.elapsed());
         identities.check(computers.elapsed(), &machines);
@@ -197,6 +210,14 @@ fn run_here(setup: SimSetup, turns: &AtomicU64) -> SimReport {
         }
     }
     report
+}
+
+/// Puts the servers a `round_trip` apart, with the flags that the manual gives for that. The flags last until this process ends.
+fn move_apart(round_trip: Duration) {
+    let timing = ElectionTiming::new(round_trip, 10 * round_trip);
+    election_timing::set(timing);
+    assert_eq!(election_timing::current(), timing, "this scenario needs a process of its own");
+    net::set_distance(round_trip.as_millis() as u64 / 2);
 }
 
 fn finish_timeout(setup: &SimSetup, sim_clients: &SimClients) -> Duration {

@@ -4,6 +4,7 @@
 use std::error::Error;
 use std::fs;
 use std::future::pending;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -28,7 +29,8 @@ use braid_proto::pb::region_watch_server::RegionWatchServer;
 use braid_proto::pb::{Domain, Region, RegisterStoreRequest};
 use braid_proto::service::InProcessSequencer;
 use braid_proto::url::Url;
-use braid_proxy::auth::config::AuthConfig;
+use braid_proxy::auth::config::{AuthConfig, TokenKind};
+use braid_proxy::auth::jwt::Jwt;
 use braid_proxy::port::serve::{CANCELLED_MAX, STRAY_FRAMES_MAX};
 use braid_proxy::{Proxy, ProxyConfig};
 use braid_store::{SpaceLimits, Store, StoreConfig};
@@ -69,12 +71,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STAGGER: Duration = Duration::from_millis(333);
 /// The lowest cost that bcrypt allows.
 const BCRYPT_COST: u32 = 4;
+/// No JSON Web Token expires during a run.
+const JWT_TTL: Duration = Duration::from_secs(86_400);
 
 /// What outlives the processes of one server.
 #[derive(Default)]
 pub struct SimMachine {
     /// Its number, from 1 on.
     pub number: u64,
+    /// The number of machines before its cluster's first one.
+    pub offset: u64,
     /// The number of members of placement's group.
     pub servers: u64,
     /// If not 0, the members have a proxy but no store, and so many machines after them have only a store.
@@ -99,6 +105,8 @@ pub struct SimMachine {
     pub speed: Option<u32>,
     /// Its proxy runs without admission control.
     pub admits_everything: bool,
+    /// Its proxy issues JSON Web Tokens, with a key that all clusters share.
+    pub has_jwt: bool,
     pub bug: Option<PlantedBug>,
     /// What its cluster goes through.
     pub scenario: Option<FaultScenario>,
@@ -230,7 +238,7 @@ impl SimMachine {
         let _leaves = store.as_ref().map(|store| self.serve_store(store, &regions, &fabric, &store_routes));
 
         // With `follower_reads_from: 1`, a few clients take the paths that otherwise need many.
-        let auth = AuthConfig { bcrypt_cost: BCRYPT_COST, ..AuthConfig::default() };
+        let auth = AuthConfig { bcrypt_cost: BCRYPT_COST, tokens: self.tokens(), ..AuthConfig::default() };
         let config = ProxyConfig {
             follower_reads_from: 1,
             watch_shards: 2,
@@ -282,13 +290,24 @@ impl SimMachine {
 
     /// Whether it has a member of placement's group. The separate store and proxy have the numbers after these.
     pub fn has_member(&self) -> bool {
-        self.number <= self.servers
+        self.number <= self.offset + self.servers
+    }
+
+    fn members(&self) -> RangeInclusive<ComputerId> {
+        self.offset + 1..=self.offset + self.servers
+    }
+
+    fn tokens(&self) -> TokenKind {
+        if !self.has_jwt {
+            return TokenKind::Simple;
+        }
+        TokenKind::Jwt(Arc::new(Jwt::new("HS256", None, Some(b"a shared secret"), JWT_TTL).expect("a valid key")))
     }
 
     fn has_store(&self) -> bool {
         match self.stores {
-            0 => !self.is_bare && self.number <= self.servers + 1,
-            stores => !self.has_member() && self.number <= self.servers + stores,
+            0 => !self.is_bare && self.number <= self.offset + self.servers + 1,
+            stores => !self.has_member() && self.number <= self.offset + self.servers + stores,
         }
     }
 
@@ -333,7 +352,7 @@ impl SimMachine {
             }
         };
         if !self.has_member() {
-            let endpoints: Vec<Url> = (1..=self.servers).map(|number| member_url(number, false)).collect();
+            let endpoints: Vec<Url> = self.members().map(|number| member_url(number, false)).collect();
             let client = registration::placement_client(&endpoints)?;
             let cluster = match registration::known(folder) {
                 Some(known) => known.cluster_id,
@@ -355,8 +374,10 @@ impl SimMachine {
         let own = PoolPeer::own(&membership.me().url.addr, vec![(ip, port).into()]);
         let links = links(membership.cluster_id, membership.me().id, PlacementClient::new(membership.endpoints()));
         let layout = InitialLayout {
-            replicas: self.servers.min(3) as usize,
+            replicas: self.servers.max(self.stores).min(3) as usize,
             replicas_max: 3,
+            // Five servers keep three replicas, so that regions have stores to move to.
+            has_replicas_flag: true,
             split_keys: self.cuts.clone(),
             version: self.first_version.unwrap_or(ClusterVersion::CURRENT),
         };
@@ -391,7 +412,7 @@ impl SimMachine {
         let settings = MemberSettings {
             name: name(self.number),
             listen_peer_urls: vec![member_url(self.number, has_moved)],
-            initial_cluster: Some((1..=self.servers).map(entry).collect::<Vec<_>>().join(",")),
+            initial_cluster: Some(self.members().map(entry).collect::<Vec<_>>().join(",")),
             is_new: true,
             force_new_cluster: self.is_forced.load(Ordering::Relaxed),
             ..MemberSettings::default()

@@ -6,14 +6,15 @@ use std::time::Duration;
 use braid_judges::Random;
 
 use crate::client::{AdmissibleLoad, FloodSetup};
+use crate::disaster;
 use crate::fault_trigger::TriggerEvent;
 use crate::faults::{ALWAYS, FaultScenario, MissingDataDir, Outage, PartialFailure, SimFaultKind};
 use crate::machine::CpuProfile;
 use crate::net::{ComputerId, DelayedTraffic};
 use crate::planted_bugs::PlantedBug;
 use crate::presets::{
-    flooded, long_outage, long_work, partitioned_follower, reused_ids, scale_in, slow_move, small_disks,
-    with_fault_scenario, with_partial_failure,
+    any_hidden_pause, flooded, long_outage, long_work, partitioned_follower, reused_ids, scale_in, slow_move,
+    small_disks, with_fault_scenario, with_partial_failure,
 };
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
 
@@ -66,6 +67,8 @@ pub struct SimSetup {
     pub copies: bool,
     /// Whether servers sometimes freeze.
     pub freezes: bool,
+    /// Whether servers are sometimes paused, and their clocks with them.
+    pub pauses: bool,
     /// Whether processes sometimes crash between two writes.
     pub crashes: bool,
     /// Most servers are down at once for a while.
@@ -78,6 +81,8 @@ pub struct SimSetup {
     pub pods: bool,
     /// Whether the only client uses the ids of its leases again.
     pub reuses_ids: bool,
+    /// Whether the run is one of [disaster recovery](crate::disaster), which draws its own clusters and faults.
+    pub disaster: bool,
     /// Whether a client deletes hundreds of keys at once, by their prefix or their lease.
     pub bulk: bool,
     /// Longest time that work waits for another thread.
@@ -132,6 +137,8 @@ pub const MINUTE: Duration = Duration::from_secs(60);
 pub const SHORT_MINUTE: Duration = Duration::from_secs(3);
 /// Tests depend on what happens with the seeds up to this one, so these keep the defaults of `SimSetup::draw_more`.
 const PINNED_SEEDS: u64 = 60;
+/// Tests derive their setups from the seeds up to this one. None of these is a disaster, which would ignore what they set.
+const DERIVED_SEEDS: u64 = 1_000;
 /// Multiples of this have a [`long_outage`]. No seed that tests had recorded without one is among them.
 const LONG_OUTAGES: u64 = 11;
 
@@ -190,12 +197,14 @@ impl SimSetup {
             restarts_move: false,
             copies: seed.is_multiple_of(3),
             freezes: random.below(2) == 0,
+            pauses: false,
             crashes: random.below(2) == 0,
             outage: None,
             handicap: None,
             scenario: None,
             pods: false,
             reuses_ids: false,
+            disaster: false,
             bulk: false,
             threads: Duration::from_millis([0, 8, 400][random.below(3) as usize]),
             cpu: draw_cpu(seed),
@@ -258,6 +267,7 @@ impl SimSetup {
         self.file_crashes = random.below(5) == 0;
         self.range_compares = random.below(2) == 0;
         self.ambush = TriggerEvent::ALL.get(random.below(8) as usize).copied().filter(|_| self.orders.is_some());
+        self.pauses = Random::new(self.seed, 30_000).below(3) == 0;
         self.pods = Random::new(self.seed, 28_000).below(4) == 0;
         random
     }
@@ -284,6 +294,10 @@ impl SimSetup {
             *self = partitioned_follower(self.clone());
         } else if random.below(40) == 0 {
             *self = scale_in(self.clone());
+        } else if random.below(15) == 0 {
+            *self = any_hidden_pause(self.clone());
+        } else if self.seed > DERIVED_SEEDS && random.below(12) == 0 {
+            *self = disaster::preset(self.clone());
         }
     }
 
@@ -316,7 +330,7 @@ impl SimSetup {
         let calm =
             Self { ambush: None, handicap: None, bulk: false, disks: Vec::new(), cpu: None, flood: None, ..calm };
         let calm = Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, file_crashes: false, ..calm };
-        let calm = Self { scenario: None, reuses_ids: false, ..calm };
+        let calm = Self { scenario: None, reuses_ids: false, disaster: false, ..calm };
         Self { bug: Some(bug), ..if bug.needs_outage() { long_outage(calm) } else { calm } }
     }
 

@@ -8,7 +8,7 @@ use braid_simulation::{run, subprocess};
 /// A fault that one flood in ten shows escapes so many with a chance of 3 %.
 const FLOODS: u64 = 34;
 /// The other cheap kinds, and how many seeds of each `make test` runs. `make test-all` runs three times as many.
-const CHEAP_KINDS: [(&str, u64); 9] = [
+const CHEAP_KINDS: [(&str, u64); 10] = [
     ("mixed", 6),
     ("permissions", 4),
     ("partial-failure", 6),
@@ -18,6 +18,7 @@ const CHEAP_KINDS: [(&str, u64); 9] = [
     ("reused-ids", 4),
     ("partitioned-follower", 4),
     ("scale-in", 4),
+    ("hidden-pause", 6),
 ];
 
 fn seeds_of(short: u64) -> std::ops::Range<u64> {

@@ -4,6 +4,7 @@ mod admission;
 mod checkers;
 mod costs;
 mod explore;
+mod hidden_pauses;
 mod kinds;
 mod programs;
 mod recoveries;

@@ -205,7 +205,7 @@ pub fn is_found_without_its_rule(scenario: FaultScenario) {
         FaultScenario::LateRevocation => ("L5", "living lease"),
         FaultScenario::FailingStore => ("V4", "missed outage"),
         FaultScenario::Handover => ("K3", "false advice"),
-        FaultScenario::SlowMove | FaultScenario::Partition | FaultScenario::ScaleIn => unreachable!("it tests no rule"),
+        _ => unreachable!("it is not among those that test a rule"),
     };
     // As for every broken rule, leaders must not gather: a breach then shows only by chance.
     let setup = |seed| SimSetup { cpu: None, ..with_fault_scenario(scenario, SimSetup::of(seed)) };

@@ -38,6 +38,12 @@ impl SimClients {
         match self.run_scenario_steps(seed, scenario, servers).await {
             // Most servers are gone.
             Ok(()) if scenario == FaultScenario::ScaleIn => {}
+            // These need a login, or longer timeouts.
+            Ok(())
+                if matches!(
+                    scenario,
+                    FaultScenario::PausedProxy | FaultScenario::CutOffProxy | FaultScenario::LongDistance
+                ) => {}
             Ok(()) => self.see_health(&mut Random::new(seed, 26_000)).await,
             Err(text) => self.violated("out of reach", text),
         }
@@ -47,6 +53,9 @@ impl SimClients {
 
     async fn run_scenario_steps(&self, seed: u64, scenario: FaultScenario, servers: [ComputerId; 3]) -> ScenarioResult {
         let [first, second, third] = servers;
+        if scenario == FaultScenario::LongDistance {
+            return self.serve_at_long_distance(servers).await;
+        }
         self.put_at(first, "first").await?;
         *self.begun.borrow_mut() = true;
         let pause = || SchedulerSetRequest { pause: vec!["all".to_owned()], ..SchedulerSetRequest::default() };
@@ -55,7 +64,7 @@ impl SimClients {
         })
         .await?;
         self.lead_placement(first).await?;
-        if self.servers == 3 {
+        if self.servers == 3 && self.separate_proxy.is_none() {
             self.lead_region(KEY, second).await?;
         }
         match scenario {
@@ -79,6 +88,11 @@ impl SimClients {
             FaultScenario::SlowMove => return self.move_slowly(seed, servers).await,
             FaultScenario::Partition => return self.partition_follower(seed, servers).await,
             FaultScenario::ScaleIn => return self.scale_in(seed).await,
+            FaultScenario::PausedRegionLeader => return self.pause_region_leader(seed, servers).await,
+            FaultScenario::PausedSequencer => return self.pause_sequencer(seed, servers).await,
+            FaultScenario::PausedProxy => return self.pause_proxy(seed, servers).await,
+            FaultScenario::CutOffProxy => return self.enable_auth_behind_proxy(seed, first).await,
+            FaultScenario::LongDistance => unreachable!("it has its own first steps"),
         }
         for leader in servers {
             self.lead_placement(leader).await?;

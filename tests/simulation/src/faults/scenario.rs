@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{ActiveFault, FaultContext, SimFaultInjector};
 use crate::addresses::{self, Dns};
 use crate::net::{self, ComputerId, DelayedTraffic, NetPath};
-use crate::server::store_port;
+use crate::server::{PLACEMENT_PORT, store_port};
 
 /// What happens to a cluster, which has three servers unless stated otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +33,16 @@ pub enum FaultScenario {
     Partition,
     /// Four or five servers shrink to one or two while moves are slow. Each removed server is powered off at a random later time.
     ScaleIn,
+    /// The leader of all regions is paused, unknown to its clocks, while a key is written and a lease is revoked.
+    PausedRegionLeader,
+    /// Placement's leader is paused in that way, until its successor has numbered a write.
+    PausedSequencer,
+    /// A server is paused in that way while a user is deleted.
+    PausedProxy,
+    /// A separate proxy reaches the stores but not placement while authentication is enabled.
+    CutOffProxy,
+    /// The servers are a round trip of one second apart, and have the flags for that. Nothing fails.
+    LongDistance,
 }
 
 impl FaultScenario {
@@ -51,6 +61,8 @@ impl FaultScenario {
     pub const LENGTH: Duration = Duration::from_secs(180);
     /// How long DNS is stale if an address is reused.
     pub const STALE: Duration = Duration::from_secs(10);
+    /// The round trip of [`Self::LongDistance`].
+    pub const LONG_ROUND_TRIP: Duration = Duration::from_secs(1);
 
     /// The longest time that it lasts.
     pub fn length(self) -> Duration {
@@ -79,6 +91,11 @@ pub enum RequestedFault {
     Retire(ComputerId),
     /// This server loses power for the rest of the scenario.
     PowerOff(ComputerId),
+    /// This server is paused together with its clocks, until [`Self::Resume`].
+    Pause(ComputerId),
+    Resume(ComputerId),
+    /// This process reaches no member of placement for the rest of the scenario.
+    CutFromPlacement(ComputerId),
 }
 
 /// How long it takes until a pod is back.
@@ -123,6 +140,20 @@ impl SimFaultInjector {
             }
             RequestedFault::Retire(server) => self.add(Duration::MAX, ActiveFault::Retired(server)),
             RequestedFault::PowerOff(server) => on.vanish(server),
+            RequestedFault::Pause(server) => {
+                let paused = on.pause(server, &mut self.random);
+                self.add(Duration::MAX, paused);
+            }
+            RequestedFault::Resume(server) => {
+                let pauses = self.active_faults.iter_mut().filter(|(_, active_fault)| active_fault.affects(server));
+                pauses.for_each(|(until, _)| *until = now);
+            }
+            RequestedFault::CutFromPlacement(process) => {
+                let members = on.machines.iter().filter(|machine| machine.has_member()).map(|machine| machine.number);
+                for way in NetPath::around(process, members, Some(PLACEMENT_PORT)).collect::<Vec<_>>() {
+                    self.add(Duration::MAX, on.cut(way));
+                }
+            }
             RequestedFault::FailPuts(server, length) => {
                 on.disturb(server, server);
                 on.machines[server as usize - 1].fails_puts.store(true, Ordering::Relaxed);
