@@ -14,7 +14,7 @@ use super::change_log::ChangeLog;
 use super::etcd_lock::ROOT;
 use super::events::SideWatch;
 use super::fence::{self, UNUSED_KEY};
-use super::state_dir::MoveState;
+use super::state_dir::{MigrationStage, MoveState};
 use crate::args::backup::ConnectionArgs;
 use crate::args::migrate::SidesArgs;
 use crate::lag_metrics::LagMetrics;
@@ -54,13 +54,17 @@ pub struct ClusterRevision {
 impl Sides {
     /// Dials nothing yet. `state` has the password for the old side, if that is locked.
     pub fn open(args: &SidesArgs, state: Option<&MoveState>) -> Result<Self> {
-        let (mut old, new) = (args.old_side(), args.new_side());
+        let (mut old, mut new) = (args.old_side(), args.new_side());
         ensure!(!old.endpoints.is_empty(), "--from is missing: specify the client URLs of the source etcd cluster");
         ensure!(!new.endpoints.is_empty(), "--to is missing: specify the client URLs of the new cluster");
         if let Some(state) = state
             && let Some(lock) = state.lock.as_ref().filter(|lock| lock.has_login)
         {
             (old.user, old.password) = (Some(lock.user.clone()), Some(state.password.clone()));
+        }
+        // Once the take-over is complete, the operator may change that password.
+        if let Some(state) = state.filter(|state| state.has_substitute_root && state.stage != MigrationStage::Moved) {
+            (new.user, new.password) = (Some(ROOT.to_owned()), Some(state.password.clone()));
         }
         let (old, new) = (old.etcd_client().context("--from")?, new.client().context("--to")?);
         Ok(Self {
@@ -160,7 +164,7 @@ impl Sides {
         self.args.from_cert.is_some()
     }
 
-    /// Whether the old side may take a client for the user [`ROOT`] because of its certificate.
+    /// Whether the old side may take a client for the user root because of its certificate.
     pub fn may_have_root_certificate(&self) -> bool {
         self.has_old_certificate() && !self.args.no_root_certificate
     }

@@ -52,6 +52,9 @@ pub struct MoveState {
     /// The old side has required a login since its users were saved.
     #[serde(default)]
     pub has_required_login: bool,
+    /// A take-over gives the new side a user root with [`Self::password`], because the old side's users are not known.
+    #[serde(default)]
+    pub has_substitute_root: bool,
     /// The client addresses of the new side's servers.
     #[serde(default)]
     pub servers: BTreeSet<String>,

@@ -61,7 +61,7 @@ pub async fn run(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
         ),
         _ => save_ending(sides, state_dir).await?,
     }
-    cut_over::open(sides, state_dir).await?;
+    cut_over::open(&sides.reconnect(state_dir.state()?)?, state_dir).await?;
     let MoveState { opened, revision, lock, .. } = state_dir.state()?;
     // Only a cut-over locks the old side.
     if lock.is_some() {
@@ -91,7 +91,8 @@ async fn save_ending(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> 
         warn(format_args!("{NEW} may have only some of the changes from revision {} to {}", loaded + 1, progress.sent));
     }
     let mut ending = state_dir.load(users::FILE)?;
-    if state.has_required_login && !enables_authentication(&ending.users) {
+    let has_substitute_root = state.has_required_login && !enables_authentication(&ending.users);
+    if has_substitute_root {
         ending.users = with_root_password(ending.users, &state.password);
         warn(format_args!(
             "authentication was enabled on {OLD} after its users were saved. It is enabled on the new cluster too: log \
@@ -104,7 +105,7 @@ async fn save_ending(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> 
     let revision = loaded.max(progress.sent) + SKIPPED;
     let end = Some(RestoreEnd { revision, compacted: revision, bump: SKIPPED });
     state_dir.save(ENDING, &RestorePart { end, ..ending })?;
-    state_dir.set_state(MoveState { revision: loaded, stage: MigrationStage::Granting, ..state })
+    state_dir.set_state(MoveState { revision: loaded, has_substitute_root, stage: MigrationStage::Granting, ..state })
 }
 
 fn enables_authentication(users: &[UserChange]) -> bool {
