@@ -115,6 +115,11 @@ fn line(error: &clap::Error) -> String {
         ErrorKind::InvalidValue => invalid_value(error, flag),
         ErrorKind::InvalidSubcommand => unknown_command(error),
         ErrorKind::MissingRequiredArgument => missing(error),
+        ErrorKind::ArgumentConflict => match error.get(ContextKind::PriorArg) {
+            // clap prints several flags on further lines.
+            Some(ContextValue::Strings(others)) => format!("{flag} cannot be used with {}", others.join(" or ")),
+            _ => first_line(error),
+        },
         _ => first_line(error),
     }
 }

@@ -49,8 +49,9 @@ fn import_raises_the_revision_keeps_leases_and_shows_in_usage() {
     };
     // A full restore logs in, and gets the real reason.
     restore(ROOT, "--bump-revision 0", false, "this cluster is in use");
-    restore(ANN, "--prefix /old/ --as /a/", true, "would miss events");
-    let import = "--prefix /old/ --as /a/ --bump-revision 1000000 --with-leases";
+    restore(ANN, "--prefix /old/ --as /a/", false, "would miss events");
+    restore(ANN, "--prefix /old/ --as /a/ --bump-revision 0", true, "2 keys restored");
+    let import = "--prefix /old/ --as /a/ --with-leases";
     restore(ANN, import, false, "the role root");
     restore(ROOT, import, true, "3 keys restored");
     restore(ROOT, import, true, "0 keys restored");
@@ -58,7 +59,7 @@ fn import_raises_the_revision_keeps_leases_and_shows_in_usage() {
     for (user, record) in [
         ("ann", r#""ReportRestore" result="started" object={"key":"/a/","range_end":"/a0""#),
         ("ann", r#""ReportRestore" result="ok""#),
-        ("root", r#""RestoreSteps" result="ok""#),
+        ("root", r#""RaiseRevision" result="ok""#),
     ] {
         let is_wanted = |line: &str| line.contains(&format!("user={user:?}")) && line.contains(record);
         wait_for(record, || std::fs::read_to_string(&log).ok()?.lines().any(is_wanted).then_some(()));

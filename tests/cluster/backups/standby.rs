@@ -1,16 +1,20 @@
 //! A standby follows the backups of another cluster through kills, `prune` and gaps, and is promoted.
 
+use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use braid_loadtest::process::ChildProcess;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::{RestorePart, RestoreStep, RestoredChange, RestoredTxn};
+use braid_proto::pb::{
+    GetRestoreRequest, LoadRestoreRequest, RestorePart, RestoreProgress, RestoredChange, RestoredTxn,
+};
 
 use crate::api::etcdctl::Etcdctl;
 use crate::backups::closed::wait_until_probed;
-use crate::backups::point_in_time::{command, command_outcome, says};
+use crate::backups::point_in_time::{command, command_outcome, files, says};
 use crate::faults::kill::counted;
 use crate::harness::{TestCluster, free_url, must_run, spec, texts, wait_for};
 
@@ -30,7 +34,7 @@ impl Sites {
         let primary = TestCluster::dev(&["--bcrypt-cost", "4"]);
         let standby = TestCluster::dev(&["--initial-split-keys", "m"]);
         let (dest, metrics) = (primary.path("backups"), free_url());
-        std::fs::create_dir(&dest).expect("there is room");
+        fs::create_dir(&dest).expect("there is room");
         let args =
             ["restore", &dest, "--follow", "--endpoints", &standby.endpoints[0], "--listen-metrics-urls", &metrics];
         let follow =
@@ -66,12 +70,70 @@ impl Sites {
         let kv =
             KeyValue { key: key.into(), value: "own".into(), create_revision: 2, version: 2, ..KeyValue::default() };
         let txns = vec![RestoredTxn { revision, changes: vec![RestoredChange { kv: Some(kv), ..Default::default() }] }];
-        let step = RestoreStep { part: Some(RestorePart { txns, ..RestorePart::default() }), again: true };
+        self.load(RestorePart { txns, ..RestorePart::default() }, |progress| progress);
+    }
+
+    /// Sends `part` like a command, with a changed copy of the standby's progress.
+    fn load(&self, part: RestorePart, change: impl FnOnce(RestoreProgress) -> RestoreProgress) {
         tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
             let mut client = RestorationClient::connect(self.standby.endpoints[0].clone()).await.expect("a connection");
-            let mut steps = client.restore_steps(futures::stream::iter([step])).await.expect("a stream").into_inner();
-            steps.message().await.expect("it is taken");
+            let last = client.get_restore(GetRestoreRequest {}).await.expect("a response").into_inner();
+            let checkpoint = last.checkpoint.expect("it is a standby");
+            let (source, progress) = (checkpoint.source, checkpoint.progress.map(change));
+            let request = LoadRestoreRequest { source, part: Some(part), progress, metadata: None };
+            client.load_restore(request).await.expect("it is taken");
         });
+    }
+
+    fn health_says(&mut self, text: &str) {
+        wait_for(text, || {
+            must_run(&mut self.follow);
+            String::from_utf8_lossy(&self.standby.admin_output(&["health"]).stdout).contains(text).then_some(())
+        });
+    }
+
+    /// The promotion must fail, and its output must contain all `texts`.
+    fn must_refuse(&self, flags: &[&str], texts: &[&str]) {
+        let (done, output) = self.restore(flags);
+        assert!(!done && texts.iter().all(|text| output.contains(text)), "{output}");
+    }
+
+    fn promote(&self, flags: &[&str]) -> String {
+        let (done, output) = self.restore(flags);
+        assert!(done, "{output}");
+        output
+    }
+
+    /// Restarts the primary, and runs a shell command in its directory while it is down.
+    fn restart_primary(&mut self, meanwhile: &str) {
+        self.primary.process("dev").kill().expect("it can be killed");
+        says(Command::new("sh").args(["-c", meanwhile]).current_dir(self.primary.path("")));
+        self.primary.process("dev").restart().expect("it starts again");
+        self.primary.wait_healthy();
+    }
+
+    /// Has the standby load the key `lost`, and then rolls the primary back to before that. Returns the standby's revision.
+    fn roll_back_primary(&mut self) -> String {
+        let old = Etcdctl::of(&self.primary);
+        old.put("kept", "1");
+        self.restart_primary("cp -a dev copy");
+        self.back_up(&[]);
+        old.put("lost", "1");
+        self.back_up(&[]);
+        let revision = old.revision_of("lost");
+        self.reaches(revision);
+        self.restart_primary("rm -r dev && mv copy dev");
+        wait_for("the primary to pass the standby's revision", || {
+            old.put("later", "1");
+            (old.revision_of("later") > revision).then_some(())
+        });
+        revision.to_string()
+    }
+
+    /// The only file of the newest backup whose name begins with `prefix`.
+    fn newest_file(&self, prefix: &str) -> String {
+        let files = files(&self.dest).into_iter().filter(|file| file.contains(&format!("/{prefix}")));
+        files.max_by_key(|file| fs::metadata(file).and_then(|it| it.modified()).expect("a time")).expect("a file")
     }
 
     /// Waits for the check against the full backup at this revision.
@@ -172,30 +234,105 @@ fn standby_with_other_keys_is_promoted_only_after_a_full_backup_has_repaired_it(
 }
 
 #[test]
-fn standby_is_promoted_only_on_request_if_its_source_has_lost_writes_or_was_replaced() {
+fn standby_keeps_the_keys_that_its_source_has_lost_and_is_not_taken_over_by_another_cluster() {
     let mut sites = Sites::start();
-    let old = Etcdctl::of(&sites.primary);
-    old.put("a", "1");
-    old.put("b", "1");
-    sites.back_up(&[]);
-    sites.matches_hash(3);
-    sites.follow.kill().expect("it can be killed");
-    // Like a write that the primary has lost in a recovery, after which its next backup is a full one.
-    sites.overwrite("a", 3);
-    old.put("c", "1");
+    let revision = sites.roll_back_primary();
     sites.back_up(&["--full"]);
-    let (done, output) = sites.restore(&[]);
-    assert!(!done && output.contains("has lost writes") && output.contains("specify --revision 3"), "{output}");
+    let (keep, cross) = (format!("--revision {revision}"), format!("--accept-loss {revision}"));
+    sites.must_refuse(&[], &["has lost writes", &keep, &cross]);
+    sites.health_says(&cross);
 
     let listed = says(&mut command(&["backup", "list", "--simple", &sites.dest]));
     let source = listed.split('\t').next().expect("its cluster");
-    let of_successor = Path::new(&sites.dest).join("00000000000000ab/21000101T000000Z-5000000000-full");
-    std::fs::create_dir_all(&of_successor).expect("there is room");
-    std::fs::write(of_successor.join("manifest"), "").expect("there is room");
-    let (done, output) = sites.restore(&["--revision", "3"]);
-    assert!(!done && output.contains("later backups of cluster 00000000000000ab"), "{output}");
+    let of_successor = Path::new(&sites.dest).join("00000000000000ab/21000101T000000Z-500000000000000000-full");
+    fs::create_dir_all(&of_successor).expect("there is room");
+    fs::write(of_successor.join("manifest"), "").expect("there is room");
+    sites.must_refuse(&["--revision", &revision], &["later backups of cluster 00000000000000ab"]);
 
-    let (done, output) = sites.restore(&["--revision", "3", "--cluster", source]);
-    assert!(done && output.contains("the cluster's is 6000000000"), "{output}");
-    assert_eq!(Etcdctl::of(&sites.standby).lines(&["get", "", "--prefix"]), ["a", "own", "b", "1"]);
+    let output = sites.promote(&["--revision", &revision, "--cluster", source]);
+    assert!(output.contains("the cluster's is 500000001000000000"), "{output}");
+    assert_eq!(Etcdctl::of(&sites.standby).lines(&["get", "", "--prefix"]), ["kept", "1", "lost", "1"]);
+}
+
+#[test]
+fn standby_crosses_to_a_rolled_back_source_only_with_its_own_revision() {
+    let mut sites = Sites::start();
+    let revision = sites.roll_back_primary();
+    sites.back_up(&[]);
+    sites.must_refuse(&["--accept-loss", "1"], &["has lost writes"]);
+    sites.promote(&["--accept-loss", &revision]);
+    let all = ["get", "", "--from-key"];
+    assert_eq!(Etcdctl::of(&sites.standby).json(&all)["kvs"], Etcdctl::of(&sites.primary).json(&all)["kvs"]);
+}
+
+#[test]
+fn standby_is_closed_without_backups_waits_for_a_late_file_and_is_promoted_without_them() {
+    let mut sites = Sites::start();
+    let (old, new) = (Etcdctl::of(&sites.primary), Etcdctl::of(&sites.standby));
+    sites.health_says("no complete backup to follow yet");
+    assert!(!new.output(&["--command-timeout=500ms", "put", "lock", "second site"], b"").status.success());
+    old.put("a", "1");
+    sites.back_up(&[]);
+    sites.reaches(2);
+
+    sites.follow.pause().expect("it can be paused");
+    let lease = old.lines(&["lease", "grant", "3600"])[0].split(' ').nth(1).expect("its id").to_owned();
+    old.put("b", "1");
+    for change in [&["user", "add", "root:secret"][..], &["user", "grant-role", "root", "root"], &["auth", "enable"]] {
+        old.lines(change);
+    }
+    sites.back_up(&[ROOT]);
+    let (late, aside) = (sites.newest_file("changes-"), sites.primary.path("aside"));
+    fs::rename(&late, &aside).expect("it is there");
+    sites.follow.resume().expect("it goes on");
+    sites.health_says("is missing");
+    fs::rename(&aside, &late).expect("it is there");
+    sites.reaches(3);
+
+    fs::remove_dir_all(&sites.dest).expect("it is there");
+    sites.must_refuse(&[], &["--offline"]);
+    let output = sites.promote(&["--offline"]);
+    assert!(output.contains("restored 2 keys, 1 lease and 1 user") && !output.contains("warning"), "{output}");
+    assert!(new.error(&["get", "a"], b"").contains("user name is empty"));
+    new.lines(&[ROOT, "put", "c", "1", "--lease", &lease]);
+}
+
+#[test]
+fn promotion_omits_no_damaged_or_later_backup_without_being_told() {
+    let mut sites = Sites::start();
+    let old = Etcdctl::of(&sites.primary);
+    old.put("a", "1");
+    sites.back_up(&[]);
+    sites.reaches(2);
+    sites.follow.pause().expect("it can be paused");
+    old.lines(&["role", "add", "app"]);
+    sites.back_up(&[]);
+    fs::remove_file(sites.newest_file("others-")).expect("it is there");
+    sites.must_refuse(&[], &["is missing", "--revision 2"]);
+
+    // Like a promotion that is interrupted in its last step.
+    sites.load(RestorePart::default(), |progress| RestoreProgress { is_loaded: true, ..progress });
+    sites.follow.resume().expect("it goes on");
+    sites.reports("warning", "the promotion is unfinished");
+    old.put("b", "1");
+    sites.back_up(&[]);
+    sites.must_refuse(&[], &["an interrupted promotion", "--revision 2"]);
+    sites.promote(&["--revision", "2"]);
+    assert!(sites.follow.wait(Duration::from_secs(60)).expect("it ends by itself").success());
+}
+
+#[test]
+fn emptied_standby_is_filled_again_by_the_running_command() {
+    let mut sites = Sites::start();
+    let old = Etcdctl::of(&sites.primary);
+    old.put("a", "1");
+    sites.back_up(&[]);
+    sites.reaches(2);
+    sites.standby.process("dev").kill().expect("it can be killed");
+    fs::remove_dir_all(sites.standby.path("dev")).expect("it is there");
+    sites.standby.process("dev").restart().expect("it starts again");
+    old.put("b", "1");
+    sites.back_up(&[]);
+    sites.reaches(3);
+    assert!(sites.promote(&["--offline"]).contains("restored 2 keys"));
 }

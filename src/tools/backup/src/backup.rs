@@ -15,16 +15,17 @@ use braid_command::terminal;
 use braid_world::world;
 use rustix::fs::Mode;
 
-use crate::ProgramHooks;
 use crate::args::backup::{BackupArgs, BackupCommand};
+use crate::{ProgramHooks, simulated};
 
 mod activity;
-pub mod backlog;
+mod backlog;
 mod chain_check;
 mod complete_chain;
 mod create;
 mod customer_key;
 pub mod destination;
+mod destination_check;
 mod destination_hold;
 mod file_writer;
 mod follow;
@@ -35,12 +36,13 @@ pub mod https;
 mod incremental;
 mod injected_bugs;
 mod list;
-mod metadata;
+pub mod metadata;
 mod part;
 pub mod point_in_time;
 mod prune;
 pub mod read;
 mod report;
+pub mod schedule;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -73,7 +75,9 @@ pub async fn run(program: &dyn ProgramHooks, args: BackupArgs) -> Result<()> {
 
 /// Prints a line. Errors are ignored, because the backup does not depend on anyone reading the output.
 pub fn say(line: impl std::fmt::Display) {
-    if cfg!(test) {
+    if let Some(simulated) = simulated::here() {
+        simulated.print(&line.to_string());
+    } else if cfg!(test) {
         // Shown if the test fails.
         println!("{line}");
     } else {
@@ -81,14 +85,34 @@ pub fn say(line: impl std::fmt::Display) {
     }
 }
 
+/// The same on stderr.
+pub fn note(line: impl std::fmt::Display) {
+    match simulated::here() {
+        Some(simulated) => simulated.print(&line.to_string()),
+        None => _ = writeln!(io::stderr(), "{line}"),
+    }
+}
+
 /// The same for a warning.
 pub fn warn(line: impl std::fmt::Display) {
-    _ = writeln!(io::stderr(), "warning: {line}");
+    note(format_args!("warning: {line}"));
+}
+
+/// Warns of variables for `flags`, which have none: a server's environment would otherwise change what a command does.
+pub fn warn_of_variables(flags: &[&str]) {
+    for flag in flags {
+        let variable = format!("BRAID_{}", flag.replace('-', "_").to_uppercase());
+        if std::env::var_os(&variable).is_some_and(|value| !value.is_empty()) {
+            warn(format_args!("{variable} has no effect on this command: specify --{flag}, for a unit in OPTIONS"));
+        }
+    }
 }
 
 /// Prints a line of what the command was run for. If the disk is full, the command has failed.
 pub fn print(line: impl std::fmt::Display) -> Result<()> {
-    terminal::write(&format!("{line}\n"))
+    let Some(simulated) = simulated::here() else { return terminal::write(&format!("{line}\n")) };
+    simulated.print(&line.to_string());
+    Ok(())
 }
 
 /// Seconds since 1970, rounded up, so that everything observed so far happened no later than this.

@@ -12,8 +12,7 @@ use braid_proto::etcd::etcdserverpb::{
     HashKvRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
     WatchResponse,
 };
-use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::{RestorePart, RestoreStep, RestoredLease};
+use braid_proto::pb::RestoredLease;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
@@ -97,17 +96,6 @@ pub async fn look_up_lease(client: &CommandClient, id: i64, keys: bool) -> Resul
         Ok((response.granted_ttl > 0).then_some(lease))
     });
     asked.await
-}
-
-/// Sends one step of a restore in a separate call. Returns the newest revision that reads see after it.
-pub async fn one_step(session: &EndpointSession, part: RestorePart) -> Result<i64, Status> {
-    let step = futures::stream::iter([RestoreStep { part: Some(part), again: true }]);
-    let mut client = RestorationClient::new(session.channel.clone());
-    let mut answers = client.restore_steps(session.request(step)).await?.into_inner();
-    let done = answers.message().await?.ok_or_else(|| Status::unavailable("the stream was closed"))?;
-    // The step has succeeded. A stream that is dropped before its end would be audited with an unknown result.
-    _ = answers.message().await;
-    Ok(done.revision)
 }
 
 /// Whether a watch was ended for its user's rights or token. It then ends as compacted, but can be resumed.

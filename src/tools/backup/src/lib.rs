@@ -14,6 +14,7 @@ mod calls;
 mod lag_metrics;
 mod migrate;
 mod restore;
+pub mod simulated;
 mod sort;
 #[cfg(test)]
 mod tests;

@@ -9,16 +9,16 @@
 //! [`source`] reads backups, [`branch`] also creates the new cluster, and [`prefix`] restores some of the keys into a cluster in use. A
 //! [`standby`] repeats step 3 for each new backup, and leaves step 4 to its promotion.
 
-use std::io::{self, Write as _};
+use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_command::client::CommandClient;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{RestoreDone, RestoreEnd, RestoreProgress};
 use braid_proto::text::counted;
 use braid_snapshot::reader::EtcdSnapshotSummary;
-use tokio::task::spawn_blocking;
+use braid_world::world;
 use tonic::Code;
 
 use crate::ProgramHooks;
@@ -49,7 +49,18 @@ pub async fn run(program: &dyn ProgramHooks, args: RestoreArgs) -> Result<()> {
         return standby::follow::run(program, &args).await;
     }
     let mut client = None;
-    if args.keys().is_none() && args.branch.is_none() && source::is_destination(&args.backup) {
+    if args.offline {
+        let client = Arc::new(args.connection.client()?);
+        let is_standby = standby::promote::run_if_standby(&client, &args, load::last_restore(&client).await?).await?;
+        ensure!(
+            is_standby,
+            "--offline promotes a standby, but this cluster has loaded no backups of that source as one"
+        );
+        return Ok(());
+    }
+    // The directory of a standby's backups may be gone.
+    let may_promote = source::is_destination(&args.backup) || !Path::new(&args.backup).exists();
+    if args.keys().is_none() && args.branch.is_none() && may_promote {
         let client = client.insert(Arc::new(args.connection.client()?));
         let last = load::last_restore(client).await;
         if last.is_err() {
@@ -65,12 +76,11 @@ pub async fn run(program: &dyn ProgramHooks, args: RestoreArgs) -> Result<()> {
         && args.revision.is_none()
         && past.links.last().is_some_and(|(name, manifest)| manifest.is_partial && name.revision == past.revision)
     {
-        _ = writeln!(
-            io::stderr(),
-            "warning: revision {} is older than the time of its backup, which was still catching up; choose a later \
+        warn(format_args!(
+            "revision {} is older than the time of its backup, which was still catching up; choose a later \
              backup if there is one",
             past.revision
-        );
+        ));
     }
     if let Some((start, end)) = args.keys() {
         return prefix::run(&args, source, &start, end).await;
@@ -88,7 +98,7 @@ fn failed(args: &RestoreArgs) -> String {
 /// Fills an empty cluster, or resumes that.
 async fn fill(args: &RestoreArgs, source: Arc<BackupSource>, client: Option<Arc<CommandClient>>) -> Result<()> {
     let shared = Arc::clone(&source);
-    let mut identity = spawn_blocking(move || shared.identity()).await?.with_context(|| failed(args))?;
+    let mut identity = world::off_thread(move || shared.identity()).await?.with_context(|| failed(args))?;
     let keeps_history = !marks_compacted(args);
     // Otherwise a run that keeps history could resume one that has left it out.
     identity += &format!(", --mark-compacted={}", !keeps_history);
@@ -103,24 +113,23 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>, client: Option<Arc<
         say("resuming an interrupted restore");
     }
     let shared = Arc::clone(&source);
-    let mut scan =
-        spawn_blocking(move || scan::scan(&shared, &progress, keeps_history)).await?.with_context(|| failed(args))?;
-    for warning in &scan.warnings {
-        _ = writeln!(io::stderr(), "warning: {warning}");
-    }
+    let mut scan = world::off_thread(move || scan::scan(&shared, &progress, keeps_history))
+        .await?
+        .with_context(|| failed(args))?;
+    scan.warnings.iter().for_each(warn);
     let summary = scan.summary;
     let end = end(args, &summary, source.bumped_revision(summary.revision, args.full_bump()).await?)?;
     let Some(begun) = target.begin(false, None).await? else {
         say(RESTORED_ALREADY);
         return Ok(());
     };
-    let mut loaded = target.load(&source, &mut scan, begun).await.context(UNFINISHED)?;
+    let mut loaded = target.load(&source, &mut scan, begun, None).await.context(UNFINISHED)?;
     let ending = Ending::of_scan(scan, end);
     let mut finished = target.finish(&ending, &loaded).await.context(UNFINISHED)?;
     if finished.as_ref().is_err_and(|status| status.code() == Code::DataLoss) {
         let shared = Arc::clone(&source);
         if let Some(keys) =
-            spawn_blocking(move || shared.count_keys()).await??.filter(|keys| Some(*keys) != loaded.keys)
+            world::off_thread(move || shared.count_keys()).await??.filter(|keys| Some(*keys) != loaded.keys)
         {
             warn(
                 "the incremental backups do not continue the keys before them, so their cluster has lost writes, \
@@ -138,12 +147,14 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>, client: Option<Arc<
 
 /// Prints the result: what was loaded, from which kind of source, and its revision.
 fn say_restored((loaded, source, revision): (String, &str, i64), ending: &Ending, done: &RestoreDone) {
-    let kept = if ending.end.compacted == done.revision { ", and earlier history is compacted" } else { "" };
+    let RestoreEnd { revision: asked, compacted, bump } = ending.end;
+    let is_compacted = compacted == if bump > 0 { asked } else { done.revision };
+    let kept = if is_compacted { ", and earlier history is compacted" } else { "" };
     let users = ending.users.users.iter().filter(|user| matches!(user.change, Some(Change::AddUser(_)))).count();
     say(format_args!(
         "restored {loaded}, {} and {}; the {source}'s revision was {revision}, the cluster's is {}{kept}",
         counted(done.leases, "lease", "leases"),
-        counted(users, "user", "users"),
+        counted(done.users.max(users as u64), "user", "users"),
         done.revision
     ));
     for setting in &done.not_set {
@@ -159,7 +170,7 @@ fn end(args: &RestoreArgs, summary: &EtcdSnapshotSummary, revision: i64) -> Resu
     }
     let compacted = if mark { revision } else { summary.compacted_when_restored() };
     // A cluster cannot be compacted above its newest revision.
-    Ok(RestoreEnd { revision: revision.max(compacted), compacted })
+    Ok(RestoreEnd { revision: revision.max(compacted), compacted, bump: args.full_bump().cast_signed() })
 }
 
 fn marks_compacted(args: &RestoreArgs) -> bool {

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use braid_common::peer_credential::CREDENTIAL_HEADER;
 use braid_proto::admin::DIAGNOSIS_LOGIN;
 use braid_proto::cluster_version::Release;
 use braid_proto::command_version::is_refusal;
@@ -77,6 +78,8 @@ pub struct ClientUser {
     pub rights: String,
     /// What precedes `user` and `password` in the names of their flags.
     pub flag_prefix: &'static str,
+    /// For endpoints that are peer ports, which know no users.
+    pub peer_credential: Option<AsciiMetadataValue>,
 }
 
 impl ClientUser {
@@ -90,6 +93,7 @@ impl ClientUser {
             login: login.map(|(name, password)| (name.into(), password.into())),
             rights: rights.into(),
             flag_prefix: "",
+            peer_credential: None,
         }
     }
 }
@@ -110,8 +114,8 @@ struct EndpointState {
     channel: Channel,
     /// With the time of its login.
     token: Mutex<Option<(Instant, Token)>>,
-    /// Whether a login has shown that. Each one counts as a rejected call, so [`Self::call`] makes no further one. Other calls do, because
-    /// they may go on for days, and migrations turn authentication on.
+    /// Whether a login has shown that. Each one counts as a rejected call, so no further one is made until a call is denied. Only
+    /// [`CommandClient::session`] always logs in, because its caller sees the errors.
     is_auth_off: AtomicBool,
     /// Whether its version has to be checked before the next call.
     needs_check: AtomicBool,
@@ -121,6 +125,7 @@ struct EndpointState {
 pub struct EndpointSession {
     pub channel: Channel,
     token: Option<Token>,
+    peer_credential: Option<AsciiMetadataValue>,
     deadline: Option<Instant>,
 }
 
@@ -130,6 +135,9 @@ impl EndpointSession {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
+        }
+        if let Some(credential) = &self.peer_credential {
+            request.metadata_mut().insert(CREDENTIAL_HEADER, credential.clone());
         }
         if let Some(deadline) = self.deadline {
             request.set_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -200,7 +208,8 @@ impl CommandClient {
         loop {
             tries += 1;
             let (server, begun) = (self.server(turn), Instant::now());
-            let asked = match server.session(&self.user, false).await {
+            let (skips_login, nobody) = (server.is_auth_off.load(Ordering::Relaxed), ClientUser::default());
+            let asked = match server.session(if skips_login { &nobody } else { &self.user }, false).await {
                 Ok(session) => call(session).await,
                 Err(status) => Err(status),
             };
@@ -211,6 +220,11 @@ impl CommandClient {
                 }
                 Err(status) => status,
             };
+            if skips_login && (status.message() == error::USER_EMPTY.message || status.code() == Code::PermissionDenied)
+            {
+                server.is_auth_off.store(false, Ordering::Relaxed);
+                continue;
+            }
             if begun.elapsed() > LONG_CALL {
                 (heard, backoff) = (Instant::now(), RETRY);
             }
@@ -282,7 +296,7 @@ impl CommandClient {
 
     /// The error of a call at `url`, with what the user can do about it.
     pub fn explain(&self, url: &Url, status: &Status) -> anyhow::Error {
-        let ClientUser { login, rights, flag_prefix } = &self.user;
+        let ClientUser { login, rights, flag_prefix, .. } = &self.user;
         let (user, password) = (format!("--{flag_prefix}user"), format!("--{flag_prefix}password"));
         match status.code() {
             _ if is_refusal(status) => VersionError(format!("{url}: {}", status.message())).into(),
@@ -300,6 +314,10 @@ impl CommandClient {
                 AuthDeniedError(format!("{user}: wrong name or password{all}")).into()
             }
             Code::PermissionDenied => AuthDeniedError(format!("{url}: this requires a user with {rights}")).into(),
+            _ if is_body_too_large(status) => anyhow!(
+                "{url}: an HTTP proxy rejects large requests with the status 413: lift its limit, in nginx with \
+                 client_max_body_size 0, or specify the servers' own client URLs"
+            ),
             Code::Unimplemented => anyhow!(
                 "{url} is not the client URL of a braid server that supports this request: check the address, and \
                  whether it or the placement leader runs an older version; this command has version {}, and needs at least {}",
@@ -314,6 +332,7 @@ impl CommandClient {
     /// Whether another endpoint, or a later retry, might succeed. A user who did not have to log in has to do so once authentication is on.
     fn may_help(&self, status: &Status) -> bool {
         match status.code() {
+            _ if is_body_too_large(status) => false,
             Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown | Code::Internal => true,
             // Servers report this after a few seconds, and only its code is final: an election or a restart may take longer.
             Code::FailedPrecondition if status.message().starts_with(REGION_UNRESPONSIVE) => true,
@@ -357,7 +376,12 @@ impl EndpointState {
     }
 
     async fn log_in(&self, user: &ClientUser, is_diagnosis: bool) -> Result<EndpointSession, Status> {
-        let session = |token: Option<Token>| EndpointSession { channel: self.channel.clone(), token, deadline: None };
+        let session = |token: Option<Token>| EndpointSession {
+            channel: self.channel.clone(),
+            token,
+            peer_credential: user.peer_credential.clone(),
+            deadline: None,
+        };
         let Some((name, password)) = user.login.clone() else { return Ok(session(None)) };
         let mut kept = self.token.lock().await;
         if let Some((_, token)) = kept.as_ref().filter(|(since, _)| since.elapsed() < TOKEN_LASTS) {
@@ -384,6 +408,12 @@ impl EndpointState {
         *kept = (!is_diagnosis).then(|| (Instant::now(), token.clone()));
         Ok(session(Some(token)))
     }
+}
+
+/// Whether an HTTP proxy has responded with the status 413. tonic has that only in its texts, for responses with and without a body.
+fn is_body_too_large(status: &Status) -> bool {
+    let texts = ["while receiving response with status: 413", "mapped from HTTP status code 413"];
+    matches!(status.code(), Code::Unknown | Code::Internal) && texts.iter().any(|text| status.message().contains(text))
 }
 
 /// Why a call has failed, by its innermost cause. For a broken connection, tonic's own text is only "transport error".
@@ -432,6 +462,25 @@ mod tests {
         *user.servers[0].token.lock().await = Some((Instant::now(), Token::from_static("old")));
         user.skip_endpoint();
         assert!(user.servers[0].token.lock().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn no_login_is_attempted_while_authentication_is_off_until_a_call_is_denied() {
+        // A login would fail, because nothing listens there.
+        let client = open("http://127.0.0.1:1", &SecurityArgs::default(), Some("root:secret"));
+        let is_auth_off = &client.servers[0].is_auth_off;
+        is_auth_off.store(true, Ordering::Relaxed);
+        client.call_with_retry(async |_| Ok(())).await.expect("it needs no login");
+        let denied = client.call_with_retry(async |_| Err::<(), _>(Status::permission_denied("no such user")));
+        assert!(timeout_at(Instant::now(), denied).await.is_err(), "it goes on with a login");
+        assert!(!is_auth_off.load(Ordering::Relaxed));
+    }
+
+    #[tokio::test]
+    async fn request_that_is_too_large_for_an_http_proxy_is_not_repeated() {
+        let client = open("http://127.0.0.1:1", &SecurityArgs::default(), None);
+        let status = Status::unknown("grpc-status header missing, mapped from HTTP status code 413");
+        assert!(client.must_end(&status).is_some_and(|error| error.to_string().contains("client_max_body_size")));
     }
 
     #[tokio::test]

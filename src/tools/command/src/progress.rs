@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use braid_world::world;
 use indicatif::{
     BinaryBytes, HumanCount, HumanDuration, ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle, TermLike,
 };
@@ -48,6 +49,10 @@ pub fn style(template: &str) -> ProgressStyle {
 }
 
 fn start(label: &str, total: Option<u64>, style: ProgressStyle, target: ProgressDrawTarget) -> ProgressBar {
+    // A bar has a thread of its own.
+    if world::is_simulated() {
+        return ProgressBar::hidden();
+    }
     let bar = ProgressBar::with_draw_target(total, target).with_style(style).with_prefix(label.to_owned());
     bar.enable_steady_tick(TICK_INTERVAL);
     bar

@@ -1,5 +1,6 @@
 //! TLS for commands, with etcdctl's flags and their meanings.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -7,9 +8,11 @@ use anyhow::{Context as _, Result, bail};
 use braid_proto::command_version::COMMAND_AGENT;
 use braid_proto::url::{EndpointArg, Url};
 use braid_tls::{Dialler, TlsCredentials, TlsFile, TlsSettings};
+use braid_world::world::{self, ByteStream, DialOptions};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
-use tonic::transport::{Channel, Endpoint};
+use hyper_util::rt::TokioIo;
+use tonic::transport::{Channel, Endpoint, Uri};
 
 /// Names of the certificate flags, for error messages.
 #[derive(Clone, Copy, Debug)]
@@ -96,7 +99,11 @@ impl EndpointDialler {
         // tonic needs a host name, even for a connection through a Unix socket.
         let address = if url.socket().is_some() { "http://localhost".to_owned() } else { url.to_string() };
         let endpoint = Endpoint::from_shared(address).with_context(|| format!("{url} is not a valid endpoint"))?;
-        Ok(self.to(url).connect_lazily(&configure(endpoint.user_agent(COMMAND_AGENT)?)))
+        let endpoint = configure(endpoint.user_agent(COMMAND_AGENT)?);
+        Ok(match world::is_simulated() {
+            true => endpoint.connect_with_connector_lazy(tower::service_fn(dial_in_simulation)),
+            false => self.to(url).connect_lazily(&endpoint),
+        })
     }
 
     /// Reads the certificates again, because they may have been renewed. New connections use them.
@@ -114,6 +121,13 @@ impl EndpointDialler {
     pub(crate) fn plain() -> Self {
         Self { plain: Dialler::new(None), tls: None }
     }
+}
+
+/// A simulation has no sockets, and no TLS.
+async fn dial_in_simulation(uri: Uri) -> io::Result<TokioIo<Box<dyn ByteStream>>> {
+    let host = uri.authority().map(ToString::to_string).unwrap_or_default();
+    let addresses = world::look_up(&host).await?;
+    world::dial(DialOptions { host, addresses, limit: None, undelivered: None }).await.map(TokioIo::new)
 }
 
 fn settings(args: &SecurityArgs) -> Result<TlsSettings> {

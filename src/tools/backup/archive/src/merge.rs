@@ -34,6 +34,7 @@ fn join(others: &mut RestorePart, more: RestorePart) {
     others.users.extend(more.users);
     others.settings.extend(more.settings);
     others.steps.extend(more.steps);
+    others.auth_revision = others.auth_revision.max(more.auth_revision);
 }
 
 impl<R: Read> ArchiveMerger<R> {
@@ -67,14 +68,14 @@ impl<R: Read> ArchiveMerger<R> {
     fn advance(&mut self, at: usize, last: Option<SortKey>) -> Result<(), ArchiveReadError> {
         let file = &mut self.files[at];
         while file.changes.is_empty() {
-            let Some(part) = file.reader.next_part()? else {
+            let Some(mut part) = file.reader.next_part()? else {
                 return match file.reader.seal() == file.seal {
                     true => Ok(()),
                     false => Err(ArchiveReadError::Damaged("it is not the file that the manifest lists".to_owned())),
                 };
             };
-            let RestorePart { txns, leases, users, settings, steps, .. } = part;
-            join(&mut self.metadata, RestorePart { leases, users, settings, steps, ..RestorePart::default() });
+            let txns = std::mem::take(&mut part.txns);
+            join(&mut self.metadata, part);
             for txn in txns {
                 file.changes.extend(txn.changes.into_iter().map(|change| (txn.revision, change)));
             }

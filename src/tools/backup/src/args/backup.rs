@@ -124,7 +124,7 @@ pub enum BackupCommand {
         #[arg(long, value_name = "CLUSTER/BACKUP[/FILE]", value_parser = position)]
         resume_from: Option<VerifyPosition>,
     },
-    /// Releases the history held for DEST and clears its overdue warnings, until the next run there; deletes no backups
+    /// Releases the history held for DEST and clears its overdue warnings, also on a standby, until the next run there; deletes no backups
     Forget {
         /// Directory or bucket
         #[command(flatten)]

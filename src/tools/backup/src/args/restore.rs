@@ -75,6 +75,14 @@ pub struct RestoreArgs {
     #[arg(long, conflicts_with_all = ["revision", "at", "keys", "branch", "bump_revision", "mark_compacted"])]
     pub follow: bool,
 
+    /// Promote a standby with the keys, leases and users that it has, without reading BACKUP
+    #[arg(long, conflicts_with_all = ["follow", "at", "keys", "branch", "accept_loss"])]
+    pub offline: bool,
+
+    /// Let a standby that has stopped at this revision follow its recovered or rolled-back source, and delete the keys that the source has lost
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..), conflicts_with_all = ["keys", "branch"])]
+    pub accept_loss: Option<i64>,
+
     /// With --follow: addresses that serve /metrics
     #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
     pub listen_metrics_urls: Vec<Url>,
@@ -83,8 +91,8 @@ pub struct RestoreArgs {
     #[arg(long)]
     pub skip_hash_check: bool,
 
-    /// Continue at least this many revisions above all backups, so that no revision is reused; 0 skips none. Specify it to import another
-    /// cluster's keys [default: 1000000000; with --prefix, --from or --to: 0]
+    /// Skip revisions above all backups, so that none is reused; 0 skips none [default: up to a revision that is derived from the time; with
+    /// --prefix, --from or --to: 1000000 if the backup is ahead of the cluster]
     #[arg(long, value_name = "COUNT")]
     pub bump_revision: Option<u64>,
 

@@ -3,8 +3,7 @@
 
 use std::collections::VecDeque;
 
-use braid_archive::manifest::{Manifest, Moment};
-use braid_archive::name::BackupName;
+use braid_archive::manifest::Moment;
 
 /// Further moments are dropped, so the lag seems higher than it is. At the default interval, that takes a lag of over five hours.
 const MOMENTS_MAX: usize = 4_096;
@@ -28,11 +27,6 @@ impl Backlog {
         let count = self.unsaved.partition_point(|moment| moment.revision <= saved.revision);
         self.unsaved.drain(..count).next_back()
     }
-
-    /// The same for a reader of the backup.
-    pub fn on_loaded(&mut self, name: BackupName, manifest: &Manifest) -> Option<Moment> {
-        self.on_saved(Moment { read_by: Some(manifest.cluster_revision()), ..name.end() }, manifest.is_partial)
-    }
 }
 
 #[cfg(test)]
@@ -51,16 +45,5 @@ mod tests {
         assert_eq!(save(15, 115, 120, true), Some((10, 110)));
         assert_eq!(save(20, 130, 131, false), Some((20, 130)));
         assert_eq!(save(25, 135, 140, true), None, "the lag never goes back to an older moment");
-    }
-
-    #[test]
-    fn partial_backup_does_not_make_a_standby_look_current() {
-        let mut backlog = Backlog::default();
-        let mut load = |time, revision, newest| {
-            let moments = vec![Moment { time, revision, read_by: Some(newest) }];
-            let manifest = Manifest { revision, moments, is_partial: newest > revision, ..Manifest::default() };
-            backlog.on_loaded(BackupName { cluster: 1, revision, after: 1, time }, &manifest).map(|moment| moment.time)
-        };
-        assert_eq!([load(5, 10, 100), load(10, 100, 110), load(15, 120, 120)], [None, Some(5), Some(15)]);
     }
 }

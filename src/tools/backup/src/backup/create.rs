@@ -1,7 +1,7 @@
 //! `braid backup create`: makes sure that everything up to the time of the call can be restored.
 //!
 //! 1. Back up the changes since the newest backup, if the cluster still has them and the history that they follow. If there are none, back
-//!    up users, roles and settings if those have changed.
+//!    up leases, users, roles and settings if those have changed.
 //! 2. Otherwise back up everything. If another run is already doing that, wait for it and start again at 1. If such a run was interrupted,
 //!    continue its backup. Then do 1 once more, unless the full backup is newer than the call.
 //!
@@ -23,12 +23,14 @@ use braid_proto::text::counted;
 use bytes::Bytes;
 
 use super::complete_chain::{ChainChoice, CompleteChain, ManifestCache};
-use super::destination::{Destination, FileSizes};
+use super::destination::FileSizes;
+use super::destination_check::open_for_writing;
 use super::full::{self, FullBackupContext};
 use super::heartbeat::is_written;
 use super::incremental::{self, HistoryGap, IncrementOutcome};
 use super::injected_bugs::sabotage;
 use super::metadata::{MetadataReading, StoredMetadata};
+use super::schedule::{self, ScheduledCommand};
 use super::{destination_hold, history_hold, report, say, size, warn};
 use crate::args::backup::ConnectionArgs;
 
@@ -54,17 +56,20 @@ pub async fn run(
             tracing::debug!(%error, "cannot announce the backup to the cluster");
         }
     }
-    let (context, begun) =
-        (FullBackupContext::new(client, Destination::open(dest, true)?, rate, next_within), super::now());
+    let context = FullBackupContext::new(client, open_for_writing(dest).await?, rate, next_within);
+    // Rounded down, because only what has happened by now is sure to be saved.
+    let begun = super::now() - 1;
     let made = make(&context, full, with_hash).await;
     context.destination.clean_up().await;
     let CreateOutcome { last, is_new, .. } = made?;
     if !is_new {
         say(format_args!("nothing has changed since {}, at revision {}", format_time(last.time), last.revision));
     }
-    if let Some(next) = next_within
-        && let Err(error) = report::is_at(&context.client, &name, begun, next).await
-    {
+    let Some(next) = next_within else { return Ok(()) };
+    if let Err(error) = schedule::write(&context.destination, ScheduledCommand::Create, last, begun, next).await {
+        say(format_args!("the backup is complete, but a standby may report it as late: {error:#}"));
+    }
+    if let Err(error) = report::is_at(&context.client, &name, begun, next).await {
         say(format_args!(
             "the backup is complete, but braid admin health may report it as late, because no server could be notified: {error:#}"
         ));
@@ -135,7 +140,7 @@ async fn make_missing(
                     else {
                         continue;
                     };
-                    if let Some((name, manifest)) = stored.update(context, &reading).await? {
+                    if let Some((name, manifest)) = stored.update(context, &reading, true).await? {
                         say(line(context, name, &manifest));
                         links.push((name, manifest));
                         is_new = true;
@@ -336,7 +341,7 @@ pub fn line(context: &FullBackupContext, name: BackupName, manifest: &Manifest) 
     let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
     let what = match name.is_full() {
         true => "everything",
-        false if name.is_without_keys() => "users, roles and settings",
+        false if name.is_without_keys() => "leases, users, roles and settings",
         false => "changes since the last backup",
     };
     format!(

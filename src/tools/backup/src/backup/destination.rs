@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::env;
+use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Read, Write as _};
+use std::io::{self, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -11,33 +12,38 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
+use braid_archive::ArchiveReadError;
 use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::{BackupName, cluster_of};
-use braid_world::durable;
+use braid_world::{durable, world};
 use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt as _};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{BackoffConfig, ClientConfigKey, ObjectMeta, ObjectStore, PutPayload, RetryConfig};
+use object_store::{
+    BackoffConfig, ClientConfigKey, GetOptions, GetResult, GetResultPayload, ObjectMeta, ObjectStore, PutPayload,
+    RetryConfig,
+};
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
 use super::customer_key::CustomerKey;
-use super::file_writer::{BackupFileWriter, clear, settle_name};
-use super::https;
+use super::file_writer::{BackupFileWriter, clear, explain_sync, settle_name};
 use super::upload::{AbortingUploads, Upload};
+use super::{https, note};
+use crate::simulated;
 
 /// Bytes per read or write.
 const CHUNK: u64 = 1 << 20;
 /// Reads of one file that are in flight, so that the latency of a bucket does not limit its rate.
 const READS_AHEAD: usize = 4;
 /// Prefix of a bucket's URL.
-const S3: &str = "s3://";
+pub const S3: &str = "s3://";
 /// Credentials come from the variables of one of these lines. Roles of the machine are not queried, because that takes minutes on machines
 /// without any.
 const CREDENTIALS: &[&[&str]] = &[
@@ -73,6 +79,8 @@ pub struct Destination {
     bucket: Option<Bucket>,
     shown: String,
     given_up: AbortingUploads,
+    /// How long a read or a listing waits for each response, including the retries of a bucket. `None`: until those end.
+    read_timeout: Option<Duration>,
 }
 
 /// A whole bucket.
@@ -133,28 +141,38 @@ impl Destination {
         let failed = || format!("cannot use {dest}");
         if let Some(rest) = dest.strip_prefix(S3) {
             let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+            if let Some(simulated) = simulated::here() {
+                return Ok(Self {
+                    shown,
+                    ..Self::within(Arc::new(PrefixStore::new(simulated.bucket(bucket), prefix)))
+                });
+            }
             let (whole, prefix) = (bucket_of(bucket).with_context(failed)?, Path::from(prefix));
             let store = Arc::new(PrefixStore::new(whole.clone(), prefix.clone()));
             let prefix = if prefix.as_ref().is_empty() { String::new() } else { format!("{prefix}/") };
             let bucket = Some(Bucket { store: whole, prefix });
-            return Ok(Self { store, dir: None, bucket, shown, given_up: AbortingUploads::default() });
+            return Ok(Self { bucket, shown, ..Self::within(store) });
         }
         if dest.contains("://") {
             bail!("{dest}: must be a directory or s3://bucket/prefix");
         }
         if new {
-            durable::create_dir(dest.as_ref()).with_context(failed)?;
+            durable::create_dir(dest.as_ref()).map_err(explain_sync).with_context(failed)?;
         }
         let dir = absolute(dest).with_context(failed)?;
         let store = LocalFileSystem::new_with_prefix(&dir).with_context(failed)?.with_automatic_cleanup(true);
-        let given_up = AbortingUploads::default();
-        Ok(Self { store: Arc::new(store), dir: Some(dir), bucket: None, shown, given_up })
+        Ok(Self { dir: Some(dir), shown, ..Self::within(Arc::new(store)) })
     }
 
     /// What `store` holds.
-    #[cfg(test)]
     pub fn within(store: Arc<dyn ObjectStore>) -> Self {
-        Self { store, dir: None, bucket: None, shown: "backups".to_owned(), given_up: AbortingUploads::default() }
+        let (shown, given_up) = ("backups".to_owned(), AbortingUploads::default());
+        Self { store, dir: None, bucket: None, shown, given_up, read_timeout: None }
+    }
+
+    /// Gives up on a read or a listing that gets no response for this long: see [`is_timeout`].
+    pub fn with_read_timeout(self, limit: Duration) -> Self {
+        Self { read_timeout: Some(limit), ..self }
     }
 
     /// Its name for people.
@@ -203,7 +221,8 @@ impl Destination {
             Err(_) if has_responded.load(Ordering::Relaxed) => listed.await,
             Err(_) => {
                 // Not to stdout, which others may parse.
-                _ = writeln!(io::stderr(), "{} has not responded yet; waiting for up to {RETRY_TIMEOUT:?}", self.shown);
+                let limit = self.read_timeout.unwrap_or(RETRY_TIMEOUT);
+                note(format_args!("{} has not responded yet; waiting for up to {limit:?}", self.shown));
                 listed.await
             }
         };
@@ -219,7 +238,7 @@ impl Destination {
                 self.dirs().await?.into_iter().filter(|dir| cluster_of(dir.as_ref()).is_some()).collect()
             }
             (ListingScope::From(last), Some(dir)) => {
-                tokio::task::spawn_blocking(move || dirs_from(&dir, last)).await??
+                respond_within(self.read_timeout, world::off_thread(move || dirs_from(&dir, last))).await???
             }
             (ListingScope::From(last), None) => {
                 let first = BackupName { time: last.time.min(super::now()) - CLOCK_SKEW_MAX, ..last };
@@ -238,7 +257,7 @@ impl Destination {
                 None => self.store.list(Some(&dir)),
             };
             let error = loop {
-                match files.try_next().await {
+                match respond_within(self.read_timeout, files.try_next()).await? {
                     Ok(Some(file)) => found.add(&file, &mut misnamed)?,
                     ended => break ended.err().map(anyhow::Error::new),
                 }
@@ -266,17 +285,17 @@ impl Destination {
             found.0.retain(|name, _| name.revision >= last.revision);
         }
         for (is, backup) in misnamed {
-            _ = writeln!(io::stderr(), "ignored {is}, whose letter case has changed: rename it to {backup}");
+            note(format_args!("ignored {is}, whose letter case has changed: rename it to {backup}"));
         }
         Ok(found)
     }
 
     /// The directories right here. In a bucket with names that the library rejects, only those that may belong to clusters.
-    async fn dirs(&self) -> object_store::Result<Vec<Path>> {
-        match (self.store.list_with_delimiter(None).await, &self.bucket) {
+    async fn dirs(&self) -> Result<Vec<Path>> {
+        match (respond_within(self.read_timeout, self.store.list_with_delimiter(None)).await?, &self.bucket) {
             (Err(object_store::Error::InvalidPath { source }), Some(bucket)) => {
-                _ = writeln!(io::stderr(), "ignored files of another program in {}: {source}", self.shown);
-                bucket.cluster_dirs().await
+                note(format_args!("ignored files of another program in {}: {source}", self.shown));
+                Ok(respond_within(self.read_timeout, bucket.cluster_dirs()).await??)
             }
             (listed, _) => Ok(listed?.common_prefixes),
         }
@@ -348,7 +367,10 @@ impl Destination {
 
     /// The same, without syncing to disk.
     pub async fn put_soon(&self, backup: BackupName, name: &str, bytes: Vec<u8>) -> Result<()> {
-        let path = path(backup, name);
+        self.put_at(path(backup, name), bytes).await
+    }
+
+    async fn put_at(&self, path: Path, bytes: Vec<u8>) -> Result<()> {
         let put = self.store.put(&path, PutPayload::from(bytes)).await;
         put.map(drop).with_context(|| format!("cannot write {}/{path}", self.shown))
     }
@@ -378,7 +400,7 @@ impl Destination {
         let mut out = self.begin(backup, name)?;
         for begin in (0..length).step_by(CHUNK as usize) {
             let (file, bytes) = (Arc::clone(file), (length - begin).min(CHUNK) as usize);
-            let chunk = tokio::task::spawn_blocking(move || {
+            let chunk = world::off_thread(move || {
                 let mut chunk = vec![0; bytes];
                 file.read_exact_at(&mut chunk, begin).map(|()| chunk)
             });
@@ -398,19 +420,37 @@ impl Destination {
 
     /// Reads a small file; `None` if it does not exist.
     pub async fn get_if_exists(&self, backup: BackupName, name: &str) -> Result<Option<Bytes>> {
-        let path = path(backup, name);
-        match async { self.store.get(&path).await?.bytes().await }.await {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(error).with_context(|| format!("cannot read {}/{path}", self.shown)),
-        }
+        self.get_at(path(backup, name)).await
+    }
+
+    async fn get_at(&self, path: Path) -> Result<Option<Bytes>> {
+        let get = async {
+            match respond_within(self.read_timeout, self.store.get(&path)).await? {
+                Err(object_store::Error::NotFound { .. }) => Ok(None),
+                file => anyhow::Ok(Some(receive(file?, self.read_timeout).await??)),
+            }
+        };
+        get.await.with_context(|| format!("cannot read {}/{path}", self.shown))
+    }
+
+    /// Writes a small file next to the backups of `cluster`, without syncing to disk. Listings ignore it.
+    pub async fn put_beside(&self, cluster: u64, name: &str, bytes: Vec<u8>) -> Result<()> {
+        self.put_at(path_beside(cluster, name), bytes).await
+    }
+
+    pub async fn get_beside(&self, cluster: u64, name: &str) -> Result<Option<Bytes>> {
+        self.get_at(path_beside(cluster, name)).await
+    }
+
+    pub async fn delete_beside(&self, cluster: u64, name: &str) -> Result<()> {
+        self.delete_at(path_beside(cluster, name)).await
     }
 
     /// Returns a reader for a large file, for threads that may block.
     pub fn read(&self, backup: BackupName, name: &str, bytes: u64) -> ObjectReader {
         let from = Some((Arc::clone(&self.store), path(backup, name)));
-        let mut object =
-            ObjectReader { from, bytes, asked: 0, chunk: Bytes::new(), next: VecDeque::new(), on: Handle::current() };
+        let timeout = self.read_timeout.filter(|_| self.bucket.is_some());
+        let mut object = ObjectReader { from, bytes, timeout, ..ObjectReader::of(Bytes::new()) };
         (0..READS_AHEAD).for_each(|_| object.fetch());
         object
     }
@@ -430,14 +470,17 @@ impl Destination {
 
     pub async fn delete(&self, backup: BackupName, names: impl IntoIterator<Item = &String>) -> Result<()> {
         for name in names {
-            let path = path(backup, name);
-            match self.store.delete(&path).await {
-                // Another run has deleted it.
-                Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(error).with_context(|| format!("cannot delete {}/{path}", self.shown)),
-            }
+            self.delete_at(path(backup, name)).await?;
         }
         Ok(())
+    }
+
+    async fn delete_at(&self, path: Path) -> Result<()> {
+        match self.store.delete(&path).await {
+            // Another run has deleted it.
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error).with_context(|| format!("cannot delete {}/{path}", self.shown)),
+        }
     }
 
     /// Deletes a whole backup, its manifest first.
@@ -551,13 +594,60 @@ fn path(backup: BackupName, name: &str) -> Path {
     Path::from(format!("{backup}/{name}"))
 }
 
+fn path_beside(cluster: u64, name: &str) -> Path {
+    Path::from(format!("{cluster:016x}/{name}"))
+}
+
+async fn respond_within<T>(limit: Option<Duration>, request: impl Future<Output = T>) -> io::Result<T> {
+    let Some(limit) = limit else { return Ok(request.await) };
+    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no valid response within {limit:?}"));
+    timeout(limit, request).await.map_err(late)
+}
+
+/// The content of `file`. The limit applies to each piece from a bucket, so that a slow link is no failure.
+async fn receive(file: GetResult, limit: Option<Duration>) -> io::Result<object_store::Result<Bytes>> {
+    if limit.is_none() || !matches!(file.payload, GetResultPayload::Stream(_)) {
+        return respond_within(limit, file.bytes()).await;
+    }
+    let (mut pieces, mut bytes) = (file.into_stream(), Vec::new());
+    loop {
+        match respond_within(limit, pieces.try_next()).await? {
+            Ok(Some(piece)) => bytes.extend_from_slice(&piece),
+            ended => return Ok(ended.map(|_| bytes.into())),
+        }
+    }
+}
+
+/// Whether the limit of [`Destination::with_read_timeout`] has caused `error`.
+pub fn is_timeout(error: &anyhow::Error) -> bool {
+    let mut causes = error.chain().filter_map(|cause| match cause.downcast_ref() {
+        Some(ArchiveReadError::Io(cause)) => Some(cause),
+        _ => cause.downcast_ref::<io::Error>(),
+    });
+    causes.any(|cause| cause.kind() == io::ErrorKind::TimedOut)
+}
+
 fn bucket_of(bucket: &str) -> Result<AmazonS3> {
-    must_have_credentials(|name| env::var_os(name).is_some())?;
-    let mut builder = with_retries(AmazonS3Builder::from_env()).with_bucket_name(bucket);
-    if let Ok(timeout) = env::var(TIMEOUT) {
+    let text = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
+    bucket_with(bucket, env::vars_os().filter_map(text))
+}
+
+fn bucket_with(bucket: &str, environment: impl Iterator<Item = (String, String)>) -> Result<AmazonS3> {
+    // A secret that was made from a file ends with a line feed. The library panics if a header has one.
+    let variables = environment.filter(|(name, _)| name.starts_with("AWS_"));
+    let variables: BTreeMap<_, _> = variables.map(|(name, value)| (name, value.trim().to_owned())).collect();
+    must_have_credentials(|name| variables.contains_key(name))?;
+    let mut builder = AmazonS3Builder::new();
+    for (name, value) in &variables {
+        let Ok(key) = name.to_ascii_lowercase().parse() else { continue };
+        ensure!(!value.contains(char::is_control), "{name} contains a line break or another invisible character");
+        builder = builder.with_config(key, value);
+    }
+    builder = with_retries(builder).with_bucket_name(bucket);
+    if let Some(timeout) = variables.get(TIMEOUT) {
         builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), timeout);
     }
-    if let Some(endpoint) = ENDPOINTS.into_iter().find_map(|name| env::var(name).ok()) {
+    if let Some(endpoint) = ENDPOINTS.into_iter().find_map(|name| variables.get(name)) {
         // An explicit http:// is respected.
         builder = builder.with_allow_http(endpoint.starts_with("http://")).with_endpoint(endpoint);
     }
@@ -625,21 +715,41 @@ pub struct ObjectReader {
     /// The position up to which data was requested.
     asked: u64,
     chunk: Bytes,
-    next: VecDeque<JoinHandle<object_store::Result<Bytes>>>,
+    next: VecDeque<BoxFuture<'static, io::Result<Bytes>>>,
+    timeout: Option<Duration>,
     on: Handle,
 }
 
 impl ObjectReader {
     /// A file that is already in memory.
     pub fn of(file: Bytes) -> Self {
-        Self { from: None, bytes: 0, asked: 0, chunk: file, next: VecDeque::new(), on: Handle::current() }
+        Self {
+            from: None,
+            bytes: 0,
+            asked: 0,
+            chunk: file,
+            next: VecDeque::new(),
+            timeout: None,
+            on: Handle::current(),
+        }
     }
 
     fn fetch(&mut self) {
         let end = (self.asked + CHUNK).min(self.bytes);
         let Some((store, path)) = self.from.clone().filter(|_| self.asked < end) else { return };
-        let piece = self.asked..end;
-        self.next.push_back(self.on.spawn(async move { store.get_range(&path, piece).await }));
+        let (piece, limit) = (self.asked..end, self.timeout);
+        let get = async move {
+            if limit.is_none() {
+                return store.get_range(&path, piece).await.map_err(io::Error::other);
+            }
+            let options = GetOptions { range: Some(piece.into()), ..GetOptions::default() };
+            let file = respond_within(limit, store.get_opts(&path, options)).await?.map_err(io::Error::other)?;
+            receive(file, limit).await?.map_err(io::Error::other)
+        };
+        self.next.push_back(match world::is_simulated() {
+            true => get.boxed(),
+            false => self.on.spawn(get).map(|got| got.map_err(io::Error::other)?).boxed(),
+        });
         self.asked = end;
     }
 }
@@ -648,7 +758,10 @@ impl Read for ObjectReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() {
             let Some(next) = self.next.pop_front() else { return Ok(0) };
-            self.chunk = self.on.block_on(next).map_err(io::Error::other)?.map_err(io::Error::other)?;
+            self.chunk = match world::is_simulated() {
+                true => next.now_or_never().expect("a simulated bucket returns ranges at once"),
+                false => self.on.block_on(next),
+            }?;
             if self.chunk.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
@@ -674,6 +787,32 @@ mod tests {
         assert!(missing(&[]).ends_with("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
         assert!(missing(&["AWS_WEB_IDENTITY_TOKEN_FILE"]).ends_with("set AWS_ROLE_ARN"));
         assert!(missing(&[PROFILE]).starts_with("AWS_PROFILE is not read"));
+    }
+
+    #[tokio::test]
+    async fn line_feed_after_a_credential_is_dropped_and_one_within_it_is_rejected() {
+        let open = |id: &str| {
+            let variables = [("AWS_ACCESS_KEY_ID", id), ("AWS_SECRET_ACCESS_KEY", "secret")];
+            bucket_with("bucket", variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())))
+        };
+        let credential = open("id\n").expect("a bucket").credentials().get_credential().await.expect("it is static");
+        assert_eq!(credential.key_id, "id");
+        assert!(open("i\nd").is_err_and(|error| error.to_string().starts_with("AWS_ACCESS_KEY_ID contains")));
+    }
+
+    #[tokio::test]
+    async fn bucket_that_keeps_failing_is_given_up_after_the_read_timeout() {
+        let destination = scripted(vec![rejection(503, "SlowDown"); 100]).await;
+        let destination = destination.with_read_timeout(Duration::from_millis(200));
+        let mut file = destination.read(BACKUP, "keys", 1);
+        let read = world::off_thread(move || file.read(&mut [0])).await.expect("it does not panic");
+        let errors = [
+            destination.find().await.err(),
+            destination.find_recent(BACKUP).await.err(),
+            destination.get_if_exists(BACKUP, MANIFEST).await.err(),
+            read.map_err(|error| ArchiveReadError::from(error).into()).err(),
+        ];
+        assert!(errors.iter().all(|error| error.as_ref().is_some_and(is_timeout)), "{errors:?}");
     }
 
     #[tokio::test]
@@ -723,7 +862,9 @@ mod tests {
                 lines.into_inner().into_inner().write_all(response.as_bytes()).await.expect("the client waits");
             }
         });
-        Destination::within(Arc::new(connect(bucket).expect("a bucket")))
+        let store = connect(bucket).expect("a bucket");
+        let bucket = Some(Bucket { store: store.clone(), prefix: String::new() });
+        Destination { bucket, ..Destination::within(Arc::new(store)) }
     }
 
     fn rejection(status: u16, code: &str) -> (u16, String, usize) {

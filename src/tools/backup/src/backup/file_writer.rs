@@ -7,6 +7,7 @@ use std::path::{Path as FilePath, PathBuf};
 
 use anyhow::{Context as _, Result};
 use braid_world::durable::BulkWriter;
+use braid_world::world;
 use bytes::Bytes;
 use tempfile::TempPath;
 
@@ -79,7 +80,7 @@ impl PendingFile {
 
     async fn add(&mut self, bytes: Bytes) -> io::Result<()> {
         let mut file = self.file.take().ok_or_else(|| io::Error::other("an earlier piece is missing"))?;
-        let written = tokio::task::spawn_blocking(move || file.write_all(&bytes).map(|()| file));
+        let written = world::off_thread(move || file.write_all(&bytes).map(|()| file));
         self.file = Some(written.await??);
         Ok(())
     }
@@ -152,7 +153,17 @@ pub fn clear(folder: &FilePath) -> io::Result<()> {
 
 /// Syncs the directories above a file of a backup, so that its name survives a crash.
 pub fn settle_name(file: &FilePath) -> io::Result<()> {
-    file.ancestors().skip(1).take(3).try_for_each(|folder| File::open(folder)?.sync_all())
+    file.ancestors().skip(1).take(3).try_for_each(|folder| File::open(folder)?.sync_all()).map_err(explain_sync)
+}
+
+/// The error of syncing a directory. Some network file systems only say "Invalid argument".
+pub fn explain_sync(error: io::Error) -> io::Error {
+    if error.kind() != io::ErrorKind::InvalidInput {
+        return error;
+    }
+    io::Error::other(format!(
+        "its file system cannot sync directories, so a crash could lose backups ({error}): use another one, or a bucket"
+    ))
 }
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_archive::manifest::Manifest;
 use braid_archive::name::{BackupName, format_time};
-use braid_archive::timeline;
 use braid_command::client::VersionError;
 use braid_command::progress;
 use braid_command::stop::StopSignal;
@@ -25,12 +24,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::backlog::Backlog;
 use super::chain_check::{CHECK_EVERY, ChainCheck};
 use super::create::{self, CreateOutcome, line};
-use super::destination::{Destination, WriteOnly};
+use super::destination::WriteOnly;
+use super::destination_check::open_for_writing;
 use super::full::FullBackupContext;
 use super::history_hold::{self, OtherCluster};
 use super::incremental::{ChangeCollector, HistoryGap, SpoolError};
 use super::metadata::StoredMetadata;
-use super::{destination_hold, https, report, say};
+use super::schedule::{self, ScheduledCommand};
+use super::{destination_hold, https, report, say, warn_of_variables};
 use crate::ProgramHooks;
 use crate::args::backup::ConnectionArgs;
 use crate::lag_metrics::LagMetrics;
@@ -51,6 +52,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const REWRITE_PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 /// Time limit for reporting progress to the cluster. The next report comes soon.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between two writes of the schedule file, which bounds the lag that the standby of an idle cluster shows. A bucket with versions
+/// keeps each of them.
+const SCHEDULE_EVERY: Duration = Duration::from_secs(15);
 /// What a failed check means.
 const UNLINKED: &str = "the latest changes cannot be restored, because a backup before them is missing or incomplete";
 /// What [`HistoryGap::Compacted`] means.
@@ -73,23 +77,21 @@ pub async fn run(
     rate: Option<u64>,
     pages: &[Url],
 ) -> Result<()> {
+    warn_of_variables(&["every", "rate", "listen-metrics-urls"]);
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     let behind = LagMetrics::begin();
     behind.serve_metrics(program, "backup", pages, &stop).await?;
     let client = Arc::new(args.client()?);
     // First of all, so that the cluster also misses a backup that fails from the start, and keeps the history for the next attempt.
     await_report(async {
-        report::announce(&client, dest, Duration::ZERO).await?;
+        report::announce(&client, dest, every).await?;
         destination_hold::renew(&client, dest, destination_hold::DEFAULT_TTL).await
     })
     .await;
     let context =
-        FullBackupContext::new(client, Destination::open(dest, true)?, rate, Some(destination_hold::DEFAULT_TTL));
+        FullBackupContext::new(client, open_for_writing(dest).await?, rate, Some(destination_hold::DEFAULT_TTL));
     let ended = run_on(&context, dest, every, &behind, &stop).await;
     context.destination.clean_up().await;
-    if ended.is_ok() {
-        await_report(report::end(&context.client, dest)).await;
-    }
     ended
 }
 
@@ -156,9 +158,9 @@ async fn follow(
     let missing = history_hold::status(&context.client).await?.newest.abs_diff(last.revision);
     let bar = progress::items("following revisions", Some(missing));
     let mut changes = ChangeCollector::after(last.cluster, last.revision, history_id, bar.clone())?;
-    let mut written = BackupProgress { parts: Vec::new(), stored: StoredMetadata { newest: last, users: None } };
+    let mut written = BackupProgress { parts: Vec::new(), stored: StoredMetadata::new(last, None) };
     let mut chain = ChainCheck::start(context.destination.clone(), last, checked);
-    let (mut begun, mut next_check) = (Instant::now(), Instant::now());
+    let [mut begun, mut next_check, mut next_schedule] = [Instant::now(); 3];
     let mut rewrite_pauses = REWRITE_PAUSES.into_iter();
     let (mut stopped, mut backlog) = (None, Backlog::default());
     loop {
@@ -187,7 +189,7 @@ async fn follow(
         // Only the last moment of a backup can be marked as lagging.
         let ends = is_last || is_behind || changes.bytes() > bytes_max || begun.elapsed() > FILE_LASTS;
         let put = match taken {
-            Ok(None) => put(context, &mut changes, &mut written).await,
+            Ok(None) => put(context, &mut changes, &mut written, is_last).await,
             Ok(Some(gap)) => return Ok(FollowOutcome::Gap(gap)),
             Err(error) => Err(error),
         };
@@ -206,7 +208,15 @@ async fn follow(
             bar.unset_length();
             bar.set_message(format!("(saved revision {} of {})", last.revision, format_time(last.time)));
             behind.is_at(last.revision, last.time);
-            await_report(report::is_at(&context.client, dest, last.time, Duration::ZERO)).await;
+            await_report(report::is_at(&context.client, dest, last.time, every)).await;
+            if Instant::now() >= next_schedule {
+                next_schedule = Instant::now() + SCHEDULE_EVERY;
+                let newest = written.stored.newest;
+                let put = schedule::write(&context.destination, ScheduledCommand::Follow, newest, last.time, every);
+                if let Err(error) = put.await {
+                    say(format_args!("{error:#}; a standby may report the backups as late"));
+                }
+            }
         }
         let count = written.parts.len();
         let joined = match count > PARTS_MAX || ends && count > 1 {
@@ -263,15 +273,19 @@ fn is_final(error: &anyhow::Error) -> bool {
         || https::are_credentials_invalid(error)
 }
 
-/// Backs up what `written` lacks of `changes`.
-async fn put(context: &FullBackupContext, changes: &mut ChangeCollector, written: &mut BackupProgress) -> Result<()> {
+/// Backs up what `written` lacks of `changes`. `is_last`: the command is stopping.
+async fn put(
+    context: &FullBackupContext,
+    changes: &mut ChangeCollector,
+    written: &mut BackupProgress,
+    is_last: bool,
+) -> Result<()> {
     if changes.revision() > written.stored.newest.revision {
         let part = changes.put_recent(context).await?;
-        let users = changes.reading().map(|reading| timeline::users(&reading.metadata));
-        written.stored = StoredMetadata { newest: part.0, users };
+        written.stored = StoredMetadata::new(part.0, changes.reading().map(|reading| &reading.metadata));
         written.parts.push(part);
     } else if let Some(reading) = changes.reading()
-        && let Some((name, manifest)) = written.stored.update(context, reading).await?
+        && let Some((name, manifest)) = written.stored.update(context, reading, is_last).await?
     {
         say(line(context, name, &manifest));
     }

@@ -24,6 +24,7 @@ use braid_command::progress;
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use braid_proto::pb::RestoredChange;
 use braid_world::durable::BulkWriter;
+use braid_world::world;
 use indicatif::ProgressBar;
 use prost::Message as _;
 use thiserror::Error;
@@ -482,7 +483,7 @@ pub async fn back_up_since(
 /// The tail of a backup from before 0.5.0, whose manifest has only a CRC.
 async fn read_tail(context: &FullBackupContext, name: BackupName, manifest: Manifest) -> Result<Tail> {
     let (destination, none) = (context.destination.clone(), Tail::empty(manifest.compacted.max(manifest.after + 1)));
-    let tails = tokio::task::spawn_blocking(move || {
+    let tails = world::off_thread(move || {
         read::in_parallel(&read::groups(&manifest), |group| {
             let mut tail = TailBuilder::default();
             for version in read::versions(&destination, name, group)? {

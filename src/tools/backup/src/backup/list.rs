@@ -44,7 +44,7 @@ pub async fn run(dest: &str, simple: bool) -> Result<()> {
                 }
                 (BackupCompleteness::Complete(_), 0) => "full".to_owned(),
                 (BackupCompleteness::Complete(_), _) if name.is_without_keys() => {
-                    "users, roles and settings".to_owned()
+                    "leases, users, roles and settings".to_owned()
                 }
                 (BackupCompleteness::Complete(_), after) => format!("changes after {after}"),
                 _ if found.written(name) > now() - SILENT => {

@@ -1,6 +1,8 @@
 //! Reads and writes what has no revisions: leases, users, roles and settings. They are read as soon as a revision is chosen, before any
 //! file is written, so that both belong to the same moment.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context as _, Result};
 use braid_archive::ArchiveReadError;
 use braid_archive::block::ArchiveWriter;
@@ -27,11 +29,13 @@ pub struct MetadataReading {
     pub history_id: String,
 }
 
-/// The users, roles and settings that a restore of the newest moment would bring back.
+/// The leases, users, roles and settings that a restore of the newest moment would bring back.
 pub struct StoredMetadata {
     pub newest: BackupName,
     /// `None` if that cannot be restored.
     pub users: Option<UsersAndSettings>,
+    /// The TTL of each lease.
+    leases: BTreeMap<i64, i64>,
 }
 
 /// Reads them from `cluster`, whose newest revision was `revision` a moment ago.
@@ -77,6 +81,12 @@ pub async fn of(
 }
 
 impl StoredMetadata {
+    /// `others` is what `newest` has besides keys; `None` if that is unknown, or cannot be restored.
+    pub fn new(newest: BackupName, others: Option<&RestorePart>) -> Self {
+        let leases = others.map(|others| timeline::leases_at(others, usize::MAX)).unwrap_or_default();
+        Self { newest, users: others.map(timeline::users), leases }
+    }
+
     /// Those of a chain that ends with `last`; `None` if that was deleted. `newest` is the newest finished backup, complete or not.
     pub async fn of(
         destination: &Destination,
@@ -85,7 +95,7 @@ impl StoredMetadata {
         newest: Option<BackupName>,
     ) -> Result<Option<Self>> {
         if let Some(newest) = newest.filter(|newest| newest.revision == last.revision && newest.time > last.time) {
-            return Ok(Some(Self { newest, users: None }));
+            return Ok(Some(Self::new(newest, None)));
         }
         let others = of(destination, last, manifest).await?.transpose().with_context(|| {
             format!(
@@ -93,18 +103,21 @@ impl StoredMetadata {
                 destination.shown(last)
             )
         })?;
-        Ok(others.map(|others| Self { newest: last, users: Some(timeline::users(&others)) }))
+        Ok(others.map(|others| Self::new(last, Some(&others))))
     }
 
-    /// Makes a backup without keys if `reading`, which is later, has the same revision but other users, roles or settings. Leases are not
-    /// compared: those without keys come and go all the time.
+    /// Makes a backup without keys if `reading`, which is later, has the same revision but other users, roles or settings. Leases count
+    /// only `with_leases`, for the last backup of a run: those without keys may come and go all the time.
     pub async fn update(
         &mut self,
         context: &FullBackupContext,
         reading: &MetadataReading,
+        with_leases: bool,
     ) -> Result<Option<(BackupName, Manifest)>> {
-        let (revision, users) = (self.newest.revision, Some(timeline::users(&reading.metadata)));
-        if reading.moment.revision != revision || self.users == users {
+        let (revision, read) = (self.newest.revision, Self::new(self.newest, Some(&reading.metadata)));
+        if reading.moment.revision != revision
+            || self.users == read.users && (!with_leases || self.leases == read.leases)
+        {
             return Ok(None);
         }
         let moment = reading.moment.after(self.newest);
@@ -114,7 +127,7 @@ impl StoredMetadata {
         let manifest = Manifest { revision, after: revision, history_id, moments, files, ..Manifest::default() };
         let manifest = manifest.made_at(name.time);
         context.destination.finish(name, &manifest).await?;
-        *self = Self { newest: name, users };
+        *self = Self { newest: name, ..read };
         Ok(Some((name, manifest)))
     }
 }

@@ -12,9 +12,9 @@ use braid_common::backup_versions::visible;
 use braid_common::range_hash::RangeHash;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{BackupBlock, ReadVersionsRequest, ReadVersionsResponse, RestoredChange};
+use braid_world::world;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tonic::{Code, Status};
 
 use super::file_writer::BackupFileWriter;
@@ -128,7 +128,7 @@ impl PartEncoder {
     /// Encodes on another thread, so that parts use several cores.
     async fn write(mut self, mut versions: VersionIter, file: &mut BackupFileWriter) -> Result<Self> {
         loop {
-            (self, versions) = spawn_blocking(move || self.fill(&mut versions).map(|()| (self, versions))).await??;
+            (self, versions) = world::off_thread(move || self.fill(&mut versions).map(|()| (self, versions))).await??;
             if !self.is_full() {
                 return Ok(self);
             }
@@ -143,7 +143,7 @@ impl PartEncoder {
             }
             anyhow::Ok(self)
         };
-        let mut encoder = spawn_blocking(add).await??;
+        let mut encoder = world::off_thread(add).await??;
         if encoder.is_full() {
             file.add(std::mem::take(encoder.writer.out_mut()).into()).await?;
         }

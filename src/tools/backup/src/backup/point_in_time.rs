@@ -15,7 +15,7 @@ use braid_archive::manifest::{Manifest, Moment};
 use braid_archive::name::{BackupName, format_time};
 use braid_archive::timeline;
 use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{RestorePart, RestoredLease, UsersAndSettings};
+use braid_proto::pb::{MetadataContent, RestorePart, RestoredLease, UsersAndSettings};
 
 use super::complete_chain::{self, ManifestCache, Selection};
 use super::destination::{BackupCompleteness, Destination};
@@ -35,8 +35,8 @@ pub struct RestoredMetadata {
     pub users: UsersAndSettings,
     /// Why those may not be the moment's.
     doubt: Option<String>,
-    /// If the revision is the end of a backup that lagged behind: the cluster's revision at that time.
-    pub lagged_behind: Option<i64>,
+    /// The highest auth revision in the backups around the moment; 0 if they are from before 0.7.0.
+    pub auth_revision: u64,
     /// Leases that are restored even without keys.
     leases: BTreeSet<i64>,
     /// The TTLs of those, and of others around the moment.
@@ -165,16 +165,13 @@ fn doubt(around: &[(BackupName, Manifest)], moment: Moment, time: i64) -> Option
 impl RestoredMetadata {
     /// Those at `revision`, whose keys come from a chain that ends with `last`. `time` is that of a moment with this revision.
     pub async fn find(destination: &Destination, last: BackupName, revision: i64, time: Option<i64>) -> Result<Self> {
-        Self::among(&files_around(destination, last, revision, false).await?, last, revision, time)
+        Self::among(&files_around(destination, last, revision).await?, last, revision, time)
     }
 
-    /// Those at the end of `last`. Lists no older backups, unless it lacks a reading of that moment.
-    pub async fn at_end_of(destination: &Destination, last: BackupName) -> Result<Self> {
-        let (revision, time) = (last.revision, Some(last.time));
-        match Self::among(&files_around(destination, last, revision, true).await?, last, revision, time) {
-            Ok(found) if found.doubt.is_none() => Ok(found),
-            _ => Self::find(destination, last, revision, time).await,
-        }
+    /// Those at `revision` by one backup alone, which is given with its file.
+    pub fn within(backup: (BackupName, Manifest, RestorePart), revision: i64) -> Result<Self> {
+        let name = backup.0;
+        Self::among(&[backup], name, revision, (name.revision == revision).then_some(name.time))
     }
 
     fn among(
@@ -188,8 +185,7 @@ impl RestoredMetadata {
         // Within one second, `last` counts, because `create` compares the cluster with that.
         all.sort_by_key(|sample| (sample.moment.order(), sample.backup == last));
         let mut others = choose(&all, revision, time).context("the backup was deleted while it was being read")?;
-        let partial = files.iter().find(|(name, manifest, _)| manifest.is_partial && name.revision == revision);
-        others.lagged_behind = partial.map(|(_, manifest, _)| manifest.cluster_revision());
+        others.auth_revision = files.iter().map(|(_, _, file)| file.auth_revision).max().unwrap_or_default();
         sabotage!(ShortLeases, {
             let left = all.last().map(MetadataSample::leases).unwrap_or_default();
             others.ttls.iter_mut().filter(|(id, _)| !left.contains_key(*id)).for_each(|(_, ttl)| *ttl = ENDED_TTL);
@@ -206,6 +202,15 @@ impl RestoredMetadata {
     pub fn leases(&self, used: &BTreeSet<i64>) -> Vec<RestoredLease> {
         let ttl = |id: i64| self.ttls.get(&id).copied().unwrap_or(UNKNOWN_TTL);
         self.leases.union(used).map(|&id| RestoredLease { id, ttl: ttl(id), ..RestoredLease::default() }).collect()
+    }
+
+    /// All of it, for a standby. That grants the leases which are not the moment's only if they have keys.
+    pub fn content(&self) -> MetadataContent {
+        let (UsersAndSettings { users, settings }, leases) = (self.users.clone(), self.leases(&BTreeSet::new()));
+        let part = RestorePart { leases, users, settings, auth_revision: self.auth_revision, ..RestorePart::default() };
+        let others = self.ttls.iter().filter(|(id, _)| !self.has_lease(**id));
+        let leases_if_attached = others.map(|(&id, &ttl)| RestoredLease { id, ttl, keys: Vec::new() }).collect();
+        MetadataContent { part: Some(part), leases_if_attached }
     }
 
     /// What the backups do not know about the moment, whose leases have these ids.
@@ -246,7 +251,6 @@ async fn files_around(
     destination: &Destination,
     last: BackupName,
     revision: i64,
-    only_recent: bool,
 ) -> Result<Vec<(BackupName, Manifest, RestorePart)>> {
     let mut checked = ManifestCache::default();
     'listing: for _ in 0..complete_chain::LISTED_AGAIN {
@@ -256,10 +260,7 @@ async fn files_around(
             oldest.set(oldest.get().or(names.get(first).map(|name| name.revision)));
             around_revision(&names[names.partition_point(|name| Some(name.revision) < oldest.get())..], revision)
         };
-        let picked = match only_recent {
-            true => checked.pick_recent(destination, last, choose).await?,
-            false => checked.pick(destination, last.cluster, choose).await?,
-        };
+        let picked = checked.pick(destination, last.cluster, choose).await?;
         let mut files = Vec::new();
         for (name, manifest) in picked.whole {
             match metadata::of(destination, name, &manifest).await? {

@@ -14,6 +14,7 @@ use braid_archive::name::{BackupName, format_time};
 use braid_archive::order::{ChangeOrder, NewestFilter};
 use braid_proto::pb::RestoredChange;
 use braid_proto::text::counted;
+use braid_world::world;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::runtime::Handle;
@@ -58,6 +59,14 @@ pub struct ChainReader {
     pub revision: i64,
     /// The time of the moment; `None` if a revision was requested.
     pub time: Option<i64>,
+}
+
+/// The context of an error in the files of a backup.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{shown} cannot be read")]
+pub struct UnreadableBackup {
+    pub name: BackupName,
+    shown: String,
 }
 
 type LoadedFiles = HashMap<(BackupName, String), Bytes>;
@@ -242,13 +251,16 @@ pub fn versions(destination: &Destination, name: BackupName, files: &[Part]) -> 
 }
 
 fn merge(destination: &Destination, name: BackupName, files: Vec<(ObjectReader, FileDigest)>) -> Result<VersionIter> {
-    let failed = format!("{} cannot be read", destination.shown(name));
+    let failed = UnreadableBackup { name, shown: destination.shown(name) };
     let mut merge = ArchiveMerger::of(files).with_context(|| failed.clone())?;
     Ok(Box::new(std::iter::from_fn(move || merge.next_change().with_context(|| failed.clone()).transpose())))
 }
 
 /// Calls `read` for several groups at a time, until one fails. Returns the results in the order of the groups.
 pub fn in_parallel<T: Send>(groups: &[&[Part]], read: impl Fn(&[Part]) -> Result<T> + Sync) -> Result<Vec<T>> {
+    if world::is_simulated() {
+        return groups.iter().map(|group| read(group)).collect();
+    }
     let (next, runtime) = (AtomicUsize::new(0), Handle::current());
     let work = || {
         let (_runtime, mut results) = (runtime.enter(), Vec::new());

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use braid_command::client::CommandClient;
 use braid_common::backup_status;
 use braid_proto::pb::archival_client::ArchivalClient;
@@ -11,16 +11,19 @@ use braid_proto::pb::{FollowedRequest, FollowingBackup};
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::{destination_hold, now, say};
+use super::destination::Destination;
+use super::{destination_hold, history_hold, now, say, schedule, warn};
 use crate::args::backup::ConnectionArgs;
 
 /// Time limit for the response of one endpoint.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for deleting the schedule files. A destination is often forgotten because it is gone.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The name under which the cluster knows what `braid backup create` writes to `dest`. What `follow` writes there is another backup, and
 /// has the name `dest`.
 pub fn created(dest: &str) -> String {
-    format!("{} (braid backup create)", bare(dest))
+    format!("{}{}", bare(dest), backup_status::SCHEDULED_SUFFIX)
 }
 
 /// Shells add a slash when they complete the name of a directory. It is the same directory without.
@@ -28,12 +31,12 @@ pub fn bare(destination: &str) -> &str {
     destination.trim_end_matches('/')
 }
 
-/// Reports that a backup is about to be made, which should be complete within `next`; 0: it follows the cluster.
+/// Reports that a backup is about to be made, and that the next one is due after `next`.
 pub async fn announce(client: &CommandClient, destination: &str, next: Duration) -> Result<()> {
     send_report(client, || backup_status::announced(bare(destination), next)).await
 }
 
-/// Reports that the backup has everything up to `time`, in seconds since 1970. The next report is due after `next`, if that is not 0.
+/// Reports that the backup has everything up to `time`, in seconds since 1970. The next report is due after `next`.
 pub async fn is_at(client: &CommandClient, destination: &str, time: i64, next: Duration) -> Result<()> {
     let next_ms = next.as_millis() as u64;
     send_report(client, || {
@@ -43,27 +46,29 @@ pub async fn is_at(client: &CommandClient, destination: &str, time: i64, next: D
     .await
 }
 
-/// Reports that the backup ends on purpose.
-pub async fn end(client: &CommandClient, destination: &str) -> Result<()> {
-    send_report(client, || FollowingBackup {
-        place: bare(destination).to_owned(),
-        ended: true,
-        ..FollowingBackup::default()
-    })
-    .await
-}
-
 /// Runs `braid backup forget`.
 pub async fn forget(args: &ConnectionArgs, dest: &str) -> Result<()> {
     let client = args.client()?;
-    for destination in [dest.to_owned(), created(dest)] {
-        end(&client, &destination).await?;
+    // Gate::Since0_7: a server of 0.6.0 keeps its expectations apart from the hold.
+    for place in [bare(dest).to_owned(), created(dest)] {
+        send_report(&client, || FollowingBackup { place: place.clone(), ended: true, ..FollowingBackup::default() })
+            .await?;
     }
     destination_hold::forget(&client, dest).await?;
     say(format_args!(
         "the cluster expects no more backups in {dest} and holds no history for them, until the next run there"
     ));
+    let deleted = timeout(DELETE_TIMEOUT, delete_schedules(&client, dest)).await.context("no response");
+    if let Ok(Err(error)) | Err(error) = deleted {
+        warn(format_args!(
+            "a standby of {dest} still expects backups, until this command runs with access to that destination: {error:#}"
+        ));
+    }
     Ok(())
+}
+
+async fn delete_schedules(client: &CommandClient, dest: &str) -> Result<()> {
+    schedule::delete(&Destination::open(dest, false)?, history_hold::status(client).await?.cluster_id).await
 }
 
 /// Asks one endpoint after another until one of them has taken the report, which is made anew for each.

@@ -38,6 +38,7 @@ mod holds;
 mod model;
 mod point_in_time;
 mod shared_rng;
+mod standby_inputs;
 mod stepped_store;
 
 use cluster::{Cluster, Keys};
@@ -414,6 +415,7 @@ async fn users(world: &World, rng: &SharedRng, target: RestorePoint) -> usize {
 fn users_are_backed_up_though_no_key_has_changed() {
     simulated(1, |rng: SharedRng| async move {
         let world = World::new();
+        world.cluster.set_leases_steady(true);
         let create = async || {
             let made = create::make(&world.context(world.place(&rng)), false, false).await;
             made.expect("nothing fails")

@@ -18,6 +18,7 @@ use braid_archive::order::{ChangeOrder, RevisionedChange, key_of};
 use braid_command::progress;
 use braid_common::range_hash::{RangeHash, never_zero};
 use braid_proto::text::counted;
+use braid_world::world;
 use parking_lot::Mutex;
 
 use super::destination::{BackupCompleteness, BackupListing, Destination};
@@ -141,7 +142,7 @@ async fn check(
     let is_hashed_at_once = level == VerifyLevel::Hash && manifest.order() == ChangeOrder::Key;
     let (changes, mut hash) = {
         let (destination, scope, manifest) = (destination.clone(), scope.clone(), manifest.clone());
-        tokio::task::spawn_blocking(move || read_files(&destination, &scope, &manifest, is_hashed_at_once)).await??
+        world::off_thread(move || read_files(&destination, &scope, &manifest, is_hashed_at_once)).await??
     };
     let found = counted(changes, "change", "changes");
     ensure!(changes == manifest.changes, "it has {found} instead of {}", manifest.changes);
@@ -160,7 +161,7 @@ async fn check(
     if !is_hashed_at_once {
         let past =
             ChainReader::to(destination.clone(), name.cluster, &|whole| BackupChain::to(whole, name.revision)).await?;
-        hash = tokio::task::spawn_blocking(move || hash_chain(&past, &scope)).await??;
+        hash = world::off_thread(move || hash_chain(&past, &scope)).await??;
     }
     if never_zero(hash) != never_zero(said) {
         bail!("its keys have the hash {hash:08x}, but those of the cluster had {said:08x}");

@@ -16,14 +16,15 @@ use braid_proto::error;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::{
     BeginRestoreRequest, BeginRestoreResponse, CompactRestoreRequest, FinishRestoreRequest, GetRestoreRequest,
-    GetRestoreResponse, LoadRestoreRequest, RestoreDone, RestoreEnd, RestorePart, RestoreProgress, RestoredLease,
-    Standby, UsersAndSettings,
+    GetRestoreResponse, LoadRestoreRequest, MetadataContent, RestoreDone, RestoreEnd, RestorePart, RestoreProgress,
+    RestoredLease, Standby, StandbyMetadata, UsersAndSettings,
 };
 use braid_world::backoff::Backoff;
+use braid_world::world;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -64,18 +65,29 @@ pub struct RestoreTarget {
 }
 
 /// What a restore ends with.
+#[derive(Default)]
 pub struct Ending {
     pub leases: Vec<RestoredLease>,
     pub spans: LeaseSpans,
     /// See [`FinishRestoreRequest::leases_if_attached`].
     pub leases_if_attached: Vec<RestoredLease>,
     pub users: UsersAndSettings,
+    pub auth_revision: u64,
+    /// See [`FinishRestoreRequest::stored_metadata`].
+    pub stored_metadata: Option<Bytes>,
     pub end: RestoreEnd,
 }
 
 impl Ending {
-    pub fn of_scan(BackupScan { leases, spans, users, .. }: BackupScan, end: RestoreEnd) -> Self {
-        Self { leases, spans, leases_if_attached: Vec::new(), users, end }
+    pub fn of_scan(BackupScan { leases, spans, users, auth_revision, .. }: BackupScan, end: RestoreEnd) -> Self {
+        Self { leases, spans, users, auth_revision, end, ..Self::default() }
+    }
+
+    /// For a standby, which finds the keys of its leases itself.
+    pub fn of_content(MetadataContent { part, leases_if_attached }: MetadataContent, end: RestoreEnd) -> Self {
+        let RestorePart { leases, users, settings, auth_revision, .. } = part.unwrap_or_default();
+        let users = UsersAndSettings { users, settings };
+        Self { leases, leases_if_attached, users, auth_revision, end, ..Self::default() }
     }
 }
 
@@ -94,7 +106,7 @@ impl RestoreTarget {
 
     /// `None` if this restore was completed before.
     pub async fn begin(&self, dry_run: bool, standby: Option<Standby>) -> Result<Option<BeginRestoreResponse>> {
-        let request = BeginRestoreRequest { source: self.source.clone(), dry_run, standby };
+        let request = BeginRestoreRequest { source: self.source.clone(), dry_run, standby, is_migration: false };
         let begun = self.client.call_with_retry(async |session| {
             let begun = service(&session).begin_restore(session.request(request.clone())).await;
             unless(begun, |status| status.code() == Code::AlreadyExists)
@@ -108,6 +120,7 @@ impl RestoreTarget {
         source: &Arc<BackupSource>,
         scan: &mut BackupScan,
         begun: BeginRestoreResponse,
+        metadata: Option<&StandbyMetadata>,
     ) -> Result<RestoreProgress> {
         let (done, revision) = (begun.progress.unwrap_or_default(), scan.summary.revision);
         self.recoveries.set(done.recoveries);
@@ -128,7 +141,7 @@ impl RestoreTarget {
         let tasks = source.tasks(&done);
         let counted = self.load_full(source, tasks, begun.bytes_in_flight_max as usize, &loaded, &bar).await?;
         (loaded.revision, loaded.keys) = (loaded.revision.max(full_revision), loaded.keys.or(counted));
-        self.load_increments(source, loaded, &bar).await
+        self.load_increments(source, loaded, metadata, &bar).await
     }
 
     /// Returns the number of live keys if the source has counted them.
@@ -169,11 +182,12 @@ impl RestoreTarget {
         Ok(counts.into_iter().flatten().next())
     }
 
-    /// Loads the changes after `done`. Returns the progress after that.
+    /// Loads the changes after `done`. Returns the progress after that. A standby stores `metadata`, that of the end, with each progress.
     pub async fn load_increments(
         &self,
         source: &Arc<BackupSource>,
         mut done: RestoreProgress,
+        metadata: Option<&StandbyMetadata>,
         bar: &ProgressBar,
     ) -> Result<RestoreProgress> {
         let (source, start, keeps_history) = (Arc::clone(source), done.clone(), self.keeps_history);
@@ -192,8 +206,12 @@ impl RestoreTarget {
                 self.send(&mut turn, part, RestoreProgress { sent, ..done.clone() }).await?;
             }
             if let Some(now) = window.done {
-                done = now;
-                self.send(&mut turn, RestorePart::default(), done.clone()).await?;
+                done = RestoreProgress { history_id: done.history_id, ..now };
+                let metadata = metadata.cloned().map(|end| match end.revision == done.revision {
+                    true => end,
+                    false => StandbyMetadata { revision: done.revision, time: 0, ..end },
+                });
+                self.send_with_metadata(&mut turn, RestorePart::default(), done.clone(), metadata).await?;
             }
             bar.inc(window.changes);
         }
@@ -202,9 +220,20 @@ impl RestoreTarget {
 
     /// Records `progress`, and then loads `part`.
     pub async fn send(&self, turn: &mut usize, part: RestorePart, progress: RestoreProgress) -> Result<()> {
+        self.send_with_metadata(turn, part, progress, None).await
+    }
+
+    /// The same, and a standby stores `metadata` together with the progress.
+    pub async fn send_with_metadata(
+        &self,
+        turn: &mut usize,
+        part: RestorePart,
+        progress: RestoreProgress,
+        metadata: Option<StandbyMetadata>,
+    ) -> Result<()> {
         let has_history = !self.keeps_history && progress.revision > 0;
         let progress = Some(RestoreProgress { recoveries: self.recoveries.get(), ..progress });
-        let request = LoadRestoreRequest { source: self.source.clone(), part: Some(part), progress };
+        let request = LoadRestoreRequest { source: self.source.clone(), part: Some(part), progress, metadata };
         let (mut full_since, mut backoff) = (None::<Instant>, SPACE_BACKOFF);
         loop {
             let may_wait = has_history && full_since.is_none_or(|since| since.elapsed() < RETRY_TIMEOUT);
@@ -226,7 +255,7 @@ impl RestoreTarget {
 
     /// Discards the history before the checkpoint.
     pub async fn compact(&self) -> Result<()> {
-        let request = CompactRestoreRequest { source: self.source.clone() };
+        let request = CompactRestoreRequest { source: self.source.clone(), revision: 0 };
         let compact =
             async |session: EndpointSession| service(&session).compact_restore(session.request(request.clone())).await;
         self.retry(&mut 1, compact).await?;
@@ -248,9 +277,11 @@ impl RestoreTarget {
             requests.push(FinishRestoreRequest { leases_if_attached: leases.to_vec(), ..request(None) });
         }
         let UsersAndSettings { users, settings } = ending.users.clone();
-        let part = Some(RestorePart { users, settings, end: Some(ending.end), ..RestorePart::default() });
+        let (auth_revision, stored_metadata) = (ending.auth_revision, ending.stored_metadata.clone());
+        let part =
+            Some(RestorePart { users, settings, auth_revision, end: Some(ending.end), ..RestorePart::default() });
         let progress = Some(RestoreProgress { recoveries: self.recoveries.get(), ..loaded.clone() });
-        requests.push(FinishRestoreRequest { progress, unknown_ttl: UNKNOWN_TTL, ..request(part) });
+        requests.push(FinishRestoreRequest { progress, stored_metadata, unknown_ttl: UNKNOWN_TTL, ..request(part) });
         let finish = async |session: EndpointSession| {
             let finished = service(&session).finish_restore(session.request(stream::iter(requests.clone()))).await;
             unless(finished, |status| matches!(status.code(), Code::DataLoss | Code::OutOfRange))
@@ -305,9 +336,15 @@ pub struct ReadAhead<T, R> {
 pub fn read_ahead<T: Send + 'static, R: Send + 'static>(
     read: impl FnOnce(&mut dyn FnMut(T) -> Result<()>) -> Result<R> + Send + 'static,
 ) -> ReadAhead<T, R> {
-    let (sender, items) = mpsc::channel(1);
-    let mut send = move |item| sender.blocking_send(item).map_err(|_| anyhow::anyhow!("the restore has ended"));
-    ReadAhead { items, thread: tokio::task::spawn_blocking(move || read(&mut send)) }
+    // In a simulation, the reader cannot wait for the receiver, which has the same thread.
+    let is_simulated = world::is_simulated();
+    let (sender, items) = mpsc::channel(if is_simulated { Semaphore::MAX_PERMITS } else { 1 });
+    let mut send = move |item| {
+        let is_sent = if is_simulated { sender.try_send(item).is_ok() } else { sender.blocking_send(item).is_ok() };
+        anyhow::ensure!(is_sent, "the restore has ended");
+        Ok(())
+    };
+    ReadAhead { items, thread: world::off_thread(move || read(&mut send)) }
 }
 
 impl<T, R> ReadAhead<T, R> {

@@ -1,7 +1,7 @@
 //! `braid restore --prefix`: restores or imports some keys into a cluster that is in use.
 //!
 //! 1. Sort the backup's keys, compare them with the cluster, and note the differences ([`plan`]). Large data is sorted on disk.
-//! 2. Raise the cluster's revision above the backup's, if that is requested ([`revision`]).
+//! 2. Raise the cluster's revision above the backup's, if that is requested or the backup is ahead ([`revision`]).
 //! 3. Write the keys that differ, each only if it has not changed since the comparison ([`mod@write`]).
 //! 4. With `--with-leases`, grant the leases and write their keys ([`leases`]).
 //!
@@ -25,6 +25,7 @@ use braid_command::key_text::{PrefixArg, escape};
 use braid_proto::pb::ReportRestoreRequest;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::text::counted;
+use braid_world::world;
 use bytes::Bytes;
 use tokio::time::timeout;
 
@@ -41,6 +42,8 @@ use leases::ImportedLeases;
 use plan::{PlanOptions, PrefixRestorePlan};
 use write::KeyWriter;
 
+/// The default of `--bump-revision` if the backup is ahead of the cluster. Otherwise clients that move here would miss events.
+const IMPORT_BUMP: u64 = 1_000_000;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const UNFINISHED: &str = "not all keys were written; the same command continues with the rest";
 const IN_USE: &str = "This cluster is in use, and its clients will see the restored values immediately.";
@@ -60,30 +63,34 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, e
              back all keys, specify --from '\\x00' instead"
         );
     }
-    let (client, bump) = (args.connection.client()?, args.bump_revision.filter(|bump| *bump > 0));
-    if bump.is_some() {
+    let (client, requested) = (args.connection.client()?, args.bump_revision.filter(|bump| *bump > 0));
+    if requested.is_some() {
         revision::must_be_open(&client).await?;
     }
-    let options = PlanOptions::new(args, start.clone(), end.clone());
+    let mut options = PlanOptions::new(args, start.clone(), end.clone());
     let current = revision::current(&client, options.first_key()).await?;
     let sorted = {
         let (source, start) = (Arc::clone(&source), start.clone());
-        tokio::task::spawn_blocking(move || source.sort_range((&start, &end)))
+        world::off_thread(move || source.sort_range((&start, &end)))
     };
     let SortedRange { versions, count, revision: saved, ttls } =
         sorted.await?.with_context(|| format!("{} cannot be restored", args.backup))?;
-    let raised = match bump {
+    let is_bumped_by_default = args.bump_revision.is_none() && saved > current;
+    if is_bumped_by_default && !args.dry_run {
+        revision::must_be_open(&client).await.with_context(|| {
+            format!(
+                "the {} is at revision {saved}, this cluster at {current}, so clients that move here would miss events \
+                 unless its revision is raised; if no client moves here, specify --bump-revision 0",
+                source.display_name()
+            )
+        })?;
+    }
+    options.bumps |= is_bumped_by_default;
+    let raised = match requested.or(is_bumped_by_default.then_some(IMPORT_BUMP)) {
         Some(bump) => Some(source.bumped_revision(saved, bump).await?),
         None => None,
     };
     let raised = raised.filter(|raised| *raised > current);
-    if bump.is_none() && saved > current {
-        warn(format_args!(
-            "the {} is at revision {saved}, this cluster at {current}: clients that move here would miss events; \
-             specify --bump-revision 1000000",
-            source.display_name()
-        ));
-    }
 
     let plan = PrefixRestorePlan::compare(&client, &options, versions, count).await?;
     let leases = ImportedLeases::new(&client, &plan.leases, &ttls);
@@ -127,8 +134,8 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, e
             let now = revision::raise(&client, raised).await?;
             say(format_args!("raised the cluster's revision from {current} to {now}"));
         }
-        // Only an import is batched, because its clients are stopped. Running ones may expect a revision per key, as Kubernetes does.
-        let writer = KeyWriter::new(&client, bump.is_some(), puts + deletes);
+        // Only an explicit import is batched, because its clients are stopped. Running ones may expect a revision per key, as Kubernetes does.
+        let writer = KeyWriter::new(&client, requested.is_some(), puts + deletes);
         apply(plan, &leases, writer).await
     };
     let restored = restored.await;

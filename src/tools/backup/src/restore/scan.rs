@@ -29,6 +29,7 @@ pub struct BackupScan {
     pub leases: Vec<RestoredLease>,
     pub spans: LeaseSpans,
     pub users: UsersAndSettings,
+    pub auth_revision: u64,
     /// What the backup does not know about its moment.
     pub warnings: Vec<String>,
     /// Live keys whose leases are restored only for them. Without those, the keys would stay for ever.
@@ -57,6 +58,7 @@ fn scan_snapshot(saved: &EtcdSnapshot, done: &RestoreProgress) -> Result<BackupS
         }
         scan.leases.extend(part.leases);
         scan.users.users.extend(part.users);
+        scan.auth_revision = scan.auth_revision.max(part.auth_revision);
         true
     })?;
     Ok(scan)
@@ -88,7 +90,8 @@ fn scan_chain(
         changes,
         ..EtcdSnapshotSummary::default()
     };
-    let scan = Mutex::new(BackupScan { summary, users: others.users.clone(), ..BackupScan::default() });
+    let (users, auth_revision) = (others.users.clone(), others.auth_revision);
+    let scan = Mutex::new(BackupScan { summary, users, auth_revision, ..BackupScan::default() });
     let keys = read::in_parallel(&groups, |group| {
         let (mut newest, mut keys) = (NewestFilter::default(), 0);
         for version in past.read_group_by_key(group)? {

@@ -16,6 +16,7 @@ use braid_command::progress;
 use braid_proto::pb::{RestorePart, RestoreProgress, RestoredChange, RestoredTxn};
 use braid_proto::text::counted;
 use braid_snapshot::reader::EtcdSnapshot;
+use braid_world::world;
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 
@@ -91,7 +92,7 @@ impl BackupSource {
             return Ok(Self::Archive(past, Box::new(others)));
         }
         let (path, skip_hash) = (path.to_owned(), args.skip_hash_check);
-        let saved = tokio::task::spawn_blocking(move || {
+        let saved = world::off_thread(move || {
             let _bar = progress::waiting("checking the file's hash");
             let mut first = Vec::new();
             File::open(&path)?.take(32).read_to_end(&mut first)?;

@@ -1,33 +1,43 @@
 //! A standby is a restore that does not finish: [`follow`] loads each new backup, and [`promote`] loads the last ones and opens the cluster.
 //!
-//! Its checkpoint names the source's cluster id and a revision, but no backup, so any of them may be pruned or replaced. Both commands take
-//! the same steps ([`plan`]), keep nothing else, and can run at the same time. After a gap, a full backup is compared with the keys
-//! ([`reload`]).
+//! Its checkpoint names the source's cluster id, history and revision, but no backup, so any of them may be pruned or replaced. With the
+//! keys, it gets the leases and users ([`metadata`]), so it can be promoted without the backups.
+//!
+//! Both commands work in rounds, and can run at the same time. A [`Round`] is decided from the checkpoint and one listing, and nothing that
+//! it has found out outlasts it:
+//!
+//! 1. Check that the listing continues the standby's [`history`].
+//! 2. Load the next backups ([`plan`]). After a gap, compare a full backup with the keys ([`reload`]). Repeat from 1.
+//! 3. Store the leases and users of a later backup with the same revision.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use braid_archive::ArchiveReadError;
 use braid_archive::manifest::Manifest;
 use braid_archive::name::BackupName;
-use braid_archive::tail::TailBuilder;
 use braid_command::client::CommandClient;
 use braid_command::progress;
-use braid_proto::pb::{BeginRestoreResponse, RestoreCheckpoint, RestoreProgress};
+use braid_proto::pb::{BeginRestoreResponse, RestoreCheckpoint, RestorePart, RestoreProgress, Standby};
+use braid_world::world;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;
-use tokio::task::spawn_blocking;
 
 use super::load::{self, RestoreTarget};
+use super::scan;
 use super::source::BackupSource;
-use super::{increments, scan};
 use crate::backup::destination::{BackupCompleteness, BackupListing, Destination};
-use crate::backup::read::ChainReader;
-use crate::backup::{say, warn};
+use crate::backup::point_in_time::RestoredMetadata;
+use crate::backup::read::{ChainReader, UnreadableBackup};
+use crate::backup::say;
 
+mod failures;
 pub mod follow;
 mod hash_check;
+mod history;
+mod metadata;
 mod plan;
 pub mod promote;
 mod reload;
@@ -38,182 +48,293 @@ use plan::Step;
 const MANIFESTS_AT_ONCE: usize = 16;
 /// Fewer changes than this are loaded without showing progress.
 const QUIET_CHANGES: u64 = 100_000;
+/// A destination that does not respond for this long counts as lost. Brief failures of a bucket are retried meanwhile.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+type Link = (BackupName, Manifest);
 
 /// The cluster as a standby for the backups of the cluster with the id `source`.
 fn target(client: Arc<CommandClient>, source: u64) -> RestoreTarget {
     RestoreTarget::new(client, format!("--follow --cluster {source:016x}"), false)
 }
 
-/// Loads the backups of one cluster into its standby.
-struct StandbyLoader<'t> {
-    target: &'t RestoreTarget,
-    destination: Destination,
-    cluster: u64,
-    /// The last listing.
-    found: BackupListing,
-    /// Backups with a missing file, or a manifest that cannot be read.
-    broken: BTreeSet<BackupName>,
-    /// Whether the last step has found a damaged file.
-    met_damage: bool,
-    /// The last full backup that has another history than the standby, and how. It is not read again, nor are older ones.
-    rejected: Option<(BackupName, String)>,
+/// The checkpoint of an unfinished restore; `None` if the cluster is not the standby that `target` names.
+async fn checkpoint(target: &RestoreTarget) -> Result<Option<RestoreCheckpoint>> {
+    let last = load::last_restore(&target.client).await?;
+    let checkpoint = last.checkpoint.filter(|checkpoint| checkpoint.source == target.source);
+    let checkpoint = checkpoint.filter(|checkpoint| last.is_unfinished || progress_of(checkpoint).is_loaded);
+    target.recoveries.set(checkpoint.as_ref().map_or(0, |checkpoint| progress_of(checkpoint).recoveries));
+    Ok(checkpoint)
 }
 
-impl<'t> StandbyLoader<'t> {
-    fn new(target: &'t RestoreTarget, destination: Destination, cluster: u64) -> Self {
-        Self {
-            target,
-            destination,
-            cluster,
-            found: BackupListing::default(),
-            broken: BTreeSet::new(),
-            met_damage: false,
-            rejected: None,
+fn progress_of(checkpoint: &RestoreCheckpoint) -> RestoreProgress {
+    checkpoint.progress.clone().unwrap_or_default()
+}
+
+/// The backups that a standby follows.
+#[derive(Clone)]
+struct StandbySource {
+    destination: Destination,
+    cluster: u64,
+    /// Whether `--cluster` has named it, so that the backups of other clusters are unrelated.
+    is_chosen: bool,
+    /// `--accept-loss`.
+    accepted_loss: Option<i64>,
+}
+
+/// Loads the backups of one listing.
+struct Round<'r> {
+    target: &'r RestoreTarget,
+    source: &'r StandbySource,
+    /// As of the last step.
+    checkpoint: RestoreCheckpoint,
+    found: BackupListing,
+    /// Whether `found` has older backups too.
+    is_all_listed: bool,
+    manifests: BTreeMap<BackupName, Manifest>,
+    /// Backups with a missing, damaged or unreadable file, and why. In a replicated bucket, the file may be there in the next round.
+    broken: BTreeMap<BackupName, String>,
+    /// Whether incremental backups are of no use, because they are of another history.
+    needs_full: bool,
+}
+
+impl<'r> Round<'r> {
+    /// Lists the backups since the standby last caught up, which takes no time for older ones. Lists all if there are none, or `lists_all`.
+    async fn begin(
+        target: &'r RestoreTarget,
+        source: &'r StandbySource,
+        checkpoint: RestoreCheckpoint,
+        lists_all: bool,
+    ) -> Result<Self> {
+        let Standby { revision, backup_time: time, .. } = checkpoint.standby.unwrap_or_default();
+        let has_caught_up = (1..=progress_of(&checkpoint).revision).contains(&revision);
+        let (found, manifests, broken) = Default::default();
+        let mut round =
+            Self { target, source, checkpoint, found, is_all_listed: false, manifests, broken, needs_full: false };
+        if has_caught_up && !lists_all {
+            let last = BackupName { cluster: source.cluster, revision, after: 0, time };
+            round.found = source.destination.find_recent(last).await?;
         }
+        if round.finished().is_empty() {
+            round.list_all().await?;
+        }
+        Ok(round)
     }
 
-    /// The cluster's checkpoint; `None` if it has none of this standby.
-    async fn checkpoint(&self) -> Result<Option<RestoreCheckpoint>> {
-        let last = load::last_restore(&self.target.client).await?;
-        let checkpoint = last.checkpoint.filter(|checkpoint| checkpoint.source == self.target.source);
-        let checkpoint = checkpoint.filter(|checkpoint| last.is_unfinished || progress_of(checkpoint).is_loaded);
-        self.target.recoveries.set(checkpoint.as_ref().map_or(0, |checkpoint| progress_of(checkpoint).recoveries));
-        Ok(checkpoint)
+    async fn list_all(&mut self) -> Result<()> {
+        (self.found, self.is_all_listed) = (self.source.destination.find().await?, true);
+        Ok(())
+    }
+
+    fn progress(&self) -> RestoreProgress {
+        progress_of(&self.checkpoint)
     }
 
     /// The source's backups that have a manifest.
     fn finished(&self) -> Vec<BackupName> {
-        self.found.finished().into_iter().filter(|name| name.cluster == self.cluster).collect()
+        self.found.finished().into_iter().filter(|name| name.cluster == self.source.cluster).collect()
     }
 
-    fn newest(&self) -> Option<BackupName> {
-        self.finished().into_iter().max_by_key(|name| name.end().order())
+    /// Those that end at the standby's revision, the newest first.
+    fn at_own_revision(&self) -> Vec<BackupName> {
+        let (mut names, revision) = (self.finished(), self.progress().revision);
+        names.retain(|name| name.revision == revision);
+        names.sort_by_key(|name| std::cmp::Reverse(name.time));
+        names
     }
 
-    /// Fails if one of `others` shows that another cluster has replaced the source, whose last backup is `newest`.
-    fn must_be_latest_cluster(&self, newest: BackupName, others: &[BackupName]) -> Result<()> {
-        let Some(later) = others.iter().find(|other| other.time > newest.time) else { return Ok(()) };
+    fn newest(&self) -> Result<BackupName> {
+        let StandbySource { destination, cluster, .. } = self.source;
+        let newest = self.finished().into_iter().max_by_key(|name| name.end().order());
+        newest.with_context(|| {
+            format!("{} has no complete backup of cluster {cluster:016x}, the source", destination.display_name())
+        })
+    }
+
+    fn shown(&self, name: BackupName) -> String {
+        self.source.destination.shown(name)
+    }
+
+    /// Fails if one of `others` shows that another cluster has replaced the source.
+    fn must_be_latest_cluster(&self, others: &[BackupName]) -> Result<()> {
+        let newest = self.newest()?;
+        let Some(later) = others.iter().find(|other| !self.source.is_chosen && other.time > newest.time) else {
+            return Ok(());
+        };
         bail!(
-            "{} has later backups of cluster {:016x} than of the standby's source: if that cluster has replaced it, start \
-             again with empty data directories; otherwise specify --cluster {:016x}",
-            self.destination.display_name(),
+            "{} has later backups of cluster {:016x} than of the standby's source: specify --cluster {:016x} to keep the \
+             standby's keys; only if that other cluster has all your data, start again with empty data directories",
+            self.source.destination.display_name(),
             later.cluster,
-            self.cluster
+            self.source.cluster
         )
     }
 
     /// The next step towards the revision `until`; `None` if the listing has none.
-    fn plan(&self, checkpoint: &RestoreCheckpoint, until: i64) -> Option<Step> {
-        let is_rejected =
-            |name: &BackupName| name.is_full() && self.rejected.as_ref().is_some_and(|(last, _)| name <= last);
+    async fn plan(&mut self, until: i64) -> Result<Option<Step>> {
+        if self.progress().is_loaded || self.progress().revision >= until {
+            return Ok(None);
+        }
+        self.check_history().await?;
         let mut names = self.finished();
-        names.retain(|name| !self.broken.contains(name) && !is_rejected(name));
-        let next = |needs_full| plan::next(&names, &progress_of(checkpoint), needs_full, until);
-        self.met_damage.then(|| next(true)).flatten().or_else(|| next(checkpoint.keys_differ))
+        names.retain(|name| !self.broken.contains_key(name));
+        Ok(plan::next(&names, &self.progress(), self.needs_full || self.checkpoint.keys_differ, until))
     }
 
     /// Takes `step`, unless one of its backups turns out to be broken. Incremental backups are loaded up to the revision `until` at most.
-    async fn take(&mut self, step: Step, done: RestoreProgress, until: i64) -> Result<()> {
-        let Some(links) = self.manifests(step.backups(until)).await? else { return Ok(()) };
-        let revision = links.last().map_or(0, |(name, _)| name.revision);
-        let chain = |revision| ChainReader::of_links(self.destination.clone(), links, revision);
-        let taken = match step {
-            Step::Load(_) => self.load(chain(revision), done).await,
-            Step::Reload(full) => {
-                say(format_args!("comparing all keys with {}", self.destination.shown(full)));
-                match reload::run(self.target, chain(revision), &done).await {
-                    Err(why) if why.is::<reload::OtherHistory>() => {
-                        let why = format!("{} cannot be loaded: {why}", self.destination.shown(full));
-                        warn(&why);
-                        self.rejected = Some((full, why));
-                        Ok(())
-                    }
-                    reloaded => reloaded,
-                }
-            }
-            Step::Increments(_) => self.continue_with(chain(revision.min(until)), done).await,
-        };
-        let is_damage = |cause: &ArchiveReadError| !matches!(cause, ArchiveReadError::Io(_));
-        self.met_damage = taken.as_ref().is_err_and(|why| why.downcast_ref().is_some_and(is_damage));
-        taken
-    }
-
-    /// `None` if one of them is broken.
-    async fn manifests(&mut self, names: &[BackupName]) -> Result<Option<Vec<(BackupName, Manifest)>>> {
-        let (destination, found) = (&self.destination, &self.found);
-        let states = stream::iter(names).map(|name| destination.state(*name, found.files(*name)));
-        let states: Vec<BackupCompleteness> = states.buffered(MANIFESTS_AT_ONCE).try_collect().await?;
-        let mut links = Vec::new();
-        for (&name, state) in names.iter().zip(states) {
-            match state {
-                BackupCompleteness::Complete(manifest) => links.push((name, manifest)),
-                BackupCompleteness::Broken(why) | BackupCompleteness::Unreadable(why) => {
-                    warn(format_args!("{} cannot be restored: {why}", destination.shown(name)));
-                    self.broken.insert(name);
-                }
-                BackupCompleteness::Unfinished | BackupCompleteness::Gone => {
-                    bail!("{} was deleted or replaced while it was read", destination.shown(name))
-                }
+    async fn take(&mut self, step: Step, until: i64) -> Result<()> {
+        let Some(mut links) = self.links(step.backups(until)).await? else { return Ok(()) };
+        let own_id = self.history_id().await?;
+        let is_crossing = history::differs(&own_id, &links[0].1);
+        if is_crossing && self.progress().revision > 0 {
+            self.must_accept_loss(history::recovered(&self.shown(links[0].0)))?;
+            if let Step::Increments(_) = step {
+                self.needs_full = true;
+                return Ok(());
             }
         }
-        Ok((links.len() == names.len()).then_some(links))
+        let first_id = links.iter().find_map(|(_, manifest)| manifest.history_id.clone());
+        let history_id = first_id.filter(|_| is_crossing || own_id.is_empty()).unwrap_or(own_id);
+        links.truncate(links.iter().take_while(|(_, manifest)| !history::differs(&history_id, manifest)).count());
+        let (last, manifest) = links.last().expect("a step has a backup").clone();
+        let revision = last.revision.min(until);
+        let Some(others) = self.read_metadata(last, &manifest, revision).await? else { return Ok(()) };
+        let names: Vec<BackupName> = links.iter().map(|(name, _)| *name).collect();
+        let chain = ChainReader::of_links(self.source.destination.clone(), links, revision);
+        let done = RestoreProgress { history_id, ..self.progress() };
+        let taken = match step {
+            Step::Load(_) if !is_crossing => self.load(chain, done, others).await,
+            Step::Load(_) | Step::Reload(_) => self.reload(chain, done, &others).await,
+            Step::Increments(_) => self.continue_with(chain, done, &others).await,
+        };
+        match taken {
+            Ok(()) => self.needs_full = false,
+            Err(why) => self.broken.extend([damaged_backup(&why, &names).ok_or(why)?]),
+        }
+        self.checkpoint = checkpoint(self.target).await?.context("the cluster is no longer a standby")?;
+        Ok(())
+    }
+
+    /// The manifests of `names`; `None` if one of them is broken.
+    async fn links(&mut self, names: &[BackupName]) -> Result<Option<Vec<Link>>> {
+        let (destination, found) = (&self.source.destination, &self.found);
+        let is_unread = |name: &BackupName| !self.manifests.contains_key(name) && !self.broken.contains_key(name);
+        let unread: Vec<BackupName> = names.iter().copied().filter(is_unread).collect();
+        let states = stream::iter(&unread).map(|name| destination.state(*name, found.files(*name)));
+        let states: Vec<BackupCompleteness> = states.buffered(MANIFESTS_AT_ONCE).try_collect().await?;
+        for (name, state) in unread.into_iter().zip(states) {
+            match state {
+                BackupCompleteness::Complete(manifest) => _ = self.manifests.insert(name, manifest),
+                BackupCompleteness::Broken(why) | BackupCompleteness::Unreadable(why) => {
+                    self.broken.insert(name, why);
+                }
+                BackupCompleteness::Unfinished | BackupCompleteness::Gone => bail!(self.replaced(name)),
+            }
+        }
+        let link = |name: &BackupName| {
+            let manifest = self.manifests.get(name).filter(|_| !self.broken.contains_key(name))?;
+            Some((*name, manifest.clone()))
+        };
+        Ok(names.iter().map(link).collect())
+    }
+
+    /// `None` if the backup is broken.
+    async fn manifest(&mut self, name: BackupName) -> Result<Option<Manifest>> {
+        Ok(self.links(&[name]).await?.and_then(|mut links| links.pop()).map(|(_, manifest)| manifest))
+    }
+
+    fn replaced(&self, name: BackupName) -> String {
+        format!("{} was deleted or replaced while it was read", self.shown(name))
     }
 
     /// Loads the first full backup, like any restore.
-    async fn load(&self, full: ChainReader, done: RestoreProgress) -> Result<()> {
-        say(format_args!("loading {}", self.destination.shown(full.last())));
-        let others = Box::new(full.metadata().await?);
-        let source = Arc::new(BackupSource::Archive(full, others));
+    async fn load(&self, full: ChainReader, done: RestoreProgress, others: RestoredMetadata) -> Result<()> {
+        say(format_args!("loading {}", self.shown(full.last())));
+        let done = RestoreProgress { tail: history::tail_of_full(&full.links[0].1), ..done };
+        let stored = self.to_store(&others, full.last(), full.revision);
+        let source = Arc::new(BackupSource::Archive(full, Box::new(others)));
         let (shared, start) = (Arc::clone(&source), done.clone());
-        let mut scan = spawn_blocking(move || scan::scan(&shared, &start, false)).await??;
+        let mut scan = world::off_thread(move || scan::scan(&shared, &start, false)).await??;
         let Some(begun) = self.target.begin(true, None).await? else { return Ok(()) };
         // The scan and the choice of the backup belong to `done`, whatever another command has done since.
         let begun = BeginRestoreResponse { progress: Some(done), ..begun };
-        self.target.load(&source, &mut scan, begun).await.map(drop)
+        self.target.load(&source, &mut scan, begun, Some(&stored)).await.map(drop)
     }
 
-    async fn continue_with(&self, chain: ChainReader, done: RestoreProgress) -> Result<()> {
+    async fn reload(&self, full: ChainReader, done: RestoreProgress, others: &RestoredMetadata) -> Result<()> {
+        let (shown, full) = (self.shown(full.last()), Arc::new(full));
+        say(format_args!("comparing all keys with {shown}"));
+        // The standby's own damage may have added keys.
+        let may_lose_keys = self.accepts_loss() || self.checkpoint.keys_differ;
+        let stored = self.to_store(others, full.last(), full.revision);
+        let Err(why) = reload::run(self.target, &full, &done, may_lose_keys, stored).await else { return Ok(()) };
+        let found = why.downcast::<reload::Disagreement>()?;
+        let now = checkpoint(self.target).await?.map(|checkpoint| progress_of(&checkpoint).revision);
+        ensure!(now == Some(done.revision), "another command has loaded later backups during the comparison");
+        bail!(self.other_history(format!("{shown} {found}"), found.is_lost_key))
+    }
+
+    async fn continue_with(&self, chain: ChainReader, done: RestoreProgress, others: &RestoredMetadata) -> Result<()> {
         let changes = chain.links.iter().map(|(_, manifest)| manifest.changes).sum();
         let bar = if changes < QUIET_CHANGES {
             ProgressBar::hidden()
         } else {
             progress::items("restoring changes", Some(changes))
         };
+        let stored = self.to_store(others, chain.last(), chain.revision);
         let source = Arc::new(BackupSource::Archive(chain, Box::default()));
-        self.target.load_increments(&source, done, &bar).await.map(drop)
+        self.target.load_increments(&source, done, Some(&stored), &bar).await.map(drop)
     }
 
-    /// Fails if the listing has other changes than those that the standby has loaded last. A cluster id does not prove that it has the
-    /// same history: a cluster that is created again with the same flags gets the same one.
-    async fn must_have_same_history(&mut self, done: &RestoreProgress) -> Result<()> {
-        let Some(tail) = increments::tail_of(done) else { return Ok(()) };
-        let has_tail =
-            |name: &BackupName| !name.is_full() && name.after < tail.revision && tail.revision <= name.revision;
-        let Some(name) = self.finished().into_iter().find(has_tail) else { return Ok(()) };
-        let Some(links) = self.manifests(&[name]).await? else { return Ok(()) };
-        if links[0].1.tail == Some(tail) {
+    /// Stores the leases and users of the newest intact backup that ends at the standby's revision, unless it has them.
+    async fn store_newest_metadata(&mut self) -> Result<()> {
+        let done = self.progress();
+        if done.is_loaded || done.sent > done.revision {
             return Ok(());
         }
-        let chain = ChainReader::of_links(self.destination.clone(), links, tail.revision);
-        let found = spawn_blocking(move || {
-            let mut found = TailBuilder::default();
-            let mut add = |revision, change| {
-                found.add(revision, &change);
-                Ok(())
-            };
-            chain.read_increments(tail.revision - 1, &mut add).map(|()| found.tail())
-        });
-        ensure!(
-            found.await?? == tail,
-            "{} has other changes at revision {} than the standby: specify the backups that it has followed, or start \
-             again with empty data directories",
-            self.destination.shown(name),
-            tail.revision
-        );
+        let history_id = self.history_id().await?;
+        for name in self.at_own_revision() {
+            if self.has_metadata_of(name) {
+                break;
+            }
+            let manifest = self.manifest(name).await?.filter(|manifest| !history::differs(&history_id, manifest));
+            let Some(manifest) = manifest else { continue };
+            let Some(others) = self.read_metadata(name, &manifest, name.revision).await? else { continue };
+            let stored = Some(self.to_store(&others, name, name.revision));
+            let done = RestoreProgress { history_id, ..done };
+            self.target.send_with_metadata(&mut 1, RestorePart::default(), done, stored).await?;
+            self.checkpoint = checkpoint(self.target).await?.context("the cluster is no longer a standby")?;
+            break;
+        }
         Ok(())
+    }
+
+    /// Why the standby does not have the newest backup of the listing, once no step is left. `None` if it has.
+    fn shortfall(&self) -> Result<Option<String>> {
+        let (newest, RestoreProgress { revision, sent, .. }) = (self.newest()?, self.progress());
+        let (place, shown) = (self.source.destination.display_name(), self.shown(newest));
+        let is_needed =
+            |name: &BackupName| name.revision > revision || *name == newest && !self.has_metadata_of(newest);
+        let broken = self.broken.iter().find(|(name, _)| is_needed(name));
+        let is_behind = newest.revision > revision || sent > revision;
+        Ok(match broken {
+            Some((name, why)) if is_behind || *name == newest => {
+                Some(format!("{} cannot be restored: {why}", self.shown(*name)))
+            }
+            _ if self.needs_full => Some(format!("{place} has no full backup after the standby's revision {revision}")),
+            _ if is_behind => Some(format!("no backup leads from the standby's revision {revision} to {shown}")),
+            _ if newest.revision < revision => Some(format!(
+                "the standby has revision {revision}, but the newest backup is {shown}: the source was rolled back, or \
+                 backups were deleted"
+            )),
+            _ => None,
+        })
     }
 }
 
-fn progress_of(checkpoint: &RestoreCheckpoint) -> RestoreProgress {
-    checkpoint.progress.clone().unwrap_or_default()
+/// The one of `names` whose damaged file has caused `error`, and how.
+fn damaged_backup(error: &anyhow::Error, names: &[BackupName]) -> Option<(BackupName, String)> {
+    let damage = error.downcast_ref::<ArchiveReadError>().filter(|cause| !matches!(cause, ArchiveReadError::Io(_)))?;
+    let name = error.downcast_ref::<UnreadableBackup>()?.name;
+    names.contains(&name).then(|| (name, damage.to_string()))
 }

@@ -80,6 +80,8 @@ struct Contents {
     /// The lease of the put at each revision.
     leases: BTreeMap<i64, i64>,
     reports: Vec<FollowingBackup>,
+    /// Whether the made-up leases stay as they are.
+    are_leases_steady: bool,
 }
 
 impl Cluster {
@@ -131,6 +133,10 @@ impl Cluster {
     /// Sets all leases, users and settings.
     pub fn set_others(&self, others: RestorePart) {
         self.held.lock().others = Some(others);
+    }
+
+    pub fn set_leases_steady(&self, are_steady: bool) {
+        self.held.lock().are_leases_steady = are_steady;
     }
 
     /// Adds a user, which takes no revision.
@@ -289,7 +295,8 @@ impl Archival for Cluster {
             return Ok(Response::new(self.held.lock().others.clone().unwrap_or_default()));
         }
         // Different leases each time, as in a cluster whose clients come and go.
-        let leases = (0..=self.asked.fetch_add(1, Ordering::Relaxed) % 7).map(|id| RestoredLease {
+        let step = i64::from(!self.held.lock().are_leases_steady);
+        let leases = (0..=self.asked.fetch_add(step, Ordering::Relaxed) % 7).map(|id| RestoredLease {
             id,
             ttl: 60,
             ..Default::default()
@@ -315,7 +322,7 @@ impl Archival for Cluster {
                 HoldChange::Saved(revision) if is_lasting || ttl_ms > 0 => (Some(revision), true),
                 HoldChange::Saved(_) | HoldChange::Forget(_) => (None, false),
                 HoldChange::Begin(revision) if !is_lasting => (Some(revision), false),
-                HoldChange::Begin(_) | HoldChange::Renew(_) => (old, is_lasting),
+                HoldChange::Begin(_) | HoldChange::Renew(_) | HoldChange::Report(_) => (old, is_lasting),
             };
             let until = Some(Instant::now() + Duration::from_millis(ttl_ms));
             held.destination_hold = revision.zip(until.max(held.destination_hold.map(|(_, until)| until)));

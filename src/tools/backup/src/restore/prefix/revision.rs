@@ -5,11 +5,11 @@ use braid_command::client::CommandClient;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
-use braid_proto::pb::{RestoreEnd, RestorePart};
+use braid_proto::pb::RestoreEnd;
 use bytes::Bytes;
 
 use crate::backup::history_hold;
-use crate::calls::one_step;
+use crate::restore::load::service;
 
 const FAILED: &str = "cannot raise the cluster's revision (--bump-revision)";
 
@@ -40,6 +40,7 @@ pub async fn must_be_open(client: &CommandClient) -> Result<()> {
 /// Skips all revisions up to `revision`, and compacts nothing. Returns the newest revision.
 pub async fn raise(client: &CommandClient, revision: i64) -> Result<i64> {
     must_be_open(client).await?;
-    let part = RestorePart { end: Some(RestoreEnd { revision, compacted: 0 }), ..RestorePart::default() };
-    client.call_with_retry(async |session| one_step(&session, part.clone()).await).await.context(FAILED)
+    let end = RestoreEnd { revision, ..RestoreEnd::default() };
+    let raised = client.call_with_retry(async |session| service(&session).raise_revision(session.request(end)).await);
+    Ok(raised.await.context(FAILED)?.into_inner().revision)
 }

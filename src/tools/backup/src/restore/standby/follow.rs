@@ -1,77 +1,94 @@
-//! `braid restore --follow`: keeps a standby in step with its backups. Every two seconds, it lists the new ones, loads them, and reports that
-//! it has them all. Whatever fails is tried again, from the cluster's checkpoint.
+//! `braid restore --follow`: keeps a standby in step with its backups. Every two seconds, it lists the new ones, loads them, and reports
+//! its recovery point. Whatever fails is reported to the cluster's health, and is tried again from the checkpoint.
+//!
+//! Between two rounds it keeps only timers, so a restart of the command changes no decision.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_archive::name::{BackupName, format_time};
-use braid_command::client::{AuthDeniedError, CommandClient, EndpointSession, NoResponseError};
+use braid_command::client::{AuthDeniedError, CommandClient, EndpointSession, NoResponseError, VersionError};
+use braid_proto::etcd::etcdserverpb::RangeRequest;
+use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::pb::standby_report::Finding;
-use braid_proto::pb::{RestoreCheckpoint, Standby, StandbyReport, SyncedBackups};
-use braid_world::backoff::Backoff;
+use braid_proto::pb::{GetRestoreResponse, RestoreCheckpoint, Standby, StandbyReport, SyncedBackups};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
+use super::failures::Failures;
 use super::hash_check::{self, Reached};
-use super::plan::Step;
-use super::{StandbyLoader, progress_of};
+use super::history::OtherHistory;
+use super::plan::{self, Step};
+use super::{READ_TIMEOUT, Round, StandbySource, progress_of};
 use crate::ProgramHooks;
 use crate::args::restore::RestoreArgs;
-use crate::backup::backlog::Backlog;
 use crate::backup::destination::Destination;
 use crate::backup::https::are_credentials_invalid;
 use crate::backup::read::one_of;
-use crate::backup::{now, say, warn};
+use crate::backup::schedule::{self, BackupSchedule};
+use crate::backup::{say, warn_of_variables};
 use crate::lag_metrics::LagMetrics;
 use crate::restore::load::{self, RestoreTarget, service};
-use crate::restore::source::is_destination;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Pauses after failures.
-const BACKOFF: Backoff = Backoff::from_millis(250, 8_000);
-/// A failure is reported after this time, because `braid backup follow` often replaces a backup that is being read, and then again after the
-/// second one.
-const WARN_AFTER: Duration = Duration::from_secs(5);
-const WARN_AGAIN: Duration = Duration::from_secs(60);
+/// How long the cluster stays open while the first listing runs. A listing that is in time keeps a wrong command from closing it.
+const FIRST_LOOK: Duration = Duration::from_secs(3);
 /// How long a newer full backup waits for the increments that lead there: two rounds of `braid backup follow`.
 const GAP_AFTER: Duration = Duration::from_secs(10);
 /// History is compacted at least this often, as Kubernetes does.
 const COMPACT_EVERY: Duration = Duration::from_secs(300);
 /// A listing of recent backups can miss those of a machine with a wrong clock. So all are listed if none has been loaded for this long.
 const LIST_ALL_AFTER: Duration = Duration::from_secs(600);
+/// A backup that was read in vain is read again after this many times as long, or after the maximum.
+const FUTILE_PAUSE_FACTOR: u32 = 4;
+const FUTILE_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// The source in the checkpoint of a standby that has not found any backup yet.
+const UNKNOWN_SOURCE: &str = "--follow";
 const PROMOTED: &str = "this cluster was promoted, and is no longer a standby";
+const PROMOTING: &str =
+    "the promotion is unfinished, so no backups are loaded: if braid restore has ended, run it again";
+
+/// Why a follower has ended.
+enum FollowEnd {
+    Promoted,
+    /// The cluster was started again with empty data directories.
+    Emptied,
+}
 
 /// Runs until it is stopped, or the standby is promoted.
 pub async fn run(program: &dyn ProgramHooks, args: &RestoreArgs) -> Result<()> {
     ensure!(
-        is_destination(&args.backup),
+        !Path::new(&args.backup).is_file(),
         "--follow needs the directory or bucket of braid backup; {} is none",
         args.backup
     );
+    warn_of_variables(&["listen-metrics-urls"]);
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     let lag = LagMetrics::begin();
     lag.serve_metrics(program, "standby", &args.listen_metrics_urls, &stop).await?;
-    let (client, destination) = (Arc::new(args.connection.client()?), Destination::open(&args.backup, false)?);
+    let client = Arc::new(args.connection.client()?);
     let follow = async {
-        let cluster = source_cluster(&client, &destination, args.cluster).await?;
-        let (target, (reached, to_check)) = (super::target(client.clone(), cluster), watch::channel(None));
-        let follower = Follower {
-            loader: StandbyLoader::new(&target, destination.clone(), cluster),
-            lag: &lag,
-            reached,
-            list_from: None,
-            others: args.cluster.is_none().then(Vec::new),
-            loaded_at: Instant::now(),
-            compacted_at: Instant::now(),
-            gap_since: None,
-            is_history_checked: false,
-            is_announced: false,
-            backlog: Backlog::default(),
-            dated: None,
-        };
-        let (ended, ()) = tokio::join!(follower.run(), hash_check::run(&target, &destination, to_check));
-        ended
+        loop {
+            let source = find_source(&client, args).await?;
+            let (target, (reached, to_check)) = (super::target(client.clone(), source.cluster), watch::channel(None));
+            let now = Instant::now();
+            let follower = Follower {
+                target: &target,
+                source: &source,
+                lag: &lag,
+                reached,
+                loaded_at: now,
+                compacted_at: now,
+                gap_since: None,
+                is_announced: false,
+            };
+            match tokio::join!(follower.run(), hash_check::run(&target, &source.destination, to_check)).0? {
+                FollowEnd::Promoted => return anyhow::Ok(()),
+                FollowEnd::Emptied => say("the cluster is no longer this standby: starting again"),
+            }
+        }
     };
     tokio::select! {
         ended = follow => ended.map(|()| say(PROMOTED)),
@@ -82,30 +99,79 @@ pub async fn run(program: &dyn ProgramHooks, args: &RestoreArgs) -> Result<()> {
     }
 }
 
-/// The id of the cluster whose backups are followed. Waits for its first one.
-async fn source_cluster(client: &CommandClient, destination: &Destination, chosen: Option<u64>) -> Result<u64> {
-    let mut failures = Failures::default();
+/// Waits for the first backup of the source. Meanwhile the cluster is closed, and its health says why it has no backups.
+async fn find_source(client: &Arc<CommandClient>, args: &RestoreArgs) -> Result<StandbySource> {
+    let (unknown, mut failures) =
+        (RestoreTarget::new(client.clone(), UNKNOWN_SOURCE.to_owned(), false), Failures::default());
     loop {
-        let why = match load::last_restore(client).await {
-            Ok(last) => {
-                let standby = last.checkpoint.and_then(|checkpoint| checkpoint.standby);
-                if let Some(standby) = standby.filter(|standby| chosen.is_none_or(|id| id == standby.source_cluster)) {
-                    return Ok(standby.source_cluster);
-                }
-                match destination.find().await {
-                    Ok(found) if found.finished().iter().any(|name| chosen.is_none_or(|id| id == name.cluster)) => {
-                        return one_of(&found, chosen);
-                    }
-                    Ok(_) => anyhow::anyhow!("{} has no complete backup to follow yet", destination.display_name()),
-                    Err(why) if are_credentials_invalid(&why) => return Err(why),
-                    Err(why) => why,
-                }
-            }
+        let begun = Instant::now();
+        let why = match look_for_source(&unknown, args).await {
+            Ok(Ok(source)) => return Ok(source),
+            Ok(Err(why)) => why,
             Err(why) if why.is::<NoResponseError>() => why,
             Err(why) => return Err(why),
         };
-        failures.pause(&why).await;
+        if let Some(text) = failures.note(&why, begun) {
+            report_problem(&unknown, text).await;
+        }
+        failures.pause(Duration::ZERO).await;
     }
+}
+
+/// The inner error may pass.
+async fn look_for_source(unknown: &RestoreTarget, args: &RestoreArgs) -> Result<Result<StandbySource>> {
+    let GetRestoreResponse { checkpoint, cluster_id, .. } = load::last_restore(&unknown.client).await?;
+    let followed = checkpoint.and_then(|checkpoint| checkpoint.standby).map(|standby| standby.source_cluster);
+    let followed = followed.filter(|id| *id != 0 && args.cluster.is_none_or(|chosen| chosen == *id));
+    let close = async || {
+        // Gate::Since0_7: a server of 0.6.0 reports no id, and cannot replace an unknown source.
+        if cluster_id != 0 && followed.is_none() {
+            unknown.begin(false, Some(Standby::default())).await?;
+        }
+        anyhow::Ok(())
+    };
+    let fail = async |why: anyhow::Error| {
+        close().await?;
+        let standby = followed.map(|cluster| super::target(unknown.client.clone(), cluster));
+        report_problem(standby.as_ref().unwrap_or(unknown), format!("{why:#}")).await;
+        Err::<Result<StandbySource>, _>(why)
+    };
+    let destination = match Destination::open(&args.backup, false) {
+        Ok(destination) => destination.with_read_timeout(READ_TIMEOUT),
+        Err(why) => return fail(why).await,
+    };
+    let cluster = if let Some(cluster) = followed {
+        cluster
+    } else {
+        let mut listing = std::pin::pin!(destination.find());
+        let found = match timeout(FIRST_LOOK, &mut listing).await {
+            Ok(found) => found,
+            Err(_) => {
+                close().await?;
+                listing.await
+            }
+        };
+        let is_source = |name: &BackupName| args.cluster.is_none_or(|id| id == name.cluster);
+        match found {
+            Ok(found) if found.finished().iter().any(is_source) => match one_of(&found, args.cluster) {
+                Ok(cluster) => cluster,
+                Err(why) => return fail(why).await,
+            },
+            // A supervisor may start it with new ones.
+            Err(why) if are_credentials_invalid(&why) => return fail(why).await,
+            found => {
+                close().await?;
+                let none = || anyhow!("{} has no complete backup to follow yet", destination.display_name());
+                return Ok(Err(found.err().unwrap_or_else(none)));
+            }
+        }
+    };
+    ensure!(
+        cluster != cluster_id,
+        "{} has the backups of this cluster itself: --endpoints must name the standby, not the source",
+        destination.display_name()
+    );
+    Ok(Ok(StandbySource { destination, cluster, is_chosen: args.cluster.is_some(), accepted_loss: args.accept_loss }))
 }
 
 pub(super) async fn report(target: &RestoreTarget, recoveries: u32, finding: Finding) -> Result<()> {
@@ -114,196 +180,195 @@ pub(super) async fn report(target: &RestoreTarget, recoveries: u32, finding: Fin
     target.client.call_with_retry(send).await.map(drop)
 }
 
-struct Follower<'t> {
-    loader: StandbyLoader<'t>,
-    lag: &'t LagMetrics,
-    reached: watch::Sender<Reached>,
-    /// The backup from which on they are listed. `None`: all of them.
-    list_from: Option<BackupName>,
-    /// The backups of other clusters, by the last listing of all. `None` with `--cluster`, which says that they are unrelated.
-    others: Option<Vec<BackupName>>,
+/// The problem may be the cluster itself, which then cannot be told.
+async fn report_problem(target: &RestoreTarget, problem: String) {
+    let reported = timeout(POLL_INTERVAL, report(target, target.recoveries.get(), Finding::Problem(problem))).await;
+    if !matches!(reported, Ok(Ok(()))) {
+        tracing::debug!(?reported, "cannot report the problem to the cluster");
+    }
+}
+
+struct Follower<'f> {
+    target: &'f RestoreTarget,
+    source: &'f StandbySource,
+    lag: &'f LagMetrics,
+    reached: watch::Sender<Option<Reached>>,
     /// When a backup was last loaded, or all were listed.
     loaded_at: Instant,
     compacted_at: Instant,
     /// Since when only a full backup leads on.
     gap_since: Option<Instant>,
-    is_history_checked: bool,
     /// Whether it has said that it has caught up.
     is_announced: bool,
-    backlog: Backlog,
-    /// The last argument and result of [`Self::time_of`].
-    dated: Option<(BackupName, i64)>,
 }
 
 impl Follower<'_> {
-    /// Returns once the standby is promoted.
-    async fn run(mut self) -> Result<()> {
+    async fn run(mut self) -> Result<FollowEnd> {
         let (mut failures, mut has_run) = (Failures::default(), false);
         loop {
-            let begun = Instant::now();
-            let round = match self.begin().await {
-                Ok(None) => return Ok(()),
-                Ok(Some(checkpoint)) => {
-                    has_run = true;
-                    self.round(checkpoint).await
-                }
+            let (begun, mut futile) = (Instant::now(), Duration::ZERO);
+            let why = match load::last_restore(&self.target.client).await {
+                Ok(last) => match last.checkpoint.filter(|checkpoint| checkpoint.source == self.target.source) {
+                    Some(checkpoint) if progress_of(&checkpoint).is_loaded && !last.is_unfinished => {
+                        return Ok(FollowEnd::Promoted);
+                    }
+                    Some(checkpoint) if last.is_unfinished => {
+                        has_run = true;
+                        self.round(checkpoint, &mut futile).await.err()
+                    }
+                    _ if has_run => return Ok(FollowEnd::Emptied),
+                    _ => {
+                        let standby = Standby { source_cluster: self.source.cluster, ..Standby::default() };
+                        match self.target.begin(false, Some(standby)).await {
+                            Ok(_) => continue,
+                            Err(why) if why.is::<NoResponseError>() => Some(why),
+                            Err(why) => return Err(why),
+                        }
+                    }
+                },
                 // Only its promotion gives a standby users.
-                Err(why) if has_run && why.is::<AuthDeniedError>() => return Ok(()),
-                Err(why) if why.is::<NoResponseError>() => Err(why),
+                Err(why) if has_run && why.is::<AuthDeniedError>() => match self.is_open().await {
+                    true => return Ok(FollowEnd::Promoted),
+                    false => Some(anyhow!(PROMOTING)),
+                },
+                Err(why) if why.is::<NoResponseError>() => Some(why),
                 Err(why) => return Err(why),
             };
-            match round {
-                Ok(()) => {
-                    failures = Failures::default();
-                    sleep_until(begun + POLL_INTERVAL).await;
-                }
-                // A supervisor may start it with new ones.
-                Err(why) if are_credentials_invalid(&why) => return Err(why),
-                Err(why) => failures.pause(&why).await,
+            let Some(why) = why else {
+                failures = Failures::default();
+                sleep_until(begun + POLL_INTERVAL).await;
+                continue;
+            };
+            // A supervisor may start it with new credentials, or another release.
+            if are_credentials_invalid(&why) || why.is::<VersionError>() {
+                report_problem(self.target, format!("{why:#}")).await;
+                return Err(why);
             }
+            if why.is::<OtherHistory>() {
+                futile = begun.elapsed();
+            }
+            if let Some(text) = failures.note(&why, begun) {
+                self.is_announced = false;
+                report_problem(self.target, text).await;
+            }
+            failures.pause((futile * FUTILE_PAUSE_FACTOR).min(FUTILE_PAUSE_MAX)).await;
         }
     }
 
-    /// Makes the cluster a standby unless it is one. `None` if its promotion has begun.
-    async fn begin(&mut self) -> Result<Option<RestoreCheckpoint>> {
-        let mut checkpoint = self.loader.checkpoint().await?;
-        if checkpoint.is_none() {
-            let standby = Standby { source_cluster: self.loader.cluster, ..Standby::default() };
-            self.loader.target.begin(false, Some(standby)).await?;
-            self.list_from = None;
-            self.reached.send_replace(None);
-            checkpoint = Some(self.loader.checkpoint().await?.context("another restore has begun in this cluster")?);
-        }
-        Ok(checkpoint.filter(|checkpoint| !progress_of(checkpoint).is_loaded))
+    /// Whether the cluster serves clients. A closed one responds with an error that is retried, whoever asks.
+    async fn is_open(&self) -> bool {
+        let request = RangeRequest { key: "standby".into(), count_only: true, ..RangeRequest::default() };
+        let read = self.target.client.call_with_retry(async |session| {
+            KvClient::new(session.channel.clone()).range(session.request(request.clone())).await
+        });
+        timeout(POLL_INTERVAL, read).await.is_ok_and(|read| read.err().is_none_or(|why| why.is::<AuthDeniedError>()))
     }
 
-    /// Lists the backups, and loads those that are new.
-    async fn round(&mut self, mut checkpoint: RestoreCheckpoint) -> Result<()> {
-        let listed_at = self.list(progress_of(&checkpoint).revision).await?;
-        if !self.is_history_checked {
-            self.loader.must_have_same_history(&progress_of(&checkpoint)).await?;
-            self.is_history_checked = true;
+    /// Lists the backups, and loads those that are new. Adds the time that it has spent on broken ones to `futile`.
+    async fn round(&mut self, checkpoint: RestoreCheckpoint, futile: &mut Duration) -> Result<()> {
+        let (target, source, listed_at) = (self.target, self.source, Instant::now());
+        ensure!(!progress_of(&checkpoint).is_loaded, PROMOTING);
+        target.recoveries.set(progress_of(&checkpoint).recoveries);
+        // Before the listing, so that it has the backups which they name.
+        let schedules = schedule::read(&source.destination, source.cluster).await?;
+        let mut round = Round::begin(target, source, checkpoint, self.loaded_at.elapsed() >= LIST_ALL_AFTER).await?;
+        if round.is_all_listed {
+            self.loaded_at = Instant::now();
         }
-        loop {
-            let until = self.check_next_full(&checkpoint).await?;
-            let Some(step) = self.loader.plan(&checkpoint, i64::MAX) else { break };
+        while let Some(step) = round.plan(i64::MAX).await? {
+            let until = self.check_next_full(&mut round).await?;
             match step {
                 Step::Reload(_) if self.gap_since.get_or_insert(listed_at).elapsed() < GAP_AFTER => return Ok(()),
                 Step::Reload(_) | Step::Load(_) => self.is_announced = false,
                 Step::Increments(_) => {}
             }
-            self.loader.take(step, progress_of(&checkpoint), until).await?;
-            (self.gap_since, self.loaded_at) = (None, Instant::now());
-            checkpoint = self.loader.checkpoint().await?.context("the cluster is no longer a standby")?;
+            let until = if matches!(step, Step::Increments(_)) { until } else { i64::MAX };
+            let (before, begun) = (round.progress().revision, Instant::now());
+            round.take(step, until).await?;
+            match round.progress().revision > before {
+                true => (self.gap_since, self.loaded_at) = (None, Instant::now()),
+                false => *futile += begun.elapsed(),
+            }
         }
-        let target = self.loader.target;
+        if round.progress().is_loaded {
+            return Ok(());
+        }
+        if !round.needs_full {
+            self.check_next_full(&mut round).await?;
+            round.store_newest_metadata().await?;
+        }
         if self.compacted_at.elapsed() >= COMPACT_EVERY && !target.needs_history.get() {
             target.compact().await?;
             self.compacted_at = Instant::now();
         }
-        self.report_synced(&checkpoint, listed_at).await
-    }
-
-    /// Lists at least the backups after `revision`. Returns when that began.
-    async fn list(&mut self, revision: i64) -> Result<Instant> {
-        let (begun, destination) = (Instant::now(), &self.loader.destination);
-        match self.list_from.filter(|last| last.revision <= revision && self.loaded_at.elapsed() < LIST_ALL_AFTER) {
-            Some(last) => self.loader.found = destination.find_recent(last).await?,
-            None => {
-                self.loader.found = destination.find().await?;
-                self.loader.broken.clear();
-                if let Some(others) = &mut self.others {
-                    *others = self.loader.found.finished();
-                    others.retain(|name| name.cluster != self.loader.cluster);
-                }
-                self.loaded_at = Instant::now();
-            }
-        }
-        Ok(begun)
+        self.must_be_synced(&round).await?;
+        self.gap_since = None;
+        self.report_synced(&mut round, &schedules, listed_at).await
     }
 
     /// Starts the check of a full backup, complete or not, if the standby is at its revision. Returns the revision of the next one.
-    async fn check_next_full(&mut self, checkpoint: &RestoreCheckpoint) -> Result<i64> {
-        let (done, target, checked) = (progress_of(checkpoint), self.loader.target, *self.reached.borrow());
-        let is_full = |name: &BackupName| name.cluster == self.loader.cluster && name.is_full();
-        let full: Vec<BackupName> = self.loader.found.names().into_iter().filter(is_full).collect();
+    async fn check_next_full(&mut self, round: &mut Round<'_>) -> Result<i64> {
+        let (done, checked) = (round.progress(), self.reached.borrow().as_ref().map(|reached| reached.full));
+        let is_full = |name: &BackupName| name.cluster == self.source.cluster && name.is_full();
+        let full: Vec<BackupName> = round.found.names().into_iter().filter(is_full).collect();
         let here = full.iter().copied().rfind(|name| name.revision == done.revision && done.sent <= done.revision);
-        if let Some(here) = here.filter(|here| checked.is_none_or(|(checked, _)| checked != *here)) {
+        if let Some(here) = here.filter(|here| checked != Some(*here) && !round.needs_full) {
+            let history_id = round.history_id().await?;
             // This also lets the cluster read at that revision.
-            target.compact().await?;
-            target.needs_history.set(true);
-            self.reached.send_replace(Some((here, done.recoveries)));
+            self.target.compact().await?;
+            self.target.needs_history.set(true);
+            self.reached.send_replace(Some(Reached { full: here, recoveries: done.recoveries, history_id }));
         }
         let later = full.iter().map(|name| name.revision).filter(|at| *at > done.revision && *at >= done.sent);
         Ok(later.min().unwrap_or(i64::MAX))
     }
 
     /// Fails unless the standby has all backups of the listing.
-    async fn report_synced(&mut self, checkpoint: &RestoreCheckpoint, listed_at: Instant) -> Result<()> {
-        let (done, place) = (progress_of(checkpoint), self.loader.destination.display_name().to_owned());
-        if done.is_loaded {
-            return Ok(());
+    async fn must_be_synced(&self, round: &Round<'_>) -> Result<()> {
+        let StandbySource { destination, cluster, is_chosen, .. } = self.source;
+        if !is_chosen {
+            round.must_be_latest_cluster(&destination.find_of_others(*cluster, round.newest()?.time).await?)?;
         }
-        let Some(newest) = self.loader.newest() else {
-            self.list_from = None;
-            bail!("{place} has no complete backup of cluster {:016x}", self.loader.cluster);
-        };
-        if let Some((_, why)) = self.loader.rejected.as_ref().filter(|(full, _)| full.revision > done.revision) {
-            bail!("{why}: start again with empty data directories, or promote it with --revision {}", done.revision);
-        }
-        self.loader.must_be_latest_cluster(newest, self.others.as_deref().unwrap_or_default())?;
         ensure!(
-            !checkpoint.keys_differ,
+            !round.checkpoint.keys_differ,
             "the standby's keys differ from its backups, or its regions were recovered, so it cannot be promoted: run \
              braid backup create --full, or start again with empty data directories"
         );
-        ensure!(
-            newest.revision <= done.revision && done.sent <= done.revision,
-            "no backup in {place} continues from revision {}: run braid backup create --full",
-            done.revision
-        );
-        let (backup_time, age) = (self.time_of(newest, checkpoint).await?, listed_at.elapsed());
-        let synced = SyncedBackups { revision: done.revision, backup_time, age_ms: age.as_millis() as u64 };
-        report(self.loader.target, done.recoveries, Finding::Synced(synced)).await?;
-        self.lag.is_at(done.revision, now() - age.as_secs() as i64);
-        self.list_from = Some(newest);
+        let Some(why) = round.shortfall()? else { return Ok(()) };
+        match round.progress().revision {
+            0 => bail!("{why}; unless files are still being replicated, run braid backup create --full"),
+            revision => bail!(
+                "{why}; unless files are still being replicated, run braid backup create --full, or promote the standby \
+                 with --revision {revision}"
+            ),
+        }
+    }
+
+    async fn report_synced(
+        &mut self,
+        round: &mut Round<'_>,
+        schedules: &[BackupSchedule],
+        listed_at: Instant,
+    ) -> Result<()> {
+        let (done, newest, known) = (round.progress(), round.newest()?, round.checkpoint.standby.unwrap_or_default());
+        // A backup that was catching up lacks writes from before its time.
+        let is_current = round.manifest(newest).await?.is_some_and(|manifest| !manifest.is_partial);
+        let (recovery_point, next_within) = plan::recovery_point(newest, is_current, schedules);
+        let last_full = round.finished().into_iter().filter(|name| name.is_full()).map(|name| name.time).max();
+        let recovery_point = recovery_point.unwrap_or(known.reported_point.max(last_full.unwrap_or(0)));
+        let backup_time = if is_current { newest.time } else { recovery_point.min(newest.time) };
+        let synced = SyncedBackups {
+            revision: done.revision,
+            backup_time,
+            age_ms: listed_at.elapsed().as_millis() as u64,
+            recovery_point,
+            next_within_ms: next_within.map(|next| next.as_millis() as u64),
+        };
+        report(self.target, done.recoveries, Finding::Synced(synced)).await?;
+        self.lag.is_at(done.revision, recovery_point);
         if !std::mem::replace(&mut self.is_announced, true) {
             say(format_args!("standby is at revision {} of {}", done.revision, format_time(backup_time)));
         }
         Ok(())
-    }
-
-    /// The time up to which the backups until `newest` have all writes. It is before that of `newest` if that was catching up.
-    async fn time_of(&mut self, newest: BackupName, checkpoint: &RestoreCheckpoint) -> Result<i64> {
-        if let Some((_, time)) = self.dated.filter(|(dated, _)| *dated == newest) {
-            return Ok(time);
-        }
-        let links = self.loader.manifests(&[newest]).await?.unwrap_or_default();
-        let reached = links.first().and_then(|(name, manifest)| self.backlog.on_loaded(*name, manifest));
-        let time = reached.map(|moment| moment.time).unwrap_or_else(|| {
-            let full = self.loader.finished().into_iter().filter(|name| name.is_full()).map(|name| name.time);
-            full.fold(checkpoint.standby.unwrap_or_default().backup_time, i64::max)
-        });
-        self.dated = Some((newest, time));
-        Ok(time)
-    }
-}
-
-/// Failures in a row.
-#[derive(Default)]
-pub(super) struct Failures {
-    count: u32,
-    next_warning: Option<Instant>,
-}
-
-impl Failures {
-    pub(super) async fn pause(&mut self, why: &anyhow::Error) {
-        let next_warning = self.next_warning.get_or_insert_with(|| Instant::now() + WARN_AFTER);
-        if Instant::now() >= *next_warning {
-            warn(format_args!("{why:#}; trying again"));
-            *next_warning = Instant::now() + WARN_AGAIN;
-        }
-        sleep(BACKOFF.after(self.count)).await;
-        self.count = self.count.saturating_add(1);
     }
 }

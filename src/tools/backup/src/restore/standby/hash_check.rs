@@ -9,9 +9,11 @@ use braid_archive::name::BackupName;
 use braid_common::range_hash::never_zero;
 use braid_proto::pb::standby_report::Finding;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::follow::{Failures, report};
+use super::failures::Failures;
+use super::follow::report;
+use super::history;
 use crate::backup::destination::{BackupCompleteness, Destination};
 use crate::backup::{say, warn};
 use crate::calls;
@@ -23,26 +25,30 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// has the last changes.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// A full backup at whose revision the standby is, and the standby's number of recoveries at that time.
-pub type Reached = Option<(BackupName, u32)>;
+/// A full backup at whose revision the standby is.
+#[derive(Clone)]
+pub struct Reached {
+    pub full: BackupName,
+    /// Those of the standby's progress at that time.
+    pub recoveries: u32,
+    pub history_id: String,
+}
 
 /// Checks each backup that is `reached`, unless the next one comes first. The sender sets [`RestoreTarget::needs_history`].
-pub async fn run(target: &RestoreTarget, destination: &Destination, mut reached: watch::Receiver<Reached>) {
+pub async fn run(target: &RestoreTarget, destination: &Destination, mut reached: watch::Receiver<Option<Reached>>) {
     while reached.changed().await.is_ok() {
-        let Some((full, recoveries)) = *reached.borrow_and_update() else {
-            target.needs_history.set(false);
-            continue;
-        };
+        let Some(here) = reached.borrow_and_update().clone() else { continue };
         let mut next = reached.clone();
         tokio::select! {
             biased;
             _ = next.changed() => {}
-            () = check(target, destination, full, recoveries) => {}
+            () = check(target, destination, here) => {}
         }
     }
 }
 
-async fn check(target: &RestoreTarget, destination: &Destination, full: BackupName, recoveries: u32) {
+async fn check(target: &RestoreTarget, destination: &Destination, here: Reached) {
+    let Reached { full, recoveries, history_id } = here;
     let shown = destination.shown(full);
     let hash = async || {
         sleep(SETTLE).await;
@@ -53,7 +59,10 @@ async fn check(target: &RestoreTarget, destination: &Destination, full: BackupNa
     let Some(mut found) = found else {
         return warn(format_args!("the keys were not compared with {shown}, because its revision was compacted"));
     };
-    let Some(expected) = retry(async || recorded_hash(destination, full).await).await.map(never_zero) else { return };
+    let Some(expected) = retry(async || recorded_hash(destination, full, &history_id).await).await.map(never_zero)
+    else {
+        return;
+    };
     if found != expected {
         found = retry(&hash).await.unwrap_or(found);
     }
@@ -68,20 +77,29 @@ async fn check(target: &RestoreTarget, destination: &Destination, full: BackupNa
 async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> T {
     let mut failures = Failures::default();
     loop {
+        let begun = Instant::now();
         match attempt().await {
             Ok(result) => return result,
-            Err(why) => failures.pause(&why.context("cannot compare the keys with a full backup")).await,
+            Err(why) => {
+                failures.note(&why.context("cannot compare the keys with a full backup"), begun);
+                failures.pause(Duration::ZERO).await;
+            }
         }
     }
 }
 
-/// Waits until `full` is complete. `None` if it has no hash, or never will be.
-async fn recorded_hash(destination: &Destination, full: BackupName) -> Result<Option<u32>> {
+/// Waits until `full` is complete. `None` if it has no hash or another history, or never will be complete.
+async fn recorded_hash(destination: &Destination, full: BackupName, history_id: &str) -> Result<Option<u32>> {
     loop {
         let files = destination.files(full).await?;
         match destination.state(full, &files).await? {
-            BackupCompleteness::Complete(manifest) => return Ok(manifest.hash),
-            BackupCompleteness::Unfinished if !files.is_empty() => sleep(POLL_INTERVAL).await,
+            BackupCompleteness::Complete(manifest) => {
+                return Ok(manifest.hash.filter(|_| !history::differs(history_id, &manifest)));
+            }
+            // In a replicated bucket, files may arrive after the manifest.
+            BackupCompleteness::Unfinished | BackupCompleteness::Broken(_) if !files.is_empty() => {
+                sleep(POLL_INTERVAL).await;
+            }
             _ => return Ok(None),
         }
     }

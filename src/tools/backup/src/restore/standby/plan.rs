@@ -1,9 +1,12 @@
-//! Chooses what a standby loads next, by the names of the backups and its progress. Pure.
+//! Chooses what a standby loads next, by the names of the backups and its progress, and tells how current it is then. Pure.
 
 use std::slice;
+use std::time::Duration;
 
 use braid_archive::name::BackupName;
 use braid_proto::pb::RestoreProgress;
+
+use crate::backup::schedule::BackupSchedule;
 
 /// Incremental backups in one step. `braid backup follow` replaces its newest ones, so a step should not outlast its listing by much.
 const LINKS_MAX: usize = 256;
@@ -67,6 +70,19 @@ fn links(backups: &[BackupName], mut revision: i64) -> Vec<BackupName> {
     links
 }
 
+/// For a standby that has the backup `newest`: the time until which it has every write, and how long after that the next backup is due.
+/// `is_current`: that backup has every write up to its own time. A schedule may have been replicated before the backup that it names.
+pub fn recovery_point(
+    newest: BackupName,
+    is_current: bool,
+    schedules: &[BackupSchedule],
+) -> (Option<i64>, Option<Duration>) {
+    let is_loaded = |schedule: &&BackupSchedule| (schedule.revision, schedule.backup_time) <= newest.end().order();
+    let times = schedules.iter().filter(is_loaded).map(|schedule| schedule.complete_until);
+    let next_within = schedules.iter().map(|schedule| Duration::from_secs(schedule.next_within_seconds)).min();
+    (times.chain(is_current.then_some(newest.time)).max(), next_within)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -78,6 +94,24 @@ mod tests {
     fn step(backups: &[(i64, i64)], [revision, sent, reload]: [i64; 3]) -> Option<Step> {
         let backups: Vec<BackupName> = backups.iter().map(|&(after, revision)| name(after, revision)).collect();
         next(&backups, &RestoreProgress { revision, sent, reload, ..RestoreProgress::default() }, false, i64::MAX)
+    }
+
+    #[test]
+    fn recovery_point_moves_only_with_schedules_whose_backups_are_loaded() {
+        let schedule = |revision, complete_until, next_within_seconds| BackupSchedule {
+            revision,
+            backup_time: revision,
+            complete_until,
+            next_within_seconds,
+        };
+        let (newest, seconds) = (name(10, 20), |seconds| Some(Duration::from_secs(seconds)));
+        assert_eq!(recovery_point(newest, true, &[]), (Some(20), None));
+        assert_eq!(
+            recovery_point(newest, true, &[schedule(10, 11, 7_200), schedule(20, 99, 5)]),
+            (Some(99), seconds(5))
+        );
+        assert_eq!(recovery_point(newest, true, &[schedule(30, 99, 5)]), (Some(20), seconds(5)));
+        assert_eq!(recovery_point(newest, false, &[schedule(20, 12, 5)]), (Some(12), seconds(5)), "it was catching up");
     }
 
     #[test]

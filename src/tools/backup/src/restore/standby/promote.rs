@@ -1,132 +1,159 @@
-//! Promotes a standby: loads the backups that it lacks, and ends its restore. It reads no older keys: the cluster finds those of leases.
+//! Promotes a standby: loads the backups that it lacks, and ends its restore with the leases and users that it has stored. With
+//! `--offline`, it reads no backup at all. It never reads older keys: the cluster finds those of leases.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_archive::manifest::Moment;
 use braid_archive::name::{BackupName, format_time};
 use braid_command::client::{AuthDeniedError, CommandClient, NoResponseError};
-use braid_proto::pb::{
-    GetRestoreResponse, RestoreCheckpoint, RestoreEnd, RestorePart, RestoreProgress, RestoredLease, Standby,
-};
+use braid_proto::pb::{GetRestoreResponse, RestoreCheckpoint, RestoreEnd, RestorePart, RestoreProgress};
 use braid_proto::text::counted;
 use braid_world::backoff::Backoff;
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::{StandbyLoader, progress_of};
+use super::history::OtherHistory;
+use super::{READ_TIMEOUT, Round, StandbySource, metadata, progress_of};
 use crate::args::restore::RestoreArgs;
-use crate::backup::destination::Destination;
+use crate::backup::destination::{Destination, is_timeout};
 use crate::backup::point_in_time::{self, RestoredMetadata, UNKNOWN_TTL};
-use crate::backup::{say, warn};
-use crate::restore::lease_spans::LeaseSpans;
-use crate::restore::load::Ending;
+use crate::backup::{say, schedule, warn};
+use crate::restore::load::{Ending, RestoreTarget};
 use crate::restore::source::bumped;
 use crate::restore::{RESTORED_ALREADY, marks_compacted, say_restored};
 
 /// Attempts in all. If the source still runs, its backups are replaced while they are read, and `--follow` loads newer ones.
 const ATTEMPTS: u32 = 5;
 const BACKOFF: Backoff = Backoff::from_millis(100, 1_000);
+const NOT_PROMOTED: &str = "the standby was not promoted";
+
+/// The backups were read, and do not lead where the user wants.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Shortfall(String);
 
 /// Promotes the cluster, whose `last` restore is given. Returns false if it has never been a standby of these backups.
 pub async fn run_if_standby(client: &Arc<CommandClient>, args: &RestoreArgs, last: GetRestoreResponse) -> Result<bool> {
     let checkpoint = last.checkpoint.unwrap_or_default();
-    let Some(cluster) = checkpoint.standby.map(|standby| standby.source_cluster) else { return Ok(false) };
-    if args.cluster.is_some_and(|chosen| chosen != cluster) {
+    let cluster = checkpoint.standby.map_or(0, |standby| standby.source_cluster);
+    if cluster == 0 || args.cluster.is_some_and(|chosen| chosen != cluster) {
         return Ok(false);
     }
-    let target = super::target(Arc::clone(client), cluster);
-    let mut loader = StandbyLoader::new(&target, Destination::open(&args.backup, false)?, cluster);
-    let wanted = match (args.revision, args.at) {
-        (_, Some(time)) => {
-            let (moment, doubt) = point_in_time::at(&loader.destination, cluster, time).await?;
-            doubt.into_iter().for_each(warn);
-            Some(moment)
-        }
-        (revision, None) => revision.map(|revision| Moment { time: 0, revision, read_by: None }),
-    };
+    let (target, was_loaded) = (super::target(Arc::clone(client), cluster), progress_of(&checkpoint).is_loaded);
+    let mut promotion = Promotion { target: &target, args, cluster, was_loaded, is_contended: false };
     if !last.is_unfinished {
-        let done = progress_of(&checkpoint);
-        list(&mut loader, &checkpoint).await?;
-        let Some(newest) = loader.newest().filter(|_| done.is_loaded) else { return Ok(false) };
-        let revision = wanted.map_or(newest.revision, |wanted| wanted.revision);
-        ensure!(
-            revision == done.revision,
-            "this cluster was promoted at revision {}, and is no longer a standby: revision {revision} can only be \
-             restored into empty data directories",
-            done.revision
-        );
-        say(RESTORED_ALREADY);
-        return Ok(true);
+        return Ok(was_loaded && promotion.is_repeated(checkpoint).await?);
     }
     ensure!(
         args.full_bump() > 0 && marks_compacted(args),
         "a standby has no history, so it cannot be promoted with --bump-revision 0 or --mark-compacted=false"
     );
-    let mut promotion = Promotion { loader, args, wanted, is_contended: false };
     for attempt in 1.. {
-        match promotion.attempt().await {
-            Ok(()) => break,
-            Err(why) if attempt == ATTEMPTS || why.is::<NoResponseError>() || why.is::<AuthDeniedError>() => {
-                return Err(why.context("the standby was not promoted"));
-            }
-            Err(_) => sleep(BACKOFF.after(attempt)).await,
+        let Err(why) = promotion.attempt().await else { break };
+        let is_final =
+            is_timeout(&why) || why.is::<OtherHistory>() || why.is::<NoResponseError>() || why.is::<AuthDeniedError>();
+        if is_final || attempt == ATTEMPTS {
+            return Err(why.context(NOT_PROMOTED));
         }
+        sleep(BACKOFF.after(attempt)).await;
     }
     Ok(true)
 }
 
-/// Lists the backups since the standby last caught up, which takes no time for older ones. If there are none, lists all, and returns true.
-async fn list(loader: &mut StandbyLoader<'_>, checkpoint: &RestoreCheckpoint) -> Result<bool> {
-    let Standby { source_cluster: cluster, revision, backup_time: time, .. } = checkpoint.standby.unwrap_or_default();
-    if (1..=progress_of(checkpoint).revision).contains(&revision) {
-        loader.found = loader.destination.find_recent(BackupName { cluster, revision, after: 0, time }).await?;
-        if loader.newest().is_some() {
-            return Ok(false);
-        }
-    }
-    loader.found = loader.destination.find().await?;
-    Ok(true)
-}
-
-struct Promotion<'t> {
-    loader: StandbyLoader<'t>,
-    args: &'t RestoreArgs,
-    /// The moment of `--revision`, without a time, or of `--at`.
-    wanted: Option<Moment>,
-    /// Whether `--follow` has loaded later changes while leases and users were read.
+struct Promotion<'p> {
+    target: &'p RestoreTarget,
+    args: &'p RestoreArgs,
+    cluster: u64,
+    /// Whether an earlier command has ended the loading, so that the standby takes no later backup.
+    was_loaded: bool,
+    /// Whether `--follow` has loaded later changes before the cluster could be opened.
     is_contended: bool,
 }
 
+/// What a standby is opened with.
+struct Opening {
+    checkpoint: RestoreCheckpoint,
+    /// The highest revision that clients are known to have seen.
+    highest: i64,
+    /// The leases, users and settings, with their time if it is known. `None`: the stored ones.
+    others: Option<(RestoredMetadata, Option<i64>)>,
+    warnings: Vec<String>,
+}
+
 impl Promotion<'_> {
-    async fn attempt(&mut self) -> Result<()> {
-        let (done, highest) = self.catch_up().await?;
-        let (target, revision) = (self.loader.target, done.revision);
-        if self.is_contended {
-            // Not in the first attempt: a backup with unreadable users would leave a standby that takes no later one.
-            target.send(&mut 1, RestorePart::default(), RestoreProgress { is_loaded: true, ..done.clone() }).await?;
-        }
-        let others = self.metadata(revision).await?;
-        if let Some(newest) = others.lagged_behind.filter(|_| self.wanted.is_none()) {
-            warn(format_args!("the last backup was still catching up: the source was at revision {newest} by then"));
-        }
-        let bumped = bumped(highest.max(revision), self.args.full_bump())?;
-        let others_with_ttl = others.ttls.iter().filter(|(id, _)| !others.has_lease(**id));
-        let ending = Ending {
-            leases: others.leases(&BTreeSet::new()),
-            spans: LeaseSpans::default(),
-            leases_if_attached: others_with_ttl
-                .map(|(&id, &ttl)| RestoredLease { id, ttl, keys: Vec::new() })
-                .collect(),
-            users: others.users.clone(),
-            end: RestoreEnd { revision: bumped, compacted: bumped },
+    fn source(&self) -> Result<StandbySource> {
+        let RestoreArgs { backup, cluster, accept_loss, .. } = self.args;
+        let destination = Destination::open(backup, false)?.with_read_timeout(READ_TIMEOUT);
+        Ok(StandbySource {
+            destination,
+            cluster: self.cluster,
+            is_chosen: cluster.is_some(),
+            accepted_loss: *accept_loss,
+        })
+    }
+
+    /// The moment of `--revision`, without a time, or of `--at`, and a warning about it.
+    async fn wanted(&self, source: &StandbySource) -> Result<(Option<Moment>, Option<String>)> {
+        let Some(time) = self.args.at else {
+            return Ok((self.args.revision.map(|revision| Moment { time: 0, revision, read_by: None }), None));
         };
-        let restored = target.finish(&ending, &done).await?.map_err(|status| {
+        let (moment, doubt) = point_in_time::at(&source.destination, self.cluster, time).await?;
+        Ok((Some(moment), doubt))
+    }
+
+    /// For a cluster that is promoted: whether the command names its source. Fails if it asks for another revision.
+    async fn is_repeated(&self, checkpoint: RestoreCheckpoint) -> Result<bool> {
+        let promoted = progress_of(&checkpoint).revision;
+        let revision = if self.args.offline {
+            self.args.revision.unwrap_or(promoted)
+        } else {
+            let source = self.source()?;
+            let Ok(newest) = Round::begin(self.target, &source, checkpoint, false).await?.newest() else {
+                return Ok(false);
+            };
+            self.wanted(&source).await?.0.map_or(newest.revision, |wanted| wanted.revision)
+        };
+        ensure!(
+            revision == promoted,
+            "this cluster was promoted at revision {promoted}, and is no longer a standby: revision {revision} can only \
+             be restored into empty data directories"
+        );
+        say(RESTORED_ALREADY);
+        Ok(true)
+    }
+
+    async fn attempt(&mut self) -> Result<()> {
+        let checkpoint = super::checkpoint(self.target).await?.context("the cluster is no longer a standby")?;
+        let Opening { mut checkpoint, highest, others, warnings } = match self.args.offline {
+            true => self.as_stored(checkpoint)?,
+            false => self.catch_up(checkpoint).await.map_err(offer_offline)?,
+        };
+        let done = progress_of(&checkpoint);
+        if self.is_contended {
+            // Not in the first attempt: if the promotion then fails, the standby takes no later backup.
+            self.target
+                .send(&mut 1, RestorePart::default(), RestoreProgress { is_loaded: true, ..done.clone() })
+                .await?;
+            checkpoint = super::checkpoint(self.target).await?.context("the cluster is no longer a standby")?;
+        }
+        let (bump, revision) = (self.args.full_bump(), done.revision);
+        let bumped = bumped(highest.max(revision), bump)?;
+        let end = RestoreEnd { revision: bumped, compacted: bumped, bump: bump.cast_signed() };
+        let (ending, time) = match &others {
+            Some((others, time)) => (Ending::of_content(others.content(), end), *time),
+            None => {
+                let stored_metadata = checkpoint.metadata.as_ref().map(|stored| stored.digest.clone());
+                (Ending { stored_metadata, end, ..Ending::default() }, metadata::exact(&checkpoint).map(|it| it.time))
+            }
+        };
+        let of = time.map_or_else(String::new, |time| format!(" of {}", format_time(time)));
+        say(format_args!("promoting the standby at revision {revision}{of}"));
+        let restored = self.target.finish(&ending, &done).await?.map_err(|status| {
             self.is_contended |= status.code() == Code::OutOfRange;
             anyhow!("{}", status.message())
         })?;
-        others.doubts(&[]).iter().for_each(warn);
+        warnings.into_iter().chain(others.into_iter().flat_map(|(others, _)| others.doubts(&[]))).for_each(warn);
         if restored.leases_without_ttl > 0 {
             let leases = counted(restored.leases_without_ttl, "lease", "leases");
             warn(format_args!(
@@ -137,64 +164,132 @@ impl Promotion<'_> {
         Ok(())
     }
 
-    /// Loads what is missing up to the wanted revision, or the newest one. Also returns the highest revision of recent backups.
-    async fn catch_up(&mut self) -> Result<(RestoreProgress, i64)> {
-        let (loader, until) = (&mut self.loader, self.wanted.map_or(i64::MAX, |wanted| wanted.revision));
-        let mut checkpoint = loader.checkpoint().await?.context("the cluster is no longer a standby")?;
-        let mut has_all = list(loader, &checkpoint).await?;
-        let newest = loader.newest().with_context(|| {
-            format!("it follows cluster {:016x}, of which {} has no backup", loader.cluster, self.args.backup)
-        })?;
-        loader.must_have_same_history(&progress_of(&checkpoint)).await?;
-        let others = loader.destination.find_of_others(loader.cluster, newest.time).await?;
-        if self.args.cluster.is_none() {
-            loader.must_be_latest_cluster(newest, &others)?;
+    /// For `--offline`.
+    fn as_stored(&self, checkpoint: RestoreCheckpoint) -> Result<Opening> {
+        let RestoreProgress { revision, sent, .. } = progress_of(&checkpoint);
+        ensure!(
+            revision > 0 && sent <= revision,
+            "it has only some of the changes up to revision {sent}, and needs its backups for the rest"
+        );
+        ensure!(
+            checkpoint.metadata.is_some(),
+            "it has not stored leases and users: that takes cluster version 0.7, and a run of braid restore --follow of \
+             this release while the backups can be read"
+        );
+        if let Some(wanted) = self.args.revision.filter(|wanted| *wanted != revision) {
+            bail!("it has revision {revision}, and --offline cannot take it to revision {wanted}");
         }
+        let doubt = metadata::exact(&checkpoint).is_none().then(|| {
+            format!(
+                "no backup ends at revision {revision}, so leases, users, roles and settings are from a revision near it: \
+                 check them before clients connect"
+            )
+        });
+        Ok(Opening { checkpoint, highest: revision, others: None, warnings: doubt.into_iter().collect() })
+    }
+
+    /// Loads what is missing up to the wanted revision, or the newest one.
+    async fn catch_up(&self, checkpoint: RestoreCheckpoint) -> Result<Opening> {
+        let source = self.source()?;
+        let (wanted, doubt) = self.wanted(&source).await?;
+        let until = wanted.map_or(i64::MAX, |wanted| wanted.revision);
+        let schedules = schedule::read(&source.destination, self.cluster).await?;
+        let mut round = Round::begin(self.target, &source, checkpoint, false).await?;
+        let others = source.destination.find_of_others(self.cluster, round.newest()?.time).await?;
+        round.must_be_latest_cluster(&others).map_err(|why| Shortfall(why.to_string()))?;
         loop {
-            let done = progress_of(&checkpoint);
-            if let Some(step) = loader.plan(&checkpoint, until) {
-                loader.take(step, done, until).await?;
-                checkpoint = loader.checkpoint().await?.context("the cluster is no longer a standby")?;
-            } else if !has_all && !done.is_loaded && done.revision < newest.revision.min(until) {
+            if let Some(step) = round.plan(until).await? {
+                round.take(step, until).await?;
+            } else if !round.is_all_listed && round.progress().revision < round.newest()?.revision.min(until) {
                 // A backup from a machine with a wrong clock may close the gap.
-                (loader.found, has_all) = (loader.destination.find().await?, true);
+                round.list_all().await?;
             } else {
                 break;
             }
         }
-        let highest = loader.found.names().iter().chain(&others).map(|name| name.revision).max().unwrap_or_default();
-        let done = progress_of(&checkpoint);
-        let (revision, sent) = (done.revision, done.sent);
-        match self.wanted {
-            Some(_) if sent > until => bail!("it has changes up to revision {sent}, and cannot go back to {until}"),
-            Some(_) if revision < until => bail!("no backup leads from its revision {revision} to {until}"),
-            // An older one may not be what the user wants.
-            None if revision < newest.revision && !done.is_loaded && !checkpoint.keys_differ => bail!(
-                "no backup leads from its revision {revision} to the newest one, {}; to do without the later changes, \
-                 specify --revision {revision}",
-                loader.destination.shown(newest)
-            ),
-            _ => Ok((done, highest)),
+        // With `--revision`, the standby keeps its own keys and users, whatever has become of the source.
+        if round.find_difference().await?.is_none() {
+            round.store_newest_metadata().await?;
         }
+        if let Some(why) = self.shortfall(&round, wanted)? {
+            bail!(Shortfall(why));
+        }
+        let (revision, newest) = (round.progress().revision, round.newest()?);
+        let mut warnings: Vec<String> = doubt.into_iter().collect();
+        let skipped =
+            round.broken.iter().filter(|(name, _)| name.revision == revision && !round.has_metadata_of(**name));
+        warnings.extend(skipped.map(|(name, why)| format!("ignored {}: {why}", round.shown(*name))));
+        if wanted.is_none() {
+            let partial = round.manifest(newest).await?.filter(|manifest| manifest.is_partial);
+            warnings.extend(partial.map(|manifest| {
+                let newest = manifest.cluster_revision();
+                format!("the last backup was still catching up: the source was at revision {newest} by then")
+            }));
+            let missing = schedules.iter().filter(|it| (it.revision, it.backup_time) > newest.end().order());
+            warnings.extend(missing.map(|schedule| schedule.revision).max().map(|announced| {
+                format!("the source has written a later backup, up to revision {announced}, which has not arrived here")
+            }));
+        }
+        let announced = schedules.iter().map(|schedule| schedule.revision);
+        let listed = round.found.names().into_iter().chain(others).map(|name| name.revision);
+        let highest = listed.chain(announced).max().unwrap_or_default();
+        let others = match metadata::exact(&round.checkpoint) {
+            Some(_) if self.args.at.is_none() => None,
+            _ => Some(self.find_metadata(&round, wanted).await?),
+        };
+        Ok(Opening { checkpoint: round.checkpoint, highest, others, warnings })
     }
 
-    /// The leases, users and settings at `revision`.
-    async fn metadata(&mut self, revision: i64) -> Result<RestoredMetadata> {
-        let loader = &mut self.loader;
-        if let Some(newest) = loader.newest().filter(|newest| newest.revision < revision) {
-            loader.found = loader.destination.find_recent(newest).await?;
+    /// Why the standby is not where the user wants it, and what to do.
+    fn shortfall(&self, round: &Round<'_>, wanted: Option<Moment>) -> Result<Option<String>> {
+        let (RestoreProgress { revision, sent, is_loaded, .. }, newest) = (round.progress(), round.newest()?);
+        if let Some(Moment { revision: until, .. }) = wanted {
+            return Ok(if sent > until {
+                Some(format!("it has changes up to revision {sent}, and cannot go back to {until}"))
+            } else {
+                (revision < until).then(|| format!("no backup leads from its revision {revision} to {until}"))
+            });
         }
+        let has_newest = match round.checkpoint.metadata {
+            Some(_) => round.has_metadata_of(newest),
+            None => newest.revision <= revision,
+        };
+        let why = match is_loaded {
+            true => (self.was_loaded && !has_newest).then(|| {
+                format!("an interrupted promotion has ended the loading, so it cannot load {}", round.shown(newest))
+            }),
+            // The cluster rejects the promotion, and says why.
+            false if round.checkpoint.keys_differ => None,
+            false => round.shortfall()?,
+        };
+        // An older state may not be what the user wants.
+        Ok(why.map(|why| match revision > 0 && sent <= revision {
+            true => format!("{why}; to promote it with what it has, specify --revision {revision}"),
+            false => why,
+        }))
+    }
+
+    /// The leases, users and settings at the standby's revision by the backups around it, and their time.
+    async fn find_metadata(
+        &self,
+        round: &Round<'_>,
+        wanted: Option<Moment>,
+    ) -> Result<(RestoredMetadata, Option<i64>)> {
+        let revision = round.progress().revision;
         let distance = |name: &BackupName| (name.revision.abs_diff(revision), -name.time);
-        let last = loader.finished().into_iter().min_by_key(distance).context("its backups were deleted")?;
-        let time = match self.wanted {
+        let last = round.finished().into_iter().min_by_key(distance).context("its backups were deleted")?;
+        let time = match wanted {
             Some(wanted) => self.args.at.map(|_| wanted.time),
             None => (last.revision == revision).then_some(last.time),
         };
-        let of = time.map_or_else(String::new, |time| format!(" of {}", format_time(time)));
-        say(format_args!("promoting the standby at revision {revision}{of}"));
-        match last.revision == revision && time == Some(last.time) {
-            true => RestoredMetadata::at_end_of(&loader.destination, last).await,
-            false => RestoredMetadata::find(&loader.destination, last, revision, time).await,
-        }
+        Ok((RestoredMetadata::find(&round.source.destination, last, revision, time).await?, time))
     }
+}
+
+/// Names `--offline`, unless the error has other advice or is not about the backups.
+fn offer_offline(why: anyhow::Error) -> anyhow::Error {
+    if why.is::<Shortfall>() || why.is::<OtherHistory>() || why.is::<NoResponseError>() || why.is::<AuthDeniedError>() {
+        return why;
+    }
+    why.context("it cannot load the last backups; --offline promotes it with what it has")
 }

@@ -1,0 +1,150 @@
+//! Keeps a standby from joining two histories of its source, and from deleting keys that only the standby still has.
+//!
+//! A recovered source has another history id. One whose data directories were rolled back keeps its id, and gives out revisions a second
+//! time: that shows where its backups overlap the standby's last changes, or else when a full backup is compared with the keys
+//! ([`super::reload`]). The standby then stops, unless `--accept-loss` names its revision. That consent ends when it leaves the revision,
+//! so it cannot be forgotten in a unit.
+
+use anyhow::Result;
+use braid_archive::manifest::Manifest;
+use braid_archive::name::BackupName;
+use braid_archive::tail::{Tail, TailBuilder};
+use braid_proto::pb::RestoredTail;
+use braid_world::world;
+
+use super::{Round, damaged_backup};
+use crate::backup::read::ChainReader;
+use crate::restore::increments;
+
+/// The backups continue another history than the standby's. Trying again does not help, and may be expensive.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct OtherHistory(String);
+
+/// Whether the backup is known to have another history than `history_id`. Backups and standbys of older releases have no id.
+pub fn differs(history_id: &str, manifest: &Manifest) -> bool {
+    !history_id.is_empty() && manifest.history_id.as_ref().is_some_and(|id| id != history_id)
+}
+
+pub fn recovered(backup: &str) -> String {
+    format!("the source was recovered or restored before {backup}, and may have lost writes")
+}
+
+/// The last changes of a full backup, unless a compaction may have removed some of them.
+fn whole_tail(full: &Manifest) -> Option<Tail> {
+    full.tail.filter(|tail| tail.revision > full.compacted.max(1))
+}
+
+/// The same for a checkpoint.
+pub fn tail_of_full(full: &Manifest) -> Option<RestoredTail> {
+    whole_tail(full).map(|Tail { revision, digest }| RestoredTail { revision, digest: digest.to_vec() })
+}
+
+impl Round<'_> {
+    /// That of the standby's keys; empty if it is unknown.
+    pub(super) async fn history_id(&mut self) -> Result<String> {
+        let done = self.progress();
+        if !done.history_id.is_empty() || done.revision == 0 {
+            return Ok(done.history_id);
+        }
+        // A checkpoint of 0.6.0 has none. Later backups of the same revision may be from after a recovery.
+        let has_revision = |name: &BackupName| {
+            name.revision == done.revision
+                || !name.is_full() && (name.after + 1..name.revision).contains(&done.revision)
+        };
+        let Some(first) = self.finished().into_iter().filter(has_revision).min_by_key(|name| name.time) else {
+            return Ok(String::new());
+        };
+        Ok(self.manifest(first).await?.and_then(|manifest| manifest.history_id).unwrap_or_default())
+    }
+
+    pub(super) fn accepts_loss(&self) -> bool {
+        self.source.accepted_loss == Some(self.progress().revision)
+    }
+
+    /// Fails with `why`, unless the user has accepted the loss.
+    pub(super) fn must_accept_loss(&self, why: String) -> Result<(), OtherHistory> {
+        if self.accepts_loss() { Ok(()) } else { Err(self.other_history(why, true)) }
+    }
+
+    /// `can_cross`: the standby could follow the source by deleting keys.
+    pub(super) fn other_history(&self, why: String, can_cross: bool) -> OtherHistory {
+        let revision = self.progress().revision;
+        let follow = match can_cross {
+            true => format!("to give those writes up and follow the source, add --accept-loss {revision}"),
+            false => "to follow the source, start again with empty data directories".to_owned(),
+        };
+        OtherHistory(match self.progress().reload > revision || revision == 0 {
+            true => format!("{why}; the standby's keys are partly loaded, so start again with empty data directories"),
+            false => format!("{why}; to keep the standby's keys, promote it with --revision {revision}; {follow}"),
+        })
+    }
+
+    /// Compares the standby with the backups that have its revision. If they differ and that is accepted, only a full backup leads on.
+    pub(super) async fn check_history(&mut self) -> Result<()> {
+        if let Some(why) = self.find_difference().await? {
+            self.must_accept_loss(why)?;
+            self.needs_full = true;
+        }
+        Ok(())
+    }
+
+    /// Why the backups that have the standby's revision are of another history; `None` if nothing shows that.
+    pub(super) async fn find_difference(&mut self) -> Result<Option<String>> {
+        let done = self.progress();
+        if done.revision == 0 || done.reload > done.revision {
+            return Ok(None);
+        }
+        // Older backups of this revision may be of a history that the standby has left, or has never had.
+        let here = self.at_own_revision();
+        let newest = here.first().into_iter().chain(here.iter().find(|name| !name.is_without_keys()));
+        let passes = |name: &BackupName| !name.is_full() && (name.after + 1..name.revision).contains(&done.revision);
+        let names: Vec<BackupName> = newest.copied().chain(self.finished().into_iter().filter(passes)).collect();
+        let history_id = self.history_id().await?;
+        for name in names {
+            let Some(manifest) = self.manifest(name).await? else { continue };
+            if differs(&history_id, &manifest) {
+                return Ok(Some(recovered(&self.shown(name))));
+            }
+            if let Some(tail) = increments::tail_of(&done)
+                && self.contradicts((name, manifest), tail, done.revision).await?
+            {
+                return Ok(Some(format!(
+                    "{} has other changes up to revision {} than the standby, so the source was rolled back, and has \
+                     lost writes",
+                    self.shown(name),
+                    done.revision
+                )));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether the backup shows that the last changes up to `revision` are not `tail`.
+    async fn contradicts(&mut self, (name, manifest): super::Link, tail: Tail, revision: i64) -> Result<bool> {
+        if name.is_full() {
+            return Ok(whole_tail(&manifest).is_some_and(|own| own != tail));
+        }
+        if name.is_without_keys() || manifest.tail == Some(tail) {
+            return Ok(false);
+        }
+        // A backup that begins after the standby's last change must have none up to its revision.
+        let expected = if name.after < tail.revision { tail } else { Tail::default() };
+        let chain = ChainReader::of_links(self.source.destination.clone(), vec![(name, manifest)], revision);
+        let found = world::off_thread(move || {
+            let mut found = TailBuilder::default();
+            let mut add = |revision, change| {
+                found.add(revision, &change);
+                Ok(())
+            };
+            chain.read_increments(tail.revision - 1, &mut add).map(|()| found.tail())
+        });
+        match found.await? {
+            Ok(found) => Ok(found != expected),
+            Err(why) => {
+                self.broken.extend([damaged_backup(&why, &[name]).ok_or(why)?]);
+                Ok(false)
+            }
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The leases, users and settings that a standby stores with its keys. They come from the backup that has led to its revision.
+
+use anyhow::{Result, bail};
+use braid_archive::manifest::Manifest;
+use braid_archive::name::BackupName;
+use braid_proto::pb::{RestoreCheckpoint, StandbyMetadata};
+use bytes::Bytes;
+use prost::Message as _;
+use ring::digest::{SHA256, digest};
+
+use super::{Round, progress_of};
+use crate::backup::metadata;
+use crate::backup::point_in_time::RestoredMetadata;
+
+/// The stored ones, if they were read at the standby's revision. Otherwise it has stopped within a backup, and they are from near there.
+pub fn exact(checkpoint: &RestoreCheckpoint) -> Option<&StandbyMetadata> {
+    let revision = progress_of(checkpoint).revision;
+    checkpoint.metadata.as_ref().filter(|stored| stored.revision == revision && stored.time > 0)
+}
+
+impl Round<'_> {
+    /// Whether the standby has those of the backup `name`, or later ones.
+    pub(super) fn has_metadata_of(&self, name: BackupName) -> bool {
+        self.checkpoint.metadata.as_ref().is_some_and(|stored| (stored.revision, stored.time) >= name.end().order())
+    }
+
+    /// Those that the backup `name` has for `revision`; `None` if it is broken.
+    pub(super) async fn read_metadata(
+        &mut self,
+        name: BackupName,
+        manifest: &Manifest,
+        revision: i64,
+    ) -> Result<Option<RestoredMetadata>> {
+        match metadata::of(&self.source.destination, name, manifest).await? {
+            None => bail!(self.replaced(name)),
+            Some(Ok(file)) => RestoredMetadata::within((name, manifest.clone(), file), revision).map(Some),
+            Some(Err(why)) => {
+                self.broken.insert(name, format!("its file of leases and users cannot be read: {why}"));
+                Ok(None)
+            }
+        }
+    }
+
+    /// What to send for `others`, which the backup `name` has for `revision`. The content is left out if the standby has it.
+    pub(super) fn to_store(&self, others: &RestoredMetadata, name: BackupName, revision: i64) -> StandbyMetadata {
+        let content = others.content();
+        let digest = Bytes::copy_from_slice(digest(&SHA256, &content.encode_to_vec()).as_ref());
+        let is_stored = self.checkpoint.metadata.as_ref().is_some_and(|stored| stored.digest == digest);
+        let time = if revision == name.revision { name.time } else { 0 };
+        StandbyMetadata { revision, time, digest, content: (!is_stored).then_some(content) }
+    }
+}
