@@ -3,6 +3,7 @@
 mod admission;
 mod checkers;
 mod costs;
+mod disaster;
 mod explore;
 mod hidden_pauses;
 mod kinds;

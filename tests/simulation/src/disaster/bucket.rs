@@ -20,6 +20,7 @@ use object_store::{
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use super::POLL_INTERVAL;
 use crate::computers;
 
 /// The names of the two buckets.
@@ -31,6 +32,8 @@ pub const REPLICA: &str = "replica";
 pub enum BucketOutage {
     /// Every call.
     Total,
+    /// Every call, without a response until the outage ends.
+    Silent,
     /// One call in four.
     Partial,
     /// Reads of files, for lack of permission.
@@ -151,7 +154,9 @@ impl SimBucket {
             (Some(BucketOutage::ReadsDenied), Some(path)) => {
                 Err(Error::PermissionDenied { path: path.to_string(), source: "access denied".into() })
             }
-            (Some(outage), _) if outage == BucketOutage::Total || outage == BucketOutage::Partial && is_unlucky => {
+            (Some(outage), _)
+                if outage != BucketOutage::ReadsDenied && (outage != BucketOutage::Partial || is_unlucky) =>
+            {
                 Err(Error::Generic { store: "the simulated bucket", source: "service unavailable".into() })
             }
             _ => Ok(()),
@@ -166,6 +171,9 @@ impl SimBucket {
             random.below(longest)
         };
         sleep(Duration::from_millis(millis)).await;
+        while self.state.lock().outage == Some(BucketOutage::Silent) {
+            sleep(POLL_INTERVAL).await;
+        }
         self.admit(None)
     }
 

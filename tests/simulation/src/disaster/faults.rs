@@ -11,8 +11,6 @@ use super::site::Site;
 use super::{Disaster, Outcome};
 use crate::computers;
 
-/// The longest delay of a file on its way to a replica that lags, in milliseconds.
-const LAG_MS_MAX: u64 = 8_000;
 /// A lost file is one of so many that were written last.
 const RECENT_FILES: u64 = 8;
 
@@ -28,14 +26,13 @@ pub enum DisasterFault {
     SourceRestart,
     TargetRestart,
     BucketOutage,
-    ReplicaLags,
     LostFile,
     Recovery,
     Rollback,
 }
 
 impl DisasterFault {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 11] = [
         Self::FollowerEnds,
         Self::KilledBackup,
         Self::FullBackup,
@@ -44,7 +41,6 @@ impl DisasterFault {
         Self::SourceRestart,
         Self::TargetRestart,
         Self::BucketOutage,
-        Self::ReplicaLags,
         Self::LostFile,
         Self::Recovery,
         Self::Rollback,
@@ -72,7 +68,6 @@ impl Disaster {
             DisasterFault::SourceRestart => self.restart(&self.source).await,
             DisasterFault::TargetRestart => self.restart(&self.target).await,
             DisasterFault::BucketOutage => self.disrupt_bucket().await?,
-            DisasterFault::ReplicaLags => self.bucket.set_lag(LAG_MS_MAX),
             DisasterFault::LostFile => self.lose_file(),
             DisasterFault::Recovery => Box::pin(self.recover_source()).await?,
             DisasterFault::Rollback => Box::pin(self.roll_back_source()).await?,
@@ -116,12 +111,12 @@ impl Disaster {
     }
 
     async fn disrupt_bucket(&self) -> Outcome {
-        let outages = [BucketOutage::Total, BucketOutage::Partial, BucketOutage::ReadsDenied];
+        let outages = [BucketOutage::Total, BucketOutage::Silent, BucketOutage::Partial, BucketOutage::ReadsDenied];
         if self.one_in(2) {
             // The standby has something to read then.
             self.run_job("create", false).await?;
         }
-        self.bucket.set_outage(Some(outages[self.below(3) as usize]));
+        self.bucket.set_outage(Some(outages[self.below(4) as usize]));
         let job = self.start_job("create");
         self.wait_up_to(8_000).await;
         self.bucket.set_outage(None);

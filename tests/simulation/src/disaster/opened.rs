@@ -25,9 +25,9 @@ const RESTORING: [&str; 2] = ["promoting the standby at revision ", "restoring r
 struct Claim {
     /// The revision of the command that has succeeded, or those of all that were interrupted.
     revisions: Vec<i64>,
-    /// The operator has chosen a revision, or the standby's own, instead of the newest one.
-    is_chosen: bool,
-    /// A command without such a choice has reported its success.
+    /// The revision may lie within a backup, because the operator has chosen it or the command has warned of that.
+    is_within_backup: bool,
+    /// A command without `--revision` and `--offline` has reported its success.
     is_newest: bool,
     accepts_loss: bool,
 }
@@ -45,6 +45,7 @@ impl Disaster {
         self.record_history().await?;
         let claim = self.claim();
         if let Some((position, revision)) = self.check_keys(&claim, &keys, &expired) {
+            tracing::info!("the target has the keys of its source");
             self.check_history(&claim, position, revision);
             let revoked = self.check_metadata(&claim, (position, revision), &keys, &metadata);
             self.check_tokens(revoked, "before the backup").await?;
@@ -68,7 +69,8 @@ impl Disaster {
     }
 
     fn claim(&self) -> Claim {
-        let attempts = &self.filling.borrow().attempts;
+        let filling = self.filling.borrow();
+        let attempts = &filling.attempts;
         let restored = attempts.iter().find_map(|it| Some((it, number_after(&it.output(), RESTORED)?)));
         let named = attempts.iter().flat_map(|it| RESTORING.map(|words| number_after(&it.output(), words)));
         let has_flag = |flag| match restored {
@@ -76,11 +78,12 @@ impl Disaster {
             None => attempts.iter().any(|process| process.has_flag(flag)),
         };
         let is_chosen = has_flag("--revision") || has_flag("--offline");
+        let is_certain = restored.is_some_and(|(process, _)| !process.output().contains("warning: "));
         Claim {
             revisions: restored.map_or_else(|| named.flatten().collect(), |(_, revision)| vec![revision]),
-            is_chosen,
+            is_within_backup: has_flag("--revision") || is_chosen && !is_certain,
             is_newest: !is_chosen && restored.is_some_and(|(process, _)| process.exit() == Some(Exit::Success)),
-            accepts_loss: attempts.iter().any(|process| process.has_flag("--accept-loss")),
+            accepts_loss: attempts.iter().any(|it| it.has_flag("--accept-loss")) || !filling.follow_flags.is_empty(),
         }
     }
 
@@ -134,15 +137,14 @@ impl Disaster {
 
     /// Checks that the target has neither given up writes that only it had, nor ignored a backup.
     fn check_history(&self, claim: &Claim, position: usize, revision: i64) {
-        let (filling, histories) = (self.filling.borrow(), &self.histories.borrow().0);
-        let loaded = filling.loaded_of_followed;
-        if let Some(followed) = filling.followed.filter(|followed| *followed < position && !claim.accepts_loss)
-            && let Some(kept) = histories[followed].lost_after.filter(|kept| *kept < loaded)
-            && histories[followed].keys_at(kept) != histories[followed].keys_at(loaded)
+        let filling = self.filling.borrow();
+        if filling.followed.is_some_and(|followed| followed < position)
+            && self.has_what_source_lost()
+            && !claim.accepts_loss
         {
-            let text = format!(
-                "without a flag, the standby has given up revisions {kept} to {loaded}, which its source had lost"
-            );
+            let loaded = filling.loaded_of_followed;
+            let text =
+                format!("without a flag, the standby has given up writes until {loaded} that its source had lost");
             self.violated("crossed histories", text);
         }
         if let Some(saved) = filling.saved.filter(|saved| claim.is_newest && saved.history == position)
@@ -188,7 +190,7 @@ impl Disaster {
     fn possible_metadata(&self, claim: &Claim, position: usize, revision: i64) -> RangeInclusive<usize> {
         let (filling, histories) = (self.filling.borrow(), &self.histories.borrow().0);
         let history = &histories[position];
-        let Some(completed) = self.bucket.completed_at(revision).filter(|_| !claim.is_chosen) else {
+        let Some(completed) = self.bucket.completed_at(revision).filter(|_| !claim.is_within_backup) else {
             return 0..=history.metadata.len() - 1;
         };
         let (first, last) = history.metadata_between(revision, completed).into_inner();

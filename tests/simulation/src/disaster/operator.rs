@@ -7,7 +7,6 @@ use tokio::time::sleep;
 
 use super::bucket::{BucketOutage, ORIGIN, REPLICA};
 use super::commands::{Exit, Process, Terminal, number_after};
-use super::faults::DisasterFault;
 use super::state::{PROBE_KEY, Snapshot};
 use super::{Disaster, Outcome, within};
 use crate::computers;
@@ -19,6 +18,10 @@ const RESTART_PAUSE: Duration = Duration::from_millis(500);
 /// A restore has reached its last step by then.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Without its bucket, a promotion fails within the first time, and succeeds with `--offline` within the second.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
+const OFFLINE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// What is known about one filling of the target, from its empty directories until it opens.
 #[derive(Default)]
 pub struct Filling {
@@ -27,7 +30,11 @@ pub struct Filling {
     /// Which of the two commands the supervisor keeps running.
     pub wants_backup_follow: bool,
     pub wants_restore_follow: bool,
-    pub was_closed: bool,
+    /// `--accept-loss` for `restore --follow`, or nothing.
+    pub follow_flags: String,
+    /// When the target was first seen closed, and whether all its servers must have learned of that.
+    pub closed_since: Option<Duration>,
+    pub is_closed_everywhere: bool,
     /// The highest revision of the target's checkpoint.
     pub loaded: i64,
     /// The position of the source's history when the target had first loaded a backup.
@@ -83,6 +90,7 @@ impl Disaster {
     }
 
     async fn fill(&self, is_standby: bool) -> Outcome {
+        self.bucket.set_lag(self.plan.replica_lag_ms.unwrap_or(0));
         for _ in 0..2 + self.below(7) {
             if !self.plan.follows || self.one_in(4) {
                 self.run_job("create", false).await?;
@@ -127,14 +135,16 @@ impl Disaster {
             }
         }
         let can_be_offline = is_standby && self.filling.borrow().loaded > 0;
-        if can_be_offline && self.plan.faults.contains(&DisasterFault::BucketOutage) && self.one_in(2) {
-            self.bucket.set_outage(Some(BucketOutage::Total));
+        if can_be_offline && self.one_in(3) {
+            self.promote_without_bucket().await?;
+            if self.has_opened().await? {
+                return Ok(true);
+            }
         }
         let (mut flags, mut errors) = (String::new(), Vec::new());
         for _ in 0..ATTEMPTS {
             let exit = self.start_restore(&flags).wait().await?;
             if self.has_opened().await? {
-                self.heal();
                 return Ok(true);
             }
             let Exit::Failure(error) = exit else {
@@ -142,19 +152,39 @@ impl Disaster {
                 return Ok(false);
             };
             flags = self.advice(&error);
-            if flags != "--offline" {
-                self.heal();
-            }
+            self.heal();
             errors.push(error);
             self.wait_up_to(2_000).await;
         }
-        self.heal();
         let filling = self.filling.borrow();
         let has_backup = filling.saved.is_some() || filling.loaded > 0;
         if has_backup && !(filling.has_other_history || filling.bucket_has_lost_files || filling.has_pruned) {
             self.violated("cannot open", format!("no restore succeeds: {errors:#?}"));
         }
         Ok(false)
+    }
+
+    /// The bucket is lost with the source. The promotion fails soon, and names the flag with which it is quick.
+    async fn promote_without_bucket(&self) -> Outcome {
+        self.faults.set(self.faults.get() + 1);
+        self.bucket.set_outage(Some(if self.one_in(4) { BucketOutage::Silent } else { BucketOutage::Total }));
+        for (flags, limit) in [("", FAILURE_TIMEOUT), ("--offline", OFFLINE_TIMEOUT)] {
+            let process = self.start_restore(flags);
+            if !within(limit, || process.exit().is_some()).await {
+                self.violated("needs its bucket", format!("`restore {flags}` takes over {limit:?} without the bucket"));
+            }
+            let Exit::Failure(error) = process.wait().await? else { break };
+            // A standby that was in the middle of a backup needs the rest of it.
+            let is_expected = match flags {
+                "" => error.contains("--offline"),
+                _ => error.contains("has only some of the changes") || self.filling.borrow().has_other_history,
+            };
+            if !is_expected {
+                self.violated("needs its bucket", format!("`restore {flags}` fails without the bucket: {error}"));
+            }
+        }
+        self.heal();
+        Ok(())
     }
 
     /// Kills a restore or promotion at any moment, or in its last step, or restarts servers under it.
@@ -214,7 +244,8 @@ impl Disaster {
                 self.commands.start(Terminal::BackupFollow, self.backup_line(&format!("follow --every {every}s")));
             }
             if self.filling.borrow().wants_restore_follow && has_ended(Terminal::RestoreFollow) {
-                self.commands.start(Terminal::RestoreFollow, self.restore_line("--follow"));
+                let flags = format!("--follow {}", self.filling.borrow().follow_flags);
+                self.commands.start(Terminal::RestoreFollow, self.restore_line(&flags));
             }
             sleep(RESTART_PAUSE).await;
             let follower = self.commands.latest(Terminal::RestoreFollow);
@@ -297,7 +328,7 @@ impl Disaster {
     }
 
     fn restore_line(&self, flags: &str) -> String {
-        let bucket = if self.plan.is_replicated { REPLICA } else { ORIGIN };
+        let bucket = if self.plan.replica_lag_ms.is_some() { REPLICA } else { ORIGIN };
         format!("restore s3://{bucket}/braid {flags} {}", self.target.flags(self.plan.has_auth))
     }
 }

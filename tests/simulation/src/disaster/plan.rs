@@ -16,8 +16,8 @@ pub struct DisasterPlan {
     pub workload: Workload,
     /// Whether `backup follow` runs. `backup create` runs in any case.
     pub follows: bool,
-    /// Whether the target reads a replica of the bucket, to which each file is copied separately.
-    pub is_replicated: bool,
+    /// If the target reads a replica of the bucket: the longest time until a file arrives there, in milliseconds.
+    pub replica_lag_ms: Option<u64>,
     pub faults: Vec<DisasterFault>,
 }
 
@@ -32,7 +32,7 @@ impl DisasterPlan {
             has_jwt: below(2) == 0,
             workload: [Workload::Mixed, Workload::Mixed, Workload::Overwrites, Workload::Creates][below(4)],
             follows: below(2) == 0,
-            is_replicated: below(3) == 0,
+            replica_lag_ms: [None, None, Some(500), Some(8_000)][below(4)],
             faults: DisasterFault::ALL.into_iter().filter(|_| below(3) == 0).collect(),
         }
     }

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
 use braid_proto::etcd::etcdserverpb::{
-    LeaseLeasesRequest, PutRequest, RangeRequest, RequestOp, ResponseOp, SnapshotRequest, TxnRequest,
+    LeaseLeasesRequest, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest,
 };
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::restoration_client::RestorationClient;
@@ -19,10 +18,13 @@ use super::session::{ATTEMPT_TIMEOUT, Session};
 use super::state::{PROBE_KEY, all_keys};
 use super::watch::watch_all;
 use super::{Disaster, Outcome};
+use crate::computers;
 use crate::net::ComputerId;
 
 /// The longest pause between two probes of one client, in milliseconds.
 const PAUSE_MS_MAX: u64 = 600;
+/// Every server knows by then that its cluster is closed. Nothing may be loaded before that.
+const CLOSING_TIME: Duration = Duration::from_secs(3);
 /// How often the target's checkpoint is read.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -34,7 +36,6 @@ enum Probe {
     Put,
     Watch,
     LeaseList,
-    Snapshot,
     ReadVersions,
     ReadOthers,
 }
@@ -42,16 +43,7 @@ enum Probe {
 /// Each server has a client for each of these lists. A serializable get needs no quorum, so one is always under way during a restart.
 const CLIENTS: [&[Probe]; 2] = [
     &[Probe::SerializableGet],
-    &[
-        Probe::Get,
-        Probe::Txn,
-        Probe::Put,
-        Probe::Watch,
-        Probe::LeaseList,
-        Probe::Snapshot,
-        Probe::ReadVersions,
-        Probe::ReadOthers,
-    ],
+    &[Probe::Get, Probe::Txn, Probe::Put, Probe::Watch, Probe::LeaseList, Probe::ReadVersions, Probe::ReadOthers],
 ];
 
 impl Disaster {
@@ -76,8 +68,12 @@ impl Disaster {
         });
         let GetRestoreResponse { checkpoint, is_unfinished, .. } = asked.await?.into_inner();
         let mut filling = self.filling.borrow_mut();
-        filling.was_closed |= is_unfinished;
-        filling.loaded = filling.loaded.max(checkpoint.and_then(|it| it.progress).map_or(0, |done| done.revision));
+        let done = checkpoint.and_then(|checkpoint| checkpoint.progress).unwrap_or_default();
+        if is_unfinished {
+            let since = *filling.closed_since.get_or_insert(computers::elapsed());
+            filling.is_closed_everywhere |= done.sent > 0 || computers::elapsed() > since + CLOSING_TIME;
+        }
+        filling.loaded = filling.loaded.max(done.revision);
         let current = self.histories.borrow().position();
         if filling.loaded > 0 && *filling.followed.get_or_insert(current) == current {
             filling.loaded_of_followed = filling.loaded;
@@ -89,7 +85,7 @@ impl Disaster {
         let session = Session::anonymous(server);
         loop {
             self.wait_up_to(PAUSE_MS_MAX).await;
-            let (was_closed, loaded) = (self.filling.borrow().was_closed, self.filling.borrow().loaded);
+            let (was_closed, loaded) = (self.filling.borrow().is_closed_everywhere, self.filling.borrow().loaded);
             let probe = probes[self.below(probes.len() as u64) as usize];
             if !was_closed || !matches!(timeout(ATTEMPT_TIMEOUT, probe.send(&session, loaded)).await, Ok(Ok(true))) {
                 continue;
@@ -130,10 +126,6 @@ impl Probe {
                 false
             }
             Self::LeaseList => !session.leases().lease_leases(LeaseLeasesRequest {}).await?.get_ref().leases.is_empty(),
-            Self::Snapshot => {
-                let mut maintenance = MaintenanceClient::new(session.channel.clone());
-                maintenance.snapshot(SnapshotRequest {}).await?.into_inner().message().await?.is_some()
-            }
             Self::ReadVersions => {
                 let request = ReadVersionsRequest { revision: loaded, ordered: true, ..Default::default() };
                 let first = archival.read_versions(request).await?.into_inner().message().await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use braid_proto::pb::HealthRequest;
 use tokio::time::{Instant, sleep};
 
-use super::commands::{Exit, Terminal};
+use super::commands::{Exit, Terminal, number_after};
 use super::session::SiteClient;
 use super::{Disaster, Outcome, within};
 
@@ -29,7 +29,8 @@ impl Disaster {
             within(CATCH_UP_TIMEOUT, has_caught_up).await;
         }
         let (target, loaded) = (&self.target.client, self.filling.borrow().loaded);
-        if !has_caught_up() {
+        // After a rollback, the standby may be ahead of its source.
+        if !has_caught_up() || self.has_what_source_lost() {
             if !has_other_history {
                 let output = self.commands.latest(Terminal::RestoreFollow).map(|it| it.output()).unwrap_or_default();
                 let last = output.lines().last().unwrap_or_default();
@@ -38,6 +39,9 @@ impl Disaster {
             }
             if !becomes(target, "standby", true, HEALTH_TIMEOUT).await? {
                 self.violated("untrue health", format!("a standby that stays at revision {loaded} is healthy"));
+            }
+            if self.one_in(2) {
+                self.accept_loss(revision).await;
             }
         } else if !has_other_history {
             if !becomes(target, "standby", false, HEALTH_TIMEOUT).await? {
@@ -48,6 +52,27 @@ impl Disaster {
             }
         }
         Ok(())
+    }
+
+    /// Whether the standby has loaded changes that a recovery or a rollback has undone since.
+    pub(super) fn has_what_source_lost(&self) -> bool {
+        let (filling, histories) = (self.filling.borrow(), self.histories.borrow());
+        filling.followed.is_some_and(|followed| {
+            let history = &histories.0[followed];
+            let kept =
+                history.lost_after.filter(|kept| followed < histories.position() && *kept < filling.loaded_of_followed);
+            kept.is_some_and(|kept| history.keys_at(kept) != history.keys_at(filling.loaded_of_followed))
+        })
+    }
+
+    /// Lets the standby cross over to the source's new history, if its command offers that. It may still refuse.
+    async fn accept_loss(&self, revision: i64) {
+        let output = self.commands.latest(Terminal::RestoreFollow).map(|it| it.output()).unwrap_or_default();
+        if let Some(own) = number_after(&output, "--accept-loss ") {
+            self.filling.borrow_mut().follow_flags = format!("--accept-loss {own}");
+            self.commands.kill(Terminal::RestoreFollow);
+            within(CATCH_UP_TIMEOUT, || self.filling.borrow().loaded >= revision).await;
+        }
     }
 
     /// Stops `backup follow` for good, while clients go on writing.

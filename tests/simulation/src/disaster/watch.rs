@@ -1,8 +1,6 @@
 //! Watches of all keys. One records the source's history. Others are resumed after a recovery, a restore or an import, as by a client with
 //! a cache, and must get every change, or "compacted".
 
-use std::time::Duration;
-
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -14,7 +12,6 @@ use super::history::{apply, revision_of};
 use super::session::{Session, SiteClient};
 use super::state::{PROBE_KEY, Snapshot, differences};
 use super::{Disaster, Outcome};
-use crate::computers;
 
 impl Disaster {
     /// Makes one more write, and records the source's history up to it. Returns its revision.
@@ -55,7 +52,6 @@ impl Disaster {
 impl SiteClient {
     /// The events after the revision `after`, up to the write at `last`. `None`: they are compacted.
     async fn events(&self, after: i64, last: i64) -> Outcome<Option<Vec<Event>>> {
-        let begun: Duration = computers::elapsed();
         let watched = self.call("watch all keys", async |session| {
             let (mut responses, mut events) = (watch_all(&session, after + 1).await?, Vec::new());
             while events.last().map_or(after, revision_of) < last {
@@ -70,7 +66,7 @@ impl SiteClient {
             events.retain(|event| revision_of(event) <= last);
             Ok(Some(events))
         });
-        watched.await.map_err(|why| format!("{why} (from revision {after} to {last}, since {begun:?})"))
+        watched.await.map_err(|why| format!("{why} (from revision {after} to {last})"))
     }
 }
 
