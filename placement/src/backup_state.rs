@@ -3,14 +3,18 @@
 //! A hold belongs to the running calls that read a revision, or to a backup destination. The latter is like a replication slot: it stays
 //! at the last saved revision between two backups.
 //!
+//! The record of a destination also says which further backups are expected ([`expected`]), and stays for that after its hold has expired.
+//!
 //! Holds expire by the leader's wall clock. A wrong clock can fail a backup but not corrupt it: every page carries its store's floor.
 
 pub mod checkpoint;
+pub mod expected;
+pub mod standby;
 
 use std::time::Duration;
 
 use braid_proto::pb::destination_hold_request::Change as HoldChange;
-use braid_proto::pb::{DestinationHold, DestinationHoldRequest, HeldRevisions, HistoryHold, Standby};
+use braid_proto::pb::{DestinationHold, DestinationHoldRequest, HeldRevisions, HistoryHold, RestoreCheckpoint};
 
 use crate::state::PlacementState;
 
@@ -20,8 +24,6 @@ const ACTIVE: Duration = Duration::from_secs(60);
 const OUTAGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Beyond this many holds, the one that expires first is dropped.
 const HOLDS_MAX: usize = 64;
-/// A standby that lags by more has a backlog.
-const STANDBY_LAG_USUAL: Duration = Duration::from_secs(20);
 
 /// A renewal in the future ages too, so that a clock that was far ahead leaves no lasting hold.
 fn age(hold: &HistoryHold, now_ms: u64) -> Duration {
@@ -41,7 +43,7 @@ pub fn time_left(hold: &HistoryHold, now_ms: u64) -> Duration {
 
 /// Creates or renews the hold of the running calls that read `revision`. It ends only by expiring, because several calls may share it.
 pub fn hold(holds: &mut Vec<HistoryHold>, revision: i64, now_ms: u64) {
-    holds.retain(|hold| !time_left(hold, now_ms).is_zero());
+    remove_expired(holds, now_ms);
     match holds.iter_mut().find(|hold| hold.revision == revision && hold.destination.is_none()) {
         Some(hold) => hold.renewed_ms = now_ms,
         None => holds.push(HistoryHold { revision, renewed_ms: now_ms, destination: None }),
@@ -49,69 +51,92 @@ pub fn hold(holds: &mut Vec<HistoryHold>, revision: i64, now_ms: u64) {
     limit(holds, now_ms);
 }
 
-/// A destination has at most one hold, which all its commands share. None of them shortens it.
-pub fn hold_for_destination(holds: &mut Vec<HistoryHold>, request: DestinationHoldRequest, now_ms: u64) {
+/// Whether `hold` keeps history. One below `floor`, the highest floor of any store, has given way: no backup can continue from it.
+pub fn is_effective(hold: &HistoryHold, floor: i64, now_ms: u64) -> bool {
+    !time_left(hold, now_ms).is_zero() && (hold.destination.is_none() || hold.revision >= floor - 1)
+}
+
+fn is_expected(hold: &HistoryHold) -> bool {
+    hold.destination.as_ref().is_some_and(|destination| !destination.expected.is_empty())
+}
+
+fn remove_expired(holds: &mut Vec<HistoryHold>, now_ms: u64) {
+    holds.retain(|hold| is_expected(hold) || !time_left(hold, now_ms).is_zero());
+}
+
+/// A destination has at most one record, which all its commands share. None of them shortens its hold.
+pub fn hold_for_destination(holds: &mut Vec<HistoryHold>, request: DestinationHoldRequest, floor: i64, now_ms: u64) {
     let DestinationHoldRequest { destination: name, change: Some(change), ttl_ms } = request else { return };
-    holds.retain(|hold| !time_left(hold, now_ms).is_zero());
-    let at = holds.iter().position(|hold| hold.destination.as_ref().is_some_and(|held| held.name == name));
-    let old = at.map(|at| holds.remove(at)).unwrap_or_default();
-    let left_ms = at.map_or(0, |_| time_left(&old, now_ms).as_millis() as u64);
-    let DestinationHold { set_ms, is_lasting, .. } = old.destination.clone().unwrap_or_default();
-    let may_renew = at.is_some() && now_ms.abs_diff(set_ms) < ttl_ms.max(OUTAGE_MAX.as_millis() as u64);
-    let (revision, set_ms, is_lasting) = match change {
-        HoldChange::Saved(revision) if is_lasting || ttl_ms > 0 => (revision, now_ms, true),
-        HoldChange::Saved(_) | HoldChange::Forget(_) => return,
-        // If the full backup fails, the chain before it still needs a lasting hold.
-        HoldChange::Begin(revision) if !is_lasting && revision != old.revision => (revision, now_ms, false),
-        HoldChange::Begin(_) | HoldChange::Renew(_) if may_renew => (old.revision, set_ms, is_lasting),
-        HoldChange::Begin(_) | HoldChange::Renew(_) => {
-            if let Some(at) = at {
-                holds.insert(at, old);
-            }
-            return;
-        }
+    let name = match &change {
+        HoldChange::Report(report) => expected::destination_of(report).to_owned(),
+        _ => name,
     };
-    let destination = Some(DestinationHold { name, ttl_ms: ttl_ms.max(left_ms), set_ms, is_lasting });
-    holds.push(HistoryHold { revision, renewed_ms: now_ms, destination });
+    remove_expired(holds, now_ms);
+    let at = holds.iter().position(|hold| hold.destination.as_ref().is_some_and(|held| held.name == name));
+    let old = at.map(|at| holds.remove(at));
+    let mut expected = old.iter().flat_map(|old| &old.destination).flat_map(|old| old.expected.clone()).collect();
+    let old = old.filter(|old| is_effective(old, floor, now_ms));
+    let mut new = match change {
+        HoldChange::Forget(_) => return,
+        HoldChange::Report(report) => {
+            expected::on_report(&mut expected, &report, now_ms);
+            old
+        }
+        change => changed_hold(old, &change, ttl_ms, now_ms),
+    }
+    .unwrap_or_default();
+    let destination = new.destination.get_or_insert_default();
+    (destination.name, destination.expected) = (name, expected);
+    holds.insert(at.unwrap_or(holds.len()), new);
+    remove_expired(holds, now_ms);
     limit(holds, now_ms);
 }
 
+/// The hold of a destination after `change`; `None` if it has none.
+fn changed_hold(old: Option<HistoryHold>, change: &HoldChange, ttl_ms: u64, now_ms: u64) -> Option<HistoryHold> {
+    let (held, left_ms) = old.as_ref().map_or((0, 0), |old| (old.revision, time_left(old, now_ms).as_millis() as u64));
+    let destination = old.as_ref().and_then(|old| old.destination.as_ref());
+    let (set_ms, is_lasting) = destination.map_or((0, false), |it| (it.set_ms, it.is_lasting));
+    let may_renew = old.is_some() && now_ms.abs_diff(set_ms) < ttl_ms.max(OUTAGE_MAX.as_millis() as u64);
+    let (revision, set_ms, is_lasting) = match *change {
+        HoldChange::Saved(revision) if is_lasting || ttl_ms > 0 => (revision, now_ms, true),
+        HoldChange::Saved(_) => return None,
+        // If the full backup fails, the chain before it still needs a lasting hold.
+        HoldChange::Begin(revision) if !is_lasting && revision != held => (revision, now_ms, false),
+        HoldChange::Begin(_) | HoldChange::Renew(_) if may_renew => (held, set_ms, is_lasting),
+        _ => return old,
+    };
+    let destination = DestinationHold { ttl_ms: ttl_ms.max(left_ms), set_ms, is_lasting, ..DestinationHold::default() };
+    Some(HistoryHold { revision, renewed_ms: now_ms, destination: Some(destination) })
+}
+
 fn limit(holds: &mut Vec<HistoryHold>, now_ms: u64) {
-    holds.sort_by_key(|hold| std::cmp::Reverse((is_active(hold, now_ms), time_left(hold, now_ms))));
+    holds.sort_by_key(|hold| std::cmp::Reverse((is_active(hold, now_ms), is_expected(hold), time_left(hold, now_ms))));
     holds.truncate(HOLDS_MAX);
 }
 
 /// What stores are told.
-pub fn held_revisions(holds: &[HistoryHold], now_ms: u64) -> HeldRevisions {
+pub fn held_revisions(holds: &[HistoryHold], floor: i64, now_ms: u64) -> HeldRevisions {
     let oldest = |active: bool| {
-        let counts = |hold: &&HistoryHold| is_active(hold, now_ms) == active && !time_left(hold, now_ms).is_zero();
+        let counts = |hold: &&HistoryHold| is_active(hold, now_ms) == active && is_effective(hold, floor, now_ms);
         holds.iter().filter(counts).map(|hold| hold.revision).min()
     };
     HeldRevisions { active: oldest(true), interrupted: oldest(false) }
 }
 
-/// The state of this cluster as a standby; `None` if it is not one, or was promoted.
-pub fn standby(state: &PlacementState) -> Option<Standby> {
-    state.restore().checkpoint.as_ref().filter(|_| state.closed_by().restore)?.standby
+/// The checkpoint of the restore that has closed the cluster.
+pub fn unfinished(state: &PlacementState) -> Option<&RestoreCheckpoint> {
+    state.restore().checkpoint.as_ref().filter(|_| state.closed_by().restore)
 }
 
-/// Whether a check of the restored keys has failed, or a recovery may have lost some. A standby cannot be promoted then.
-pub fn keys_differ(state: &PlacementState) -> bool {
-    state.restore().checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.keys_differ)
-}
-
-/// How far a standby lags behind its backups; `None` until it has caught up for the first time.
-pub fn standby_lag(standby: &Standby, now_ms: u64) -> Option<Duration> {
-    (standby.synced_ms > 0).then(|| Duration::from_millis(now_ms.saturating_sub(standby.synced_ms)))
+pub fn is_migrating(state: &PlacementState) -> bool {
+    unfinished(state).is_some_and(|checkpoint| checkpoint.is_migration)
 }
 
 /// Whether a restore loads at full speed and in key order, which makes sizes and loads misleading. A standby does so only while it lags.
 pub fn is_loading(state: &PlacementState, now_ms: u64) -> bool {
-    state.closed_by().restore && !standby(state).is_some_and(|standby| keeps_up(&standby, now_ms))
-}
-
-fn keeps_up(standby: &Standby, now_ms: u64) -> bool {
-    standby_lag(standby, now_ms).is_some_and(|lag| lag <= STANDBY_LAG_USUAL)
+    let keeps_up = unfinished(state).and_then(|it| it.standby).is_some_and(|it| standby::keeps_up(&it, now_ms));
+    state.closed_by().restore && !keeps_up && !is_migrating(state)
 }
 
 /// See [`braid_proto::pb::DestinationHoldResponse::history_id`]. Each recovery of regions gives them a higher epoch than any before.
@@ -127,14 +152,8 @@ mod tests {
     const MINUTE: u64 = 60_000;
 
     fn held(holds: &[HistoryHold], now_ms: u64) -> (Option<i64>, Option<i64>) {
-        let held = held_revisions(holds, now_ms);
+        let held = held_revisions(holds, 0, now_ms);
         (held.active, held.interrupted)
-    }
-
-    #[test]
-    fn standby_with_a_backlog_does_not_keep_up() {
-        let at = |synced_ms| keeps_up(&Standby { synced_ms, ..Standby::default() }, 10 * MINUTE);
-        assert_eq!([0, 9 * MINUTE, 10 * MINUTE - 7_000].map(at), [false, false, true]);
     }
 
     #[test]
@@ -154,6 +173,7 @@ mod tests {
         hold_for_destination(
             holds,
             DestinationHoldRequest { destination, change: Some(change), ttl_ms },
+            0,
             minute * MINUTE,
         );
     }
@@ -195,6 +215,35 @@ mod tests {
         assert_ne!(recovered, first);
         _ = state.apply(Op::Recover(Recovery::default()));
         assert_eq!(history_id(&state, 1), recovered);
+    }
+
+    #[test]
+    fn hold_that_has_given_way_keeps_no_later_history_and_hides_no_other_hold() {
+        let mut holds = Vec::new();
+        let mut change = |destination: &str, change, floor| {
+            let request =
+                DestinationHoldRequest { destination: destination.into(), change: Some(change), ttl_ms: MINUTE };
+            hold_for_destination(&mut holds, request, floor, 0);
+            [0, 20, 40].map(|floor| held_revisions(&holds, floor, 0).interrupted)
+        };
+        change("old", HoldChange::Saved(5), 0);
+        assert_eq!(change("new", HoldChange::Saved(30), 0), [Some(5), Some(30), None]);
+        assert_eq!(change("old", HoldChange::Begin(25), 20), [Some(25), Some(25), None]);
+    }
+
+    #[test]
+    fn backups_are_expected_after_their_hold_has_expired_until_they_are_forgotten() {
+        let mut holds = Vec::new();
+        let report = braid_proto::pb::FollowingBackup { place: "bucket".to_owned(), ..Default::default() };
+        change(&mut holds, HoldChange::Report(report), 0, 1);
+        change(&mut holds, HoldChange::Saved(5), 90, 1);
+        let month = 30 * 24 * 60;
+        hold(&mut holds, 7, month * MINUTE);
+        change(&mut holds, HoldChange::Renew(true), 90, month);
+        assert_eq!(held(&holds, month * MINUTE), (Some(7), None));
+        assert_eq!(expected::late(&holds, month * MINUTE).count(), 1);
+        change(&mut holds, HoldChange::Forget(true), 0, month);
+        assert_eq!(expected::late(&holds, month * MINUTE).count(), 0);
     }
 
     #[test]

@@ -66,6 +66,8 @@ pub struct LeaderCache {
     /// A client is waiting until stores have dropped all history below this revision. 0: none has asked for that. Stores learn it from the
     /// responses to their heartbeats. A client that still waits asks the next leader again.
     pub drop_below: i64,
+    /// The highest revision below which some store has let go of its history.
+    pub history_floor: i64,
     /// The load of the regions over time.
     pub heat: HeatmapHistory,
     /// How much of each quota is used.
@@ -92,6 +94,7 @@ impl LeaderCache {
             liveness: LivenessTracker::new(now),
             dispatch: OperatorDispatcher::new(setup, first, now),
             drop_below: 0,
+            history_floor: 0,
             heat: HeatmapHistory::default(),
             quotas: QuotaTracker::new(now),
             is_used: false,
@@ -360,11 +363,11 @@ impl PlacementContext {
         self.versions.refusal(&member.name, PeerRelease::of_member(&says)).map_or(Ok(says), Err)
     }
 
-    /// The term in which this member leads, if it has the lease for it.
+    /// The term in which this member leads, if it has heard from a quorum recently. After a pause, another member may lead all the same.
     pub fn leader_term(&self) -> Option<Term> {
         let handle = self.replica.handle()?;
         let PlacementRole::Leads(term) = *self.replica.role().borrow() else { return None };
-        (handle.lease(term) && self.may_lead()).then_some(term)
+        (handle.has_quorum(term) && self.may_lead()).then_some(term)
     }
 
     /// Whether this member still leads in `term`, as far as it knows.
@@ -372,8 +375,25 @@ impl PlacementContext {
         *self.replica.role().borrow() == PlacementRole::Leads(term)
     }
 
-    /// The header of an answer, and the term in which this member leads. Without the leader lease the header is a refusal.
+    /// Like [`Self::header`], once a quorum has confirmed this member. State that is read afterwards includes every change that was
+    /// acknowledged before the call (rule O8).
+    pub async fn confirmed_header(&self) -> (PlacementHeader, Option<Term>) {
+        let mut term = self.leader_term();
+        if let Some(claimed) = term
+            && !self.sequencer.confirm(claimed).await
+        {
+            term = None;
+        }
+        self.header_in(term)
+    }
+
+    /// The header of an answer, and [`Self::leader_term`]. Without a term the header is a refusal. This is for periodic requests, and for
+    /// answers that may be old.
     pub fn header(&self) -> (PlacementHeader, Option<Term>) {
+        self.header_in(self.leader_term())
+    }
+
+    fn header_in(&self, term: Option<Term>) -> (PlacementHeader, Option<Term>) {
         let (cluster_id, generation) = (self.cluster_id.0, self.generation().0);
         let versions = self.replica.read(PlacementState::version_state);
         let header = PlacementHeader {
@@ -385,7 +405,7 @@ impl PlacementContext {
             min_release: versions.map_or(0, |state| state.min_release.to_wire()),
             ..Default::default()
         };
-        match self.leader_term() {
+        match term {
             Some(term) => (PlacementHeader { leader: self.member, ..header }, Some(term)),
             None => {
                 let leader = self.leader().unwrap_or_default();

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use braid_common::backup_status::BackupTracker;
 use braid_planner::StoreAvailability;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{
@@ -109,15 +108,13 @@ pub struct LivenessTracker {
     proxies: BTreeMap<u64, LastProxyHeartbeat>,
     /// The last sign of a restore, or `since`.
     restore_heard: Instant,
-    /// Backups that follow the cluster, as reported by proxies.
-    pub backups: BackupTracker,
 }
 
 impl LivenessTracker {
     /// A leader that starts to receive reports.
     pub fn new(now: Instant) -> Self {
         let (stores, starts, proxies) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let (before, backups) = (EarlierLeaders::default(), BackupTracker::default());
+        let before = EarlierLeaders::default();
         Self {
             since: now,
             ran_at: now,
@@ -128,7 +125,6 @@ impl LivenessTracker {
             before,
             proxies,
             restore_heard: now,
-            backups,
         }
     }
 
@@ -353,7 +349,6 @@ impl LivenessTracker {
     }
 
     pub fn on_proxy_heartbeat(&mut self, beat: &ProxyHeartbeatRequest, now: Instant) {
-        self.backups.merge_reports(&beat.backups, now);
         if beat.restoring {
             self.note_restore(now);
         }

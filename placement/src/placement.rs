@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_auth::AuthStore;
 use braid_common::generation::GenerationTracker;
 use braid_common::version_tracker::VersionTracker;
 use braid_host::config::{HostConfig, HostTiming};
@@ -18,6 +19,7 @@ use braid_proto::id::{ClusterId, PeerId, Term};
 use braid_proto::pb::admin_server::AdminServer;
 use braid_proto::pb::backup_state_server::BackupStateServer;
 use braid_proto::pb::comparison_server::ComparisonServer;
+use braid_proto::pb::credentials_server::CredentialsServer;
 use braid_proto::pb::insight_server::InsightServer;
 use braid_proto::pb::members_server::MembersServer;
 use braid_proto::pb::placement_server::PlacementServer;
@@ -88,6 +90,8 @@ pub struct PlacementConfig {
     pub replicas: usize,
     /// In a growing cluster, how many replicas each region gets once there are enough stores, unless it has a setting of its own.
     pub replicas_max: usize,
+    /// Whether the operator has chosen these numbers. Otherwise the replication factor follows the cluster's growth.
+    pub has_replicas_flag: bool,
     /// Whether peer URLs have `https://`.
     pub has_peer_tls: bool,
     /// The internal keys at which the key space is split when the cluster starts.
@@ -157,6 +161,7 @@ impl PlacementDriver {
     ) -> Result<Self, PlacementError> {
         let plan = check(&config)?;
         let mut setup = DispatchConfig::new(config.replicas.min(config.replicas_max));
+        setup.has_replicas_flag = config.has_replicas_flag;
         setup.replica_check = config.replica_check;
         setup.has_auto_compaction = config.auto_compaction != AutoCompaction::Off;
         (tuning.setup)(&mut setup);
@@ -228,6 +233,7 @@ impl PlacementDriver {
         let context = || Arc::clone(&self.context);
         let placement = PlacementServer::new(PlacementService::new(context()));
         let admin = AdminServer::new(AuditedAdmin(AdminService::new(context())));
+        let backup_state = BackupStateServer::new(PlacementService::new(context()));
         let knows = context();
         routes
             .add_service(RelayService::new(move |address| knows.has_process_at(address)))
@@ -237,7 +243,8 @@ impl PlacementDriver {
             ))
             .add_service(self.context.last_hour.thread().serve(InsightServer::new(PlacementService::new(context()))))
             .add_service(self.planning.serve(ComparisonServer::new(PlacementService::new(context()))))
-            .add_service(self.planning.serve(BackupStateServer::new(PlacementService::new(context()))))
+            .add_service(self.planning.serve(backup_state.max_decoding_message_size(MESSAGE_BYTES_MAX)))
+            .add_service(CredentialsServer::new(PlacementService::new(context())))
             .add_service(SequencerServer::new(SequencerService::new(Arc::clone(&self.context.sequencer))))
             .add_service(self.planning.serve(UsersServer::new(PlacementService::new(context()))))
             .add_service(self.planning.serve(admin.max_encoding_message_size(MESSAGE_BYTES_MAX)))
@@ -256,6 +263,11 @@ impl PlacementDriver {
     /// The proxies in the clients' member list, as far as this member knows.
     pub fn proxies(&self) -> Vec<ProxyMember> {
         self.context.replica.read(|state| state.proxies().cloned().collect())
+    }
+
+    /// Users and roles, as far as this member knows.
+    pub fn users(&self) -> AuthStore {
+        self.context.replica.read(|state| state.users().clone())
     }
 
     /// The list of members, once it has been changed, and its later changes.
@@ -613,6 +625,7 @@ async fn lead(context: &PlacementContext, term: Term) {
         dispatch::run::run(context, term),
         membership::leave::run(context, term),
         membership::change::end_surges(context, term),
+        membership::growth::run(context, term),
         crate::service::admin::unsafe_recovery::run_unattended(context, term),
         upgrade::run(context, term),
         users::renew_keys(context, term)

@@ -110,9 +110,9 @@ fn respond(context: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> 
     let serves = members.contains_key(&context.member)
         && leader_cache.liveness.proxy_unresponsive_for(context.member, now) < PROXY_DOWN;
     let leader_member = if serves { context.member } else { advertised_leader(context.member, &up) };
-    let (members, alarms, closed_by) = context.replica.read(|state| {
+    let (members, alarms, closed_by, is_migration) = context.replica.read(|state| {
         let members = with_member_list(state.member_list(), members, context.has_peer_tls);
-        (members, old_forms::write::proxy_alarms(state), state.closed_by())
+        (members, old_forms::write::proxy_alarms(state), state.closed_by(), crate::backup_state::is_migrating(state))
     });
     ProxyHeartbeatResponse {
         members,
@@ -126,7 +126,7 @@ fn respond(context: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> 
             .replica
             .read(|state| full_stores(state.present_stores().map(|record| &record.store), &leader_cache.liveness, now)),
         blocked: leader_cache.quotas.blocked_prefixes(),
-        backups: leader_cache.liveness.backups.to_reports(now),
+        is_migration,
         restoring: leader_cache.liveness.is_restoring(now),
         readiness: Some(readiness),
         ..Default::default()

@@ -6,19 +6,19 @@
 //!  begin(term, applied record)      ┐             ┌ Window{epoch, end}: to be committed by placement's group
 //!  on_window(window, committed)     │             │ SequencerStarted{holes}: it serves from now on
 //!  prepare(request) ──pause──┐      ├─ Sequencer ─┤
-//!  release(prepared, lease) ◄┘      │             │ NumberResponse: numbers, or a refusal that says what to do
+//!  release(prepared, leads) ◄┘      │             │ NumberResponse: numbers, or a refusal that says what to do
 //!  stop() / step_down(leader)       ┘             └ SequencerHandover{last}: to be committed before leadership is transferred
 //! ```
 //!
 //! From one change of leader to the next:
 //!
-//! 1. `begin`: this member leads and has applied the first entry of its term, and the previous leader's lease has expired: before
-//!    that, no member could be elected (rule N4). The sequencer answers nothing yet. Its first effect is a window for a new epoch.
+//! 1. `begin`: this member leads and has applied the first entry of its term (rule N4).
+//!    The sequencer answers nothing yet. Its first effect is a window for a new epoch.
 //! 2. `on_window`: that window is committed. The counter starts at the end of all earlier windows, or higher if a store has heard more.
 //!    After a recovery, the first window waits for `on_all_stores_reported`, and lies far above all that the stores hold (rule G2).
 //! 3. `prepare` takes a request, compares what its sender has heard with the counter, and assigns a block.
-//! 4. The caller checks the leader lease *afterwards*: only then is it certain that the counter was the newest one.
-//! 5. `release` creates the answer, or withholds it if the lease had expired or another member has taken over since (rule N3).
+//! 4. The caller confirms that this member still led after the request was made: only then had no successor assigned anything before it.
+//! 5. `release` creates the answer, or withholds it if that failed or another member has taken over since (rule N3).
 //! 6. `next_window` requests the next window when half of the current one is used, so that numbers do not wait for raft.
 //! 7. `stop` ends this for good and returns the exact last revision; the successor starts there, without a hole.
 //!
@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use braid_common::generation::Generation;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, Term};
+use braid_proto::loss;
 use braid_proto::pb::number_response::Refusal;
 use braid_proto::pb::{NumberRequest, NumberResponse};
 use braid_world::sabotage;
@@ -39,7 +40,7 @@ mod window;
 pub use response_cache::{AssignedBlock, LastResponse};
 use response_cache::{LastResponses, RequestNovelty};
 use window::WindowLength;
-pub use window::{SKIPPED, WINDOW_MAX, WINDOW_MIN, WindowRecord};
+pub use window::{WINDOW_MAX, WINDOW_MIN, WindowRecord};
 
 #[cfg(test)]
 mod tests;
@@ -55,8 +56,8 @@ const ABOVE_MAX: i64 = i64::MAX / 2;
 pub struct RevisionMarks {
     /// The newest compacted revision; `None` if there was no compaction.
     pub compacted: Option<Revision>,
-    /// The revision of users and roles.
-    pub auth_revision: u64,
+    /// The version of users and roles. Writes that an older one has authorised get no number (rule A1).
+    pub auth_version: u64,
 }
 
 impl RevisionMarks {
@@ -107,7 +108,7 @@ pub struct SequencerHandover {
     pub answers: Vec<LastResponse>,
 }
 
-/// A request that has its block and is waiting for the lease check.
+/// A request that has its block and is waiting for the confirmation.
 #[derive(Debug)]
 #[must_use = "a prepared request holds numbers; release it"]
 pub struct PreparedAssignment {
@@ -119,9 +120,14 @@ pub struct PreparedAssignment {
 }
 
 impl PreparedAssignment {
-    /// The term whose leader lease must be checked before [`Sequencer::release`].
+    /// The term that must be confirmed before [`Sequencer::release`].
     pub fn term(&self) -> Term {
         self.term
+    }
+
+    /// Whether the sequencer stops once this is released with a confirmation.
+    pub fn is_behind(&self) -> bool {
+        matches!(self.outcome, Err(Refusal::Behind(_)))
     }
 }
 
@@ -160,12 +166,14 @@ pub struct Sequencer {
     length: WindowLength,
     clients: LastResponses,
     marks: RevisionMarks,
-    /// Whether the lease has held at least once in this term. Before that, a missing lease does not mean that another member leads.
-    had_lease: bool,
+    /// Whether this term was confirmed at least once. Before that, a failed confirmation does not mean that another member leads.
+    was_confirmed: bool,
     /// Since when it has had no window to assign numbers from.
     stalled_since: Option<Duration>,
     /// The time at the last call of [`Sequencer::begin`] or [`Sequencer::expire_idle_clients`].
     now: Duration,
+    /// The time of day at the last call of [`Sequencer::set_time_of_day`]. It only decides how many revisions a recovery skips.
+    unix_ms: u64,
 }
 
 /// What the requests that did not fit into the window need from the next one.
@@ -224,8 +232,8 @@ impl SequencerStartup {
     }
 
     /// Goes on far above `revision`, because clients may have seen more than any store that is left. These are not counted as holes.
-    fn skip(&mut self, revision: Revision) {
-        self.given = self.before.1.max(Revision(revision.0.saturating_add(SKIPPED)));
+    fn skip(&mut self, revision: Revision, unix_ms: u64) {
+        self.given = self.before.1.max(Revision(loss::next_revision(revision.0, unix_ms)));
         (self.before.1, self.awaits_stores) = (self.given, false);
     }
 
@@ -258,9 +266,10 @@ impl Sequencer {
             length: WindowLength::new(WINDOW_MIN, initial, Duration::ZERO),
             clients: LastResponses::default(),
             marks: RevisionMarks::default(),
-            had_lease: false,
+            was_confirmed: false,
             stalled_since: None,
             now: Duration::ZERO,
+            unix_ms: 0,
         }
     }
 
@@ -281,10 +290,23 @@ impl Sequencer {
         self.asked = false;
         self.demand = WindowDemand::NONE;
         self.uncounted = false;
-        self.had_lease = false;
+        self.was_confirmed = false;
         (self.stalled_since, self.now) = (Some(now), now);
         self.length = WindowLength::new(record.end.0 - record.given.0, record.end, now);
         self.clients = LastResponses::from_handover(&record.answers, now);
+    }
+
+    pub fn set_time_of_day(&mut self, unix_ms: u64) {
+        self.unix_ms = unix_ms;
+    }
+
+    /// Assigns `count` revisions to nobody, and returns the last one. `None`: it does not serve, or its window is too short at the moment.
+    pub fn waste(&mut self, count: i64) -> Option<Revision> {
+        let last = Revision(self.counter.0 + count);
+        (matches!(self.phase, SequencerPhase::Serving) && last <= self.end).then(|| {
+            self.counter = last;
+            last
+        })
     }
 
     /// Every store has reported its newest revision, or is unresponsive.
@@ -292,7 +314,7 @@ impl Sequencer {
         if let SequencerPhase::Starting(start) = &mut self.phase
             && start.awaits_stores
         {
-            start.skip(start.max_seen.1);
+            start.skip(start.max_seen.1, self.unix_ms);
         }
     }
 
@@ -301,6 +323,8 @@ impl Sequencer {
         if term >= self.term {
             self.term = term;
             self.phase = SequencerPhase::Idle { leader };
+            // A recovery of placement may lower it before this member leads again.
+            self.marks.auth_version = 0;
         }
     }
 
@@ -398,7 +422,7 @@ impl Sequencer {
 
     // ------------------------------------------------------------ numbers
 
-    /// Takes a request and reads the counter for it. The leader lease must be checked after this returns.
+    /// Takes a request and reads the counter for it. The term must be confirmed before the result is released.
     pub fn prepare(&mut self, request: &NumberRequest, now: Duration) -> PreparedAssignment {
         let outcome = self.admit(request, now);
         PreparedAssignment { term: self.term, epoch: self.epoch, seq: request.seq, marks: self.marks, outcome }
@@ -410,19 +434,19 @@ impl Sequencer {
         PreparedAssignment { term: self.term, epoch: self.epoch, seq: 0, marks: self.marks, outcome }
     }
 
-    /// Answers a prepared request. `lease` says whether the leader lease of [`PreparedAssignment::term`] held at some moment after
-    /// [`Self::prepare`] had returned.
-    pub fn release(&mut self, prepared: PreparedAssignment, lease: bool) -> NumberResponse {
+    /// Answers a prepared request. `leads` says whether [`PreparedAssignment::term`] was confirmed at some moment after the
+    /// request was made.
+    pub fn release(&mut self, prepared: PreparedAssignment, leads: bool) -> NumberResponse {
         let same_office = prepared.term == self.term && prepared.epoch == self.epoch;
-        self.had_lease |= same_office && lease;
+        self.was_confirmed |= same_office && leads;
         let has_numbers = prepared.outcome.as_ref().is_ok_and(|block| block.count > 0);
         let outcome = match &self.phase {
             SequencerPhase::Idle { leader } => Err(Refusal::NotLeader(leader.clone())),
             SequencerPhase::Behind(why) => Err(Refusal::Behind(why.clone())),
             _ if !same_office => Err(Refusal::NotLeader(String::new())),
             // The numbers in `prepared` still belong to the client, which gets them if it repeats the request.
-            _ if !lease && self.had_lease => Err(Refusal::NotLeader(String::new())),
-            _ if !lease => Err(Refusal::Busy("elected, waiting for the lease".into())),
+            _ if !leads && self.was_confirmed => Err(Refusal::NotLeader(String::new())),
+            _ if !leads => Err(Refusal::Busy("elected, waiting for a quorum".into())),
             _ => prepared.outcome,
         };
         if let Err(Refusal::Behind(why)) = &outcome {
@@ -438,7 +462,7 @@ impl Sequencer {
             base: block.base.0,
             count: block.count,
             compacted: prepared.marks.boundary(),
-            auth_revision: prepared.marks.auth_revision,
+            auth_version: prepared.marks.auth_version,
             term: prepared.term.0,
             withheld: has_numbers && refusal.is_some(),
             refusal,
@@ -455,7 +479,7 @@ impl Sequencer {
     pub fn set_marks(&mut self, marks: RevisionMarks) -> RevisionMarks {
         self.marks = RevisionMarks {
             compacted: self.marks.compacted.max(marks.compacted),
-            auth_revision: self.marks.auth_revision.max(marks.auth_revision),
+            auth_version: self.marks.auth_version.max(marks.auth_version),
         };
         self.marks
     }
@@ -522,6 +546,9 @@ impl Sequencer {
             RequestNovelty::Stale(why) => return Err(Refusal::Stale(why)),
             RequestNovelty::New => {}
         }
+        if request.auth_version.is_some_and(|version| version < self.marks.auth_version) {
+            return Err(Refusal::OutdatedAuth(self.marks.auth_version));
+        }
         let above = Revision(request.above);
         sabotage!(R3, let above = above.max(Revision(self.counter.0 + 1)));
         let block = AssignedBlock { base: self.counter.max(above), count: request.count };
@@ -560,7 +587,7 @@ impl Sequencer {
             // It was silent during the recovery (rule G2).
             SequencerPhase::Serving if revision > self.counter && generation(epoch) < generation(self.epoch) => {
                 let mut start = SequencerStartup::after((self.epoch, self.end), self.counter, false);
-                start.skip(revision);
+                start.skip(revision, self.unix_ms);
                 (self.phase, self.asked, self.stalled_since) = (SequencerPhase::Starting(start), false, Some(self.now));
                 Err(Refusal::Busy("skipping revisions from before a recovery".into()))
             }

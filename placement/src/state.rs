@@ -10,7 +10,7 @@
 //! - holds on history, the checkpoint of a restore, and what has closed the cluster;
 //! - the sequencer's window, and the marks that each of its answers contains;
 //! - the proxies in the clients' member list, and the members of placement's group, once they have changed;
-//! - users and roles;
+//! - users and roles, and the credential of peer ports;
 //! - what was given up after regions had lost their quorum for good.
 //!
 //! It does not contain where regions are now, which their own raft groups know and report, nor which processes are alive. Both are in the
@@ -28,13 +28,14 @@ use braid_proto::error::EtcdStatus;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
-    ChangeNotes, CloseWindow, ClosedBy, FirstRegions, FoundCluster, HistoryHold, MemberList, OpenWindow,
-    PendingUpgrade, ProxyMember, Recovery, Region, RestoreState, SetQuotas, SetScheduling, UserChange,
+    ChangeNotes, CloseWindow, ClosedBy, FirstRegions, FoundCluster, HistoryHold, MemberList, MetadataContent,
+    OpenWindow, PendingUpgrade, ProxyMember, Recovery, Region, RestoreState, SetQuotas, SetScheduling, UserChange,
 };
 use bytes::Bytes;
 
 use crate::sequencer::{LastResponse, RevisionMarks, WindowRecord};
 
+mod credential;
 mod member_list;
 pub(crate) mod old_forms;
 mod proxies;
@@ -102,11 +103,15 @@ pub struct PlacementState {
     quotas: BTreeMap<Bytes, u64>,
     holds: Vec<HistoryHold>,
     restore: RestoreState,
+    /// The content of the checkpoint's `metadata`. Invariant: it is set only if the checkpoint has `metadata`.
+    standby_metadata: Option<MetadataContent>,
     /// The names in which `holds` and `restore` are stored at cluster version 0.6 ([`old_forms`]); empty afterwards.
     old_backup_names: BTreeSet<String>,
     closed_by: ClosedBy,
     proxies: BTreeMap<u64, ProxyMember>,
     users: AuthStore,
+    /// The credential that peer ports require; empty: none.
+    credential: String,
     member_list: MemberList,
     recovery: Recovery,
 }
@@ -129,10 +134,12 @@ impl Default for PlacementState {
             quotas: BTreeMap::new(),
             holds: Vec::new(),
             restore: RestoreState::default(),
+            standby_metadata: None,
             old_backup_names: BTreeSet::new(),
             closed_by: ClosedBy::default(),
             proxies: BTreeMap::new(),
             users: AuthStore::default(),
+            credential: String::new(),
             member_list: MemberList::default(),
             recovery: Recovery::default(),
         }
@@ -171,6 +178,11 @@ impl PlacementState {
 
     pub fn restore(&self) -> &RestoreState {
         &self.restore
+    }
+
+    /// The leases, users and settings that a standby has stored for its promotion.
+    pub fn standby_metadata(&self) -> Option<&MetadataContent> {
+        self.standby_metadata.as_ref()
     }
 
     /// Every store that ever joined, by id.
@@ -213,7 +225,7 @@ impl PlacementState {
 
     /// What every answer of the sequencer contains.
     pub fn marks(&self) -> RevisionMarks {
-        self.marks
+        RevisionMarks { auth_version: self.users().version(), ..self.marks }
     }
 
     /// The compacted revision before the last compaction; -1: there was none. `None`: it is not known.
@@ -239,6 +251,7 @@ impl PlacementState {
             result = applied;
             rows.extend(changed);
         }
+        rows.extend(self.update_credential());
         (result, old_forms::write::changed_rows(self, rows))
     }
 
@@ -280,8 +293,15 @@ impl PlacementState {
                 (PlacementApplyResult::Done, vec![StateRow::Holds])
             }
             Op::SetRestore(restore) => {
+                let has_metadata = restore.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.metadata.is_some());
                 self.restore = restore;
-                (PlacementApplyResult::Done, vec![StateRow::Restore])
+                let mut rows = vec![StateRow::Restore];
+                rows.extend(self.standby_metadata.take_if(|_| !has_metadata).map(|_| StateRow::StandbyMetadata));
+                (PlacementApplyResult::Done, rows)
+            }
+            Op::SetStandbyMetadata(set) => {
+                (self.restore, self.standby_metadata) = (set.restore.unwrap_or_default(), set.content);
+                (PlacementApplyResult::Done, vec![StateRow::Restore, StateRow::StandbyMetadata])
             }
             Op::ChangeNotes(change) => self.change_notes(change),
         }

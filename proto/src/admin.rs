@@ -15,8 +15,11 @@ pub const TOOK_EFFECT: &str = "braid-took-effect";
 /// the role root.
 pub const HELD_HISTORY: &str = "braid-held-history";
 
-/// Metadata key of a range that accepts the incomplete data of an unfinished restore.
-pub const PARTIAL_DATA: &str = "braid-partial-data";
+/// Metadata key of the secret with which a command begins a restore, and without which no other command can continue or read it.
+pub const RESTORE_SECRET: &str = "braid-restore-secret";
+
+/// The most ranges in one `ReadRestored`.
+pub const RESTORED_RANGES_MAX: usize = 1_024;
 
 /// How the admin service spells an eviction of leaders: as this label in `StoreSet` and in the list of stores. An empty value stops it.
 pub const EVICT_LABEL: (&str, &str) = ("evict-leaders", "true");
@@ -28,7 +31,8 @@ pub const COUNTED_BYTES_MAX: u64 = 16 << 20;
 /// documentation. The messages are in [`pb`](crate::pb).
 ///
 /// The kind is `question`, `order` (its response has a text for people, `failed`), `diagnosis` (a question that members answer even if
-/// they know of no leader) or `recent` (a question about the last hour, whose answer depends on the caller's rights).
+/// they know of no leader), `recent` (a question about the last hour, whose answer depends on the caller's rights) or `secret` (a question
+/// that only root may ask, and that is audited).
 /// `repeat` is `Freely` if a second copy of the call does no harm, even if it arrives after later calls; otherwise `IfNotDone`.
 #[macro_export]
 macro_rules! admin_calls {
@@ -87,6 +91,8 @@ macro_rules! admin_calls {
             upgrade_hold(UpgradeHoldRequest) -> UpgradeHoldResponse: order, IfNotDone;
             /// Raises the cluster version. A late copy would end a later hold.
             upgrade_finalize(UpgradeFinalizeRequest) -> UpgradeFinalizeResponse: order, IfNotDone;
+            /// The credential of peer ports.
+            peer_credential(PeerCredentialRequest) -> PeerCredentialResponse: secret, Freely;
         }
     };
 }

@@ -7,9 +7,13 @@ use crate::etcd::etcdserverpb::AlarmType;
 use crate::pb::change_members_request::Change;
 use crate::pb::{ClosedBy, ProxyHeartbeatResponse, RaisedAlarm};
 
-/// The alarm with which `braid migrate` closes the cluster that it fills, and as which `etcdctl alarm list` shows that. The number is
-/// "move" in ASCII.
+/// The alarm with which `braid migrate` of 0.6.0 has closed the cluster that it fills, and as which `etcdctl alarm list` shows that. The
+/// number is "move" in ASCII.
 pub const UNFINISHED_MOVE: RaisedAlarm = RaisedAlarm { member_id: 0x6d6f_7665, kind: AlarmType::Corrupt as i32 };
+
+/// The alarm with which `braid migrate undo` closes the cluster that clients have left. Unlike other alarms, it also forbids reads and
+/// keep-alives. The number is "left" in ASCII.
+pub const LEFT: RaisedAlarm = RaisedAlarm { member_id: 0x6c65_6674, kind: AlarmType::Corrupt as i32 };
 
 /// [`ClosedBy::restore`] as releases up to 0.6 store and send it. It is none of etcd's alarms.
 pub const OLD_RESTORE_ALARM: RaisedAlarm = RaisedAlarm { member_id: 0, kind: 1_000 };

@@ -22,7 +22,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 /// Recorded calls whose result follows a stream of responses.
-const ADMIN_STREAMS: [&str; 3] = ["Snapshot", "ReadVersions", "RestoreSteps"];
+const ADMIN_STREAMS: [&str; 2] = ["Snapshot", "ReadVersions"];
 /// With more, the oldest poller is logged again.
 const POLLERS_MAX: usize = 256;
 
@@ -71,7 +71,12 @@ pub fn deny(error: impl Into<Status>) -> Status {
     error.into()
 }
 
-/// It is a step of a restore, and has taken the cluster's revision from `before` to `after`.
+/// It begins again with newer permissions.
+pub fn restart() {
+    with(AuditRecord::restart);
+}
+
+/// It has taken the cluster's revision from `before` to `after`.
 pub fn revision_raised(before: i64, after: i64) {
     with(|record| _ = record.clear_object().display("revision_before", before).display("revision_after", after));
 }

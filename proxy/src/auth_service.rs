@@ -62,7 +62,7 @@ impl AuthService {
 
     /// Reads from the book after this proxy has caught up.
     async fn read_auth_store<T>(&self, timeouts: Timeouts, reader: impl FnOnce(&AuthStore) -> T) -> Result<T, Status> {
-        self.context.auth.catch_up(&self.context.placement, timeouts).await?;
+        self.context.auth.catch_up(timeouts).await?;
         Ok(self.context.auth.read(reader))
     }
 
@@ -131,7 +131,10 @@ impl EtcdAuth for AuthService {
         let auth = &self.context.auth;
         // etcd's clients never ask for a limited token. They would take it for a full one.
         let is_limited = match request.metadata().contains_key(DIAGNOSIS_LOGIN) {
-            true => auth.wait_until_loaded().await.map(|()| !auth.knows(RightsAge::Newest))?,
+            true => {
+                auth.wait_until_loaded().await?;
+                !auth.try_catch_up(timeouts).await
+            }
             false => auth.heard(RightsAge::Newest, timeouts).await.map(|()| false)?,
         };
         if auth.is_off() {
@@ -173,12 +176,14 @@ impl EtcdAuth for AuthService {
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Result<Response<AuthUserGetResponse>, Status> {
         let user = request.get_ref().name.clone();
         let timeouts = self.require_root_or_self(&request, |_, name| name == user).await?;
+        self.context.may_read(Some(timeouts)).await?;
         let roles = self.read_auth_store(timeouts, |auth_store| auth_store.roles_of(&user)).await??;
         Ok(Response::new(AuthUserGetResponse { header: self.header().await, roles }))
     }
 
     async fn user_list(&self, request: Request<AuthUserListRequest>) -> Result<Response<AuthUserListResponse>, Status> {
         let timeouts = self.context.require_root(&request).await?;
+        self.context.may_read(Some(timeouts)).await?;
         let users = self.read_auth_store(timeouts, AuthStore::user_names).await?;
         Ok(Response::new(AuthUserListResponse { header: self.header().await, users }))
     }
@@ -188,12 +193,14 @@ impl EtcdAuth for AuthService {
         let has =
             |auth_store: &AuthStore, name: &str| auth_store.user(name).is_some_and(|user| user.roles.contains(&role));
         let timeouts = self.require_root_or_self(&request, has).await?;
+        self.context.may_read(Some(timeouts)).await?;
         let perm = self.read_auth_store(timeouts, |auth_store| auth_store.permissions(&role)).await??;
         Ok(Response::new(AuthRoleGetResponse { header: self.header().await, perm }))
     }
 
     async fn role_list(&self, request: Request<AuthRoleListRequest>) -> Result<Response<AuthRoleListResponse>, Status> {
         let timeouts = self.context.require_root(&request).await?;
+        self.context.may_read(Some(timeouts)).await?;
         let roles = self.read_auth_store(timeouts, AuthStore::role_names).await?;
         Ok(Response::new(AuthRoleListResponse { header: self.header().await, roles }))
     }

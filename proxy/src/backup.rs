@@ -38,7 +38,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use crate::context::ProxyContext;
-use crate::context::alarms;
+use crate::heartbeat::closure::RESTORING;
 use crate::lease::list;
 use crate::store_response::unexpected;
 
@@ -101,8 +101,8 @@ pub(crate) fn without_retry(why: Status) -> Status {
 /// Fails during a restore or a move from etcd, or if that was not completed: a backup would have only a part of the keys. And `braid
 /// backup follow` would watch the regions, which then reject the rest of the restore.
 async fn must_be_whole(context: &ProxyContext) -> Result<(), Status> {
-    context.must_be_open().await?;
-    if context.heartbeater.status().restoring { Err(alarms::RESTORING.into()) } else { Ok(()) }
+    context.must_be_filled().await?;
+    if context.heartbeater.status().restoring { Err(RESTORING.into()) } else { Ok(()) }
 }
 
 async fn make(context: &ProxyContext, responses: mpsc::Sender<Result<SnapshotResponse, Status>>) -> Result<(), Status> {

@@ -5,6 +5,7 @@ pub mod alarms;
 pub mod closed;
 pub(crate) mod memory_wait;
 pub mod page_counts;
+pub(crate) mod permissions;
 pub mod quotas;
 pub mod read_revision_wait;
 pub mod seen_revision;
@@ -19,6 +20,7 @@ use std::time::Duration;
 use braid_common::audit::Audited;
 use braid_common::budget::{MemoryBudget, WaitQueue};
 use braid_placement_client::{PlacementClient, RevisionClient};
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
@@ -120,7 +122,7 @@ impl ProxyContext {
         if self.heartbeater.is_cut_off() { timeouts.when_partitioned() } else { timeouts }
     }
 
-    /// Identifies the caller of a request. With authentication off, this costs one load of an atomic.
+    /// Identifies the caller of a request. With authentication off, this costs one load of an atomic, unless placement is asked.
     ///
     /// # Errors
     /// The request names no user, or its token is void; or placement did not respond in time.
@@ -130,7 +132,7 @@ impl ProxyContext {
         rights: RightsAge,
         timeouts: Timeouts,
     ) -> impl Future<Output = Result<Caller, Status>> + use<'a, T> {
-        let caller = match self.auth.is_off() {
+        let caller = match self.auth.is_off() && rights != RightsAge::Newest {
             true => Ok(Ok(Caller::ANYBODY)),
             false => {
                 self.auth.caller_now(CredentialsRef::by(request), rights).ok_or_else(|| UserCredentials::of(request))
@@ -144,6 +146,18 @@ impl ProxyContext {
             };
             caller.inspect(Caller::note_user)
         }
+    }
+
+    /// The same with [`RightsAge::Checked`], for a request that was taken apart.
+    ///
+    /// # Errors
+    /// As for [`Self::caller`].
+    pub async fn checked_caller(&self, credentials: &UserCredentials, timeouts: Timeouts) -> Result<Caller, Status> {
+        let caller = match self.auth.caller_now(credentials.borrowed(), RightsAge::Checked) {
+            Some(caller) => caller,
+            None => Box::pin(self.auth.caller(credentials, RightsAge::Checked, timeouts)).await,
+        };
+        caller.inspect(Caller::note_user)
     }
 
     /// Fails unless the caller is root or authentication is off. Returns the request's timeout.
@@ -180,8 +194,8 @@ impl ProxyContext {
     /// # Errors
     /// The same as etcd's, or placement has not responded since this process started.
     pub async fn may_change(&self, puts: impl FnOnce() -> bool, timeouts: Timeouts) -> Result<ChangePermit, Status> {
-        if self.heartbeater.status().closed_by.restore {
-            // Another server may have completed the restore since this one's last heartbeat, and has told its client so.
+        if self.heartbeater.status().closure.is_some() {
+            // Another server may have opened the cluster since this one's last heartbeat, and has told its client so.
             Box::pin(self.heartbeater.fresh_or_last_status()).await;
         }
         // Subscribes before it looks at the alarms. Otherwise an alarm could miss this change.
@@ -216,7 +230,7 @@ impl ProxyContext {
     /// The current revision or, if the sequencer does not respond, the newest one that this process has returned or heard of. 0 means
     /// unknown: until a sequencer has answered this process, what it knows may be older than what it returned before its restart.
     pub async fn revision(&self) -> i64 {
-        match read_revision::take(&self.sequencer, Timeouts::within(REVISION_TIMEOUT)).await {
+        match read_revision::take(&self.sequencer, Timeouts::within(plus_round_trips(REVISION_TIMEOUT))).await {
             Ok(bound) => bound.revision,
             Err(_) if self.sequencer.progress().0 == 0 => 0,
             Err(_) => self.watch_starts.max_seen_revision().revision,

@@ -7,16 +7,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use braid_common::backup_status::BackupTracker;
+use braid_common::peer_credential::CredentialTracker;
 use braid_common::readiness::ReadinessState;
 use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::alarm;
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::pb::readiness::Known;
-use braid_proto::pb::{
-    ClosedBy, FollowingBackup, FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, RaisedAlarm,
-    StoresSize,
-};
+use braid_proto::pb::{FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, RaisedAlarm, StoresSize};
 use braid_proto::{cert_expiry, election_timing, error, limits_reached};
 use braid_store_client::RegionClient;
 use braid_world::invariant;
@@ -28,8 +25,10 @@ use tonic::Status;
 use crate::config::ProxyConfig;
 use crate::context::quotas::Blocklist;
 use crate::metrics::member_metrics::{self, LeaderChangeTracker};
+use closure::Closure;
 use watch_delay::WatchDelay;
 
+pub mod closure;
 pub mod watch_delay;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -75,8 +74,8 @@ pub struct ClusterStatus {
     blocked: Blocklist,
     /// Alarms raised by clients.
     pub alarms: Vec<RaisedAlarm>,
-    /// The operations that fill the cluster, and have not opened it yet.
-    pub closed_by: ClosedBy,
+    /// Why the cluster is closed. Before placement's first response it is `None`, although the cluster may be closed.
+    pub closure: Option<Closure>,
     /// Whether a backup is being restored, or that was not completed. Until it is, reads find no keys, or only a part of them.
     pub restoring: bool,
     heard: Option<Instant>,
@@ -120,15 +119,16 @@ pub struct Heartbeater {
     status: ArcSwap<ClusterStatus>,
     held_back: OnceLock<Box<dyn Fn() -> Option<WatchDelay> + Send + Sync>>,
     regions: Arc<RegionClient>,
-    backups: Mutex<BackupTracker>,
     /// The revision of the last backup through this proxy, and when it began.
     last_backup: Mutex<Option<(i64, Instant)>>,
     /// Restores through this proxy.
     restores: AtomicUsize,
-    /// Whether a restore is unfinished, by placement's last response.
-    restore_signal: watch::Sender<bool>,
+    /// Why the cluster is closed, by placement's last response.
+    closure_signal: watch::Sender<Option<Closure>>,
     /// Locked while a client's request asks placement.
     asking: tokio::sync::Mutex<()>,
+    /// When such a request last asked and got a response. Unlike a periodic heartbeat, that comes from a confirmed leader.
+    confirmed: Mutex<Option<Instant>>,
 }
 
 /// A restore through this proxy, until it is dropped.
@@ -160,22 +160,17 @@ impl Heartbeater {
             status: ArcSwap::from_pointee(status),
             held_back: OnceLock::new(),
             regions,
-            backups: Mutex::default(),
             last_backup: Mutex::default(),
             restores: AtomicUsize::new(0),
-            restore_signal: watch::Sender::new(false),
+            closure_signal: watch::Sender::new(None),
             asking: tokio::sync::Mutex::default(),
+            confirmed: Mutex::default(),
         }
     }
 
     /// Sets the function that reports which region delays watches here, if any. It is called for each heartbeat. Call this once.
     pub fn set_held_back(&self, source: impl Fn() -> Option<WatchDelay> + Send + Sync + 'static) {
         assert!(self.held_back.set(Box::new(source)).is_ok(), "the source is set once, where the proxy starts");
-    }
-
-    /// Records the progress of a backup that follows the cluster. Placement learns of it with the next heartbeat.
-    pub fn followed(&self, backup: FollowingBackup) {
-        self.backups.lock().merge_reports(&[backup], Instant::now());
     }
 
     /// Records that a backup begins to read all keys at `revision`. Placement makes an event of it.
@@ -199,18 +194,21 @@ impl Heartbeater {
         check(&self.status.load().blocked)
     }
 
-    /// Whether placement has responded, and knows of no unfinished restore.
-    pub fn serves_reads(&self) -> bool {
+    /// Whether placement has responded, and has said that the cluster is open.
+    pub fn is_open(&self) -> bool {
         let status = self.status.load();
-        status.has_response() && !status.closed_by.restore
+        status.has_response() && status.closure.is_none()
     }
 
-    /// Resolves once a restore is unfinished.
-    pub fn restore_begun(&self) -> impl Future<Output = ()> + use<> {
-        let mut signal = self.restore_signal.subscribe();
+    /// Resolves once the cluster is closed for a reason that `counts`.
+    pub fn closed(&self, counts: fn(Closure) -> bool) -> impl Future<Output = Status> + use<> {
+        let mut signal = self.closure_signal.subscribe();
         async move {
-            if signal.wait_for(|is_unfinished| *is_unfinished).await.is_err() {
-                std::future::pending().await
+            let closure =
+                signal.wait_for(|closure| closure.is_some_and(counts)).await.ok().and_then(|closure| *closure);
+            match closure {
+                Some(closure) => closure.error().into(),
+                None => std::future::pending().await,
             }
         }
     }
@@ -237,7 +235,7 @@ impl Heartbeater {
     /// Placement did not respond before the deadline.
     pub async fn fetch_status(&self, deadline: Instant) -> Result<Arc<ClusterStatus>, ClientError> {
         let called = Instant::now();
-        self.fetch_status_unless(move |status| status.asked > called, deadline).await
+        self.fetch_status_unless(move |_| *self.confirmed.lock() > Some(called), deadline).await
     }
 
     /// Placement's last response, or the first one if there is none yet.
@@ -261,7 +259,7 @@ impl Heartbeater {
             return Ok(status);
         }
         match turn {
-            Ok(_asking) => self.send(deadline).await,
+            Ok(_asking) => self.send(true, deadline).await,
             Err(_) => Err(ClientError::Unreachable {
                 endpoints: self.placement.endpoints().join(", "),
                 last: "an earlier request is still pending".to_owned(),
@@ -269,15 +267,20 @@ impl Heartbeater {
         }
     }
 
-    async fn send(&self, deadline: Instant) -> Result<Arc<ClusterStatus>, ClientError> {
-        let asked = Instant::now();
-        let response = self.placement.proxy_heartbeat(self.beat(), deadline).await?;
-        Ok(self.on_response(&response, asked))
+    async fn send(&self, is_linearizable: bool, deadline: Instant) -> Result<Arc<ClusterStatus>, ClientError> {
+        let (asked, request) = (Instant::now(), ProxyHeartbeatRequest { is_linearizable, ..self.beat() });
+        let status = self.on_response(&self.placement.proxy_heartbeat(request, deadline).await?, asked);
+        if is_linearizable {
+            *self.confirmed.lock() = Some(asked);
+        }
+        Ok(status)
     }
 
     /// Placement's current state, or the last known one if it does not respond soon.
     pub async fn fresh_or_last_status(&self) -> Arc<ClusterStatus> {
-        self.fetch_status(Instant::now() + STATUS_WAIT_MAX).await.unwrap_or_else(|_| self.status())
+        self.fetch_status(Instant::now() + election_timing::plus_round_trips(STATUS_WAIT_MAX))
+            .await
+            .unwrap_or_else(|_| self.status())
     }
 
     /// Transfers the leadership of the placement group to another member.
@@ -305,9 +308,9 @@ impl Heartbeater {
             certificate: cert_expiry::first_to_expire(),
             held_back_region: held_back.map_or(0, |held_back| held_back.region.0),
             held_back_ms: held_back.map_or(0, |held_back| held_back.held.as_millis() as u64),
-            backups: self.backups.lock().to_reports(Instant::now()),
             bounds_reached: limits_reached::reached_lately().into_iter().map(Into::into).collect(),
             leaking_client: limits_reached::leaking_client().unwrap_or_default(),
+            is_credential_configured: CredentialTracker::of_process().map(CredentialTracker::presents_configured),
             drops_audit_records: braid_common::audit::has_dropped_recently(),
             restoring: self.restores.load(Ordering::Relaxed) > 0,
             unanswering_stores: self
@@ -324,12 +327,11 @@ impl Heartbeater {
         let now = Instant::now();
         self.placement.set_members(&response.placement);
         self.placement.generations().set_removed(response.given_up.clone());
-        self.backups.lock().merge_reports(&response.backups, now);
         self.status
             .rcu(|status| status.after(response, asked, now).recheck_learner(status, response, self.request.member_id));
-        self.restore_signal.send_if_modified(|signalled| {
-            let is_unfinished = self.status.load().closed_by.restore;
-            std::mem::replace(signalled, is_unfinished) != is_unfinished
+        self.closure_signal.send_if_modified(|signalled| {
+            let closure = self.status.load().closure;
+            std::mem::replace(signalled, closure) != closure
         });
         self.status()
     }
@@ -340,7 +342,9 @@ impl Heartbeater {
         if has_leader(&self.status()) {
             return true;
         }
-        let asked = self.fetch_status_unless(has_leader, Instant::now() + LEADER_WAIT_MAX).await;
+        let asked = self
+            .fetch_status_unless(has_leader, Instant::now() + election_timing::plus_round_trips(LEADER_WAIT_MAX))
+            .await;
         asked.is_ok_and(|status| has_leader(&status))
     }
 
@@ -366,7 +370,7 @@ impl Heartbeater {
                 _ = ticks.tick() => {}
                 _ = stop.wait_for(|stop| *stop) => return,
             }
-            if let Err(error) = self.send(Instant::now() + HEARTBEAT_TIMEOUT).await {
+            if let Err(error) = self.send(false, Instant::now() + HEARTBEAT_TIMEOUT).await {
                 tracing::warn!(%error, "placement did not accept the proxy's heartbeat");
                 self.status.rcu(|status| status.after_no_response());
             }
@@ -395,7 +399,7 @@ impl ClusterStatus {
             full: Vec::new(),
             blocked: Blocklist::default(),
             alarms: Vec::new(),
-            closed_by: ClosedBy::default(),
+            closure: None,
             restoring: false,
             heard: None,
             unanswered: 0,
@@ -422,8 +426,8 @@ impl ClusterStatus {
             stores: response.stores.unwrap_or(self.stores),
             full: self.still_full(response),
             blocked: self.blocked.after(response.blocked.as_ref()),
+            closure: Closure::of(closed_by, response.is_migration, &alarms),
             alarms,
-            closed_by,
             // A new leader may not have heard yet from the proxy that restores.
             restoring: response.restoring || closed_by.restore || self.restoring && raft_term != self.raft_term,
             heard: Some(now),

@@ -15,7 +15,6 @@ pub mod unary_fast_path;
 use std::sync::Arc;
 
 use braid_auth::{Access, RequiredPermissions};
-use braid_proto::admin::PARTIAL_DATA;
 use braid_proto::etcd::etcdserverpb::kv_server::{Kv, KvServer};
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::etcdserverpb::{
@@ -36,11 +35,10 @@ use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use crate::audit;
-use crate::auth::{AllowedRequest, Caller, RightsAge};
+use crate::auth::{AllowedRequest, Caller, RightsAge, UserCredentials};
 use crate::capabilities::GZIP;
 use crate::context::ProxyContext;
 use crate::context::admit::{Admitted, CallDemand, CallOrigin};
-use crate::context::alarms::RESTORING;
 use crate::lease;
 use crate::metrics::operations::{OperationCount, OperationMetrics};
 use crate::ready;
@@ -64,14 +62,14 @@ impl KvService {
 
     async fn may_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<AllowedRequest, Status> {
         let range = request.get_ref();
-        let rights = if range.serializable { RightsAge::Known } else { RightsAge::Newest };
-        if let Err(why) = self.context.may_read((!range.serializable).then_some(timeouts)).await
-            && !((range.keys_only || range.count_only) && request.metadata().contains_key(PARTIAL_DATA))
-        {
-            return Err(why);
-        }
-        let caller = self.context.caller(request, rights, timeouts).await?;
+        self.context.may_read(Some(timeouts)).await?;
+        let caller = self.context.caller(request, rights_for(range), timeouts).await?;
         caller.authorize(|| validate::range(range).map(|()| RequiredPermissions::range(range)))
+    }
+
+    fn is_filling_error(&self, why: &Status) -> bool {
+        let closure = self.context.heartbeater.status().closure;
+        closure.is_some_and(|closure| closure.is_filling() && range::is_etcd_error(why, closure.error()))
     }
 
     /// If a key is attached to a lease, all keys of that lease end with it. So the caller must be allowed to write those, too.
@@ -80,10 +78,9 @@ impl KvService {
     }
 
     async fn try_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<RangeResponse, Status> {
-        let timeouts = range_timeouts(request, timeouts, is_page(request.get_ref()));
         let is_probe = ready::is_probe(request.get_ref());
         let asked = match self.may_range(request, timeouts).await {
-            Err(why) if is_probe && range::is_etcd_error(&why, RESTORING) => None,
+            Err(why) if is_probe && self.is_filling_error(&why) => None,
             asked => Some(asked?),
         };
         if is_probe {
@@ -96,7 +93,21 @@ impl KvService {
             return Ok(RangeResponse { header, ..RangeResponse::default() });
         };
         let answer = range::range(&self.context, request.get_ref().clone(), timeouts.reporting_shortage()).await?;
+        self.context.check_auth_version(timeouts)?;
+        self.context.must_still_be_open()?;
         asked.recheck().and(Ok(answer))
+    }
+
+    async fn try_range_stream(
+        &self,
+        request: &Request<RangeRequest>,
+        timeouts: Timeouts,
+    ) -> Result<(AllowedRequest, BoxStream<'static, Result<RangeStreamResponse, Status>>), Status> {
+        let asked = self.may_range(request, timeouts).await?;
+        let stream = range_stream::range_stream(Arc::clone(&self.context), request.get_ref().clone(), timeouts).await?;
+        self.context.check_auth_version(timeouts)?;
+        self.context.must_still_be_open()?;
+        Ok((asked, stream))
     }
 
     async fn serve_range(&self, mut request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
@@ -107,7 +118,9 @@ impl KvService {
             let demand = CallDemand::known_range(request.get_ref(), size.as_ref());
             let admitted = self.context.admit(&mut request, demand).await?;
             let begun = batch::now();
-            let answer = self.try_range(&request, admitted.timeouts).await;
+            let timeouts = range_timeouts(&request, admitted.timeouts, is_page(request.get_ref()));
+            let attempt = |timeouts| self.try_range(&request, timeouts);
+            let answer = self.context.with_permissions(rights_for(request.get_ref()), timeouts, attempt).await;
             if let Some(size) = &size {
                 size.record(answer.as_ref().ok());
             }
@@ -126,29 +139,58 @@ impl KvService {
         Ok(large_response::response(answer, Done::ResponseRange, false, self.context.budget()))
     }
 
+    async fn try_put(
+        &self,
+        put: &put::PreparedPut,
+        credentials: &UserCredentials,
+        timeouts: Timeouts,
+    ) -> Result<PutResponse, Status> {
+        let (caller, request) = (self.context.checked_caller(credentials, timeouts).await?, put.request());
+        let asked = caller.authorize(|| validate::put(request).map(|()| RequiredPermissions::put(request)))?;
+        self.may_attach(&caller, &asked, timeouts).await?;
+        let _changing = self.context.may_change(|| true, timeouts).await?;
+        self.context.heartbeater.with_blocked(|blocked| blocked.check_put(&request.key))?;
+        self.context.watch_starts.wait_for_bounds().await;
+        audit::write(|record| {
+            record.clear_keys();
+            record.key("put", &request.key, b"");
+        });
+        put.send(&self.context, timeouts).await
+    }
+
     async fn serve_put(&self, mut request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let size = request.get_ref().encoded_len();
         annotate::write(&request.get_ref().key, &Bytes::new(), size);
         let demand = CallDemand::write(&request.get_ref().key, size);
         let mut admitted = self.context.admit(&mut request, demand).await?;
         let timeouts = admitted.timeouts;
-        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
-        let put = request.get_ref();
-        let asked = caller.authorize(|| validate::put(put).map(|()| RequiredPermissions::put(put)))?;
-        self.may_attach(&caller, &asked, timeouts).await?;
-        let _changing = self.context.may_change(|| true, timeouts).await?;
-        self.context.heartbeater.with_blocked(|blocked| blocked.check_put(&put.key))?;
-        self.context.watch_starts.wait_for_bounds().await;
-        audit::write(|record| record.key("put", &put.key, b""));
+        let credentials = UserCredentials::of(&request);
         // Frees the headers before the wait, so that the next call reuses their memory.
-        let put = put::PreparedPut::new(&self.context, request.into_inner(), size)?;
-        let attempt = |timeouts| put.send(&self.context, timeouts);
+        let put = put::PreparedPut::new(request.into_inner(), size);
+        let once = |timeouts| self.try_put(&put, &credentials, timeouts);
+        let attempt = |timeouts| self.context.with_permissions(RightsAge::Checked, timeouts, once);
         let mut answer = admitted.memory.write(&self.context, timeouts, attempt).await?;
         admitted.finish();
         audit::written(answer.header.as_ref());
         self.operations.add(OperationCount::PUT);
         answer.header = self.context.complete_header(answer.header);
         Ok(large_response::response(answer, Done::ResponsePut, true, self.context.budget()))
+    }
+
+    async fn try_delete_range(
+        &self,
+        request: &Request<DeleteRangeRequest>,
+        timeouts: Timeouts,
+    ) -> Result<DeleteRangeResponse, Status> {
+        let (caller, delete) = (self.context.caller(request, RightsAge::Checked, timeouts).await?, request.get_ref());
+        caller.authorize(|| validate::delete_range(delete).map(|()| RequiredPermissions::delete_range(delete)))?;
+        let _changing = self.context.may_change(|| false, timeouts).await?;
+        self.context.watch_starts.wait_for_bounds().await;
+        audit::write(|record| {
+            record.clear_keys();
+            record.key("delete", &delete.key, &delete.range_end);
+        });
+        delete_range::delete_range(&self.context, delete.clone(), timeouts).await
     }
 
     async fn serve_delete_range(
@@ -160,14 +202,8 @@ impl KvService {
         let demand = CallDemand::write(&request.get_ref().key, size);
         let mut admitted = self.context.admit(&mut request, demand).await?;
         let timeouts = admitted.timeouts;
-        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
-        let delete = request.get_ref();
-        let _asked =
-            caller.authorize(|| validate::delete_range(delete).map(|()| RequiredPermissions::delete_range(delete)))?;
-        let _changing = self.context.may_change(|| false, timeouts).await?;
-        self.context.watch_starts.wait_for_bounds().await;
-        audit::write(|record| record.key("delete", &delete.key, &delete.range_end));
-        let attempt = |timeouts| delete_range::delete_range(&self.context, delete.clone(), timeouts);
+        let once = |timeouts| self.try_delete_range(&request, timeouts);
+        let attempt = |timeouts| self.context.with_permissions(RightsAge::Checked, timeouts, once);
         let mut answer = admitted.memory.write(&self.context, timeouts, attempt).await?;
         admitted.finish();
         annotate::delete_response(&answer);
@@ -181,10 +217,9 @@ impl KvService {
         &self,
         request: &Request<TxnRequest>,
         is_write: bool,
-        admitted: &mut Admitted,
+        timeouts: Timeouts,
     ) -> Result<TxnResponse, Status> {
-        let timeouts = range_timeouts(request, admitted.timeouts, reads_pages(request.get_ref()));
-        let caller = self.context.caller(request, RightsAge::Newest, timeouts).await?;
+        let caller = self.context.caller(request, RightsAge::Checked, timeouts).await?;
         let (txn, ops_max) = (request.get_ref(), self.context.config.max_txn_ops);
         let asked = caller.authorize(|| validate::txn(txn, ops_max).map(|()| RequiredPermissions::txn(txn)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
@@ -197,13 +232,11 @@ impl KvService {
         if is_write {
             audit::write(|record| audit::describe_txn(record, txn, None));
         }
-        let attempt = |timeouts| txn::txn(&self.context, txn.clone(), timeouts);
-        let mut answer = match is_write {
-            true => admitted.memory.write(&self.context, timeouts, attempt).await?,
-            false => attempt(timeouts.reporting_shortage()).await?,
-        };
+        let mut answer = txn::txn(&self.context, txn.clone(), timeouts).await?;
         if is_write {
             audit::write(|record| audit::describe_txn(record, txn, Some(&answer)));
+        } else {
+            self.context.must_still_be_open()?;
         }
         asked.recheck()?;
         if asks_for_keys(txn) {
@@ -220,7 +253,13 @@ impl KvService {
             let demand = CallDemand::txn(request.get_ref(), size);
             let mut admitted = self.context.admit(&mut request, demand).await?;
             let begun = batch::now();
-            let answer = self.try_txn(&request, is_write, &mut admitted).await;
+            let timeouts = range_timeouts(&request, admitted.timeouts, reads_pages(request.get_ref()));
+            let once = |timeouts| self.try_txn(&request, is_write, timeouts);
+            let attempt = |timeouts| self.context.with_permissions(RightsAge::Checked, timeouts, once);
+            let answer = match is_write {
+                true => admitted.memory.write(&self.context, timeouts, attempt).await,
+                false => attempt(timeouts.reporting_shortage()).await,
+            };
             if is_write || reread.is_final(&answer) {
                 break answer.inspect(|_| admitted.finish())?;
             }
@@ -232,6 +271,10 @@ impl KvService {
         answer.header = self.context.complete_header(answer.header);
         Ok(large_response::response(answer, Done::ResponseTxn, is_write, self.context.budget()))
     }
+}
+
+fn rights_for(range: &RangeRequest) -> RightsAge {
+    if range.serializable { RightsAge::Known } else { RightsAge::Checked }
 }
 
 fn range_timeouts<T>(request: &Request<T>, timeouts: Timeouts, in_pages: bool) -> Timeouts {
@@ -254,15 +297,16 @@ impl Kv for KvService {
         let demand = CallDemand::range(request.get_ref());
         let admitted = self.context.admit(&mut request, demand).await?;
         let timeouts = range_timeouts(&request, admitted.timeouts, !request.get_ref().serializable);
-        let asked = self.may_range(&request, timeouts).await?;
         let context = Arc::clone(&self.context);
         let (unsent, wait_max) =
             (CallOrigin::with(|origin| Arc::clone(&origin.client.unsent)), timeouts.client_deadline() - batch::now());
         // Boxed: it needs much space, also while it waits.
-        let first = Box::pin(range_stream::range_stream(Arc::clone(&context), request.into_inner(), timeouts));
+        let attempt = |timeouts| self.try_range_stream(&request, timeouts);
+        let first = Box::pin(self.context.with_permissions(rights_for(request.get_ref()), timeouts, attempt));
         // A client that does not read keeps no slot.
         let admitted = unsent.as_ref().is_none_or(|unsent| unsent.allows_large_read()).then_some(admitted);
-        let stream = retry_until_fits(&context, unsent.as_deref(), timeouts.client_deadline(), first).await??;
+        let (asked, stream) =
+            retry_until_fits(&context, unsent.as_deref(), timeouts.client_deadline(), first).await??;
         admitted.into_iter().for_each(Admitted::finish);
         let stream =
             futures::stream::try_unfold((stream, context, unsent), move |(mut stream, context, unsent)| async move {

@@ -92,7 +92,7 @@ impl RecipeContext {
         Ok(grant::grant(&self.context, request, timeouts).await?.id)
     }
 
-    /// Identifies the caller of a request.
+    /// Identifies the caller of a request, with the current permissions (rule A1). Its later steps use those that this proxy knows then.
     async fn identify<T: Sync>(&self, request: &Request<T>) -> Result<RecipeCaller, Status> {
         let timeouts = self.context.timeouts(request.metadata());
         let (credentials, require_leader) = (UserCredentials::of(request), timeouts.require_leader);
@@ -107,10 +107,10 @@ impl RecipeContext {
         }
         let timeouts = self.timeouts(by);
         let caller = match by.caller.is_anybody() {
-            true => self.context.auth.caller(&by.credentials, RightsAge::Newest, timeouts).await?,
+            true => self.context.auth.caller(&by.credentials, RightsAge::Checked, timeouts).await?,
             false => by.caller.clone(),
         };
-        self.context.auth.heard(RightsAge::Newest, timeouts).await?;
+        self.context.auth.heard(RightsAge::Checked, timeouts).await?;
         let asked = caller.authorize(|| Ok(needs))?;
         lease::permissions::may_all(&self.context, &caller, Access::Write, asked.leases(), timeouts).await?;
         Ok(asked)
@@ -127,7 +127,7 @@ impl RecipeContext {
         let received = self.context.receive(size)?;
         let _charge = self.context.budget().take_for_write(size, self.timeouts(by).deadline).await?;
         drop(received);
-        let _asked = self.authorize(RequiredPermissions::txn(&request), by).await?;
+        self.authorize(RequiredPermissions::txn(&request), by).await?;
         let timeouts = self.timeouts(by);
         let _changing =
             self.context.may_change(|| eval::EvalRequest::Txn(request.clone()).has_puts(), timeouts).await?;
@@ -189,6 +189,7 @@ impl RecipeContext {
         let mut stopped = self.stopped.clone();
         tokio::select! {
             biased;
+            why = self.context.heartbeater.closed(|_| true) => Err(why),
             result = work => Ok(result),
             // An error means that the proxy no longer exists.
             _ = stopped.wait_for(|stopped| *stopped) => Err(error::STOPPED.into()),

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Reads do not see these keys until the sequencer has moved beyond them. So if the restore ends early, the cluster looks empty, and
-//! regions with such keys accept no writes (`store::region::effects`). Leases are restored after the keys, so that none ends before it has
-//! them. Users are restored before the cluster opens, because without users everyone could read and change the keys.
+//! regions with such keys accept no writes (`store::region::effects`). Leases are restored after the keys, and none expires until the cluster
+//! opens. Users are restored before the cluster opens, because without users everyone could read and change the keys.
 //!
 //! The newest revision of a cluster without any write can be higher than those of the keys, because it rises with every change of
 //! placement's leader. Reads have been told then that there is nothing up to there. So the cluster always continues above it. Until then,
@@ -16,9 +16,8 @@
 //! that ends it often causes that. So before the first key is sent, placement always stores that a restore is unfinished. Until it is
 //! complete, the cluster is closed (`crate::context::closed`), and `/health` rejects clients.
 //!
-//! `braid restore` does this in many calls, with a checkpoint in placement (`resumable`), which lets it compact on the way and count the
-//! keys at the end. `braid migrate` does the same step by step while the other cluster is in use
-//! ([`RestoreService::restore_steps`]).
+//! A restore, a standby and a migration all do this in many calls, with a checkpoint in placement (`resumable`), which lets them compact
+//! on the way and count the keys at the end.
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -26,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_auth::RequiredPermissions;
+use braid_common::audit::Audited;
 use braid_common::pool::explain;
 use braid_placement_client::{ClientError, RevisionClient};
 use braid_proto::alarm;
@@ -34,25 +34,27 @@ use braid_proto::error;
 use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::id::Revision;
 use braid_proto::key::{KeyRange, all_leases, user_key};
+use braid_proto::loss;
 use braid_proto::pb::restoration_server::Restoration;
 use braid_proto::pb::{
     BeginRestoreRequest, BeginRestoreResponse, CompactRequest, CompactRestoreRequest, CompactRestoreResponse,
     FinishRestoreRequest, GetRestoreRequest, GetRestoreResponse, GrantLeaseRequest, LeaseRange, ListRestoredRequest,
-    ListRestoredResponse, LoadRestoreRequest, LoadRestoreResponse, ReportRestoreRequest, ReportRestoreResponse,
-    ReportStandbyResponse, RestoreDone, RestoreEnd, RestorePart, RestoreRequest, RestoreStep, RestoredChange,
-    RestoredLease, RestoredSetting, RestoredTxn, StandbyReport, UserChange, region_request, region_response,
+    ListRestoredResponse, LoadRestoreRequest, LoadRestoreResponse, ReadRestoredRequest, ReadRestoredResponse,
+    ReportRestoreRequest, ReportRestoreResponse, ReportStandbyResponse, RestoreDone, RestoreEnd, RestorePart,
+    RestoreRequest, RestoreStep, RestoredChange, RestoredLease, RestoredSetting, RestoredTxn, ShowRestoredRequest,
+    ShowRestoredResponse, StandbyReport, UserChange, region_request, region_response,
 };
 use braid_store_client::read_revision::placement_unavailable;
 use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_client::route_table::Route;
 use braid_store_client::{RegionClient, read_revision};
 use braid_world::backoff::Backoff;
+use braid_world::world;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
-use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::sync::{Mutex, oneshot};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::audit;
@@ -71,11 +73,12 @@ mod pre_split;
 mod region_queues;
 mod resumable;
 mod route_groups;
+mod secret;
 mod users;
 
-use leftover_check::Watches;
 use region_queues::{ReadyRestoreBatch, RestoreBatch, RestoreQueues};
 use route_groups::RouteGroups;
+use secret::SecretDigest;
 
 /// How often a request is sent if its outcome stays unknown, because leaders keep changing.
 const ATTEMPTS: u32 = 5;
@@ -102,10 +105,22 @@ impl RestoreService {
     pub fn new(context: Arc<ProxyContext>) -> Self {
         Self { context, report_turn: Mutex::default() }
     }
-}
 
-/// Responses waiting for the client.
-const ANSWERS_READY: usize = 4;
+    /// Fails unless the caller is root or authentication is off. Returns the request's secret, and its message.
+    async fn authorize<T: Audited>(&self, request: Request<T>) -> Result<(SecretDigest, T), Status> {
+        self.context.require_root(&request).await?;
+        Ok((SecretDigest::of(request.metadata())?, request.into_inner()))
+    }
+
+    /// Moves the sequencer of an open cluster.
+    async fn raise(&self, end: RestoreEnd) -> Result<RestoreDone, Status> {
+        self.context.must_be_open().await?;
+        let revision = with_bump(RestoreEnd { compacted: 0, ..end }).revision;
+        until_known(false, |_| skip_to(&self.context.sequencer, revision)).await?;
+        let revision = read_revision::take(&self.context.sequencer, timeouts()).await?.revision;
+        Ok(RestoreDone { revision, ..RestoreDone::default() })
+    }
+}
 
 #[tonic::async_trait]
 impl Restoration for RestoreService {
@@ -115,16 +130,16 @@ impl Restoration for RestoreService {
         &self,
         request: Request<BeginRestoreRequest>,
     ) -> Result<Response<BeginRestoreResponse>, Status> {
-        self.context.require_root(&request).await?;
-        resumable::begin(&self.context, request.into_inner()).await.map(Response::new)
+        let (secret, request) = self.authorize(request).await?;
+        Box::pin(resumable::begin(&self.context, &secret, request)).await.map(Response::new)
     }
 
     async fn load_restore(
         &self,
         request: Request<LoadRestoreRequest>,
     ) -> Result<Response<LoadRestoreResponse>, Status> {
-        self.context.require_root(&request).await?;
-        resumable::load(&self.context, request.into_inner()).await?;
+        let (secret, request) = self.authorize(request).await?;
+        Box::pin(resumable::load(&self.context, &secret, request)).await?;
         Ok(Response::new(LoadRestoreResponse {}))
     }
 
@@ -137,8 +152,8 @@ impl Restoration for RestoreService {
         &self,
         request: Request<CompactRestoreRequest>,
     ) -> Result<Response<CompactRestoreResponse>, Status> {
-        self.context.require_root(&request).await?;
-        Box::pin(resumable::compact(&self.context, &request.into_inner().source)).await?;
+        let (secret, request) = self.authorize(request).await?;
+        Box::pin(resumable::compact(&self.context, &secret, request)).await?;
         Ok(Response::new(CompactRestoreResponse {}))
     }
 
@@ -146,13 +161,39 @@ impl Restoration for RestoreService {
         &self,
         request: Request<ListRestoredRequest>,
     ) -> Result<Response<ListRestoredResponse>, Status> {
+        let (secret, request) = self.authorize(request).await?;
+        Box::pin(resumable::list(&self.context, &secret, request)).await.map(Response::new)
+    }
+
+    async fn show_restored(
+        &self,
+        request: Request<ShowRestoredRequest>,
+    ) -> Result<Response<ShowRestoredResponse>, Status> {
+        let (secret, request) = self.authorize(request).await?;
+        let revision = Box::pin(resumable::show(&self.context, &secret, &request.source)).await?;
+        Ok(Response::new(ShowRestoredResponse { revision }))
+    }
+
+    async fn read_restored(
+        &self,
+        request: Request<ReadRestoredRequest>,
+    ) -> Result<Response<ReadRestoredResponse>, Status> {
+        let (secret, request) = self.authorize(request).await?;
+        let ranges = Box::pin(resumable::read(&self.context, &secret, request)).await?;
+        Ok(Response::new(ReadRestoredResponse { ranges }))
+    }
+
+    async fn raise_revision(&self, request: Request<RestoreEnd>) -> Result<Response<RestoreDone>, Status> {
         self.context.require_root(&request).await?;
-        Box::pin(resumable::list(&self.context, request.into_inner())).await.map(Response::new)
+        let before = self.context.sequencer.max_seen_revision().1;
+        let done = self.raise(request.into_inner()).await?;
+        audit::revision_raised(before, done.revision);
+        Ok(Response::new(done))
     }
 
     async fn report_standby(&self, request: Request<StandbyReport>) -> Result<Response<ReportStandbyResponse>, Status> {
-        self.context.require_root(&request).await?;
-        resumable::report(&self.context, request.into_inner()).await?;
+        let (secret, report) = self.authorize(request).await?;
+        resumable::report(&self.context, &secret, report).await?;
         Ok(Response::new(ReportStandbyResponse {}))
     }
 
@@ -161,7 +202,8 @@ impl Restoration for RestoreService {
         request: Request<Streaming<FinishRestoreRequest>>,
     ) -> Result<Response<RestoreDone>, Status> {
         self.context.require_root(&request).await?;
-        let restored = Box::pin(resumable::finish(&self.context, request.into_inner())).await?;
+        let secret = SecretDigest::of(request.metadata())?;
+        let restored = Box::pin(resumable::finish(&self.context, &secret, request.into_inner())).await?;
         self.context.heartbeater.fresh_or_last_status().await;
         Ok(Response::new(restored))
     }
@@ -193,52 +235,33 @@ impl Restoration for RestoreService {
         Ok(Response::new(ReportRestoreResponse {}))
     }
 
+    /// `Gate::Since0_7`: an import of 0.6.0 raises the revision like this.
     async fn restore_steps(
         &self,
         request: Request<Streaming<RestoreStep>>,
     ) -> Result<Response<Self::RestoreStepsStream>, Status> {
         self.context.require_root(&request).await?;
-        let (context, mut steps) = (Arc::clone(&self.context), request.into_inner());
-        let (responses, sent) = mpsc::channel(ANSWERS_READY);
-        let before = context.sequencer.max_seen_revision().1;
-        audit::with(|record| _ = record.display("revision_before", before));
-        tokio::spawn(async move {
-            let taken = async {
-                let mut restoring = None;
-                while let Some(RestoreStep { part, again }) = steps.message().await? {
-                    let restoring = match &mut restoring {
-                        Some(begun) => begun,
-                        None if again => restoring.insert(RestoreSession::again(&context)),
-                        None => restoring.insert(RestoreSession::begin(&context).await?),
-                    };
-                    let done = restoring.step(part.unwrap_or_default()).await?;
-                    if responses.send(Ok(done)).await.is_err() {
-                        break;
-                    }
-                }
-                Ok(())
-            };
-            if let Err(why) = taken.await {
-                _ = responses.send(Err(why)).await;
-            }
-        });
-        let audited = move |done: &Result<RestoreDone, Status>| {
-            if let Ok(done) = done {
-                audit::revision_raised(before, done.revision);
-            }
-        };
-        Ok(Response::new(ReceiverStream::new(sent).inspect(audited).boxed()))
+        let step = request.into_inner().message().await?.filter(|step| step.again).and_then(|step| step.part);
+        let only_end = |part: &RestorePart| *part == RestorePart { end: part.end, ..RestorePart::default() };
+        let end = step.filter(only_end).and_then(|part| part.end).ok_or_else(|| {
+            Status::failed_precondition(
+                "braid: this braid migrate is older than the servers: use that of their release",
+            )
+        })?;
+        let before = self.context.sequencer.max_seen_revision().1;
+        let done = self.raise(end).await?;
+        audit::revision_raised(before, done.revision);
+        Ok(Response::new(stream::iter([Ok(done)]).boxed()))
     }
 }
 
 struct RestoreSession<'s> {
     context: &'s Arc<ProxyContext>,
-    /// Whether parts may have been received before.
-    again: bool,
     /// The ranges with keys of each lease.
     ranges: HashMap<i64, Vec<LeaseRange>>,
     leases: Vec<RestoredLease>,
     users: Vec<UserChange>,
+    auth_revision: u64,
     settings: Vec<RestoredSetting>,
     lanes: RestoreQueues,
     in_flight: JoinSet<Result<SentPart, Status>>,
@@ -252,22 +275,11 @@ struct SentPart {
 }
 
 impl<'s> RestoreSession<'s> {
-    /// Starts in an empty cluster.
-    async fn begin(context: &'s Arc<ProxyContext>) -> Result<Self, Status> {
-        must_be_empty(context, Watches::Reject).await?;
-        resumable::clear(context).await?;
-        if context.heartbeater.status().closed_by.restore {
-            // An earlier restore ended before any key had arrived.
-            mark_finished(context).await?;
-        }
-        Ok(Self { again: false, ..Self::again(context) })
-    }
-
-    /// Continues in a cluster that has received some parts.
-    fn again(context: &'s Arc<ProxyContext>) -> Self {
+    /// Every call may repeat an earlier one, so what the cluster already has is skipped.
+    fn new(context: &'s Arc<ProxyContext>) -> Self {
         Self {
             context,
-            again: true,
+            auth_revision: 0,
             ranges: HashMap::new(),
             leases: Vec::new(),
             users: Vec::new(),
@@ -277,20 +289,12 @@ impl<'s> RestoreSession<'s> {
         }
     }
 
-    async fn step(&mut self, part: RestorePart) -> Result<RestoreDone, Status> {
-        self.spread(RestoreBatch { txns: internal(part.txns), ..RestoreBatch::default() }).await?;
-        self.wait_for_delivery().await?;
-        // Clients that send separate steps also send the keys of leases, so this is only needed for the current call.
-        self.ranges.clear();
-        let mut revision = self.context.sequencer.max_seen_revision().1;
-        if let Some(end) = part.end {
-            revision = self.make_visible(end).await?;
-        }
-        self.grant_all(part.leases).await?;
-        if !part.users.is_empty() {
-            users::restore(self.context, &part.users).await?;
-        }
-        Ok(RestoreDone { revision, ..RestoreDone::default() })
+    /// Takes the leases, users and settings of `part`.
+    fn add_metadata(&mut self, part: RestorePart) {
+        self.leases.extend(part.leases);
+        self.users.extend(part.users);
+        self.settings.extend(part.settings);
+        self.auth_revision = self.auth_revision.max(part.auth_revision);
     }
 
     /// Sends transactions with internal keys to their regions.
@@ -304,10 +308,10 @@ impl<'s> RestoreSession<'s> {
 
     /// Sends the next part to every region that is not busy.
     fn send(&mut self) {
-        while let Some(ReadyRestoreBatch { lane, load, again }) = self.lanes.next() {
+        while let Some(ReadyRestoreBatch { lane, load }) = self.lanes.next() {
             let RestoreBatch { txns, by_key, once_more } = load;
-            let request = RestoreRequest { txns, again: self.again || again, by_key, once_more };
-            self.in_flight.spawn(put_in(Arc::clone(&self.context.regions), lane, request, self.again));
+            let request = RestoreRequest { txns, again: true, by_key, once_more };
+            self.in_flight.spawn(put_in(Arc::clone(&self.context.regions), lane, request));
         }
     }
 
@@ -341,18 +345,11 @@ impl<'s> RestoreSession<'s> {
         let mut last: Option<Arc<Route>> = None;
         for RestoredTxn { revision, changes } in txns {
             for change in changes {
-                let (key, lease) = change.kv.as_ref().map(|kv| (kv.key.clone(), kv.lease)).unwrap_or_default();
+                let key = change.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
                 let route = match last.take().filter(|route| route.range.contains(&key)) {
                     Some(route) => route,
                     None => self.context.regions.find(&key, timeouts()).await?,
                 };
-                if lease != 0 {
-                    let range = LeaseRange { start: route.range.start.clone(), end: route.range.end.clone() };
-                    let ranges = self.ranges.entry(lease).or_default();
-                    if !ranges.contains(&range) {
-                        ranges.push(range);
-                    }
-                }
                 groups.add(&route, revision, change);
                 last = Some(route);
             }
@@ -363,7 +360,9 @@ impl<'s> RestoreSession<'s> {
     /// Like [`Self::make_visible`], at a revision that nothing was read at.
     async fn continue_above_reads(&self, end: RestoreEnd) -> Result<i64, Status> {
         let bound = read_revision::take(&self.context.sequencer, timeouts()).await?;
-        self.make_visible(RestoreEnd { revision: end.revision.max(bound.revision + 1), ..end }).await
+        let revision = end.revision.max(bound.revision + 1);
+        let compacted = if end.bump > 0 && end.compacted == end.revision { revision } else { end.compacted };
+        self.make_visible(RestoreEnd { revision, compacted, ..end }).await
     }
 
     /// Restores leases and settings, and opens the cluster, whose newest revision is `revision`.
@@ -375,7 +374,7 @@ impl<'s> RestoreSession<'s> {
         let not_set = until_known(false, |_| settings::set(self.context, settings.clone(), timeouts())).await?;
         mark_finished(self.context).await?;
         tracing::info!(revision, ?not_set, "restored a backup");
-        Ok(RestoreDone { revision, not_set, leases: granted, leases_without_ttl: 0 })
+        Ok(RestoreDone { revision, not_set, leases: granted, ..RestoreDone::default() })
     }
 
     /// Makes the data visible to reads. Returns the newest revision.
@@ -392,7 +391,7 @@ impl<'s> RestoreSession<'s> {
     }
 
     async fn compact(&self, revision: i64) -> Result<(), Status> {
-        until_known(self.again, |again| self.compact_once(revision, again)).await
+        until_known(true, |again| self.compact_once(revision, again)).await
     }
 
     /// `again`: an earlier request may have done it. The same applies to the other changes.
@@ -423,7 +422,7 @@ impl<'s> RestoreSession<'s> {
         }
         let ttl = ttl.clamp(grant::ttl_min(), grant::TTL_MAX);
         let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges });
-        until_known(self.again, |again| self.grant_once(id, &op, again)).await
+        until_known(true, |again| self.grant_once(id, &op, again)).await
     }
 
     async fn grant_once(&self, id: i64, op: &region_request::Op, again: bool) -> Result<(), Status> {
@@ -435,8 +434,17 @@ impl<'s> RestoreSession<'s> {
     }
 }
 
+/// `end` with the revision at which the cluster continues after a loss, if it has a bump.
+fn with_bump(end: RestoreEnd) -> RestoreEnd {
+    if end.bump <= 0 {
+        return end;
+    }
+    let revision = loss::next_revision_with_bump(end.revision.saturating_sub(end.bump), end.bump, world::unix_ms());
+    RestoreEnd { revision, compacted: if end.compacted == end.revision { revision } else { end.compacted }, ..end }
+}
+
 /// Fails unless the cluster is new. Returns the sequencer's epoch and newest revision.
-async fn must_be_empty(context: &Arc<ProxyContext>, watches: Watches) -> Result<(u64, i64), Status> {
+async fn must_be_empty(context: &Arc<ProxyContext>) -> Result<(u64, i64), Status> {
     let timeouts = timeouts();
     let bound = read_revision::take(&context.sequencer, timeouts).await?;
     let begun = (context.sequencer.max_seen_revision().0, bound.revision);
@@ -455,7 +463,7 @@ async fn must_be_empty(context: &Arc<ProxyContext>, watches: Watches) -> Result<
             if is_compacted { ", and earlier history was compacted" } else { "" }
         )));
     }
-    leftover_check::must_be_blank(context, bound.revision, watches).await?;
+    leftover_check::must_be_blank(context, bound.revision).await?;
     Ok(begun)
 }
 
@@ -483,14 +491,9 @@ async fn skip_to(numbers: &RevisionClient, revision: i64) -> Result<(), Status> 
     }
 }
 
-/// Sends one part to a region. Retries if the outcome is unknown because the region's leader has changed. `may_repeat`: an earlier
-/// call may have sent some of it.
-async fn put_in(
-    regions: Arc<RegionClient>,
-    lane: Bytes,
-    request: RestoreRequest,
-    may_repeat: bool,
-) -> Result<SentPart, Status> {
+/// Sends one part to a region. Retries if the outcome is unknown because the region's leader has changed. An earlier call may have
+/// sent some of it.
+async fn put_in(regions: Arc<RegionClient>, lane: Bytes, request: RestoreRequest) -> Result<SentPart, Status> {
     let keys =
         || request.txns.iter().flat_map(|txn| &txn.changes).filter_map(|change| change.kv.as_ref()).map(|kv| &kv.key);
     let Some(anchor) = keys().min().cloned() else { return Ok(SentPart { lane, left: None }) };
@@ -506,7 +509,7 @@ async fn put_in(
             Ok(region_response::Result::Restore(_)) => return Ok(SentPart { lane, left: None }),
             // Files can be ingested only where there are no keys. Otherwise the region adds what it lacks, change by change.
             Ok(region_response::Result::Error(error))
-                if may_repeat && request.by_key && !request.once_more && error.message.starts_with(NOT_RESTORED) =>
+                if request.by_key && !request.once_more && error.message.starts_with(NOT_RESTORED) =>
             {
                 request.once_more = true;
             }
@@ -705,7 +708,13 @@ mod tests {
     }
 
     impl InProcessSequencer for Forgetful {
-        fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
+        fn assign_revisions(&self, request: &NumberRequest) -> BoxFuture<NumberResponse> {
+            Box::pin(std::future::ready(self.respond(request)))
+        }
+    }
+
+    impl Forgetful {
+        fn respond(&self, request: &NumberRequest) -> NumberResponse {
             let NumberRequest { seq, count, above, .. } = *request;
             let (mut newest, mut lost) = (self.newest.lock(), self.lost.lock());
             let is_first = count > 0 && lost.is_none();
@@ -752,7 +761,7 @@ mod tests {
         };
         let txns = keys.iter().map(txn).collect();
         let request = RestoreRequest { txns, by_key: true, ..RestoreRequest::default() };
-        (put_in(regions, Bytes::new(), request.clone(), false).await.expect("it is taken"), request)
+        (put_in(regions, Bytes::new(), request.clone()).await.expect("it is taken"), request)
     }
 
     #[tokio::test]

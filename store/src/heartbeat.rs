@@ -4,6 +4,7 @@
 //! request for all regions is answered at once.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_common::generation::Generation;
@@ -16,6 +17,7 @@ use braid_proto::pb::{
     StoreHeartbeatResponse, StoreLink, StoreStats,
 };
 use braid_proto::{cert_expiry, election_timing};
+use braid_store_core::pipeline::LeaseExpiry;
 use braid_world::{invariant, world};
 use prost::Message as _;
 use tokio::sync::{Notify, watch};
@@ -25,7 +27,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::disk::compaction::{ClusterRevisions, CompactionWorker};
 use crate::disk::space::free_bytes;
 use crate::quota_meter::QuotaMeter;
-use crate::recovery::unsafe_recovery;
+use crate::recovery::{lost_writes, unsafe_recovery};
 use crate::region::StoreContext;
 use crate::regions::RegionRegistry;
 use crate::reports::{self, RegionReporter};
@@ -142,6 +144,7 @@ impl HeartbeatWorker {
         let (mut kind, mut early) = (HeartbeatKind::Full, None::<Instant>);
         // The sequencer may tell the compacted revision long before a heartbeat succeeds, and only that tells the holds.
         self.compaction.set_held(HeldRevisions { active: None, interrupted: Some(0) });
+        self.context.lease_expiry.set(LeaseExpiry::Unknown);
         loop {
             tokio::select! {
                 biased;
@@ -193,6 +196,8 @@ impl HeartbeatWorker {
             stats: Some(self.stats()),
             full,
             dropped_below: self.compaction.dropped_below(),
+            has_lost_writes: self.context.has_lost_writes.load(Ordering::Acquire),
+            history_floor: self.context.boundary.floor(),
             lonely,
             leaderless,
             pace: Some(self.cpu.add_to(self.host.pace(), &self.context.busy_peak)),
@@ -250,10 +255,20 @@ impl HeartbeatWorker {
         self.leaderless.wants_replica_list = response.wants_census;
         unsafe_recovery::retire(&self.host, &response.superseded);
         self.destroy(&response.gone);
-        unsafe_recovery::execute_plan(&self.host, &response.forced);
+        // A watch may have seen writes that these replicas lack. So none may resume from before the recovery when they begin to serve.
+        match if response.forced.is_empty() { Ok(()) } else { self.compaction.end_history_below(response.drop_below) } {
+            Ok(()) => unsafe_recovery::execute_plan(&self.host, &response.forced),
+            Err(why) => tracing::error!(why, "cannot store the compaction that precedes a recovery; will retry"),
+        }
         self.leaderless.leases.begin(response.check_leases, &self.host, &self.regions);
         if response.failed.is_empty() {
             self.compaction.set_held(response.held.unwrap_or_default());
+            let expiry = if response.is_closed { LeaseExpiry::Suspended } else { LeaseExpiry::Running };
+            self.context.lease_expiry.set(expiry);
+            self.context.sequencer.observe_auth_version(response.auth_version);
+            if self.context.has_lost_writes.load(Ordering::Acquire) {
+                self.on_loss_reported(response.has_ended_history, response.drop_below);
+            }
         }
         if let Some(prefixes) = self.quotas.on_orders(response.quotas.unwrap_or_default()) {
             self.compaction.set_full_prefixes(prefixes);
@@ -268,6 +283,25 @@ impl HeartbeatWorker {
             self.rejected.send_replace(response.failed);
         }
         response.want_full || response.is_forgotten
+    }
+
+    /// Step 4 of [`lost_writes`].
+    fn on_loss_reported(&self, has_ended_history: Option<bool>, revision: i64) {
+        match has_ended_history {
+            Some(false) => return,
+            Some(true) => {
+                if let Err(why) = self.compaction.end_history_below(revision) {
+                    return tracing::error!(why, "cannot store the compaction that follows ACCEPT-LOSS; will retry");
+                }
+                let kv = self.host.db().path().to_owned();
+                if let Err(error) = lost_writes::remove_note(kv.parent().unwrap_or(&kv)) {
+                    tracing::warn!(%error, "cannot remove the file WRITES-LOST, so the next start ends all watches again");
+                }
+            }
+            // Gate::Since0_7.
+            None => tracing::warn!("placement's leader runs 0.6.0: restart caching clients, and make a full backup"),
+        }
+        self.context.has_lost_writes.store(false, Ordering::Release);
     }
 
     /// Stores that share regions with this one, but are not in contact with it.

@@ -37,6 +37,7 @@ use crate::request_scope::RequestScope;
 
 mod barrier;
 mod commit_groups;
+mod confirmed_revision;
 mod context;
 mod corruption;
 mod dirty_regions;
@@ -50,6 +51,7 @@ mod state;
 mod write_batching;
 
 use commit_groups::CommitGroup;
+use confirmed_revision::ConfirmedRevision;
 use corruption::AbandonedTerms;
 use dirty_regions::DirtyFlag;
 use state::PeerLifecycle;
@@ -78,6 +80,7 @@ pub struct RegionPeer {
     lock_time: Mutex<BusyTime>,
     /// Its state, for code that does not ask the pipeline.
     lifecycle: PeerLifecycle,
+    confirmed: ConfirmedRevision,
     context: Arc<StoreContext>,
     /// What the modules behind [`RegionHooks`] keep with each region.
     hooks: <Self as RegionHooks>::PerRegion,
@@ -127,6 +130,7 @@ impl RegionPeer {
             lock_time: Mutex::new(BusyTime::new(Instant::now())),
             handle,
             lifecycle: PeerLifecycle::default(),
+            confirmed: ConfirmedRevision::default(),
             context,
             hooks: Default::default(),
             drained: Mutex::new(None),
@@ -181,6 +185,18 @@ impl RegionPeer {
 
     /// Submits a command of any kind. `reply` gets the response, whatever happens.
     pub fn submit(&self, command: Command, epoch: RegionEpoch, span_ok: bool, reply: ResponseSender) {
+        self.submit_authorized(command, epoch, span_ok, None, reply);
+    }
+
+    /// The same for a client's command, which gets no number if `auth_version` is outdated by then (rule A1).
+    pub fn submit_authorized(
+        &self,
+        command: Command,
+        epoch: RegionEpoch,
+        span_ok: bool,
+        auth_version: Option<u64>,
+        reply: ResponseSender,
+    ) {
         if self.is_damaged() {
             _ = reply.send(self.reject_damaged());
             return;
@@ -201,14 +217,14 @@ impl RegionPeer {
         {
             return write_batching::gather(
                 me,
-                write_batching::BatchedWrite { command, epoch, span_ok, reply, on_lock_wait },
+                write_batching::BatchedWrite { command, epoch, span_ok, auth_version, reply, on_lock_wait },
             );
         }
         let arrived_ms = self.context.now();
         self.with_pipeline(|pipeline, effects| {
             let requester =
                 Requester::new(reply, on_lock_wait, arrived_ms, pipeline.wait_times(), self.handle.slow_log_us());
-            pipeline.submit(requester, command, epoch, span_ok, effects);
+            pipeline.submit(requester.authorized_by(auth_version), command, epoch, span_ok, effects);
         });
     }
 
@@ -238,7 +254,9 @@ impl RegionPeer {
             let arrived = Instant::now();
             let mut pipeline = self.pipeline.lock();
             pipeline.set_time(self.context.now());
+            pipeline.set_lease_expiry(self.context.lease_expiry.get());
             pipeline.set_lacks_space(self.context.space.shortage(&self.handle) == Shortage::Deletes);
+            pipeline.set_auth_version(self.context.sequencer.auth_version());
             pipeline.wait_for_commit_group();
             let result = event(&mut pipeline, &mut effects);
             let max_seen_revision = self.context.sequencer.max_seen_revision().1;
@@ -290,7 +308,7 @@ impl RegionPeer {
     }
 
     /// The term in which it leads, and the newest revision up to which everything is applied and reported, given what was heard before.
-    /// `None` if it does not lead. A promise also needs the term's lease, which is checked afterwards (rule F1).
+    /// `None` if it does not lead. A promise also needs a confirmation of the term (rule F1).
     pub fn leads_up_to(&self, max_seen_revision: i64) -> Option<(Term, i64)> {
         let pipeline = self.pipeline.lock();
         Some((pipeline.leading()?, pipeline.frontier(max_seen_revision)))

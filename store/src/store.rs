@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use braid_host::config::{HostConfig, RaftQueues};
 use braid_host::transport::AddressBook;
-use braid_host::{Host, Inbound, PeerHandle, Transport};
+use braid_host::{Host, Inbound, Transport};
 use braid_placement_client::{PlacementClient, RevisionClient, report_steps};
 use braid_proto::election_timing;
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::pb::{Domain, InsightStep, Region, Reporter, StoreVitals};
+use braid_proto::pb::{Domain, InsightStep, Reporter, StoreVitals};
 use braid_proto::service::RegionService;
 use braid_store_client::RegionClient;
 use braid_world::clocks::MonotonicTime;
@@ -148,6 +148,9 @@ impl Store {
         publisher.attach_regions(&regions);
         let machine = Arc::new(KvStateMachine::new(Arc::clone(&regions), engine));
         let host_config = host_config(&config);
+        let noted = crate::recovery::lost_writes::note(&config.dir);
+        let has_lost_writes = noted.map_err(|error| braid_host::OpenError::Io { path: config.dir.clone(), error })?;
+        context.has_lost_writes.store(has_lost_writes, std::sync::atomic::Ordering::Release);
         let host = Arc::new(world::off_thread(move || Host::open(host_config, machine, transport)).await??);
         publisher.attach_host(&host);
         space.attach(&host);
@@ -304,14 +307,10 @@ impl Store {
         move || host.upgrade().map(|host| crate::console_stats::take(id, &host, &mut meter))
     }
 
-    /// Returns a function that lists the regions of which the peer here has a leader lease, without keeping the store open. No other store
-    /// may have one for any of their keys.
-    pub fn leases(&self) -> impl Fn() -> Vec<Arc<Region>> + Send + Sync + use<> {
+    /// Returns a function that tells whether a peer here believes that it leads, without keeping the store open.
+    pub fn leads_any(&self) -> impl Fn() -> bool + Send + Sync + use<> {
         let host = Arc::downgrade(&self.host);
-        move || {
-            let handles = host.upgrade().map(|host| host.handles()).unwrap_or_default();
-            handles.iter().filter(|handle| handle.lease(handle.term())).map(PeerHandle::region).collect()
-        }
+        move || host.upgrade().is_some_and(|host| host.handles().iter().any(|handle| handle.has_quorum(handle.term())))
     }
 
     /// Rows of locks and of records of transactions over several regions that this store has applied; 0 if no such transaction is in
@@ -379,6 +378,8 @@ fn store_context(
         commit_groups: StoreCommitGroups::default(),
         cluster: Arc::clone(cluster),
         started: Instant::now(),
+        lease_expiry: Default::default(),
+        has_lost_writes: false.into(),
         active: ActiveRegions::default(),
         dirty_regions,
         merged_regions: MergeRedirects::default(),

@@ -1,6 +1,7 @@
 //! A store without others, for tests: a real host whose regions have one peer each. Revisions come from a counter.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_host::config::HostConfig;
@@ -9,11 +10,12 @@ use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConf
 use braid_proto::etcd::etcdserverpb::PutRequest;
 use braid_proto::id::ClusterId;
 use braid_proto::key::user_key;
+use braid_proto::pb::number_response;
 use braid_proto::pb::{
     Domain, NumberRequest, NumberResponse, Peer, RaftFrame, Region, RegionEpoch, RegionRequest, RegionResponse,
     region_request,
 };
-use braid_proto::service::{InProcessSequencer, RegionService};
+use braid_proto::service::{BoxFuture, InProcessSequencer, RegionService};
 use braid_store_client::RegionClient;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -54,14 +56,25 @@ impl Transport for NoOtherStores {
     }
 }
 
-struct Counter(Mutex<i64>);
+/// The last revision, and the version of users and roles.
+struct Counter(Mutex<i64>, Arc<AtomicU64>);
 
 impl InProcessSequencer for Counter {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
+    fn assign_revisions(&self, request: &NumberRequest) -> BoxFuture<NumberResponse> {
+        Box::pin(std::future::ready(self.respond(request)))
+    }
+}
+
+impl Counter {
+    fn respond(&self, request: &NumberRequest) -> NumberResponse {
         let mut counter = self.0.lock();
-        let base = *counter;
+        let (base, auth_version) = (*counter, self.1.load(Ordering::SeqCst));
+        let response = NumberResponse { seq: request.seq, epoch: 1, auth_version, ..Default::default() };
+        if request.auth_version.is_some_and(|version| version < auth_version) {
+            return NumberResponse { refusal: Some(number_response::Refusal::OutdatedAuth(auth_version)), ..response };
+        }
         *counter += i64::from(request.count);
-        NumberResponse { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
+        NumberResponse { base, count: request.count, ..response }
     }
 }
 
@@ -70,6 +83,8 @@ pub struct TestStore {
     pub host: Arc<Host>,
     pub regions: Arc<RegionRegistry>,
     pub context: Arc<StoreContext>,
+    /// The version of users and roles at the sequencer.
+    pub auth_version: Arc<AtomicU64>,
     _dir: TempDir,
 }
 
@@ -82,7 +97,8 @@ impl TestStore {
     pub fn open(regions: u64) -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".into()]));
-        let counter = Arc::new(Counter(Mutex::new(1)));
+        let auth_version = Arc::<AtomicU64>::default();
+        let counter = Arc::new(Counter(Mutex::new(1), Arc::clone(&auth_version)));
         let sequencer = RevisionClient::start(RevisionClientConfig::new(1, 80), Arc::clone(&placement), Some(counter));
         let dirty_regions = Arc::new(DirtyRegions::new());
         let publisher = WatchPublisher::new(Arc::clone(&sequencer), Arc::clone(&dirty_regions), Default::default());
@@ -97,6 +113,8 @@ impl TestStore {
             commit_groups: Default::default(),
             cluster: RegionClient::connect(ClusterId(80), placement),
             started: Instant::now(),
+            lease_expiry: Default::default(),
+            has_lost_writes: false.into(),
             active: ActiveRegions::default(),
             dirty_regions,
             merged_regions: MergeRedirects::default(),
@@ -125,7 +143,7 @@ impl TestStore {
         let host = Host::open(config, machine, Arc::new(NoOtherStores)).expect("a host");
         context.space.attach(&host);
         host.create_regions(created).expect("created");
-        Self { host: Arc::new(host), regions, context, _dir: dir }
+        Self { host: Arc::new(host), regions, context, auth_version, _dir: dir }
     }
 
     /// Puts a value of this many bytes at a key of a region. The put is already in the queue when this returns.
@@ -137,8 +155,14 @@ impl TestStore {
 
     /// Sends a request to a region. It is already in the queue when this returns.
     pub fn call(&self, region_id: u64, op: region_request::Op) -> impl Future<Output = RegionResponse> + use<> {
-        let request =
-            RegionRequest { region_id, epoch: Some(EPOCH), timeout_ms: 5_000, holds_locks: false, op: Some(op) };
+        let request = RegionRequest {
+            region_id,
+            epoch: Some(EPOCH),
+            timeout_ms: 5_000,
+            holds_locks: false,
+            auth_version: None,
+            op: Some(op),
+        };
         LocalRegions::new(Arc::clone(&self.regions)).call(request)
     }
 

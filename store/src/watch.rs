@@ -15,6 +15,7 @@ mod catch_up;
 mod catch_up_handover;
 mod feed;
 mod feed_frontier;
+mod frontier_rounds;
 mod interval_tree;
 mod pending_frontiers;
 mod promised_frontiers;
@@ -65,7 +66,7 @@ pub struct WatchPublisher {
     feeds: Mutex<BTreeMap<u64, Arc<ProxyFeed>>>,
     next: AtomicU64,
     flush_requested: Notify,
-    /// The host whose leader leases the promises depend on.
+    /// The host whose rounds confirm the leaders.
     host: OnceLock<Weak<Host>>,
     /// Regions that flushes must look at, because their frontiers may be held back from now on ([`RegionPeer::mark_dirty`]).
     dirty_regions: Arc<DirtyRegions<RegionId>>,
@@ -112,7 +113,7 @@ impl WatchPublisher {
         _ = self.regions.set(Arc::downgrade(regions));
     }
 
-    /// Sets the host whose leader leases the promises depend on. Until then, every flush looks at every region.
+    /// Sets the host whose rounds confirm the leaders. Until then, every flush looks at every region.
     pub fn attach_host(&self, host: &Arc<Host>) {
         _ = self.host.set(Arc::downgrade(host));
     }
@@ -247,7 +248,8 @@ impl FeedHandle {
 
     /// Returns the next news. Only one caller at a time.
     pub async fn next(&self) -> Option<WatchFeed> {
-        self.connection.feed.take().await.map(|news| WatchFeed { news })
+        let news = self.connection.feed.take().await?;
+        Some(WatchFeed { news, auth_version: self.connection.publisher.sequencer.auth_version() })
     }
 }
 
@@ -346,9 +348,12 @@ fn may_subscribe(region: &RegionPeer, asked: RequestScope<'_>) -> Result<Term, R
     if region.is_damaged() {
         return Err(busy("the region's data is damaged here"));
     }
+    if region.context().has_lost_writes.load(Ordering::Acquire) {
+        return Err(busy("the store has lost writes, and watches from before that have not been ended yet"));
+    }
     let term = region.serving_term(asked)?;
-    if !region.handle().lease(term) {
-        return Err(busy("the region's leader has no lease at the moment"));
+    if !region.handle().has_quorum(term) {
+        return Err(busy("the region's leader has not heard from a quorum recently"));
     }
     Ok(term)
 }

@@ -1,20 +1,19 @@
 //! Metrics of placement's leader about regions, stores, moves, backups and the standby. Gauges are set to 0 when it stops leading.
 
-use braid_common::backup_status::BackupTracker;
 use braid_planner::{OperatorStats, PlanOrigin, SchedulerKind, StoreAvailability, StoreView};
-use braid_proto::pb::Standby;
 use braid_world::world;
 use metrics::{counter, gauge};
-use tokio::time::Instant;
 
 use super::OperatorDispatcher;
-use crate::backup_state::standby_lag;
+use crate::backup_state::standby::{self, StandbyCondition, StandbyStatus};
+use crate::backup_state::{expected, unfinished};
+use crate::state::PlacementState;
 
 /// `replaced`: the store is unresponsive, and another one has its name.
 const STORE_STATES: [&str; 5] = ["up", "disconnected", "down", "replaced", "removed"];
 const REGION_STATES: [&str; 4] = ["known", "leaderless", "unwell", "replicas-off"];
 
-/// Backups that [`BackupTracker::late`] names.
+/// Backups that [`expected::late`] names.
 const LATE: &str = "braid_placement_backups_late";
 /// The newest moment that any backup has, in seconds since 1970; 0 if none is known.
 const NEWEST: &str = "braid_placement_last_backup_timestamp_seconds";
@@ -28,10 +27,7 @@ impl SchedulingMetrics {
     }
 
     /// Updates the metrics. Must be called about once a second.
-    pub fn set(&self, dispatch: &mut OperatorDispatcher, backups: &BackupTracker, now: Instant) {
-        gauge!(LATE).set(backups.late(now).count() as f64);
-        let newest = backups.newest(now).map_or(0, |ago| world::unix_ms().saturating_sub(ago.as_millis() as u64));
-        gauge!(NEWEST).set((newest / 1_000) as f64);
+    pub fn set(&self, dispatch: &mut OperatorDispatcher) {
         let (map, operators) = (dispatch.planner.map(), dispatch.planner.operators());
         gauge!(KEYS).set(map.index().keys as f64);
         for (by, name) in wanting() {
@@ -63,27 +59,37 @@ impl SchedulingMetrics {
         dispatch.counted = tally;
     }
 
-    /// All are 0 unless this cluster is a standby.
-    pub fn set_standby(&self, standby: Option<&Standby>, keys_differ: bool) {
-        let lag = standby.map(|standby| standby_lag(standby, world::unix_ms()));
-        let current = lag.map(|lag| match lag {
-            _ if keys_differ => "differs",
-            None => "loading",
-            Some(_) => "following",
-        });
-        for state in ["loading", "following", "differs"] {
-            gauge!("braid_placement_standby", "state" => state).set(f64::from(current == Some(state)));
-        }
-        gauge!("braid_placement_standby_lag_seconds").set(lag.flatten().unwrap_or_default().as_secs_f64());
-        gauge!("braid_placement_standby_revision").set(standby.map_or(0, |standby| standby.revision) as f64);
-        gauge!("braid_placement_standby_backup_timestamp_seconds")
-            .set(standby.map_or(0, |standby| standby.backup_time) as f64);
+    /// Updates the metrics of backups and the standby.
+    pub fn set_backups(&self, state: &PlacementState) {
+        let now_ms = world::unix_ms();
+        gauge!(LATE).set(expected::late(state.holds(), now_ms).count() as f64);
+        gauge!(NEWEST).set((expected::newest_ms(state.holds()).unwrap_or(0) / 1_000) as f64);
+        set_standby(unfinished(state).and_then(|checkpoint| standby::status(checkpoint, now_ms)).as_ref());
     }
+}
+
+/// All are 0 unless this cluster is a standby.
+fn set_standby(status: Option<&StandbyStatus>) {
+    let current = status.map(|status| match status.lag {
+        _ if status.condition == StandbyCondition::Differs => "differs",
+        None => "loading",
+        Some(_) => "following",
+    });
+    for state in ["loading", "following", "differs"] {
+        gauge!("braid_placement_standby", "state" => state).set(f64::from(current == Some(state)));
+    }
+    let is_late = status.is_some_and(|status| status.condition != StandbyCondition::Following);
+    gauge!("braid_placement_standby_late").set(f64::from(is_late));
+    let (lag, standby) =
+        (status.and_then(|status| status.lag), status.map(|status| status.standby).unwrap_or_default());
+    gauge!("braid_placement_standby_lag_seconds").set(lag.unwrap_or_default().as_secs_f64());
+    gauge!("braid_placement_standby_revision").set(standby.revision as f64);
+    gauge!("braid_placement_standby_backup_timestamp_seconds").set(standby.backup_time as f64);
 }
 
 impl Drop for SchedulingMetrics {
     fn drop(&mut self) {
-        self.set_standby(None, false);
+        set_standby(None);
         [LATE, NEWEST, KEYS].into_iter().for_each(|name| gauge!(name).set(0.0));
         wanting().for_each(|(_, name)| gauge!("braid_placement_operators", "by" => name).set(0.0));
         STORE_STATES.into_iter().for_each(|state| gauge!("braid_placement_stores", "state" => state).set(0.0));

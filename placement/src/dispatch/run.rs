@@ -13,8 +13,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use super::metrics::SchedulingMetrics;
 use super::quota_monitor::QuotaMonitor;
 use super::send::send;
-use super::{handover_notes, id_pool};
-use crate::backup_state;
+use super::{handover_notes, id_pool, machines};
 use crate::context::PlacementContext;
 use crate::liveness::DISCONNECTED;
 use crate::state::PlacementState;
@@ -24,7 +23,7 @@ const ORDERS_MAX: usize = 64;
 
 /// Runs the schedulers for as long as it is polled.
 pub async fn run(context: &PlacementContext, term: Term) {
-    tokio::join!(run_checks(context, term), send_orders(context, term));
+    tokio::join!(run_checks(context, term), send_orders(context, term), machines::resolve_names(context, term));
 }
 
 async fn run_checks(context: &PlacementContext, term: Term) {
@@ -72,12 +71,12 @@ fn schedule(context: &PlacementContext, term: Term, metrics: &SchedulingMetrics)
     context.replica.read(|state| leader_cache.dispatch.sync(state, &leader_cache.liveness, &context.setup.defaults));
     let neighbour = super::leader_transfer::colocated_store(context, leader_cache.dispatch.planner.map());
     leader_cache.dispatch.planner.map_mut().set_colocated_with_leader(neighbour);
+    leader_cache.dispatch.set_differences(&context.event_log.check().differences);
     leader_cache.dispatch.tick();
     leader_cache.heat.maybe_sample(leader_cache.dispatch.planner().map(), leader_cache.dispatch.now_ms());
     let now = Instant::now();
-    metrics.set(&mut leader_cache.dispatch, &leader_cache.liveness.backups, now);
-    let standby = context.replica.read(backup_state::standby);
-    metrics.set_standby(standby.as_ref(), standby.is_some() && context.replica.read(backup_state::keys_differ));
+    metrics.set(&mut leader_cache.dispatch);
+    context.replica.read(|state| metrics.set_backups(state));
     leader_cache.dispatch.removable_store(&leader_cache.liveness, now)
 }
 

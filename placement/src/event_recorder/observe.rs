@@ -9,8 +9,10 @@ use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{ClusterEvent, LeaderCause, RegisterStoreRequest};
+use braid_world::world;
 use tokio::time::{Instant, sleep};
 
+use crate::backup_state::expected;
 use crate::context::PlacementContext;
 use crate::event_log::{ClusterEventLog, event, store_event};
 use crate::liveness::{LivenessTracker, PROXY_DOWN};
@@ -81,8 +83,8 @@ impl<'a> EventObserver<'a> {
             self.observe_stores(state, &leader_cache.liveness, now);
             self.observe_space(state, &leader_cache.liveness);
             self.observe_proxies(state, &leader_cache.liveness, now);
+            self.observe_backups(state);
         });
-        self.observe_backups(&leader_cache.liveness, now);
         let planner = leader_cache.dispatch.planner();
         let details: Vec<_> = changes.iter().map(|(region, change)| detail(planner, *region, change)).collect();
         drop(leader_cache);
@@ -167,8 +169,8 @@ impl<'a> EventObserver<'a> {
         }
     }
 
-    fn observe_backups(&mut self, liveness: &LivenessTracker, now: Instant) {
-        let late: BTreeSet<String> = liveness.backups.late(now).map(|late| late.place.to_owned()).collect();
+    fn observe_backups(&mut self, state: &PlacementState) {
+        let late: BTreeSet<String> = expected::late(state.holds(), world::unix_ms()).map(|late| late.place).collect();
         for place in late.symmetric_difference(&self.late) {
             let is_warning = late.contains(place);
             let text = || format!("the backup to {place} is {}", if is_warning { "late" } else { "no longer late" });

@@ -21,11 +21,15 @@ use std::time::Duration;
 
 use braid_common::generation::Generation;
 use braid_host::{Host, PeerHandle, RECOVERY_JUMP};
-use braid_proto::alarm;
+use braid_proto::cluster_version::Gate;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{AllocateIds, HoldPeers, JoinRequest, MemberList, MemberResponse, OpenWindow, RegionEpoch};
+use braid_proto::pb::user_change::Change as AuthChange;
+use braid_proto::pb::{
+    AllocateIds, Compact, HoldPeers, JoinRequest, MemberList, MemberResponse, OpenWindow, RegionEpoch, UserChange,
+};
+use braid_proto::{alarm, loss};
 use braid_world::backoff::Backoff;
 use braid_world::{durable, sabotage, world};
 use futures::future::join_all;
@@ -37,7 +41,6 @@ use crate::context::{CommitError, PlacementContext};
 use crate::error::PlacementError;
 use crate::event_log::event;
 use crate::membership::member_list::MemberConfig;
-use crate::sequencer::SKIPPED;
 use crate::state::{IDS_MAX, PlacementState};
 use crate::state_machine::REGION;
 
@@ -336,7 +339,7 @@ async fn commit_entries(context: &PlacementContext, term: Term) -> Result<(), Co
     let generation = next_generation(context.generations.newest().max(context.generation()), world::unix_ms(), rank);
     let (mut ops, mut member_list) = context.replica.read(|state| {
         let epoch = if is_alone { generation.first_epoch() } else { state.window().epoch.0 + EPOCHS_LOST };
-        (compensation_ops(state, epoch), state.member_list().clone())
+        (compensation_ops(state, epoch, world::unix_ms()), state.member_list().clone())
     });
     if is_alone && members.len() > 1 {
         change::initial_member_list(context, &mut member_list);
@@ -346,6 +349,7 @@ async fn commit_entries(context: &PlacementContext, term: Term) -> Result<(), Co
     for op in ops {
         context.commit(term, op).await?;
     }
+    context.users.changed.send_replace(());
     let name = members.iter().find(|member| member.id == context.member).map_or("", |member| &member.name);
     context.event_log.record(event(term, Kind::Recovery), || match is_alone {
         true => format!("placement was recovered from the state of {name}, which became its only member"),
@@ -382,8 +386,8 @@ async fn await_store_reports(context: &PlacementContext, term: Term) {
 }
 
 /// What makes up for lost entries. Sequencers go on after `epoch`.
-fn compensation_ops(state: &PlacementState, epoch: u64) -> Vec<Op> {
-    let end = state.window().end.0 + SKIPPED;
+fn compensation_ops(state: &PlacementState, epoch: u64, unix_ms: u64) -> Vec<Op> {
+    let end = loss::next_revision(state.window().end.0, unix_ms);
     // They are accounted for, so they are not counted as holes.
     let open = OpenWindow { epoch, end, given: end };
     // A second region with the same id would overwrite the first one.
@@ -391,7 +395,12 @@ fn compensation_ops(state: &PlacementState, epoch: u64) -> Vec<Op> {
     // Such a store may have got peers. If it loses its directory, it must not come back under its id.
     let unused = state.stores().filter(|record| !record.held_peers && record.removed.is_none());
     let hold = unused.map(|record| Op::HoldPeers(HoldPeers { store_id: record.store.id }));
-    [Op::OpenWindow(open), Op::AllocateIds(skip)].into_iter().chain(hold).collect()
+    // Writes may be lost too, so watches end as compacted. A cluster that is being filled has none, and needs its history.
+    let compact = (!state.closed_by().restore).then_some(Op::Compact(Compact { revision: end }));
+    // The lost entries may have revoked tokens, and have assigned auth revisions that tokens carry.
+    let change = Some(AuthChange::VoidTokens(loss::next_auth_revision(state.users().revision(), unix_ms)));
+    let void = state.cluster_version().allows(Gate::Since0_7).then_some(Op::ChangeUsers(UserChange { change }));
+    [Op::OpenWindow(open), Op::AllocateIds(skip)].into_iter().chain(compact).chain(void).chain(hold).collect()
 }
 
 fn keep_only(member_list: &mut MemberList, member: u64) {
@@ -408,7 +417,8 @@ fn write(dir: &Path, word: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{AdmitStore, RaisedAlarm};
+    use braid_proto::etcd::etcdserverpb::AuthUserAddRequest;
+    use braid_proto::pb::{AdmitStore, FoundCluster, RaisedAlarm};
 
     use super::*;
     use crate::state::PlacementApplyResult;
@@ -419,14 +429,32 @@ mod tests {
         let admit = Op::AdmitStore(AdmitStore { name: "n1".to_owned(), ..AdmitStore::default() });
         state.apply(admit.clone());
         let before = state.window().end;
-        for op in compensation_ops(&state, RECOVERY_JUMP) {
+        for op in compensation_ops(&state, RECOVERY_JUMP, 0) {
             let (applied, _) = state.apply(op);
             assert!(!matches!(applied, PlacementApplyResult::Refused(_)), "{applied:?}");
         }
-        assert_eq!(state.window().end.0, before.0 + SKIPPED);
+        assert_eq!(state.window().end.0, before.0 + loss::SKIPPED);
+        assert_eq!(state.marks().compacted, Some(state.window().end), "watches end");
         assert!(state.window().follows_a_loss() && state.generation() > Generation::FIRST);
         // The store may have had peers when it lost its directory.
         assert_eq!(state.apply(admit).0, PlacementApplyResult::Store(StoreId(2 + IDS_MAX)));
+    }
+
+    #[test]
+    fn a_later_recovery_from_the_same_state_reuses_no_revision_and_accepts_no_earlier_token() {
+        let recovered = |unix_ms| {
+            let mut state = PlacementState::default();
+            let version = braid_proto::cluster_version::ClusterVersion::CURRENT.to_wire();
+            state.apply(Op::FoundCluster(FoundCluster { cluster_id: 1, version, ..FoundCluster::default() }));
+            let add = AuthUserAddRequest { name: "ann".to_owned(), ..AuthUserAddRequest::default() };
+            state.apply(Op::ChangeUsers(UserChange { change: Some(AuthChange::AddUser(add)) }));
+            compensation_ops(&state, RECOVERY_JUMP, unix_ms).into_iter().for_each(|op| _ = state.apply(op));
+            state
+        };
+        let (first, second) = (recovered(1_800_000_000_000), recovered(1_800_000_060_000));
+        assert!(second.window().end.0 > first.window().end.0 + 1_000_000);
+        let token = first.users().revision();
+        assert!(first.users().is_token_valid("ann", token) && !second.users().is_token_valid("ann", token + 100));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 use super::*;
 use braid_proto::id::Incarnation;
+use braid_proto::loss::SKIPPED;
 
 mod chaos;
 mod restored_state;
@@ -180,7 +181,7 @@ fn n3_paused_deposed_sequencer_serves_nothing() {
     assert!(acked > 5);
     assert!(matches!(refusal(p1.release(bound, false)), Refusal::NotLeader(_)));
     assert!(matches!(refusal(p1.release(numbers, false)), Refusal::NotLeader(_)));
-    // A new request finds no lease either, although P1 has not learned yet that it was replaced.
+    // A new request is not confirmed either, although P1 has not learned yet that it was replaced.
     let fresh = p1.prepare(&request(1, 2, 0), group.now);
     assert!(matches!(refusal(p1.release(fresh, false)), Refusal::NotLeader(_)));
 }
@@ -214,7 +215,7 @@ fn n3_a_sample_is_not_saved_by_stepping_down_in_between() {
 
 #[test]
 fn n3_a_withheld_block_stays_its_clients() {
-    // The lease is lost for a moment while the member leads. The numbers are not lost.
+    // A confirmation fails while the member leads. The numbers are not lost.
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
     assert_eq!(block(ask(&mut member, &request(2, 1, 1))), (1, 1, 1));
@@ -503,23 +504,45 @@ fn answers_carry_the_marks_of_the_moment_they_were_sampled() {
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
     let before = member.prepare(&request(1, 1, 0), group.now);
-    member.set_marks(RevisionMarks { compacted: Some(Revision(1)), auth_revision: 3 });
+    member.set_marks(RevisionMarks { compacted: Some(Revision(1)), auth_version: 3 });
     let before = member.release(before, true);
-    assert_eq!((before.compacted, before.auth_revision), (0, 0));
+    assert_eq!((before.compacted, before.auth_version), (0, 0));
     let after = ask(&mut member, &request(1, 2, 0));
-    assert_eq!((after.compacted, after.auth_revision), (1, 3));
+    assert_eq!((after.compacted, after.auth_version), (1, 3));
+}
+
+#[test]
+fn a1_write_with_outdated_permissions_gets_no_number() {
+    let (mut group, mut member) = (Group::default(), sequencer());
+    group.elect(&mut member);
+    let authorized = |seq, version| NumberRequest { auth_version: version, ..request(1, seq, 2) };
+    member.set_marks(RevisionMarks { compacted: None, auth_version: 3 });
+    assert_eq!(ask(&mut member, &authorized(1, Some(3))).base, 1);
+    member.set_marks(RevisionMarks { compacted: None, auth_version: 4 });
+    let repeated = ask(&mut member, &authorized(1, Some(3)));
+    assert_eq!((repeated.refusal, repeated.base), (None, 1), "it had its numbers before the change");
+    let refused = ask(&mut member, &authorized(2, Some(3)));
+    assert_eq!((refused.refusal, refused.auth_version, refused.withheld), (Some(Refusal::OutdatedAuth(4)), 4, false));
+    assert_eq!(ask(&mut member, &authorized(3, Some(4))).base, 3, "the refusal has left no hole");
+    assert_eq!(ask(&mut member, &authorized(4, None)).base, 5);
+
+    // A recovery has lost versions 3 and 4.
+    member.step_down(Term(group.term), String::new());
+    member.set_marks(RevisionMarks { compacted: None, auth_version: 2 });
+    group.elect(&mut member);
+    assert_eq!(ask(&mut member, &authorized(5, Some(2))).refusal, None);
 }
 
 /// A member that resumes numbering may have read the marks before a compaction, and set them after it.
 #[test]
 fn c3_the_boundary_never_goes_back() {
     let (mut group, mut member) = (Group::default(), sequencer());
-    let newest = RevisionMarks { compacted: Some(Revision(1)), auth_revision: 3 };
+    let newest = RevisionMarks { compacted: Some(Revision(1)), auth_version: 3 };
     assert_eq!(member.set_marks(newest), newest);
-    assert_eq!(member.set_marks(RevisionMarks { compacted: None, auth_revision: 2 }), newest);
+    assert_eq!(member.set_marks(RevisionMarks { compacted: None, auth_version: 2 }), newest);
     group.elect(&mut member);
     let answer = ask(&mut member, &request(1, 1, 0));
-    assert_eq!((answer.compacted, answer.auth_revision), (1, 3));
+    assert_eq!((answer.compacted, answer.auth_version), (1, 3));
 }
 
 #[test]

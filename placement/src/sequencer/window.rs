@@ -20,8 +20,6 @@ use super::response_cache::LastResponse;
 pub const WINDOW_MIN: i64 = 1_000;
 /// The longest window. A sequencer that is faster than that requests windows more often instead.
 pub const WINDOW_MAX: i64 = 16_000_000;
-/// How many revisions are skipped if it is unknown how many were assigned: as many as etcd's documentation recommends for a restore.
-pub const SKIPPED: i64 = 1_000_000_000;
 /// A window is meant to last this long. Raft has half of this time to commit the next one.
 pub const WINDOW_USE: Duration = Duration::from_secs(2);
 /// How many times longer a window may be than the one before, so that a burst of a few milliseconds is not mistaken for a rate.

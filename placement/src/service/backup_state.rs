@@ -1,12 +1,13 @@
 //! Changes holds on history and the checkpoint of a restore for proxies.
 
+use braid_proto::cluster_version::Gate;
 use braid_proto::id::Term;
 use braid_proto::pb::backup_state_server::BackupState;
 use braid_proto::pb::checkpoint_restore_request::Change;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
     CheckpointRestoreRequest, CheckpointRestoreResponse, DestinationHoldRequest, DestinationHoldResponse, HistoryHold,
-    HistoryHolds, HoldHistoryRequest, HoldHistoryResponse, RestoreState,
+    HistoryHolds, HoldHistoryRequest, HoldHistoryResponse, MetadataContent, RestoreState, SetStandbyMetadata,
 };
 use braid_world::world;
 use tokio::time::Instant;
@@ -42,16 +43,18 @@ async fn edit_holds(
     commit(context, term, decide).await.map_err(Status::unavailable)
 }
 
-/// `edit` is also told whether a restore is unfinished.
+/// `edit` returns the new content of the checkpoint's metadata, if any.
 async fn edit_restore(
     context: &PlacementContext,
     term: Term,
-    edit: impl FnOnce(&mut RestoreState, bool),
+    edit: impl FnOnce(&mut RestoreState, &PlacementState) -> Option<MetadataContent>,
 ) -> Result<(), String> {
     let decide = |state: &PlacementState| {
         let mut restore = state.restore().clone();
-        edit(&mut restore, state.closed_by().restore);
-        (restore != *state.restore()).then_some(Op::SetRestore(restore))
+        match edit(&mut restore, state) {
+            None => (restore != *state.restore()).then_some(Op::SetRestore(restore)),
+            content => Some(Op::SetStandbyMetadata(SetStandbyMetadata { restore: Some(restore), content })),
+        }
     };
     commit(context, term, decide).await
 }
@@ -69,7 +72,40 @@ pub(super) async fn note_recovery(context: &PlacementContext, term: Term) -> Res
     if !context.replica.read(|state| state.closed_by().restore) {
         return Ok(());
     }
-    edit_restore(context, term, |restore, _| restore.checkpoint.iter_mut().for_each(checkpoint::on_recovery)).await
+    let edit = |restore: &mut RestoreState, _: &PlacementState| {
+        restore.checkpoint.iter_mut().for_each(checkpoint::on_recovery);
+        None
+    };
+    edit_restore(context, term, edit).await
+}
+
+/// Keeps every backup from continuing a chain from before this call.
+pub(super) async fn change_history_id(context: &PlacementContext, term: Term) -> Result<(), String> {
+    let edit = |restore: &mut RestoreState, _: &PlacementState| {
+        restore.fills += 1;
+        None
+    };
+    edit_restore(context, term, edit).await
+}
+
+/// Applies a proxy's `change` to `stored`. Returns the new content of the checkpoint's metadata, if any.
+fn apply(stored: &mut RestoreState, state: &PlacementState, change: Change) -> Option<MetadataContent> {
+    stored.fills += u64::from(matches!(change, Change::Begin(_) | Change::Clear(_)));
+    match (change, stored.checkpoint.as_mut().filter(|_| state.closed_by().restore)) {
+        (Change::Begin(new), None) => stored.checkpoint = Some(new),
+        (Change::Begin(new), Some(checkpoint)) if checkpoint::is_unbound(checkpoint) => *checkpoint = new,
+        (Change::Advance(mut reported), Some(checkpoint)) if !checkpoint::is_unbound(checkpoint) => {
+            reported.metadata.take_if(|_| !state.cluster_version().allows(Gate::Since0_7));
+            return checkpoint::advance_with_metadata(checkpoint, reported);
+        }
+        (Change::SkipRevisions(source), Some(checkpoint)) => checkpoint::skip_revisions(checkpoint, &source),
+        (Change::Report(report), Some(checkpoint)) => checkpoint::report(checkpoint, report, world::unix_ms()),
+        (Change::Clear(_), _) => stored.checkpoint = None,
+        // The restore is complete, so its metadata is not needed any more.
+        (Change::Advance(_), None) => stored.checkpoint.iter_mut().for_each(|checkpoint| checkpoint.metadata = None),
+        (Change::Begin(_) | Change::Advance(_) | Change::SkipRevisions(_) | Change::Report(_), _) => {}
+    }
+    None
 }
 
 #[tonic::async_trait]
@@ -78,7 +114,7 @@ impl BackupState for PlacementService {
         &self,
         request: Request<HoldHistoryRequest>,
     ) -> Result<Response<HoldHistoryResponse>, Status> {
-        let ((header, term), request) = (self.context.header(), request.into_inner());
+        let ((header, term), request) = (self.context.confirmed_header().await, request.into_inner());
         if let Some(term) = term {
             let now_ms = world::unix_ms();
             edit_holds(&self.context, term, |holds| backup_state::hold(holds, request.revision, now_ms)).await?;
@@ -90,10 +126,12 @@ impl BackupState for PlacementService {
         &self,
         request: Request<DestinationHoldRequest>,
     ) -> Result<Response<DestinationHoldResponse>, Status> {
-        let ((header, term), request) = (self.context.header(), request.into_inner());
+        let ((header, term), request) = (self.context.confirmed_header().await, request.into_inner());
         if let Some(term) = term.filter(|_| request.change.is_some()) {
             let now_ms = world::unix_ms();
-            edit_holds(&self.context, term, |holds| backup_state::hold_for_destination(holds, request, now_ms)).await?;
+            let floor = self.context.leader_cache(term).history_floor;
+            let edit = |holds: &mut _| backup_state::hold_for_destination(holds, request, floor, now_ms);
+            edit_holds(&self.context, term, edit).await?;
         }
         let history_id = self.context.replica.read(|state| backup_state::history_id(state, header.generation));
         Ok(Response::new(DestinationHoldResponse { header: Some(header), history_id }))
@@ -103,36 +141,24 @@ impl BackupState for PlacementService {
         &self,
         request: Request<CheckpointRestoreRequest>,
     ) -> Result<Response<CheckpointRestoreResponse>, Status> {
-        let (header, term) = self.context.header();
-        if let Some((term, change)) = term.zip(request.into_inner().change) {
+        let ((header, term), request) = (self.context.confirmed_header().await, request.into_inner());
+        if let Some((term, change)) = term.zip(request.change) {
             self.context.leader_cache(term).liveness.note_restore(Instant::now());
             let begins = matches!(change, Change::Begin(_));
-            let fills = begins || matches!(change, Change::Clear(_));
-            edit_restore(&self.context, term, |stored, is_unfinished| {
-                stored.fills += u64::from(fills);
-                match (change, stored.checkpoint.as_mut().filter(|_| is_unfinished)) {
-                    (Change::Begin(new), None) => stored.checkpoint = Some(new),
-                    (Change::Advance(reported), Some(checkpoint)) => checkpoint::advance(checkpoint, reported),
-                    (Change::SkipRevisions(source), Some(checkpoint)) => {
-                        checkpoint::skip_revisions(checkpoint, &source)
-                    }
-                    (Change::Report(report), Some(checkpoint)) => {
-                        checkpoint::report(checkpoint, report, world::unix_ms())
-                    }
-                    (Change::Clear(_), _) => stored.checkpoint = None,
-                    (Change::Begin(_), Some(_))
-                    | (Change::Advance(_) | Change::SkipRevisions(_) | Change::Report(_), None) => {}
-                }
-            })
-            .await
-            .map_err(Status::unavailable)?;
+            let edited = edit_restore(&self.context, term, |stored, state| apply(stored, state, change)).await;
+            edited.map_err(Status::unavailable)?;
             // CRASH: a checkpoint in an open cluster. Safe: no key is loaded before it is closed, and the next restore replaces it.
             if begins {
                 close_for_restore(&self.context, term).await?;
             }
         }
-        let read = |state: &PlacementState| (state.restore().checkpoint.clone(), state.closed_by().restore);
-        let (checkpoint, is_unfinished) = self.context.replica.read(read);
+        let (checkpoint, is_unfinished) = self.context.replica.read(|state| {
+            let mut checkpoint = state.restore().checkpoint.clone();
+            if let Some(metadata) = checkpoint.as_mut().and_then(|it| it.metadata.as_mut()) {
+                metadata.content = state.standby_metadata().filter(|_| request.with_metadata).cloned();
+            }
+            (checkpoint, state.closed_by().restore)
+        });
         Ok(Response::new(CheckpointRestoreResponse { header: Some(header), checkpoint, is_unfinished }))
     }
 }

@@ -15,6 +15,7 @@ use braid_proto::pb::{
     AdmitStore, AwaitDroppedRequest, AwaitDroppedResponse, CompactRequest, CompactResponse, PlacementHeader,
     ProxyHeartbeatRequest, ProxyHeartbeatResponse, RaisedAlarm, RegisterStoreRequest, RegisterStoreResponse,
     RouteRequest, RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
+    StoreStats,
 };
 use braid_world::world;
 use tokio::sync::{OwnedMutexGuard, oneshot};
@@ -29,7 +30,7 @@ use crate::init_cluster;
 use crate::liveness::{HeartbeatOutcome, IncarnationVerdict};
 use crate::membership::stale_member;
 use crate::proxies;
-use crate::release_reports::ReleaseReport;
+use crate::release_reports::{ProxyCredential, ReleaseReport};
 use crate::state::{PlacementApplyResult, StoreRecord};
 use crate::state_machine::ProposeError;
 
@@ -356,6 +357,7 @@ impl PlacementService {
         leader_cache.dispatch.begin_heartbeat(&mut beat);
         answer.want_full = leader_cache.liveness.on_store_heartbeat(&beat, now) == HeartbeatOutcome::WantFull;
         answer.drop_below = leader_cache.drop_below;
+        leader_cache.history_floor = leader_cache.history_floor.max(beat.history_floor);
         super::admin::unsafe_recovery::on_heartbeat(&self.context, &mut leader_cache, &mut beat, answer);
         answer.quotas = beat.quotas.take().map(|report| leader_cache.quotas.on_store_report(id, report, now));
         answer.gone = leader_cache.dispatch.on_region_reports(beat);
@@ -388,7 +390,7 @@ impl Placement for PlacementService {
             stated => stated,
         };
         let request = request.into_inner();
-        let (header, term) = self.context.header();
+        let (header, term) = self.context.confirmed_header().await;
         let Some(term) = term else {
             return Ok(Response::new(RegisterStoreResponse { header: Some(header), ..Default::default() }));
         };
@@ -445,14 +447,31 @@ impl Placement for PlacementService {
         if let Some(binding) = self.context.binding(id).filter(|_| self.is_member(id)) {
             self.context.replica.propose_then(term, binding, Box::new(drop));
         }
-        let stores_version = beat.stores_version;
+        let (stores_version, has_lost_writes) = (beat.stores_version, beat.has_lost_writes);
         self.on_store_heartbeat(term, beat, release, &mut answer);
+        if has_lost_writes && answer.failed.is_empty() {
+            let ended = super::admin::unsafe_recovery::on_lost_writes(&self.context, term).await;
+            let ended = ended.inspect_err(|why| tracing::debug!(why, "a store's loss is not made up for yet"));
+            answer.has_ended_history = Some(ended.is_ok());
+            answer.drop_below = answer.drop_below.max(ended.unwrap_or(0));
+        }
         self.describe(term, id, stores_version, &mut answer);
         answer.placement = self.context.addresses();
         answer.given_up = self.context.given_up_addresses();
+        let (floor, is_short) = {
+            let leader_cache = self.context.leader_cache(term);
+            let reserve = leader_cache.dispatch.settings().config.space_reserve;
+            let is_short = |stats: StoreStats| (stats.available_bytes as f64) < stats.capacity_bytes as f64 * reserve;
+            (leader_cache.history_floor, leader_cache.liveness.stats(id).is_some_and(is_short))
+        };
         self.context.replica.read(|state| {
+            answer.header.get_or_insert_default().peer_access = Some(state.peer_access());
+            answer.auth_version = state.users().version();
             answer.compacted = state.marks().boundary();
-            answer.held = Some(backup_state::held_revisions(state.holds(), world::unix_ms()));
+            answer.is_closed = state.is_closed();
+            let mut held = backup_state::held_revisions(state.holds(), floor, world::unix_ms());
+            held.interrupted.take_if(|_| is_short);
+            answer.held = Some(held);
         });
         Ok(Response::new(answer))
     }
@@ -464,8 +483,12 @@ impl Placement for PlacementService {
         // The last heartbeat of a proxy of 0.6.0 lacks `knows_quotas` (`Gate::Since0_7`).
         let release = PeerRelease::of_request(&request)
             .by_quotas(request.get_ref().knows_quotas || request.get_ref().has_stopped);
+        let credential = ProxyCredential::of(&request);
         let beat = request.into_inner();
-        let (header, term) = self.context.header();
+        let (header, term) = match beat.is_linearizable {
+            true => self.context.confirmed_header().await,
+            false => self.context.header(),
+        };
         let Some(term) = term else {
             return Ok(Response::new(ProxyHeartbeatResponse { header: Some(header), ..Default::default() }));
         };
@@ -473,7 +496,7 @@ impl Placement for PlacementService {
             let (theirs, ours) = (ClusterId(beat.cluster_id), self.context.cluster_id);
             return Err(Status::failed_precondition(format!("the proxy belongs to cluster {theirs}, this is {ours}")));
         }
-        self.context.leader_cache(term).releases.on_proxy_heartbeat(&beat, release, Instant::now());
+        self.context.leader_cache(term).releases.on_proxy_heartbeat(&beat, release, credential, Instant::now());
         let version = self.context.cluster_version();
         if let Some(why) = release.refusal(&format!("proxy {}", beat.name), version) {
             // A listed proxy may have been running since before the upgrade, and would keep serving by its last response. Stores cannot
@@ -490,9 +513,10 @@ impl Placement for PlacementService {
             return Err(Status::failed_precondition(why));
         }
         let answer = proxies::on_heartbeat(&self.context, term, beat).await;
+        let peer_access = Some(self.context.replica.read(|state| state.peer_access()));
         Ok(Response::new(ProxyHeartbeatResponse {
             // The request may have waited, so that another member leads by now.
-            header: Some(self.context.header().0),
+            header: Some(PlacementHeader { peer_access, ..self.context.header().0 }),
             raft_term: term.0,
             raft_index: self.context.replica.handle().map_or(0, |handle| handle.applied_index()),
             ..answer

@@ -15,12 +15,14 @@
 //! | `x`                      | `StoredMarks`      | compacted revision, auth revision              |
 //! | `h`                      | `HistoryHolds`     | holds on history                               |
 //! | `k`                      | `RestoreState`     | a restore's checkpoint, a standby's state      |
+//! | `j`                      | `MetadataContent`  | a standby's leases, users and settings         |
 //! | `f`                      | `ClosedBy`         | a restore or migration that fills the cluster  |
 //! | `m`                      | `MemberList`       | members after changes, alarms raised by hand   |
 //! | `l`                      | `Recovery`         | stores given up after regions lost quorum      |
+//! | `e`                      | `StoredCredential` | the credential of peer ports                   |
 //! | `a`, `o`, `u`            | see `braid_auth`   | roles and users                                |
 //!
-//! Ids are big-endian. Only rows of quotas, proxies, roles and users are ever deleted. A cluster of version 0.6 has fewer rows
+//! Ids are big-endian. Only `j` and rows of quotas, proxies, roles and users are ever deleted. A cluster of version 0.6 has fewer rows
 //! ([`super::old_forms`]). New keys sort after `c`, so that an older release reads the format first, and says what is wrong.
 
 use std::collections::BTreeMap;
@@ -30,8 +32,8 @@ use braid_planner::handover_notes::HandoverNote;
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
 use braid_proto::pb::{
-    HistoryHolds, ProxyMember, QuotaLimit, Region, Store, StoredCluster, StoredDrain, StoredLabel, StoredMarks,
-    StoredNotes, StoredNumberResponse, StoredScheduling, StoredStore, StoredVersion, StoredWindow,
+    HistoryHolds, ProxyMember, QuotaLimit, Region, Store, StoredCluster, StoredCredential, StoredDrain, StoredLabel,
+    StoredMarks, StoredNotes, StoredNumberResponse, StoredScheduling, StoredStore, StoredVersion, StoredWindow,
 };
 use bytes::Bytes;
 use prost::Message;
@@ -69,12 +71,16 @@ pub enum StateRow {
     Holds,
     /// `k`
     Restore,
+    /// `j`
+    StandbyMetadata,
     /// `f`
     ClosedBy,
     /// `m`
     MemberList,
     /// `l`
     Recovery,
+    /// `e`
+    Credential,
     /// `a`, `o` and `u`
     Users(AuthRowKey),
 }
@@ -116,11 +122,13 @@ impl StateRow {
             StateRow::Proxy(id) => with_id(b'y', *id),
             StateRow::Holds => vec![b'h'],
             StateRow::Restore => vec![b'k'],
+            StateRow::StandbyMetadata => vec![b'j'],
             StateRow::ClosedBy => vec![b'f'],
             StateRow::Window => vec![b'w'],
             StateRow::Marks => vec![b'x'],
             StateRow::MemberList => vec![b'm'],
             StateRow::Recovery => vec![b'l'],
+            StateRow::Credential => vec![b'e'],
             StateRow::Users(name) => name.key(),
         }
     }
@@ -134,12 +142,14 @@ impl StateRow {
             Some((b'n', [])) => Some(StateRow::Notes),
             Some((b'h', [])) => Some(StateRow::Holds),
             Some((b'k', [])) => Some(StateRow::Restore),
+            Some((b'j', [])) => Some(StateRow::StandbyMetadata),
             Some((b'f', [])) => Some(StateRow::ClosedBy),
             Some((b'q', prefix)) => Some(StateRow::Quota(Bytes::copy_from_slice(prefix))),
             Some((b'y', id)) => id.try_into().ok().map(|id| StateRow::Proxy(u64::from_be_bytes(id))),
             Some((b'w', [])) => Some(StateRow::Window),
             Some((b'x', [])) => Some(StateRow::Marks),
             Some((b'm', [])) => Some(StateRow::MemberList),
+            Some((b'e', [])) => Some(StateRow::Credential),
             Some((b'l', [])) => Some(StateRow::Recovery),
             Some((b'r', id)) => id.try_into().ok().map(|id| StateRow::FirstRegion(u64::from_be_bytes(id))),
             Some((b's', id)) => id.try_into().ok().map(|id| StateRow::Store(StoreId(u64::from_be_bytes(id)))),
@@ -156,6 +166,7 @@ impl PlacementState {
             StateRow::Users(name) => self.users.row(name).is_some(),
             StateRow::Quota(prefix) => self.quotas.contains_key(prefix),
             StateRow::Proxy(id) => self.proxies.contains_key(id),
+            StateRow::StandbyMetadata => self.standby_metadata.is_some(),
             _ => true,
         }
     }
@@ -179,6 +190,7 @@ impl PlacementState {
             StateRow::Proxy(id) => self.proxies.get(id).map(Message::encode_to_vec).unwrap_or_default(),
             StateRow::Holds => HistoryHolds { holds: self.holds.clone() }.encode_to_vec(),
             StateRow::Restore => self.restore.encode_to_vec(),
+            StateRow::StandbyMetadata => self.standby_metadata.as_ref().map(Message::encode_to_vec).unwrap_or_default(),
             StateRow::ClosedBy => self.closed_by.encode_to_vec(),
             StateRow::FirstRegion(id) => self.first_regions.get(id).map(Message::encode_to_vec).unwrap_or_default(),
             StateRow::Store(id) => {
@@ -190,12 +202,13 @@ impl PlacementState {
             }
             StateRow::Window => stored_window(&self.window).encode_to_vec(),
             StateRow::Marks => {
-                let (compacted, auth_revision) = (self.marks.compacted.map(|it| it.0), self.marks.auth_revision);
+                let compacted = self.marks.compacted.map(|it| it.0);
                 let compacted_before = self.compacted_before;
-                StoredMarks { compacted, auth_revision, compacted_before }.encode_to_vec()
+                StoredMarks { compacted, compacted_before }.encode_to_vec()
             }
             StateRow::MemberList => self.member_list.encode_to_vec(),
             StateRow::Recovery => self.recovery.encode_to_vec(),
+            StateRow::Credential => StoredCredential { credential: self.credential.clone() }.encode_to_vec(),
             StateRow::Users(name) => self.users.row(name).unwrap_or_default(),
         }
     }
@@ -266,6 +279,7 @@ impl PlacementState {
             }
             StateRow::Holds => self.holds = decode::<HistoryHolds>(&row, value)?.holds,
             StateRow::Restore => self.restore = decode(&row, value)?,
+            StateRow::StandbyMetadata => self.standby_metadata = Some(decode(&row, value)?),
             StateRow::ClosedBy => self.closed_by = decode(&row, value)?,
             StateRow::FirstRegion(id) => {
                 let region: Region = decode(&row, value)?;
@@ -289,12 +303,12 @@ impl PlacementState {
             StateRow::Window => self.window = window(&decode(&row, value)?),
             StateRow::Marks => {
                 let marks: StoredMarks = decode(&row, value)?;
-                self.marks =
-                    RevisionMarks { compacted: marks.compacted.map(Revision), auth_revision: marks.auth_revision };
+                self.marks = RevisionMarks { compacted: marks.compacted.map(Revision), ..RevisionMarks::default() };
                 self.compacted_before = marks.compacted_before;
             }
             StateRow::MemberList => self.member_list = decode(&row, value)?,
             StateRow::Recovery => self.recovery = decode(&row, value)?,
+            StateRow::Credential => self.credential = decode::<StoredCredential>(&row, value)?.credential,
             StateRow::Users(ref name) => {
                 self.users.apply_row(name, Some(value)).map_err(|_| StateRowError::Damaged(row))?;
             }

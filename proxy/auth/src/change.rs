@@ -19,6 +19,8 @@ use crate::store::{AuthStore, ROOT, UserEntry};
 
 /// Keys for signing tokens: the newest, and the previous one until its tokens have expired.
 const KEYS_MAX: usize = 2;
+/// The highest auth revision that a change can ask for. A JWT carries the revision as a double, and later changes need room.
+const REVISION_MAX: u64 = 1 << 52;
 
 /// The rows touched by a change; none if nothing had to be changed.
 type ChangedRows = Result<Vec<AuthRowKey>, EtcdStatus>;
@@ -43,6 +45,7 @@ impl AuthStore {
             Change::GrantPermission(grant) => self.grant_permission(grant),
             Change::RevokePermission(revoke) => self.revoke_permission(&revoke),
             Change::TokenKey(key) => Ok(self.add_key(key)),
+            Change::VoidTokens(revision) => Ok(self.void_tokens(revision)),
         }?;
         if !changed.is_empty() {
             self.changes += u64::from(counts);
@@ -76,6 +79,13 @@ impl AuthStore {
             return Vec::new();
         }
         self.enabled = false;
+        self.tokens_since = self.next_revision();
+        vec![AuthRowKey::Settings]
+    }
+
+    /// The change itself counts too, so the auth revision is at least `revision` afterwards.
+    fn void_tokens(&mut self, revision: u64) -> Vec<AuthRowKey> {
+        self.changes = self.changes.max(revision.min(REVISION_MAX).saturating_sub(2));
         self.tokens_since = self.next_revision();
         vec![AuthRowKey::Settings]
     }

@@ -66,7 +66,7 @@ impl Model {
                 self.enabled = roles.contains(ROOT);
                 if self.enabled { Ok(()) } else { Err(error::ROOT_ROLE_NOT_EXIST) }
             }
-            Change::Enable(_) | Change::TokenKey(_) => Ok(()),
+            Change::Enable(_) | Change::TokenKey(_) | Change::VoidTokens(_) => Ok(()),
             Change::Disable(_) => {
                 self.enabled = false;
                 Ok(())

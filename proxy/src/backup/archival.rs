@@ -38,6 +38,14 @@ impl ArchivalService {
     pub fn new(context: Arc<ProxyContext>) -> Self {
         Self { context, pollers: Pollers::default() }
     }
+
+    async fn ask_placement(&self, request: DestinationHoldRequest) -> Result<DestinationHoldResponse, Status> {
+        let timeouts = timeouts();
+        match self.context.placement.hold_for_destination(request, timeouts.deadline).await {
+            Ok(response) => Ok(DestinationHoldResponse { header: None, ..response }),
+            Err(error) => Err(read_revision::placement_unavailable(error, timeouts)),
+        }
+    }
 }
 
 type ArchivalResponses<T> = BoxStream<'static, Result<T, Status>>;
@@ -96,6 +104,7 @@ impl Archival for ArchivalService {
         if !ordered {
             return Err(outdated_request());
         }
+        must_be_whole(&self.context).await?;
         if start.is_empty() {
             self.context.heartbeater.begin_backup(revision);
         }
@@ -135,21 +144,24 @@ impl Archival for ArchivalService {
 
     async fn read_others(&self, request: Request<ReadOthersRequest>) -> Result<Response<RestorePart>, Status> {
         self.context.require_root(&request).await?;
+        must_be_whole(&self.context).await?;
         let used = request.into_inner().leases.into_iter().collect();
         let leases = leases(&self.context, used).await?;
         let leases =
             leases.into_iter().map(|(id, ttl)| RestoredLease { id: id as i64, ttl, ..Default::default() }).collect();
-        let users = super::auth_changes::changes(&users(&self.context).await?);
+        let auth_store = users(&self.context).await?;
+        let (users, auth_revision) = (super::auth_changes::changes(&auth_store), auth_store.revision());
         let settings = settings::read(&self.context, timeouts()).await?;
         audit::with(|record| self.pollers.log_only_first(record));
-        Ok(Response::new(RestorePart { leases, users, settings, ..RestorePart::default() }))
+        Ok(Response::new(RestorePart { leases, users, settings, auth_revision, ..RestorePart::default() }))
     }
 
     async fn followed(&self, request: Request<FollowedRequest>) -> Result<Response<FollowedResponse>, Status> {
         self.context.require_root(&request).await?;
         let backup = request.into_inner().backup.unwrap_or_default();
         check_destination_name(&backup.place)?;
-        self.context.heartbeater.followed(backup);
+        let request = DestinationHoldRequest { change: Some(Change::Report(backup)), ..Default::default() };
+        self.ask_placement(request).await?;
         Ok(Response::new(FollowedResponse {}))
     }
 
@@ -163,11 +175,10 @@ impl Archival for ArchivalService {
         if let Some(Change::Begin(revision @ ..1) | Change::Saved(revision @ ..1)) = request.change {
             return Err(Status::invalid_argument(format!("braid: cannot hold revision {revision}: the first is 1")));
         }
-        let timeouts = timeouts();
-        match self.context.placement.hold_for_destination(request, timeouts.deadline).await {
-            Ok(response) => Ok(Response::new(DestinationHoldResponse { header: None, ..response })),
-            Err(error) => Err(read_revision::placement_unavailable(error, timeouts)),
+        if let Some(Change::Report(backup)) = &request.change {
+            check_destination_name(&backup.place)?;
         }
+        self.ask_placement(request).await.map(Response::new)
     }
 }
 

@@ -13,15 +13,8 @@ use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use braid_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use braid_proto::pb::{FullStore, ProxyMember, RaisedAlarm};
-use tonic::Code;
 
 use crate::heartbeat::ClusterStatus;
-
-/// The error for clients while a restore has closed the cluster, and for backups during any restore.
-pub const RESTORING: EtcdStatus = EtcdStatus {
-    code: Code::Unavailable,
-    message: "braid: a backup is being restored, or a restore was not completed",
-};
 
 /// The active alarms, according to placement's last response. `myself` is the member that answers.
 pub fn raised(status: &ClusterStatus, myself: u64) -> Vec<AlarmMember> {
@@ -34,12 +27,13 @@ pub fn raised(status: &ClusterStatus, myself: u64) -> Vec<AlarmMember> {
     all
 }
 
-/// Fails while an alarm raised by a client, or an unfinished restore, forbids a change. `puts` says whether the change needs space.
+/// Fails while an alarm raised by a client, or the closed state, forbids a change. `puts` says whether the change needs space.
 ///
 /// # Errors
 /// For alarms the same as etcd's.
 pub fn forbid(status: &ClusterStatus, puts: impl FnOnce() -> bool) -> Result<(), EtcdStatus> {
-    if status.closed_by.restore { Err(RESTORING) } else { forbidden(&status.alarms, puts) }
+    forbidden(&status.alarms, puts)?;
+    status.closure.map_or(Ok(()), |closure| Err(closure.error()))
 }
 
 fn forbidden(alarms: &[RaisedAlarm], puts: impl FnOnce() -> bool) -> Result<(), EtcdStatus> {

@@ -1,64 +1,67 @@
-//! The closed state: what a cluster rejects while a restore, a standby or a migration fills it. Clients retry these errors.
+//! The closed state: a cluster that is being filled, or that a migration has left, gives its clients no data and renews no lease.
 //!
-//! | | Writes | Changes of users, backups | Reads, watches, lease queries |
-//! |---|---|---|---|
-//! | Restore, standby | rejected ([`super::alarms`]) | rejected | rejected |
-//! | Migration | rejected, by its `CORRUPT` alarm | rejected | served, because the command compares both sides |
+//! | | Filled by a restore, a standby or a migration | Left by `braid migrate undo` |
+//! |---|---|---|
+//! | Writes ([`super::alarms`]), reads, watches, leases, locks, users | rejected | rejected |
+//! | Backups and snapshots | rejected | served, so that its last writes can be saved |
 //!
-//! Health checks, `braid admin` and the Restoration service are not affected. `admin usage` marks its ranges, which return no values.
+//! Until placement has responded, a proxy cannot know whether its cluster is closed, so it serves none of these. Health checks, hashes,
+//! the member list, alarms, logins and `braid admin` are not affected. The command that fills the cluster uses the Restoration service.
 
-use std::time::Duration;
-
-use braid_proto::error::EtcdStatus;
-use braid_proto::pb::ClosedBy;
 use braid_store_client::deadline::Timeouts;
-use tonic::{Code, Status};
+use braid_store_client::read_revision;
+use tonic::Status;
 
 use super::ProxyContext;
-use super::alarms::RESTORING;
-
-/// For how long after this proxy's start serializable reads and watches wait for placement's first response. They need no quorum (rule Q4).
-const FIRST_STATUS_WAIT: Duration = Duration::from_secs(2);
-
-pub const MIGRATING: EtcdStatus = EtcdStatus {
-    code: Code::Unavailable,
-    message: "braid: this cluster is being filled by braid migrate, and the cut-over has not happened yet",
-};
-
-/// The error of a closed cluster; `None` if it is open.
-pub fn reason(closed_by: ClosedBy) -> Option<EtcdStatus> {
-    closed_by.migration.then_some(MIGRATING).or(closed_by.restore.then_some(RESTORING))
-}
+use crate::heartbeat::closure::Closure;
 
 impl ProxyContext {
     /// Fails while the cluster is closed, by placement's current state.
     ///
     /// # Errors
-    /// See [`reason`].
+    /// It is closed, or placement has not responded since this proxy started.
     pub async fn must_be_open(&self) -> Result<(), Status> {
-        reason(self.heartbeater.fresh_or_last_status().await.closed_by).map_or(Ok(()), |error| Err(error.into()))
+        reject(self.fresh_closure(None).await?)
     }
 
-    /// Fails while a restore is unfinished. `linearizable` has the timeouts of a request that needs placement in any case.
+    /// The same while the cluster is being filled.
     ///
     /// # Errors
-    /// [`RESTORING`].
-    pub async fn may_read(&self, linearizable: Option<Timeouts>) -> Result<(), Status> {
-        if self.heartbeater.serves_reads() { Ok(()) } else { Box::pin(self.ask_if_restoring(linearizable)).await }
+    /// See [`Self::must_be_open`].
+    pub async fn must_be_filled(&self) -> Result<(), Status> {
+        reject(self.fresh_closure(None).await?.filter(|closure| closure.is_filling()))
     }
 
-    async fn ask_if_restoring(&self, linearizable: Option<Timeouts>) -> Result<(), Status> {
-        let mut status = self.heartbeater.status();
-        if status.has_response() {
-            // Another server may have completed the restore since this one's last heartbeat, and has told its client so.
-            status = self.heartbeater.fresh_or_last_status().await;
-        } else {
-            let until = linearizable.map_or(status.begun() + FIRST_STATUS_WAIT, |timeouts| timeouts.leader_deadline());
-            // Without a response, a linearizable read fails by itself.
-            if until > tokio::time::Instant::now() {
-                status = self.heartbeater.wait_for_status(until).await.unwrap_or(status);
-            }
-        }
-        if status.closed_by.restore { Err(RESTORING.into()) } else { Ok(()) }
+    /// Like [`Self::must_be_open`], but asks placement only if the cluster is not known to be open. `timeouts` are those of the request, if
+    /// it has any.
+    ///
+    /// # Errors
+    /// See [`Self::must_be_open`].
+    pub async fn may_read(&self, timeouts: Option<Timeouts>) -> Result<(), Status> {
+        if self.heartbeater.is_open() { Ok(()) } else { reject(Box::pin(self.fresh_closure(timeouts)).await?) }
     }
+
+    /// Fails if the cluster was closed after [`Self::may_read`], so that a slow read may have seen what was loaded since.
+    ///
+    /// # Errors
+    /// It is closed.
+    pub fn must_still_be_open(&self) -> Result<(), Status> {
+        if self.heartbeater.is_open() { Ok(()) } else { reject(self.heartbeater.status().closure) }
+    }
+
+    async fn fresh_closure(&self, timeouts: Option<Timeouts>) -> Result<Option<Closure>, Status> {
+        if self.heartbeater.status().has_response() {
+            // Another server may have opened the cluster since this one's last heartbeat, and has told its client so.
+            return Ok(self.heartbeater.fresh_or_last_status().await.closure);
+        }
+        let timeouts = timeouts.unwrap_or_else(|| self.own_timeouts());
+        match self.heartbeater.wait_for_status(timeouts.leader_deadline()).await {
+            Ok(status) => Ok(status.closure),
+            Err(_) => Err(read_revision::no_leader(timeouts).into()),
+        }
+    }
+}
+
+fn reject(closure: Option<Closure>) -> Result<(), Status> {
+    closure.map_or(Ok(()), |closure| Err(closure.error().into()))
 }

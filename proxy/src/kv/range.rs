@@ -319,7 +319,7 @@ async fn counts(
         return Ok(known);
     }
     // Only a restore adds keys to a revision that can be read already.
-    let is_final = !context.heartbeater.status().closed_by.restore;
+    let is_final = context.heartbeater.status().closure.is_none();
     let count = RangeRequest { count_only: true, ..request.clone() };
     let responses =
         read_parallel(context, pieces.iter().map(|(_, piece)| (piece.clone(), count.clone())).collect(), timeouts);

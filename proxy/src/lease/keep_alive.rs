@@ -33,8 +33,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::keep_alive_auth::KeepAliveCaller;
 use super::{call_lease_region, inline_lease_key};
+use crate::auth::RightsAge;
 use crate::context::ProxyContext;
+use crate::context::permissions::is_denial;
 use crate::in_flight::InFlightPermit;
 use crate::store_response::unexpected;
 use queues::{RenewalQuery, RenewalQueues};
@@ -49,6 +52,7 @@ pub type KeepAlives = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>
 pub fn open(
     context: &Arc<ProxyContext>,
     requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Send + Unpin + 'static,
+    caller: Arc<KeepAliveCaller>,
     require_leader: bool,
     stopped: watch::Receiver<bool>,
     ticket: InFlightPermit,
@@ -58,7 +62,7 @@ pub fn open(
         requests: Some(requests),
         queues: RenewalQueues::default(),
         queries: FuturesUnordered::new(),
-        ask: move |question| send_query(Arc::clone(&asking), question),
+        ask: move |question| send_query(Arc::clone(&asking), Arc::clone(&caller), question),
         responses: VecDeque::new(),
         lives_until: Instant::now(),
         heard: Instant::now(),
@@ -78,38 +82,53 @@ enum RenewalResult {
 }
 
 /// Sends a query to the region of its leases.
-async fn send_query(context: Arc<ProxyContext>, question: RenewalQuery) -> RenewalResult {
+async fn send_query(context: Arc<ProxyContext>, caller: Arc<KeepAliveCaller>, question: RenewalQuery) -> RenewalResult {
     // `require_leader` determines when the stream ends, not which error a single region causes.
     let timeout = context.config.request_timeout;
     let timeouts = Timeouts { lost_after: Some(timeout), ..Timeouts::within(timeout) };
     match question {
         RenewalQuery::Batch(region, ids) => {
-            let (ids, response) = renew_batch(&context, ids, timeouts).await;
+            let attempt = |timeouts| renew_batch(&context, &caller, &ids, timeouts);
+            let response = context.with_permissions(RightsAge::Checked, timeouts, attempt).await;
+            let response = response.map_err(CallError::Failed).and_then(|kept| kept.ok_or(CallError::Spread));
             RenewalResult::Batch(region, ids, response)
         }
         RenewalQuery::Single(id) => {
-            let op = region_request::Op::KeepLease(KeepLeaseRequest { id, ids: Vec::new() });
-            let response = call_lease_region(&context, id, &op, timeouts).await.and_then(kept);
-            RenewalResult::Single(id, response)
+            let attempt = |timeouts| renew(&context, &caller, id, timeouts);
+            RenewalResult::Single(id, context.with_permissions(RightsAge::Checked, timeouts, attempt).await)
         }
     }
 }
 
-/// Asks one region to renew `ids`, of which there is at least one, and returns them.
+async fn renew(
+    context: &ProxyContext,
+    caller: &KeepAliveCaller,
+    id: i64,
+    timeouts: Timeouts,
+) -> Result<KeepLeaseResponse, Status> {
+    caller.authorize(&[id], timeouts).await?;
+    let op = region_request::Op::KeepLease(KeepLeaseRequest { id, ids: Vec::new() });
+    caller.confirmed(call_lease_region(context, id, &op, timeouts), timeouts).await?.and_then(kept)
+}
+
+/// Asks one region to renew `ids`, of which there is at least one. `None`: they are no longer in one region.
 async fn renew_batch(
     context: &ProxyContext,
-    ids: Vec<i64>,
+    caller: &KeepAliveCaller,
+    ids: &[i64],
     timeouts: Timeouts,
-) -> (Vec<i64>, Result<KeepLeaseResponse, CallError>) {
+) -> Result<Option<KeepLeaseResponse>, Status> {
+    caller.authorize(ids, timeouts).await?;
     let keys = ids.iter().map(|id| inline_lease_key(*id));
     let (first, last) = (keys.clone().min().unwrap_or_default(), keys.max().unwrap_or_default());
-    let op = region_request::Op::KeepLease(KeepLeaseRequest { id: 0, ids });
+    let op = region_request::Op::KeepLease(KeepLeaseRequest { id: 0, ids: ids.to_vec() });
     let within = |range: &KeyRange| range.contains(&last);
-    let region_call = RegionCall { anchor: &first, within, op: &op };
-    let response = context.regions.call(region_call, timeouts).await;
-    let response = response.and_then(|response| kept(response).map_err(CallError::Failed));
-    let region_request::Op::KeepLease(KeepLeaseRequest { ids, .. }) = op else { unreachable!("built above") };
-    (ids, response)
+    let renewal = context.regions.call(RegionCall { anchor: &first, within, op: &op }, timeouts);
+    match caller.confirmed(renewal, timeouts).await? {
+        Ok(response) => kept(response).map(Some),
+        Err(CallError::Failed(status)) => Err(status),
+        Err(CallError::Spread | CallError::TooLarge) => Ok(None),
+    }
 }
 
 fn kept(response: region_response::Result) -> Result<KeepLeaseResponse, Status> {
@@ -119,7 +138,7 @@ fn kept(response: region_response::Result) -> Result<KeepLeaseResponse, Status> 
     }
 }
 
-/// Waits for a reason to end the stream: the proxy stops, or the client requires a leader and there is none.
+/// Waits for a reason to end the stream: the proxy stops, the cluster is closed, or the client requires a leader and there is none.
 async fn wait_for_end(context: Arc<ProxyContext>, require_leader: bool, mut stopped: watch::Receiver<bool>) -> Status {
     let leaderless = async {
         match require_leader {
@@ -135,6 +154,7 @@ async fn wait_for_end(context: Arc<ProxyContext>, require_leader: bool, mut stop
     tokio::select! {
         biased;
         () = drained => error::STOPPED.into(),
+        why = context.heartbeater.closed(|_| true) => why,
         () = leaderless => error::NO_LEADER.into(),
     }
 }
@@ -235,7 +255,7 @@ where
         let harms_nobody = self.queries.is_empty() && Instant::now() >= self.lives_until;
         let silent = self.heard.elapsed() >= self.context.config.request_timeout;
         let cut_off = silent && self.context.heartbeater.status().leader() == 0;
-        if harms_nobody || cut_off {
+        if harms_nobody || cut_off || is_denial(&why) {
             return Err(why);
         }
         self.failed = Some(why);

@@ -21,19 +21,11 @@ use crate::store_response::unexpected;
 /// The longest key before the end of a range is approximated with this many bytes.
 const TAIL_BYTES: usize = 64;
 
-/// What to do about a region that a client watches, and that therefore does not say whether it is blank.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Watches {
-    Reject,
-    /// Closing the cluster ends the watches, and the count at the end finds extra keys.
-    Ignore,
-}
-
 /// Fails unless all regions are blank. `revision` is the newest one that reads have seen.
 ///
 /// # Errors
-/// A region has, or had, some keys, is watched, or does not respond in time.
-pub async fn must_be_blank(context: &Arc<ProxyContext>, revision: i64, watches: Watches) -> Result<(), Status> {
+/// A region has, or had, some keys, or does not respond in time.
+pub async fn must_be_blank(context: &Arc<ProxyContext>, revision: i64) -> Result<(), Status> {
     let timeouts = timeouts();
     let mut left = vec![KeyRange::user(&[0], &[0])];
     while let Some(range) = left.pop() {
@@ -49,9 +41,9 @@ pub async fn must_be_blank(context: &Arc<ProxyContext>, revision: i64, watches: 
                         "braid: an earlier restore into this cluster was not completed: start again with empty data directories",
                     ));
                 }
-                Ok(region_response::Result::Error(error))
-                    if watches == Watches::Ignore && error.message.contains(WATCHED) => {}
-                // For example because a client watches the region.
+                // A watched region does not say whether it is blank. Closing the cluster ends the watches, and the count at the end finds
+                // extra keys.
+                Ok(region_response::Result::Error(error)) if error.message.contains(WATCHED) => {}
                 Ok(other) => return Err(unexpected(other)),
                 // The region was split in the meantime.
                 Err(CallError::Spread | CallError::TooLarge) => left.push(piece),

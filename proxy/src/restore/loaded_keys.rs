@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use braid_proto::etcd::etcdserverpb::RangeRequest;
+use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::key::{KeyRange, strip_user, user_key};
 use braid_proto::pb::{LeaseRange, ListRestoredResponse, UsedLeasesRequest, region_request, region_response};
 use braid_store_client::regions::{CallError, RegionCall};
@@ -40,6 +40,12 @@ pub async fn page(context: &ProxyContext, start: Bytes) -> Result<ListRestoredRe
     let response = range(context, request, timeouts()).await?;
     let next = response.kvs.last().filter(|_| response.more).map_or(end, |last| [&last.key[..], &[0]].concat().into());
     Ok(ListRestoredResponse { kvs: response.kvs, next })
+}
+
+/// The responses to `ranges`, in order.
+pub async fn ranges(context: &ProxyContext, ranges: Vec<RangeRequest>) -> Result<Vec<RangeResponse>, Status> {
+    let asked: Vec<_> = ranges.into_iter().map(|request| range(context, request, timeouts())).collect();
+    stream::iter(asked).buffered(FANOUT).try_collect().await
 }
 
 /// The leases of the live keys. Nothing may have been read at `revision` before the last key was loaded.

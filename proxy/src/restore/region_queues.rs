@@ -43,8 +43,6 @@ pub struct RestoreQueues {
     ready: VecDeque<Bytes>,
     /// Loads that no lane can accept yet.
     held: VecDeque<RestoreBatch>,
-    /// Ranges of regions that have received something, as they were then. They may have newer revisions of other keys.
-    sent: Vec<KeyRange>,
 }
 
 /// A load to send to a region.
@@ -52,8 +50,6 @@ pub struct ReadyRestoreBatch {
     pub lane: Bytes,
     /// Its transactions.
     pub load: RestoreBatch,
-    /// Whether the region may have received some of these keys before.
-    pub again: bool,
 }
 
 struct RestoreQueue {
@@ -102,12 +98,7 @@ impl RestoreQueues {
         }
         // The lane stays until the load has arrived.
         lane.loads.push_front((RestoreBatch::default(), bytes));
-        let range = KeyRange { start: name.clone(), end: lane.end.clone() };
-        let again = self.sent.iter().any(|sent| sent.overlaps(&range));
-        if !self.sent.contains(&range) {
-            self.sent.push(range);
-        }
-        Some(ReadyRestoreBatch { lane: name, load, again })
+        Some(ReadyRestoreBatch { lane: name, load })
     }
 
     /// The current load of a lane has arrived.

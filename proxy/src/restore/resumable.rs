@@ -9,24 +9,29 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::admin::RESTORED_RANGES_MAX;
+use braid_proto::cluster_version::Gate;
+use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::frozen_text::WATCHED;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::checkpoint_restore_request::Change;
 use braid_proto::pb::standby_report::Finding;
+use braid_proto::pb::user_change::Change as AuthChange;
 use braid_proto::pb::{
     BeginRestoreRequest, BeginRestoreResponse, CheckpointRestoreRequest, CheckpointRestoreResponse,
-    FinishRestoreRequest, GetRestoreResponse, LeaseRange, LeaseSpan, ListRestoredRequest, ListRestoredResponse,
-    LoadRestoreRequest, RestoreCheckpoint, RestoreDone, RestoreProgress, RestoredLease, Standby, StandbyReport,
+    CompactRestoreRequest, FinishRestoreRequest, GetRestoreResponse, LeaseRange, LeaseSpan, ListRestoredRequest,
+    ListRestoredResponse, LoadRestoreRequest, MetadataContent, ReadRestoredRequest, RestoreCheckpoint, RestoreDone,
+    RestoreEnd, RestoreProgress, RestoredLease, Standby, StandbyMetadata, StandbyReport,
 };
 use braid_store_client::read_revision::{self, placement_unavailable};
 use tokio::time::sleep;
 use tonic::{Code, Status, Streaming};
 
-use super::leftover_check::Watches;
 use super::region_queues::{self, RestoreBatch};
+use super::secret::SecretDigest;
 use super::{
     RestoreSession, WRITTEN, internal, loaded_keys, must_be_empty, must_be_unwritten, pre_split, skip_to, until_known,
-    users,
+    users, with_bump,
 };
 use crate::backup::timeouts;
 use crate::context::ProxyContext;
@@ -35,49 +40,98 @@ const SOURCE_BYTES_MAX: usize = 1_024;
 /// Two heartbeats, with which other proxies hear that the cluster is closed.
 const CLOSING: Duration = Duration::from_secs(2);
 
-pub async fn begin(context: &Arc<ProxyContext>, request: BeginRestoreRequest) -> Result<BeginRestoreResponse, Status> {
-    let BeginRestoreRequest { source, dry_run, standby } = request;
-    if source.len() > SOURCE_BYTES_MAX {
-        return Err(Status::invalid_argument(format!(
-            "braid: the source of a restore can have at most {SOURCE_BYTES_MAX} bytes"
-        )));
-    }
+pub async fn begin(
+    context: &Arc<ProxyContext>,
+    secret: &SecretDigest,
+    request: BeginRestoreRequest,
+) -> Result<BeginRestoreResponse, Status> {
+    check_begin(context, secret, &request)?;
+    let BeginRestoreRequest { source, dry_run, standby, is_migration } = request;
     let stored = ask_placement(context, None).await?;
-    let mut progress = None;
-    if stored.is_unfinished && stored.checkpoint.is_some() {
-        progress = usable(unfinished(stored, &source)?)?.progress;
+    let is_replaced = |last: &RestoreCheckpoint| is_unbound(last) && last.source != source;
+    let checkpoint = if stored.is_unfinished && stored.checkpoint.as_ref().is_some_and(|last| !is_replaced(last)) {
+        usable(authorized(stored, &source, secret)?)?
     } else if stored.checkpoint.is_some_and(|last| last.source == source && is_loaded(&last)) {
         return Err(Status::already_exists("braid: this backup was restored into this cluster already"));
     } else {
-        let (begun_epoch, begun_revision) = must_be_empty(context, Watches::Ignore).await?;
-        if !dry_run {
-            let standby =
-                standby.map(|Standby { source_cluster, .. }| Standby { source_cluster, ..Standby::default() });
-            let new = RestoreCheckpoint {
-                source: source.clone(),
-                begun_epoch,
-                begun_revision,
-                standby,
-                ..RestoreCheckpoint::default()
-            };
-            unfinished(ask_placement(context, Some(Change::Begin(new))).await?, &source)?;
-            // This proxy rejects clients from now on, the others after their next heartbeats.
-            context.heartbeater.fresh_or_last_status().await;
+        let (begun_epoch, begun_revision) = must_be_empty(context).await?;
+        let new = RestoreCheckpoint {
+            source: source.clone(),
+            begun_epoch,
+            begun_revision,
+            standby: standby.map(|Standby { source_cluster, .. }| Standby { source_cluster, ..Standby::default() }),
+            is_migration,
+            secret_digest: secret.0.clone(),
+            ..RestoreCheckpoint::default()
+        };
+        if dry_run {
+            new
+        } else {
+            authorized(ask_placement(context, Some(Change::Begin(new))).await?, &source, secret)?
         }
+    };
+    if !dry_run && checkpoint.progress.is_none() {
+        shut_out_clients(context).await?;
     }
     Ok(BeginRestoreResponse {
-        progress,
+        has_secret: !checkpoint.secret_digest.is_empty(),
+        progress: checkpoint.progress,
         bytes_in_flight_max: region_queues::bytes_max(context.budget().limit()) as u64,
     })
 }
 
-pub async fn get(context: &ProxyContext) -> Result<GetRestoreResponse, Status> {
-    let CheckpointRestoreResponse { checkpoint, is_unfinished, .. } = ask_placement(context, None).await?;
-    Ok(GetRestoreResponse { checkpoint, is_unfinished })
+fn check_begin(context: &ProxyContext, secret: &SecretDigest, request: &BeginRestoreRequest) -> Result<(), Status> {
+    if request.source.len() > SOURCE_BYTES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "braid: the source of a restore can have at most {SOURCE_BYTES_MAX} bytes"
+        )));
+    }
+    if request.is_migration && secret.0.is_empty() {
+        return Err(Status::invalid_argument("braid: a migration needs a secret"));
+    }
+    if !secret.0.is_empty() && !has_risen(context) {
+        return Err(Status::failed_precondition(
+            "braid: servers of the previous release would give this cluster's data to anyone: upgrade all of them, and run braid \
+             admin upgrade finalize",
+        ));
+    }
+    if request.standby.is_some_and(|standby| standby.source_cluster == context.config.cluster_id.0) {
+        return Err(Status::failed_precondition(
+            "braid: these are this cluster's own backups, and it cannot be its own standby: specify the standby's --endpoints",
+        ));
+    }
+    Ok(())
 }
 
-pub async fn load(context: &Arc<ProxyContext>, request: LoadRestoreRequest) -> Result<(), Status> {
-    let checkpoint = advance(context, &request.source, request.progress.unwrap_or_default()).await?;
+fn has_risen(context: &ProxyContext) -> bool {
+    context.heartbeater.cluster_version().allows(Gate::Since0_7)
+}
+
+/// Waits until no proxy serves clients any more, before the first key is loaded.
+async fn shut_out_clients(context: &ProxyContext) -> Result<(), Status> {
+    // A proxy that is cut off from placement does not hear that the cluster is closed, but its requests fail once its users are outdated.
+    if has_risen(context) {
+        users::void_tokens(context, 0).await?;
+    }
+    if context.heartbeater.fresh_or_last_status().await.members.len() > 1 {
+        sleep(CLOSING).await;
+    }
+    Ok(())
+}
+
+pub async fn get(context: &ProxyContext) -> Result<GetRestoreResponse, Status> {
+    let CheckpointRestoreResponse { checkpoint, is_unfinished, .. } = ask_placement(context, None).await?;
+    let (cluster_id, stores_metadata) = (context.config.cluster_id.0, has_risen(context));
+    Ok(GetRestoreResponse { checkpoint, is_unfinished, cluster_id, stores_metadata })
+}
+
+pub async fn load(
+    context: &Arc<ProxyContext>,
+    secret: &SecretDigest,
+    request: LoadRestoreRequest,
+) -> Result<(), Status> {
+    bound(authorized(ask_placement(context, None).await?, &request.source, secret)?)?;
+    let checkpoint = advance(context, &request.source, request.progress.unwrap_or_default(), request.metadata).await?;
     // The request is late, or from a second command.
     if is_loaded(&checkpoint) {
         return Ok(());
@@ -91,7 +145,7 @@ pub async fn load(context: &Arc<ProxyContext>, request: LoadRestoreRequest) -> R
         let _restores = context.heartbeater.restores();
         pre_split::split_at_keys(&context.placement, &part.cuts).await;
     }
-    let mut restoring = RestoreSession::again(context);
+    let mut restoring = RestoreSession::new(context);
     restoring.spread(RestoreBatch { txns: internal(part.txns), by_key: part.by_key, once_more: false }).await?;
     match restoring.wait_for_delivery().await {
         // The watch ends when its proxy hears that the cluster is closed.
@@ -100,47 +154,86 @@ pub async fn load(context: &Arc<ProxyContext>, request: LoadRestoreRequest) -> R
     }
 }
 
-pub async fn compact(context: &Arc<ProxyContext>, source: &str) -> Result<(), Status> {
-    let checkpoint = unfinished(ask_placement(context, None).await?, source)?;
+pub async fn compact(
+    context: &Arc<ProxyContext>,
+    secret: &SecretDigest,
+    request: CompactRestoreRequest,
+) -> Result<(), Status> {
+    let source = &request.source;
+    let checkpoint = authorized(ask_placement(context, None).await?, source, secret)?;
     let done = progress_of(&checkpoint);
     if done.is_loaded || done.revision == 0 {
         return Ok(());
     }
-    raise_revision(context, &checkpoint, done.revision).await?;
-    RestoreSession::again(context).compact(done.revision).await?;
+    let revision = if request.revision > 0 { request.revision.min(done.revision) } else { done.revision };
+    raise_revision(context, &checkpoint, revision).await?;
+    RestoreSession::new(context).compact(revision).await?;
     // A standby finds out now, while there is time to replace it.
-    if let Some(expected) = done.keys.filter(|_| checkpoint.standby.is_some() && done.sent <= done.revision) {
+    let is_counted = checkpoint.standby.is_some() && done.sent <= done.revision && revision == done.revision;
+    if let Some(expected) = done.keys.filter(|_| is_counted) {
         let keys = loaded_keys::count(context).await?;
         // Another command may have loaded more meanwhile.
         if keys != expected && progress_of(&unfinished(ask_placement(context, None).await?, source)?) == done {
             tracing::error!(keys, expected, revision = done.revision, "the standby's keys differ from its backups");
             let finding = Some(Finding::KeysMatch(false));
-            report(context, StandbyReport { source: source.to_owned(), recoveries: done.recoveries, finding }).await?;
+            report(context, secret, StandbyReport { source: source.clone(), recoveries: done.recoveries, finding })
+                .await?;
         }
     }
     Ok(())
 }
 
-pub async fn list(context: &ProxyContext, request: ListRestoredRequest) -> Result<ListRestoredResponse, Status> {
-    let checkpoint = unfinished(ask_placement(context, None).await?, &request.source)?;
+pub async fn list(
+    context: &ProxyContext,
+    secret: &SecretDigest,
+    request: ListRestoredRequest,
+) -> Result<ListRestoredResponse, Status> {
+    let checkpoint = authorized(ask_placement(context, None).await?, &request.source, secret)?;
     raise_revision(context, &checkpoint, progress_of(&checkpoint).sent).await?;
     loaded_keys::page(context, request.start).await
 }
 
-pub async fn report(context: &ProxyContext, report: StandbyReport) -> Result<(), Status> {
+/// Lets reads see everything up to the checkpoint's revision. Returns the newest revision.
+pub async fn show(context: &Arc<ProxyContext>, secret: &SecretDigest, source: &str) -> Result<i64, Status> {
+    let checkpoint = unfinished(ask_placement(context, None).await?, source)?;
+    secret.must_protect(&checkpoint)?;
+    end_write_check(context, &checkpoint).await?;
+    let end = RestoreEnd { revision: progress_of(&checkpoint).revision, ..RestoreEnd::default() };
+    RestoreSession::new(context).make_visible(end).await
+}
+
+pub async fn read(
+    context: &ProxyContext,
+    secret: &SecretDigest,
+    request: ReadRestoredRequest,
+) -> Result<Vec<RangeResponse>, Status> {
+    if request.ranges.len() > RESTORED_RANGES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "braid: at most {RESTORED_RANGES_MAX} ranges can be read at once"
+        )));
+    }
+    secret.must_protect(&unfinished(ask_placement(context, None).await?, &request.source)?)?;
+    loaded_keys::ranges(context, request.ranges).await
+}
+
+pub async fn report(context: &ProxyContext, secret: &SecretDigest, report: StandbyReport) -> Result<(), Status> {
     let source = report.source.clone();
+    authorized(ask_placement(context, None).await?, &source, secret)?;
     unfinished(ask_placement(context, Some(Change::Report(report))).await?, &source).map(drop)
 }
 
+/// Every step can be repeated. The first one that changes anything fixes the keys and the stored metadata, and the last one opens the cluster.
 pub async fn finish(
     context: &Arc<ProxyContext>,
+    secret: &SecretDigest,
     mut requests: Streaming<FinishRestoreRequest>,
 ) -> Result<RestoreDone, Status> {
-    let mut restoring = RestoreSession::again(context);
+    let mut restoring = RestoreSession::new(context);
     let mut ttls = HashMap::new();
-    let (source, end, done, unknown_ttl) = loop {
-        let request = requests.message().await?.ok_or_else(|| Status::aborted("braid: the backup is incomplete"))?;
-        for LeaseSpan { lease, first, last } in request.spans {
+    let (last, end) = loop {
+        let mut request =
+            requests.message().await?.ok_or_else(|| Status::aborted("braid: the backup is incomplete"))?;
+        for LeaseSpan { lease, first, last } in std::mem::take(&mut request.spans) {
             let span = KeyRange::user(&first, &[&last[..], &[0]].concat());
             let ranges = restoring.ranges.entry(lease).or_default();
             for (route, _) in context.regions.split_by_region(&span, timeouts()).await? {
@@ -149,35 +242,82 @@ pub async fn finish(
             ranges.dedup();
         }
         ttls.extend(request.leases_if_attached.iter().map(|lease| (lease.id, lease.ttl)));
-        let part = request.part.unwrap_or_default();
-        restoring.leases.extend(part.leases);
-        restoring.users.extend(part.users);
-        restoring.settings.extend(part.settings);
-        if let Some(end) = part.end {
-            break (request.source, end, request.progress.unwrap_or_default(), request.unknown_ttl);
+        let part = request.part.take().unwrap_or_default();
+        let end = part.end;
+        restoring.add_metadata(part);
+        if let Some(end) = end {
+            break (request, end);
         }
     };
+    let (source, done) = (last.source, last.progress.unwrap_or_default());
     let stored = ask_placement(context, None).await?;
     if !stored.is_unfinished && stored.checkpoint.as_ref().is_some_and(|last| last.source == source && is_loaded(last))
     {
         // Only the response was lost, and clients may be using the cluster.
         let revision = read_revision::take(&context.sequencer, timeouts()).await?.revision;
-        return Ok(RestoreDone { revision, leases: restoring.leases.len() as u64, ..RestoreDone::default() });
+        let auth_store = crate::backup::users(context).await?;
+        let (users, has_auth) = (auth_store.user_names().len() as u64, auth_store.is_enabled());
+        let leases = restoring.leases.len() as u64;
+        return Ok(RestoreDone { revision, leases, users, has_auth, ..RestoreDone::default() });
     }
-    let checkpoint = end_loading(context, unfinished(stored, &source)?, &done).await?;
+    let checkpoint = bound(authorized(stored, &source, secret)?)?;
+    if let Some(digest) = &last.stored_metadata {
+        // Also before the loading ends, which cannot be undone.
+        must_have_metadata(&checkpoint, digest)?;
+    }
+    let checkpoint = end_loading(context, checkpoint, &done).await?;
+    if let Some(digest) = &last.stored_metadata {
+        let MetadataContent { part, leases_if_attached } = stored_metadata(context, &source, digest).await?;
+        ttls = leases_if_attached.iter().map(|lease| (lease.id, lease.ttl)).collect();
+        restoring = RestoreSession::new(context);
+        restoring.add_metadata(part.unwrap_or_default());
+    }
     let _restores = context.heartbeater.restores();
-    let revision = restoring.continue_above_reads(end).await?;
+    let revision = match checkpoint.is_migration && end.bump == 0 {
+        // No client has read here, and etcd can only follow back if no revision is skipped.
+        true => restoring.make_visible(end).await?,
+        false => restoring.continue_above_reads(with_bump(end)).await?,
+    };
     if let Some(expected) = done.keys.filter(|_| !progress_of(&checkpoint).is_counted) {
         must_have_keys(context, expected).await?;
-        advance(context, &source, RestoreProgress { is_counted: true, ..done }).await?;
+        advance(context, &source, RestoreProgress { is_counted: true, ..done }, None).await?;
     }
     let mut leases_without_ttl = 0;
-    if checkpoint.standby.is_some() {
+    if checkpoint.standby.is_some() || last.stored_metadata.is_some() || checkpoint.is_migration && last.unknown_ttl > 0
+    {
         restoring.ranges = loaded_keys::leases(context, revision).await?;
-        leases_without_ttl = add_attached_leases(&mut restoring, &ttls, unknown_ttl);
+        leases_without_ttl = add_attached_leases(&mut restoring, &ttls, last.unknown_ttl);
     }
+    users::void_tokens(context, restoring.auth_revision).await?;
     users::restore(context, &restoring.users).await?;
-    Ok(RestoreDone { leases_without_ttl, ..restoring.open(revision).await? })
+    let changes = || restoring.users.iter().filter_map(|change| change.change.as_ref());
+    let users = changes().filter(|change| matches!(change, AuthChange::AddUser(_))).count() as u64;
+    let has_auth = changes().any(|change| matches!(change, AuthChange::Enable(_)));
+    let opened = restoring.open(revision).await?;
+    // In an open cluster, this change deletes the stored metadata.
+    if checkpoint.metadata.is_some()
+        && let Err(why) = ask_placement(context, Some(Change::Advance(RestoreCheckpoint::default()))).await
+    {
+        tracing::warn!(why = why.message(), "placement keeps its copy of the source's leases and users");
+    }
+    Ok(RestoreDone { leases_without_ttl, users, has_auth, ..opened })
+}
+
+fn must_have_metadata(checkpoint: &RestoreCheckpoint, digest: &[u8]) -> Result<(), Status> {
+    match &checkpoint.metadata {
+        Some(metadata) if metadata.digest == digest => Ok(()),
+        _ => Err(Status::out_of_range("braid: this standby has stored other leases and users meanwhile")),
+    }
+}
+
+async fn stored_metadata(context: &ProxyContext, source: &str, digest: &[u8]) -> Result<MetadataContent, Status> {
+    let stored = send(context, CheckpointRestoreRequest { change: None, with_metadata: true }).await?;
+    let checkpoint = unfinished(stored, source)?;
+    must_have_metadata(&checkpoint, digest)?;
+    let content = checkpoint.metadata.and_then(|metadata| metadata.content);
+    content.ok_or_else(|| {
+        Status::data_loss("braid: this standby has lost its stored leases and users: promote it from its backups")
+    })
 }
 
 /// Has placement reject further keys, provided that `done` is all that the cluster has.
@@ -188,7 +328,8 @@ async fn end_loading(
 ) -> Result<RestoreCheckpoint, Status> {
     if !is_loaded(&checkpoint) {
         abort_if_written(context, &checkpoint).await?;
-        checkpoint = advance(context, &checkpoint.source, RestoreProgress { is_loaded: true, ..done.clone() }).await?;
+        checkpoint =
+            advance(context, &checkpoint.source, RestoreProgress { is_loaded: true, ..done.clone() }, None).await?;
     }
     let stored = progress_of(&checkpoint);
     if checkpoint.keys_differ {
@@ -226,22 +367,20 @@ fn add_attached_leases(restoring: &mut RestoreSession<'_>, ttls: &HashMap<i64, i
     unknown
 }
 
-/// Moves the sequencer to `revision` while keys are still being loaded. That ends the check for writes of clients, so a last one is made.
+/// Moves the sequencer to `revision` while keys are still being loaded.
 async fn raise_revision(context: &ProxyContext, checkpoint: &RestoreCheckpoint, revision: i64) -> Result<(), Status> {
+    end_write_check(context, checkpoint).await?;
+    until_known(false, |_| skip_to(&context.sequencer, revision)).await
+}
+
+/// Once the restore itself moves the sequencer, writes of clients cannot be detected any more. So a last check is made.
+async fn end_write_check(context: &ProxyContext, checkpoint: &RestoreCheckpoint) -> Result<(), Status> {
     if checkpoint.begun_epoch != 0 {
-        if context.heartbeater.status().members.len() > 1 {
-            sleep(CLOSING).await;
-        }
         abort_if_written(context, checkpoint).await?;
         let stored = ask_placement(context, Some(Change::SkipRevisions(checkpoint.source.clone()))).await?;
         unfinished(stored, &checkpoint.source)?;
     }
-    until_known(false, |_| skip_to(&context.sequencer, revision)).await
-}
-
-/// Keeps an earlier restore from resuming among the keys of another source.
-pub async fn clear(context: &ProxyContext) -> Result<(), Status> {
-    ask_placement(context, Some(Change::Clear(true))).await.map(drop)
+    Ok(())
 }
 
 /// Ends the restore for good if a client has written, because the next sequencer could not tell.
@@ -255,7 +394,7 @@ async fn abort_if_written(context: &ProxyContext, checkpoint: &RestoreCheckpoint
         if ask_placement(context, None).await?.checkpoint.is_some_and(|now| is_loaded(&now) || now.begun_epoch == 0) {
             return Err(Status::unavailable("braid: another command is restoring the same backup"));
         }
-        clear(context).await?;
+        ask_placement(context, Some(Change::Clear(true))).await?;
     }
     checked
 }
@@ -268,9 +407,14 @@ fn is_loaded(checkpoint: &RestoreCheckpoint) -> bool {
     checkpoint.progress.as_ref().is_some_and(|progress| progress.is_loaded)
 }
 
-async fn advance(context: &ProxyContext, source: &str, progress: RestoreProgress) -> Result<RestoreCheckpoint, Status> {
+async fn advance(
+    context: &ProxyContext,
+    source: &str,
+    progress: RestoreProgress,
+    metadata: Option<StandbyMetadata>,
+) -> Result<RestoreCheckpoint, Status> {
     let (recoveries, progress) = (progress.recoveries, Some(progress));
-    let reported = RestoreCheckpoint { source: source.to_owned(), progress, ..RestoreCheckpoint::default() };
+    let reported = RestoreCheckpoint { source: source.to_owned(), progress, metadata, ..RestoreCheckpoint::default() };
     let checkpoint = usable(unfinished(ask_placement(context, Some(Change::Advance(reported))).await?, source)?)?;
     if progress_of(&checkpoint).recoveries != recoveries {
         return Err(Status::aborted(
@@ -297,6 +441,32 @@ fn keys_differ(checkpoint: &RestoreCheckpoint) -> Status {
     })
 }
 
+/// Whether it is a standby whose source is not known yet.
+fn is_unbound(checkpoint: &RestoreCheckpoint) -> bool {
+    checkpoint.standby.is_some_and(|standby| standby.source_cluster == 0)
+}
+
+fn bound(checkpoint: RestoreCheckpoint) -> Result<RestoreCheckpoint, Status> {
+    if is_unbound(&checkpoint) {
+        return Err(Status::failed_precondition(
+            "braid: this standby has found no backup yet, so it has nothing to load or open",
+        ));
+    }
+    Ok(checkpoint)
+}
+
+/// Like [`unfinished`], for a caller with `secret`.
+fn authorized(
+    stored: CheckpointRestoreResponse,
+    source: &str,
+    secret: &SecretDigest,
+) -> Result<RestoreCheckpoint, Status> {
+    if let Some(checkpoint) = stored.checkpoint.as_ref().filter(|_| stored.is_unfinished) {
+        secret.must_match(checkpoint)?;
+    }
+    unfinished(stored, source)
+}
+
 /// The checkpoint, if `source` is being restored.
 fn unfinished(stored: CheckpointRestoreResponse, source: &str) -> Result<RestoreCheckpoint, Status> {
     match stored.checkpoint.filter(|_| stored.is_unfinished) {
@@ -315,7 +485,11 @@ fn unfinished(stored: CheckpointRestoreResponse, source: &str) -> Result<Restore
 }
 
 async fn ask_placement(context: &ProxyContext, change: Option<Change>) -> Result<CheckpointRestoreResponse, Status> {
+    send(context, CheckpointRestoreRequest { change, with_metadata: false }).await
+}
+
+async fn send(context: &ProxyContext, request: CheckpointRestoreRequest) -> Result<CheckpointRestoreResponse, Status> {
     let timeouts = timeouts();
-    let asked = context.placement.checkpoint_restore(CheckpointRestoreRequest { change }, timeouts.deadline).await;
+    let asked = context.placement.checkpoint_restore(request, timeouts.deadline).await;
     asked.map_err(|error| placement_unavailable(error, timeouts))
 }

@@ -6,14 +6,16 @@
 use std::collections::BTreeSet;
 
 use braid_auth::AuthStore;
-use braid_proto::error;
+use braid_proto::cluster_version::Gate;
 use braid_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthUserDeleteRequest,
 };
 use braid_proto::key::KeyRange;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{ChangeUsersRequest, UserChange};
+use braid_proto::{error, loss};
 use braid_store_client::read_revision::placement_unavailable;
+use braid_world::world;
 use prost::Message as _;
 use tonic::Status;
 
@@ -50,6 +52,17 @@ pub async fn restore(context: &ProxyContext, source: &[UserChange]) -> Result<()
         return Err(Status::unavailable("braid: users or roles were changed while they were restored"));
     }
     Ok(())
+}
+
+/// Makes all earlier tokens void, and continues above `source_revision`, the source's auth revision. Otherwise a JWT that the source has
+/// revoked would be valid here, and a new password would not revoke it.
+pub async fn void_tokens(context: &ProxyContext, source_revision: u64) -> Result<(), Status> {
+    if !context.heartbeater.cluster_version().allows(Gate::Since0_7) {
+        tracing::warn!("the source's JWTs stay valid, because the upgrade is not finalized; rotate the signing key");
+        return Ok(());
+    }
+    let revision = loss::next_auth_revision(source_revision, world::unix_ms());
+    until_known(true, |_| apply(context, Change::VoidTokens(revision))).await
 }
 
 async fn apply(context: &ProxyContext, change: Change) -> Result<(), Status> {

@@ -42,7 +42,7 @@ use crate::auth::{RightsAge, UserCredentials};
 use crate::capabilities::GZIP;
 use crate::config::ProxyConfig;
 use crate::context::ProxyContext;
-use crate::context::alarms::RESTORING;
+use crate::heartbeat::closure::Closure;
 use crate::in_flight::{ClientInFlight, InFlightLimit, WATCH_BYTES, too_many};
 use body::{WatchBodies, WatchBody};
 use stream::{WatchStream, WatchStreamGauges};
@@ -80,13 +80,13 @@ pub trait WatchCluster: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(None)))
     }
 
-    /// Fails while the cluster serves no watches.
-    fn may_watch(&self) -> BoxFuture<'static, Result<(), Status>> {
+    /// Fails while the cluster serves no watches. Those of a backup end only while it is being filled.
+    fn may_watch(&self, _is_backup: bool) -> BoxFuture<'static, Result<(), Status>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
     /// Resolves when it stops serving them, with the error for the client.
-    fn closed(&self) -> BoxFuture<'static, Status> {
+    fn closed(&self, _is_backup: bool) -> BoxFuture<'static, Status> {
         Box::pin(std::future::pending())
     }
 
@@ -186,12 +186,12 @@ impl WatchService {
         if require_leader && !parts.cluster.find_leader().await {
             return Err(error::NO_LEADER.into());
         }
-        parts.cluster.may_watch().await?;
+        let reads_held_history = request.metadata().contains_key(HELD_HISTORY);
+        parts.cluster.may_watch(reads_held_history).await?;
         let viewer = parts.cluster.authorizer(request.metadata().as_ref(), request.extensions().get()).await?;
         let ticket = parts.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let (metadata, extensions, requests) = request.into_parts();
         let client = extensions.get::<Arc<ClientInFlight>>().cloned();
-        let reads_held_history = metadata.contains_key(HELD_HISTORY);
         if reads_held_history {
             parts.cluster.require_root(tonic::Request::from_parts(metadata, extensions, ())).await?;
         }
@@ -262,7 +262,17 @@ struct ProxyWatchCluster(Arc<ProxyContext>);
 
 impl WatchCluster for ProxyWatchCluster {
     fn bound(&self, begins: bool) -> BoxFuture<'static, ReadBound> {
-        self.0.watch_starts.bound(begins)
+        let context = Arc::clone(&self.0);
+        // The bound also tells whether the permissions are current that the new watches will be checked against (rule A1).
+        let bound = match context.auth.is_off() {
+            true => context.watch_starts.bound(begins),
+            false => context.watch_starts.confirmed_bound(begins),
+        };
+        Box::pin(async move {
+            let bound = bound.await;
+            context.auth.wait_for_version(context.sequencer.auth_version()).await;
+            bound
+        })
     }
 
     fn max_seen_revision(&self) -> i64 {
@@ -291,17 +301,19 @@ impl WatchCluster for ProxyWatchCluster {
         })
     }
 
-    fn may_watch(&self) -> BoxFuture<'static, Result<(), Status>> {
+    fn may_watch(&self, is_backup: bool) -> BoxFuture<'static, Result<(), Status>> {
         let context = Arc::clone(&self.0);
-        Box::pin(async move { context.may_read(None).await })
+        Box::pin(async move {
+            match is_backup && !context.heartbeater.is_open() {
+                true => context.must_be_filled().await,
+                false => context.may_read(None).await,
+            }
+        })
     }
 
-    fn closed(&self) -> BoxFuture<'static, Status> {
-        let begun = self.0.heartbeater.restore_begun();
-        Box::pin(async move {
-            begun.await;
-            RESTORING.into()
-        })
+    fn closed(&self, is_backup: bool) -> BoxFuture<'static, Status> {
+        let counts: fn(Closure) -> bool = if is_backup { Closure::is_filling } else { |_| true };
+        Box::pin(self.0.heartbeater.closed(counts))
     }
 
     fn require_root(&self, request: tonic::Request<()>) -> BoxFuture<'static, Result<(), Status>> {

@@ -6,7 +6,7 @@
 //!                                            │ drive
 //!                                          batch ───────────►   (one outstanding)
 //!  on_revisions(block) ────────────────────► │                  Propose: one raft entry per batch
-//!                                          entries ─────────►   CheckLease: a response that needs a lease check
+//!                                          entries ─────────►   ConfirmLeader: a response without an entry
 //!  on_entry_outcome(outcome) ──────────────► │                  Reply: a response that needs none
 //!                                            ▼                  Wake: a reader whose writes are applied
 //!                                         overlay pruned        Drained: the work behind a barrier may start
@@ -78,8 +78,8 @@ use evaluate::Evaluator;
 use leader_state::LeaderState;
 pub use leader_state::LeaderStateId;
 pub use leases::{
-    EXPIRING_MAX, LeaseCommand, LeaseState, LeaseTable, RegisterOutcome, RenewOutcome, checkpoint_ms, extension_ms,
-    lease_keys_per_entry, revocation_continues,
+    EXPIRING_MAX, LeaseCommand, LeaseExpiry, LeaseState, LeaseTable, RegisterOutcome, RenewOutcome, checkpoint_ms,
+    extension_ms, lease_keys_per_entry, revocation_continues,
 };
 use queue::QueuedCommand;
 use responses::reject;
@@ -142,6 +142,8 @@ struct CrossTermState<R> {
     now: u64,
     /// The newest compacted revision in any answer of the sequencer; 0 if there is none. Never decreases.
     compacted: i64,
+    /// See [`Pipeline::set_auth_version`].
+    auth_version: u64,
     /// The newest id that was used. Never decreases, so that an answer to a question of an earlier leadership matches none of this one.
     id: u64,
     /// The newest seq that was used. Never decreases: entries of an earlier leadership may be applied in this one, and a term that continues
@@ -198,6 +200,7 @@ impl<R, W> Pipeline<R, W> {
             split_off: None,
             now: 0,
             compacted: 0,
+            auth_version: 0,
             id: 0,
             seq: 0,
             entries: ProposedEntries::new(),
@@ -287,6 +290,12 @@ impl<R, W> Pipeline<R, W> {
         self.state.leader_state().is_some_and(|leader_state| leader_state.unproposed.needs_sequencer())
     }
 
+    /// The recipients of the responses in `batch`, while it waits for its numbers.
+    pub fn recipients(&self, batch: BatchId) -> impl Iterator<Item = &R> {
+        let items = self.state.leader_state().map_or(&[][..], |leader_state| leader_state.unproposed.requested(batch));
+        items.iter().filter_map(|item| item.to.as_ref())
+    }
+
     /// Whether it leads and nothing is in flight, locked or stopped. Until that changes, its frontier is whatever this process has heard
     /// of.
     pub fn is_quiescent(&self) -> bool {
@@ -318,6 +327,11 @@ impl<R, W> Pipeline<R, W> {
     /// Lets it go on. `asks`: a region of this commit group [needs numbers](Self::needs_sequencer).
     pub fn begin_commit_group(&mut self, asks: bool) {
         (self.cross_term.is_held, self.cross_term.group_needs_sequencer) = (false, asks);
+    }
+
+    /// Sets the newest version of users and roles that this process has heard of. Entries tell it to the other replicas (rule A2).
+    pub fn set_auth_version(&mut self, version: u64) {
+        self.cross_term.auth_version = version;
     }
 
     /// Sets whether wipes wait for disk space. They try again with each tick.

@@ -161,6 +161,17 @@ impl CompactionWorker {
         self.inner.changed.notify_one();
     }
 
+    /// Stops serving the history below the compacted revision `revision` before it returns, whatever holds that history.
+    ///
+    /// # Errors
+    /// The new floor cannot be stored.
+    pub fn end_history_below(&self, revision: i64) -> Result<(), String> {
+        if self.inner.boundary.raise_value(revision) {
+            metrics::gauge!("braid_store_compaction_boundary").set(revision as f64);
+        }
+        self.inner.boundary.raise_floor(revision).map_err(|damage| damage.0)
+    }
+
     /// Replaces the holds. Call it before [`Self::notify`] with the same response.
     pub fn set_held(&self, held: HeldRevisions) {
         self.inner.state.lock().held = held;

@@ -1,24 +1,38 @@
 //! A cluster that is being restored serves no clients, and opens only with the backup's keys and users.
 
-use braid_proto::admin::PARTIAL_DATA;
+use std::time::Duration;
+
+use braid_placement_client::PlacementClient;
+use braid_proto::admin::RESTORE_SECRET;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
-use braid_proto::etcd::etcdserverpb::{AuthRoleAddRequest, RangeRequest};
+use braid_proto::etcd::etcdserverpb::{AuthRoleAddRequest, AuthUserAddRequest, RangeRequest};
 use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{
-    BeginRestoreRequest, FinishRestoreRequest, LoadRestoreRequest, RestoreEnd, RestorePart, RestoreProgress,
-    RestoreStep, RestoredChange, RestoredTxn, UserChange,
+    BeginRestoreRequest, ChangeUsersRequest, FinishRestoreRequest, GetRestoreRequest, ListRestoredRequest,
+    LoadRestoreRequest, MetadataContent, ReadOthersRequest, ReadRestoredRequest, ReadVersionsRequest, RestoreEnd,
+    RestorePart, RestoreProgress, RestoredChange, RestoredLease, RestoredTxn, Standby, StandbyMetadata, UserChange,
 };
 use etcd_client::{Client, Error, Txn, TxnOp, WatchOptions};
-use tonic::Code;
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Code, Request};
 
 use crate::api::etcdctl::Etcdctl;
-use crate::harness::{TestCluster, http_get, wait_for};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, http_get, wait_for};
 
 /// Waits until a server that was restarted answers `etcdctl endpoint health`, which works during a restore.
 pub fn wait_until_probed(server: &Etcdctl) {
     wait_for("the server to be healthy", || server.output(&["endpoint", "health"], b"").status.success().then_some(()));
+}
+
+/// A client of placement at the peer port of the first server. It can do what a server does that has not heard of the restore yet.
+pub fn placement_of(cluster: &TestCluster) -> PlacementClient {
+    let listed = Etcdctl::of(cluster).json(&["member", "list"]);
+    let url = listed["members"][0]["peerURLs"][0].as_str().expect("a URL");
+    PlacementClient::new(vec![url.trim_start_matches("http://").to_owned()])
 }
 
 #[track_caller]
@@ -37,7 +51,7 @@ fn role(name: &str) -> Vec<UserChange> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_rejects_clients_and_opens_only_with_its_keys_and_users() {
-    let cluster = TestCluster::dev(&[]);
+    let cluster = TestCluster::servers_of(1, &[]);
     let (url, source) = (cluster.endpoints[0].clone(), "a backup".to_owned());
     let mut client = Client::connect([&url], None).await.expect("a connection");
     let from_old_cluster = || Some(WatchOptions::new().with_start_revision(7));
@@ -61,19 +75,17 @@ async fn restore_rejects_clients_and_opens_only_with_its_keys_and_users() {
     };
     let txns = vec![RestoredTxn { revision: 5, changes: vec![RestoredChange { kv: Some(kv), ..Default::default() }] }];
     let part = Some(RestorePart { txns, ..RestorePart::default() });
-    let load = LoadRestoreRequest { source: source.clone(), part, progress: None };
+    let load = LoadRestoreRequest { source: source.clone(), part, ..LoadRestoreRequest::default() };
     while let Err(status) = restore.load_restore(load.clone()).await {
         assert_eq!(status.code(), Code::Unavailable, "the region may still know of the watch: {status}");
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // Like a client of a server that has not heard yet of the restore.
-    let step =
-        RestoreStep { part: Some(RestorePart { users: role("foreign"), ..RestorePart::default() }), again: true };
-    let mut steps = restore.restore_steps(futures::stream::iter([step])).await.expect("a stream").into_inner();
-    steps.message().await.expect("it is taken");
+    let foreign = ChangeUsersRequest { change: role("foreign").pop() };
+    placement_of(&cluster).change_users(foreign, Instant::now() + WAIT_TIMEOUT).await.expect("it is taken");
 
     let finish = |keys| {
-        let end = Some(RestoreEnd { revision: 100, compacted: 100 });
+        let end = Some(RestoreEnd { revision: 100, compacted: 100, bump: 0 });
         let part = Some(RestorePart { users: role("app"), end, ..RestorePart::default() });
         let progress = Some(RestoreProgress { revision: 5, keys: Some(keys), ..RestoreProgress::default() });
         futures::stream::iter([FinishRestoreRequest { source: source.clone(), part, progress, ..Default::default() }])
@@ -89,13 +101,133 @@ async fn restore_rejects_clients_and_opens_only_with_its_keys_and_users() {
     must_be_closed(client.role_add("late").await);
     assert!(client.get("health", None).await.expect("it is a probe").kvs().is_empty());
     assert_eq!(["/livez", "/readyz"].map(|path| http_get(&url, path).expect("it answers").0), [200; 2]);
-    let mut with_values = tonic::Request::new(RangeRequest { key: "a".into(), ..RangeRequest::default() });
-    with_values.metadata_mut().insert(PARTIAL_DATA, "true".parse().expect("ASCII"));
+    must_be_closed(client.role_list().await);
+    // Up to 0.6.0, this header gave anyone the keys.
+    let mut keys_only = Request::new(RangeRequest { key: "a".into(), keys_only: true, ..RangeRequest::default() });
+    keys_only.metadata_mut().insert("braid-partial-data", "true".parse().expect("ASCII"));
     let mut kv = KvClient::connect(url.clone()).await.expect("a connection");
-    assert_eq!(kv.range(with_values).await.expect_err("only keys are shown").code(), Code::Unavailable);
-    assert_eq!(cluster.admin(&["usage"])["total"]["keys"], 1);
+    let mut archival = ArchivalClient::connect(url.clone()).await.expect("a connection");
+    let versions = ReadVersionsRequest { revision: 100, ordered: true, ..ReadVersionsRequest::default() };
+    let rejected = [
+        kv.range(keys_only).await.err(),
+        archival.read_versions(versions).await.err(),
+        archival.read_others(ReadOthersRequest::default()).await.err(),
+    ];
+    assert_eq!(rejected.map(|status| status.map(|status| status.code())), [Some(Code::Unavailable); 3]);
+    let read = ReadRestoredRequest { source: source.clone(), ranges: vec![RangeRequest::default()] };
+    assert_eq!(restore.read_restored(read).await.expect_err("it has no secret").code(), Code::PermissionDenied);
 
     restore.finish_restore(finish(1)).await.expect("it has all keys");
     assert_eq!(client.role_list().await.expect("it is open").roles(), ["app"]);
     assert_eq!(client.get("health", None).await.expect("it is open").kvs().len(), 1);
+}
+
+const SOURCE: &str = "another cluster";
+
+/// The key `lock` at revision 5, with the lease 7.
+fn load_lock() -> LoadRestoreRequest {
+    let kv = KeyValue { key: "lock".into(), create_revision: 5, version: 1, lease: 7, ..KeyValue::default() };
+    let txns = vec![RestoredTxn { revision: 5, changes: vec![RestoredChange { kv: Some(kv), ..Default::default() }] }];
+    let part = Some(RestorePart { txns, ..RestorePart::default() });
+    LoadRestoreRequest { source: SOURCE.to_owned(), part, ..LoadRestoreRequest::default() }
+}
+
+async fn begin_standby(url: &str, source_cluster: u64) -> RestorationClient<Channel> {
+    let mut restore = RestorationClient::connect(url.to_owned()).await.expect("a connection");
+    let source = if source_cluster == 0 { "unknown" } else { SOURCE }.to_owned();
+    let standby = Some(Standby { source_cluster, ..Standby::default() });
+    restore.begin_restore(BeginRestoreRequest { source, standby, ..Default::default() }).await.expect("it is empty");
+    restore
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_is_promoted_from_what_it_has_stored_after_a_restart() {
+    let mut cluster = TestCluster::dev(&[]);
+    let url = cluster.endpoints[0].clone();
+    begin_standby(&url, 0).await;
+    must_be_closed(Client::connect([&url], None).await.expect("a connection").get("lock", None).await);
+    let mut restore = begin_standby(&url, 1).await;
+    restore.load_restore(load_lock()).await.expect("it is loaded");
+    let add = AuthUserAddRequest { name: "ann".to_owned(), ..AuthUserAddRequest::default() };
+    let users = vec![UserChange { change: Some(Change::AddUser(add)) }];
+    let leases = vec![RestoredLease { id: 7, ttl: 600, keys: Vec::new() }];
+    let part = Some(RestorePart { leases, users, auth_revision: 1 << 45, ..RestorePart::default() });
+    let content = Some(MetadataContent { part, ..MetadataContent::default() });
+    let metadata = Some(StandbyMetadata { revision: 5, time: 1, digest: "d".into(), content });
+    let progress = Some(RestoreProgress { revision: 5, sent: 5, keys: Some(1), ..RestoreProgress::default() });
+    let store = LoadRestoreRequest { source: SOURCE.to_owned(), part: None, progress: progress.clone(), metadata };
+    restore.load_restore(store).await.expect("it is stored");
+
+    cluster.process("dev").kill().expect("it can be killed");
+    cluster.process("dev").restart().expect("it starts again");
+    wait_until_probed(&Etcdctl::of(&cluster));
+    let mut restore = RestorationClient::connect(url.clone()).await.expect("a connection");
+    let checkpoint = restore.get_restore(GetRestoreRequest {}).await.expect("it is known").into_inner().checkpoint;
+    assert_eq!(checkpoint.and_then(|it| it.metadata).map(|it| it.content), Some(None), "users are not shown");
+    let finish = |digest: &'static str| {
+        let part =
+            Some(RestorePart { end: Some(RestoreEnd { revision: 6, compacted: 6, bump: 1 }), ..Default::default() });
+        let (source, progress, stored_metadata) = (SOURCE.to_owned(), progress.clone(), Some(digest.into()));
+        futures::stream::iter([FinishRestoreRequest { source, part, progress, stored_metadata, ..Default::default() }])
+    };
+    assert_eq!(restore.finish_restore(finish("other")).await.expect_err("it is outdated").code(), Code::OutOfRange);
+    let done = restore.finish_restore(finish("d")).await.expect("it needs no backup").into_inner();
+    assert!(done.revision > 1_000_000_000_000 && (done.users, done.leases) == (1, 1), "{done:?}");
+    let server = Etcdctl::of(&cluster);
+    assert_eq!(server.lines(&["user", "list"]), ["ann"]);
+    assert!(server.lines(&["lease", "timetolive", "7", "--keys"])[0].contains("[lock]"));
+    assert!(server.json(&["auth", "status"])["authRevision"].as_u64() > Some(1 << 45), "older tokens are void");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_command_with_the_secret_reads_or_opens_a_migration() {
+    fn with<T>(secret: &str, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.metadata_mut().insert(RESTORE_SECRET, secret.repeat(16).parse().expect("ASCII"));
+        request
+    }
+    let cluster = TestCluster::dev(&[]);
+    let mut restore = RestorationClient::connect(cluster.endpoints[0].clone()).await.expect("a connection");
+    let source = || SOURCE.to_owned();
+    let begin = BeginRestoreRequest { source: source(), is_migration: true, ..BeginRestoreRequest::default() };
+    assert!(restore.begin_restore(with("a", begin.clone())).await.expect("it is empty").into_inner().has_secret);
+    restore.load_restore(with("a", load_lock())).await.expect("it has the secret");
+
+    let part = Some(RestorePart { end: Some(RestoreEnd { revision: 5, ..Default::default() }), ..Default::default() });
+    let finish = futures::stream::iter([FinishRestoreRequest { source: source(), part, ..Default::default() }]);
+    let read = ReadRestoredRequest { source: source(), ranges: Vec::new() };
+    let rejected = [
+        restore.begin_restore(with("b", begin)).await.err(),
+        restore.load_restore(load_lock()).await.err(),
+        restore.list_restored(ListRestoredRequest { source: source(), ..Default::default() }).await.err(),
+        restore.read_restored(with("b", read)).await.err(),
+        restore.finish_restore(finish).await.err(),
+    ];
+    assert_eq!(rejected.map(|status| status.map(|status| status.code())), [Some(Code::PermissionDenied); 5]);
+}
+
+/// The server starts before its quorum, and the read waits there.
+#[test]
+fn closed_cluster_serves_no_read_that_has_waited_through_a_restart() {
+    let mut cluster = TestCluster::servers(&[]);
+    let (url, runtime) = (cluster.endpoints[0].clone(), tokio::runtime::Runtime::new().expect("a runtime"));
+    runtime.block_on(async { begin_standby(&url, 1).await.load_restore(load_lock()).await.expect("it is loaded") });
+    cluster.processes.iter_mut().for_each(|process| process.kill().expect("it can be killed"));
+    cluster.process("n1").restart().expect("it starts again");
+    wait_for("n1 to listen", || http_get(&url, "/version").ok());
+    let read = || {
+        let url = url.clone();
+        runtime.spawn(async move {
+            let range = RangeRequest { key: "lock".into(), serializable: true, ..RangeRequest::default() };
+            KvClient::connect(url).await.expect("a connection").range(range).await.map(drop)
+        })
+    };
+    // By the time that this read fails, the server has run for seconds without a response of placement.
+    runtime.block_on(read()).expect("it ends").expect_err("there is no quorum");
+    let waiting = read();
+    for name in ["n2", "n3"] {
+        cluster.process(name).restart().expect("it starts again");
+    }
+    let status = runtime.block_on(waiting).expect("it ends").expect_err("the cluster is closed");
+    assert_eq!(status.code(), Code::Unavailable, "{status}");
 }

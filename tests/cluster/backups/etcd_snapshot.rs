@@ -6,13 +6,14 @@ use std::process::Command;
 use std::sync::Arc;
 
 use braid_loadtest::process::{ChildProcess, ProcessSpec};
+use braid_placement_client::{RevisionClient, RevisionClientConfig};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::AuthUserAddRequest;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{
-    BeginRestoreRequest, FinishRestoreRequest, LoadRestoreRequest, RestoreEnd, RestorePart, RestoreStep,
+    BeginRestoreRequest, FinishRestoreRequest, GetRestoreRequest, LoadRestoreRequest, RestoreEnd, RestorePart,
     RestoredChange, RestoredTxn, UserChange,
 };
 use braid_snapshot::reader::EtcdSnapshot;
@@ -23,7 +24,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::api::etcdctl::Etcdctl;
-use crate::backups::closed::wait_until_probed;
+use crate::backups::closed::{placement_of, wait_until_probed};
 use crate::harness::clients;
 use crate::harness::etcd::EtcdProcess;
 use crate::harness::{TestCluster, braid, free_url, http_get, run, texts, wait_for};
@@ -147,7 +148,7 @@ fn what_etcd_has_saved_fills_a_new_cluster_and_watches_from_before_begin_anew() 
     let cluster = TestCluster::dev(&CHEAP);
     let file = "proxy/tests/fixtures/etcd-3.7.1.snapshot";
     let (done, said) = restore(&[file, "--endpoints", &cluster.endpoints[0]]);
-    assert!(done && said.contains("the file's revision was 10, the cluster's is 1000000010"), "{said}");
+    assert!(done && said.contains("the file's revision was 10,") && said.contains("history is compacted"), "{said}");
     let server = Etcdctl::of(&cluster);
     assert_eq!(server.lines(&by_root(&["get", "leased", "--print-value-only"])), ["later"]);
     assert!(server.error(&by_root(&["watch", "b", "--rev", "8"]), b"").contains("compacted"));
@@ -208,11 +209,11 @@ fn one_key() -> RestorePart {
 const SOURCE: &str = "a backup";
 
 fn end_at(revision: i64) -> RestorePart {
-    RestorePart { end: Some(RestoreEnd { revision, compacted: 0 }), ..RestorePart::default() }
+    RestorePart { end: Some(RestoreEnd { revision, ..RestoreEnd::default() }), ..RestorePart::default() }
 }
 
 fn load_one_key() -> LoadRestoreRequest {
-    LoadRestoreRequest { source: SOURCE.to_owned(), part: Some(one_key()), progress: None }
+    LoadRestoreRequest { source: SOURCE.to_owned(), part: Some(one_key()), ..LoadRestoreRequest::default() }
 }
 
 async fn begin_with_one_key(endpoint: &str) -> RestorationClient<Channel> {
@@ -230,9 +231,15 @@ async fn finish(client: &mut RestorationClient<Channel>, part: RestorePart) -> R
 }
 
 /// Takes a revision, like a put at a proxy that has not heard of the restore yet. The next load ends the restore for good.
-async fn abort_by_foreign_write(client: &mut RestorationClient<Channel>) {
-    let step = futures::stream::iter([RestoreStep { part: Some(end_at(2)), again: true }]);
-    client.restore_steps(step).await.expect("a stream").into_inner().message().await.expect("it is taken");
+async fn abort_by_foreign_write(cluster: &TestCluster) {
+    let mut client = begin_with_one_key(&cluster.endpoints[0]).await;
+    let cluster_id = client.get_restore(GetRestoreRequest {}).await.expect("it is known").into_inner().cluster_id;
+    let sequencer =
+        RevisionClient::start(RevisionClientConfig::new(99, cluster_id), Arc::new(placement_of(cluster)), None);
+    let (sender, taken) = tokio::sync::oneshot::channel();
+    sequencer.request_above(0, 1, Box::new(move |response| _ = sender.send(response.is_ok())));
+    assert_eq!(taken.await, Ok(true));
+    sequencer.stop();
     must_abort(&client.load_restore(load_one_key()).await.expect_err("the revision has moved"));
 }
 
@@ -253,7 +260,7 @@ fn a_new_cluster_that_was_restarted_and_read_can_still_be_restored() {
     assert_eq!(server.lines(&by_root(&["get", "leased", "--print-value-only", "--consistency=s"])), ["later"]);
 }
 
-/// The second cluster has skipped a billion revisions, as one does at a recovery.
+/// The second cluster has skipped revisions, as one does at a recovery.
 #[test]
 fn a_restore_continues_above_the_revisions_of_later_backups() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -272,7 +279,7 @@ fn a_restore_continues_above_the_revisions_of_later_backups() {
         let (done, said) = restore(&[&dest, "--cluster", first, "--endpoints", &cluster.endpoints[0]]);
         assert!(done, "{said}");
         let next = put_and_back_up(&cluster);
-        assert!(next > seen + 1_000_000_000, "{next} after {seen}");
+        assert!(next > seen + 1_000, "{next} after {seen}");
         seen = next;
     }
 }
@@ -335,11 +342,12 @@ fn a_restarted_cluster_whose_restore_was_interrupted_is_not_used() {
 /// A restart raises the revision too, so the write can no longer be detected after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_stays_aborted_after_a_foreign_write_and_a_restart() {
-    let mut cluster = TestCluster::dev(&[]);
+    let mut cluster = TestCluster::servers_of(1, &[]);
     let endpoint = cluster.endpoints[0].clone();
-    abort_by_foreign_write(&mut begin_with_one_key(&endpoint).await).await;
+    abort_by_foreign_write(&cluster).await;
 
-    crash(&mut cluster);
+    cluster.process("n1").kill().expect("it can be killed");
+    cluster.process("n1").restart().expect("it starts again");
     let server = Etcdctl::of(&cluster);
     wait_until_probed(&server);
     let mut client = RestorationClient::connect(endpoint).await.expect("a connection");
@@ -369,11 +377,10 @@ fn every_server_accepts_writes_as_soon_as_a_restore_is_complete() {
 /// Reads do not show them, and they would appear among the keys of the next backup.
 #[test]
 fn keys_that_an_earlier_restore_has_left_keep_the_next_one_out() {
-    let cluster = TestCluster::dev(&CHEAP);
+    let cluster = TestCluster::servers_of(1, &CHEAP);
     let endpoint = cluster.endpoints[0].clone();
     // That drops the checkpoint, so only the key tells of the restore.
-    let left = async { abort_by_foreign_write(&mut begin_with_one_key(&endpoint).await).await };
-    tokio::runtime::Runtime::new().expect("a runtime").block_on(left);
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(abort_by_foreign_write(&cluster));
     let (done, said) = restore(&["proxy/tests/fixtures/etcd-3.7.1.snapshot", "--endpoints", &endpoint]);
     assert!(!done && said.contains("an earlier restore into this cluster was not completed"), "{said}");
 }

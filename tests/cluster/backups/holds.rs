@@ -48,3 +48,17 @@ fn hold_keeps_backups_incremental_through_a_restart_until_it_is_forgotten() {
     says(&mut command(&["backup", "forget", &held, "--endpoints", &url]));
     assert!(!health(&cluster).contains(&held), "{}", health(&cluster));
 }
+
+#[test]
+fn hold_that_has_given_way_is_not_reported() {
+    let cluster = TestCluster::dev(&[]);
+    let (server, url, dest) = (Etcdctl::of(&cluster), cluster.endpoints[0].clone(), cluster.path("held"));
+    let is_reported = || String::from_utf8_lossy(&cluster.admin_output(&["health"]).stdout).contains("is incremental");
+    server.put("a", "first");
+    says(&mut command(&["backup", "create", &dest, "--endpoints", &url, "--next-within", "2h"]));
+    overwrite_and_compact(&server);
+    wait_for("health to name the hold", || is_reported().then_some(()));
+    server.put("c", "new");
+    server.lines(&["compaction", "--physical", &server.revision_of("c").to_string()]);
+    wait_for("the hold to be dropped", || (!is_reported()).then_some(()));
+}

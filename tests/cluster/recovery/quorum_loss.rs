@@ -74,6 +74,43 @@ fn recover(cluster: &TestCluster, lost: &str) -> Value {
     })
 }
 
+/// A client that has seen `revision` is told that its watch cannot resume.
+#[track_caller]
+fn must_be_compacted(endpoint: &str, revision: i64) {
+    let resumed = async {
+        let mut client = etcd_client::Client::connect([endpoint], None).await.expect("a connection");
+        let options = etcd_client::WatchOptions::new().with_all_keys().with_start_revision(revision + 1);
+        let mut watch = client.watch("", Some(options)).await.expect("a stream");
+        while let Some(response) = watch.message().await.expect("a response") {
+            if response.canceled() {
+                return response.compact_revision();
+            }
+        }
+        0
+    };
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let compacted = runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, resumed).await });
+    assert!(compacted.expect("the watch ends") > revision + 1);
+}
+
+/// The only replica continues without a decision of placement.
+#[test]
+fn accepted_loss_of_the_only_replica_ends_watches_and_the_backup_chain() {
+    let mut cluster = TestCluster::servers_of(1, &[]);
+    let (url, dest) = (cluster.endpoints[0].clone(), cluster.path("backups"));
+    let create = || String::from_utf8(crate::harness::run(&["backup", "create", &dest, "--endpoints", &url]).stdout);
+    Etcdctl::at(&url).put("key", "v");
+    let seen = Etcdctl::at(&url).revision_of("key");
+    assert!(create().expect("text").contains("everything, up to"));
+    assert!(stop(cluster.process("n1")).success());
+    fs::write(cluster.path("n1/store/ACCEPT-LOSS"), "").expect("it can be written");
+    cluster.process("n1").restart().expect("it starts again");
+    cluster.wait_healthy();
+    must_be_compacted(&url, seen);
+    wait_for("the note to go", || fs::metadata(cluster.path("n1/store/WRITES-LOST")).err());
+    assert!(create().expect("text").contains("everything, up to"));
+}
+
 #[test]
 fn one_of_three_servers_brings_everything_back() {
     let mut cluster = TestCluster::servers(&["--initial-regions", &REGIONS.to_string()]);
@@ -92,6 +129,7 @@ fn one_of_three_servers_brings_everything_back() {
     assert_eq!(recovery["regions"].as_array().map(Vec::len), Some(REGIONS), "{recovery}");
     check(&left);
     assert!(revision(&left).expect("a revision") > before, "no revision is given twice");
+    must_be_compacted(&left, before);
     Etcdctl::at(&left).put("after", "v");
 
     // The flag stays in the unit file.
@@ -210,8 +248,10 @@ fn placement_has_regions_go_on_without_two_of_three_stores() {
     let asks = cluster.admin_rejects(&["recover", "--lost", "store-2,store-3"]);
     assert!(asks.contains("needs --yes when not run from a terminal"), "{asks}");
 
+    let seen = Etcdctl::at(&proxy).json(&["endpoint", "status"])[0]["Status"]["header"]["revision"].as_i64();
     recover(&cluster, "store-2,store-3");
     check(&proxy);
+    must_be_compacted(&proxy, seen.expect("a revision"));
     // A majority of what the regions had is back.
     for name in ["store-2", "store-3"] {
         cluster.process(name).restart().expect("it starts again");

@@ -2,8 +2,8 @@
 
 use std::fs;
 
+use braid_proto::pb::RestoreEnd;
 use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::{RestoreEnd, RestorePart, RestoreStep};
 use etcd_client::{Client, ConnectOptions, Error, ProclaimOptions, PutOptions, Txn, TxnOp};
 use serde_json::{Value, json};
 use tonic::transport::Endpoint;
@@ -35,12 +35,9 @@ async fn write_and_be_denied(endpoints: &[String]) -> Result<i64, Error> {
 
 /// As `braid restore --bump-revision` does.
 async fn raise_revision(endpoint: &str, revision: i64) {
-    let part = RestorePart { end: Some(RestoreEnd { revision, ..Default::default() }), ..Default::default() };
-    let step = RestoreStep { part: Some(part), again: true };
     let channel = Endpoint::from_shared(endpoint.to_owned()).expect("a URL").connect().await.expect("it listens");
-    let steps = RestorationClient::new(channel).restore_steps(futures::stream::iter([step])).await;
-    let mut steps = steps.expect("it is allowed").into_inner();
-    while steps.message().await.expect("it is done").is_some() {}
+    let end = RestoreEnd { revision, ..Default::default() };
+    RestorationClient::new(channel).raise_revision(end).await.expect("it is allowed");
 }
 
 #[test]
@@ -81,7 +78,7 @@ fn audit_log_records_changes_logins_denials_and_writes() {
         json!({"method": "Authenticate", "user": "", "result": "denied"}),
         json!({"method": "Authenticate", "user": "ann", "result": "denied"}),
         json!({"method": "Range", "user": "", "result": "denied"}),
-        json!({"method": "RestoreSteps", "result": "ok", "object": {"revision_before": "1", "revision_after": "500"}}),
+        json!({"method": "RaiseRevision", "result": "ok", "object": {"revision_before": "1", "revision_after": "500"}}),
         json!({"method": "Put", "user": "root", "revision": revision, "keys": [{"op": "put", "key": "a"}]}),
         json!({"method": "Txn", "keys": [{"op": "put", "key": "b"}, {"op": "delete", "key": "c"}]}),
         json!({"method": "Lock", "user": "root", "result": "ok"}),

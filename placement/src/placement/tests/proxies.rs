@@ -7,10 +7,12 @@ use braid_common::backup_status::announced;
 use braid_insight::STEP_MS;
 use braid_proto::error;
 use braid_proto::pb::admin_server::Admin as _;
+use braid_proto::pb::backup_state_server::BackupState as _;
+use braid_proto::pb::destination_hold_request::Change as HoldChange;
 use braid_proto::pb::{
-    ClientBound, FollowingBackup, HealthRequest, HealthResponse, InsightReportRequest, InsightStep, ProcessVitals,
-    ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, Reporter, RunningDelete, StoreFigures, StoreStats,
-    StoreVitals, StoresSize,
+    ClientBound, DestinationHoldRequest, FollowingBackup, HealthRequest, HealthResponse, InsightReportRequest,
+    InsightStep, ProcessVitals, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, Reporter, RunningDelete,
+    StoreFigures, StoreStats, StoreVitals, StoresSize,
 };
 
 use super::*;
@@ -226,14 +228,14 @@ async fn health_knows_broken_invariants_and_watches_that_wait() {
     assert_eq!(about(&found, "gets no responses"), 1, "{found:?}");
 
     let backup = |place: &str, behind_ms| FollowingBackup { place: place.to_owned(), behind_ms, ..Default::default() };
-    let failing = FollowingBackup { announced_ms: 420_000, ..announced("/three", Duration::ZERO) };
-    let backups = vec![backup("s3://one", 420_000), backup("/two", 20_000), failing];
-    group.proxy_beat(ProxyHeartbeatRequest { backups, ..proxy(50) }).await;
+    let failing = announced("/three", Duration::ZERO);
+    for report in [backup("s3://one", 420_000), backup("/two", 20_000), failing] {
+        let request = DestinationHoldRequest { change: Some(HoldChange::Report(report)), ..Default::default() };
+        group.leader().await.service().hold_for_destination(Request::new(request)).await.expect("it is stored");
+    }
     let found = findings().await;
-    assert_eq!((about(&found, "\"s3://one\" is 7 minutes behind"), about(&found, "/two")), (1, 0), "{found:?}");
-    assert_eq!(about(&found, "no backup in \"/three\" has been completed in the last 7 minutes"), 1, "{found:?}");
-    let places: Vec<String> = group.proxy_beat(proxy(51)).await.backups.into_iter().map(|it| it.place).collect();
-    assert_eq!(places, ["/three", "/two", "s3://one"], "other proxies learn of them");
+    assert_eq!(about(&found, "\"s3://one\" is 7 min behind"), 1, "{found:?}");
+    assert_eq!((about(&found, "/two"), about(&found, "/three")), (0, 0), "{found:?}");
 
     for restoring in [true, false] {
         group.proxy_beat(ProxyHeartbeatRequest { restoring, ..proxy(50) }).await;

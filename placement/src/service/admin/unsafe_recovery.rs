@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_planner::{RegionView, UnreportedRange, UnreportedRanges};
+use braid_proto::error;
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
@@ -18,9 +19,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::texts::listed;
 use super::{AdminFailure, not_committed};
+use crate::compaction::{self, CompactionFailure};
 use crate::context::{LeaderCache, PlacementContext};
 use crate::event_log::event;
-use crate::service::backup_state::note_recovery;
+use crate::service::backup_state::{change_history_id, note_recovery};
 use crate::unsafe_recovery::decision::{self, RecoveryStage};
 use crate::unsafe_recovery::inventory::{ReplicaInventory, has_peer_on};
 use crate::unsafe_recovery::plan::{RecoveryChoice, RecoveryPlan, SurvivingReplica};
@@ -78,6 +80,10 @@ pub fn on_heartbeat(
         context.replica.read(|state| {
             let is_removed = |store| state.store(store).is_some_and(|record| record.removed.is_some());
             answer.forced = decision::orders(state.recovery(), &inventory, store);
+            // Stores would keep compacted events for a while, and open watches would resume from them.
+            if !state.recovery().copies.is_empty() && !state.closed_by().restore {
+                answer.drop_below = answer.drop_below.max(state.marks().boundary());
+            }
             answer.check_leases = decision::carried_out(state.recovery(), &inventory, is_removed).unwrap_or_default();
         });
     }
@@ -127,6 +133,7 @@ async fn decide(
     // CRASH: the restore is set back, but nothing is recovered. Safe: the other order could leave a checkpoint that claims lost keys.
     if recovery.is_some_and(|recovery| !recovery.copies.is_empty()) {
         note_recovery(context, term).await?;
+        end_watches(context, term).await?;
     }
     let first_id = if ids == 0 { 0 } else { context.allocate(term, ids).await.map_err(not_committed)? };
     let turn = context.lock_changes().await?;
@@ -155,6 +162,36 @@ async fn decide(
     }
     context.resync(term);
     Ok(answer)
+}
+
+/// Makes up for a store's `ACCEPT-LOSS`, which needs no decision if it has the only replica. Returns the revision below which the store has to
+/// drop its history.
+pub async fn on_lost_writes(context: &PlacementContext, term: Term) -> Result<i64, AdminFailure> {
+    end_watches(context, term).await?;
+    note_recovery(context, term).await?;
+    change_history_id(context, term).await?;
+    Ok(context.replica.read(|state| if state.closed_by().restore { 0 } else { state.marks().boundary() }))
+}
+
+/// Compacts above every revision that a client has seen, so that no watch and no backup continues across the writes that are lost.
+///
+/// CRASH: compacted, but nothing is recovered. Safe: clients only list again.
+async fn end_watches(context: &PlacementContext, term: Term) -> Result<(), AdminFailure> {
+    // A cluster that is being filled has no watches, and needs its history.
+    if context.replica.read(|state| state.closed_by().restore) {
+        return Ok(());
+    }
+    // A watch resumes at the revision after the last one that it has seen, and may begin at the compacted one.
+    let revision = context.sequencer.waste(2).ok_or_else(|| format!("the sequencer is not ready; {TOO_EARLY}"))?;
+    match compaction::compact(context, term, revision).await {
+        Ok(_) | Err(CompactionFailure::Judged { error: error::COMPACTED, .. }) => Ok(()),
+        Err(CompactionFailure::NotYet(why) | CompactionFailure::Unknown(why)) => {
+            Err(format!("the compaction that ends all watches has failed ({why}); {TOO_EARLY}"))
+        }
+        Err(CompactionFailure::NotLeader | CompactionFailure::Judged { .. }) => {
+            Err(format!("the placement leader has changed; {TOO_EARLY}"))
+        }
+    }
 }
 
 /// Checks the current state. New regions take their ids from `next_id`.

@@ -95,20 +95,19 @@ fn every_change_arrives_once_and_those_of_a_key_in_order() {
 }
 
 #[test]
-fn what_waits_goes_together_in_order_and_says_whether_its_region_is_new() {
+fn what_waits_goes_together_in_order() {
     let (mut lanes, all) = (RestoreQueues::default(), KeyRange::default());
     let txns = |revision| vec![RestoredTxn { revision, changes: vec![change(&key(1))] }];
     let load = |revision| RestoreBatch { txns: txns(revision), ..RestoreBatch::default() };
     let revisions = |load: &RestoreBatch| load.txns.iter().map(|txn| txn.revision).collect::<Vec<_>>();
     lanes.add(&all, load(5));
     let first = lanes.next().expect("it may go");
-    assert!(!first.again);
     // Loads for other keys of the same region, which come from another file.
     [6, 7, 2, 3].into_iter().for_each(|revision| lanes.add(&all, load(revision)));
     lanes.done(first.lane);
     for expected in [[6, 7], [2, 3]] {
         let next = lanes.next().expect("it may go");
-        assert_eq!((revisions(&next.load), next.again), (expected.to_vec(), true));
+        assert_eq!(revisions(&next.load), expected);
         lanes.done(next.lane);
     }
     assert!(lanes.next().is_none() && lanes.lanes.is_empty());

@@ -226,7 +226,7 @@ impl WatchStream {
             requests: Some(requests),
             reads_held_history,
             work: FuturesUnordered::new(),
-            over: wait_for_end(parts.stopped.clone(), parts.cluster.closed()).boxed(),
+            over: wait_for_end(parts.stopped.clone(), parts.cluster.closed(reads_held_history)).boxed(),
             leader,
             rights,
             notices: Box::pin(tokio::time::sleep(progress_interval)),

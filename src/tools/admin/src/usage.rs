@@ -13,7 +13,6 @@ use anyhow::{Context as _, Result, ensure};
 use braid_command::client::{AuthDeniedError, ClientUser, CommandClient, EndpointSession};
 use braid_command::key_text::escape;
 use braid_command::progress;
-use braid_proto::admin::PARTIAL_DATA;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::key::prefix_end;
@@ -22,7 +21,6 @@ use braid_proto::pb::{KeepHistoryRequest, KeyVersion, ReadVersionsRequest};
 use bytes::Bytes;
 use serde::Serialize;
 use tonic::Status;
-use tonic::metadata::MetadataValue;
 
 use crate::args::AdminConnectArgs;
 use crate::args::usage::UsageArgs;
@@ -81,7 +79,7 @@ pub async fn run(connect_args: &AdminConnectArgs, args: &UsageArgs) -> Result<Us
     let client = CommandClient::open(
         &connect_args.endpoints,
         &connect_args.security,
-        ClientUser { rights, ..connect_args.user() },
+        ClientUser { rights, ..connect_args.user()? },
         |endpoint| {
             let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(connect_args.timeout());
             endpoint.connect_timeout(CONNECT_TIMEOUT.min(connect_args.timeout()))
@@ -120,9 +118,7 @@ async fn range(
     let request = &request;
     let response = call_any_endpoint(client, connect_args, |session| async move {
         let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-        let mut request = session.request(request.clone());
-        request.metadata_mut().insert(PARTIAL_DATA, MetadataValue::from_static("true"));
-        kv.range(request).await
+        kv.range(session.request(request.clone())).await
     });
     Ok(response.await?.into_inner())
 }

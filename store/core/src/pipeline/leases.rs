@@ -41,7 +41,7 @@ pub use revoke_waiters::{RevokeWaiters, revocation_continues};
 pub use scan_budget::LeaseScanBudget;
 #[cfg(test)]
 pub use scan_budget::TURN_KEYS;
-pub use table::{EXPIRING_MAX, LeaseTable, checkpoint_ms, extension_ms};
+pub use table::{EXPIRING_MAX, LeaseExpiry, LeaseTable, checkpoint_ms, extension_ms};
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum LeaseCommand {
@@ -106,6 +106,13 @@ impl<R, W> Pipeline<R, W> {
     /// The refusal of the question.
     pub fn serving_term_for_leases(&self, ids: &[i64], epoch: RegionEpoch) -> Result<Term, Refusal> {
         self.serving_term(epoch, |range| ids.iter().all(|id| range.contains(&lease_key(*id))))
+    }
+
+    /// Call this before every event, after [`Self::set_time`].
+    pub fn set_lease_expiry(&mut self, expiry: LeaseExpiry) {
+        if let Some(leader_state) = self.state.leader_state_mut() {
+            leader_state.leases.set_expiry(expiry, self.cross_term.now);
+        }
     }
 
     /// Renews a lease. [`RenewOutcome::Alive`] is only valid while this peer leads, so check that last (rule L4).

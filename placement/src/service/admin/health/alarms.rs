@@ -1,5 +1,6 @@
 //! etcd's alarms, as far as somebody has raised them. They block changes until they are disarmed, although nothing is damaged or full.
 
+use braid_proto::alarm::LEFT;
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::pb::RaisedAlarm;
 
@@ -13,7 +14,9 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 
 fn evaluate(alarms: &[RaisedAlarm]) -> Option<&'static str> {
     let is_raised = |kind: AlarmType| alarms.iter().any(|alarm| alarm.kind == i32::from(kind));
-    if is_raised(AlarmType::Corrupt) {
+    if alarms.contains(&LEFT) {
+        Some("all clients are rejected, because `braid migrate undo` has moved them back to etcd: connect them there")
+    } else if is_raised(AlarmType::Corrupt) {
         Some(
             "all writes are rejected as \"corrupt cluster\", because the alarm CORRUPT was raised. If `braid migrate` raised it to fence \
              this cluster, connect clients to the other one. Otherwise run `etcdctl alarm disarm`",

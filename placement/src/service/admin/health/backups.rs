@@ -4,8 +4,9 @@
 use braid_proto::pb::HistoryHold;
 use braid_world::world;
 
+use super::standby::span;
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
-use crate::backup_state::time_left;
+use crate::backup_state::{expected, is_effective, time_left};
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let (holds, checkpoint, is_unfinished, compacted) = cluster_view.context.replica.read(|state| {
@@ -19,6 +20,10 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let is_recent = cluster_view.leader_cache.liveness.may_be_restoring(cluster_view.now);
     if is_unfinished && checkpoint.as_ref().is_some_and(|restore| restore.standby.is_some()) {
         // This is no fault, and has findings of its own.
+    } else if is_unfinished && checkpoint.as_ref().is_some_and(|restore| restore.is_migration) {
+        let text =
+            "this cluster is being filled by `braid migrate`, and rejects clients until `braid migrate cut-over`";
+        found.warning(Kind::Restore, text.to_owned());
     } else if cluster_view.leader_cache.liveness.is_restoring(cluster_view.now)
         || is_unfinished && is_recent && checkpoint.is_some()
     {
@@ -38,12 +43,12 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
             format!("all writes are rejected, because a restore into this cluster was not completed: {advice}"),
         );
     }
-    check_holds(&holds, compacted, found);
-    for late in cluster_view.leader_cache.liveness.backups.late(cluster_view.now) {
-        let (place, minutes) = (late.place, late.by.as_secs() / 60);
+    check_holds(&holds, compacted, cluster_view.leader_cache.history_floor, found);
+    for late in expected::late(&holds, world::unix_ms()) {
+        let (place, by) = (late.place, span(late.by.as_secs()));
         let what = match late.is_empty {
-            true => format!("no backup in {place:?} has been completed in the last {minutes} minutes"),
-            false => format!("the backup in {place:?} is {minutes} minutes behind"),
+            true => format!("no backup in {place:?} has been completed in the last {by}"),
+            false => format!("the backup in {place:?} is {by} behind"),
         };
         found.warning(
             Kind::BackupLate,
@@ -56,9 +61,9 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 }
 
 /// Reports the oldest hold if it delays a compaction.
-fn check_holds(holds: &[HistoryHold], compacted: i64, found: &mut HealthFindings) {
+fn check_holds(holds: &[HistoryHold], compacted: i64, floor: i64, found: &mut HealthFindings) {
     let now_ms = world::unix_ms();
-    let delaying = holds.iter().filter(|hold| hold.revision < compacted && !time_left(hold, now_ms).is_zero());
+    let delaying = holds.iter().filter(|hold| hold.revision < compacted && is_effective(hold, floor, now_ms));
     let Some(hold) = delaying.min_by_key(|hold| hold.revision) else { return };
     let minutes = time_left(hold, now_ms).as_secs().div_ceil(60);
     let reason = match &hold.destination {

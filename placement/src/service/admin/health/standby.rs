@@ -1,55 +1,66 @@
-//! A standby: a restore that follows the backups of another cluster. It is healthy while it has all of them.
-//!
-//! An idle source writes no backups, so old ones are no problem here. The source reports its own late backups.
+//! A standby: a restore that follows the backups of another cluster. It is healthy while it has all of them, and none is overdue.
 
-use std::time::Duration;
-
-use braid_proto::pb::Standby;
 use braid_world::world;
 
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
-use crate::backup_state::{keys_differ, standby, standby_lag};
+use crate::backup_state::standby::{StandbyCondition, StandbyStatus, status};
+use crate::backup_state::unfinished;
 
-/// A standby that lags by more is late. The alert `BraidStandbyBehind` has the same limit.
-const LAG_MAX: Duration = Duration::from_secs(300);
 const ADVICE: &str = "check that `braid restore --follow` is running, and see its log";
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    if let Some((standby, differs)) =
-        cluster_view.context.replica.read(|state| Some((standby(state)?, keys_differ(state))))
-    {
-        let (kind, rank, text) = evaluate(&standby, differs, world::unix_ms());
+    let now_ms = world::unix_ms();
+    if let Some(status) = cluster_view.context.replica.read(|state| status(unfinished(state)?, now_ms)) {
+        let (kind, rank, text) = evaluate(&status, now_ms);
         found.add(kind, rank, text);
     }
 }
 
-fn evaluate(standby: &Standby, keys_differ: bool, now_ms: u64) -> (Kind, FindingSeverity, String) {
-    let subject = format!("this standby of cluster {:016x}", standby.source_cluster);
-    if keys_differ {
-        let text = format!(
-            "{subject} cannot be promoted, because its keys differ from the backups or its regions were recovered: \
-             run `braid backup create --full` on that cluster, or start the standby again with empty data directories"
-        );
-        return (Kind::StandbyDiffers, FindingSeverity::Error, text);
-    }
-    let Some(lag) = standby_lag(standby, now_ms) else {
-        let text = format!("{subject} has not finished its first load: {ADVICE}");
-        return (Kind::StandbyLate, FindingSeverity::Warning, text);
+fn evaluate(status: &StandbyStatus, now_ms: u64) -> (Kind, FindingSeverity, String) {
+    let StandbyStatus { standby, condition, lag, problem } = status;
+    let subject = match standby.source_cluster {
+        0 => "this standby".to_owned(),
+        source => format!("this standby of cluster {source:016x}"),
     };
-    let age = (now_ms / 1_000).saturating_sub(standby.backup_time.unsigned_abs());
-    let state = format!(
-        "{subject} lags {} behind the backups, and has revision {}, which was backed up {} ago",
-        span(lag.as_secs()),
-        standby.revision,
-        span(age)
-    );
-    if lag > LAG_MAX {
-        return (Kind::StandbyLate, FindingSeverity::Warning, format!("{state}: {ADVICE}"));
+    let state = match lag {
+        None => format!("{subject} has not finished its first load"),
+        Some(lag) => format!(
+            "{subject} lags {} behind {}, and has revision {}, which was backed up {} ago",
+            span(lag.as_secs()),
+            if standby.recovery_point > 0 { "its source" } else { "the backups" },
+            standby.revision,
+            span((now_ms / 1_000).saturating_sub(standby.backup_time.unsigned_abs()))
+        ),
+    };
+    let late = |text| (Kind::StandbyLate, FindingSeverity::Warning, text);
+    match condition {
+        StandbyCondition::Differs => {
+            let text = format!(
+                "{subject} cannot be promoted, because its keys differ from the backups or its regions were recovered: \
+                 run `braid backup create --full` on that cluster, or start the standby again with empty data directories"
+            );
+            (Kind::StandbyDiffers, FindingSeverity::Error, text)
+        }
+        StandbyCondition::Promoting => {
+            let text = format!(
+                "the promotion of {subject} is unfinished, so it rejects clients and loads no more backups: unless `braid \
+                 restore` is running, run it again"
+            );
+            (Kind::Restore, FindingSeverity::Error, text)
+        }
+        StandbyCondition::Stuck => late(format!("{state}; `braid restore --follow` cannot continue: {problem}")),
+        StandbyCondition::Loading | StandbyCondition::BehindBackups => late(format!("{state}: {ADVICE}")),
+        StandbyCondition::BackupsLate => late(format!(
+            "{state}; it has all backups, but the next one is overdue: check the source, and that `braid backup` is running there"
+        )),
+        StandbyCondition::Following => {
+            let text = format!("{state}; it rejects clients until `braid restore` promotes it");
+            (Kind::Standby, FindingSeverity::Notice, text)
+        }
     }
-    (Kind::Standby, FindingSeverity::Notice, format!("{state}; it rejects clients until `braid restore` promotes it"))
 }
 
-fn span(seconds: u64) -> String {
+pub(super) fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7_200 => format!("{} min", seconds / 60),
@@ -59,28 +70,44 @@ fn span(seconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use braid_proto::pb::{RestoreCheckpoint, RestoreProgress, Standby};
+
     use super::*;
+
+    const NOW_MS: u64 = 100_000_000;
+
+    fn synced_at(synced_ms: u64) -> RestoreCheckpoint {
+        let standby =
+            Standby { source_cluster: 0xab, revision: 7, backup_time: 10_000, synced_ms, ..Standby::default() };
+        RestoreCheckpoint { standby: Some(standby), ..RestoreCheckpoint::default() }
+    }
+
+    #[track_caller]
+    fn check(checkpoint: &RestoreCheckpoint, expected: (Kind, FindingSeverity), words: &str) {
+        let (kind, rank, text) = evaluate(&status(checkpoint, NOW_MS).expect("a standby"), NOW_MS);
+        assert!((kind, rank) == expected && text.contains(words), "{kind:?}, {rank:?}: {text}");
+    }
 
     #[test]
     fn a_standby_is_late_until_it_has_caught_up_and_when_it_lags_but_not_when_its_source_is_idle() {
-        let now_ms = 100_000_000;
-        let evaluate = |synced_ms| {
-            evaluate(&Standby { source_cluster: 0xab, revision: 7, backup_time: 10_000, synced_ms }, false, now_ms)
-        };
-        let (kind, rank, text) = evaluate(now_ms - 3_000);
-        assert_eq!((kind, rank), (Kind::Standby, FindingSeverity::Notice));
         let state = "00000000000000ab lags 3 s behind the backups, and has revision 7, which was backed up 25 h ago";
-        assert!(text.contains(state), "{text}");
-        for (synced_ms, state) in [(0, "has not finished its first load"), (now_ms - 301_000, "lags 5 min")] {
-            let (kind, rank, text) = evaluate(synced_ms);
-            assert_eq!((kind, rank), (Kind::StandbyLate, FindingSeverity::Warning));
-            assert!(text.contains(state) && text.ends_with(ADVICE), "{text}");
-        }
+        check(&synced_at(NOW_MS - 3_000), (Kind::Standby, FindingSeverity::Notice), state);
+        let late = (Kind::StandbyLate, FindingSeverity::Warning);
+        check(&synced_at(0), late, &format!("has not finished its first load: {ADVICE}"));
+        check(&synced_at(NOW_MS - 100_000), late, "lags 100 s");
+    }
+
+    #[test]
+    fn a_standby_says_why_it_does_not_load() {
+        let stuck = RestoreCheckpoint { problem: "access denied".to_owned(), ..synced_at(NOW_MS) };
+        check(&stuck, (Kind::StandbyLate, FindingSeverity::Warning), "cannot continue: access denied");
+        let progress = Some(RestoreProgress { is_loaded: true, ..RestoreProgress::default() });
+        check(&RestoreCheckpoint { progress, ..stuck }, (Kind::Restore, FindingSeverity::Error), "is unfinished");
     }
 
     #[test]
     fn a_standby_whose_keys_differ_is_an_error_before_it_lags() {
-        let (kind, rank, _) = evaluate(&Standby { synced_ms: 1, ..Standby::default() }, true, 1);
-        assert_eq!((kind, rank), (Kind::StandbyDiffers, FindingSeverity::Error));
+        let differs = RestoreCheckpoint { keys_differ: true, ..synced_at(NOW_MS) };
+        check(&differs, (Kind::StandbyDiffers, FindingSeverity::Error), "cannot be promoted");
     }
 }

@@ -68,8 +68,20 @@ struct InFlightLeaseChange {
     transition: LeaseTransition,
 }
 
+/// Whether leases expire. Clients of a closed cluster cannot renew theirs, and its keys must stay those of its source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LeaseExpiry {
+    #[default]
+    Running,
+    /// The store has not heard yet whether the cluster is closed. Time passes, but no lease ends.
+    Unknown,
+    /// The cluster is closed. Afterwards, every lease has its full TTL.
+    Suspended,
+}
+
 #[derive(Debug, Default)]
 pub struct LeaseTable {
+    expiry: LeaseExpiry,
     leases: HashMap<i64, TrackedLease>,
     expiry_timers: LeaseTimers,
     in_flight: VecDeque<InFlightLeaseChange>,
@@ -107,6 +119,15 @@ impl LeaseTable {
             self.set_timers(id);
         }
         revoking
+    }
+
+    pub fn set_expiry(&mut self, expiry: LeaseExpiry, now: u64) {
+        if std::mem::replace(&mut self.expiry, expiry) == LeaseExpiry::Suspended && expiry != LeaseExpiry::Suspended {
+            // Their timers ring too early, and are set again then.
+            for lease in self.leases.values_mut() {
+                lease.deadline = lease.deadline.max(end(now, lease.row.ttl));
+            }
+        }
     }
 
     pub fn len(&self) -> usize {
@@ -217,7 +238,7 @@ impl LeaseTable {
     /// Renews `id` at `now`. While its grant is not applied, nobody has been told of the lease, so it counts as missing.
     pub fn renew(&mut self, id: i64, now: u64) -> RenewOutcome {
         let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.new) else { return RenewOutcome::Gone };
-        if lease.is_ending() || lease.deadline <= now {
+        if lease.is_ending() || lease.deadline <= now && self.expiry == LeaseExpiry::Running {
             sabotage!(L3, return RenewOutcome::Alive(lease.row.ttl));
             return RenewOutcome::Wait;
         }
@@ -235,7 +256,7 @@ impl LeaseTable {
     /// Leases whose time is over at `now`, as many as may be revoked at once. They are due from now on.
     pub fn take_due(&mut self, now: u64) -> Vec<i64> {
         let mut due = Vec::new();
-        while self.expiring < EXPIRING_MAX {
+        while self.expiring < EXPIRING_MAX && self.expiry == LeaseExpiry::Running {
             let Some((at, id)) = self.expiry_timers.take(now) else { break };
             let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.expiry_timer == Some(at)) else { continue };
             lease.expiry_timer = None;
@@ -268,7 +289,7 @@ impl LeaseTable {
     /// they were renewed.
     pub fn checkpoints(&mut self, now: u64) -> Vec<i64> {
         let mut rests = Vec::new();
-        while rests.len() < CHECKPOINTS_MAX {
+        while rests.len() < CHECKPOINTS_MAX && self.expiry == LeaseExpiry::Running {
             let Some((at, id)) = self.checkpoint_timers.take(now) else { break };
             let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.checkpoint_timer == Some(at)) else {
                 continue;
@@ -289,7 +310,8 @@ impl LeaseTable {
         let rest = |(id, lease): (i64, &TrackedLease)| {
             lease.ttl_to_checkpoint(now, end(0, lease.stored_ttl()) / 3).map(|rest| (id, rest))
         };
-        self.iter().take(UNRENEWED_CHECKS_MAX).filter_map(rest).take(UNRENEWED_MAX).collect()
+        let checks_max = if self.expiry == LeaseExpiry::Running { UNRENEWED_CHECKS_MAX } else { 0 };
+        self.iter().take(checks_max).filter_map(rest).take(UNRENEWED_MAX).collect()
     }
 
     /// Removes the leases that are not `inside` a region that was split. Nothing is in flight then. Returns their ids.

@@ -283,3 +283,23 @@ fn a_revocation_that_keeps_failing_is_repeated_after_growing_pauses() {
     }
     assert_eq!(tries, [0, 1, 3, 7, 12, 17].map(|second| second * SECOND));
 }
+
+#[test]
+fn no_lease_ends_while_the_cluster_is_closed_and_each_has_its_full_time_afterwards() {
+    let mut table = granted(7, 5, 0);
+    table.set_expiry(LeaseExpiry::Suspended, SECOND);
+    assert_eq!(table.take_due(60 * SECOND), NOBODY);
+    assert_eq!(table.unrenewed(60 * SECOND), [], "the next leader must not find a shorter time");
+    table.set_expiry(LeaseExpiry::Running, 60 * SECOND);
+    assert_eq!(table.take_due(65 * SECOND - 1), NOBODY);
+    assert_eq!(table.take_due(65 * SECOND), [7]);
+}
+
+#[test]
+fn a_lease_ends_as_soon_as_a_restarted_store_hears_that_the_cluster_is_open() {
+    let mut table = granted(7, 5, 0);
+    table.set_expiry(LeaseExpiry::Unknown, 0);
+    assert_eq!(table.take_due(9 * SECOND), NOBODY);
+    table.set_expiry(LeaseExpiry::Running, 9 * SECOND);
+    assert_eq!(table.take_due(9 * SECOND), [7]);
+}
