@@ -187,46 +187,36 @@ tests:
 # A scheduled backup is late, for a moment and then for long.
 - interval: 1m
   input_series:
-  - {series: 'braid_placement_backups_late{job="braid",instance="n1"}', values: '0x10 1x3 0x10 1x20'}
+  - {series: 'braid_placement_backups_late{job="braid",instance="n1"}', values: '0x12 1 0x11 1x20'}
   - {series: 'braid_placement_backups_late{job="braid",instance="n2"}', values: '0x50'}
   promql_expr_test:
   - {expr: *firing, eval_time: 14m}
-  - {expr: *firing, eval_time: 28m}
+  - {expr: *firing, eval_time: 26m}
   - expr: *firing
-    eval_time: 35m
+    eval_time: 28m
     exp_samples: [{labels: '{alertname="BraidBackupLate"}', value: 1}]
-# A standby's keys differ from its backups.
-- interval: 1m
-  input_series:
-  - {series: 'braid_placement_standby{job="braid",instance="n1",state="differs"}', values: '1x10'}
-  promql_expr_test:
-  - expr: *firing
-    eval_time: 6m
-    exp_samples: [{labels: '{alertname="BraidStandbyBehind"}', value: 1}]
 # A standby loads, follows, and then falls behind.
 - interval: 1m
   input_series:
-  - {series: 'braid_placement_standby{job="braid",instance="n1",state="loading"}', values: '1x10 0x40'}
-  - {series: 'braid_placement_standby{job="braid",instance="n1",state="following"}', values: '0x10 1x40'}
-  - {series: 'braid_placement_standby_lag_seconds{job="braid",instance="n1"}', values: '0x10 300x20 301x19'}
-  - {series: 'braid_placement_standby_lag_seconds{job="braid",instance="n2"}', values: '0x51'}
+  - {series: 'braid_placement_standby_late{job="braid",instance="n1"}', values: '1x10 0x20 1x19'}
+  - {series: 'braid_placement_standby_late{job="braid",instance="n2"}', values: '0x51'}
   promql_expr_test:
   - expr: *firing
     eval_time: 10m
     exp_samples: [{labels: '{alertname="BraidStandbyBehind"}', value: 1}]
   - {expr: *firing, eval_time: 31m}
   - expr: *firing
-    eval_time: 40m
+    eval_time: 34m
     exp_samples: [{labels: '{alertname="BraidStandbyBehind"}', value: 1}]
 # A prefix grows to its quota. Another one is blocked on purpose.
 - interval: 1m
   input_series:
-  - {series: 'braid_quota_used_bytes{job="braid",instance="n1",prefix="/a/"}', values: '79x14 80x14 100x10'}
-  - {series: 'braid_quota_limit_bytes{job="braid",instance="n1",prefix="/a/"}', values: '100x40'}
-  - {series: 'braid_quota_blocked{job="braid",instance="n1",prefix="/a/"}', values: '0x29 1x10'}
-  - {series: 'braid_quota_used_bytes{job="braid",instance="n1",prefix="/b/"}', values: '5x40'}
-  - {series: 'braid_quota_limit_bytes{job="braid",instance="n1",prefix="/b/"}', values: '0x40'}
-  - {series: 'braid_quota_blocked{job="braid",instance="n1",prefix="/b/"}', values: '1x40'}
+  - {series: 'braid_quota_used_bytes{job="braid",instance="n1",quota="0a"}', values: '79x14 80x14 100x10'}
+  - {series: 'braid_quota_limit_bytes{job="braid",instance="n1",quota="0a"}', values: '100x40'}
+  - {series: 'braid_quota_blocked{job="braid",instance="n1",quota="0a"}', values: '0x29 1x10'}
+  - {series: 'braid_quota_used_bytes{job="braid",instance="n1",quota="0b"}', values: '5x40'}
+  - {series: 'braid_quota_limit_bytes{job="braid",instance="n1",quota="0b"}', values: '0x40'}
+  - {series: 'braid_quota_blocked{job="braid",instance="n1",quota="0b"}', values: '1x40'}
   promql_expr_test:
   - {expr: *firing, eval_time: 14m}
   - expr: *firing

@@ -8,6 +8,8 @@ import (
 
 	appsv1 "k8s.io/api/apps/v1"
 	batchv1 "k8s.io/api/batch/v1"
+	corev1 "k8s.io/api/core/v1"
+	networkingv1 "k8s.io/api/networking/v1"
 )
 
 // What people change in their first year, as the manual says. These are no dry runs, because only a real upgrade shows whether the API
@@ -20,6 +22,39 @@ func firstYear(helm *helm, server *apiServer) error {
 		return err
 	}
 	return changeParts(&release{helm, server, "grown"})
+}
+
+// The default release `fresh` has a peer certificate and a policy. One without TLS gets there in two upgrades, which keep its certificate.
+func protectsPeers(r *release, fresh string) error {
+	const optional = "--peer-tls-optional=true"
+	if err := errors.Join(has[corev1.Secret](fresh, "Secret", 1), has[networkingv1.NetworkPolicy](fresh, "NetworkPolicy", 1)); err != nil {
+		return err
+	}
+	if !strings.Contains(fresh, "--peer-trusted-ca-file=") || strings.Contains(fresh, optional) {
+		return fmt.Errorf("a new release accepts peers without certificates: %s", fresh)
+	}
+	if _, err := r.helm.install(r.name, "tls.peers.generate=false"); err != nil {
+		return err
+	}
+	var certificates []string
+	for _, isFirst := range []bool{true, false} {
+		if err := r.change("tls.peers.generate=true"); err != nil {
+			return err
+		}
+		manifest, err := r.helm.run("get", "manifest", r.name)
+		if err != nil {
+			return err
+		}
+		secrets, err := objects[corev1.Secret](manifest, "Secret")
+		if err != nil || len(secrets) != 1 || strings.Contains(manifest, optional) != isFirst {
+			return errors.Join(err, fmt.Errorf("only the first upgrade should accept plaintext: %s", manifest))
+		}
+		certificates = append(certificates, string(secrets[0].Data["tls.crt"]))
+	}
+	if certificates[0] != certificates[1] {
+		return errors.New("an upgrade has replaced the peer certificate")
+	}
+	return nil
 }
 
 // A standby follows backups until its promotion, and makes its own afterwards.
@@ -47,7 +82,7 @@ func promoteStandby(r *release) error {
 
 func changeServers(r *release) error {
 	const set = "year-braid"
-	if _, err := r.helm.install(r.name, "image.repository=registry.example/braid"); err != nil {
+	if _, err := r.helm.install(r.name, "image.repository=registry.example/braid", "tls.peers.generate=false"); err != nil {
 		return err
 	}
 	for _, change := range []struct{ values, shows string }{

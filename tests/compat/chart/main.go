@@ -83,10 +83,10 @@ func servers(helm *helm, server *apiServer, braid, dir string) (failed error) {
 	if err := disks(helm, server); err != nil {
 		return err
 	}
-	if err := helm.upgradeFails("kv", "which have no TLS yet: set servers.flags.peer-tls-optional=true", "tls.peers.secret=peers"); err != nil {
+	if err := helm.upgradeFails("kv", "trust only the generated CA", "tls.peers.secret=peers"); err != nil {
 		return err
 	}
-	if _, err := helm.upgrade("kv", "tls.peers.secret=peers", "servers.flags.peer-tls-optional=true"); err != nil {
+	if err := protectsPeers(&release{helm, server, "plain"}, manifest); err != nil {
 		return err
 	}
 	if err := endsTLS(helm); err != nil {
@@ -138,7 +138,7 @@ func endsTLS(helm *helm) error {
 	if _, err := helm.install("open", size, "tls.peers.secret=peers", "servers.flags.peer-tls-optional=true"); err != nil {
 		return err
 	}
-	_, err := helm.upgrade("open", size)
+	_, err := helm.upgrade("open", size, "tls.peers.generate=false")
 	return err
 }
 
@@ -177,7 +177,8 @@ func parts(helm *helm, braid, dir string) (failed error) {
 	if err := helm.upgradeFails("braid", "without tls.clients the clients of this release would be refused", kept...); err != nil {
 		return err
 	}
-	if err := helm.upgradeFails("braid", "without tls.peers the pods that restart first", append(kept, "tls.clients.secret=clients")...); err != nil {
+	if err := helm.upgradeFails("braid", "without tls.peers the pods that restart first",
+		append(kept, "tls.clients.secret=clients", "tls.peers.generate=false")...); err != nil {
 		return err
 	}
 	cluster, err := start(manifest, braid, dir)

@@ -53,7 +53,7 @@ func recoverQuorum(helm *helm, p *pods) error {
 	}
 	for i, it := range p.all[1:] {
 		add := func() error {
-			return fetch(endpoint+"/v3/cluster/member/add", `{"peerURLs": ["http://`+it.address+`:2380"]}`)
+			return fetch(endpoint+"/v3/cluster/member/add", `{"peerURLs": ["https://`+it.address+`:2380"]}`)
 		}
 		if err := errors.Join(os.RemoveAll(filepath.Join(p.dir, "data-"+it.name)), survivor.process.until(add)); err != nil {
 			return err

@@ -65,14 +65,24 @@ pods:
 # The client service: NAME:2379.
 service: {type: ClusterIP, annotations: {}}
 
-# Secrets with tls.crt, tls.key and ca.crt. Without one, anyone who can reach the port has full access.
+# Secrets with tls.crt, tls.key and ca.crt.
 tls:
   clients:
-    secret: ""
+    secret: ""               # without one, and without users, anyone who can reach port 2379 has full access
     verify: true             # clients must present a certificate signed by ca.crt
-  peers: {secret: ""}
+  peers:
+    secret: ""
+    generate: true           # without a secret or an issuer, the chart creates one; false: no TLS between pods
   # If an issuer is named, cert-manager creates and renews both secrets.
   certManager: {name: "", kind: Issuer, group: cert-manager.io}
+
+# A secret whose key `credential` has the output of `braid admin credential`. Only for shape=parts with users, and without peer TLS.
+peerCredentialSecret: ""
+
+# Opens port 2380 only to the pods of this release.
+networkPolicy:
+  enabled: true
+  from: []                   # who may reach the client and metrics ports, as in a NetworkPolicy; empty: everyone
 
 backup:
   to: ""                     # s3://bucket/prefix, or /backup with a claim; empty disables backups

@@ -109,17 +109,17 @@ groups:
       runbook_url: docs/operations/alerts.md#braidbackupbehind
   - alert: BraidBackupLate
     expr: "max by (job) (braid_placement_backups_late{job=~\".*braid.*\"}) > 0"
-    for: 5m
+    for: 1m
     labels: {severity: warning}
     annotations:
       summary: "Overdue backups of {{ $labels.job }}: {{ $value }}"
       runbook_url: docs/operations/alerts.md#braidbackuplate
   - alert: BraidStandbyBehind
-    expr: "max by (job) (braid_placement_standby_lag_seconds{job=~\".*braid.*\"}) > 300 or max by (job) (braid_placement_standby{job=~\".*braid.*\", state=~\"loading|differs\"}) > 0"
-    for: 5m
+    expr: "max by (job) (braid_placement_standby_late{job=~\".*braid.*\"}) > 0"
+    for: 1m
     labels: {severity: warning}
     annotations:
-      summary: "The standby {{ $labels.job }} lags over five minutes behind the backups, differs from them, or has not finished its first load"
+      summary: "The standby {{ $labels.job }} lags behind its source, cannot load its backups, or differs from them"
       runbook_url: docs/operations/alerts.md#braidstandbybehind
   - alert: BraidReplicasDiffer
     expr: "max by (job) (braid_placement_regions_differing{job=~\".*braid.*\"}) > 0"
@@ -178,18 +178,18 @@ groups:
       summary: "The disk of {{ $labels.instance }} has too little space for compactions"
       runbook_url: docs/operations/alerts.md#braidcompactionwaitsforspace
   - alert: BraidQuotaNearlyFull
-    expr: "max by (job, prefix) (braid_quota_used_bytes{job=~\".*braid.*\"} / (braid_quota_limit_bytes{job=~\".*braid.*\"} > 0)) >= 0.8"
+    expr: "max by (job, quota) (braid_quota_used_bytes{job=~\".*braid.*\"} / (braid_quota_limit_bytes{job=~\".*braid.*\"} > 0)) >= 0.8"
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "The prefix {{ $labels.prefix }} of {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota"
+      summary: "The prefix with the quota id {{ $labels.quota }} in {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota"
       runbook_url: docs/operations/alerts.md#braidquotanearlyfull
   - alert: BraidQuotaExceeded
-    expr: "max by (job, prefix) (braid_quota_blocked{job=~\".*braid.*\"} == 1 and braid_quota_limit_bytes{job=~\".*braid.*\"} > 0)"
+    expr: "max by (job, quota) (braid_quota_blocked{job=~\".*braid.*\"} == 1 and braid_quota_limit_bytes{job=~\".*braid.*\"} > 0)"
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: "The prefix {{ $labels.prefix }} of {{ $labels.job }} has reached its quota and rejects puts"
+      summary: "The prefix with the quota id {{ $labels.quota }} in {{ $labels.job }} has reached its quota and rejects puts"
       runbook_url: docs/operations/alerts.md#braidquotaexceeded
   - alert: BraidDiskSlow
     expr: "histogram_quantile(0.99, sum by (le, job, instance) (rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~\".*braid.*\"}[5m]))) > 0.25"

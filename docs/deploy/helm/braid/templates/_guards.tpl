@@ -19,15 +19,59 @@
 {{- end }}
 {{- /* While a cluster changes to TLS or back, all its processes have to accept both. */}}
 {{- $hasTLS := ne (include "braid.secret.peers" .) "" }}
+{{- $isSwitching := include "braid.isSwitching" . }}{{ $generated := include "braid.secret.generated" . }}
 {{- range $kind, $role := ternary (dict "servers" "server") (dict "placement" "placement" "stores" "store" "proxies" "proxy") $isServers }}
 {{- $args := include "braid.args" (list $ (ternary "Deployment" "StatefulSet" (eq $role "proxy")) (include "braid.part" (dict "root" $ "role" $role))) }}
 {{- $hadTLS := contains "--peer-cert-file=/tls/peers/" $args }}
 {{- if and $hadTLS (not $hasTLS) (not (contains "--peer-tls-optional=true" $args)) }}
 {{- fail (printf "without tls.peers the pods that restart first could not reach the others, which expect TLS: %s; to disable TLS, first upgrade with %s.flags.peer-tls-optional=true" $again $kind) }}
 {{- end }}
-{{- if and $args $hasTLS (not $hadTLS) (not (get (get $.Values $kind).flags "peer-tls-optional")) }}
-{{- fail (printf "with tls.peers the pods that restart first could not reach the others, which have no TLS yet: set %s.flags.peer-tls-optional=true, and remove it with the next upgrade" $kind) }}
+{{- $flags := (get $.Values $kind).flags }}
+{{- if and $isSwitching (hasKey $flags "peer-tls-optional") (ne (toString (get $flags "peer-tls-optional")) "true") }}
+{{- fail (printf "with tls.peers the pods that restart first could not reach the others, which have no TLS yet: remove %s.flags.peer-tls-optional" $kind) }}
 {{- end }}
+{{- $running := lookup "apps/v1" "StatefulSet" $.Release.Namespace (include "braid.part" (dict "root" $ "role" $role)) }}
+{{- range dig "spec" "template" "spec" "volumes" list $running }}
+{{- if and $hasTLS (eq (dig "secret" "secretName" "" .) $generated) (ne (include "braid.secret.peers" $) $generated) }}
+{{- fail (printf "the pods that restart first could not reach the others, which trust only the generated CA: set tls.peers.secret=%s to keep that, or see docs/operations/helm.md for how to replace it" $generated) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* Whether this upgrade turns peer TLS on while some pods run without it. Then the new pods accept both, until the next upgrade. */}}
+{{- define "braid.isSwitching" -}}
+{{- if include "braid.secret.peers" . }}
+{{- $specs := list }}
+{{- range $role, $kind := dict "server" "StatefulSet" "placement" "StatefulSet" "store" "StatefulSet" "proxy" "Deployment" }}
+{{- with lookup "apps/v1" $kind $.Release.Namespace (include "braid.part" (dict "root" $ "role" $role)) }}
+{{- $specs = append $specs .spec.template.spec }}
+{{- end }}
+{{- end }}
+{{- /* Pods outlive their template during a rollout, and after --cascade=orphan. */}}
+{{- range (lookup "v1" "Pod" .Release.Namespace "").items }}
+{{- $labels := .metadata.labels | default dict }}
+{{- if and (eq (get $labels "app.kubernetes.io/name") "braid") (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) }}
+{{- $specs = append $specs .spec }}
+{{- end }}
+{{- end }}
+{{- range $specs }}
+{{- $args := list }}
+{{- range .containers }}{{ $args = concat $args (.args | default list) }}{{ end }}
+{{- if not (has "--peer-cert-file=/tls/peers/tls.crt" $args) }}yes{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* Whether somebody else's NetworkPolicy may restrict this release's pods. Policies add up, so the chart's own would open their client port. */}}
+{{- define "braid.hasOtherPolicy" -}}
+{{- $own := include "braid.selector" . | fromYaml }}
+{{- range (lookup "networking.k8s.io/v1" "NetworkPolicy" .Release.Namespace "").items }}
+{{- $selects := and (ne .metadata.name (printf "%s-peers" (include "braid.name" $))) (has "Ingress" .spec.policyTypes) }}
+{{- range $label, $value := omit (dig "podSelector" "matchLabels" dict .spec) "app.kubernetes.io/component" }}
+{{- $selects = and $selects (eq (get $own $label | toString) $value) }}
+{{- end }}
+{{- if $selects }}yes{{ end }}
 {{- end }}
 {{- end }}
 

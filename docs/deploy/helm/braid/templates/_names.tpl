@@ -30,7 +30,11 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- .Values.tls.clients.secret | default (ternary (printf "%s-clients" (include "braid.name" .)) "" (ne .Values.tls.certManager.name "")) }}
 {{- end }}
 {{- define "braid.secret.peers" -}}
-{{- .Values.tls.peers.secret | default (ternary (printf "%s-peers" (include "braid.name" .)) "" (ne .Values.tls.certManager.name "")) }}
+{{- $generated := ternary (include "braid.secret.generated" .) "" (dig "generate" true .Values.tls.peers) }}
+{{- .Values.tls.peers.secret | default (ternary (printf "%s-peers" (include "braid.name" .)) $generated (ne .Values.tls.certManager.name "")) }}
+{{- end }}
+{{- define "braid.secret.generated" -}}
+{{ include "braid.name" . }}-peer-tls
 {{- end }}
 {{- define "braid.scheme.clients" -}}
 http{{ if include "braid.secret.clients" . }}s{{ end }}

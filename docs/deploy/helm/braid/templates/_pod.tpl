@@ -72,6 +72,7 @@ preferredDuringSchedulingIgnoredDuringExecution:
 {{- define "braid.pod" -}}
 {{- $root := .root }}{{ $v := $root.Values }}
 {{- $serves := has .role (list "server" "proxy") }}
+{{- $credential := ternary ($v.peerCredentialSecret | default "") "" (has .role (list "store" "proxy")) }}
 {{- $keeps := ne .role "proxy" -}}
 metadata:
   labels: {{- include "braid.kin" . | nindent 4 }}
@@ -125,6 +126,12 @@ spec:
     {{- end }}
     - --listen-metrics-urls=http://0.0.0.0:2381
     {{- with include "braid.tls.peers" $root | trim }}{{ . | nindent 4 }}{{ end }}
+    {{- if and (include "braid.isSwitching" $root) (not (hasKey .of.flags "peer-tls-optional")) }}
+    - --peer-tls-optional=true
+    {{- end }}
+    {{- if $credential }}
+    - --peer-credential-file=/peer-credential/credential
+    {{- end }}
     {{- range .args }}
     - {{ . }}
     {{- end }}
@@ -179,6 +186,9 @@ spec:
     {{- if include "braid.secret.peers" $root }}
     - {name: tls-peers, mountPath: /tls/peers, readOnly: true}
     {{- end }}
+    {{- if $credential }}
+    - {name: peer-credential, mountPath: /peer-credential, readOnly: true}
+    {{- end }}
   volumes:
   - name: tmp
     emptyDir: {}
@@ -189,6 +199,10 @@ spec:
   {{- if include "braid.secret.peers" $root }}
   - name: tls-peers
     secret: {secretName: {{ include "braid.secret.peers" $root }}}
+  {{- end }}
+  {{- with $credential }}
+  - name: peer-credential
+    secret: {secretName: {{ . }}}
   {{- end }}
 {{- end }}
 
