@@ -3,7 +3,7 @@
 //! | URLs | Certificates | The process |
 //! |---|---|---|
 //! | `http://` | none | uses no TLS |
-//! | `http://` | some | uses no TLS, and warns |
+//! | `http://` | some | does not start |
 //! | `https://` | none | does not start |
 //! | `https://` | some | uses TLS |
 //!
@@ -13,11 +13,14 @@
 //!
 //! Lists of allowed names and of revoked certificates are its [`access_lists`]. A process that joins without them takes those of the
 //! members ([`inheritance`]).
+//!
+//! While authentication is enabled, a peer without a verified certificate needs the cluster's credential ([`credential_guard`]).
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use braid_common::peer_credential;
 use braid_proto::pb::{CertificateStatus, ClientBound, Guard};
 use braid_proto::{cert_expiry, limits_reached};
 use braid_tls::{
@@ -33,6 +36,8 @@ use crate::args::types::Url;
 use crate::listen::{BoundPorts, ListenError};
 
 mod access_lists;
+pub mod credential_fetch;
+pub mod credential_guard;
 pub mod inheritance;
 
 /// Pause between two checks of the files.
@@ -51,6 +56,14 @@ pub enum SecurityError {
     Both { one: &'static str, other: &'static str },
     #[error("peer URLs must either all use TLS or all be plaintext, but {tls} uses TLS and {plain} does not")]
     Mixed { tls: Url, plain: Url },
+    #[error(
+        "{flag} has no effect, because {urls} has no https:// URL, so the traffic would be neither encrypted nor authenticated: use https://, or remove the flag"
+    )]
+    Unused { flag: &'static str, urls: &'static str },
+    #[error("{flag} needs {authorities}, because a certificate from any public CA would be accepted otherwise")]
+    NoAuthority { flag: &'static str, authorities: &'static str },
+    #[error("{0}")]
+    Credential(String),
     #[error(transparent)]
     Protocol(#[from] ProtocolError),
     #[error(transparent)]
@@ -65,8 +78,8 @@ pub struct Security {
     listens: bool,
     /// Whether processes without TLS are accepted too.
     plain_peers: bool,
-    /// Flags without effect, because none of their addresses uses TLS.
-    idle: Vec<&'static str>,
+    /// From `--peer-credential-file`.
+    pub peer_credential: Option<String>,
     /// Lists of ports that ask for no certificates.
     ineffective: Vec<Guard>,
     /// Flags whose lists allow only certificates with empty names.
@@ -100,9 +113,25 @@ impl Security {
                     own: "--auto-tls",
                 });
             }
+            Some(_) if tls.client_cert_auth && tls.trusted_ca_file.is_none() => {
+                return Err(SecurityError::NoAuthority {
+                    flag: "--client-cert-auth",
+                    authorities: "--trusted-ca-file",
+                });
+            }
             Some(_) => self.clients = Some(Arc::new(TlsCredentials::load(settings)?)),
-            None if tls.cert_file.is_some() || tls.auto_tls => self.idle.push("--listen-client-urls"),
-            None => {}
+            None => reject_unused(
+                "--listen-client-urls",
+                &[
+                    ("--cert-file", tls.cert_file.is_some()),
+                    ("--auto-tls", tls.auto_tls),
+                    ("--trusted-ca-file", tls.trusted_ca_file.is_some()),
+                    ("--client-cert-auth", tls.client_cert_auth),
+                    ("--client-crl-file", tls.client_crl_file.is_some()),
+                    ("--client-cert-allowed-cn", is_restricting(&tls.client_cert_allowed_cn)),
+                    ("--client-cert-allowed-hostname", is_restricting(&tls.client_cert_allowed_hostname)),
+                ],
+            )?,
         }
         Ok(self)
     }
@@ -138,13 +167,30 @@ impl Security {
                     own: "--peer-auto-tls",
                 });
             }
+            (Some(_), None) if tls.peer_client_cert_auth && tls.peer_trusted_ca_file.is_none() => {
+                let (flag, authorities) = ("--peer-client-cert-auth", "--peer-trusted-ca-file");
+                return Err(SecurityError::NoAuthority { flag, authorities });
+            }
             (Some(_), None) => {
                 self.peers = Some(Arc::new(TlsCredentials::load(settings)?));
                 (self.listens, self.plain_peers) = (listens, tls.peer_tls_optional);
             }
-            (None, _) if tls.peer_cert_file.is_some() || tls.peer_auto_tls => self.idle.push("--listen-peer-urls"),
-            (None, _) => {}
+            (None, _) => reject_unused(
+                if listens { "--listen-peer-urls" } else { "--placement-endpoints" },
+                &[
+                    ("--peer-cert-file", tls.peer_cert_file.is_some()),
+                    ("--peer-client-cert-file", tls.peer_client_cert_file.is_some()),
+                    ("--peer-auto-tls", tls.peer_auto_tls),
+                    ("--peer-trusted-ca-file", tls.peer_trusted_ca_file.is_some()),
+                    ("--peer-client-cert-auth", tls.peer_client_cert_auth),
+                    ("--peer-crl-file", tls.peer_crl_file.is_some()),
+                    ("--peer-cert-allowed-cn", is_restricting(&tls.peer_cert_allowed_cn)),
+                    ("--peer-cert-allowed-hostname", is_restricting(&tls.peer_cert_allowed_hostname)),
+                ],
+            )?,
         }
+        let credential = tls.peer_credential_file.as_deref().map(peer_credential::read);
+        self.peer_credential = credential.transpose().map_err(SecurityError::Credential)?;
         Ok(self)
     }
 
@@ -174,9 +220,6 @@ impl Security {
 
     /// Uses the certificates for outgoing connections from now on, and watches the files for changes. Call it once per process.
     pub fn begin(&self) {
-        for flag in &self.idle {
-            warn!("{flag} has no https:// address: its certificates are not used, and the traffic is not encrypted");
-        }
         for flag in &self.nameless {
             warn!("{flag} accepts only certificates with an empty name: add a name, or remove the flag");
         }
@@ -252,6 +295,16 @@ impl Security {
 /// An acceptor that reports to the health checks when there are too many handshakes at once.
 fn acceptor(credentials: Arc<TlsCredentials>) -> Acceptor {
     Acceptor::new(credentials).when_full(|| _ = limits_reached::reached(ClientBound::Handshakes))
+}
+
+/// Fails if one of `flags` is set, although no URL in the flag `urls` uses TLS.
+fn reject_unused(urls: &'static str, flags: &[(&'static str, bool)]) -> Result<(), SecurityError> {
+    flags.iter().find(|(_, is_set)| *is_set).map_or(Ok(()), |&(flag, _)| Err(SecurityError::Unused { flag, urls }))
+}
+
+/// Whether a list of allowed names would reject some certificate.
+fn is_restricting(names: &[String]) -> bool {
+    names.iter().any(|name| name != "*")
 }
 
 fn file(flag: &'static str, path: &Option<PathBuf>) -> Option<TlsFile> {
@@ -361,6 +414,40 @@ mod tests {
         let Ok(Command::Server(args)) = parse(line).map(|cli| cli.command) else { panic!("{flags:?}") };
         let protocol = &args.process.protocol;
         Ok([clients(&args.client.tls, protocol, &[])?, peers(&args.member.tls, protocol, &[])?])
+    }
+
+    /// Why a server with these flags does not start; empty if it does.
+    fn refusal(flags: &str) -> String {
+        let line = ["braid", "server"].into_iter().chain(flags.split_whitespace()).map(Into::into);
+        let Ok(Command::Server(args)) = parse(line).map(|cli| cli.command) else { panic!("{flags}") };
+        let (protocol, member) = (&args.process.protocol, &args.member);
+        let security = Security::default().with_clients(&args.client, protocol);
+        let security = security.and_then(|it| it.with_peers(&member.tls, protocol, &member.listen_peer_urls, true));
+        security.err().map(|error| error.to_string()).unwrap_or_default()
+    }
+
+    #[test]
+    fn certificate_flags_that_would_protect_nothing_prevent_the_start() {
+        assert_eq!(refusal("--client-cert-auth=false --client-cert-allowed-cn=*"), "");
+        for (flags, expected) in [
+            (
+                "--auto-tls --listen-client-urls https://a:1 --client-cert-auth",
+                "--client-cert-auth needs --trusted-ca-file",
+            ),
+            (
+                "--peer-auto-tls --listen-peer-urls https://a:1 --peer-client-cert-auth",
+                "--peer-client-cert-auth needs --peer-trusted-ca-file",
+            ),
+            ("--cert-file a --key-file b", "--cert-file has no effect, because --listen-client-urls has no https://"),
+            ("--peer-auto-tls", "--peer-auto-tls has no effect, because --listen-peer-urls has no https://"),
+            ("--client-cert-auth", "--client-cert-auth has no effect"),
+            ("--trusted-ca-file a", "--trusted-ca-file has no effect"),
+            ("--peer-trusted-ca-file a", "--peer-trusted-ca-file has no effect"),
+            ("--client-cert-allowed-cn a", "--client-cert-allowed-cn has no effect"),
+            ("--peer-credential-file /dev/null", "--peer-credential-file: /dev/null does not begin with a credential"),
+        ] {
+            assert!(refusal(flags).starts_with(expected), "{flags}: {}", refusal(flags));
+        }
     }
 
     #[test]

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use braid_common::peer_credential::{CREDENTIAL_HEADER, CallerProof};
 use braid_common::version_tracker::{PeerRelease, VersionTracker};
 use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{MemberResponse, ProxyHeartbeatRequest};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tonic::Request;
 
 use crate::liveness::{PROXIES_MAX, PROXY_DOWN};
 
@@ -58,7 +60,27 @@ impl MemberReports {
 pub struct ProxyRelease {
     pub name: String,
     pub release: PeerRelease,
+    /// `None`: it has a verified certificate, or knows nothing of credentials.
+    pub credential: Option<ProxyCredential>,
     at: Instant,
+}
+
+/// What a proxy presents at peer ports.
+#[derive(Clone, Debug)]
+pub struct ProxyCredential {
+    /// Empty: nothing.
+    pub presented: String,
+    /// Whether that is from its flag.
+    pub is_configured: bool,
+}
+
+impl ProxyCredential {
+    pub fn of(heartbeat: &Request<ProxyHeartbeatRequest>) -> Option<Self> {
+        let is_configured = heartbeat.get_ref().is_credential_configured?;
+        let presented = heartbeat.metadata().get(CREDENTIAL_HEADER).and_then(|value| value.to_str().ok());
+        let has_certificate = matches!(heartbeat.extensions().get(), Some(CallerProof::Certificate));
+        (!has_certificate).then(|| Self { presented: presented.unwrap_or_default().to_owned(), is_configured })
+    }
 }
 
 /// What stores and separate proxies have told one leader.
@@ -70,13 +92,19 @@ pub struct HeartbeatReports {
 }
 
 impl HeartbeatReports {
-    pub fn on_proxy_heartbeat(&mut self, beat: &ProxyHeartbeatRequest, release: PeerRelease, now: Instant) {
+    pub fn on_proxy_heartbeat(
+        &mut self,
+        beat: &ProxyHeartbeatRequest,
+        release: PeerRelease,
+        credential: Option<ProxyCredential>,
+        now: Instant,
+    ) {
         self.proxies.remove(&beat.member_id);
         if self.proxies.len() >= PROXIES_MAX {
             self.proxies.retain(|_, proxy| now.saturating_duration_since(proxy.at) < PROXY_DOWN);
         }
         if !beat.has_stopped && beat.peer_urls.is_empty() && self.proxies.len() < PROXIES_MAX {
-            self.proxies.insert(beat.member_id, ProxyRelease { name: beat.name.clone(), release, at: now });
+            self.proxies.insert(beat.member_id, ProxyRelease { name: beat.name.clone(), release, credential, at: now });
         }
     }
 

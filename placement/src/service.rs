@@ -4,6 +4,7 @@
 pub(crate) mod admin;
 mod backup_state;
 mod comparison;
+mod credentials;
 mod insight;
 mod members;
 mod placement;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use braid_common::peer_credential::CredentialTracker;
 use braid_host::{
     ChangeRejected, DataEntry, DataRange, PeerChange, PeerHandle, ProposalOutcome, RegionMachine, StateMachine,
     restart_if_corrupt,
@@ -152,6 +153,15 @@ impl PlacementReplica {
         self.cluster_version.send_if_modified(|known| std::mem::replace(known, version) != version);
     }
 
+    /// Makes the process's peer port follow the state, before the proposer of an entry gets its result.
+    fn publish_peer_access(&self) {
+        if let Some(tracker) = CredentialTracker::of_process()
+            && let Some(access) = self.read(|state| state.cluster_id().is_valid().then(|| state.peer_access()))
+        {
+            tracker.observe(access);
+        }
+    }
+
     /// Sets the function that is called for each change of role. Must be called once, before the host opens.
     pub fn set_observer(&self, observer: RoleObserver) {
         assert!(self.observer.set(observer).is_ok(), "the observer was set twice");
@@ -216,6 +226,7 @@ impl PlacementReplica {
         *self.state.write() = loaded
             .unwrap_or_else(|error| panic!("the placement data in {} cannot be used: {error}", db.path().display()));
         self.publish_member_list();
+        self.publish_peer_access();
         self.publish_cluster_version();
     }
 }
@@ -287,6 +298,7 @@ impl RegionMachine for PlacementRegionMachine {
         if has_member_list {
             self.replica.publish_member_list();
         }
+        self.replica.publish_peer_access();
         self.replica.publish_cluster_version();
         for (number, applied) in results {
             self.replica.tell(number, Ok(applied));

@@ -45,7 +45,7 @@ pub enum BrowserAccess {
     Opened,
 }
 
-/// What a request needs once authentication is on. Between the processes of a cluster there are no users.
+/// What a request needs once authentication is on. Peer ports know no users, and require the cluster's credential instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequiredAccess {
     /// No user.
@@ -100,6 +100,7 @@ pub const ROWS: &[PathRule] = &[
     row("/etcdserverpb.Auth/AuthStatus", &[Clients], Rejected, Nothing),
     row("/grpc.health.v1.Health/", &[Clients], Rejected, Nothing),
     row("/braid.Admin/", &[Clients, Cluster], Rejected, Administrator),
+    row("/braid.Admin/PeerCredential", &[Clients, Cluster], Rejected, Root),
     row("/braid.Inspect/", &[Clients], Rejected, Administrator),
     row("/braid.Bundle/", &[Clients, Cluster], Rejected, Root),
     row("/braid.Archival/", &[Clients], Rejected, Root),
@@ -116,6 +117,8 @@ pub const ROWS: &[PathRule] = &[
     row("/braid.Users/", &[Cluster], Rejected, Nothing),
     row("/braid.Members/", &[Cluster], Rejected, Nothing),
     row("/braid.Meeting/", &[Cluster], Rejected, Nothing),
+    row("/braid.Credentials/", &[Cluster], Rejected, Nothing),
+    row("/braid.AddressProof/", &[Cluster], Rejected, Nothing),
     row("/braid.Relay/", &[Cluster], Rejected, Nothing),
     row("/v3/", &[Clients], Allowed, OfCall),
     row("/v3beta/", &[Clients], Allowed, OfCall),

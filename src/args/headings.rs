@@ -11,7 +11,7 @@ const HEADINGS: [(&str, &[&str]); 10] = [
     ("Cluster", &["initial-", "new-cluster", "replicas", "labels", "heartbeat", "election", "reconfig", "learners"]),
     ("Data", &["quota", "compact", "corrupt-check", "feature-gates"]),
     ("Clients", &["max-", "grpc", "progress", "cors", "whitelist", "admission"]),
-    ("Users", &["auth-token", "bcrypt"]),
+    ("Users", &["auth-token", "bcrypt", "peer-credential"]),
     ("TLS", &["tls", "tls-m", "cert", "key-", "ca-", "crl", "cipher"]),
     ("Peer TLS", &["peer-"]),
     ("Logging and diagnostics", &["log-", "audit-", "warning", "slow-", "record-requests"]),

@@ -1,4 +1,4 @@
-//! Flags for clients that speak HTTP without gRPC, with etcd's names and meanings.
+//! Flags for clients that speak HTTP without gRPC, with etcd's names. Unlike in etcd, other origins are not allowed by default.
 
 use braid_proto::user_input::{entry, trim_input};
 use braid_proxy::config::origin_policy::OriginPolicy;
@@ -6,6 +6,7 @@ use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
 use super::etcd::SettingRemark;
+use super::types::Url;
 
 const ORIGIN_ADVICE: &str = "specify http://HOST:PORT as the browser shows it, without a path, or *";
 
@@ -16,17 +17,17 @@ pub struct HttpArgs {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub enable_grpc_gateway: bool,
 
-    /// Origins (http://HOST:PORT) allowed to make cross-origin HTTP requests; *: all
-    #[arg(long, value_name = "ORIGINS", value_delimiter = ',', default_value = "*", value_parser = origin)]
+    /// Origins (http://HOST:PORT) allowed to make cross-origin HTTP requests; *: all [default: none]
+    #[arg(long, value_name = "ORIGINS", value_delimiter = ',', value_parser = origin)]
     pub cors: Vec<String>,
 
-    /// Host names accepted in HTTP requests without TLS; *: any
-    #[arg(long, value_name = "HOSTS", value_delimiter = ',', default_value = "*", value_parser = entry)]
+    /// Host names accepted in HTTP requests without TLS; *: any [default: any, but web pages need one of the server's own]
+    #[arg(long, value_name = "HOSTS", value_delimiter = ',', value_parser = entry)]
     pub host_whitelist: Vec<String>,
 }
 
 impl HttpArgs {
-    /// Warns of origins that no browser sends. They stay in the list, because an empty list would allow every origin.
+    /// Warns of origins that no browser sends.
     pub fn remark(&self) -> Option<SettingRemark> {
         let never_matches = |origin: &&String| {
             let parts = origin.split_once("://");
@@ -39,13 +40,14 @@ impl HttpArgs {
             .then(|| SettingRemark::warning(format!("--cors: {origins:?} can never match; {ORIGIN_ADVICE}")))
     }
 
-    pub fn origin_policy(&self) -> OriginPolicy {
-        // An empty list allows everything, as in etcd.
+    /// The policy of a server that listens at, or advertises, `urls`.
+    pub fn origin_policy(&self, urls: &[Url]) -> OriginPolicy {
         let named = |list: &[String]| list.iter().filter(|one| !one.is_empty()).cloned().collect();
         OriginPolicy {
             gateway: self.enable_grpc_gateway,
             origins: named(&self.cors),
             hosts: named(&self.host_whitelist),
+            own_hosts: urls.iter().filter(|url| url.socket().is_none()).map(|url| url.host().to_owned()).collect(),
         }
     }
 }

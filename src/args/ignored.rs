@@ -15,9 +15,6 @@ const CONNECTION: &str = "endpoints user password cacert cert key insecure-skip-
 const DISCOVERY: &str = "discovery-dial-timeout discovery-request-timeout discovery-keepalive-time \
                          discovery-keepalive-timeout discovery-insecure-transport discovery-insecure-skip-tls-verify \
                          discovery-cert discovery-key discovery-cacert discovery-user discovery-password";
-/// `crate::security` warns of a port's own certificate, and of its lists.
-const PEER_TLS: &str =
-    "peer-trusted-ca-file peer-client-cert-auth peer-client-cert-file peer-client-key-file peer-tls-optional";
 const ALL_URLS: &str = "--listen-client-urls --listen-client-http-urls --listen-peer-urls --placement-endpoints";
 
 /// A command with its subcommands, a condition, and the flags that have no effect then.
@@ -45,8 +42,7 @@ const RULES: &[(&str, IgnoreCondition, &str)] = &[
     ("", Plaintext("--endpoints"), TLS),
     ("placement", Always, "audit-writes request-memory-bytes store-streams"),
     ("store", Always, "audit-log audit-writes store-streams"),
-    ("", Plaintext("--listen-client-urls --listen-client-http-urls"), "trusted-ca-file client-cert-auth"),
-    ("", Plaintext("--listen-peer-urls --placement-endpoints"), PEER_TLS),
+    ("", Plaintext("--listen-peer-urls --placement-endpoints"), "peer-tls-optional"),
     ("", Plaintext(ALL_URLS), "tls-min-version tls-max-version cipher-suites"),
     ("", With("--cert-file"), "auto-tls"),
     ("", With("--peer-cert-file"), "peer-auto-tls"),

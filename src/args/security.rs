@@ -77,7 +77,7 @@ pub struct ClientTlsArgs {
     #[arg(long, value_name = "FILE")]
     pub trusted_ca_file: Option<PathBuf>,
 
-    /// Require a client certificate; its common name is the user name
+    /// Require a client certificate from a CA in --trusted-ca-file; its common name is the user name
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub client_cert_auth: bool,
 
@@ -121,7 +121,7 @@ pub struct PeerTlsArgs {
     #[arg(long, value_name = "FILE")]
     pub peer_trusted_ca_file: Option<PathBuf>,
 
-    /// Require a certificate from peers
+    /// Require a certificate from peers, from a CA in --peer-trusted-ca-file
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub peer_client_cert_auth: bool,
 
@@ -144,4 +144,8 @@ pub struct PeerTlsArgs {
     /// Also accept plaintext peer connections, while migrating a cluster to or from peer TLS
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub peer_tls_optional: bool,
+
+    /// File with the output of `braid admin credential`, which proxies and new stores need if authentication is enabled and peers have no certificates
+    #[arg(long, value_name = "FILE")]
+    pub peer_credential_file: Option<PathBuf>,
 }

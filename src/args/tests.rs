@@ -352,6 +352,7 @@ fn wrong_flags_say_what_to_do() {
             "unknown flag --listen-client-url; did you mean --listen-client-urls?",
         ),
         ("server --unsafe-no-fsync", "--unsafe-no-fsync: braid always syncs writes before acknowledging them"),
+        ("restore d --follow --prefix p", "--follow cannot be used with --prefix"),
         ("server -data-dri x", "unknown flag --data-dri; did you mean --data-dir?"),
         ("admin -output json status", "unknown flag -output; flags have two dashes: --output"),
         ("admin -output=json status", "unknown flag -output; flags have two dashes: --output"),
@@ -443,7 +444,8 @@ fn values_that_etcd_starts_with_are_used_or_replaced_with_one_warning() {
     }
     let client = server("server --max-txn-ops 999999 --max-request-bytes 104857600").client;
     assert_eq!((client.max_txn_ops, client.max_request_bytes), (999_999, 50 << 20));
-    assert_eq!(server("server --cors http://*.a:1").client.http.origin_policy().origins, ["http://*.a:1"]);
+    assert_eq!(server("server --cors http://*.a:1").client.http.origin_policy(&[]).origins, ["http://*.a:1"]);
+    assert!(server("server").client.http.origin_policy(&[]).origins.is_empty());
 }
 
 #[test]
@@ -454,8 +456,7 @@ fn server_roles_warn_of_ignored_flags() {
         ("store --audit-log a", "--audit-log has no effect on braid store"),
         ("store --store-streams 2", "--store-streams has no effect on braid store"),
         ("placement --audit-log a --audit-writes", "--audit-writes has no effect on braid placement"),
-        ("dev --client-cert-auth", "--client-cert-auth has no effect without an https:// URL in --listen-client-urls"),
-        ("dev --client-cert-auth --listen-client-http-urls https://a:1", ""),
+        ("dev --cipher-suites a --listen-client-http-urls https://a:1", ""),
         ("server --client-cert-auth=false", ""),
         ("proxy --placement-endpoints https://a:1 --peer-trusted-ca-file c --tls-min-version TLS1.3", ""),
         ("server --discovery-password p", "--discovery-password has no effect without --discovery-endpoints"),

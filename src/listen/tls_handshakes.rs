@@ -74,7 +74,10 @@ impl Connected for ClusterStream {
             Self::Tls(stream, name) => (stream.get_ref().0, name.clone()),
             Self::Plain(socket) => (socket, None),
         };
-        RemoteCaller { address: socket.peer_name().into(), user: name.map(|name| name.0) }
+        // A port asks for certificates only if it verifies them.
+        let has_peer_certificate =
+            matches!(self, Self::Tls(stream, _) if stream.get_ref().1.peer_certificates().is_some());
+        RemoteCaller { address: socket.peer_name().into(), user: name.map(|name| name.0), has_peer_certificate }
     }
 }
 

@@ -73,7 +73,8 @@ pub async fn run(args: DevArgs) -> Result<()> {
     }
 
     let replicas = bootstrap::replicas(None, Some(stores as usize))?;
-    let layout = InitialLayout { replicas, replicas_max: replicas, split_keys: cuts, version: ClusterVersion::CURRENT };
+    let version = ClusterVersion::CURRENT;
+    let layout = InitialLayout { replicas, replicas_max: replicas, has_replicas_flag: true, split_keys: cuts, version };
     let fabric = Arc::new(RaftTransport::within_process(cluster_id));
     let ports = BoundPorts::bind_any().await.context("cannot listen on the loopback address")?;
     let membership = Membership::alone(cluster_id, NAME, ports.urls().remove(0));
@@ -163,7 +164,7 @@ impl DevCluster {
         ports: WaitingPorts,
         peers: &mut PeerPort,
     ) -> Result<()> {
-        let mut colocated = Colocated::new(member.proxies(), self.data_dir.path());
+        let mut colocated = Colocated::new(member, self.data_dir.path());
         stores.iter().for_each(|open| colocated.add(&open.store));
         let identity = ProxyIdentity {
             cluster_id: self.membership.cluster_id,

@@ -7,11 +7,15 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use braid_member::cluster::source::DiscoverySource;
 use braid_member::cluster::{InitialCluster, Membership};
-use braid_member::data_dir::DataDir;
 use braid_member::data_dir::identity::{DataDirIdentity, DataDirRole};
+use braid_member::data_dir::{DataDir, credential_file};
+use braid_member::raft_transport::RaftTransport;
 use braid_member::{InitialLayout, MemberSettings, discovery, release_check};
 use braid_proto::cluster_version::ClusterVersion;
+use braid_proto::id::ClusterId;
+use braid_proto::pb::Domain;
 use braid_proto::url::Url;
+use tokio::task::JoinSet;
 use tonic::service::Routes;
 use tracing::warn;
 
@@ -21,6 +25,7 @@ use crate::bootstrap::{self, BootstrapError};
 use crate::listen::BoundPorts;
 use crate::roles::bundle::OwnDescription;
 use crate::roles::process::ProcessContext;
+use crate::security::credential_fetch::CredentialFetcher;
 use crate::security::inheritance::GuardInheritance;
 use crate::stop::StopSignal;
 
@@ -43,7 +48,8 @@ pub fn layout(args: &BootstrapArgs, stores: Option<usize>) -> Result<InitialLayo
     let mut cuts = bootstrap::lease_cuts(args.initial_lease_regions);
     cuts.extend(bootstrap::split_keys(count, named, "initial-regions", "initial-split-keys")?);
     let replicas_max = bootstrap::replicas(args.replicas, None)?;
-    Ok(InitialLayout { replicas, replicas_max, split_keys: cuts, version: ClusterVersion::CURRENT })
+    let has_replicas_flag = args.replicas.is_some();
+    Ok(InitialLayout { replicas, replicas_max, has_replicas_flag, split_keys: cuts, version: ClusterVersion::CURRENT })
 }
 
 /// The settings of a member: its flags, and what its data directory remembers. `args` get the directory's path and name.
@@ -116,23 +122,27 @@ pub async fn resolve_membership(
 ) -> Result<Option<ResolvedMember>> {
     let mut guards = GuardInheritance::of_member(&process.security, folder)?;
     let is_empty = folder.identity().is_none();
+    let tls = ports.tls();
+    let mut unused = Some(ports);
+    load_credential(listed, folder, process).await?;
     if is_empty {
         // CRASH: joined, and started again. Safe: the guards are saved first.
         let others = listed.others().map(|(_, url)| url.addr.clone()).collect();
         // The members of a new cluster cannot wait for each other here, because none of them answers yet.
         if settings.is_new {
             guards.fetch_once(others).await;
-        } else if process.unless_stopped(guards.fetch_with_retry(others)).await?.is_none() {
-            return Ok(None);
+        } else {
+            let fetcher = process.credential_fetcher(ClusterId::INVALID, &listed.me().1.addr);
+            let inherited = inherit_guards(&mut guards, others, fetcher, &mut unused, settings, process);
+            let Some(()) = process.unless_stopped(inherited).await? else { return Ok(None) };
         }
     }
-    let tls = ports.tls();
     let (stop, wish) = StopSignal::manual();
-    let (mut unused, mut serving) = (Some(ports), None);
+    let mut serving = None;
     let serve = async |routes: Routes| -> Result<()> {
         let routes = routes.add_service(OwnDescription::server(process, Default::default()));
         let ports = unused.take().expect("this is called once");
-        let task = serving.insert(tokio::spawn(ports.serve(process.with_pages(routes), wish, GRACE)));
+        let task = serving.insert(tokio::spawn(ports.serve(process.peer_routes(routes), wish, GRACE)));
         tokio::select! {
             () = process.stop.requested() => Ok(()),
             ended = task => {
@@ -147,7 +157,9 @@ pub async fn resolve_membership(
     if is_empty && (!settings.is_new || membership.is_founded || membership.has_changed) {
         guards.belong_to(membership.cluster_id);
         let others = membership.endpoints().into_iter().skip(1).collect();
-        let Some(()) = process.unless_stopped(guards.fetch_with_retry(others)).await? else { return Ok(None) };
+        let fetcher = process.credential_fetcher(membership.cluster_id, &membership.me().url.addr);
+        let inherited = inherit_guards(&mut guards, others, fetcher, &mut unused, settings, process);
+        let Some(()) = process.unless_stopped(inherited).await? else { return Ok(None) };
     } else if is_empty {
         // It founds the cluster, so only its own flags count.
         guards.clear()?;
@@ -162,6 +174,60 @@ pub async fn resolve_membership(
         None => BoundPorts::bind("--listen-peer-urls", &settings.listen_peer_urls, tls).await?,
     };
     Ok(Some(ResolvedMember { membership, ports }))
+}
+
+/// Takes the credential from the data directory. Without one, asks the other members whether it is required by now.
+async fn load_credential(listed: &InitialCluster, folder: &DataDir, process: &ProcessContext) -> Result<()> {
+    process.credential.observe(credential_file::load(folder)?);
+    if let Some(known) = folder.known_cluster()? {
+        let others = known.members.into_iter().filter(|member| member.name != listed.me().0);
+        let others = others.map(|member| member.url.addr).collect();
+        process.credential_fetcher(known.cluster_id, "").before_serving(others).await;
+    }
+    Ok(())
+}
+
+/// Fetches the guards of `members`. If they ask for the credential first, they have to call this process back. So the peer port is served
+/// meanwhile, if it is still `unused`.
+async fn inherit_guards(
+    guards: &mut GuardInheritance,
+    members: Vec<String>,
+    fetcher: CredentialFetcher,
+    unused: &mut Option<BoundPorts>,
+    settings: &MemberSettings,
+    process: &ProcessContext,
+) -> Result<()> {
+    tokio::select! {
+        biased;
+        fetched = guards.fetch_with_retry(members.clone()) => return fetched,
+        () = process.credential.doubted() => process.credential.doubt(),
+    }
+    let (stop, wish) = StopSignal::manual();
+    let serve = |ports: BoundPorts| {
+        (ports.tls(), tokio::spawn(ports.serve(process.peer_routes(Routes::default()), wish, GRACE)))
+    };
+    let (serving, asked) = (unused.take().map(serve), members.clone());
+    let _fetching = fetcher.follow(move || asked.clone());
+    guards.fetch_with_retry(members).await?;
+    stop.send_replace(true);
+    if let Some((tls, task)) = serving {
+        task.await??;
+        *unused = Some(BoundPorts::bind("--listen-peer-urls", &settings.listen_peer_urls, tls).await?);
+    }
+    Ok(())
+}
+
+/// Keeps the credential of a member up to date, and saves it, until the result is dropped.
+pub fn follow_credential(
+    membership: &Membership,
+    folder: &DataDir,
+    fabric: &RaftTransport,
+    process: &ProcessContext,
+) -> Result<[JoinSet<()>; 2]> {
+    let addresses = fabric.addresses.clone();
+    let members = move || addresses.all(Domain::Placement).into_iter().map(|(_, at)| at.to_string()).collect();
+    let fetching = process.credential_fetcher(membership.cluster_id, &membership.me().url.addr).follow(members);
+    Ok([fetching, credential_file::follow(folder, process.credential)?])
 }
 
 /// Exit code after the member was removed. A supervisor can stop restarting the process then.

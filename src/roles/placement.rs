@@ -51,6 +51,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
         PlacementMember::open(&membership, settings.is_new, layout, auto_compaction, checks, &dir, &fabric).await?;
     member.persist_addresses_in(dir.path(), membership.roster());
     let mut peers = PeerPort::serve(&fabric, ports, member.add_to(fabric.routes()), &process);
+    let _credential = member::follow_credential(&membership, &dir, &fabric, &process)?;
     let serving = async {
         if member.maybe_force_new_cluster(process.stop.requested()).await?.is_break() {
             return Ok(ExitCode::SUCCESS);

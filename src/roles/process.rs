@@ -13,6 +13,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::map_request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use braid_common::peer_credential::CredentialTracker;
 use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER};
 use braid_proto::id::ClusterId;
 use braid_proto::service::BoxFuture;
@@ -27,7 +28,8 @@ use crate::args::groups::ProcessArgs;
 use crate::listen::{self, BoundPorts, WaitingPorts};
 use crate::logging::recent::RecentLog;
 use crate::metrics::Metrics;
-use crate::security::Security;
+use crate::security::credential_fetch::{self, CredentialFetcher};
+use crate::security::{Security, credential_guard};
 use crate::stop::{self, StopSignal};
 use crate::{logging, open_files, sd_notify, version};
 
@@ -60,6 +62,8 @@ pub struct ProcessContext {
     pub command_line: Vec<String>,
     /// Its certificates and guards.
     pub security: Security,
+    /// What it knows of the credential of peer ports.
+    pub credential: &'static CredentialTracker,
     pub stop: StopSignal,
     health: Arc<OnceLock<HealthHandlers>>,
     /// The services of its cluster port. While a member waits for others, there are fewer.
@@ -90,6 +94,7 @@ impl ProcessContext {
             describe,
             command_line: args.effective.command_line.clone(),
             security: security.clone(),
+            credential: CredentialTracker::new(security.peer_credential.clone()).install(),
             stop,
             health: Arc::default(),
             services: Mutex::default(),
@@ -164,11 +169,17 @@ impl ProcessContext {
         ports.wait(&self.pages().fallback(starting))
     }
 
-    pub fn with_pages(&self, services: Routes) -> Routes {
-        let services = services.into_axum_router();
+    /// Asks the members of `cluster` for the credential, as the process at `peer_addr`.
+    pub fn credential_fetcher(&self, cluster: ClusterId, peer_addr: &str) -> CredentialFetcher {
+        CredentialFetcher { tracker: self.credential, cluster, peer_addr: peer_addr.to_owned() }
+    }
+
+    /// Everything that a peer port with these services serves, behind the check of the credential.
+    pub fn peer_routes(&self, services: Routes) -> Routes {
+        let services = services.add_service(credential_fetch::address_proof()).into_axum_router();
         // A process can have several such ports only if it has a proxy, which answers for all parts.
         *self.services() = services.clone().layer(map_request(with_own_release));
-        Routes::from(services.merge(self.pages()))
+        credential_guard::guard(Routes::from(services.merge(self.pages())), self.credential)
     }
 
     /// Serves the pages on the ports of `--listen-metrics-urls` until the process ends.

@@ -67,7 +67,7 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
         check_participation(services.clone(), cluster_id).await?;
     }
     let leader = match rejection(SequencerClient::new(services).number(query_sequencer(cluster_id))).await? {
-        None => return Ok(()),
+        None | Some(Refusal::OutdatedAuth(_)) => return Ok(()),
         Some(Refusal::NotLeader(leader)) if !leader.is_empty() => leader,
         Some(Refusal::NotLeader(_)) => return Err("no placement leader is known to this member".to_owned()),
         Some(Refusal::Busy(why) | Refusal::Behind(why) | Refusal::Stale(why)) => {

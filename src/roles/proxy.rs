@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use braid_member::hash::stable;
 use braid_member::registration::{cluster_of, placement_client};
+use braid_proto::id::ClusterId;
 use braid_proto::pb::ProxyHeartbeatRequest;
 use tokio::time::Instant;
 
@@ -40,7 +41,13 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut guards = GuardInheritance::following(&security, None)?;
     let joining = async {
-        let cluster_id = cluster_of(&placement).await?;
+        let stranger = process.credential_fetcher(ClusterId::INVALID, "");
+        let cluster_id = tokio::select! {
+            biased;
+            cluster_id = cluster_of(&placement) => cluster_id?,
+            error = stranger.until_locked_out(|| placement.endpoints()) => return Err(error),
+        };
+        process.credential_fetcher(cluster_id, "").before_serving(placement.endpoints()).await;
         guards.belong_to(cluster_id);
         guards.fetch_with_retry(placement.endpoints()).await?;
         anyhow::Ok(cluster_id)
@@ -64,8 +71,11 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
         ..ProxyHeartbeatRequest::default()
     };
     let proxy = ProxyPart::start(identity, &args.client, &links, Colocated::default(), ports, &process);
+    let credential = process.credential_fetcher(cluster_id, "");
     let result = tokio::select! {
         () = process.stop.requested() => Ok(()),
+        // It was cut off during `auth enable`. It would never hear of the users, and would keep serving everyone.
+        error = credential.until_locked_out(|| links.placement.endpoints()) => Err(error),
         () = links.placement.is_left_behind() => Err(anyhow!(
             "the placement group was recovered without the members that this proxy connects to: set \
              --placement-endpoints to the recovered members"

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use braid_member::PlacementMember;
+use braid_placement::AuthStore;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::ProxyMember;
 use braid_proxy::auth::config::AuthConfig;
@@ -48,13 +50,15 @@ pub struct Colocated {
     stores: Vec<Box<dyn Fn() -> StoreCondition + Send + Sync>>,
     /// The member list as known to its placement member.
     members: Vec<ProxyMember>,
+    /// Users and roles as known to its placement member.
+    users: AuthStore,
     dir: Option<PathBuf>,
 }
 
 impl Colocated {
-    /// A process with this data directory, and with a placement member that knows `members`. Stores are added later.
-    pub fn new(members: Vec<ProxyMember>, dir: &Path) -> Self {
-        Self { members, dir: Some(dir.to_owned()), ..Self::default() }
+    /// A process with this data directory, and with this placement member. Stores are added later.
+    pub fn new(member: &PlacementMember, dir: &Path) -> Self {
+        Self { members: member.proxies(), users: member.users(), dir: Some(dir.to_owned()), ..Self::default() }
     }
 
     pub fn add(&mut self, store: &StorePart) {
@@ -91,7 +95,7 @@ impl ProxyPart {
             warn!(%url, "the advertised client URLs are reachable only from this machine; see --advertise-client-urls");
         }
         let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
-        let Colocated { stores, members, dir } = colocated;
+        let Colocated { stores, members, users, dir } = colocated;
         let has_stores = !stores.is_empty();
         let read = move || database(&stores);
         let config = ProxyConfig {
@@ -117,8 +121,9 @@ impl ProxyPart {
                 token_ttl: Duration::from_secs(client.auth_token_ttl.into()),
                 bcrypt_cost: client.bcrypt_cost,
                 by_certificate: client.tls.client_cert_auth,
+                saved_users: users,
             },
-            origin_policy: client.http.origin_policy(),
+            origin_policy: client.http.origin_policy(&[client.served(), identity.client_urls.clone()].concat()),
             describe: Arc::clone(&process.describe),
             command_line: process.command_line.clone(),
             metrics: process.render(),

@@ -105,6 +105,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     member.persist_addresses_in(server.dir.path(), server.membership.roster());
     let routes = server.store.add_to(member.add_to(server.fabric.routes()));
     let mut peers = PeerPort::serve(&server.fabric, peer_ports, routes, &server.process);
+    let _credential = member::follow_credential(&server.membership, &server.dir, &server.fabric, &server.process)?;
     let result = server.serve(&member, placement, client_ports, &mut peers).await;
     member.shutdown().await;
     peers.stop().await;
@@ -167,7 +168,7 @@ impl ServerProcess {
         let (dir, storage): (PathBuf, _) = (self.dir.subdir(STORE)?, &self.args.storage);
         let store =
             StorePart::open(dir, registered, storage, ColocatedRoles::SERVER, links, &self.fabric, &self.store).await?;
-        let mut colocated = Colocated::new(member.proxies(), self.dir.path());
+        let mut colocated = Colocated::new(member, self.dir.path());
         colocated.add(&store);
         let identity = ProxyIdentity {
             cluster_id: self.membership.cluster_id,

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use anyhow::{Result, anyhow, bail};
 use braid_member::data_dir::identity::{DataDirRole, IdentityClaim};
 use braid_member::data_dir::saved_endpoints::{self, SavedEndpoints};
-use braid_member::data_dir::{DataDir, STORE, generation, store_addresses, version_file};
+use braid_member::data_dir::{DataDir, STORE, credential_file, generation, store_addresses, version_file};
 use braid_member::raft_transport::RaftTransport;
 use braid_member::registration::{self, placement_client, wait_for_rejection};
 use braid_member::release_check;
+use braid_proto::id::ClusterId;
 
 use super::cluster_clients::ClusterClients;
 use super::peer_port::{DeferredStore, PeerPort};
@@ -62,6 +63,8 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         tracing::warn!(%error, "cannot read the file `contacts`; using only the placement endpoints from flags");
     }
 
+    process.credential.observe(credential_file::load(&folder)?);
+
     // The port is served once the store is open. Before a store has registered, nothing is sent to it.
     let request = store_part::request(&args.name, &peer, &args.labels.labels, None);
     let mut guards = GuardInheritance::following(&security, Some(&folder))?;
@@ -70,7 +73,15 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
             // CRASH: admitted, and started again while no member answers. Safe: the guards are saved first.
             guards.fetch_with_retry(placement.endpoints()).await?;
         }
-        let registered = registration::admit(&placement, request.clone(), &mut folder, claim).await?;
+        // Members call back only stores that have joined.
+        let stranger = process.credential_fetcher(ClusterId::INVALID, "");
+        let has_joined = registration::known(&folder).is_some();
+        let registered = tokio::select! {
+            biased;
+            registered = registration::admit(&placement, request.clone(), &mut folder, claim) => registered?,
+            error = stranger.until_locked_out(|| placement.endpoints()), if !has_joined => return Err(error),
+        };
+        process.credential_fetcher(registered.cluster_id, "").before_serving(placement.endpoints()).await;
         // The first answer may have come from a member that was still waiting for the others.
         guards.belong_to(registered.cluster_id);
         guards.fetch_with_retry(placement.endpoints()).await?;
@@ -94,6 +105,9 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let links = ClusterClients::for_store(registered.cluster_id, Arc::clone(&placement), &args.process);
     let deferred = DeferredStore::default();
     let mut peers = PeerPort::serve(&fabric, ports, deferred.add_to(fabric.routes()), &process);
+    let members = Arc::clone(&placement);
+    let _fetching = process.credential_fetcher(registered.cluster_id, &peer.addr).follow(move || members.endpoints());
+    let _credential = credential_file::follow(&folder, process.credential)?;
     let dir = folder.subdir(STORE)?;
     let store =
         StorePart::open(dir, registered, &args.storage, ColocatedRoles::STORE, &links, &fabric, &deferred).await?;

@@ -4,5 +4,6 @@ mod access;
 mod audit;
 mod auth;
 mod inherited_guards;
+mod peer_credential;
 mod peer_tls_rollout;
 pub(crate) mod tls;

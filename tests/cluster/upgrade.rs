@@ -1,4 +1,4 @@
 //! Upgrades: the data directories of earlier releases, and the cluster version. `tests/released/rolling.py` tests mixed clusters.
 
 mod commands;
-mod fixtures;
+pub(crate) mod fixtures;

@@ -23,6 +23,7 @@ use thiserror::Error;
 use tracing::{info, warn};
 
 pub mod access_lists;
+pub mod credential_file;
 mod disk_reserve;
 pub mod founded_marker;
 pub mod generation;

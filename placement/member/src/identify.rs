@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::peer_credential::CallerProof;
 use braid_common::pool::{PeerChannel, PoolPeer};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::pb::meeting_client::MeetingClient;
@@ -27,7 +28,13 @@ impl IdentityService {
 #[tonic::async_trait]
 impl Meeting for IdentityService {
     async fn meet(&self, request: Request<MeetRequest>) -> Result<Response<MeetResponse>, Status> {
-        Ok(Response::new((self.0)(request.get_ref())))
+        let is_stranger = matches!(request.extensions().get(), Some(CallerProof::Missing));
+        let mut request = request.into_inner();
+        if is_stranger {
+            // Members would look for the caller there, and then send it their data and the credential.
+            request.peer_addr.clear();
+        }
+        Ok(Response::new((self.0)(&request)))
     }
 }
 

@@ -27,6 +27,14 @@ pub fn update(context: &PlacementContext, leader_cache: &mut LeaderCache) {
     context.replica.read(|state| quotas.update(state.quotas(), dispatch.planner().map(), Instant::now()));
 }
 
+/// The leader's quotas, each with the id under which metrics have it.
+pub fn with_ids(context: &PlacementContext, leader_cache: &LeaderCache) -> Vec<Quota> {
+    let quotas = leader_cache.quotas.quotas().iter();
+    context
+        .replica
+        .read(|state| quotas.map(|quota| Quota { id: state.quota_id(&quota.prefix), ..quota.clone() }).collect())
+}
+
 impl QuotaMonitor {
     /// Must be called about once a second.
     pub fn tick(&mut self, context: &PlacementContext, term: Term) {
@@ -38,17 +46,21 @@ impl QuotaMonitor {
         }
         let mut before = std::mem::take(&mut self.published);
         let mut changed = Vec::new();
-        for quota in leader_cache.quotas.quotas() {
+        let quotas = with_ids(context, &leader_cache);
+        for quota in &quotas {
             let known = before.remove(&quota.prefix);
+            if let Some(renamed) = known.as_ref().filter(|known| known.id != quota.id) {
+                set_gauges(&renamed.id, &Quota::default());
+            }
             if known.as_ref() != Some(quota) {
-                set_gauges(&quota.prefix, quota);
+                set_gauges(&quota.id, quota);
             }
             if known.is_none_or(|known| known.state != quota.state) {
                 changed.push(quota);
             }
             self.published.insert(quota.prefix.clone(), quota.clone());
         }
-        before.keys().for_each(|prefix| set_gauges(prefix, &Quota::default()));
+        before.values().for_each(|removed| set_gauges(&removed.id, &Quota::default()));
         if !changed.is_empty() {
             record_events(&context.event_log, term, &changed);
         }
@@ -57,15 +69,16 @@ impl QuotaMonitor {
 
 impl Drop for QuotaMonitor {
     fn drop(&mut self) {
-        self.published.keys().for_each(|prefix| set_gauges(prefix, &Quota::default()));
+        self.published.values().for_each(|quota| set_gauges(&quota.id, &Quota::default()));
     }
 }
 
-fn set_gauges(prefix: &[u8], quota: &Quota) {
-    let prefix = escape(prefix);
-    gauge!("braid_quota_used_bytes", "prefix" => prefix.clone()).set(quota.used_bytes as f64);
-    gauge!("braid_quota_limit_bytes", "prefix" => prefix.clone()).set(quota.limit_bytes as f64);
-    gauge!("braid_quota_blocked", "prefix" => prefix).set(f64::from(u8::from(quota.state() == State::Blocked)));
+/// Metrics need no login, so they have the quota's id instead of its prefix.
+fn set_gauges(id: &str, quota: &Quota) {
+    let id = id.to_owned();
+    gauge!("braid_quota_used_bytes", "quota" => id.clone()).set(quota.used_bytes as f64);
+    gauge!("braid_quota_limit_bytes", "quota" => id.clone()).set(quota.limit_bytes as f64);
+    gauge!("braid_quota_blocked", "quota" => id).set(f64::from(u8::from(quota.state() == State::Blocked)));
 }
 
 /// Records the new states, unless an earlier leader has. A prefix that has always been well below its quota has no event.

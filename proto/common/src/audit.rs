@@ -83,6 +83,8 @@ pub struct RemoteCaller {
     pub address: Arc<str>,
     /// The authenticated user, or else the common name of the certificate.
     pub user: Option<Arc<str>>,
+    /// Whether the peer port has verified a certificate, which may lack a common name.
+    pub has_peer_certificate: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -214,6 +216,12 @@ impl AuditRecord {
     /// Makes the call's error count as a denial. etcd's codes do not tell that: a caller without a name is an invalid argument.
     pub fn mark_denied(&mut self) {
         self.is_denied = true;
+    }
+
+    /// Forgets what an attempt with outdated permissions has recorded.
+    pub fn restart(&mut self) {
+        self.is_denied = false;
+        self.clear_keys();
     }
 
     /// Sets the result from the call's error, if it has none yet.

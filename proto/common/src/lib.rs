@@ -13,6 +13,7 @@ pub mod budget;
 pub mod chunked_response;
 pub mod free_space;
 pub mod generation;
+pub mod peer_credential;
 pub mod pool;
 pub mod range_hash;
 pub mod readiness;

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_auth::AuthStore;
+
 use super::jwt::Jwt;
 
 /// etcd's default for `--bcrypt-cost`.
@@ -29,10 +31,18 @@ pub struct AuthConfig {
     /// Whether the common name of a client's certificate identifies the user if the request has no token, as with etcd's
     /// `--client-cert-auth`.
     pub by_certificate: bool,
+    /// The users in the data directory. Until placement answers, they decide who may ask about the state of the cluster, and nothing else.
+    pub saved_users: AuthStore,
 }
 
 impl Default for AuthConfig {
     fn default() -> Self {
-        Self { tokens: TokenKind::Simple, token_ttl: TOKEN_TTL, bcrypt_cost: BCRYPT_COST, by_certificate: false }
+        Self {
+            tokens: TokenKind::Simple,
+            token_ttl: TOKEN_TTL,
+            bcrypt_cost: BCRYPT_COST,
+            by_certificate: false,
+            saved_users: AuthStore::default(),
+        }
     }
 }

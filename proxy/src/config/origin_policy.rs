@@ -2,6 +2,9 @@
 //!
 //! A page from another server can only read responses if a header allows it (CORS). And the owner of a domain can point it to this machine,
 //! so that pages from there appear to come from this server (DNS rebinding). Then only the host name in the request shows the difference.
+//! So a page without TLS counts as this server's own only under a name that no stranger controls. Other programs may use any name.
+
+use std::net::IpAddr;
 
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN,
@@ -15,26 +18,31 @@ const NOT_ALLOWED: &str = "braid: rejected a request from an origin that --cors 
 const NOT_OWN: &str = "braid: rejected a cross-origin request to the console API. If you use a reverse proxy, configure it to forward \
      the Host header";
 
+const UNKNOWN_NAME: &str = "braid: rejected a request from a page whose host name this server does not have. If the name is yours, add \
+     the page's origin to --cors, or use https://";
+
 /// What is served over HTTP, and to which clients.
 #[derive(Clone, Debug)]
 pub struct OriginPolicy {
     pub gateway: bool,
-    /// Pages that may read responses, as scheme, host and port. If empty or if it contains `*`, all may.
+    /// Pages of other servers that may use this one, as scheme, host and port. If it contains `*`, all may.
     pub origins: Vec<String>,
     /// Host names that are accepted without TLS. If empty or if it contains `*`, all are.
     pub hosts: Vec<String>,
+    /// The host names in this server's client URLs.
+    pub own_hosts: Vec<String>,
 }
 
 impl Default for OriginPolicy {
     fn default() -> Self {
-        Self { gateway: true, origins: Vec::new(), hosts: Vec::new() }
+        Self { gateway: true, origins: Vec::new(), hosts: Vec::new(), own_hosts: Vec::new() }
     }
 }
 
 impl OriginPolicy {
     /// Rejects a request without TLS if its host name is not accepted.
     pub fn rejection<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
-        if is_open(&self.hosts) {
+        if self.hosts.is_empty() || has_wildcard(&self.hosts) {
             return None;
         }
         let given = request.headers().get(HOST).map(|host| String::from_utf8_lossy(host.as_bytes()));
@@ -62,7 +70,24 @@ impl OriginPolicy {
                 return None;
             }
         };
-        is_from_elsewhere(request).then_some(why)
+        if is_from_elsewhere(request) {
+            return Some(why);
+        }
+        self.may_be_rebound(request.headers()).then_some(UNKNOWN_NAME)
+    }
+
+    /// Whether a page that looks like this server's own may be from a stranger's domain. Browsers state the origin in every POST and
+    /// WebSocket request, and nothing else reaches the API.
+    fn may_be_rebound(&self, headers: &HeaderMap) -> bool {
+        let Some(origin) = headers.get(ORIGIN).map(|origin| String::from_utf8_lossy(origin.as_bytes())) else {
+            return false;
+        };
+        let Some(host) = origin.strip_prefix("http://").map(host_of) else { return false };
+        let is_local = host == "localhost" || host.ends_with(".localhost");
+        let is_named =
+            self.own_hosts.iter().chain(&self.hosts).any(|name| name == "*" || name.eq_ignore_ascii_case(host));
+        let is_allowed = self.allowed_origin(BrowserAccess::Allowed, headers).is_some();
+        !(is_local || is_named || is_allowed || host.parse::<IpAddr>().is_ok())
     }
 
     /// The page that may read the response to a request with these headers, if `pages` may use its path.
@@ -70,7 +95,7 @@ impl OriginPolicy {
         if matches!(pages, BrowserAccess::Own | BrowserAccess::Opened) {
             return None;
         }
-        if is_open(&self.origins) {
+        if has_wildcard(&self.origins) {
             return Some(HeaderValue::from_static("*"));
         }
         let origin = headers.get(ORIGIN)?;
@@ -97,8 +122,8 @@ fn is_from_elsewhere<B>(request: &Request<B>) -> bool {
     origin.split_once("://").map(|(_, authority)| authority) != host.as_deref()
 }
 
-fn is_open(list: &[String]) -> bool {
-    list.is_empty() || list.iter().any(|one| one == "*")
+fn has_wildcard(list: &[String]) -> bool {
+    list.iter().any(|one| one == "*")
 }
 
 fn host_of(authority: &str) -> &str {
@@ -159,7 +184,7 @@ mod tests {
             let reader = policy(origins, &[]).allowed_origin(BrowserAccess::Allowed, &headers.into_iter().collect());
             reader.map(|reader| reader.to_str().expect("text").to_owned())
         };
-        assert_eq!(reader(&[], None).as_deref(), Some("*"));
+        assert_eq!(reader(&[], Some("http://b.example")), None);
         assert_eq!(reader(&["http://a.example", "*"], Some("http://b.example")).as_deref(), Some("*"));
         let known = Some("http://a.example:8080");
         assert_eq!(reader(&["http://a.example:8080"], known).as_deref(), known);
@@ -168,10 +193,30 @@ mod tests {
     }
 
     #[test]
+    fn by_default_only_pages_under_the_servers_own_names_use_the_api() {
+        let refusal = |policy: &OriginPolicy, origin: &str, host: &str| {
+            let request = Request::builder().header(ORIGIN, origin).header(HOST, host).body(()).expect("a request");
+            [BrowserAccess::Allowed, BrowserAccess::Own].map(|pages| policy.rejects_page(pages, &request))
+        };
+        let default = OriginPolicy { own_hosts: vec!["n1.example".to_owned()], ..OriginPolicy::default() };
+        assert_eq!(refusal(&default, "http://b.example", "127.0.0.1:2379"), [Some(NOT_ALLOWED), Some(NOT_OWN)]);
+        for host in ["localhost:2379", "127.0.0.1:2379", "[::1]:2379", "10.0.0.1", "n1.example:2379"] {
+            assert_eq!(refusal(&default, &format!("http://{host}"), host), [None; 2], "{host}");
+        }
+        for host in ["b.example:2379", "localhost.b.example", "127.0.0.1.b.example"] {
+            assert_eq!(refusal(&default, &format!("http://{host}"), host), [Some(UNKNOWN_NAME); 2], "{host}");
+        }
+        assert_eq!(refusal(&default, "https://b.example", "b.example"), [None; 2], "its certificate has the name");
+        for named in [policy(&["http://b.example"], &[]), policy(&[], &["b.example"])] {
+            assert_eq!(refusal(&named, "http://b.example", "b.example"), [None; 2]);
+        }
+    }
+
+    #[test]
     fn pages_send_what_they_may() {
         let mine = Request::builder().header("sec-fetch-site", "same-origin").body(()).expect("a request");
         let other = Request::builder().header(ORIGIN, "http://b.example").body(()).expect("a request");
-        let (some, all) = (policy(&["http://a.example"], &[]), policy(&[], &[]));
+        let (some, all) = (policy(&["http://a.example"], &[]), policy(&["*"], &[]));
         for (pages, of_some, of_all) in [
             (BrowserAccess::Own, Some(NOT_OWN), Some(NOT_OWN)),
             (BrowserAccess::Allowed, Some(NOT_ALLOWED), None),

@@ -116,6 +116,17 @@ fn answers_are_those_of_etcd() {
 }
 
 #[test]
+fn by_default_pages_of_other_origins_neither_read_nor_write() {
+    let cluster = TestCluster::dev(&[]);
+    let client = GatewayClient::new(&cluster.endpoints[0]);
+    let status = |headers: &str| client.ask("POST /v3/kv/put", headers, r#"{"key":"YQ=="}"#, None).0;
+    assert_eq!(status(""), "200", "a program may call the server by any name");
+    assert_eq!(status("Origin: https://other.example\r\nSec-Fetch-Site: cross-site\r\n"), "403");
+    // `ask` calls the server "test", as a page would whose domain was pointed to this machine.
+    assert_eq!(status("Origin: http://test\r\n"), "403");
+}
+
+#[test]
 fn flags_close_the_gateway_and_limit_origins_and_hosts() {
     let flags = ["--enable-grpc-gateway=false", "--host-whitelist=localhost,127.0.0.1", "--cors=http://a.example"];
     let cluster = TestCluster::dev(&flags);

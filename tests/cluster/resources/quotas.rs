@@ -70,6 +70,9 @@ fn operators_are_told_and_the_cluster_stays_healthy(cluster: &TestCluster) {
     assert!(cluster.admin(&["events"]).to_string().contains(r#"the prefix \"/shop/\" has reached its quota"#));
     let sum = |name| cluster.endpoints.iter().filter_map(|url| counted(url, name)).sum::<f64>();
     assert_eq!([sum("braid_quota_blocked"), sum("braid_quota_limit_bytes")], [1.0, f64::from(2 << 20)]);
+    let pages = cluster.endpoints.iter().map(|url| crate::harness::http_get(url, "/metrics").expect("metrics").1);
+    let (pages, id) = (pages.collect::<String>(), &cluster.admin(&["quota", "list"])["quotas"][0]["id"]);
+    assert!(pages.contains(&format!("braid_quota_blocked{{quota={id}}} 1")) && !pages.contains("/shop/"), "{id}");
 }
 
 fn the_block_outlives_a_split_and_the_placement_leader(cluster: &TestCluster) {

@@ -124,10 +124,10 @@ fn every_cluster_port_answers_and_root_learns_who_is_missing_without_a_leader() 
         one.lines(&command.split(' ').collect::<Vec<_>>());
     }
     for name in ["n1", "n2", "n3"] {
-        let port = cluster.metrics_of(name);
+        let (port, saved) = (cluster.metrics_of(name), cluster.path(&format!("{name}/peer-credential")));
         // During an election, a member may have asked one that no longer leads.
         wait_for("the members at a cluster port, and why they have no versions", || {
-            let output = run(&["admin", "--endpoints", &port, "member", "list"]);
+            let output = run(&["admin", "--endpoints", &port, "--peer-credential-file", &saved, "member", "list"]);
             let (table, said) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
             (table.contains("n3") && (table.contains("VERSION") || said.contains("versions are not shown")))
                 .then_some(())
@@ -150,10 +150,14 @@ fn every_cluster_port_answers_and_root_learns_who_is_missing_without_a_leader() 
     };
     must_be_told(&cluster);
 
-    // After a restart it knows no users.
+    // After a restart it has the users from its disk.
     cluster.process("n1").kill().expect("it is killed");
     cluster.process("n1").restart().expect("it starts");
     must_be_told(&cluster);
+    let refusal = cluster.admin_rejects(&["member", "list"]);
+    assert!(refusal.contains("specify --user and --password"), "{refusal}");
+    assert!(cluster.admin_rejects(&by("root:wrong", &["member", "list"])).contains("wrong name or password"));
+    assert!(one.error(&["endpoint", "status"], b"").contains("user name is empty"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

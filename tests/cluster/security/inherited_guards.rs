@@ -377,10 +377,10 @@ fn health_reports_a_proxy_that_cannot_inherit_allowed_names() {
 }
 
 #[test]
-fn health_reports_allowed_names_without_tls() {
+fn health_reports_allowed_names_without_a_ca() {
     let (mut cluster, url) = (TestCluster::empty(), free_url());
-    let args =
-        ["dev", "--client-cert-allowed-cn=app", "--listen-client-urls", &url, "--data-dir", &cluster.path("dev")];
+    let (urls, dir) = (format!("{url},{}", free_tls_url()), cluster.path("dev"));
+    let args = ["dev", "--auto-tls", "--client-cert-allowed-cn=app", "--listen-client-urls", &urls, "--data-dir", &dir];
     cluster.spawn("dev", texts(&args));
     cluster.endpoints.push(url);
     wait_findings(&cluster, &["certificate_list_ineffective"]);

@@ -14,7 +14,8 @@ use crate::quotas::settings;
 pub fn list(context: &PlacementContext, term: Term) -> QuotaListResponse {
     let mut leader_cache = context.leader_cache(term);
     quota_monitor::update(context, &mut leader_cache);
-    let (quotas, has_auto_compaction) = (leader_cache.quotas.quotas().to_vec(), context.setup.has_auto_compaction);
+    let (quotas, has_auto_compaction) =
+        (quota_monitor::with_ids(context, &leader_cache), context.setup.has_auto_compaction);
     QuotaListResponse { quotas, has_auto_compaction, ..QuotaListResponse::default() }
 }
 

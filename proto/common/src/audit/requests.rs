@@ -30,10 +30,13 @@ impl Audited for pb::LoadRestoreRequest {}
 impl Audited for pb::GetRestoreRequest {}
 impl Audited for pb::CompactRestoreRequest {}
 impl Audited for pb::ListRestoredRequest {}
+impl Audited for pb::ShowRestoredRequest {}
+impl Audited for pb::ReadRestoredRequest {}
 impl Audited for pb::StandbyReport {}
 
 macro_rules! query_unless_order {
     (order $request:ident) => {};
+    (secret $request:ident) => {};
     ($kind:ident $request:ident) => {
         impl Audited for pb::$request {}
     };
@@ -104,6 +107,7 @@ recorded! {
     pb::ReadOthersRequest;
     pb::BeginRestoreRequest => |it, record| record.display("dry_run", it.dry_run);
     Streaming<pb::FinishRestoreRequest>;
+    pb::RestoreEnd => |it, record| record.display("revision", it.revision);
     Streaming<pb::RestorePart>;
     Streaming<pb::RestoreStep>;
 
@@ -131,6 +135,7 @@ recorded! {
     pb::OperatorCancelRequest => |it, record| record.display("region", it.region_id);
     pb::UpgradeHoldRequest;
     pb::UpgradeFinalizeRequest;
+    pb::PeerCredentialRequest;
 }
 
 /// The request also sets and removes quotas ([`quota::setting_name`]). A change of one quota is recorded as a call of its own.

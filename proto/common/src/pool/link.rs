@@ -11,6 +11,7 @@ use tower::{Service, ServiceExt as _};
 
 use super::precheck::{CLOCK, STRANGER, TO, UNTIL};
 use super::{Callee, PoolPeer};
+use crate::peer_credential::{self, CredentialTracker, REFUSED_HEADER};
 use crate::version_tracker::{OWN_RELEASE, RELEASE_HEADER};
 use braid_proto::relay;
 use braid_proto::service::BoxFuture;
@@ -75,6 +76,9 @@ impl PeerChannel {
                 self.peer.probe_now();
             }
         }
+        if let Some(tracker) = CredentialTracker::of_process().filter(|_| headers.contains_key(REFUSED_HEADER)) {
+            tracker.doubt();
+        }
         if !self.is_from_peer(headers) {
             return;
         }
@@ -114,6 +118,7 @@ impl Service<Request<Body>> for PeerChannel {
         let header = |text: &str| HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(""));
         // A relayed call keeps the release of its first sender.
         request.headers_mut().entry(RELEASE_HEADER).or_insert(HeaderValue::from_static(OWN_RELEASE));
+        peer_credential::present(request.headers_mut());
         if let Some(who) = self.who {
             request.headers_mut().insert(TO, header(&who.header()));
         }

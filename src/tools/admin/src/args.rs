@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use braid_command::client::ClientUser;
 use braid_command::security::SecurityArgs;
+use braid_common::peer_credential;
 use clap::{Args, Subcommand};
 
 pub mod member;
@@ -67,12 +68,19 @@ pub struct AdminConnectArgs {
     /// The user's password; use BRAID_PASSWORD to keep it out of the process list
     #[arg(long, value_name = "PASSWORD", global = true, hide_env_values = true)]
     pub password: Option<String>,
+
+    /// File with the cluster's credential, for --endpoints that are peer ports; each data directory has it as peer-credential
+    #[arg(long, value_name = "FILE", global = true)]
+    pub peer_credential_file: Option<PathBuf>,
 }
 
 impl AdminConnectArgs {
-    /// The user that makes the calls.
-    pub fn user(&self) -> ClientUser {
-        ClientUser::new(self.user.as_deref(), self.password.as_deref(), "the role braid-admin or root")
+    /// The user that makes the calls. Fails if the file of the peer credential cannot be used.
+    pub fn user(&self) -> anyhow::Result<ClientUser> {
+        let user = ClientUser::new(self.user.as_deref(), self.password.as_deref(), "the role braid-admin or root");
+        let Some(path) = &self.peer_credential_file else { return Ok(user) };
+        let credential = peer_credential::read(path).map_err(anyhow::Error::msg)?;
+        Ok(ClientUser { peer_credential: Some(credential.parse()?), ..user })
     }
 
     /// How long to wait for a response.
@@ -124,6 +132,8 @@ pub enum AdminCommand {
     Why,
     /// Shows whether the cluster is bootstrapped, the placement leader, and the latest revision
     Status,
+    /// Prints the credential that proxies and new stores need if authentication is enabled and peers have no certificates; requires root
+    Credential,
     /// Counts keys by prefix, largest first, like du; requires only read permission on them
     Usage(usage::UsageArgs),
     /// The last hour.

@@ -78,7 +78,7 @@ impl AdminSession {
     /// Dials nothing yet.
     pub fn open(connect_args: &AdminConnectArgs) -> Result<Self> {
         let client =
-            CommandClient::open(&connect_args.endpoints, &connect_args.security, connect_args.user(), |endpoint| {
+            CommandClient::open(&connect_args.endpoints, &connect_args.security, connect_args.user()?, |endpoint| {
                 let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(connect_args.timeout());
                 endpoint.connect_timeout(CONNECT_TIMEOUT.min(connect_args.timeout()))
             })?;
@@ -300,6 +300,7 @@ mod tests {
                 command_timeout: Some(20),
                 user: None,
                 password: None,
+                peer_credential_file: None,
             };
             Self { timeout, ..Self::open(&connect_args).unwrap() }
         }

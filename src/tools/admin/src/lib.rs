@@ -22,6 +22,7 @@ pub mod args;
 mod bundle;
 mod cluster;
 mod connection;
+mod credential;
 mod follow;
 mod member;
 mod operator;
@@ -37,6 +38,7 @@ mod scheduler;
 pub mod stderr;
 mod store;
 pub mod table;
+mod tolerance;
 pub mod top;
 mod upgrade;
 mod usage;
@@ -82,6 +84,7 @@ async fn dispatch(args: AdminArgs, version: &'static str, export: fn(&Path) -> R
         AdminCommand::Recover(args) => recover::run(connection, output, args).await,
         AdminCommand::Recent(command) => recent::run(connection, output, command).await,
         AdminCommand::Usage(flags) => output::print(output, &usage::run(&args.way, &flags).await?),
+        AdminCommand::Credential => output::print(output, &credential::run(connection).await?),
         AdminCommand::Why => output::print(output, &cluster::why::run(connection).await?),
         AdminCommand::Status => output::print(output, &cluster::status::run(connection).await?),
         AdminCommand::Health | AdminCommand::Bundle(_) => unreachable!("handled above"),

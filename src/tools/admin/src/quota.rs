@@ -31,6 +31,8 @@ struct QuotaView {
     used_bytes: u64,
     limit_bytes: u64,
     state: &'static str,
+    /// Its label in metrics.
+    id: String,
 }
 
 /// Runs one command, and then shows the quotas.
@@ -60,6 +62,7 @@ impl From<QuotaListResponse> for QuotaList {
     fn from(response: QuotaListResponse) -> Self {
         let view = |quota: &Quota| QuotaView {
             prefix: escape(&quota.prefix),
+            id: quota.id.clone(),
             used_bytes: quota.used_bytes,
             limit_bytes: quota.limit_bytes,
             state: match quota.state() {
@@ -79,9 +82,15 @@ impl From<QuotaListResponse> for QuotaList {
 
 impl CommandOutput for QuotaList {
     fn text(&self) -> String {
-        let mut table = TextTable::new(&["PREFIX", "USED", "LIMIT", "STATE"]);
+        let mut table = TextTable::new(&["PREFIX", "USED", "LIMIT", "STATE", "ID"]);
         for quota in &self.quotas {
-            table.row(vec![quota.prefix.clone(), size(quota.used_bytes), size(quota.limit_bytes), quota.state.into()]);
+            table.row(vec![
+                quota.prefix.clone(),
+                size(quota.used_bytes),
+                size(quota.limit_bytes),
+                quota.state.into(),
+                quota.id.clone(),
+            ]);
         }
         let mut text = table.to_string();
         if !self.auto_compaction && !self.quotas.is_empty() {
@@ -102,9 +111,10 @@ mod tests {
             limit_bytes: 8 << 30,
             used_bytes: 7 << 30,
             state: State::NearlyFull.into(),
+            id: "0123456789ab".to_owned(),
         };
         let response = QuotaListResponse { quotas: vec![quota], has_auto_compaction: true, ..Default::default() };
-        let table = "PREFIX  USED     LIMIT    STATE\n/shop/  7.0 GiB  8.0 GiB  nearly-full\n";
+        let table = "PREFIX  USED     LIMIT    STATE        ID\n/shop/  7.0 GiB  8.0 GiB  nearly-full  0123456789ab\n";
         assert_eq!(QuotaList::from(response.clone()).text(), table);
         let text = QuotaList::from(QuotaListResponse { has_auto_compaction: false, ..response }).text();
         assert!(text.contains("Automatic compaction is off"), "{text}");

@@ -43,7 +43,7 @@ fn without_literals(text: &str) -> String {
 /// A page of metrics without the prefixes of quotas, which are their only label.
 pub fn metrics(page: &str) -> String {
     let hide = |line: &str| {
-        let (name, rest) = line.split_once('{').filter(|_| line.starts_with("braid_quota_"))?;
+        let (name, rest) = line.split_once("{prefix=").filter(|_| line.starts_with("braid_quota_"))?;
         Some(format!("{name}{{prefix=\"{HIDDEN}\"}}{}", rest.rsplit_once('}')?.1))
     };
     page.split_inclusive('\n').map(|line| hide(line).unwrap_or_else(|| line.to_owned())).collect()

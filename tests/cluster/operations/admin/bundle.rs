@@ -132,6 +132,9 @@ fn a_password_goes_only_to_the_given_endpoints() {
     let heard = overhear(listener, proxy.replace("http://", ""));
     let urls = ["--listen-client-urls", &proxy, "--advertise-client-urls", &advertised];
     cluster.spawn("x1", texts(&[&["proxy", "--name=x1", "--placement-endpoints", &peer], &urls[..]].concat()));
+    wait_for("the proxy to report", || {
+        Etcdctl::of(&cluster).lines(&["member", "list"]).concat().contains("x1").then_some(())
+    });
     for command in ["user add root:plantedpassword", "user grant-role root root", "auth enable"] {
         Etcdctl::of(&cluster).lines(&command.split(' ').collect::<Vec<_>>());
     }

@@ -1,15 +1,17 @@
-//! Separate proxies that have stopped or are saturated, and proxies whose first report a new leader awaits.
+//! Separate proxies that have stopped, are saturated or could not restart, and proxies whose first report a new leader awaits.
 //!
 //! A proxy that was killed may have been replaced. So it is reported only for a while after its event, which outlives placement's leader.
 
 use std::time::Duration;
 
+use braid_common::peer_credential::ADVICE;
 use braid_insight::vitals::ProxySaturation;
 use braid_proto::pb::ProxyMember;
 use braid_proto::pb::cluster_event::Kind as Event;
 use braid_world::world;
 
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
+use crate::peer_credential::unconfigured_proxies;
 use crate::service::admin::texts::listed;
 
 /// How long a proxy that has become unresponsive is a warning.
@@ -50,6 +52,20 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
             named(&silent)
         );
         found.warning(Kind::ProxyStopped, text);
+    }
+}
+
+/// Before the cluster version has risen, the pending upgrade names these proxies instead.
+pub fn check_credential(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let lacking = cluster_view.context.replica.read(|state| match state.peer_access().is_required {
+        true => unconfigured_proxies(state, cluster_view.leader_cache),
+        false => Vec::new(),
+    });
+    let names: Vec<&str> = lacking.iter().map(|(_, name)| name.as_str()).collect();
+    if !names.is_empty() {
+        let text =
+            format!("{} the peer credential only in memory, and cannot restart without it: {ADVICE}", named(&names));
+        found.warning(Kind::ProxyCredential, text);
     }
 }
 

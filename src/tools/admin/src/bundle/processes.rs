@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use braid_command::client::{CommandClient, EndpointSession, reason};
+use braid_command::client::{ClientUser, CommandClient, EndpointSession, reason};
 use braid_command::security::EndpointDialler;
+use braid_common::peer_credential::CREDENTIAL_HEADER;
 use braid_proto::error;
 use braid_proto::pb::bundle_client::BundleClient;
 use braid_proto::pb::{DescribeRequest, DescribeResponse, HealthResponse, KnownProcess};
@@ -50,6 +51,8 @@ enum Route {
     Endpoint(Arc<CommandClient>),
     /// At an address that the cluster has named, without a login.
     Direct(Channel),
+    /// The same at a peer port, with the peer credential.
+    Peer(Channel),
 }
 
 /// An endpoint that has answered.
@@ -163,6 +166,7 @@ fn add(bundle: &mut Bundle, answer: &DescribeResponse) -> Result<()> {
         folder = format!("{folder}.{}", added.len());
     }
     bundle.archive.add(&format!("{folder}/settings.json"), &json(&BTreeMap::from_iter(&answer.settings))?)?;
+    // `Gate::Since0_7`: later releases have no prefixes in their metrics.
     let metrics = if bundle.summary.with_keys { answer.metrics.clone() } else { redact::metrics(&answer.metrics) };
     bundle.archive.add(&format!("{folder}/metrics.txt"), &metrics)?;
     bundle.archive.add(&format!("{folder}/log.txt"), &answer.log)?;
@@ -191,11 +195,11 @@ impl DescribeClient {
     /// A client of one of `--endpoints`.
     fn client(&self, url: &Url) -> Result<Arc<CommandClient>> {
         let (endpoints, args) = ([EndpointArg::Url(url.clone())], &self.connect_args);
-        CommandClient::open(&endpoints, &args.security, args.user(), |endpoint| self.configure(endpoint)).map(Arc::new)
+        CommandClient::open(&endpoints, &args.security, args.user()?, |endpoint| self.configure(endpoint)).map(Arc::new)
     }
 
-    fn direct(&self, url: &Url) -> Result<Route> {
-        self.dial.channel(url, |endpoint| self.configure(endpoint)).map(Route::Direct)
+    fn direct(&self, url: &Url) -> Result<Channel> {
+        self.dial.channel(url, |endpoint| self.configure(endpoint))
     }
 
     /// Where to send which request for a process that `endpoint` knows.
@@ -206,24 +210,31 @@ impl DescribeClient {
             let Some(url) = urls.find(|url| is_like(url, &endpoint.url)) else {
                 bail!("it advertises no address like {}; add it to --endpoints", endpoint.url);
             };
-            Ok((self.direct(&url)?, DescribeRequest::default()))
+            Ok((Route::Direct(self.direct(&url)?), DescribeRequest::default()))
         } else if endpoint.is_proxy() {
             Ok((Route::Endpoint(Arc::clone(&endpoint.client)), DescribeRequest { peer_addr, ..Default::default() }))
         } else {
-            Ok((self.direct(&Url { addr: peer_addr, scheme: endpoint.url.scheme })?, DescribeRequest::default()))
+            Ok((
+                Route::Peer(self.direct(&Url { addr: peer_addr, scheme: endpoint.url.scheme })?),
+                DescribeRequest::default(),
+            ))
         }
     }
 
     async fn describe(&self, route: Route, message: DescribeRequest) -> Result<DescribeResponse> {
-        let login = self.connect_args.user().login;
+        let ClientUser { login, peer_credential, .. } = self.connect_args.user()?;
         let is_password_withheld = login.is_some() && matches!(route, Route::Direct(_));
+        let peer_credential = peer_credential.filter(|_| matches!(route, Route::Peer(_)));
         let answer = match route {
             Route::Endpoint(client) => {
                 let call = move |session| describe_as_user(session, message.clone(), login.clone());
                 client.call_hedged(self.timeout, true, call).await.map_err(|mut failures| failures.remove(0).1)
             }
-            Route::Direct(channel) => {
+            Route::Direct(channel) | Route::Peer(channel) => {
                 let mut request = Request::new(message);
+                if let Some(credential) = peer_credential {
+                    request.metadata_mut().insert(CREDENTIAL_HEADER, credential);
+                }
                 request.set_timeout(self.timeout);
                 let answer = timeout(self.timeout, BundleClient::new(channel).describe(request)).await;
                 answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(""))).map(Response::into_inner)
