@@ -87,7 +87,7 @@ pub fn first_replicas(asked: Option<u32>, stores: Option<usize>) -> Result<usize
     }
 }
 
-/// Replicas of each region, unless the cluster has a setting of its own. `stores` is the number of stores that the cluster started with, if
+/// Replicas of each region, unless the cluster has grown or has a setting. `stores` is the number of stores that the cluster started with, if
 /// the flags say so. Two servers have two replicas, like two members of etcd.
 pub fn replicas(asked: Option<u32>, stores: Option<usize>) -> Result<usize, BootstrapError> {
     let Some(replicas) = asked else { return Ok(stores.map_or(REPLICAS, |stores| stores.min(REPLICAS))) };

@@ -18,8 +18,10 @@
 //!    region depends on it (`removal_checks`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
 use std::time::Duration;
 
+use braid_planner::locations::Machines;
 use braid_planner::replaced_stores::ReplacedStores;
 use braid_planner::{
     OperatorId, OperatorOrder, OperatorPlan, OperatorStats, OrderResponse, Planner, PlannerConfig, RegionMapChange,
@@ -27,11 +29,13 @@ use braid_planner::{
 };
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{AbsorbedRegion, Region, StalePeer, StoreHeartbeatRequest};
+use braid_proto::key::KeyRange;
+use braid_proto::pb::{AbsorbedRegion, Region, ReplicaDifference, StalePeer, StoreHeartbeatRequest};
 use braid_world::{sabotage, world};
 use tokio::time::Instant;
 
 use crate::check_schedule::CheckSchedule;
+use crate::event_log::DIFFERENCES_MAX;
 use crate::liveness::LivenessTracker;
 use crate::membership::member_list;
 use crate::state::{self, PlacementState};
@@ -39,6 +43,7 @@ use crate::state::{self, PlacementState};
 pub mod handover_notes;
 pub mod id_pool;
 mod leader_transfer;
+mod machines;
 mod metrics;
 pub mod quota_monitor;
 mod removal_checks;
@@ -62,6 +67,8 @@ const LONELY_MAX: usize = 1_000;
 pub struct DispatchConfig {
     /// The settings that apply if no administrator has changed them.
     pub defaults: SchedulerSettings,
+    /// Whether the operator has chosen the replication factor of these defaults.
+    pub has_replicas_flag: bool,
     /// Schedulers that are paused in a new cluster.
     pub paused: Vec<String>,
     /// Time between two runs of the schedulers.
@@ -81,6 +88,7 @@ impl DispatchConfig {
         defaults.config.replicas = replicas;
         Self {
             defaults,
+            has_replicas_flag: false,
             paused: vec![SchedulerKind::Merge.name().to_owned()],
             tick: TICK,
             stores_wait_max: STORES_WAIT_MAX,
@@ -128,8 +136,16 @@ pub struct OperatorDispatcher {
     queue: OrderQueue,
     settings: SchedulerSettings,
     kept: state::SchedulingRecord,
-    /// How many replicas regions can have, if the members of the cluster have changed.
+    /// How many replicas regions can have, if the cluster has grown or its members have changed.
     copies: Option<usize>,
+    has_replicas_flag: bool,
+    /// Whether no operator has chosen the replication factor.
+    has_default_replicas: bool,
+    /// Regions whose replicas differed according to an earlier leader's notes, and that this leader has not compared yet.
+    pub inherited_mismatches: BTreeSet<RegionId>,
+    machines: Machines,
+    /// The IP addresses that host names in peer addresses stand for, see `machines`.
+    aliases: BTreeMap<String, IpAddr>,
     /// See [`member_list::surge_voters`].
     surge_voters: usize,
     /// Whether every store that is up has reported all its regions.
@@ -160,6 +176,11 @@ impl OperatorDispatcher {
             settings,
             kept,
             copies: None,
+            has_replicas_flag: setup.has_replicas_flag,
+            has_default_replicas: false,
+            inherited_mismatches: BTreeSet::new(),
+            machines: Machines::default(),
+            aliases: BTreeMap::new(),
             surge_voters: 0,
             ready: false,
             unknown_since: Some(now),
@@ -183,6 +204,29 @@ impl OperatorDispatcher {
     /// The settings in effect. During a surge, the planner's own configuration has more replicas.
     pub fn settings(&self) -> &SchedulerSettings {
         &self.settings
+    }
+
+    /// Where processes run, as of the last [`Self::sync`].
+    pub fn machines(&self) -> &Machines {
+        &self.machines
+    }
+
+    /// Keeps schedulers off the regions with these differences. If further ones were not remembered, that holds for every region on their
+    /// stores.
+    pub fn set_differences(&mut self, differences: &[ReplicaDifference]) {
+        let (map, now_ms) = (self.planner.map(), self.now_ms());
+        let mut regions = self.inherited_mismatches.clone();
+        for difference in differences {
+            let keys = KeyRange { start: difference.start.clone(), end: difference.end.clone() };
+            regions.insert(RegionId(difference.region_id));
+            regions.extend(map.overlapping(&keys).map(|region| region.id()));
+        }
+        if differences.len() >= DIFFERENCES_MAX {
+            let stores: BTreeSet<&u64> = differences.iter().flat_map(|difference| &difference.stores).collect();
+            regions
+                .extend(stores.into_iter().filter_map(|id| map.store(StoreId(*id))).flat_map(|store| &store.replicas));
+        }
+        self.planner.set_differing(regions, now_ms);
     }
 
     /// Whether enough has been reported to start operators.
@@ -332,9 +376,13 @@ impl OperatorDispatcher {
 
     fn sync_settings(&mut self, state: &PlacementState, defaults: &SchedulerSettings) {
         let kept = state.scheduling();
-        let (copies, learning) = (member_list::replica_count(state), member_list::learner_stores(state));
+        let is_chosen = self.has_replicas_flag || member_list::replicas_set(state).is_some();
+        let is_default = !is_chosen && !member_list::has_fixed_replicas(state.member_list());
+        let grown = Some(state.member_list().grown_replicas as usize).filter(|grown| *grown > 0 && !is_chosen);
+        let (copies, learning) = (member_list::replica_count(state).or(grown), member_list::learner_stores(state));
         let surge_voters = member_list::surge_voters(state);
-        let same_members = (copies, surge_voters) == (self.copies, self.surge_voters);
+        let same_members =
+            (copies, surge_voters, is_default) == (self.copies, self.surge_voters, self.has_default_replicas);
         if *kept == self.kept && same_members && learning == self.settings.config.learning {
             return;
         }
@@ -351,11 +399,13 @@ impl OperatorDispatcher {
         self.planner.map_mut().set_location_labels(settings.location_labels.clone());
         if let Some(copies) = copies {
             if Some(copies) != self.copies {
-                tracing::info!(copies, "replication factor changed with the number of servers");
+                tracing::info!(copies, "replication factor changed with the size of the cluster");
             }
             settings.config.replicas = copies;
         }
         settings.config.learning = learning;
+        settings.config.keeps_only_copies = is_default && settings.config.replicas.max(surge_voters) == 1;
+        self.has_default_replicas = is_default;
         (self.settings, self.kept, self.copies, self.surge_voters) = (settings, kept.clone(), copies, surge_voters);
         self.configure(self.planner.config().replaced_stores.clone());
     }

@@ -15,6 +15,8 @@ use tokio::sync::Notify;
 
 pub mod admin_changes;
 
+/// Differences between replicas that are remembered. Further ones are logged, and count as skipped, so that another pass follows soon.
+pub const DIFFERENCES_MAX: usize = 100;
 /// See [`ClusterEventLog::record_once`].
 const REPEATS_WITHIN_MS: u64 = 30_000;
 

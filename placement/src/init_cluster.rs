@@ -157,9 +157,10 @@ fn scheduler_view(context: &PlacementContext, term: Term, stores: &[Store]) -> (
     let leader_cache = context.leader_cache(term);
     let settings = leader_cache.dispatch.settings();
     let mut view = RegionMap::new(settings.location_labels.clone());
+    view.set_replicas(context.plan.replicas);
     for record in records {
         let id = StoreId(record.store.id);
-        view.put_store(id, record.labels(), record.weight);
+        view.put_store(id, leader_cache.dispatch.location_of(&record), record.weight);
         view.store_mut(id).draining = record.drain.is_some();
         if let Some(stats) = leader_cache.liveness.stats(id) {
             view.set_space(id, stats.capacity_bytes, stats.available_bytes);

@@ -46,6 +46,7 @@ use crate::state_machine::random_run_id;
 pub mod change;
 mod dir_trust;
 pub mod force_new_cluster;
+pub mod growth;
 mod inbound_filter;
 pub mod join;
 pub mod leave;

@@ -4,7 +4,8 @@
 //!    miss nothing.
 //!    The next leader continues from there ([`crate::event_log`]).
 //! 2. Regions are compared in small pieces ([`compare`]), at a limited rate that lets the pass end within its period ([`throttle`]).
-//! 3. Keys with a difference are compared again regularly, until all of their replicas agree.
+//! 3. Keys with a difference are compared again regularly, until all of their replicas agree. Until then, schedulers leave their regions
+//!    alone.
 //!
 //! Nothing is repaired, and unlike in etcd no alarm is raised: one bad replica must not stop the writes of all regions.
 
@@ -23,7 +24,7 @@ use tokio::time::sleep;
 
 use crate::check_schedule::CheckTriggers;
 use crate::context::PlacementContext;
-use crate::event_log::event;
+use crate::event_log::{DIFFERENCES_MAX, event};
 
 mod compare;
 pub mod on_request;
@@ -37,8 +38,6 @@ const TICK: Duration = Duration::from_secs(1);
 const RECHECK: Duration = Duration::from_secs(60);
 /// Regions that are compared at the same time: one for every three stores, and at most this many.
 const REGIONS_AT_ONCE_MAX: usize = 64;
-/// Differences that are remembered. Further ones are logged, and count as skipped, so that another pass follows soon.
-const DIFFERENCES_MAX: usize = 100;
 /// Keys are cut to this length before they are remembered.
 const KEY_BYTES_MAX: usize = 1_024;
 
@@ -128,7 +127,12 @@ fn end_pass(context: &PlacementContext, term: Term, pass: CheckPass) {
 
 /// Remembers a difference, and announces it if it is new.
 fn report(context: &PlacementContext, term: Term, difference: ReplicaDifference, is_partial: bool) {
-    if !context.event_log.change_check(term, |check| remember(&mut check.differences, &difference, is_partial)) {
+    let is_news =
+        context.event_log.change_check(term, |check| remember(&mut check.differences, &difference, is_partial));
+    // At once, because a move in progress may be about to delete the only correct replica.
+    let differences = context.event_log.check().differences;
+    context.leader_cache(term).dispatch.set_differences(&differences);
+    if !is_news {
         return;
     }
     let ReplicaDifference { region_id, stores, .. } = difference;
@@ -180,6 +184,43 @@ async fn recheck(comparer: &ReplicaComparer<'_>) {
                 .into_iter()
                 .for_each(|difference| report(context, term, difference, outcome.is_partial));
         }
+        recheck_inherited(comparer).await;
+    }
+}
+
+/// Compares the regions that only an earlier leader's notes name. The event log has lost their differences if all members have stopped.
+async fn recheck_inherited(comparer: &ReplicaComparer<'_>) {
+    let (context, term) = (comparer.context, comparer.term);
+    let inherited = context.leader_cache(term).dispatch.inherited_mismatches.clone();
+    for id in inherited {
+        let (keys, is_complete) = {
+            let leader_cache = context.leader_cache(term);
+            let keys = leader_cache.map().region(id).map(|region| region.reported.region.range());
+            (keys, leader_cache.dispatch.complete_map().is_ok())
+        };
+        let is_settled = match keys {
+            None => is_complete,
+            Some(keys) => {
+                let outcome = comparer.compare(keys).await;
+                outcome.differences.into_iter().for_each(|found| report(context, term, found, outcome.is_partial));
+                !outcome.is_partial
+            }
+        };
+        if is_settled {
+            context.leader_cache(term).dispatch.inherited_mismatches.remove(&id);
+        }
+    }
+}
+
+/// Forgets the differences of a region whose replicas have all been found to agree on `keys`.
+fn forget(context: &PlacementContext, term: Term, region: RegionId, keys: &KeyRange) {
+    let is_refuted = |known: &ReplicaDifference| {
+        let in_doubt = KeyRange { start: known.start.clone(), end: known.end.clone() };
+        known.region_id == region.0 && in_doubt.intersect(keys) == in_doubt
+    };
+    if context.event_log.check().differences.iter().any(is_refuted) {
+        tracing::info!(%region, "the replicas of a region no longer differ");
+        context.event_log.change_check(term, |check| check.differences.retain(|known| !is_refuted(known)));
     }
 }
 

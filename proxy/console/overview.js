@@ -38,6 +38,7 @@ export async function show(_, { awaitBriefly }) {
     top,
     figures.place,
     hour.place,
+    health.tolerance && section("Fault tolerance", el("p", {}, visible(`The cluster ${health.tolerance.summary}.`))),
     health.replica_check && section("Replica consistency check", el("p", {}, comparison(health.replica_check))),
     el("h2", {}, "Placement members"),
     table([

@@ -28,7 +28,7 @@ const FIGURES = [
 export async function show(_, page) {
   const { id, sort, search = "" } = address().query;
   if (id) return showStore(id, page);
-  const [{ stores = [] }, vitals] = await Promise.all([admin("StoreList"), admin("Vitals")]);
+  const [{ stores = [], tolerance }, vitals] = await Promise.all([admin("StoreList"), admin("Vitals")]);
   const figures = new Map(vitals.stores?.map((one) => [one.store_id, one.figures]));
   const order = FIGURES.find(([name]) => name === sort)?.[1] || ((/** @type {Row} */ row) => row.state !== "up" || Boolean(row.drain || row.stats?.full));
   const rows = stores.filter((store) => store.state !== "removed" && matches(store, search))
@@ -36,6 +36,7 @@ export async function show(_, page) {
     .sort((a, b) => Number(order(b) || 0) - Number(order(a) || 0) || byName(a, b));
   return [
     el("h1", {}, "Stores"),
+    tolerance && el("p", {}, visible(`The cluster ${tolerance.summary}.`)),
     searchForm(search),
     paged(rows, (shown) => table([
       ["Store", (row) => storeLink(row.store.id, shown)],

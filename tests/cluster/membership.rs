@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 mod discovery;
+mod growth;
 mod join;
 pub(crate) mod members;
 mod readiness;

@@ -87,6 +87,9 @@ pub struct PlannerConfig {
     pub replaced_stores: ReplacedStores,
     /// Stores that get a learner of every region. This is not a setting: their servers await their promotion.
     pub learning: BTreeSet<StoreId>,
+    /// Balancing moves no replica, because each is the only copy of its data: every further store with one makes a loss likelier. This is
+    /// not a setting: it holds while the replication factor is 1, and no operator has chosen that.
+    pub keeps_only_copies: bool,
 }
 
 impl Default for PlannerConfig {
@@ -126,6 +129,7 @@ impl Default for PlannerConfig {
             plans_per_round: 16,
             replaced_stores: ReplacedStores::default(),
             learning: BTreeSet::new(),
+            keeps_only_copies: false,
         }
     }
 }

@@ -1,9 +1,12 @@
-//! Whether regions survive the loss of a whole place, such as a zone. This is for warnings; `schedulers::labels` does what can be done
-//! about it.
+//! Failure domains: the zones, racks and machines that location labels name. A store without a label may be in any domain of that kind, so
+//! it never counts as isolated by it.
 
 use std::collections::BTreeMap;
 
 pub type Labels = BTreeMap<String, String>;
+
+/// The location label that names a machine.
+pub const HOST: &str = "host";
 
 /// The widest location label by which these stores differ. A cluster in a single zone is not meant to survive its loss.
 pub fn widest<'a>(location_labels: &'a [String], stores: &[&Labels]) -> Option<&'a String> {
@@ -16,27 +19,39 @@ pub fn distinguishes<'a>(label: &str, stores: impl Iterator<Item = &'a Labels>) 
     places.next().is_some_and(|first| places.any(|place| place != first))
 }
 
-/// The place without which these voters have no majority, if it has several of them. It is empty for stores without the label.
-pub fn critical<'a>(label: &str, voters: &[&'a Labels]) -> Option<&'a str> {
-    let mut places = counts(label, voters).into_iter();
-    places.find(|(_, count)| *count > per_place_max(voters.len())).map(|(place, _)| place)
+/// Whether two stores may be in the same domain. `path` has the domain's label, after all wider ones.
+pub fn may_share(path: &[String], one: &Labels, other: &Labels) -> bool {
+    path.iter().all(|label| one.get(label).zip(other.get(label)).is_none_or(|(one, other)| one == other))
 }
 
-/// Whether `replicas` fit on these stores without a critical place.
-pub fn can_spread(label: &str, stores: &[&Labels], replicas: usize) -> bool {
-    counts(label, stores).into_values().map(|count| count.min(per_place_max(replicas))).sum::<usize>() >= replicas
-}
-
-fn per_place_max(replicas: usize) -> usize {
-    (replicas.saturating_sub(1) / 2).max(1)
-}
-
-fn counts<'a>(label: &str, stores: &[&'a Labels]) -> BTreeMap<&'a str, usize> {
-    let mut counts = BTreeMap::new();
-    for store in stores {
-        *counts.entry(store.get(label).map_or("", String::as_str)).or_default() += 1;
+/// The domain without which these voters may have no majority, if it may have several of them. It is empty if that is so only because some
+/// voters lack the label. For `path`, see [`may_share`].
+pub fn critical<'a>(path: &[String], voters: &[&'a Labels]) -> Option<&'a str> {
+    let label = path.last()?;
+    let has_too_many = |among: &[&Labels], one: &Labels| {
+        among.iter().filter(|other| may_share(path, one, other)).count() > per_domain_max(voters.len())
+    };
+    let labelled: Vec<&Labels> = voters.iter().copied().filter(|voter| voter.contains_key(label)).collect();
+    if let Some(crowded) = labelled.iter().copied().find(|one| has_too_many(&labelled, one)) {
+        return crowded.get(label).map(String::as_str);
     }
-    counts
+    let anchors = if labelled.is_empty() { voters } else { &labelled[..] };
+    anchors.iter().any(|one| has_too_many(voters, one)).then_some("")
+}
+
+/// Whether `replicas` fit on these stores without a critical domain.
+pub fn can_spread(label: &str, stores: &[&Labels], replicas: usize) -> bool {
+    let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
+    stores.iter().filter_map(|store| store.get(label)).for_each(|domain| *counts.entry(domain).or_default() += 1);
+    let (most, unlabelled) = (per_domain_max(replicas), stores.len() - counts.values().sum::<usize>());
+    // Each replica on a store without the label takes one place in every domain.
+    let fitting = |unknown: usize| unknown + counts.values().map(|count| (most - unknown).min(*count)).sum::<usize>();
+    (0..=unlabelled.min(most)).any(|unknown| fitting(unknown) >= replicas)
+}
+
+/// How many of a region's `replicas` one domain may have: a minority, or one.
+pub fn per_domain_max(replicas: usize) -> usize {
+    (replicas.saturating_sub(1) / 2).max(1)
 }
 
 #[cfg(test)]
@@ -49,6 +64,10 @@ mod tests {
             ("abc", None),
             ("aab", Some("a")),
             ("a--", Some("")),
+            ("ab-", Some("")),
+            ("---", Some("")),
+            ("abcd-", None),
+            ("aabc-", Some("")),
             ("aabbc", None),
             ("abbbc", Some("b")),
             ("abcc", Some("c")),
@@ -58,7 +77,7 @@ mod tests {
             let store = |zone: char| Labels::from_iter((zone != '-').then(|| ("zone".to_owned(), zone.to_string())));
             let stores: Vec<Labels> = zones.chars().map(store).collect();
             let stores: Vec<&Labels> = stores.iter().collect();
-            assert_eq!(critical("zone", &stores), expect, "{zones}");
+            assert_eq!(critical(&["zone".to_owned()], &stores), expect, "{zones}");
             assert_eq!(can_spread("zone", &stores, stores.len()), expect.is_none(), "{zones}");
         }
     }

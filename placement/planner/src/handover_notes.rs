@@ -20,6 +20,8 @@ pub enum HandoverNote {
     Leader { region: RegionId, store: StoreId },
     /// The region is moving to `stores`. `by` names a scheduler, or the administrator.
     Move { region: RegionId, by: String, stores: Vec<StoreId>, leader: Option<StoreId> },
+    /// The region's replicas differ, so schedulers leave it alone.
+    Mismatch { region: RegionId },
 }
 
 impl HandoverNote {
@@ -35,6 +37,7 @@ impl HandoverNote {
                 stores: note.store_ids.into_iter().map(StoreId).collect(),
                 leader: Some(StoreId(note.leader_store_id)).filter(|id| id.is_valid()),
             },
+            Note::Mismatch(note) => Self::Mismatch { region: RegionId(note.region_id) },
         })
     }
 
@@ -53,6 +56,7 @@ impl HandoverNote {
                 store_ids: stores.iter().map(|id| id.0).collect(),
                 leader_store_id: leader.map_or(0, |id| id.0),
             }),
+            Self::Mismatch { region } => Note::Mismatch(planner_note::Mismatch { region_id: region.0 }),
         };
         PlannerNote { note: Some(note) }
     }
@@ -71,7 +75,8 @@ pub fn write(planner: &Planner) -> BTreeSet<HandoverNote> {
         percent: (store.utilisation.strength * 100.0).round() as u32,
     });
     let chosen = map.chosen_leaders.iter().map(|(&region, &store)| HandoverNote::Leader { region, store });
-    weak.chain(chosen).chain(spreading).chain(moves).collect()
+    let mismatches = map.differing().iter().map(|&region| HandoverNote::Mismatch { region });
+    weak.chain(chosen).chain(spreading).chain(moves).chain(mismatches).collect()
 }
 
 /// Takes over one note of an earlier leader.
@@ -86,6 +91,7 @@ pub fn read(map: &mut RegionMap, note: &HandoverNote, now_ms: u64) {
         HandoverNote::Move { region, by, stores, leader } => {
             map.interrupted.insert(region, (by, TargetPlacement { stores, leader }));
         }
+        HandoverNote::Mismatch { region } => map.add_differing(region),
     }
 }
 

@@ -30,6 +30,7 @@ mod estimate;
 pub mod failure_domains;
 pub mod handover_notes;
 pub mod hash_ring;
+pub mod locations;
 pub mod map;
 pub mod operator;
 pub mod operators;
@@ -48,6 +49,7 @@ mod store_condition;
 mod store_removal;
 #[cfg(test)]
 mod tests;
+pub mod tolerance;
 
 pub use config::PlannerConfig;
 pub use map::{
@@ -98,7 +100,9 @@ impl Planner {
         config.check()?;
         let (operators, paused, statuses) = (OperatorController::default(), BTreeSet::new(), BTreeMap::new());
         let slow = schedulers::slow_stores::SlowStoreDetector::default();
-        Ok(Self { map: RegionMap::new(location_labels), config, operators, paused, statuses, slow })
+        let mut map = RegionMap::new(location_labels);
+        map.set_replicas(config.replicas);
+        Ok(Self { map, config, operators, paused, statuses, slow })
     }
 
     pub fn map(&self) -> &RegionMap {
@@ -125,6 +129,7 @@ impl Planner {
     /// The configuration is invalid; the message says why.
     pub fn configure(&mut self, config: PlannerConfig) -> Result<(), String> {
         config.check()?;
+        self.map.set_replicas(config.replicas);
         self.config = config;
         Ok(())
     }
@@ -238,6 +243,7 @@ impl Planner {
         );
         schedulers::load::utilisation::update(&mut self.map, &self.config, now_ms);
         self.map.forget_lost_choices();
+        self.map.expire_relabelling(now_ms);
         let has_copysets = !self.is_paused(SchedulerKind::Teams);
         self.map.form_copysets(self.config.replicas, |store| {
             has_copysets && !self.config.should_replace_store(store, now_ms)
@@ -297,6 +303,14 @@ impl Planner {
     /// Cancels a region's operator at its current step. Returns whether there was one.
     pub fn cancel(&mut self, region: RegionId, why: &str, now_ms: u64) -> bool {
         self.operators.end(region, OperatorOutcome::Cancelled(why.to_owned()), &mut self.map, &self.config, now_ms)
+    }
+
+    /// Sets the regions whose replicas differ, and cancels the operators that may no longer run on them.
+    pub fn set_differing(&mut self, regions: BTreeSet<RegionId>, now_ms: u64) {
+        self.map.set_differing(regions);
+        let held = |operator: &Operator| Some((operator.plan.region, operator.plan.mismatch_reason(&self.map)?));
+        let held: Vec<(RegionId, String)> = self.operators.active().filter_map(held).collect();
+        held.into_iter().for_each(|(region, why)| _ = self.cancel(region, &why, now_ms));
     }
 
     /// What a scheduler would start now.

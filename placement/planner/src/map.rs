@@ -39,6 +39,7 @@ mod keys;
 mod leader_churn;
 mod load_shares;
 mod merged;
+mod mismatches;
 mod partial_reports;
 mod region;
 mod removed_peers;
@@ -63,7 +64,7 @@ use removed_peers::RemovedPeers;
 pub use reports::{ReportSource, ReportedLoad, ReportedRegion};
 pub use space_trend::{SpaceForecast, SpaceTrend};
 pub use store::{StoreAvailability, StoreRemovalState, StoreTotals, StoreView};
-pub use stores::{LOCATION_LABELS_MAX, PartialLabel, WEIGHT_MIN};
+pub use stores::{LOCATION_LABELS_MAX, PartialLabel, RELABEL_WAIT_MS, WEIGHT_MIN};
 pub use under_replicated::LAGS_LONG_MS;
 
 use super::preference::StorePreference;
@@ -87,6 +88,16 @@ pub struct RegionMap {
     location_labels: Vec<String>,
     /// For each of these, whether stores differ by it.
     distinguishing: Vec<bool>,
+    /// Whether some store lacks a label by which others differ.
+    has_unknown_location: bool,
+    /// The replication factor.
+    replicas: usize,
+    /// The location labels that have lately changed on some store, and when. `None`: since the last tick.
+    relabelled: BTreeMap<String, Option<u64>>,
+    /// No replica moves for a label that only some stores have, however long that lasts.
+    pub holds_partial_labels: bool,
+    /// See `mismatches`.
+    differing: BTreeSet<RegionId>,
     preference: StorePreference,
     copysets: Copysets,
     ended: KnownMerges,

@@ -5,7 +5,7 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::RegionEpoch;
 use braid_proto::text::counted;
 
-use super::map::{RegionMap, RegionView, TargetPlacement};
+use super::map::{RegionMap, RegionView, StoreRemovalState, TargetPlacement};
 pub use super::priority::PlanPriority;
 use super::scheduler::SchedulerKind;
 use super::step::{OperatorStep, SplitAt};
@@ -123,7 +123,8 @@ impl OperatorPlan {
         let is_riskier = |label: &String| {
             let place = |id: &StoreId| map.store(*id).and_then(|store| store.labels.get(label));
             let stops = |voters: &[StoreId], lost: &StoreId| {
-                2 * voters.iter().filter(|voter| place(voter) == place(lost)).count() >= voters.len()
+                let may_be_lost = |voter: &&StoreId| place(voter).is_none() || place(voter) == place(lost);
+                2 * voters.iter().filter(may_be_lost).count() >= voters.len()
             };
             meanwhile.iter().any(|lost| stops(&meanwhile, lost) && !stops(&before, lost))
         };
@@ -161,6 +162,21 @@ impl OperatorPlan {
         self.goal.stores.iter().copied().filter(is_promoted)
     }
 
+    /// Why it may not run, if the replicas of one of its regions differ. An administrator's plan may. So may the repair of a replica on a
+    /// store that an administrator has removed, if it drops no other voter.
+    pub(super) fn mismatch_reason(&self, map: &RegionMap) -> Option<String> {
+        let mut regions = [self.region].into_iter().chain(self.with).filter_map(|id| map.region(id));
+        let region = regions.find(|region| region.replicas_differ)?;
+        let is_removed = |id: StoreId| map.store(id).is_some_and(|store| store.removal == StoreRemovalState::Done);
+        let mut dropped = self.steps.iter().flat_map(|step| match step {
+            OperatorStep::ChangePeers { demote, .. } => &demote[..],
+            _ => &[],
+        });
+        let replaces_removed = dropped.next().is_some_and(|id| is_removed(*id)) && dropped.all(|id| is_removed(*id));
+        let may_run = self.by == PlanOrigin::Admin || (self.priority == PlanPriority::Repair && replaces_removed);
+        region.mismatch_reason().filter(|_| !may_run)
+    }
+
     /// Whether it could start now: the region has not changed since the plan was made, and the limits allow it.
     ///
     /// # Errors
@@ -174,6 +190,7 @@ impl OperatorPlan {
                 self.region, self.epoch
             ));
         }
+        self.mismatch_reason(map).map_or(Ok(()), Err)?;
         if let Some(target) = self.with {
             let target = map.region(target).ok_or_else(|| format!("there is no region {target}"))?;
             if target.goal.is_some() {

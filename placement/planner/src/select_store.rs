@@ -15,6 +15,9 @@ use braid_proto::id::{RegionId, StoreId};
 use super::PlannerConfig;
 use super::map::{RegionMap, RegionView, StoreView};
 
+/// Why nothing moves while [`PlannerConfig::keeps_only_copies`] is set.
+pub const ONLY_COPIES: &str = "the only replica of a region is not moved, unless `replicas` is set to 1";
+
 /// Whether a store accepts this many more bytes.
 ///
 /// # Errors
@@ -48,6 +51,9 @@ pub fn accepts(store: &StoreView, bytes: u64, config: &PlannerConfig) -> Result<
 /// Why not.
 pub fn accepts_for_balance(store: &StoreView, bytes: u64, config: &PlannerConfig) -> Result<(), String> {
     accepts(store, bytes, config)?;
+    if config.keeps_only_copies {
+        return Err(ONLY_COPIES.to_owned());
+    }
     if store.slow.is_some() {
         return Err(format!("{} is slow", store.title()));
     }

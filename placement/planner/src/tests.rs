@@ -12,12 +12,14 @@ mod idle_cost;
 mod leader_colocation;
 mod load;
 mod low_space;
+mod mismatches;
 mod moves;
 mod removal;
 mod repair;
 mod scripts;
 mod sim;
 mod spread;
+mod tolerance;
 mod zones;
 
 use sim::Sim;

@@ -3,8 +3,11 @@
 //! If an unresponsive store responds again, it keeps the replicas that regions still have there: operators that were started because of its
 //! silence are cancelled. Operators that would bring a replica to an unresponsive store are cancelled if another store has its name.
 
+use braid_planner::failure_domains::Labels;
+use braid_planner::locations::Machines;
 use braid_planner::replaced_stores::{NamedStore, ReplacedStores};
 use braid_planner::{Operator, PlanOrigin, SchedulerKind, StoreRemovalState, StoreView};
+use braid_proto::cluster_version::Gate;
 use braid_proto::id::{RegionId, StoreId};
 use tokio::time::Instant;
 
@@ -19,12 +22,23 @@ impl OperatorDispatcher {
         let now = Instant::now();
         self.sync_names(state, liveness, now);
         let emptied = member_list::stores_to_empty(state);
+        let labelled = state.present_stores().map(|record| (record.store.peer_addr.as_str(), record.labels()));
+        self.machines = Machines::new(&self.settings.location_labels, self.aliases.clone(), labelled);
+        // A leader of 0.6 knows only the operator's labels, and would move the replicas back.
+        let uses_machines = state.cluster_version().allows(Gate::Since0_7);
+        self.planner.map_mut().holds_partial_labels = !uses_machines;
         state.stores().for_each(|record| {
             let shall_hold_nothing = emptied.contains(&StoreId(record.store.id));
-            self.sync_store(record, liveness, shall_hold_nothing, now);
+            let labels = if uses_machines { self.location_of(record) } else { record.labels() };
+            self.sync_store(record, labels, liveness, shall_hold_nothing, now);
         });
         self.planner.map_mut().weigh();
         self.planner.map_mut().set_thin_load(|id| liveness.stats(id));
+    }
+
+    /// A store's labels, with those that follow from its machine.
+    pub fn location_of(&self, record: &StoreRecord) -> Labels {
+        self.machines.locate(&record.store.peer_addr, record.labels())
     }
 
     fn sync_names(&mut self, state: &PlacementState, liveness: &LivenessTracker, now: Instant) {
@@ -55,9 +69,15 @@ impl OperatorDispatcher {
         }
     }
 
-    fn sync_store(&mut self, record: &StoreRecord, liveness: &LivenessTracker, emptied: bool, now: Instant) {
+    fn sync_store(
+        &mut self,
+        record: &StoreRecord,
+        labels: Labels,
+        liveness: &LivenessTracker,
+        emptied: bool,
+        now: Instant,
+    ) {
         let (id, now_ms) = (StoreId(record.store.id), self.now_ms());
-        let labels = record.labels();
         let known = self.planner.map().store(id);
         let same = known.is_some_and(|known| known.labels == labels && known.weight == record.weight);
         let was_up = known.is_some_and(StoreView::is_up);

@@ -208,9 +208,15 @@ pub fn replicas_set(state: &PlacementState) -> Option<usize> {
     state.scheduling().settings.get("replicas").and_then(|set| set.parse().ok())
 }
 
-/// How many replicas regions should have if there are enough servers; 0 if there is no member list and no setting.
+/// Whether a member's `--replicas` has fixed the replication factor. Releases up to 0.6 recorded only its value, or 3 without the flag.
+pub fn has_fixed_replicas(member_list: &MemberList) -> bool {
+    member_list.has_fixed_replicas || ![0, 3].contains(&member_list.replicas_max)
+}
+
+/// How many replicas regions should have if there are enough servers; 0 if the cluster is as it was founded, and has no setting.
 pub fn replicas_wanted(state: &PlacementState) -> usize {
-    replicas_set(state).unwrap_or(state.member_list().replicas_max as usize)
+    let MemberList { replicas_max, grown_replicas, .. } = *state.member_list();
+    replicas_set(state).unwrap_or(replicas_max.max(grown_replicas) as usize)
 }
 
 /// The replication factor in effect: as many as wanted, or one for each server if there are fewer. Members without stores lower nothing.
@@ -227,7 +233,7 @@ pub fn surge_voters(state: &PlacementState) -> usize {
 }
 
 /// How many processes can have voters. A member whose store was given up still counts, because it will come back with another store.
-fn voter_slots(state: &PlacementState) -> usize {
+pub fn voter_slots(state: &PlacementState) -> usize {
     let emptied = stores_to_empty(state);
     let stays = |record: &&StoreRecord| {
         let is_there = record.removed.is_none() && !emptied.contains(&StoreId(record.store.id));

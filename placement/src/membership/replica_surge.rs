@@ -28,7 +28,8 @@ pub fn maybe_start(context: &PlacementContext, term: Term, member_list: &mut Mem
     let starts = context.replica.read(|state| {
         let others = member_list.members.iter().filter(|member| member.id != new && member_list::holds_copies(member));
         let servers = others.filter(|member| !member_list::stores_of(state, member).is_empty()).count();
-        let wanted = member_list::replicas_set(state).unwrap_or(member_list.replicas_max as usize);
+        let default = member_list.replicas_max.max(member_list.grown_replicas);
+        let wanted = member_list::replicas_set(state).unwrap_or(default as usize);
         (1..=wanted).contains(&servers) && obstacle(state, member_list, &leader_cache.dispatch).is_none()
     });
     member_list.surge |= starts;

@@ -274,7 +274,7 @@ impl<'a> ReplicaComparer<'a> {
         loop {
             if self.may_compare() {
                 let boundary = self.context.replica.read(|state| state.marks().boundary());
-                let bound = self.context.sequencer.read_revision();
+                let bound = self.context.sequencer.read_revision().await;
                 if bound.refusal.is_none() {
                     return ComparedRevisions { boundary, revision: bound.base };
                 }

@@ -1,5 +1,5 @@
 //! `braid admin region check`: compares whole regions without pauses, and says what each replica has. [`super::compare`] decides what
-//! counts as a difference. Nothing is remembered.
+//! counts as a difference. The result counts like that of a pass.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use braid_proto::frozen_text::NO_SUCH_REGION;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::checked_region::Verdict;
-use braid_proto::pb::{CheckedRegion, CheckedReplica, RegionCheckResponse};
+use braid_proto::pb::{CheckedRegion, CheckedReplica, RegionCheckResponse, ReplicaDifference};
 use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::TICK;
 use super::compare::{ComparisonAttempt, ComparisonProgress, ReplicaComparer};
+use super::{TICK, forget, report};
 use crate::context::PlacementContext;
 
 /// Regions that are compared at the same time. A store computes few hashes at once, so this only keeps several stores busy.
@@ -80,6 +80,13 @@ async fn check_part(comparer: &ReplicaComparer<'_>, keys: KeyRange) -> Vec<Check
     while let Some(keys) = rest {
         let attempt = comparer.compare_until_conclusive(&keys, &mut ComparisonProgress::default(), false).await;
         rest = after(keys, &attempt.keys);
+        let (KeyRange { start, end }, is_partial) = (attempt.keys.clone(), !attempt.missing.is_empty());
+        let difference = ReplicaDifference { region_id: attempt.region.id, stores: attempt.differing(), start, end };
+        if !difference.stores.is_empty() {
+            report(comparer.context, comparer.term, difference, is_partial);
+        } else if !is_partial {
+            forget(comparer.context, comparer.term, attempt.region.region_id(), &attempt.keys);
+        }
         regions.push(checked(attempt));
     }
     regions

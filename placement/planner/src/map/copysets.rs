@@ -44,7 +44,7 @@ pub struct Copysets {
 struct CopysetMember {
     id: StoreId,
     points: usize,
-    location: Vec<u64>,
+    location: Vec<Option<u64>>,
 }
 
 impl Copysets {
@@ -104,7 +104,9 @@ impl Copysets {
 
     fn form(members: Vec<CopysetMember>, replicas: usize) -> Self {
         let Some(first) = members.first() else { return Self { replicas, ..Self::default() } };
-        let closeness_min = members.iter().map(|other| closeness(&first.location, &other.location)).min().unwrap_or(0);
+        let any_known = |level: usize| members.iter().find_map(|member| member.location[level]);
+        let known: Vec<Option<u64>> = (0..first.location.len()).map(any_known).collect();
+        let closeness_min = members.iter().map(|other| closeness(&known, &other.location)).min().unwrap_or(0);
         let mut formed = Self { replicas, closeness_min, unchecked: Some(RegionId::INVALID), ..Self::default() };
         let circle = circle(&members);
         for start in 0..circle.len() {

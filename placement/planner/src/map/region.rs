@@ -64,6 +64,8 @@ pub struct RegionView {
     pub load_split_backoff: RegionBackoff,
     /// How close together its voters are, see `RegionMap::crowding`.
     pub crowding: u64,
+    /// Its replicas are known to differ, so only administrators may change it.
+    pub replicas_differ: bool,
 }
 
 impl RegionView {
@@ -85,6 +87,7 @@ impl RegionView {
             split_backoff: RegionBackoff::default(),
             load_split_backoff: RegionBackoff::default(),
             crowding: 0,
+            replicas_differ: false,
         }
     }
 
@@ -241,7 +244,15 @@ impl RegionView {
     /// Whether an operator of this priority may start on it without replacing another one.
     pub fn is_free(&self, priority: PlanPriority, now_ms: u64) -> bool {
         let rests = self.backoff.remaining_ms(priority, now_ms).is_some();
-        self.goal.is_none() && !rests && self.reported.leader.is_valid() && !self.reported.joint
+        let is_held = self.replicas_differ && priority != PlanPriority::Admin;
+        self.goal.is_none() && !rests && !is_held && self.reported.leader.is_valid() && !self.reported.joint
+    }
+
+    /// Why schedulers leave it alone, if its replicas differ.
+    pub fn mismatch_reason(&self) -> Option<String> {
+        self.replicas_differ.then(|| {
+            format!("{} stays as it is, because its replicas differ: see docs/operations/consistency.md", self.id())
+        })
     }
 
     /// Whether an operator of this priority may split it there.
@@ -257,6 +268,9 @@ impl RegionView {
         let id = self.id();
         if self.goal.is_some() {
             return Some(format!("an operator is in progress on {id}"));
+        }
+        if let Some(why) = self.mismatch_reason().filter(|_| priority != PlanPriority::Admin) {
+            return Some(why);
         }
         if let Some(left) = self.backoff.remaining_ms(priority, now_ms) {
             let (seconds, failures) = (left.div_ceil(1_000), self.backoff.failures());

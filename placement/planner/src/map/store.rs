@@ -137,8 +137,8 @@ pub struct StoreView {
     pub sending: usize,
     /// Its load from regions that have too little to report it, which the sums lack.
     pub(super) thin: ReportedLoad,
-    /// One value for each location label. Two stores have the same value if they agree in this label and all before it.
-    pub(super) location: Vec<u64>,
+    /// A hash of its value of each location label; `None`: unknown.
+    pub(super) location: Vec<Option<u64>>,
 }
 
 impl StoreView {

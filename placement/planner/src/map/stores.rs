@@ -14,11 +14,17 @@ use crate::failure_domains;
 use crate::preference::StorePreference;
 use crate::store_condition::Slowness;
 
-/// Most location labels that can be told apart: each takes one byte of the measure of crowding.
+/// Most location labels that can be told apart: each takes one byte of the measure of crowding, below the byte for machines.
 pub const LOCATION_LABELS_MAX: usize = 7;
 /// The lowest weight of a store. Anything below would drain it by mistake.
 pub const WEIGHT_MIN: f64 = 0.01;
 
+/// How long after a change of a label that only some stores have no replica moves for it. Labels arrive one store at a time, and the first
+/// stores to get one would otherwise get a replica of every region.
+pub const RELABEL_WAIT_MS: u64 = 600_000;
+
+/// The position of the highest byte of a crowding.
+const MACHINE_SHIFT: usize = 8 * LOCATION_LABELS_MAX;
 /// How many stores a message names.
 const NAMED_MAX: usize = 5;
 
@@ -28,6 +34,8 @@ pub struct PartialLabel<'a> {
     pub name: &'a str,
     /// The stores without it.
     pub lacking: Vec<&'a StoreView>,
+    /// Whether no replica moves for it yet.
+    pub is_held: bool,
     /// Its position among the location labels.
     level: usize,
 }
@@ -37,7 +45,11 @@ impl fmt::Display for PartialLabel<'_> {
         let mut names: Vec<String> = self.lacking.iter().take(NAMED_MAX).map(|store| store.title()).collect();
         names.extend((self.lacking.len() > NAMED_MAX).then(|| "...".to_owned()));
         let lack = counted(self.lacking.len(), "store lacks", "stores lack");
-        write!(f, "no replica moves for the label {} while {lack} it: {}", self.name, names.join(", "))
+        let (label, names) = (self.name, names.join(", "));
+        match self.is_held {
+            true => write!(f, "no replica moves for the label {label} yet, because {lack} it: {names}"),
+            false => write!(f, "{lack} the label {label}, and may share a {label} with any other: {names}"),
+        }
     }
 }
 
@@ -97,6 +109,10 @@ impl RegionMap {
 
     /// Adds a store, or updates its labels and weight.
     pub fn put_store(&mut self, id: StoreId, labels: BTreeMap<String, String>, weight: f64) {
+        if let Some(known) = self.stores.get(&id).filter(|known| known.joined) {
+            let changed = self.location_labels.iter().filter(|name| known.labels.get(*name) != labels.get(*name));
+            self.relabelled.extend(changed.map(|name| (name.clone(), None)));
+        }
         let store = self.store_mut(id);
         let is_relabelled = !store.joined || store.labels != labels;
         (store.joined, store.labels) = (true, labels);
@@ -104,7 +120,7 @@ impl RegionMap {
         if !is_relabelled {
             return;
         }
-        if self.distinguishing_labels() != self.distinguishing {
+        if self.distinguishing_labels() != self.distinguishing || self.lacks_some_label() != self.has_unknown_location {
             self.locate_all();
             return;
         }
@@ -143,6 +159,24 @@ impl RegionMap {
         self.locate_all();
     }
 
+    /// Sets the replication factor, which decides how many replicas are too many for one machine.
+    pub fn set_replicas(&mut self, replicas: usize) {
+        if std::mem::replace(&mut self.replicas, replicas) != replicas && self.has_unknown_location {
+            self.locate_all();
+        }
+    }
+
+    /// Ends the wait for labels that have not changed for [`RELABEL_WAIT_MS`].
+    pub(crate) fn expire_relabelling(&mut self, now_ms: u64) {
+        self.relabelled.retain(|_, since_ms| now_ms < *since_ms.get_or_insert(now_ms) + RELABEL_WAIT_MS);
+    }
+
+    /// Whether some store lacks a label by which others differ.
+    fn lacks_some_label(&self) -> bool {
+        let mut counting = self.location_labels.iter().zip(&self.distinguishing).filter(|(_, counts)| **counts);
+        counting.any(|(label, _)| self.stores().any(|store| !store.labels.contains_key(label)))
+    }
+
     fn distinguishing_labels(&self) -> Vec<bool> {
         let labels = || self.stores().map(|store| &store.labels);
         self.location_labels.iter().map(|label| failure_domains::distinguishes(label, labels())).collect()
@@ -151,6 +185,7 @@ impl RegionMap {
     /// Updates the locations of all stores, and with them all regions.
     fn locate_all(&mut self) {
         self.distinguishing = self.distinguishing_labels();
+        self.has_unknown_location = self.lacks_some_label();
         for store in self.stores.values_mut() {
             store.location = locate(&self.location_labels, &self.distinguishing, &store.labels);
         }
@@ -158,32 +193,41 @@ impl RegionMap {
         regions.into_iter().for_each(|region| self.change_region(region, |_| {}));
     }
 
-    /// The widest location label that only some stores have. Stores on their way out do not count.
-    pub fn partial_label(&self) -> Option<PartialLabel<'_>> {
+    /// The location labels that only some stores have, widest first. Stores on their way out do not count.
+    pub fn partial_labels(&self) -> impl Iterator<Item = PartialLabel<'_>> {
         let stays = |store: &&StoreView| {
             let is_gone = store.state == StoreAvailability::Removed || (!store.is_up() && store.replicas.is_empty());
             !store.draining && !is_gone
         };
-        self.location_labels.iter().enumerate().find_map(|(level, name)| {
+        self.location_labels.iter().enumerate().filter_map(move |(level, name)| {
             let (labelled, lacking): (Vec<&StoreView>, Vec<_>) =
                 self.stores().filter(stays).partition(|store| store.labels.contains_key(name));
-            (!labelled.is_empty() && !lacking.is_empty()).then_some(PartialLabel { name, lacking, level })
+            let is_held = self.holds_partial_labels || self.relabelled.contains_key(name);
+            (!labelled.is_empty() && !lacking.is_empty()).then_some(PartialLabel { name, lacking, is_held, level })
         })
     }
 
-    /// The bits of a crowding for which replicas are moved: those of the labels that are wider than a partial one. Labels arrive one store
-    /// at a time, and the first stores to get one would otherwise get a replica of every region.
+    /// The widest label for which no replica moves yet.
+    pub fn held_label(&self) -> Option<PartialLabel<'_>> {
+        self.partial_labels().find(|partial| partial.is_held)
+    }
+
+    /// The bits of a crowding for which replicas are moved: all, or those of the labels that are wider than a held one.
     pub fn crowding_mask(&self) -> u64 {
-        self.partial_label().map_or(u64::MAX, |partial| !(u64::MAX >> (8 * partial.level)))
+        self.held_label().map_or(u64::MAX, |held| (0..held.level).map(|level| 0xff * pair_weight(level)).sum())
     }
 
     /// The lowest crowding that the stores in service allow for this many replicas.
     pub fn crowding_min(&self, replicas: usize) -> u64 {
-        let open: Vec<StoreId> = self.in_service().map(|store| store.id).collect();
+        let mut open: Vec<&StoreView> = self.in_service().collect();
+        if self.has_unknown_location {
+            // The first choice is free, and should not fall on an unknown location.
+            open.sort_by_cached_key(|store| Vec::from_iter(store.location.iter().map(Option::is_none)));
+        }
         let mut chosen: Vec<StoreId> = Vec::new();
         while chosen.len() < replicas.min(open.len()) {
-            let left = open.iter().filter(|id| !chosen.contains(id));
-            chosen.extend(left.min_by_key(|id| self.crowding_added(&chosen, **id)));
+            let left = open.iter().map(|store| store.id).filter(|id| !chosen.contains(id));
+            chosen.extend(left.min_by_key(|id| self.crowding_added(&chosen, *id)));
         }
         self.crowding(&chosen)
     }
@@ -203,12 +247,13 @@ impl RegionMap {
         }
     }
 
-    /// How close together stores are: one byte for each location label, widest place first, with the number of pairs of stores that share
-    /// this place. Lower is better. Stores without a label count as sharing the place, because nothing else is known. While a label has only
-    /// one value, they share it with all others too.
+    /// How close together stores are. Lower is better.
+    ///
+    /// There is one byte for each location label, widest domain first, with the number of pairs of stores that may share this domain. A
+    /// store without a label may share it with every other store. The highest byte is [`Self::machine_excess`].
     pub fn crowding(&self, stores: &[StoreId]) -> u64 {
-        let locations: Vec<&[u64]> = stores.iter().map(|id| self.location(*id)).collect();
-        let mut sum = 0;
+        let locations: Vec<&[Option<u64>]> = stores.iter().map(|id| self.location(*id)).collect();
+        let mut sum = self.machine_excess(&locations) << MACHINE_SHIFT;
         for (position, one) in locations.iter().enumerate() {
             for other in &locations[..position] {
                 sum += closeness(one, other);
@@ -219,28 +264,52 @@ impl RegionMap {
 
     /// What one more store adds to the crowding.
     pub fn crowding_added(&self, stores: &[StoreId], added: StoreId) -> u64 {
+        if self.has_unknown_location {
+            return self.crowding(&[stores, &[added]].concat()) - self.crowding(stores);
+        }
         let added = self.location(added);
         stores.iter().map(|other| closeness(self.location(*other), added)).sum()
     }
 
+    /// By how much machines may have more than a minority of a region's replicas. Without this, two stores on one machine would be
+    /// preferred to a store in an unknown zone. If all locations are known, the pairs already keep replicas on different machines.
+    fn machine_excess(&self, locations: &[&[Option<u64>]]) -> u64 {
+        if !self.has_unknown_location {
+            return 0;
+        }
+        let (levels, most) = (self.location_labels.len(), failure_domains::per_domain_max(self.replicas));
+        let neighbours =
+            |one: &[Option<u64>]| locations.iter().filter(|other| shared_levels(one, other) == levels).count();
+        locations.iter().map(|one| neighbours(one).saturating_sub(most) as u64).sum::<u64>().min(0x7f)
+    }
+
     /// The location of a store. Empty if it has not joined: then nothing is known about it.
-    fn location(&self, id: StoreId) -> &[u64] {
+    fn location(&self, id: StoreId) -> &[Option<u64>] {
         self.store(id).map_or(&[], |store| &store.location)
     }
 }
 
-fn locate(location_labels: &[String], distinguishing: &[bool], labels: &BTreeMap<String, String>) -> Vec<u64> {
+/// All stores share the domain of a label by which none differ.
+fn locate(location_labels: &[String], distinguishing: &[bool], labels: &BTreeMap<String, String>) -> Vec<Option<u64>> {
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    let mut path: Vec<&str> = Vec::new();
-    let places = location_labels.iter().zip(distinguishing).map(|(label, counts)| {
-        path.push(labels.get(label).filter(|_| *counts).map_or("", String::as_str));
-        hasher.hash_one(&path)
+    let domains = location_labels.iter().zip(distinguishing).map(|(label, counts)| match counts {
+        true => labels.get(label).map(|value| hasher.hash_one(value)),
+        false => Some(0),
     });
-    places.collect()
+    domains.collect()
 }
 
 /// The crowding of two stores with these locations.
-pub(super) fn closeness(one: &[u64], other: &[u64]) -> u64 {
-    let shared = one.iter().zip(other).take_while(|(one, other)| one == other).count();
-    (0..shared).map(|level| 1_u64 << (8 * (LOCATION_LABELS_MAX - level))).sum()
+pub(super) fn closeness(one: &[Option<u64>], other: &[Option<u64>]) -> u64 {
+    (0..shared_levels(one, other)).map(pair_weight).sum()
+}
+
+/// How many domains two stores may share, from the widest on.
+fn shared_levels(one: &[Option<u64>], other: &[Option<u64>]) -> usize {
+    one.iter().zip(other).take_while(|(one, other)| one.is_none() || other.is_none() || one == other).count()
+}
+
+/// What a pair of stores adds to the crowding by sharing the domain of the location label at this position.
+fn pair_weight(level: usize) -> u64 {
+    1 << (8 * (LOCATION_LABELS_MAX - 1 - level))
 }

@@ -34,6 +34,9 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let [full, .., empty] = stores[..] else {
         return SchedulerProposal::nothing("fewer than two stores are in service");
     };
+    if config.keeps_only_copies {
+        return SchedulerProposal::stays(select_store::ONLY_COPIES);
+    }
     let mean = select_store::mean_fill(map);
     let (tolerated, apart) = (config.balance_tolerance * mean, full.bytes_score() - empty.bytes_score());
     // Sums count a minimum for each region. Figures from nothing but that would describe bytes that do not exist.

@@ -34,7 +34,7 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     }
     let outside = format!("regions outside teams: {}", copysets.strays().len());
     // Teams follow the labels, and would gather on the first stores that have one.
-    if let Some(partial) = map.partial_label() {
+    if let Some(partial) = map.held_label() {
         return SchedulerProposal::stays(format!("{outside}; {partial}"));
     }
     if map.index().moving.len() >= map.in_service().count().min(pass.config.operators_max).div_ceil(OPERATOR_PARTS) {

@@ -4,7 +4,7 @@
 //! An index has the regions by how crowded their replicas are, so regions that are as good as the stores allow are skipped. One replica
 //! moves at a time, and only if the region is less crowded afterwards, so the moves come to an end.
 //!
-//! No replica moves for a label that only some stores have, nor for narrower ones.
+//! While stores are being labelled, no replica moves for a label that only some have, nor for narrower ones.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +46,7 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     }
     let proposal = found.proposal("region", || idle(pass, &candidates));
     let crowded = candidates.iter().filter_map(|id| map.region(*id)).any(|region| region.goal.is_none());
-    SchedulerProposal { stays: (crowded || map.partial_label().is_some()) && !proposal.has_work(), ..proposal }
+    SchedulerProposal { stays: (crowded || map.partial_labels().next().is_some()) && !proposal.has_work(), ..proposal }
 }
 
 fn idle(pass: &SchedulerPass, crowded: &[RegionId]) -> String {
@@ -62,7 +62,7 @@ fn idle(pass: &SchedulerPass, crowded: &[RegionId]) -> String {
             counted(crowded.len(), "region that is", "regions that are")
         );
     }
-    if let Some(partial) = map.partial_label() {
+    if let Some(partial) = map.held_label().or_else(|| map.partial_labels().next()) {
         return partial.to_string();
     }
     let places: BTreeSet<Option<&String>> = map.in_service().map(|store| store.labels.get(widest)).collect();

@@ -3,7 +3,8 @@
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::StoreStats;
 
-use super::sim::{Sim, config, labels};
+use super::sim::{Sim, TICK_MS, config, labels};
+use crate::map::RELABEL_WAIT_MS;
 use crate::{ReportedLoad, SchedulerKind, StoreAvailability};
 
 const REGIONS: usize = 6;
@@ -18,7 +19,7 @@ fn cluster(kind: SchedulerKind, stores: &[u64]) -> Sim {
 }
 
 fn held(sim: &Sim) -> [usize; 3] {
-    [3, 4, 5].map(|id| sim.planner.map().store(StoreId(id)).unwrap().replicas.len())
+    [3, 4, 5].map(|id| sim.planner.map().store(StoreId(id)).map_or(0, |store| store.replicas.len()))
 }
 
 fn drain(sim: &mut Sim, store: u64) {
@@ -146,7 +147,7 @@ fn unlabelled(stores: u64) -> Sim {
 }
 
 #[test]
-fn a_label_moves_nothing_until_every_store_has_it() {
+fn a_label_moves_nothing_while_stores_are_being_labelled() {
     // The larger cluster has teams.
     for stores in [6, 15] {
         let mut sim = unlabelled(stores);
@@ -158,6 +159,17 @@ fn a_label_moves_nothing_until_every_store_has_it() {
         }
         assert!(sim.planner.map().regions().all(|region| region.crowding == 0));
     }
+}
+
+#[test]
+fn a_store_that_stays_without_a_label_stops_counting_as_isolation() {
+    let mut sim = unlabelled(4);
+    (1..=3).for_each(|id| sim.add_store(id, labels(&[("zone", id.to_string())]), 1.0));
+    sim.run_to_rest(100);
+    assert_eq!(held(&sim)[1], 12, "more labels may follow");
+    (0..RELABEL_WAIT_MS / TICK_MS).for_each(|_| sim.tick());
+    sim.run_to_rest(100);
+    assert_eq!(held(&sim)[1], 0);
 }
 
 #[test]

@@ -167,7 +167,10 @@ fn schedule_says_which_labels_and_which_space_are_missing() {
         "{labels:?}"
     );
     let sim = three(6, &["a", "b", ""]);
-    stays(&proposal(&sim, SchedulerKind::Labels), "no replica moves for the label zone while 1 store lacks it: s3");
+    stays(
+        &proposal(&sim, SchedulerKind::Labels),
+        "1 store lacks the label zone, and may share a zone with any other: s3",
+    );
     let mut sim = three(6, &["a", "a", "b", "c"]);
     assert!(!proposal(&sim, SchedulerKind::Labels).plans.is_empty());
     sim.planner.map_mut().set_space(StoreId(4), 100 * MIB, 5 * MIB);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use braid_proto::cluster_version::Release;
 use braid_proto::election_timing;
+use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{HealthResponse, MemberState, PlacementHeader, RegionReport};
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -40,7 +41,29 @@ pub async fn list(context: &PlacementContext) -> Vec<MemberState> {
     members.iter().zip(says).map(state).collect()
 }
 
-/// The same, as soon as one of them leads, or after more time than an election takes.
+/// The members as their leader knows them without asking: by the group's replication, and by the heartbeats of their stores.
+pub fn last_known(context: &PlacementContext, term: Term) -> Vec<MemberState> {
+    let (group, stores, now) = (PlacementGroupView::of(context), context.stores(), Instant::now());
+    let state = |member: MemberConfig| {
+        let peer_addr = context.addr_of(member.id);
+        let peer = group.voters.iter().find(|(id, _)| *id == member.id).map(|(_, peer)| peer);
+        let own_store = stores.iter().rfind(|store| store.peer_addr == peer_addr);
+        let is_down = peer.is_some_and(|peer| group.report.down_peers.contains(peer))
+            || own_store.is_some_and(|store| !context.leader_cache(term).liveness.is_up(StoreId(store.id), now));
+        MemberState {
+            member_id: member.id,
+            name: member.name,
+            peer_addr,
+            silent: if is_down { "it does not respond".to_owned() } else { String::new() },
+            votes: peer.is_some(),
+            learns: context.is_learner(member.id),
+            ..MemberState::default()
+        }
+    };
+    context.members().into_iter().map(state).collect()
+}
+
+/// The state of every member, as soon as one of them leads, or after more time than an election takes.
 pub async fn list_when_led(context: &PlacementContext) -> Vec<MemberState> {
     let deadline = Instant::now() + election_timing::plus_elections(ELECTION);
     loop {

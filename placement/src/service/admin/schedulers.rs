@@ -41,14 +41,25 @@ pub fn list(context: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec
     // What an administrator has set is shown also while there are too few servers for it.
     let mut shown = dispatch.settings().clone();
     shown.config.replicas = context.replica.read(member_list::replicas_set).unwrap_or(shown.config.replicas);
+    let defaults = defaults(context);
     let settings = settings::TABLE.iter().map(|setting| SettingState {
         name: setting.name.to_owned(),
         value: setting.value(&shown),
         about: setting.about(),
-        default_value: setting.value(&context.setup.defaults),
+        default_value: setting.value(&defaults),
     });
     let quotas = context.replica.read(|state| quotas::settings::listed(state.quotas()));
     (schedulers.collect(), settings.chain(quotas).collect())
+}
+
+/// The settings that apply if no administrator has changed them.
+fn defaults(context: &PlacementContext) -> SchedulerSettings {
+    let mut defaults = context.setup.defaults.clone();
+    if !context.setup.has_replicas_flag {
+        let grown = context.replica.read(|state| state.member_list().grown_replicas);
+        defaults.config.replicas = defaults.config.replicas.max(grown as usize);
+    }
+    defaults
 }
 
 /// Says that a scheduler is paused, and what it would do otherwise.
@@ -103,7 +114,7 @@ async fn set_scheduling(
             false => _ = settings.insert(name.clone(), value.clone()),
         }
     }
-    let then = context.setup.defaults.with(settings.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
+    let then = defaults(context).with(settings.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
     check_leaders(context, term, &request, &then)?;
     let is_repair = |names: &[String]| names.iter().any(|name| name == SchedulerKind::Repair.name());
     // Without the setting, the number follows that of the servers, not the one with which the cluster started.

@@ -73,6 +73,7 @@ fn state(leader_cache: &LeaderCache, record: StoreRecord, unknown: &str) -> Stor
         sending: seen.map_or(0, |seen| seen.sending as u32),
         name: record.name,
         unknown: unknown.to_owned(),
+        location: seen.iter().flat_map(|seen| seen.labels.clone()).collect(),
     }
 }
 
@@ -160,7 +161,7 @@ fn begin_drain(context: &PlacementContext, term: Term, id: StoreId) -> Result<St
     let held = store.map_or((0, 0), |store| (store.replicas.len() as u64, store.leaders.len() as u64));
     if others < replicas && held.0 > 0 {
         return Err(format!(
-            "without {} there are {others} stores for {replicas} replicas of each region: add a store first",
+            "without {} there are {others} stores for {replicas} replicas of each region: add a store first, or lower `replicas`",
             map.title(id)
         ));
     }

@@ -53,7 +53,7 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: S
         }
         StoreCommand::Drain { store, and_higher: true, wait, yes, .. } => {
             let drained = drain::begin(connection, output, &stores, stores.numbered_from(&store)?, wait, yes).await?;
-            return print(output, &StoreList { stores: drained, all: true });
+            return print(output, &StoreList { stores: drained, all: true, tolerance: None });
         }
         StoreCommand::Drain { store, wait, yes, .. } => {
             let store = stores.resolve(&store)?;

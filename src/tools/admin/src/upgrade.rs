@@ -31,6 +31,8 @@ pub struct UpgradeView {
     rises_in_seconds: Option<u64>,
     processes: Vec<ProcessReleaseView>,
     summary: String,
+    /// The replicas that will move or be added once the version has risen.
+    moves: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -83,6 +85,7 @@ async fn finalize(
     before.require_support(what)?;
     if before.pending_version.is_some() && before.state != FINALIZING {
         let risk = format!("Once the cluster version has risen, no process can return to {}.", before.cluster_version);
+        let risk = before.moves.iter().fold(risk, |risk, moves| format!("{risk} Then {moves}."));
         confirm_or_warn(yes, what, &risk)?;
     }
     let after = UpgradeView::of(connection.execute(UpgradeFinalizeRequest {}, what).await?.status)?;
@@ -116,6 +119,7 @@ impl UpgradeView {
             rises_in_seconds: status.rises_in_seconds,
             processes: status.processes.into_iter().map(ProcessReleaseView::from).collect(),
             summary: status.summary,
+            moves: status.moves,
         })
     }
 
@@ -144,6 +148,7 @@ impl UpgradeView {
             held: None,
             rises_in_seconds: None,
             processes: processes.collect(),
+            moves: Vec::new(),
             summary: format!(
                 "the placement leader or the endpoint runs {}, so only stores are listed; upgrade every process to {}",
                 Release::PREVIOUS,
@@ -209,7 +214,8 @@ impl CommandOutput for UpgradeView {
                 process.obstacle.clone().unwrap_or_default(),
             ]);
         }
-        format!("{details}\n{table}\n{}\n", plain(&self.summary))
+        let summary = format!("{details}\n{table}\n{}\n", plain(&self.summary));
+        self.moves.iter().fold(summary, |text, moves| format!("{text}after the rise, {}\n", plain(moves)))
     }
 }
 
@@ -239,11 +245,17 @@ mod tests {
             rises_in_seconds: None,
             processes: vec![process("member", 0xab, "0.7", ""), process("store", 3, "", "is down")],
             summary: "start n1".to_owned(),
+            moves: vec!["replicas move".to_owned()],
         };
         let view = UpgradeView::of(Some(status)).unwrap();
         let lines: Vec<String> =
             view.text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        for line in ["n1 member 00000000000000ab 0.7 up", "n1 store s3 unknown down is down", "start n1"] {
+        for line in [
+            "n1 member 00000000000000ab 0.7 up",
+            "n1 store s3 unknown down is down",
+            "start n1",
+            "after the rise, replicas move",
+        ] {
             assert!(lines.iter().any(|shown| shown == line), "{line}: {lines:?}");
         }
         let listed = json!({
@@ -264,7 +276,7 @@ mod tests {
             with(3, "down", Release::CURRENT),
             with(4, "removed", Release::PREVIOUS),
         ];
-        let view = UpgradeView::of_stores(&StoreList { stores, all: false });
+        let view = UpgradeView::of_stores(&StoreList { stores, ..StoreList::default() });
         let obstacles: Vec<_> = view.processes.iter().map(|process| process.obstacle.as_deref()).collect();
         assert_eq!(obstacles, [None, Some("runs 0.6"), Some("is down")]);
         assert!(view.require_support("hold").unwrap_err().to_string().starts_with("cannot hold: "));

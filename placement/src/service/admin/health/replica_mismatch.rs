@@ -14,7 +14,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     }
     for (stores, regions) in by_stores {
         found.error(Kind::ReplicasDiffer, format!(
-            "the replicas of {} differ, on {}, so reads may return wrong data: confirm it with `braid admin region check \
+            "the replicas of {} differ, on {}, so reads may return wrong data, and schedulers leave them alone: confirm it with `braid admin region check \
              --region {}`, and remove nothing before you have read docs/operations/consistency.md: the majority can be wrong",
             listed(regions.iter()),
             cluster_view.names(stores.into_iter().map(StoreId)),

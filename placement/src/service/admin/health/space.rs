@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use braid_planner::failure_domains::HOST;
 use braid_planner::map::SpaceForecast;
 use braid_planner::{RegionView, StoreAvailability};
 use braid_proto::byte_size::rounded as bytes;
@@ -30,7 +31,8 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
         let forecast = store.trend.forecast(stats.available_bytes).filter(|_| store.is_in_service());
         let Some((rank, what)) = evaluate(&stats, reserve, forecast) else { continue };
         // A store in another place may not be allowed to take its replicas.
-        let place = label.and_then(|label| Some(format!(" in {label} {} or a new one", store.labels.get(label)?)));
+        let domain = label.filter(|label| *label != HOST);
+        let place = domain.and_then(|label| Some(format!(" in {label} {} or a new one", store.labels.get(label)?)));
         let enlarge = match limited_by(&stats) {
             "quota" => "start it with a larger --quota-backend-bytes",
             _ => "free some space on its disk",

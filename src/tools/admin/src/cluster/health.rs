@@ -16,6 +16,7 @@ use crate::output::{CommandOutput, print};
 use crate::recent::calls::name_callers;
 use crate::stderr::{print_stderr, with_causes};
 use crate::table::{TextTable, columns, plain, span, wrap};
+use crate::tolerance::ToleranceView;
 
 const ERROR: &str = "error";
 /// The exit code when no endpoint answered.
@@ -30,6 +31,8 @@ pub struct HealthView {
     pub notices: Vec<FindingView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     replica_check: Option<CheckPassesView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tolerance: Option<ToleranceView>,
 }
 
 /// How far the comparison of replicas in the background is.
@@ -92,7 +95,7 @@ impl From<HealthFinding> for FindingView {
 impl HealthView {
     pub fn new(findings: Vec<HealthFinding>) -> Self {
         let findings: Vec<FindingView> = findings.into_iter().map(FindingView::from).collect();
-        Self { healthy: findings.is_empty(), findings, notices: Vec::new(), replica_check: None }
+        Self { healthy: findings.is_empty(), findings, notices: Vec::new(), replica_check: None, tolerance: None }
     }
 
     /// Notices and findings, in the order in which they are shown.
@@ -129,7 +132,9 @@ impl From<HealthResponse> for HealthView {
     fn from(mut answer: HealthResponse) -> Self {
         name_callers(&mut answer);
         let notices = answer.notices.into_iter().map(FindingView::from).collect();
-        Self { notices, replica_check: answer.replica_check.map(CheckPassesView::new), ..Self::new(answer.findings) }
+        let (replica_check, tolerance) =
+            (answer.replica_check.map(CheckPassesView::new), answer.tolerance.map(Into::into));
+        Self { notices, replica_check, tolerance, ..Self::new(answer.findings) }
     }
 }
 
@@ -158,7 +163,8 @@ impl CheckPassesView {
 impl CommandOutput for HealthView {
     fn text(&self) -> String {
         let passes = self.replica_check.as_ref().map(|passes| passes.text(world::unix_ms()));
-        format!("{}{}", self.findings_text(), passes.unwrap_or_default())
+        let tolerance = self.tolerance.as_ref().map(ToleranceView::line).unwrap_or_default();
+        format!("{}{tolerance}{}", self.findings_text(), passes.unwrap_or_default())
     }
 }
 

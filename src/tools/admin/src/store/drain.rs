@@ -126,11 +126,12 @@ async fn risk_to_space(
 fn risk_to_failure_domains(stores: &StoreList, ids: &[u64], replicas: usize, location_labels: &str) -> Option<String> {
     let serving = || stores.stores.iter().filter(|store| !store.is_removed() && store.drain.is_none());
     let location_labels: Vec<String> = location_labels.split(',').map(str::to_owned).collect();
-    let label = failure_domains::widest(&location_labels, &serving().map(|store| &store.labels).collect::<Vec<_>>())?;
+    let label =
+        failure_domains::widest(&location_labels, &serving().map(StoreStateView::location).collect::<Vec<_>>())?;
     let is_worse_among = |counts: &dyn Fn(&StoreStateView) -> bool| {
         let (drained, others): (Vec<_>, Vec<_>) = serving().partition(|store| ids.contains(&store.id));
-        let after: Vec<_> = others.into_iter().filter(|store| counts(store)).map(|store| &store.labels).collect();
-        let before: Vec<_> = drained.into_iter().map(|store| &store.labels).chain(after.iter().copied()).collect();
+        let after: Vec<_> = others.into_iter().filter(|store| counts(store)).map(StoreStateView::location).collect();
+        let before: Vec<_> = drained.into_iter().map(StoreStateView::location).chain(after.iter().copied()).collect();
         let can_spread = |stores| failure_domains::can_spread(label, stores, replicas);
         after.len() >= replicas && can_spread(&before) && !can_spread(&after)
     };
@@ -280,7 +281,7 @@ mod tests {
                 ..store(id, "up", None)
             };
             let stores = (1..).zip(zones.chars()).map(in_zone).collect();
-            risk_to_failure_domains(&StoreList { stores, all: false }, &[1], 3, "zone,rack").is_some()
+            risk_to_failure_domains(&StoreList { stores, ..StoreList::default() }, &[1], 3, "zone,rack").is_some()
         };
         assert!(asks("caab"));
         assert_eq!(["aabc", "abcd", "aabb", "aaaa", "abc"].map(asks), [false; 5]);
@@ -295,7 +296,7 @@ mod tests {
             };
             let mut stores: Vec<StoreStateView> = (1..).zip("aaabcc".chars()).map(in_zone).collect();
             change(&mut stores[5]);
-            risk_to_failure_domains(&StoreList { stores, all: false }, &[drained], 3, "zone")
+            risk_to_failure_domains(&StoreList { stores, ..StoreList::default() }, &[drained], 3, "zone")
         };
         assert_eq!(asks(5, |_| {}), None);
         let silent = asks(5, |store| store.seconds_since_heartbeat = 3).unwrap();
@@ -308,7 +309,7 @@ mod tests {
     fn too_few_that_answer_is_worth_a_question() {
         let cluster = |states: &[&str]| {
             let stores = states.iter().enumerate().map(|(at, state)| store(at as u64 + 1, state, None)).collect();
-            risk(&StoreList { stores, all: false }, &[1], 3)
+            risk(&StoreList { stores, ..StoreList::default() }, &[1], 3)
         };
         assert_eq!(cluster(&["up", "up", "up", "up"]), None);
         assert_eq!(cluster(&["up", "up", "up"]), None, "placement refuses that");

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use anyhow::Result;
+use braid_planner::map::RELABEL_WAIT_MS;
 use braid_planner::{RegionMap, StoreView, failure_domains};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{RegionListRequest, RegionState, SchedulerListRequest, StoreSetRequest};
@@ -23,7 +24,7 @@ pub async fn set(
     let settings = connection.query(SchedulerListRequest {}).await?.settings;
     let (location_labels, replicas) =
         (value_of(&settings, "location-labels")?, value_of(&settings, "replicas")?.parse()?);
-    let before = stores.topology(location_labels);
+    let before = topology(stores, location_labels);
     let moves_store = before.location_labels().iter().any(|name| labels.contains_key(name));
     let request = StoreSetRequest { store_id, labels, ..Default::default() };
     connection.execute(request, format_args!("label {}", StoreId(store_id))).await?;
@@ -36,15 +37,25 @@ pub async fn set(
 
 /// Says what the labels do now, compared with those `before`.
 async fn report(connection: &mut AdminSession, before: &RegionMap, replicas: usize) -> Result<()> {
-    let after = list::run(connection).await?.topology(&before.location_labels().join(","));
+    let after = topology(&list::run(connection).await?, &before.location_labels().join(","));
     let regions = connection.query(RegionListRequest::default()).await?.regions;
     if let Some(moves) = describe_moves(before, &after, &regions, replicas) {
         print_stderr(format_args!("warning: {moves}\n"));
     }
-    if let Some(partial) = after.partial_label() {
-        print_stderr(format_args!("note: {partial}\n"));
+    if let Some(partial) = after.held_label() {
+        let minutes = RELABEL_WAIT_MS / 60_000;
+        print_stderr(format_args!(
+            "note: {partial}; replicas may leave these stores {minutes} minutes after the last label\n"
+        ));
     }
     Ok(())
+}
+
+/// The stores' locations, as schedulers treat them while labels are being set.
+fn topology(stores: &StoreList, location_labels: &str) -> RegionMap {
+    let mut map = stores.topology(location_labels);
+    map.holds_partial_labels = true;
+    map
 }
 
 /// The moves that follow when the stores' locations change; `None` if there are no new ones.
@@ -100,7 +111,10 @@ mod tests {
                 labels: (zone != '-').then(|| ("zone".to_owned(), zone.to_string())).into_iter().collect(),
                 ..store(id, "up", None)
             };
-            StoreList { stores: (1..).zip(zones.chars()).map(view).collect(), all: false }.topology("zone,rack")
+            topology(
+                &StoreList { stores: (1..).zip(zones.chars()).map(view).collect(), ..StoreList::default() },
+                "zone,rack",
+            )
         });
         let region = Some(Region { peers: (1..=3).map(|id| Peer::voter(id, id)).collect(), ..Region::default() });
         let report = Some(RegionReport { region, approximate_bytes: 1 << 20, ..RegionReport::default() });

@@ -13,6 +13,7 @@ use crate::args::store::StoreSelector;
 use crate::connection::AdminSession;
 use crate::output::CommandOutput;
 use crate::table::count;
+use crate::tolerance::ToleranceView;
 
 /// All stores, by id.
 #[derive(Default, Serialize)]
@@ -21,13 +22,15 @@ pub struct StoreList {
     /// Whether to show people the removed stores too. The JSON output always has them.
     #[serde(skip)]
     pub all: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tolerance: Option<ToleranceView>,
 }
 
 pub async fn run(connection: &mut AdminSession) -> Result<StoreList> {
     let answer = connection.query(StoreListRequest {}).await?;
     let mut stores: Vec<StoreStateView> = answer.stores.into_iter().map(StoreStateView::from).collect();
     stores.sort_by_key(|store| store.id);
-    Ok(StoreList { stores, all: false })
+    Ok(StoreList { stores, all: false, tolerance: answer.tolerance.map(Into::into) })
 }
 
 impl StoreList {
@@ -114,7 +117,7 @@ impl StoreList {
     pub fn topology(&self, location_labels: &str) -> RegionMap {
         let mut map = RegionMap::new(location_labels.split_terminator(',').map(str::to_owned).collect());
         for store in &self.stores {
-            map.put_store(StoreId(store.id), store.labels.clone(), 1.0);
+            map.put_store(StoreId(store.id), store.location().clone(), 1.0);
             let view = map.store_mut(StoreId(store.id));
             (view.name, view.draining) = (store.name.clone(), store.drain.is_some());
             if store.is_removed() || (!store.is_up() && store.replicas == 0) {
@@ -142,9 +145,10 @@ impl CommandOutput for StoreList {
             self.stores.iter().partition(|store| store.is_removed() && !self.all);
         let mut table = StoreStateView::table();
         there.iter().for_each(|store| store.row(&mut table));
+        let tolerance = self.tolerance.as_ref().map(ToleranceView::line).unwrap_or_default();
         match gone.len() as u64 {
-            0 => table.to_string(),
-            gone => format!("{table}({}: --all shows them)\n", count(gone, "removed store")),
+            0 => format!("{table}{tolerance}"),
+            gone => format!("{table}({}: --all shows them)\n{tolerance}", count(gone, "removed store")),
         }
     }
 }
@@ -155,7 +159,7 @@ mod tests {
     use crate::store::view::tests::store;
 
     fn listed(stores: Vec<StoreStateView>) -> StoreList {
-        StoreList { stores, all: false }
+        StoreList { stores, ..StoreList::default() }
     }
 
     #[test]

@@ -18,6 +18,8 @@ pub struct StoreStateView {
     pub state: String,
     pub peer_addr: String,
     pub labels: BTreeMap<String, String>,
+    /// The labels by which its replicas are placed: also those that follow from its address.
+    pub location: BTreeMap<String, String>,
     pub version: String,
     pub seconds_since_heartbeat: u64,
     /// Its share of the data relative to other stores.
@@ -73,6 +75,7 @@ impl From<StoreState> for StoreStateView {
             state: state.state,
             peer_addr: store.peer_addr,
             labels: store.labels.into_iter().collect(),
+            location: state.location.into_iter().collect(),
             version: store.version,
             seconds_since_heartbeat: state.seconds_since_heartbeat,
             weight: state.weight,
@@ -93,6 +96,13 @@ impl From<StoreState> for StoreStateView {
             drain: state.drain.map(|drain| DrainView::new(drain, state.bytes)),
             unknown: state.unknown,
         }
+    }
+}
+
+impl StoreStateView {
+    /// `Gate::Since0_7`: a leader of 0.6 places replicas by the labels alone, and sends no location.
+    pub fn location(&self) -> &BTreeMap<String, String> {
+        if self.location.is_empty() { &self.labels } else { &self.location }
     }
 }
 
@@ -185,6 +195,7 @@ impl StoreStateView {
         sheet.add_field("address", &self.peer_addr);
         sheet.add_field("version", &self.version);
         sheet.add_field_lines("labels", self.labels.iter().map(label), "none");
+        sheet.add_field_lines("location", self.location().iter().map(label), "unknown");
         sheet.add_field("weight", self.weight);
         sheet.add_field("disk used", size(self.used_bytes));
         sheet.add_field("disk free", size(self.disk_free_bytes));

@@ -123,7 +123,7 @@ async fn fetch_figures(connection: &mut AdminSession, query: &TopQuery) -> Resul
             let revision = connection.query(StatusRequest {}).await?.revision;
             let balance = connection.query(BalanceRequest {}).await?;
             let (operators, waits_for) = (balance.operators, balance.waits_for);
-            let list = StoreList { stores, all: false };
+            let list = StoreList { stores, ..StoreList::default() };
             let calls =
                 connection.query(CallsRequest { period: Some(Period { seconds: CALLS_SECONDS, until_ms: 0 }) }).await;
             let calls =

@@ -108,7 +108,7 @@ mod tests {
             replica_bytes: 600 * MIB,
             ..store(id, "up", (*zone == "draining").then(DrainProgress::default))
         };
-        let stores = StoreList { stores: (1..).zip(stores).map(view).collect(), all: false };
+        let stores = StoreList { stores: (1..).zip(stores).map(view).collect(), ..StoreList::default() };
         let region = |id| {
             let peers = on.iter().map(|store| Peer::voter(*store, *store)).collect();
             let region = Some(Region { id, peers, ..Region::default() });

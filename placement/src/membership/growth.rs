@@ -1,0 +1,228 @@
+//! Raises the replication factor as the cluster grows, unless an operator has set it (decision 0038).
+//!
+//! 1. The factor becomes three once there are three stores, and five once there are five voting servers.
+//! 2. It rises only if the stores have space for the new replicas. Otherwise `health` says what to add.
+//! 3. The leader commits it with the member list, so it does not fall when a store is lost. Five returns to three only when three members
+//!    are left, because the replacement of one of five servers may pass through four.
+
+use std::time::Duration;
+
+use braid_planner::{RegionMap, StoreView};
+use braid_proto::cluster_version::Gate;
+use braid_proto::id::Term;
+use braid_proto::pb::{ListedMember, MemberList};
+use tokio::time::sleep;
+
+use super::{change, member_list};
+use crate::context::PlacementContext;
+use crate::dispatch::OperatorDispatcher;
+use crate::state::PlacementState;
+
+/// The factor of a cluster with at least this many stores.
+pub const REPLICAS_OF_THREE: usize = 3;
+/// The factor of a cluster with at least this many voting servers.
+pub const REPLICAS_OF_FIVE: usize = 5;
+/// How often the leader checks whether the cluster has grown.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A higher default replication factor that the cluster's size calls for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PendingGrowth {
+    pub replicas: usize,
+    pub obstacle: Option<GrowthObstacle>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GrowthObstacle {
+    /// Some regions are unknown, or too few stores are in service.
+    Unavailable,
+    /// The stores lack this many bytes above their reserve.
+    Space(u64),
+}
+
+/// Follows the cluster's size for as long as it is polled.
+pub async fn run(context: &PlacementContext, term: Term) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let read = |state: &PlacementState| (is_allowed(state), stored(state.member_list()));
+        let (is_allowed, before) = context.replica.read(read);
+        if !is_allowed || next(context, term) == before {
+            continue;
+        }
+        let changed = change::edit(context, term, |member_list| {
+            // Again, because the members may have changed during the wait for the turn.
+            (member_list.grown_replicas, member_list.has_fixed_replicas) = next(context, term);
+            Ok(())
+        });
+        if let Err(error) = changed.await {
+            tracing::debug!(?error, "failed to change the default replication factor");
+        }
+    }
+}
+
+/// Whether the replication factor follows growth yet.
+pub fn is_allowed(state: &PlacementState) -> bool {
+    state.cluster_version().allows(Gate::Since0_7)
+}
+
+/// Whether this member's `--replicas` should bind later leaders too. Members that are added later rarely get the flag.
+pub fn fixes_replicas(context: &PlacementContext) -> bool {
+    context.setup.has_replicas_flag && context.replicas_max < REPLICAS_OF_FIVE && context.replica.read(is_allowed)
+}
+
+/// The rise of the default that is due, or will be once [`is_allowed`].
+pub fn pending(context: &PlacementContext, dispatch: &OperatorDispatcher) -> Option<PendingGrowth> {
+    let (replicas, current) = context.replica.read(|state| {
+        let list = state.member_list();
+        let founded = context.setup.defaults.config.replicas;
+        let base = if list.members.is_empty() { founded } else { list.replicas_max as usize };
+        let is_fixed = context.setup.has_replicas_flag || member_list::has_fixed_replicas(list);
+        (!is_fixed).then(|| (target(context, state), base.max(list.grown_replicas as usize)))
+    })?;
+    if replicas <= current {
+        return None;
+    }
+    let config = &dispatch.settings().config;
+    let obstacle = match dispatch.complete_map() {
+        _ if config.replicas >= replicas => None,
+        Ok(_) => obstacle(dispatch.planner().map(), replicas, config.space_reserve),
+        Err(_) => Some(GrowthObstacle::Unavailable),
+    };
+    Some(PendingGrowth { replicas, obstacle })
+}
+
+/// The same, if it would add replicas. A setting of the administrator overrides the default.
+pub fn pending_replicas(context: &PlacementContext, dispatch: &OperatorDispatcher) -> Option<PendingGrowth> {
+    pending(context, dispatch).filter(|_| context.replica.read(member_list::replicas_set).is_none())
+}
+
+fn stored(member_list: &MemberList) -> (u32, bool) {
+    (member_list.grown_replicas, member_list.has_fixed_replicas)
+}
+
+/// What should be [`stored`] now.
+fn next(context: &PlacementContext, term: Term) -> (u32, bool) {
+    let rise = pending(context, &context.leader_cache(term).dispatch).filter(|growth| growth.obstacle.is_none());
+    let fixes = fixes_replicas(context);
+    context.replica.read(|state| {
+        let (grown, is_fixed) = stored(state.member_list());
+        let kept = if grown == 0 { 0 } else { grown.min(target(context, state) as u32) };
+        let has_list = !state.member_list().members.is_empty();
+        (rise.map_or(kept, |growth| growth.replicas as u32), is_fixed || (fixes && has_list))
+    })
+}
+
+fn target(context: &PlacementContext, state: &PlacementState) -> usize {
+    if !state.member_list().members.is_empty() {
+        return target_for(state, &state.member_list().members);
+    }
+    let founders = context.founders.iter().map(|founder| ListedMember {
+        id: founder.id,
+        name: founder.name.clone(),
+        peer_urls: vec![founder.peer_addr.clone()],
+        ..ListedMember::default()
+    });
+    target_for(state, &Vec::from_iter(founders))
+}
+
+/// The factor for a cluster with these members; 0 if it is too small to need more than it was founded with.
+fn target_for(state: &PlacementState, members: &[ListedMember]) -> usize {
+    let voting = || members.iter().filter(|member| member_list::holds_copies(member));
+    let is_server =
+        |member: &&ListedMember| member_list::is_started(member) && !member_list::stores_of(state, member).is_empty();
+    let grown = state.member_list().grown_replicas as usize;
+    let keeps_five = grown == REPLICAS_OF_FIVE && voting().count() > REPLICAS_OF_THREE;
+    if keeps_five || (members.len() >= REPLICAS_OF_FIVE && voting().filter(is_server).count() >= REPLICAS_OF_FIVE) {
+        REPLICAS_OF_FIVE
+    } else if grown > 0 || member_list::voter_slots(state) >= REPLICAS_OF_THREE {
+        REPLICAS_OF_THREE
+    } else {
+        0
+    }
+}
+
+/// Why the stores cannot hold this many replicas of every region. No store holds more than one copy of all data.
+fn obstacle(map: &RegionMap, replicas: usize, reserve: f64) -> Option<GrowthObstacle> {
+    if map.in_service().count() < replicas {
+        return Some(GrowthObstacle::Unavailable);
+    }
+    let data: u64 = map.regions().map(|region| region.reported.bytes).sum();
+    let room = |store: &StoreView| match store.capacity_bytes {
+        0 => data,
+        capacity => {
+            let spare = store.available_bytes.saturating_sub((capacity as f64 * reserve) as u64);
+            data.min(store.held.reported_bytes + spare)
+        }
+    };
+    let missing = (data * replicas as u64).saturating_sub(map.in_service().map(room).sum());
+    (missing > 0).then_some(GrowthObstacle::Space(missing))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use braid_planner::ReportedRegion;
+    use braid_proto::id::{PeerId, StoreId};
+    use braid_proto::pb::placement_command::Op;
+    use braid_proto::pb::{AdmitStore, Peer, Region, RegionEpoch};
+
+    use super::*;
+
+    /// One letter for each process: `v` is a voting server, `l` a learner, `x` a leaving server, `p` a member without a store, and `s` a
+    /// store without a member.
+    fn target_of(processes: &str, grown_replicas: u32) -> usize {
+        let (mut state, mut members) = (PlacementState::default(), Vec::new());
+        for (id, kind) in (1..).zip(processes.chars()) {
+            let (name, peer_addr) = (format!("n{id}"), format!("h{id}:1"));
+            if kind != 's' {
+                let (name, peer_urls) = (name.clone(), vec![peer_addr.clone()]);
+                let (learner, leaves) = (kind == 'l', kind == 'x');
+                members.push(ListedMember { id, name, peer_urls, learner, leaves, ..ListedMember::default() });
+            }
+            if kind != 'p' {
+                state.apply(Op::AdmitStore(AdmitStore { name, peer_addr, ..AdmitStore::default() }));
+            }
+        }
+        state.apply(Op::SetMembers(MemberList { members: members.clone(), grown_replicas, ..MemberList::default() }));
+        target_for(&state, &members)
+    }
+
+    #[test]
+    fn the_factor_follows_growth_but_not_a_replacement_or_a_lost_store() {
+        for (processes, grown, expected) in [
+            ("vs", 0, 0),
+            ("vss", 0, 3),
+            ("vs", 3, 3),
+            ("vvvv", 0, 3),
+            ("vvvssss", 0, 3),
+            ("vvvvl", 0, 3),
+            ("vvvvx", 0, 3),
+            ("pppppsssss", 0, 3),
+            ("vvvvv", 0, 5),
+            ("vvvvvvv", 5, 5),
+            ("vvvv", 5, 5),
+            ("vvvxss", 5, 3),
+        ] {
+            assert_eq!(target_of(processes, grown), expected, "{processes}, grown to {grown}");
+        }
+    }
+
+    #[test]
+    fn the_factor_rises_only_if_the_replicas_fit_above_the_reserve() {
+        let obstacle_with = |available: &[u64]| {
+            let mut map = RegionMap::new(Vec::new());
+            for (id, available) in (1..).map(StoreId).zip(available) {
+                map.put_store(id, BTreeMap::new(), 1.0);
+                map.set_space(id, 1_000, *available);
+            }
+            let (epoch, peers) = (Some(RegionEpoch { conf_ver: 1, version: 1 }), vec![Peer::voter(1, 1)]);
+            let region = Region { id: 1, epoch, peers, ..Region::default() };
+            map.on_leader_report(ReportedRegion { leader: PeerId(1), region, bytes: 300, ..Default::default() }, 0);
+            obstacle(&map, 3, 0.1)
+        };
+        assert_eq!(obstacle_with(&[0, 400, 400]), None);
+        assert_eq!(obstacle_with(&[700, 1_000, 350]), Some(GrowthObstacle::Space(50)));
+        assert_eq!(obstacle_with(&[700, 1_000]), Some(GrowthObstacle::Unavailable));
+    }
+}
