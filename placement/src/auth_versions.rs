@@ -1,4 +1,4 @@
-//! Which version of users and roles each proxy uses, and until when it may use an older one (rule A1).
+//! Which version of users and roles each proxy uses, and how long a change waits for one that uses an older one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 use crate::unsafe_recovery;
 
-/// How long a proxy may use the permissions that it knows, from the time of its request.
+/// `Gate::Since0_7`: how long a proxy may use the permissions that it knows, from the time of its request.
 pub const DECIDES: Duration = Duration::from_secs(3);
-/// How long the leader waits for that time to pass. Longer, because clocks do not run at the same speed.
+/// How long after a proxy's last request the leader waits for it. `Gate::Since0_7`: longer than [`DECIDES`], because clocks drift.
 pub const WAIT: Duration = Duration::from_millis(3_100);
 /// How many proxies are remembered before those are removed whose time is over.
 const FOLLOWERS_KEPT: usize = 1_000;
@@ -34,7 +34,7 @@ struct AuthFollower {
 /// Which version of users and roles each proxy uses, as far as this leader knows.
 #[derive(Debug)]
 pub struct AuthFollowers {
-    /// When this leader started to receive requests.
+    /// `Gate::Since0_7`: when this leader started to receive requests.
     since: Instant,
     /// Placement's group has continued from one member's copy at some time, so a proxy may know other changes by the same versions.
     forced: bool,
@@ -60,12 +60,17 @@ impl AuthFollowers {
         version
     }
 
-    /// Until when some proxy may use an older version than `version`; `None`: none does.
+    /// Until when to wait for the proxies that use an older version than `version`; `None`: there are none.
     pub fn behind(&self, version: u64, now: Instant) -> Option<Instant> {
         // A proxy that had no version has received one since, but it is not known which.
         let lags = |follower: &&AuthFollower| follower.version.is_none_or(|known| known < version);
         let known = self.known.values().filter(lags).map(|follower| follower.until);
-        known.chain([self.since + WAIT]).filter(|until| *until > now).max()
+        known.filter(|until| *until > now).max()
+    }
+
+    /// `Gate::Since0_7`: until when a proxy may use permissions that the previous leader has sent it.
+    pub fn unknown_until(&self, now: Instant) -> Option<Instant> {
+        Some(self.since + WAIT).filter(|until| *until > now)
     }
 
     pub fn follows(&self, member: u64) -> bool {
@@ -99,9 +104,9 @@ mod tests {
     fn auth_change_waits_for_all_stale_proxies() {
         let begun = Instant::now();
         let mut followers = AuthFollowers::new(Term(5), begun);
-        assert_eq!(followers.behind(1, begun), Some(begun + WAIT), "the previous leader may have answered a proxy");
+        assert_eq!(followers.unknown_until(begun), Some(begun + WAIT), "the previous leader may have answered a proxy");
         let now = begun + WAIT;
-        assert_eq!(followers.behind(1, now), None);
+        assert_eq!((followers.behind(1, begun), followers.unknown_until(now)), (None, None));
         followers.on_request(&asks(1, Some(4)), 9, now);
         followers.on_request(&asks(2, Some(5)), 9, now + SECOND);
         assert_eq!(followers.behind(5, now + SECOND), Some(now + WAIT), "one proxy has an older version");

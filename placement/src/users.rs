@@ -1,33 +1,39 @@
-//! Users and roles at placement's leader, which commits changes in the group. When a change is answered, it applies everywhere (rule A1).
+//! Users and roles at placement's leader, which commits changes in the group.
 //!
 //! ```text
-//!   proxy ── FollowUsers(my version) ──► recorded: uses that version, for up to 3 s from now
+//!   proxy ── FollowUsers(my version) ──► recorded: uses that version
 //!         ◄── what has changed, or nothing after a second ──
-//!   change ──► group ──► proxies' requests are answered ──► all have asked again with it, or had to stop ──► answer
+//!   change ──► group ──► sequencer ──► proxies' requests are answered ──► all have asked again, or are unresponsive ──► answer
 //! ```
 //!
-//! A proxy's time starts when it sends its request, which is before this member records it. A new leader does not know which proxies the
-//! previous one has answered, so it waits as if there were some.
+//! From the moment at which the sequencer has the new version, no write or linearizable read passes on an older one (rule A1). The wait for
+//! the proxies only lets serializable reads and open watches follow the change, too, on every proxy that responds.
+//!
+//! `Gate::Since0_7`: beside 0.6.0, that wait is all there is. A proxy may then use its permissions for three seconds after each request, a
+//! new leader waits as if its predecessor had just answered one, and `auth enable` needs the confirmation of every proxy.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use braid_auth::AuthStore;
+use braid_proto::cluster_version::Gate;
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::Term;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, TokenKey, UserChange};
 use braid_world::{sabotage, world};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
 use crate::auth_versions::{DECIDES, WAIT};
 use crate::context::PlacementContext;
 use crate::liveness::PROXY_DOWN;
+use crate::peer_credential;
 use crate::state::{PlacementApplyResult, PlacementState};
 use crate::state_machine::ProposeError;
 
-/// How long a proxy's request waits for a change. The proxy then sends the next one at once, so its permissions never expire.
+/// How long a proxy's request waits for a change. The proxy then sends the next one at once.
 const HOLD: Duration = Duration::from_secs(1);
 /// How long a change waits for placement's group.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,7 +50,7 @@ pub enum AuthChangeError {
     Judged(EtcdStatus),
     /// An administrator has to do something first.
     NotYet(String),
-    /// It has been done, but a proxy may not know of it.
+    /// `Gate::Since0_7`: it has been done, but a proxy may not know of it.
     Unconfirmed(String),
     /// It has certainly not been done. Try again later.
     NotDone(String),
@@ -52,18 +58,19 @@ pub enum AuthChangeError {
     Unknown(String),
 }
 
-/// Changes users or roles. When this returns, every proxy uses the change. The same holds for a refusal: to a client whose first attempt
+/// Changes users or roles. When this returns, the change applies everywhere. The same holds for a refusal: to a client whose first attempt
 /// was not answered, "not granted" means that the right is gone.
 pub async fn change(context: &Arc<PlacementContext>, term: Term, change: Change) -> Result<(), AuthChangeError> {
     let was_enabled = context.replica.read(|state| state.users().is_enabled());
     let enables = matches!(change, Change::Enable(_));
+    let mut turn = None;
+    let relies_on_proxies = !context.cluster_version().allows(Gate::Since0_7);
     if enables && !was_enabled {
         proxies_know(context, term).await?;
-        if context.replica.read(|state| state.users().token_keys().is_empty()) {
-            commit(context, term, Change::TokenKey(random_key())).await?;
-        }
+        turn = Some(prepare_credential(context, term).await?);
     }
     let committed = commit(context, term, change).await;
+    drop(turn);
     let version = match &committed {
         Ok(version) => *version,
         Err(AuthChangeError::Judged(_)) => context.replica.read(|state| state.users().version()),
@@ -76,7 +83,7 @@ pub async fn change(context: &Arc<PlacementContext>, term: Term, change: Change)
         await_propagation(context, term, version).await;
     }
     committed?;
-    match enables.then(|| unconfirmed_proxy(context, term, version)).flatten() {
+    match (enables && relies_on_proxies).then(|| unconfirmed_proxy(context, term, version)).flatten() {
         Some(name) => Err(AuthChangeError::Unconfirmed(format!(
             "authentication is enabled, but {name} has not confirmed it and serves unauthenticated clients until it reaches placement: \
              stop it, or repeat this command as root to check again"
@@ -85,10 +92,22 @@ pub async fn change(context: &Arc<PlacementContext>, term: Term, change: Change)
     }
 }
 
+/// Draws a new token key, and with it the credential of peer ports, because anyone could read the earlier ones. While the returned turn is
+/// held, no other request replaces what the proxies have received.
+async fn prepare_credential(context: &PlacementContext, term: Term) -> Result<OwnedMutexGuard<()>, AuthChangeError> {
+    let turn = context.lock_changes().await.map_err(AuthChangeError::NotDone)?;
+    if !context.replica.read(|state| state.users().is_enabled()) {
+        commit(context, term, Change::TokenKey(random_key())).await?;
+        peer_credential::await_proxies(context, term).await.map_err(AuthChangeError::NotYet)?;
+    }
+    Ok(turn)
+}
+
 /// Returns the version that contains the change.
 async fn commit(context: &PlacementContext, term: Term, change: Change) -> Result<u64, AuthChangeError> {
     let op = Op::ChangeUsers(UserChange { change: Some(change) });
     let decided = tokio::time::timeout(COMMIT_TIMEOUT, context.replica.propose(term, op)).await;
+    context.sequencer.take_marks();
     context.users.changed.send_replace(());
     match decided {
         Ok(Ok(PlacementApplyResult::Users(result))) => result.map_err(AuthChangeError::Judged),
@@ -101,7 +120,7 @@ async fn commit(context: &PlacementContext, term: Term, change: Change) -> Resul
     }
 }
 
-/// Waits until no proxy uses a version older than `version`.
+/// Waits until no responsive proxy uses a version older than `version`.
 async fn await_propagation(context: &PlacementContext, term: Term, version: u64) {
     let mut followed = context.users.followed.subscribe();
     while let Some(until) = behind(context, term, version) {
@@ -109,12 +128,14 @@ async fn await_propagation(context: &PlacementContext, term: Term, version: u64)
     }
 }
 
-/// Until when some proxy may use an older version than `version`; `None`: none does.
+/// Until when to wait for a proxy that uses an older version than `version`; `None`: there is none.
 pub(crate) fn behind(context: &PlacementContext, term: Term, version: u64) -> Option<Instant> {
-    context.followers(term).behind(version, Instant::now())
+    let (relies_on_proxies, now) = (!context.cluster_version().allows(Gate::Since0_7), Instant::now());
+    let followers = context.followers(term);
+    followers.behind(version, now).max(followers.unknown_until(now).filter(|_| relies_on_proxies))
 }
 
-/// Proxies that do not reach placement would continue to serve everyone.
+/// A proxy that does not reach placement would miss the credential of peer ports, and be locked out.
 async fn proxies_know(context: &PlacementContext, term: Term) -> Result<(), AuthChangeError> {
     let mut followed = context.users.followed.subscribe();
     let until = Instant::now() + WAIT;
@@ -133,7 +154,7 @@ fn non_following_proxy_advice(context: &PlacementContext, term: Term) -> Option<
     let lately = now - HOLD;
     let cut_off = |name: &str| {
         format!(
-            "{name} cannot reach placement, and would keep serving unauthenticated clients: restore its connection or stop it, and try \
+            "{name} cannot reach placement, and would miss the change: restore its connection or stop it, and try \
              again {} seconds later",
             PROXY_DOWN.as_secs()
         )
@@ -157,7 +178,7 @@ fn non_following_proxy_advice(context: &PlacementContext, term: Term) -> Option<
     heard.or_else(|| context.replica.read(unheard))
 }
 
-/// A proxy that was active recently and has not confirmed that it has `version`.
+/// `Gate::Since0_7`: a proxy that was active recently and has not confirmed that it has `version`.
 fn unconfirmed_proxy(context: &PlacementContext, term: Term, version: u64) -> Option<String> {
     let leader_cache = context.leader_cache(term);
     let up = leader_cache.liveness.proxies(Instant::now());
@@ -212,6 +233,7 @@ pub async fn renew_keys(context: &PlacementContext, term: Term) {
             let since = state.users().token_keys().last().map_or(0, |key| key.since_ms);
             state.users().is_enabled() && world::unix_ms().saturating_sub(since) > KEY_LIFE.as_millis() as u64
         });
+        let is_due = is_due && !peer_credential::pins_token_key(context, term);
         if is_due && let Err(why) = commit(context, term, Change::TokenKey(random_key())).await {
             tracing::warn!(?why, "failed to rotate the token signing key; still using the old one");
         }

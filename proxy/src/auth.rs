@@ -9,8 +9,9 @@
 //! 1. With authentication off, a request costs one load of an atomic.
 //! 2. Otherwise the caller is identified by its token, which this proxy can check by itself (`tokens`).
 //! 3. The caller's rights are checked before anything is done. After a read they are checked again if they have changed in the meantime.
-//! 4. The proxy may only decide while placement allows it to (rule A1). After that, requests wait until it may again; serializable reads
-//!    and watches continue with the last known rights, as in etcd. Administrators can still log in, to ask about the state of the cluster.
+//! 4. What this proxy knows may be outdated (rule A1). Frequent requests carry its version, which the sequencer checks
+//!    (`context::permissions`); the others ask placement first. Serializable reads and watches continue with the last known rights, as in
+//!    etcd, until a store knows newer ones (rule A2). Without a leader, administrators can still log in, to ask about the cluster's state.
 //!
 //! This module depends on no service. Rights to leases need their keys, so [`crate::lease::permissions`] checks them.
 
@@ -22,11 +23,13 @@ pub mod watch_authorizer;
 
 mod long_poll;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use braid_auth::{Access, AuthStore, RequestedKeys, RequiredPermissions};
+use braid_common::peer_credential::CredentialTracker;
+use braid_placement_client::PlacementClient;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::frozen_text::USERS_UNKNOWN;
 use braid_proto::key::KeyRange;
@@ -34,10 +37,10 @@ use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_tls::CommonName;
-use braid_world::clocks::{DualClockTime, cycles::CycleRate};
+use braid_world::clocks::MonotonicTime;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::MetadataMap;
@@ -67,11 +70,13 @@ const OFF: u8 = 2;
 /// How recent the rights for checking a request must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RightsAge {
-    /// The current ones.
+    /// The current ones, which placement is asked for.
     Newest,
+    /// Those that this proxy knows, for a request that carries their version, so that the sequencer checks them.
+    Checked,
     /// Those that this proxy knows.
     Known,
-    /// Any, for queries of the cluster's state. Limited tokens count, and before placement has answered, everyone may ask.
+    /// Any, for queries of the cluster's state. Limited tokens count, and before placement has answered, so do the saved users.
     Any,
 }
 
@@ -114,7 +119,7 @@ impl UserCredentials {
         CredentialsRef::new(metadata.as_ref(), common_name).into()
     }
 
-    fn borrowed(&self) -> CredentialsRef<'_> {
+    pub(crate) fn borrowed(&self) -> CredentialsRef<'_> {
         CredentialsRef { token: self.token.as_deref(), common_name: self.common_name.as_ref() }
     }
 }
@@ -129,45 +134,53 @@ impl From<CredentialsRef<'_>> for UserCredentials {
 pub struct Auth {
     gate: AtomicU8,
     state: RwLock<AuthCache>,
-    /// The version of the book, for callers that only check whether it has changed.
+    /// The version of the book. It is set last, so what is decided after reading it is decided by this version or a later one.
     version: AtomicU64,
     /// Notifies of every response from placement, even if nothing has changed.
     heard: watch::Sender<()>,
     /// Notifies when rights may have changed.
     changed: watch::Sender<()>,
-    /// Tracks writes that earlier books have allowed, one sender for each book.
-    older: Mutex<Vec<watch::Sender<()>>>,
+    /// Set before the first response arrives.
+    placement: OnceLock<Arc<PlacementClient>>,
+    /// How many requests [`Self::catch_up`] has begun.
+    catch_ups_begun: AtomicU64,
+    /// The number of the last of them that has succeeded. Locked while one is under way.
+    caught_up: tokio::sync::Mutex<u64>,
     tokens: TokenProvider,
     passwords: Passwords,
 }
 
-#[derive(Default)]
 struct AuthCache {
     store: AuthStore,
-    /// Every write that this book has allowed holds a receiver until it ends.
-    writing: watch::Sender<()>,
-    /// This proxy may make decisions by this book until then.
-    until: Option<DualClockTime>,
-    /// Of the cycle counter.
-    rate: CycleRate,
+    /// `Gate::Since0_7`: stores and sequencers of 0.6.0 do not check the versions that requests carry. Beside them, this proxy may decide
+    /// by this book only until then. `None`: there is no limit.
+    until: Option<MonotonicTime>,
+}
+
+impl Default for AuthCache {
+    fn default() -> Self {
+        Self { store: AuthStore::default(), until: Some(MonotonicTime::default()) }
+    }
 }
 
 impl AuthCache {
     fn decides(&self) -> bool {
-        self.until.is_some_and(|until| !until.is_reached())
+        self.until.is_none_or(|until| MonotonicTime::monotonic() < until)
     }
 }
 
 impl Auth {
-    /// Starts without any knowledge.
+    /// Starts with the saved users, which count only for [`RightsAge::Any`].
     pub fn new(config: &AuthConfig) -> Arc<Self> {
         Arc::new(Self {
             gate: AtomicU8::new(UNHEARD),
-            state: RwLock::default(),
+            state: RwLock::new(AuthCache { store: config.saved_users.clone(), ..AuthCache::default() }),
             version: AtomicU64::new(0),
             heard: watch::Sender::new(()),
             changed: watch::Sender::new(()),
-            older: Mutex::default(),
+            placement: OnceLock::new(),
+            catch_ups_begun: AtomicU64::new(0),
+            caught_up: tokio::sync::Mutex::default(),
             tokens: TokenProvider::new(config),
             passwords: Passwords::new(config.bcrypt_cost),
         })
@@ -206,13 +219,16 @@ impl Auth {
         shown: CredentialsRef<'_>,
         rights: RightsAge,
     ) -> Option<Result<Caller, Status>> {
+        if rights == RightsAge::Newest {
+            return None;
+        }
         let gate = self.gate.load(Ordering::Acquire);
         if gate != ON {
             // Not read again: this proxy may learn at this moment that authentication is on.
-            return (gate == OFF || rights == RightsAge::Any).then_some(Ok(Caller::ANYBODY));
+            return (gate == OFF).then_some(Ok(Caller::ANYBODY));
         }
         let state = self.state.read();
-        if rights == RightsAge::Newest && !state.decides() {
+        if rights == RightsAge::Checked && !state.decides() {
             return None;
         }
         match self.name_in(&state, shown, rights) {
@@ -280,6 +296,14 @@ impl Auth {
     /// # Errors
     /// Placement did not answer in time.
     pub async fn heard(&self, rights: RightsAge, timeouts: Timeouts) -> Result<(), Status> {
+        if rights == RightsAge::Newest {
+            // Boxed, because the frequent requests do not need it.
+            return Box::pin(self.catch_up(timeouts)).await;
+        }
+        self.wait_until_known(rights, timeouts).await
+    }
+
+    async fn wait_until_known(&self, rights: RightsAge, timeouts: Timeouts) -> Result<(), Status> {
         if self.knows(rights) {
             return Ok(());
         }
@@ -293,15 +317,16 @@ impl Auth {
         Ok(())
     }
 
-    /// Waits briefly until any rights are known.
+    /// Waits briefly until any rights are known. After that, saved users will do.
     pub(crate) async fn wait_until_loaded(&self) -> Result<(), Status> {
         let heard = self.heard(RightsAge::Known, Timeouts::within(FIRST_USERS_TIMEOUT)).await;
-        heard.map_err(|_| Status::unavailable(USERS_UNKNOWN))
+        if heard.is_ok() || self.read(AuthStore::is_enabled) { Ok(()) } else { Err(Status::unavailable(USERS_UNKNOWN)) }
     }
 
     /// Whether the known rights are as recent as `rights` demands.
     pub(crate) fn knows(&self, rights: RightsAge) -> bool {
         match self.gate.load(Ordering::Acquire) {
+            _ if rights == RightsAge::Newest => false,
             OFF => true,
             _ if rights == RightsAge::Any => true,
             ON => rights == RightsAge::Known || self.state.read().decides(),
@@ -313,9 +338,20 @@ impl Auth {
     fn name(&self, credentials: &UserCredentials, rights: RightsAge) -> Result<Option<Arc<str>>, IdentifyError> {
         match self.gate.load(Ordering::Acquire) {
             ON => self.name_in(&self.state.read(), credentials.borrowed(), rights).map(Some),
-            gate if gate == OFF || rights == RightsAge::Any => Ok(None),
+            OFF => Ok(None),
+            _ if rights == RightsAge::Any => self.name_by_saved_users(credentials),
             _ => Err(IdentifyError::UsersUnknown),
         }
+    }
+
+    /// The same before placement has answered. Everyone may ask only if nothing says that authentication is enabled.
+    fn name_by_saved_users(&self, credentials: &UserCredentials) -> Result<Option<Arc<str>>, IdentifyError> {
+        let state = self.state.read();
+        if state.store.is_enabled() {
+            return self.name_in(&state, credentials.borrowed(), RightsAge::Any).map(Some);
+        }
+        let was_enabled_since = CredentialTracker::of_process().is_some_and(CredentialTracker::is_required);
+        if was_enabled_since { Err(IdentifyError::Nobody) } else { Ok(None) }
     }
 
     fn name_in(
@@ -378,21 +414,13 @@ struct AuthenticatedUser {
     name: Arc<str>,
 }
 
-/// What a caller was allowed to do. It is checked again if rights change before the request is done. Keep it until then, because a change
-/// of rights waits for running writes.
-#[must_use = "a change of rights waits for a write only while this is kept"]
+/// What a caller was allowed to do. It is checked again if rights change before the request is done.
 pub struct AllowedRequest(Option<Box<GrantedAccess>>);
 
 struct GrantedAccess {
     known: AuthenticatedUser,
     needs: RequiredPermissions,
     version: u64,
-    writing: Option<AuthWriteGuard>,
-}
-
-/// A write in progress. See [`Caller::begin_write`].
-pub struct AuthWriteGuard {
-    _listens: watch::Receiver<()>,
 }
 
 impl Caller {
@@ -409,17 +437,9 @@ impl Caller {
     ) -> Result<AllowedRequest, Status> {
         let Some(known) = &self.0 else { return Ok(AllowedRequest(None)) };
         let needs = needs()?;
-        let writing =
-            needs.ranges.iter().any(|(access, _)| *access == Access::Write).then(|| self.begin_write()).flatten();
         let version = known.auth.version();
         known.auth.may(&known.name, &needs.ranges).inspect_err(|_| audit::denied(&needs.ranges))?;
-        Ok(AllowedRequest(Some(Box::new(GrantedAccess { known: known.clone(), needs, version, writing }))))
-    }
-
-    /// Call this before checking the caller's rights, and keep the result until the write is done. A change of rights waits for it.
-    pub fn begin_write(&self) -> Option<AuthWriteGuard> {
-        let known = self.0.as_ref()?;
-        Some(AuthWriteGuard { _listens: known.auth.state.read().writing.subscribe() })
+        Ok(AllowedRequest(Some(Box::new(GrantedAccess { known: known.clone(), needs, version }))))
     }
 
     /// Fails unless the caller may run `braid admin`.
@@ -500,8 +520,8 @@ impl AllowedRequest {
     /// # Errors
     /// Permission is denied.
     pub fn recheck(&self) -> Result<(), Status> {
-        let Some(GrantedAccess { known, needs, version, writing }) = self.0.as_deref() else { return Ok(()) };
-        if writing.is_some() || known.auth.version() == *version {
+        let Some(GrantedAccess { known, needs, version }) = self.0.as_deref() else { return Ok(()) };
+        if known.auth.version() == *version || needs.ranges.iter().any(|(access, _)| *access == Access::Write) {
             return Ok(());
         }
         known.auth.may(&known.name, &needs.ranges).inspect_err(|_| audit::denied(&needs.ranges)).map_err(Status::from)

@@ -47,7 +47,7 @@ use crate::context::admit::CallDemand;
 use crate::in_flight::too_many;
 use crate::store_response::unexpected;
 use keep_alive::KeepAlives;
-use keep_alive_auth::AuthorizedKeepAlives;
+use keep_alive_auth::{AuthorizedKeepAlives, KeepAliveCaller};
 
 pub struct LeaseService {
     context: Arc<ProxyContext>,
@@ -58,6 +58,40 @@ impl LeaseService {
     /// Creates the service. Its streams end when `stopped` becomes true.
     pub fn new(context: Arc<ProxyContext>, stopped: watch::Receiver<bool>) -> Self {
         Self { context, stopped }
+    }
+
+    async fn try_grant(
+        &self,
+        request: &Request<LeaseGrantRequest>,
+        timeouts: Timeouts,
+    ) -> Result<LeaseGrantResponse, Status> {
+        self.context.caller(request, RightsAge::Checked, timeouts).await?;
+        let _changing = self.context.may_change(|| true, timeouts).await?;
+        grant::grant(&self.context, *request.get_ref(), timeouts).await
+    }
+
+    async fn try_time_to_live(
+        &self,
+        request: &Request<LeaseTimeToLiveRequest>,
+        timeouts: Timeouts,
+    ) -> Result<LeaseTimeToLiveResponse, Status> {
+        let caller = self.context.caller(request, RightsAge::Checked, timeouts).await?;
+        let reading = timeouts.reading(request.metadata());
+        self.context.may_read(Some(timeouts)).await?;
+        let LeaseTimeToLiveRequest { id, keys } = *request.get_ref();
+        let state = state(&self.context, id, false, timeouts).await?;
+        // The lease's region only knows the revisions that it was involved in; other regions may have returned newer ones (rule R5).
+        let header = self.context.header(read_revision::take(&self.context.sequencer, timeouts).await?.revision);
+        if state.granted_ttl == 0 {
+            return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, granted_ttl: 0, keys: Vec::new() });
+        }
+        let LeaseStateResponse { granted_ttl, ttl, ranges, .. } = state;
+        let keys = match keys {
+            true => keys::of_lease(&self.context, id, ranges, &[], reading).await?,
+            false => Vec::new(),
+        };
+        caller.may_all(Access::Read, keys.iter().map(|key| &key[..]))?;
+        Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
     }
 }
 
@@ -70,13 +104,10 @@ impl Lease for LeaseService {
         mut request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let admitted = self.context.admit(&mut request, CallDemand::of(CallClass::Write)).await?;
-        let timeouts = admitted.timeouts;
-        self.context.caller(&request, RightsAge::Newest, timeouts).await?;
-        let _changing = self.context.may_change(|| true, timeouts).await?;
-        grant::grant(&self.context, request.into_inner(), timeouts)
-            .await
-            .inspect(|_| admitted.finish())
-            .map(Response::new)
+        let attempt = |timeouts| self.try_grant(&request, timeouts);
+        let granted = self.context.with_permissions(RightsAge::Checked, admitted.timeouts, attempt).await?;
+        admitted.finish();
+        Ok(Response::new(granted))
     }
 
     async fn lease_revoke(
@@ -87,7 +118,6 @@ impl Lease for LeaseService {
         let timeouts = admitted.timeouts.reporting_lost_regions();
         let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
         audit::with(|record| _ = record.text("lease", format!("{:016x}", request.get_ref().id)));
-        let _writing = caller.begin_write();
         let reading = timeouts.reading(request.metadata());
         permissions::may_all(&self.context, &caller, Access::Write, &[request.get_ref().id], reading).await?;
         let timeouts = Timeouts { deadline: reading.renewed().deadline, ..timeouts };
@@ -110,9 +140,16 @@ impl Lease for LeaseService {
         }
         self.context.may_read(None).await?;
         let ticket = self.context.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
-        let credentials = UserCredentials::of(&request);
-        let requests = AuthorizedKeepAlives::new(request.into_inner(), Arc::clone(&self.context), credentials);
-        Ok(Response::new(keep_alive::open(&self.context, requests, require_leader, self.stopped.clone(), ticket)))
+        let caller = KeepAliveCaller::new(Arc::clone(&self.context), UserCredentials::of(&request));
+        let requests = AuthorizedKeepAlives::new(request.into_inner(), Arc::clone(&caller));
+        Ok(Response::new(keep_alive::open(
+            &self.context,
+            requests,
+            caller,
+            require_leader,
+            self.stopped.clone(),
+            ticket,
+        )))
     }
 
     async fn lease_time_to_live(
@@ -122,31 +159,10 @@ impl Lease for LeaseService {
         let class = if request.get_ref().keys { CallClass::Scan } else { CallClass::Get };
         let admitted = self.context.admit(&mut request, CallDemand::of(class)).await?;
         let timeouts = admitted.timeouts.reporting_lost_regions();
-        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
-        let reading = timeouts.reading(request.metadata());
-        self.context.may_read(Some(timeouts)).await?;
-        let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let state = state(&self.context, id, false, timeouts).await?;
-        // The lease's region only knows the revisions that it was involved in; other regions may have returned newer ones (rule R5).
-        let header = self.context.header(read_revision::take(&self.context.sequencer, timeouts).await?.revision);
-        if state.granted_ttl == 0 {
-            admitted.finish();
-            return Ok(Response::new(LeaseTimeToLiveResponse {
-                header,
-                id,
-                ttl: -1,
-                granted_ttl: 0,
-                keys: Vec::new(),
-            }));
-        }
-        let LeaseStateResponse { granted_ttl, ttl, ranges, .. } = state;
-        let keys = match keys {
-            true => keys::of_lease(&self.context, id, ranges, &[], reading).await?,
-            false => Vec::new(),
-        };
-        caller.may_all(Access::Read, keys.iter().map(|key| &key[..]))?;
+        let attempt = |timeouts| self.try_time_to_live(&request, timeouts);
+        let response = self.context.with_permissions(RightsAge::Checked, timeouts, attempt).await?;
         admitted.finish();
-        Ok(Response::new(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys }))
+        Ok(Response::new(response))
     }
 
     async fn lease_leases(

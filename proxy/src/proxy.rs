@@ -122,6 +122,7 @@ impl Proxy {
             context.config.watch_shards,
             &context.regions,
             &context.sequencer,
+            &context.auth,
             context.config.cluster_id,
         );
         let source = Arc::clone(&watches);

@@ -1,5 +1,6 @@
 //! How proxies and placement reach this store's regions: in the same process, or over gRPC.
 
+mod auth_check;
 mod batch_get;
 mod connection;
 mod coordinator;
@@ -82,10 +83,14 @@ impl LocalRegions {
     }
 
     fn serve(&self, region: Option<Arc<RegionPeer>>, request: RegionRequest) -> BoxFuture<RegionResponse> {
+        auth_check::serve(&self.regions.context().sequencer, request, |request| self.dispatch(region, request))
+    }
+
+    fn dispatch(&self, region: Option<Arc<RegionPeer>>, request: RegionRequest) -> BoxFuture<RegionResponse> {
         let Some(region) = region else {
             return ready(refusal(self.regions.missing(RegionId(request.region_id))));
         };
-        let epoch = request.epoch.unwrap_or_default();
+        let (epoch, auth_version) = (request.epoch.unwrap_or_default(), request.auth_version);
         let timeout = Duration::from_millis(request.timeout_ms.into());
         if let Some(op) = &request.op {
             if is_leader_view_stale(&region) && !rule(op).any_replica {
@@ -101,9 +106,9 @@ impl LocalRegions {
             Some(region_request::Op::Read(read)) => {
                 Box::pin(trace::with_phases(move || read::read(region, read, epoch, timeout)))
             }
-            Some(region_request::Op::Put(put)) => write(region, epoch, timeout, EvalRequest::Put(put)),
+            Some(region_request::Op::Put(put)) => write(region, epoch, timeout, auth_version, EvalRequest::Put(put)),
             Some(region_request::Op::DeleteRange(delete)) => {
-                write(region, epoch, timeout, EvalRequest::DeleteRange(delete))
+                write(region, epoch, timeout, auth_version, EvalRequest::DeleteRange(delete))
             }
             Some(region_request::Op::Txn(txn)) if !txn_writes(&txn) => {
                 Box::pin(trace::with_phases(move || read::txn(region, txn, epoch, timeout)))
@@ -111,8 +116,10 @@ impl LocalRegions {
             Some(region_request::Op::Txn(txn)) => {
                 let request = EvalRequest::Txn(txn);
                 match request.needs_key_counts() {
-                    true => once_counted(region, timeout, move |region| write(region, epoch, timeout, request)),
-                    false => write(region, epoch, timeout, request),
+                    true => once_counted(region, timeout, move |region| {
+                        write(region, epoch, timeout, auth_version, request)
+                    }),
+                    false => write(region, epoch, timeout, auth_version, request),
                 }
             }
             Some(region_request::Op::Lock(lock)) if lock.reads.iter().any(|read| read.count_only) => {
@@ -124,12 +131,13 @@ impl LocalRegions {
                     region,
                     epoch,
                     timeout,
+                    auth_version,
                     Box::new(LastAgentTxn::new(txn.unwrap_or_default(), *sent)),
                 )
             }
             Some(region_request::Op::Decide(decide)) => {
                 let span_ok = decide.shares.first().is_some_and(|own| holds(&region, &own.key));
-                submit_command(&region, epoch, Command::Decide(decide), span_ok)
+                submit_authorized(&region, epoch, auth_version, Command::Decide(decide), span_ok)
             }
             Some(region_request::Op::Release(release)) => {
                 let all = || Command::Release(release.txn.unwrap_or_default());
@@ -164,7 +172,7 @@ impl LocalRegions {
                     true => LeaseCommand::Grant { id, ttl },
                     false => LeaseCommand::Restore { id, ttl, ranges },
                 };
-                submit_lease_command(&region, epoch, id, command)
+                submit_authorized(&region, epoch, auth_version, command.into(), holds(&region, &lease_key(id)))
             }
             Some(region_request::Op::RevokeLease(revoke)) => {
                 let response = submit_lease_command(&region, epoch, revoke.id, LeaseCommand::Revoke(revoke.id));
@@ -249,9 +257,9 @@ fn awaited_by(request: &RegionRequest) -> Option<AwaitedLeader> {
     })
 }
 
-/// Whether the peer cannot tell who leads, because its raft worker hangs and it has no leader lease (rule V2).
+/// Whether the peer cannot tell who leads, because its raft worker hangs and it has not heard from a quorum (rule V2).
 fn is_leader_view_stale(region: &RegionPeer) -> bool {
-    region.context().log_hangs.load(Ordering::Relaxed) && !region.handle().lease(region.handle().term())
+    region.context().log_hangs.load(Ordering::Relaxed) && !region.handle().has_quorum(region.handle().term())
 }
 
 /// Calls `serve` once the region's counts are built. The region evaluates one request after the other, and a scan of all its keys would
@@ -296,7 +304,7 @@ fn lock_throttled(
     mut lock: LockRequest,
 ) -> BoxFuture<RegionResponse> {
     // A leader that may have lost its quorum should not attract a decision, whose outcome would be unknown to the client.
-    lock.early = lock.early && region.handle().lease(region.handle().term());
+    lock.early = lock.early && region.handle().has_quorum(region.handle().term());
     lock.timeout_ms = timeout.as_millis() as u32;
     let key_ranges = lock.ranges.iter().map(|range| (&range.start, &range.end));
     let reads = lock.reads.iter().map(|read| (&read.start, &read.end));
@@ -317,18 +325,19 @@ fn decide_as_last_agent(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
+    auth_version: Option<u64>,
     decision: Box<LastAgentTxn>,
 ) -> BoxFuture<RegionResponse> {
     let term = region.handle().term();
-    if region.handle().lease(term) || !region.leads() {
-        return decide_throttled(region, epoch, timeout, decision);
+    if region.handle().has_quorum(term) || !region.leads() {
+        return decide_throttled(region, epoch, timeout, auth_version, decision);
     }
     // If this leader has lost its quorum, the outcome would be unknown, and the other regions would stay locked.
     Box::pin(async move {
         let confirmed = region.response_if_leader(term, epoch, LastAgentTxn::OVER).await;
         match confirmed.result {
             Some(region_response::Result::Refusal(_)) => confirmed,
-            _ => decide_throttled(region, epoch, timeout, decision).await,
+            _ => decide_throttled(region, epoch, timeout, auth_version, decision).await,
         }
     })
 }
@@ -337,6 +346,7 @@ fn decide_throttled(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
+    auth_version: Option<u64>,
     decision: Box<LastAgentTxn>,
 ) -> BoxFuture<RegionResponse> {
     once_cached(
@@ -349,7 +359,7 @@ fn decide_throttled(
             throttled(region, turn, move |region, reply| {
                 let range = region.handle().region().range();
                 let span_ok = decision.accesses.iter().all(|(span, _)| range.contains_range(span));
-                region.submit(Command::LastAgent(decision), epoch, span_ok, reply);
+                region.submit_authorized(Command::LastAgent(decision), epoch, span_ok, auth_version, reply);
             })
         },
     )
@@ -359,10 +369,11 @@ fn write(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
+    auth_version: Option<u64>,
     request: EvalRequest,
 ) -> BoxFuture<RegionResponse> {
     once_cached(region, timeout, request, spans_of, move |region, left, request| {
-        write_throttled(region, epoch, left, request)
+        write_throttled(region, epoch, left, auth_version, request)
     })
 }
 
@@ -388,6 +399,7 @@ fn write_throttled(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
+    auth_version: Option<u64>,
     request: EvalRequest,
 ) -> BoxFuture<RegionResponse> {
     let turn = region.context().flow.admit(timeout, || added_bytes(&request));
@@ -398,7 +410,7 @@ fn write_throttled(
             EvalRequest::DeleteRange(delete) => range.contains_range(&KeyRange::user(&delete.key, &delete.range_end)),
             EvalRequest::Txn(txn) => txn_within(txn, &range),
         };
-        region.submit(Command::Evaluate(request), epoch, span_ok, reply);
+        region.submit_authorized(Command::Evaluate(request), epoch, span_ok, auth_version, reply);
     })
 }
 
@@ -441,8 +453,19 @@ fn submit_command(
     command: Command,
     span_ok: bool,
 ) -> BoxFuture<RegionResponse> {
+    submit_authorized(region, epoch, None, command, span_ok)
+}
+
+/// See [`RegionPeer::submit_authorized`].
+fn submit_authorized(
+    region: &RegionPeer,
+    epoch: RegionEpoch,
+    auth_version: Option<u64>,
+    command: Command,
+    span_ok: bool,
+) -> BoxFuture<RegionResponse> {
     let (reply, response) = oneshot::channel();
-    region.submit(command, epoch, span_ok, reply);
+    region.submit_authorized(command, epoch, span_ok, auth_version, reply);
     Box::pin(async move { response.await.unwrap_or_else(|_| refusal(outcome_unknown())) })
 }
 

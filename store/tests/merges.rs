@@ -68,7 +68,8 @@ async fn ask_as_it_was(world: &ClusterHandle, store: u64, region_id: u64, key: &
     let range = braid_proto::etcd::etcdserverpb::RangeRequest { key: clients::text(key), ..Default::default() };
     let read = braid_proto::pb::ReadRequest { range: Some(range), ..Default::default() };
     let op = Some(region_request::Op::Read(read));
-    let request = RegionRequest { region_id, epoch: Some(EPOCH), timeout_ms: 5_000, holds_locks: false, op };
+    let request =
+        RegionRequest { region_id, epoch: Some(EPOCH), timeout_ms: 5_000, holds_locks: false, auth_version: None, op };
     let link = Link { from: CLIENT, to: store, faults: Arc::clone(&world.faults) };
     match braid_proto::service::RegionService::call(&link, request).await.result {
         Some(region_response::Result::Refusal(Refusal { reason })) => reason,
@@ -438,7 +439,14 @@ async fn frozen_source_reports_finished_txn_only_to_target() {
             OutcomeRequest { txn: Some(TxnId { high: 1, low: 1 }), region_id, region_version, ..Default::default() };
         let frozen = Some(RegionEpoch { version: EPOCH.version + 1, ..EPOCH });
         let op = Some(region_request::Op::Outcome(question));
-        let request = RegionRequest { region_id: 2, epoch: frozen, timeout_ms: 5_000, holds_locks: false, op };
+        let request = RegionRequest {
+            region_id: 2,
+            epoch: frozen,
+            timeout_ms: 5_000,
+            holds_locks: false,
+            auth_version: None,
+            op,
+        };
         let mut is_told = false;
         for to in 1..=3 {
             let link = Link { from: CLIENT, to, faults: Arc::clone(&world.faults) };

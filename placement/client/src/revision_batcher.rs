@@ -16,7 +16,9 @@
 //! 5. At its deadline, a request is given up: its callers learn that they certainly have no number, the next request gets the next `seq`,
 //!    and a late answer is ignored (N6). Callers that have waited too long behind it get an error, too. No number was requested for them,
 //!    so they leave no hole.
-//! 6. Numbers that a sequencer may have assigned, and that have not arrived, are added up for [`RevisionBatcher::take_lost`].
+//! 6. If the sequencer refuses because permissions have changed, the callers that older ones have authorised get no number (rule A1). The
+//!    others are first in the next request.
+//! 7. Numbers that a sequencer may have assigned, and that have not arrived, are added up for [`RevisionBatcher::take_lost`].
 //!
 //! It has no clock and no connections; the shell provides both.
 
@@ -49,7 +51,8 @@ pub struct RevisionBlock {
     pub count: u32,
     /// Newest compacted revision; 0: none.
     pub compacted: i64,
-    pub auth_revision: u64,
+    /// The current version of users and roles.
+    pub auth_version: u64,
 }
 
 /// Why a caller gets no number. Either none was assigned, or it will never be used.
@@ -61,6 +64,9 @@ pub enum RevisionRequestError {
     /// Too many requests are waiting, or this one asks for too many numbers.
     #[error("too many requests are waiting for the sequencer")]
     Overloaded,
+    /// Users or roles have changed since one of the caller's writes was authorised.
+    #[error("users or roles have changed")]
+    OutdatedAuth,
     #[error("the process is stopping")]
     Stopped,
 }
@@ -70,6 +76,8 @@ pub enum RevisionRequestError {
 pub enum ResponseOutcome<D> {
     /// These callers get their blocks, in this order.
     Assigned(Vec<(D, RevisionBlock)>),
+    /// Outdated permissions have authorised these callers, so they get no number. The others wait for the next request.
+    OutdatedAuth(Vec<D>),
     /// Ask again: the leader at this address, if it is not empty.
     NotLeader(String),
     /// Ask again after a moment.
@@ -102,6 +110,8 @@ struct RevisionWaiter<D> {
     count: u32,
     /// Its numbers must be greater than this.
     above: i64,
+    /// The oldest version of users and roles that has authorised one of its writes.
+    auth_version: Option<u64>,
     done: D,
     arrived: Instant,
 }
@@ -111,6 +121,8 @@ struct OutstandingBatch<D> {
     seq: u64,
     count: u32,
     above: i64,
+    /// The oldest of its callers' versions.
+    auth_version: Option<u64>,
     deadline: Instant,
     callers: Vec<RevisionWaiter<D>>,
     possible_holes: PossibleHoles,
@@ -176,12 +188,19 @@ impl<D> RevisionBatcher<D> {
 
     /// Queues a request for numbers greater than `above`, which may not have been assigned yet; 0 means the next ones. Requests that are
     /// sent together with it get greater ones, too. Returns `done` if too many requests are waiting, or if `count` is more than one answer
-    /// can have.
-    pub fn request(&mut self, above: i64, count: u32, done: D, now: Instant) -> Result<(), D> {
+    /// can have. The caller gets no number if its `auth_version` is outdated.
+    pub fn request(
+        &mut self,
+        above: i64,
+        count: u32,
+        auth_version: Option<u64>,
+        done: D,
+        now: Instant,
+    ) -> Result<(), D> {
         if self.waiting.len() >= WAITING_MAX || count > COUNT_MAX {
             return Err(done);
         }
-        self.waiting.push_back(RevisionWaiter { count, above, done, arrived: now });
+        self.waiting.push_back(RevisionWaiter { count, above, auth_version, done, arrived: now });
         Ok(())
     }
 
@@ -213,6 +232,7 @@ impl<D> RevisionBatcher<D> {
             seq: self.seq,
             count,
             above,
+            auth_version: callers.iter().filter_map(|caller| caller.auth_version).min(),
             deadline,
             callers,
             possible_holes: PossibleHoles::default(),
@@ -232,6 +252,8 @@ impl<D> RevisionBatcher<D> {
             heard_revision: self.seen_revision,
             cluster_id: self.cluster_id,
             above: outstanding.above,
+            auth_version: outstanding.auth_version,
+            support: None,
         })
     }
 
@@ -252,6 +274,7 @@ impl<D> RevisionBatcher<D> {
             Some(Refusal::Busy(_)) => ResponseOutcome::Busy,
             Some(Refusal::Behind(why)) => ResponseOutcome::Behind(why.clone()),
             Some(Refusal::Stale(why)) => ResponseOutcome::Stale(why.clone()),
+            Some(Refusal::OutdatedAuth(current)) => return self.on_outdated_auth(outstanding, *current),
             // From a sequencer that was replaced, as this client already knows, or a block of another size.
             None if answer.epoch < self.seen_epoch
                 || answer.base < self.seen_revision
@@ -276,6 +299,15 @@ impl<D> RevisionBatcher<D> {
         };
         self.outstanding = Some(outstanding);
         answered
+    }
+
+    /// The sequencer has assigned nothing for `refused`, because users and roles have the `current` version.
+    fn on_outdated_auth(&mut self, refused: OutstandingBatch<D>, current: u64) -> ResponseOutcome<D> {
+        self.lost += u64::from(refused.count) * refused.possible_holes.all();
+        let is_outdated = |caller: &RevisionWaiter<D>| caller.auth_version.is_some_and(|version| version < current);
+        let (outdated, others): (Vec<_>, Vec<_>) = refused.callers.into_iter().partition(is_outdated);
+        others.into_iter().rev().for_each(|caller| self.waiting.push_front(caller));
+        ResponseOutcome::OutdatedAuth(outdated.into_iter().map(|caller| caller.done).collect())
     }
 
     /// The outstanding request may have reached a sequencer, and its answer will not arrive.
@@ -316,7 +348,7 @@ fn split_block<D>(callers: Vec<RevisionWaiter<D>>, answer: &NumberResponse) -> V
             base,
             count: caller.count,
             compacted: answer.compacted,
-            auth_revision: answer.auth_revision,
+            auth_version: answer.auth_version,
         };
         base += i64::from(caller.count);
         (caller.done, block)

@@ -1,7 +1,7 @@
 //! The shell around [`crate::revision_batcher`]: local calls, one stream to the leader, deadlines.
 //!
 //! ```text
-//!  caller ── request ──► RevisionBatcher ──┬── no driver, and the local sequencer leads: the caller drives, on its own thread
+//!  caller ── request ──► RevisionBatcher ──┬── no driver, and the local sequencer answers at once: the caller drives, on its own thread
 //!                                          ├── no driver otherwise: the task drives, with the local sequencer or the stream to the leader
 //!                                          └── there is a driver: it will find the request in the queue
 //! ```
@@ -24,6 +24,7 @@ use braid_proto::pb::sequencer_client::SequencerClient;
 use braid_proto::pb::{NumberRequest, NumberResponse, number_response::Refusal};
 use braid_proto::service::InProcessSequencer;
 use braid_world::backoff::Backoff;
+use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
@@ -72,8 +73,8 @@ impl RevisionClientConfig {
 pub struct RevisionClient {
     state: Mutex<RevisionClientState>,
     local: Option<Arc<dyn InProcessSequencer>>,
-    /// Whether the local sequencer led when it was last asked.
-    local_leads: AtomicBool,
+    /// Whether the local sequencer led when it was last asked, and had no other member to ask.
+    is_local_prompt: AtomicBool,
     /// See [`Self::term`].
     term: AtomicU64,
     /// Raised only by [`Self::raise_max_seen`], the epoch first.
@@ -81,6 +82,8 @@ pub struct RevisionClient {
     seen_revision: AtomicI64,
     /// Newest compacted revision in any answer.
     compacted: AtomicI64,
+    /// See [`Self::auth_version`].
+    auth_version: AtomicU64,
     /// Wakes the task when it has to drive.
     work: Notify,
     stop: watch::Sender<bool>,
@@ -137,12 +140,13 @@ impl RevisionClient {
                 response_count: 0,
                 hint: String::new(),
             }),
-            local_leads: AtomicBool::new(local.is_some()),
+            is_local_prompt: AtomicBool::new(local.is_some()),
             local,
             term: AtomicU64::new(0),
             seen_epoch: AtomicU64::new(0),
             seen_revision: AtomicI64::new(0),
             compacted: AtomicI64::new(0),
+            auth_version: AtomicU64::new(0),
             work: Notify::new(),
             stop: watch::Sender::new(false),
             config,
@@ -161,27 +165,29 @@ impl RevisionClient {
 
     /// The same, for revisions greater than `above`, which may not have been assigned yet. The revisions that this skips are never used.
     pub fn request_above(&self, above: i64, count: u32, done: RevisionCallback) {
-        self.request_each(above, [(count, done)]);
+        self.request_each(above, [(count, None, done)]);
     }
 
-    /// [`Self::request`] for several callers, which share one request to the sequencer.
-    pub fn request_all(&self, callers: Vec<(u32, RevisionCallback)>) {
+    /// [`Self::request`] for several callers, which share one request to the sequencer. A caller may name the oldest version of users and
+    /// roles that has authorised one of its writes. If that is outdated, it gets no number (rule A1).
+    pub fn request_all(&self, callers: Vec<(u32, Option<u64>, RevisionCallback)>) {
         self.request_each(0, callers);
     }
 
-    fn request_each(&self, above: i64, callers: impl IntoIterator<Item = (u32, RevisionCallback)>) {
+    fn request_each(&self, above: i64, callers: impl IntoIterator<Item = (u32, Option<u64>, RevisionCallback)>) {
         let mut state = self.state.lock();
         let (now, mut refused, mut any_waits) = (Instant::now(), Vec::new(), false);
-        for (count, done) in callers {
+        for (count, auth_version, done) in callers {
             if state.stopped {
                 refused.push((done, RevisionRequestError::Stopped));
-            } else if let Err(done) = state.core.request(above, count, done, now) {
+            } else if let Err(done) = state.core.request(above, count, auth_version, done, now) {
                 refused.push((done, RevisionRequestError::Overloaded));
             } else {
                 any_waits = true;
             }
         }
-        let next = if self.local_leads.load(Ordering::Relaxed) { RequestDriver::Caller } else { RequestDriver::Task };
+        let next =
+            if self.is_local_prompt.load(Ordering::Relaxed) { RequestDriver::Caller } else { RequestDriver::Task };
         let next = (any_waits && state.driver == RequestDriver::Nobody).then_some(next);
         state.driver = next.unwrap_or(state.driver);
         drop(state);
@@ -235,6 +241,25 @@ impl RevisionClient {
         self.compacted.load(Ordering::Acquire)
     }
 
+    /// The version of users and roles by the sequencer's last answer, or a newer one that was heard of since. A recovery may lower it.
+    pub fn auth_version(&self) -> u64 {
+        self.auth_version.load(Ordering::Acquire)
+    }
+
+    /// Records a version of users and roles that another process knows.
+    pub fn observe_auth_version(&self, version: u64) {
+        if version > self.auth_version() {
+            self.auth_version.fetch_max(version, Ordering::AcqRel);
+        }
+    }
+
+    /// Makes sure that an answer of the sequencer will soon correct [`Self::auth_version`], if a recovery has lost that version.
+    pub fn refresh_auth_version(&self) {
+        if !self.progress().1 {
+            self.request(0, Box::new(drop));
+        }
+    }
+
     /// How many requests a sequencer has answered, and whether one is waiting now.
     pub fn progress(&self) -> (u64, bool) {
         let state = self.state.lock();
@@ -246,7 +271,8 @@ impl RevisionClient {
         self.stop.send_replace(true);
     }
 
-    /// Serves the queue on the caller's thread while the local sequencer answers.
+    /// Serves the queue on the caller's thread while the local sequencer answers at once. Otherwise the task repeats the request
+    /// (rule N5).
     fn drive_locally(&self) {
         // When dropped, it hands the queue over to the task, even if the local sequencer panics.
         let driver_guard = DriverGuard(self);
@@ -254,9 +280,10 @@ impl RevisionClient {
             let Some(next) = self.next() else { return driver_guard.disarm() };
             time_out(next.expired, "");
             let Some(request) = next.request else { continue };
-            let Some(answer) = self.send_local(&request) else { return };
+            let Some(answer) = self.send_local(&request).now_or_never().flatten() else { return };
             match self.on_response(&answer) {
                 ResponseOutcome::Assigned(blocks) => deliver_blocks(blocks),
+                ResponseOutcome::OutdatedAuth(callers) => reject_outdated(callers),
                 _ => return,
             }
         }
@@ -279,8 +306,15 @@ impl RevisionClient {
     }
 
     /// The local sequencer's answer, or `None` if it does not lead. Any other refusal is an answer.
-    fn send_local(&self, request: &NumberRequest) -> Option<NumberResponse> {
-        let answer = self.local.as_ref()?.assign_revisions(request);
+    async fn send_local(&self, request: &NumberRequest) -> Option<NumberResponse> {
+        let mut response = self.local.as_ref()?.assign_revisions(request);
+        let (answer, is_prompt) = match (&mut response).now_or_never() {
+            Some(answer) => (answer, true),
+            None => {
+                self.is_local_prompt.store(false, Ordering::Relaxed);
+                (response.await, false)
+            }
+        };
         let leads = match &answer.refusal {
             Some(Refusal::NotLeader(leader)) => {
                 // A member that is cut off, or whose disk hangs, keeps naming an old leader. That must not undo what others have said.
@@ -295,7 +329,7 @@ impl RevisionClient {
             }
             _ => true,
         };
-        self.local_leads.store(leads, Ordering::Relaxed);
+        self.is_local_prompt.store(leads && is_prompt, Ordering::Relaxed);
         leads.then_some(answer)
     }
 
@@ -303,6 +337,9 @@ impl RevisionClient {
     fn on_response(&self, answer: &NumberResponse) -> ResponseOutcome<RevisionCallback> {
         self.counting_holes(|state| {
             let answered = state.core.on_response(answer);
+            if matches!(answered, ResponseOutcome::Assigned(_) | ResponseOutcome::OutdatedAuth(_)) {
+                self.auth_version.store(answer.auth_version, Ordering::Release);
+            }
             if matches!(answered, ResponseOutcome::Assigned(_)) {
                 state.response_count += 1;
                 self.term.store(answer.term, Ordering::Release);
@@ -354,7 +391,7 @@ impl RevisionClient {
                 if let Some(request) = next.request {
                     self.serve(request, stream).await;
                 }
-                // Local answers never wait, so without this the thread's other tasks would not run.
+                // Local answers may never wait, so without this the thread's other tasks would not run.
                 tokio::task::consume_budget().await;
             }
         }
@@ -396,6 +433,10 @@ impl RevisionClient {
             Ok(answer) => match self.on_response(&answer) {
                 ResponseOutcome::Assigned(blocks) => {
                     deliver_blocks(blocks);
+                    return SequencerAttempt::Ended;
+                }
+                ResponseOutcome::OutdatedAuth(callers) => {
+                    reject_outdated(callers);
                     return SequencerAttempt::Ended;
                 }
                 // The request was given up because the client has stopped.
@@ -467,9 +508,12 @@ impl RevisionClient {
     ) -> Result<NumberResponse, String> {
         let relay_routes = self.placement.relay_routes();
         stream.take_if(|open| open.via != relay_routes.via(&open.member));
-        if stream.is_none()
-            && let Some(answer) = self.send_local(request)
+        // Read after all callers of the request have arrived (rule N3). A member that supports no other one may lead itself.
+        let support = self.local.as_ref().and_then(|local| local.support());
+        if (stream.is_none() || support.is_none())
+            && let Some(answer) = self.send_local(request).await
         {
+            *stream = None;
             return Ok(answer);
         }
         let (member, channel) = match stream {
@@ -486,7 +530,7 @@ impl RevisionClient {
             }
             let Some(open) = stream else { return Err(format!("no stream to {member}")) };
             *asked = true;
-            open.exchange(request).await
+            open.exchange(&NumberRequest { support, ..*request }).await
         };
         let answer =
             self.placement.await_response(&member, Instant::now() + self.config.response_timeout, exchange).await;
@@ -552,6 +596,12 @@ impl SequencerStream {
                 Err(status) => return Err(format!("{}: {}", self.member, explain(&status))),
             }
         }
+    }
+}
+
+fn reject_outdated(callers: Vec<RevisionCallback>) {
+    for done in callers {
+        run_callback(done, Err(RevisionRequestError::OutdatedAuth));
     }
 }
 

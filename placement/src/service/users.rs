@@ -19,7 +19,7 @@ impl Users for PlacementService {
         let change = request.into_inner().change.and_then(|change| change.change);
         let change =
             change.ok_or_else(|| Status::invalid_argument("this version does not support the requested change"))?;
-        let (header, term) = self.context.header();
+        let (header, term) = self.context.confirmed_header().await;
         let mut answer = ChangeUsersResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
         match users::change(&self.context, term, change).await {
@@ -42,7 +42,9 @@ impl Users for PlacementService {
         request: Request<FollowUsersRequest>,
     ) -> Result<Response<FollowUsersResponse>, Status> {
         let request = request.into_inner();
-        let (header, term) = self.context.header();
+        // Only a request for the current state relies on this member's leadership (rule A1).
+        let (header, term) =
+            if request.at_once { self.context.confirmed_header().await } else { self.context.header() };
         if request.cluster_id != 0 && request.cluster_id != self.context.cluster_id.0 {
             let (theirs, ours) = (ClusterId(request.cluster_id), self.context.cluster_id);
             return Err(Status::failed_precondition(format!("the proxy belongs to cluster {theirs}, this is {ours}")));

@@ -7,26 +7,26 @@ use std::time::Duration;
 
 use braid_auth::{AuthRowError, AuthRowKey, AuthStore};
 use braid_placement_client::PlacementClient;
+use braid_proto::cluster_version::Gate;
+use braid_proto::election_timing::{plus_elections, plus_round_trips};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
+use braid_store_client::trace::{self, RequestPhase};
 use braid_world::backoff::Backoff;
-use braid_world::clocks::DualClockTime;
-use braid_world::world;
-use futures::future::join_all;
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use braid_world::clocks::MonotonicTime;
+use braid_world::{sabotage, world};
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::{Auth, AuthCache, OFF, ON, UNHEARD};
+use super::{Auth, AuthCache, OFF, ON, RightsAge, UNHEARD};
 
 /// Time limit for a response. Placement delays it for up to a second.
 const POLL_TIMEOUT: Duration = Duration::from_millis(2_000);
-/// How long to wait for writes that earlier rights have allowed. Together with the next request, this is shorter than the time for which
-/// this proxy may make decisions.
-const WRITES_END: Duration = Duration::from_millis(700);
-/// Pauses after requests without a response. They stay short, because this proxy soon may not decide without one.
+/// See [`Auth::try_catch_up`].
+const LEADER_WAIT: Duration = Duration::from_secs(1);
+/// Pauses after requests without a response. They stay short, because a change waits for this proxy.
 const BACKOFF: Backoff = Backoff::from_millis(100, 400);
 
 impl Auth {
@@ -34,17 +34,16 @@ impl Auth {
     pub async fn follow(self: Arc<Self>, placement: Arc<PlacementClient>, cluster_id: ClusterId, member_id: u64) {
         let who =
             FollowUsersRequest { cluster_id: cluster_id.0, member_id, life: world::random_u64(), ..Default::default() };
-        // The version reported to placement: no write that older rights have allowed is running any more. The known version may be newer.
-        let (mut version, mut generation) = (None, placement.generations().newest());
+        self.placement.get_or_init(|| Arc::clone(&placement));
+        let mut generation = placement.generations().newest();
         let mut backoff = BACKOFF;
         loop {
             tokio::select! {
                 biased;
                 newer = placement.generations().after(generation) => generation = newer,
-                () = self.poll(&placement, who, &mut version, &mut backoff) => continue,
+                () = self.poll(&placement, who, &mut backoff) => continue,
             }
             self.forget();
-            version = None;
         }
     }
 
@@ -55,21 +54,17 @@ impl Auth {
         self.gate.store(UNHEARD, Ordering::Release);
     }
 
-    /// Asks once. `version` is the one to report.
-    async fn poll(
-        &self,
-        placement: &PlacementClient,
-        who: FollowUsersRequest,
-        version: &mut Option<u64>,
-        backoff: &mut Backoff,
-    ) {
-        let asked = DualClockTime::now();
-        let request = FollowUsersRequest { version: *version, ..who };
-        match placement.follow_users(request, Instant::now() + POLL_TIMEOUT).await {
+    /// Asks once.
+    async fn poll(&self, placement: &PlacementClient, who: FollowUsersRequest, backoff: &mut Backoff) {
+        let (asked, request) = (MonotonicTime::monotonic(), FollowUsersRequest { version: self.known(), ..who });
+        let response = placement.follow_users(request, Instant::now() + plus_round_trips(POLL_TIMEOUT)).await;
+        if placement.cluster_version().allows(Gate::Since0_7) {
+            self.stop_expiring();
+        }
+        match response {
             Ok(response) => {
                 *backoff = BACKOFF;
                 self.on_response(request.version, response, asked);
-                *version = self.wait_for_older_writes().await;
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot get users and roles from placement");
@@ -78,39 +73,71 @@ impl Auth {
         }
     }
 
-    /// Waits for writes that were allowed by rights older than the current ones. Returns the version of the current ones; later ones
-    /// require another wait.
-    pub(super) async fn wait_for_older_writes(&self) -> Option<u64> {
-        let (version, older) = {
-            // The lock ensures that the version and the writes before it match.
-            let _state = self.state.read();
-            (self.known(), std::mem::take(&mut *self.older.lock()))
-        };
-        let end = join_all(older.iter().map(watch::Sender::closed));
-        if timeout(WRITES_END, end).await.is_err() {
-            tracing::debug!("writes authorized under the previous permissions are still in flight");
+    /// `Gate::Since0_7`: all stores and sequencers check the versions that requests carry.
+    pub(super) fn stop_expiring(&self) {
+        if self.state.write().until.take().is_some() {
+            self.heard.send_replace(());
         }
-        version
     }
 
-    /// Waits until this proxy knows everything that placement knew when this was called.
+    /// Waits until this proxy knows every change that placement had answered when this was called. Concurrent callers share requests.
     ///
     /// # Errors
     /// Placement does not answer in time.
-    pub async fn catch_up(&self, placement: &PlacementClient, timeouts: Timeouts) -> Result<(), Status> {
-        let request = FollowUsersRequest { version: self.known(), at_once: true, ..Default::default() };
-        let response = placement.follow_users(request, timeouts.deadline).await.map_err(|error| {
-            tracing::debug!(%error, "cannot get users and roles from placement");
-            Status::from(read_revision::no_leader(timeouts))
-        })?;
-        let (mut heard, version) = (self.heard.subscribe(), response.version);
-        self.on_response(request.version, response, DualClockTime::now());
-        while self.known().is_none_or(|known| known < version) {
-            if timeout_at(timeouts.deadline, heard.changed()).await.is_err() {
-                return Err(read_revision::no_leader(timeouts).into());
-            }
+    pub async fn catch_up(&self, timeouts: Timeouts) -> Result<(), Status> {
+        let (earlier, timeouts) = (self.catch_ups_begun.load(Ordering::SeqCst), timeouts.for_next_step());
+        self.wait_until_known(RightsAge::Known, timeouts).await?;
+        let (_wait, deadline) = (trace::wait(RequestPhase::Network), timeouts.leader_deadline());
+        let no_leader = || Status::from(read_revision::no_leader(timeouts));
+        let mut caught_up = timeout_at(deadline, self.caught_up.lock()).await.map_err(|_| no_leader())?;
+        // Only a request that has begun after this call will do (rule Q1).
+        if *caught_up <= earlier {
+            let number = self.catch_ups_begun.fetch_add(1, Ordering::SeqCst) + 1;
+            self.fetch(deadline).await.ok_or_else(no_leader)?;
+            *caught_up = number;
         }
         Ok(())
+    }
+
+    /// The same for queries of the cluster's state, which must also work without a leader. Returns whether a leader has answered soon.
+    pub async fn try_catch_up(&self, timeouts: Timeouts) -> bool {
+        let deadline = timeouts.deadline.min(Instant::now() + plus_elections(LEADER_WAIT));
+        self.catch_up(Timeouts { deadline, ..timeouts }).await.is_ok()
+    }
+
+    /// Asks placement's leader, which confirms its leadership before it answers. `None`: the `deadline` has passed.
+    async fn fetch(&self, deadline: Instant) -> Option<()> {
+        let placement = self.placement.get()?;
+        let mut backoff = BACKOFF;
+        loop {
+            let request = FollowUsersRequest { version: self.known(), at_once: true, ..Default::default() };
+            let response = placement.follow_users(request, deadline).await;
+            let response = response
+                .inspect_err(|error| tracing::debug!(%error, "cannot get users and roles from placement"))
+                .ok()?;
+            let (mut heard, version) = (self.heard.subscribe(), response.version);
+            self.on_response(request.version, response, MonotonicTime::monotonic());
+            if self.known().is_some_and(|known| known >= version) {
+                return Some(());
+            }
+            // The response to another request has changed the book meanwhile, so this one did not fit.
+            heard.mark_unchanged();
+            _ = timeout_at(deadline.min(Instant::now() + backoff.advance()), heard.changed()).await;
+            if Instant::now() >= deadline {
+                return None;
+            }
+        }
+    }
+
+    /// Waits until this proxy knows `version`, which a store has heard of, or knows that a recovery has lost it (rule A2).
+    pub async fn wait_for_version(&self, version: u64) {
+        sabotage!(A2, return);
+        let mut backoff = BACKOFF;
+        while self.version() < version
+            && Box::pin(self.catch_up(Timeouts::within(plus_round_trips(POLL_TIMEOUT)))).await.is_err()
+        {
+            tokio::time::sleep(backoff.advance()).await;
+        }
     }
 
     /// The known version; `None` if there is none.
@@ -119,30 +146,26 @@ impl Auth {
     }
 
     /// Processes the response to a request that was sent at `asked` with `version`.
-    pub(super) fn on_response(&self, version: Option<u64>, response: FollowUsersResponse, asked: DualClockTime) {
+    pub(super) fn on_response(&self, version: Option<u64>, response: FollowUsersResponse, asked: MonotonicTime) {
         let mut state = self.state.write();
         if version.is_some() && self.known().is_none() {
             // The request was sent before the rights were forgotten.
             return;
         }
-        state.rate.sample(asked);
         let is_next = response.whole || (self.known() == version && version.is_some());
         // Rights that were forgotten are replaced whatever their version.
         let replaces = if self.known().is_none() { Some(state.store.version()) } else { version };
         if is_next && let Err(why) = state.take(replaces, response.whole, &response.rows) {
-            // The last known state is kept, but soon no longer used for decisions.
+            // The last known state is kept, and the sequencer refuses what it authorises.
             tracing::error!(%why, "cannot read users and roles; is this server older than the placement members?");
             return;
         }
         if state.store.version() >= response.version && response.decide_ms > 0 {
-            state.until = Some(asked.plus(Duration::from_millis(response.decide_ms.into()), &state.rate));
+            state.until = state.until.map(|_| asked.plus(Duration::from_millis(response.decide_ms.into())));
         }
         let (version, gate) = (state.store.version(), if state.store.is_enabled() { ON } else { OFF });
-        let is_news = self.version.swap(version, Ordering::AcqRel) != version;
-        if is_news {
-            self.older.lock().push(std::mem::take(&mut state.writing));
-        }
-        let is_news = self.gate.swap(gate, Ordering::AcqRel) != gate || is_news;
+        let is_switched = self.gate.swap(gate, Ordering::AcqRel) != gate;
+        let is_news = self.version.swap(version, Ordering::AcqRel) != version || is_switched;
         drop(state);
         self.heard.send_replace(());
         if is_news {

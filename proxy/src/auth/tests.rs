@@ -8,7 +8,7 @@ use braid_proto::etcd::authpb::{Permission, permission::Type};
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-    AuthUserGrantRoleRequest, DeleteRangeRequest, WatchCreateRequest, WatchRequest,
+    AuthUserGrantRoleRequest, WatchCreateRequest, WatchRequest,
 };
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{FollowUsersResponse, TokenKey};
@@ -71,27 +71,32 @@ impl SimulatedEnv for Machine {
     }
 }
 
+/// `Gate::Since0_7`
 #[tokio::test(start_paused = true)]
-async fn proxy_cut_off_from_placement_authorizes_nothing_new() {
+async fn permissions_expire_only_beside_the_previous_release() {
     let machine = Rc::new(Machine { begun: Instant::now(), suspended: Cell::default() });
     world::simulate(Some(machine.clone()));
     let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
     assert!(caller(&auth, None, RightsAge::Known).await.is_err(), "it may be on or off");
-    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
+    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
     let token = auth.issue("ann", auth_store.revision()).expect("signed");
-    assert!(caller(&auth, Some(&token), RightsAge::Newest).await.is_ok());
+    assert!(caller(&auth, Some(&token), RightsAge::Checked).await.is_ok());
     tokio::time::advance(Duration::from_millis(3_001)).await;
-    let refused = caller(&auth, Some(&token), RightsAge::Newest).await.err().expect("it may have changed");
+    let refused = caller(&auth, Some(&token), RightsAge::Checked).await.err().expect("it may have changed");
     assert_eq!(refused.message(), error::TIMEOUT.message);
     assert!(caller(&auth, Some(&token), RightsAge::Known).await.is_ok(), "serializable reads go on");
-    let waits = caller(&auth, Some(&token), RightsAge::Newest);
+    let waits = caller(&auth, Some(&token), RightsAge::Checked);
     let heard = async {
         let nothing = FollowUsersResponse { version: auth_store.version(), decide_ms: 3_000, ..Default::default() };
-        auth.on_response(Some(auth_store.version()), nothing, DualClockTime::now());
+        auth.on_response(Some(auth_store.version()), nothing, MonotonicTime::monotonic());
     };
     assert!(tokio::join!(waits, heard).0.is_ok(), "who waited goes on");
     machine.suspended.set(Duration::from_secs(3));
-    assert!(caller(&auth, Some(&token), RightsAge::Newest).await.is_err(), "it may have changed meanwhile");
+    assert!(caller(&auth, Some(&token), RightsAge::Checked).await.is_err(), "it may have changed meanwhile");
+    auth.stop_expiring();
+    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
+    machine.suspended.set(Duration::from_secs(3_600));
+    assert!(caller(&auth, Some(&token), RightsAge::Checked).await.is_ok(), "the sequencer checks them");
     world::simulate(None);
 }
 
@@ -99,14 +104,14 @@ async fn proxy_cut_off_from_placement_authorizes_nothing_new() {
 async fn a_login_without_a_leader_is_for_administrators_and_for_the_state_of_the_cluster() {
     let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
     assert_eq!(auth.wait_until_loaded().await.expect_err("it knows nobody").message(), USERS_UNKNOWN);
-    auth.on_response(None, whole(&auth_store, 0), DualClockTime::now());
+    auth.on_response(None, whole(&auth_store, 0), MonotonicTime::monotonic());
     auth.wait_until_loaded().await.expect("it knows the users");
     let refused = auth.issue_limited("ann", auth_store.revision()).expect_err("she is no administrator");
     assert_eq!(refused.message(), error::NO_LEADER.message);
     let token = auth.issue_limited("root", auth_store.revision()).expect("signed");
     assert_eq!(caller(&auth, Some(&token), RightsAge::Any).await.expect("known").name(), Some("root"));
-    auth.on_response(None, whole(&auth_store, 600_000), DualClockTime::now());
-    for rights in [RightsAge::Known, RightsAge::Newest] {
+    auth.on_response(None, whole(&auth_store, 600_000), MonotonicTime::monotonic());
+    for rights in [RightsAge::Known, RightsAge::Checked] {
         let refused = caller(&auth, Some(&token), rights).await.err().expect("it is limited, also with a leader");
         assert_eq!(refused.message(), error::INVALID_AUTH_TOKEN.message);
     }
@@ -124,13 +129,13 @@ fn nobody_passes_while_a_proxy_learns_that_authentication_is_on() {
             let asking = threads.spawn(|| {
                 begin.wait();
                 loop {
-                    if let Some(caller) = auth.caller_now(CredentialsRef::default(), RightsAge::Newest) {
+                    if let Some(caller) = auth.caller_now(CredentialsRef::default(), RightsAge::Checked) {
                         return caller.is_ok();
                     }
                 }
             });
             begin.wait();
-            auth.on_response(None, whole(&auth_store, 60_000), DualClockTime::now());
+            auth.on_response(None, whole(&auth_store, 60_000), MonotonicTime::monotonic());
             asking.join().expect("it is answered")
         });
         assert!(!passed, "nobody has given a name");
@@ -142,10 +147,10 @@ async fn what_placement_has_forgotten_no_longer_applies() {
     let (auth, old) = (Auth::new(&AuthConfig::default()), book());
     let mut new = old.clone();
     new.apply(Change::AddRole(AuthRoleAddRequest { name: "lost".into() })).expect("done");
-    auth.on_response(None, whole(&new, 3_000), DualClockTime::now());
-    auth.on_response(Some(old.version()), whole(&old, 3_000), DualClockTime::now());
+    auth.on_response(None, whole(&new, 3_000), MonotonicTime::monotonic());
+    auth.on_response(Some(old.version()), whole(&old, 3_000), MonotonicTime::monotonic());
     assert_eq!(auth.read(AuthStore::version), new.version(), "that was a late response");
-    auth.on_response(Some(new.version()), whole(&old, 3_000), DualClockTime::now());
+    auth.on_response(Some(new.version()), whole(&old, 3_000), MonotonicTime::monotonic());
     assert_eq!(auth.read(AuthStore::version), old.version(), "placement has continued from an older copy");
     assert!(auth.read(|auth_store| auth_store.permissions("lost").is_err()));
 }
@@ -153,9 +158,9 @@ async fn what_placement_has_forgotten_no_longer_applies() {
 #[tokio::test]
 async fn read_is_rechecked_after_permission_change() {
     let (auth, mut auth_store) = (Auth::new(&AuthConfig::default()), book());
-    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
+    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
     let token = auth.issue("ann", auth_store.revision()).expect("signed");
-    let ann = caller(&auth, Some(&token), RightsAge::Newest).await.expect("known");
+    let ann = caller(&auth, Some(&token), RightsAge::Checked).await.expect("known");
     let read = |key: &'static str| move || Ok(RequiredPermissions::read(&key.into(), &"".into()));
     assert!(ann.authorize(read("b")).is_err() && ann.require_root().is_err());
     let asked = ann.authorize(read("a1")).expect("hers");
@@ -172,73 +177,58 @@ async fn read_is_rechecked_after_permission_change() {
         rows: rows(auth_store),
         ..Default::default()
     };
-    auth.on_response(Some(version), news(&auth_store), DualClockTime::now());
+    auth.on_response(Some(version), news(&auth_store), MonotonicTime::monotonic());
     assert!(asked.recheck().is_ok(), "that was about somebody else");
     auth_store
         .apply(Change::DeleteRole(braid_proto::etcd::etcdserverpb::AuthRoleDeleteRequest { role: "as".into() }))
         .expect("done");
-    auth.on_response(None, whole(&auth_store, 0), DualClockTime::now());
+    auth.on_response(None, whole(&auth_store, 0), MonotonicTime::monotonic());
     assert_eq!(asked.recheck().expect_err("taken away").message(), error::PERMISSION_DENIED.message);
     auth_store.apply(Change::Disable(AuthDisableRequest {})).expect("done");
-    auth.on_response(None, whole(&auth_store, 0), DualClockTime::now());
-    assert!(auth.is_off() && caller(&auth, None, RightsAge::Newest).await.is_ok());
+    auth.on_response(None, whole(&auth_store, 0), MonotonicTime::monotonic());
+    assert!(auth.is_off() && caller(&auth, None, RightsAge::Checked).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
-async fn auth_change_waits_for_authorized_writes() {
-    let (auth, mut auth_store) = (Auth::new(&AuthConfig::default()), book());
-    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
-    auth.wait_for_older_writes().await;
-    let token = auth.issue("root", auth_store.revision()).expect("signed");
-    let root = caller(&auth, Some(&token), RightsAge::Newest).await.expect("known");
-    let delete = DeleteRangeRequest { key: "a".into(), ..Default::default() };
-    let [asked, read] =
-        [RequiredPermissions::delete_range(&delete), RequiredPermissions::read(&"a".into(), &"".into())]
-            .map(|needs| root.authorize(|| Ok(needs)));
-    let (asked, _read) = (asked.expect("root may"), read.expect("root may"));
-    auth_store.apply(Change::AddRole(AuthRoleAddRequest { name: "other".into() })).expect("done");
-    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
-    let (begun, writes) = (Instant::now(), Duration::from_millis(300));
-    let write = async {
-        tokio::time::sleep(writes).await;
-        drop(asked);
-    };
-    tokio::join!(auth.wait_for_older_writes(), write);
-    assert_eq!(begun.elapsed(), writes, "no longer than the write, though somebody reads");
+async fn without_placement_nobody_passes_on_the_newest_permissions() {
+    let auth = Auth::new(&AuthConfig::default());
+    auth.on_response(None, whole(&AuthStore::default(), 3_000), MonotonicTime::monotonic());
+    assert!(auth.is_off() && caller(&auth, None, RightsAge::Checked).await.is_ok());
+    let refused = caller(&auth, None, RightsAge::Newest).await.err().expect("authentication may be on by now");
+    assert_eq!(refused.message(), error::TIMEOUT.message);
 }
 
-/// Another request catches up in the meantime, so this proxy learns of the next change from its response.
 #[tokio::test(start_paused = true)]
-async fn a_change_that_comes_while_writes_are_waited_for_is_not_followed_yet() {
-    let (auth, mut auth_store) = (Auth::new(&AuthConfig::default()), book());
-    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
-    assert_eq!(auth.wait_for_older_writes().await, Some(auth_store.version()));
-    let token = auth.issue("root", auth_store.revision()).expect("signed");
-    let root = caller(&auth, Some(&token), RightsAge::Newest).await.expect("known");
-    let write = || root.begin_write().expect("somebody");
-    let mut changes = |role: &'static str| {
-        auth_store.apply(Change::AddRole(AuthRoleAddRequest { name: role.into() })).expect("done");
-        auth.on_response(None, whole(&auth_store, 0), DualClockTime::now());
-        auth_store.version()
-    };
-    let before = write();
-    let first = changes("one");
-    let after = write();
-    let meanwhile = async {
-        let second = changes("two");
-        drop(before);
-        second
-    };
-    let (followed, second) = tokio::join!(auth.wait_for_older_writes(), meanwhile);
-    assert_eq!(followed, Some(first), "a write goes on that was let through before the second change");
-    drop(after);
-    assert_eq!(auth.wait_for_older_writes().await, Some(second));
+async fn events_wait_until_the_proxy_has_the_permissions_that_their_store_knows() {
+    let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
+    auth.on_response(None, whole(&AuthStore::default(), 3_000), MonotonicTime::monotonic());
+    let mut waiting = Box::pin(auth.wait_for_version(auth_store.version()));
+    assert!(tokio::time::timeout(Duration::from_secs(3_600), &mut waiting).await.is_err());
+    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
+    assert!(tokio::time::timeout(Duration::from_secs(1), waiting).await.is_ok());
+}
+
+/// A request reads the version first, and must not then pass as if authentication were still off.
+#[test]
+fn the_version_that_enables_authentication_authorizes_nobody_without_a_login() {
+    let auth_store = book();
+    for _ in 0..300 {
+        let auth = Auth::new(&AuthConfig::default());
+        auth.on_response(None, whole(&AuthStore::default(), 0), MonotonicTime::monotonic());
+        std::thread::scope(|threads| {
+            threads.spawn(|| auth.on_response(None, whole(&auth_store, 0), MonotonicTime::monotonic()));
+            while auth.version() < auth_store.version() {
+                std::hint::spin_loop();
+            }
+            assert!(!auth.is_off());
+        });
+    }
 }
 
 #[tokio::test]
 async fn callers_are_known_by_token_or_else_by_certificate() {
     let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
-    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
+    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
     let token = auth.issue("root", auth_store.revision()).expect("signed");
     let (mut metadata, ann) = (MetadataMap::new(), CommonName("ann".into()));
     let name =
@@ -255,7 +245,7 @@ async fn callers_are_known_by_token_or_else_by_certificate() {
 async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_enabled() {
     let (auth, mut auth_store) = (Auth::new(&AuthConfig::default()), book());
     auth_store.apply(Change::Disable(AuthDisableRequest {})).expect("done");
-    auth.on_response(None, whole(&auth_store, 0), DualClockTime::now());
+    auth.on_response(None, whole(&auth_store, 0), MonotonicTime::monotonic());
     let viewer = WatchAuthorizer::new(Arc::clone(&auth), UserCredentials { token: None, common_name: None });
     let limits = SessionLimits { responses_max: 8, bytes_max: 10_000, fragment_bytes: 600 };
     let mut session = WatchSession::new(limits, Arc::new(AtomicU64::new(1))).for_viewer(Some(Arc::new(viewer)));
@@ -263,10 +253,7 @@ async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_ena
     session.on_message(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }, 0);
     assert_eq!(session.take_effects().len(), 1, "it asks for a bound");
     session.on_bound(1, read_revision::ReadBound { revision: 1, compacted: 0 });
-    // `on_response` changes these one after the other.
-    auth.version.store(auth.version() + 1, Ordering::Release);
-    session.recheck_permissions();
-    assert_eq!(session.watches(), 1);
+    // `on_response` changes this before the version.
     auth.gate.store(ON, Ordering::Release);
     session.recheck_permissions();
     assert_eq!(session.watches(), 0);
@@ -278,28 +265,28 @@ async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_ena
 #[tokio::test(start_paused = true)]
 async fn auth_rejects_all_while_users_are_unknown_after_recovery() {
     let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
-    auth.on_response(None, whole(&auth_store, 3_000), DualClockTime::now());
+    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
     let viewer = WatchAuthorizer::new(Arc::clone(&auth), UserCredentials::default());
     // A token of the next key makes its request wait, after the users were found to be known.
     let mut renewed = auth_store.clone();
     renewed.apply(Change::TokenKey(TokenKey { id: 1, secret: "t".into(), since_ms: 2 })).expect("done");
     let token = auth.tokens.issue("ann", auth_store.revision(), &renewed).expect("signed");
-    let mut waiting = Box::pin(caller(&auth, Some(&token), RightsAge::Newest));
+    let mut waiting = Box::pin(caller(&auth, Some(&token), RightsAge::Checked));
     assert!(futures::poll!(&mut waiting).is_pending());
 
     auth.forget();
     auth.heard.send_replace(());
     assert!(futures::poll!(&mut waiting).is_pending());
     assert!(viewer.may_begin(&braid_proto::key::all_leases()).is_err_and(|why| why.contains("auth store is old")));
-    auth.on_response(None, whole(&renewed, 3_000), DualClockTime::now());
+    auth.on_response(None, whole(&renewed, 3_000), MonotonicTime::monotonic());
     assert_eq!(waiting.await.expect("known").name(), Some("ann"));
 }
 
 #[test]
 fn a_late_response_does_not_bring_forgotten_rights_back() {
     let auth = Auth::new(&AuthConfig::default());
-    auth.on_response(None, whole(&AuthStore::default(), 3_000), DualClockTime::now());
+    auth.on_response(None, whole(&AuthStore::default(), 3_000), MonotonicTime::monotonic());
     auth.forget();
-    auth.on_response(Some(0), FollowUsersResponse::default(), DualClockTime::now());
+    auth.on_response(Some(0), FollowUsersResponse::default(), MonotonicTime::monotonic());
     assert!(!auth.is_off());
 }

@@ -38,8 +38,7 @@ macro_rules! hand_on {
         let mut answer =
             $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(admin_error)?;
         let is_led = answer.header.as_ref().is_some_and(|header| header.leader != 0);
-        if is_led || answer.members.iter().any(|member| member.leads) {
-            context.auth.heard(RightsAge::Newest, timeouts).await?;
+        if (is_led || answer.members.iter().any(|member| member.leads)) && context.auth.try_catch_up(timeouts).await {
             caller = context.auth.caller(&credentials, RightsAge::Any, timeouts).await?;
             caller.require_admin()?;
         }
@@ -60,6 +59,12 @@ macro_rules! hand_on {
         let answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(admin_error)?;
         audit::with(|record| record.end_order(&answer.failed));
         Ok(Response::new(answer))
+    }};
+    (secret: $self:ident, $request:ident, $method:ident) => {{
+        let timeouts = $self.context.timeouts($request.metadata());
+        $self.context.caller(&$request, RightsAge::Newest, timeouts).await?.require_root()?;
+        let answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await;
+        answer.map(Response::new).map_err(admin_error)
     }};
     ($kind:ident: $self:ident, $request:ident, $method:ident) => {{
         let timeouts = $self.context.require_admin(&$request).await?;

@@ -23,6 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use braid_placement_client::RevisionClient;
+use braid_proto::election_timing::plus_round_trips;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::trace::{self, RequestPhase};
@@ -73,7 +74,16 @@ impl WatchStarts {
     /// A bound, requested when this is called, or otherwise the newest revision known at that time. `begins` says whether a watch starts
     /// after it.
     pub fn bound(self: &Arc<Self>, begins: bool) -> BoxFuture<'static, ReadBound> {
-        let heard = self.max_seen_revision();
+        self.bound_or(self.max_seen_revision(), begins)
+    }
+
+    /// The same, but it waits for the sequencer however long that takes.
+    pub fn confirmed_bound(self: &Arc<Self>, begins: bool) -> BoxFuture<'static, ReadBound> {
+        self.bound_or(ReadBound { revision: 0, compacted: 0 }, begins)
+    }
+
+    /// Returns what was `heard` if the sequencer does not respond, unless that is nothing.
+    fn bound_or(self: &Arc<Self>, heard: ReadBound, begins: bool) -> BoxFuture<'static, ReadBound> {
         sabotage!(
             F6,
             if heard.revision > 0 {
@@ -90,16 +100,16 @@ impl WatchStarts {
         let (starts, question) = (Arc::clone(self), read_revision::request(&self.sequencer));
         Box::pin(async move {
             let _until_answered = beginning;
-            if let Ok(Ok(bound)) = timeout(SEQUENCER_TIMEOUT, question).await {
+            if let Ok(Ok(bound)) = timeout(plus_round_trips(SEQUENCER_TIMEOUT), question).await {
                 return bound;
             }
             if heard.revision > 0 {
                 starts.alone.store(true, Ordering::Relaxed);
                 return heard;
             }
-            // A process that has never heard of a revision has nothing to begin at.
+            // There is nothing else to begin at.
             loop {
-                match read_revision::take(&starts.sequencer, Timeouts::within(CHECK_INTERVAL)).await {
+                match read_revision::take(&starts.sequencer, Timeouts::within(plus_round_trips(CHECK_INTERVAL))).await {
                     Ok(bound) => return bound,
                     Err(error) => tracing::warn!(error = error.message, "watches are waiting for the sequencer"),
                 }
@@ -112,7 +122,7 @@ impl WatchStarts {
         if self.beginning.load(Ordering::SeqCst) > 0 {
             let _wait = trace::wait(RequestPhase::Number);
             // Without a response, the write gets no number either, or the watches begin after the last known revision.
-            _ = timeout(SEQUENCER_TIMEOUT, read_revision::request(&self.sequencer)).await;
+            _ = timeout(plus_round_trips(SEQUENCER_TIMEOUT), read_revision::request(&self.sequencer)).await;
         }
     }
 
@@ -145,7 +155,7 @@ impl WatchStarts {
     /// Sends a request, and waits for the response while the request is pending.
     async fn is_answered(&self) -> bool {
         let mut question = pin!(read_revision::request(&self.sequencer));
-        let response = match timeout(CHECK_INTERVAL, &mut question).await {
+        let response = match timeout(plus_round_trips(CHECK_INTERVAL), &mut question).await {
             Ok(response) => response,
             Err(_) => {
                 self.alone.store(true, Ordering::Relaxed);

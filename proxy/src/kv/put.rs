@@ -12,23 +12,23 @@ use crate::store_response::unexpected;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{CallError, RegionCall};
 
-/// A valid put. All attempts share it.
+/// A put. All attempts share it.
 pub struct PreparedPut {
     anchor: Bytes,
     op: region_request::Op,
+    /// The encoded length of the request.
+    size: usize,
 }
 
 impl PreparedPut {
-    /// Validates `request`, whose encoded length is `size`.
-    ///
-    /// # Errors
-    /// The same as etcd's.
-    pub fn new(context: &ProxyContext, request: PutRequest, size: usize) -> Result<Self, Status> {
-        validate::put(&request)?;
-        if size > context.config.max_request_bytes {
-            return Err(error::REQUEST_TOO_LARGE.into());
-        }
-        Ok(Self { anchor: user_key(&request.key), op: region_request::Op::Put(request) })
+    /// `size` is the encoded length of `request`.
+    pub fn new(request: PutRequest, size: usize) -> Self {
+        Self { anchor: user_key(&request.key), op: region_request::Op::Put(request), size }
+    }
+
+    pub fn request(&self) -> &PutRequest {
+        let region_request::Op::Put(request) = &self.op else { unreachable!("built as a put") };
+        request
     }
 
     /// Makes one attempt.
@@ -36,6 +36,10 @@ impl PreparedPut {
     /// # Errors
     /// The same as etcd's.
     pub async fn send(&self, context: &ProxyContext, timeouts: Timeouts) -> Result<PutResponse, Status> {
+        validate::put(self.request())?;
+        if self.size > context.config.max_request_bytes {
+            return Err(error::REQUEST_TOO_LARGE.into());
+        }
         let region_call = RegionCall { anchor: &self.anchor, within: |_: &_| true, op: &self.op };
         match context.regions.call(region_call, timeouts).await {
             Ok(region_response::Result::Put(response)) => Ok(response),

@@ -11,6 +11,9 @@
 //!
 //! In the last case, the stream ends with the error if that affects no other lease, or if this proxy cannot get rights from placement. The
 //! client then tries another proxy.
+//!
+//! Rights may change while an allowed request waits for its turn, or may turn out to be outdated when its region answers (rule A1). So
+//! every query is [authorised](KeepAliveCaller::authorize) once more, which usually only compares versions.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -20,9 +23,11 @@ use std::task::{Context, Poll};
 use braid_auth::Access;
 use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
 use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision::{self, is_outdated_auth};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
+use parking_lot::Mutex;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -37,12 +42,67 @@ const CHECKS_MAX: usize = 1_024;
 /// Maximum number of leases with known results. Beyond it, everything is forgotten except checks in progress.
 const KNOWN_MAX: usize = 1 << 16;
 
+/// The client of a stream.
+pub struct KeepAliveCaller {
+    context: Arc<ProxyContext>,
+    credentials: UserCredentials,
+    leases: Mutex<HashMap<i64, LeaseAccess>>,
+}
+
+impl KeepAliveCaller {
+    pub fn new(context: Arc<ProxyContext>, credentials: UserCredentials) -> Arc<Self> {
+        Arc::new(Self { context, credentials, leases: Mutex::default() })
+    }
+
+    /// Fails unless the version of the rights in `timeouts`, or a later one, lets this client renew the leases `ids`.
+    ///
+    /// # Errors
+    /// It may not, or a region does not respond in time.
+    pub async fn authorize(&self, ids: &[i64], timeouts: Timeouts) -> Result<(), Status> {
+        if self.context.auth.is_off() {
+            return Ok(());
+        }
+        let unchecked: Vec<i64> = {
+            let leases = self.leases.lock();
+            let is_allowed = |id: &i64| leases.get(id).is_some_and(|known| known.allowed >= timeouts.auth_version);
+            ids.iter().copied().filter(|id| !is_allowed(id)).collect()
+        };
+        if unchecked.is_empty() {
+            return Ok(());
+        }
+        let caller = self.context.auth.caller(&self.credentials, RightsAge::Checked, timeouts).await?;
+        super::permissions::may_all(&self.context, &caller, Access::Write, &unchecked, timeouts).await
+    }
+
+    /// Runs `renewal`, and fails if the rights in `timeouts` turn out to be outdated. A keep-alive needs no revision, so a bound is taken
+    /// beside it. While authentication is off, that is left out, so that leases outlast an outage of placement.
+    ///
+    /// # Errors
+    /// The rights are outdated, or the sequencer does not respond in time.
+    pub async fn confirmed<T>(&self, renewal: impl Future<Output = T>, timeouts: Timeouts) -> Result<T, Status> {
+        if self.context.auth.is_off() {
+            return Ok(renewal.await);
+        }
+        let (renewed, bound) = futures::join!(renewal, read_revision::take(&self.context.sequencer, timeouts));
+        bound?;
+        Ok(renewed)
+    }
+
+    /// Checks one lease. Returns the version of the rights that allow it, or the error of a region that does not respond.
+    async fn check(&self, id: i64, timeouts: Timeouts) -> Result<Result<u64, Status>, Status> {
+        let version = self.context.auth.version();
+        let caller = self.context.auth.caller(&self.credentials, RightsAge::Checked, timeouts).await?;
+        match super::permissions::may_all(&self.context, &caller, Access::Write, &[id], timeouts).await {
+            Err(why) if why.code() == Code::PermissionDenied || is_outdated_auth(&why) => Err(why),
+            checked => Ok(checked.map(|()| version)),
+        }
+    }
+}
+
 /// The allowed requests of a stream.
 pub struct AuthorizedKeepAlives<R> {
     requests: R,
-    context: Arc<ProxyContext>,
-    credentials: UserCredentials,
-    leases: HashMap<i64, LeaseAccess>,
+    caller: Arc<KeepAliveCaller>,
     /// Leases to check.
     next: VecDeque<i64>,
     checks: FuturesUnordered<BoxFuture<'static, CheckResult>>,
@@ -64,9 +124,8 @@ struct LeaseAccess {
 
 struct CheckResult {
     id: i64,
-    /// The version of the rights when the check started.
-    version: u64,
-    found: Result<(), LeaseCheckError>,
+    /// The version of the rights that allow it.
+    found: Result<u64, LeaseCheckError>,
 }
 
 enum LeaseCheckError {
@@ -77,25 +136,27 @@ enum LeaseCheckError {
 }
 
 impl<R> AuthorizedKeepAlives<R> {
-    /// Checks `requests`, which were made with these credentials.
-    pub fn new(requests: R, context: Arc<ProxyContext>, credentials: UserCredentials) -> Self {
-        let (leases, next, ready) = (HashMap::new(), VecDeque::new(), VecDeque::new());
-        Self { requests, context, credentials, leases, next, checks: FuturesUnordered::new(), ready, ended: false }
+    /// Checks the `requests` of `caller`.
+    pub fn new(requests: R, caller: Arc<KeepAliveCaller>) -> Self {
+        let (next, ready) = (VecDeque::new(), VecDeque::new());
+        Self { requests, caller, next, checks: FuturesUnordered::new(), ready, ended: false }
     }
 
     /// Allows a request, or lets it wait for a check.
     fn on_request(&mut self, id: i64) {
-        if self.context.auth.is_off() {
+        let auth = &self.caller.context.auth;
+        if auth.is_off() {
             return self.ready.push_back((id, 1));
         }
-        let rights = self.context.auth.knows(RightsAge::Newest).then(|| self.context.auth.version());
-        if self.leases.len() >= KNOWN_MAX && !self.leases.contains_key(&id) {
-            self.leases.retain(|_, known| known.is_being_checked);
-            if self.leases.len() >= KNOWN_MAX {
+        let rights = auth.knows(RightsAge::Checked).then(|| auth.version());
+        let mut leases = self.caller.leases.lock();
+        if leases.len() >= KNOWN_MAX && !leases.contains_key(&id) {
+            leases.retain(|_, known| known.is_being_checked);
+            if leases.len() >= KNOWN_MAX {
                 return given_up(1);
             }
         }
-        let known = self.leases.entry(id).or_default();
+        let known = leases.entry(id).or_default();
         match known.allowed.is_some() && known.allowed == rights {
             true => self.ready.push_back((id, 1)),
             false => known.waiting = known.waiting.saturating_add(1),
@@ -109,19 +170,19 @@ impl<R> AuthorizedKeepAlives<R> {
         while self.checks.len() < CHECKS_MAX
             && let Some(id) = self.next.pop_front()
         {
-            let (context, credentials) = (Arc::clone(&self.context), self.credentials.clone());
-            self.checks.push(check_lease(context, credentials, id).boxed());
+            self.checks.push(check_lease(Arc::clone(&self.caller), id).boxed());
         }
     }
 
     /// # Errors
     /// The stream is over.
-    fn on_check_result(&mut self, CheckResult { id, version, found }: CheckResult) -> Result<(), Status> {
-        let Some(known) = self.leases.get_mut(&id) else { return Ok(()) };
+    fn on_check_result(&mut self, CheckResult { id, found }: CheckResult) -> Result<(), Status> {
+        let mut leases = self.caller.leases.lock();
+        let Some(known) = leases.get_mut(&id) else { return Ok(()) };
         known.is_being_checked = false;
         let waited = std::mem::take(&mut known.waiting);
         match found {
-            Ok(()) => {
+            Ok(version) => {
                 known.allowed = Some(version);
                 self.ready.extend((waited > 0).then_some((id, waited)));
                 Ok(())
@@ -130,7 +191,7 @@ impl<R> AuthorizedKeepAlives<R> {
             Err(LeaseCheckError::Open(why)) => {
                 given_up(waited.into());
                 tracing::debug!(target: LOG_TARGET, lease = id, %why, "cannot check whether a lease may be kept alive");
-                let harms_nobody = self.checks.is_empty() && self.leases.values().all(|known| known.allowed.is_none());
+                let harms_nobody = self.checks.is_empty() && leases.values().all(|known| known.allowed.is_none());
                 if harms_nobody { Err(why) } else { Ok(()) }
             }
         }
@@ -147,20 +208,15 @@ impl<R> AuthorizedKeepAlives<R> {
     }
 }
 
-async fn check_lease(context: Arc<ProxyContext>, credentials: UserCredentials, id: i64) -> CheckResult {
+async fn check_lease(caller: Arc<KeepAliveCaller>, id: i64) -> CheckResult {
     // The time limit is for each page of the lease's keys.
-    let timeouts = Timeouts::within(context.config.request_timeout).reading(&MetadataMap::new());
-    let version = context.auth.version();
-    let found = match context.auth.caller(&credentials, RightsAge::Newest, timeouts).await {
-        Ok(caller) => {
-            super::permissions::may_all(&context, &caller, Access::Write, &[id], timeouts).await.map_err(|why| {
-                let is_no = why.code() == Code::PermissionDenied;
-                if is_no { LeaseCheckError::Final(why) } else { LeaseCheckError::Open(why) }
-            })
-        }
+    let timeouts = Timeouts::within(caller.context.config.request_timeout).reading(&MetadataMap::new());
+    let attempt = |timeouts| caller.check(id, timeouts);
+    let found = match caller.context.with_permissions(RightsAge::Checked, timeouts, attempt).await {
+        Ok(checked) => checked.map_err(LeaseCheckError::Open),
         Err(why) => Err(LeaseCheckError::Final(why)),
     };
-    CheckResult { id, version, found }
+    CheckResult { id, found }
 }
 
 impl<R> Stream for AuthorizedKeepAlives<R>

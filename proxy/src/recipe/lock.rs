@@ -35,7 +35,7 @@ impl Lock for LockService {
         let timeouts = self.0.context.timeouts(request.metadata());
         let by = self.0.identify(&request).await?;
         let delete = DeleteRangeRequest { key: request.into_inner().key, ..DeleteRangeRequest::default() };
-        let _asked = self.0.authorize(RequiredPermissions::delete_range(&delete), &by).await?;
+        self.0.authorize(RequiredPermissions::delete_range(&delete), &by).await?;
         let _changing = self.0.context.may_change(|| false, timeouts).await?;
         audit::write(|record| record.key("delete", &delete.key, b""));
         let response = delete_range::delete_range(&self.0.context, delete, timeouts).await?;

@@ -65,7 +65,7 @@ pub async fn read_ranges(
     timeouts: Timeouts,
 ) -> Result<TxnResponse, TxnAttemptError> {
     let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-    let mut wait = MemoryWait::default();
+    let (mut wait, timeouts) = (MemoryWait::default(), timeouts.after_commit());
     loop {
         let mut path = ExecutionPath::default();
         path.follow(txn, &mut answer);

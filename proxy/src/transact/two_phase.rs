@@ -145,7 +145,7 @@ pub async fn run(
         Ok(Evaluation::Read(response)) => {
             let current = read_revision::take(&context.sequencer, timeouts).await?;
             sabotage!(M1, let current = locked.bound);
-            locks::end(context, locked.locks, timeouts).await?;
+            locks::end(locked.locks, timeouts).await?;
             complete_unchanged(context, request, response, current, timeouts).await
         }
         Ok(Evaluation::Unattached) => {
@@ -155,11 +155,11 @@ pub async fn run(
         // A missing lease may have been granted before the locks were taken.
         Err(TxnAttemptError::Final(status)) if is_etcd_error(&status, error::LEASE_NOT_FOUND) => {
             let has_changed = leases.has_changed(context, timeouts.under_locks()).await;
-            locks::end(context, locked.locks, timeouts).await?;
+            locks::end(locked.locks, timeouts).await?;
             if has_changed? { Err(TxnAttemptError::Retry("lease")) } else { Err(status.into()) }
         }
         Err(error) => {
-            locks::end(context, locked.locks, timeouts).await?;
+            locks::end(locked.locks, timeouts).await?;
             Err(error)
         }
     }
@@ -186,7 +186,7 @@ async fn commit(
     };
     let (visible, shares) = match prepared.await {
         Ok(prepared) => prepared,
-        Err(error) => return locks::end(context, locks, timeouts).await.and(Err(error)),
+        Err(error) => return locks::end(locks, timeouts).await.and(Err(error)),
     };
     Ok((decide(context, locks, shares, timeouts).await?, visible))
 }
@@ -275,7 +275,7 @@ async fn complete_committed(
     let mut response = with_revisions(response, Some(revision), revision - 1);
     let (own, before) = (OwnWrites::new(own, revision), ReadBound { revision: revision - 1, compacted: 0 });
     sabotage!(M9, let before = ReadBound { revision, ..before });
-    let mut wait = MemoryWait::default();
+    let (mut wait, timeouts) = (MemoryWait::default(), timeouts.after_commit());
     while let Err(why) = range_reads::read_current(context, request, &mut response, &own, before, timeouts).await {
         wait.after(why, timeouts.deadline).await.map_err(|why| committed_but_unread(revision, &why))?;
     }

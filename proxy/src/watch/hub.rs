@@ -18,6 +18,7 @@ use std::time::Duration;
 use braid_common::budget::MemoryCharge;
 use braid_common::pool::ReconnectBackoff;
 use braid_placement_client::RevisionClient;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{FeedMessage, FrontierNudge, Unfollow, WatchOrder, feed_message, watch_order};
@@ -37,6 +38,7 @@ use super::inbox::FeedInbox;
 use super::merge::{EventMerger, MergerCounts, MergerEffect, MergerLimits, PieceRoute, RelocateReason};
 use super::upstream::{self, UpstreamRoute, UpstreamState};
 use super::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec, WatchDelay};
+use crate::auth::Auth;
 
 /// Pieces that are placed in parallel; the others wait in a queue. After the loss of a store, most only need a lookup in the route table.
 const PLACING_MAX: usize = 1_024;
@@ -55,6 +57,7 @@ pub struct WatchHub {
     this: Weak<WatchHub>,
     regions: Arc<RegionClient>,
     sequencer: Arc<RevisionClient>,
+    auth: Arc<Auth>,
     cluster_id: ClusterId,
     state: Mutex<WatchHubState>,
     inbox: FeedInbox,
@@ -118,6 +121,7 @@ impl WatchHub {
     pub fn start(
         regions: Arc<RegionClient>,
         numbers: Arc<RevisionClient>,
+        auth: Arc<Auth>,
         cluster_id: ClusterId,
         limits: MergerLimits,
     ) -> Arc<Self> {
@@ -147,6 +151,7 @@ impl WatchHub {
             this: Weak::clone(this),
             regions,
             sequencer: numbers,
+            auth,
             cluster_id,
             state,
             inbox: FeedInbox::default(),
@@ -361,7 +366,9 @@ impl WatchHub {
             let connection = async {
                 let mut backoff = hub.state.lock().pauses.remove(&store).unwrap_or_default();
                 let is_followed = || hub.state.lock().merge.follows_store(store);
-                let pause = upstream::run(&hub.inbox, is_followed, cluster_id, store, &way, orders, &mut backoff).await;
+                let pause =
+                    upstream::run((&hub.inbox, &*hub.auth), is_followed, cluster_id, store, &way, orders, &mut backoff)
+                        .await;
                 hub.state.lock().pauses.insert(store, backoff);
                 hub.on_connection_lost(store);
                 tokio::time::sleep(pause).await;
@@ -409,7 +416,7 @@ impl WatchHub {
 
     /// Finds out where to follow a piece, taking into account why it is no longer followed.
     async fn locate(&self, piece: u64, range: KeyRange, attempt: u32, trouble: RelocateReason) {
-        let timeouts = Timeouts::within(PLACE_TIMEOUT);
+        let timeouts = Timeouts::within(plus_round_trips(PLACE_TIMEOUT));
         let key = range.start.clone();
         let mut last = attempt.saturating_sub(1);
         if let RelocateReason::Rejected(store, _) | RelocateReason::Lost(store) = trouble
@@ -429,7 +436,8 @@ impl WatchHub {
             }
             RelocateReason::Lost(store) => self.regions.on_region_error(&key, store, None, last, timeouts).await,
         }
-        let pieces = match self.regions.split_by_region(&range, Timeouts::within(PLACE_TIMEOUT)).await {
+        let pieces = match self.regions.split_by_region(&range, Timeouts::within(plus_round_trips(PLACE_TIMEOUT))).await
+        {
             Ok(pieces) => pieces,
             Err(why) => {
                 tracing::debug!(why = why.message(), attempt, "no route for a watch");

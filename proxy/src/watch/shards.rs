@@ -20,6 +20,7 @@ use super::batch::EventBatch;
 use super::hub::WatchHub;
 use super::merge::MergerLimits;
 use super::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec, WatchDelay};
+use crate::auth::Auth;
 
 /// Interval for checking which regions delay watches.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,6 +44,7 @@ impl WatchShards {
         count: usize,
         regions: &Arc<RegionClient>,
         sequencer: &Arc<RevisionClient>,
+        auth: &Arc<Auth>,
         cluster_id: ClusterId,
     ) -> Arc<Self> {
         let (count, whole) = (count.max(1), MergerLimits::within(regions.budget().limit()));
@@ -51,7 +53,8 @@ impl WatchShards {
             backlogs_bytes: (whole.backlogs_bytes / count).max(2 * whole.backlog_bytes),
             ..whole
         };
-        let start = |_| WatchHub::start(Arc::clone(regions), Arc::clone(sequencer), cluster_id, limits);
+        let start =
+            |_| WatchHub::start(Arc::clone(regions), Arc::clone(sequencer), Arc::clone(auth), cluster_id, limits);
         let hubs: Vec<Arc<WatchHub>> = (0..count).map(start).collect();
         let checking = tokio::spawn(run_checks(hubs.clone()));
         Arc::new(Self { hubs, homes: (0..count).map(|_| ShardIndex::default()).collect(), checking })

@@ -32,6 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::inbox::FeedInbox;
+use crate::auth::Auth;
 
 /// How long to pause after a store was unresponsive.
 const REST: Duration = Duration::from_secs(1);
@@ -65,7 +66,7 @@ impl UpstreamRoute {
 /// Runs one connection to `store`, from the first order until it has ended and its news is merged. Returns how long to pause after it.
 /// The store answers every nudge only while it `is_followed`.
 pub async fn run(
-    inbox: &FeedInbox,
+    (inbox, auth): (&FeedInbox, &Auth),
     is_followed: impl Fn() -> bool + Sync,
     cluster_id: ClusterId,
     store: StoreId,
@@ -88,7 +89,7 @@ pub async fn run(
     let (end, stood) = match opened {
         Ok((feeds, peer)) => {
             let begun = Instant::now();
-            (serve(inbox, &is_followed, store, feeds, &owes, peer).await, begun.elapsed())
+            (serve((inbox, auth), &is_followed, store, feeds, &owes, peer).await, begun.elapsed())
         }
         Err(why) => (why, Duration::ZERO),
     };
@@ -143,7 +144,7 @@ async fn connect_remote(
 
 /// Passes on the store's messages until the connection ends or becomes unresponsive. Returns the reason.
 async fn serve(
-    inbox: &FeedInbox,
+    (inbox, auth): (&FeedInbox, &Auth),
     is_followed: &(dyn Fn() -> bool + Sync),
     store: StoreId,
     mut feeds: UpstreamFeeds,
@@ -164,6 +165,8 @@ async fn serve(
         match next {
             Some(Ok(feed)) => {
                 has_joined |= feed.news.iter().any(|news| matches!(news.news, Some(feed_message::News::Joined(_))));
+                // Watches that have lost their permission end before they get what was written after that (rule A2).
+                auth.wait_for_version(feed.auth_version).await;
                 inbox.push(store, feed).await;
             }
             None => return StoreStreamError::Closed,
@@ -217,7 +220,10 @@ mod tests {
             let feed = |order: WatchOrder| {
                 let Some(watch_order::Order::Nudge(nudge)) = order.order else { panic!("{order:?}") };
                 let frontier = StoreFrontier { revision: nudge.revision, ..StoreFrontier::default() };
-                WatchFeed { news: vec![FeedMessage { news: Some(feed_message::News::Frontier(frontier)) }] }
+                WatchFeed {
+                    news: vec![FeedMessage { news: Some(feed_message::News::Frontier(frontier)) }],
+                    auth_version: 0,
+                }
             };
             Some(orders.map(feed).boxed())
         }
@@ -225,7 +231,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_store_of_this_process_is_called_until_its_stream_ends() {
-        let (inbox, mut heard) = (FeedInbox::default(), Vec::new());
+        let (inbox, auth, mut heard) = (FeedInbox::default(), Auth::new(&Default::default()), Vec::new());
         let (say, orders) = mpsc::unbounded_channel();
         for revision in [7, 9] {
             let order =
@@ -242,7 +248,7 @@ mod tests {
         let (way, mut backoff) = (UpstreamRoute::Local(Arc::new(Echo)), ReconnectBackoff::default());
         let pause = tokio::select! {
             biased;
-            pause = run(&inbox, || true, ClusterId(1), StoreId(3), &way, orders, &mut backoff) => pause,
+            pause = run((&inbox, &*auth), || true, ClusterId(1), StoreId(3), &way, orders, &mut backoff) => pause,
             () = inbox.run(merge) => unreachable!("it runs for ever"),
         };
         assert_eq!(heard, ["s3 is at 9"], "the second frontier supersedes the first");
@@ -253,9 +259,9 @@ mod tests {
     async fn a_store_that_owes_an_answer_and_says_nothing_is_given_up_soon() {
         let joined = |has_joined: bool| {
             let news = has_joined.then(|| feed_message::News::Joined(Joined::default()));
-            WatchFeed { news: vec![FeedMessage { news }] }
+            WatchFeed { news: vec![FeedMessage { news }], auth_version: 0 }
         };
-        let inbox = FeedInbox::default();
+        let (inbox, auth) = (FeedInbox::default(), Auth::new(&Default::default()));
         for (has_joined, owes_it, is_silent) in [(true, true, true), (true, false, false), (false, true, false)] {
             let owes = Arc::new(AtomicBool::new(false));
             let asks = Arc::clone(&owes);
@@ -268,7 +274,7 @@ mod tests {
             // Its machine still accepts connections.
             let port = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
             let peer = PoolPeer::at(&port.local_addr().expect("bound").to_string());
-            let serving = serve(&inbox, &|| true, StoreId(3), first.chain(frozen).boxed(), &owes, Some(peer));
+            let serving = serve((&inbox, &*auth), &|| true, StoreId(3), first.chain(frozen).boxed(), &owes, Some(peer));
             let end = tokio::time::timeout(Duration::from_secs(1), serving).await;
             assert_eq!(matches!(end, Ok(StoreStreamError::Mute)), is_silent, "joined {has_joined}, owes {owes_it}");
         }
@@ -299,8 +305,11 @@ mod tests {
             (UpstreamRoute::Remote(Some("127.0.0.1:1".to_owned()), Arc::default()), ReconnectBackoff::default());
         for _ in 0..20 {
             let orders = mpsc::unbounded_channel().1;
-            let inbox = FeedInbox::default();
-            assert!(run(&inbox, || true, ClusterId(1), StoreId(3), &way, orders, &mut pause).await < POLL_INTERVAL);
+            let (inbox, auth) = (FeedInbox::default(), Auth::new(&Default::default()));
+            assert!(
+                run((&inbox, &*auth), || true, ClusterId(1), StoreId(3), &way, orders, &mut pause).await
+                    < POLL_INTERVAL
+            );
         }
     }
 

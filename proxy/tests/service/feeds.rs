@@ -73,7 +73,7 @@ async fn run(
         }
         news.push(feed_message::News::Frontier(StoreFrontier { revision, ..StoreFrontier::default() }));
         let news = news.into_iter().map(|news| FeedMessage { news: Some(news) }).collect();
-        if tell.send(Ok(WatchFeed { news })).is_err() {
+        if tell.send(Ok(WatchFeed { news, auth_version: 0 })).is_err() {
             return;
         }
     }

@@ -88,6 +88,8 @@ pub struct Timeouts {
     pub holds_locks: bool,
     /// See [`Self::reporting_shortage`].
     pub reports_shortage: bool,
+    /// The version of users and roles that has authorised the request. If that is outdated, the request's next step fails (rule A1).
+    pub auth_version: Option<u64>,
 }
 
 impl Timeouts {
@@ -113,6 +115,7 @@ impl Timeouts {
             restarts: false,
             holds_locks: false,
             reports_shortage: false,
+            auth_version: None,
         }
     }
 
@@ -174,6 +177,16 @@ impl Timeouts {
     /// regions. etcd has no error for that, because it never loses only a part of the keys.
     pub fn reporting_lost_regions(self) -> Self {
         Self { lost_after: Some(lost_after()), ..self }
+    }
+
+    /// The same for the reads that complete the response to a write. The write has happened, whatever becomes of its permissions.
+    pub fn after_commit(self) -> Self {
+        Self { auth_version: None, ..self }
+    }
+
+    /// Whether an older version of users and roles than the `current` one has authorised the request.
+    pub fn is_auth_outdated(&self, current: u64) -> bool {
+        self.auth_version.is_some_and(|version| version < current)
     }
 
     /// The same while the request has locks. Connections have more [room](braid_proto::queue_limits) for it.

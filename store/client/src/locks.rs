@@ -23,13 +23,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::etcd::etcdserverpb::Compare;
+use braid_proto::frozen_text;
 use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
     DecideRequest, DecideResponse, HoldRequest, LockRange, LockRead, LockRequest, LockResponse, LockToken, LockedData,
     OutcomeRequest, ReleaseRequest, TxnId, TxnShare, outcome_response, region_request, region_response,
 };
-use braid_world::clocks::DualClockTime;
 use braid_world::world;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -52,8 +52,6 @@ pub use last_agent::{LastAgentCommit, LastAgentOutcome};
 
 /// Pause between signs of life: a sixth of the time that a primary waits for one.
 const HOLD_INTERVAL: Duration = Duration::from_millis(500);
-/// A lock surely exists for this long after it was requested. Without signs of life, the primary waits for three seconds.
-const LOCK_LIFETIME_MIN: Duration = Duration::from_secs(2);
 /// How long releasing is tried. After that, the locks end by themselves.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -129,11 +127,7 @@ pub enum DecideError {
 pub struct TxnLocks {
     regions: Arc<RegionClient>,
     txn: TxnId,
-    /// Before the first lock was requested.
-    begun: DualClockTime,
     primary: Bytes,
-    /// Whether the primary's lock may end with its leader, at any time.
-    early: bool,
     /// Whether the primary is not locked (rule M10).
     has_last_agent: bool,
     /// See [`LockRequest::returns_failed_txn`].
@@ -193,9 +187,7 @@ impl TxnLocks {
         Self {
             regions: Arc::clone(regions),
             txn: TxnId { high: world::random_u64(), low: world::random_u64() },
-            begun: DualClockTime::now(),
             primary: parts[0].key().clone(),
-            early: parts[0].early,
             has_last_agent: false,
             returns_failed_txn: false,
             is_urgent: false,
@@ -210,15 +202,11 @@ impl TxnLocks {
     }
 
     /// Whether the primary has not aborted the transaction, so that nothing under the locks has changed since they were granted. It does
-    /// that if it gets no signs of life for some seconds, for example because this process was frozen. If less time has passed, it need
-    /// not be asked, unless its lock may not be in the log.
+    /// that if it gets no signs of life for some seconds, for example because this process was frozen. No clock here can rule that out.
     ///
     /// # Errors
     /// The primary does not answer.
-    pub async fn are_held(&self, hints: &LockHints, timeouts: Timeouts) -> Result<bool, Status> {
-        if !self.early && hints.passed_since(self.begun).is_some_and(|passed| passed < LOCK_LIFETIME_MIN) {
-            return Ok(true);
-        }
+    pub async fn are_held(&self, timeouts: Timeouts) -> Result<bool, Status> {
         let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(self.txn), ..OutcomeRequest::default() });
         let region_call = RegionCall { anchor: &self.primary, within: |_: &_| true, op: &op };
         match self.regions.call(region_call, timeouts).await {
@@ -248,6 +236,10 @@ impl TxnLocks {
             }
             Ok(region_response::Result::Decide(_)) => DecideError::Over,
             Err(CallError::Spread | CallError::TooLarge) => DecideError::TooLarge,
+            // The primary has not looked at the decision.
+            Ok(region_response::Result::Error(error)) if error.message == frozen_text::OUTDATED_AUTH => {
+                DecideError::Answer(region_response::Result::Error(error))
+            }
             Ok(other) => return Err(DecideError::Answer(other)),
             Err(CallError::Failed(status)) => return Err(DecideError::Unknown(status)),
         };

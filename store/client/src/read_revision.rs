@@ -3,13 +3,21 @@
 
 use braid_placement_client::{ClientError, RevisionClient, RevisionRequestError};
 use braid_proto::error::{self, EtcdStatus};
+use braid_proto::frozen_text;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::deadline::Timeouts;
 use crate::retry;
 use crate::trace::{self, RequestPhase};
+
+/// The error of a request that outdated permissions have authorised (rule A1). It has had no effect, and its proxy repeats it.
+pub const OUTDATED_AUTH: EtcdStatus = EtcdStatus { code: Code::Aborted, message: frozen_text::OUTDATED_AUTH };
+
+pub fn is_outdated_auth(status: &Status) -> bool {
+    status.code() == OUTDATED_AUTH.code && status.message() == OUTDATED_AUTH.message
+}
 
 /// The sequencer's answer to a request for a bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,13 +68,14 @@ pub fn request(
 /// Gets a bound, and repeats the request while `timeouts` allow.
 ///
 /// # Errors
-/// If the sequencer does not answer in time.
+/// If the sequencer does not answer in time, or has newer permissions than those that have authorised the request.
 pub async fn take(numbers: &RevisionClient, timeouts: Timeouts) -> Result<ReadBound, EtcdStatus> {
     let timeouts = timeouts.for_next_step();
     let _wait = trace::wait(RequestPhase::Number);
     let mut attempt = 0;
     loop {
         match try_request(numbers, timeouts).await {
+            Some(_) if timeouts.is_auth_outdated(numbers.auth_version()) => return Err(OUTDATED_AUTH),
             Some(bound) => return Ok(bound),
             None if timeouts.is_leader_overdue() => return Err(no_leader(timeouts)),
             None => {

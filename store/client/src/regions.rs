@@ -600,6 +600,7 @@ impl RegionClient {
             timeout_ms: timeouts.left_ms(),
             op: Some(op.clone()),
             holds_locks: timeouts.holds_locks,
+            auth_version: timeouts.auth_version,
         };
         self.stores.call(store, request)
     }

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `Propose` | raft, in order: under the pipeline's lock | `on_entry_outcome` |
 //! | `RequestRevisions` | the sequencer | `on_revisions`, `on_revisions_failed` |
-//! | `CheckLease`, `Reply`, `Wake`, `Drained` | notifying the caller | |
+//! | `ConfirmLeader`, `Reply`, `Wake`, `Drained` | notifying the caller | |
 //! | `Resume` | a task of its own | `resume` |
 //! | `Panicked` | raft, which begins a new term | |
 //! | `DeliverShare`, `CheckTxnStatus`, `PollTxnStatus` | modules that know other regions: [`RegionHooks`] | `delivered`, `on_outcome` |
@@ -68,7 +68,7 @@ impl RegionPeer {
         &self,
         group: &Arc<CommitGroup>,
         burst: &Arc<Mutex<ProposalBurst>>,
-        requests: &mut Vec<(u32, RevisionCallback)>,
+        requests: &mut Vec<(u32, Option<u64>, RevisionCallback)>,
     ) {
         let begin = |pipeline: &mut Pipeline<Requester, WakeSender>, _: &mut Effects| {
             self.counted_held.clear();
@@ -76,7 +76,8 @@ impl RegionPeer {
         };
         self.with_group(Some(group), begin, |effect| match effect {
             Effect::RequestRevisions { batch, count } if self.may_assign_revisions(count) => {
-                requests.push((count, self.revisions_callback(batch, Some((Arc::clone(group), Arc::clone(burst))))));
+                let done = self.revisions_callback(batch, Some((Arc::clone(group), Arc::clone(burst))));
+                requests.push((count, self.oldest_auth_version(batch), done));
             }
             effect => self.run_effects(effect),
         });
@@ -129,7 +130,7 @@ impl RegionPeer {
         match effect {
             Effect::Propose { .. } => {}
             Effect::RequestRevisions { batch, count } => self.request_revisions(batch, count),
-            Effect::CheckLease { to, term, answer: response } => self.reply_if_leader(to.reply, term, response),
+            Effect::ConfirmLeader { to, term, answer: response } => self.reply_if_leader(to.reply, term, response),
             Effect::Reply { to, answer: response } => _ = to.reply.send(response),
             Effect::Wake { reader, woken } => _ = reader.send(woken),
             Effect::Drained(barrier) => self.on_barrier_drained(barrier),
@@ -183,7 +184,14 @@ impl RegionPeer {
     }
 
     fn send_revision_request(&self, batch: BatchId, count: u32) {
-        self.context.sequencer.request(count, self.revisions_callback(batch, None));
+        let request = (count, self.oldest_auth_version(batch), self.revisions_callback(batch, None));
+        self.context.sequencer.request_all(vec![request]);
+    }
+
+    /// The oldest version of users and roles that has authorised a request of `batch`. If it is outdated, the sequencer refuses the whole
+    /// batch (rule A1), because later requests were evaluated on that one's changes. Their callers send them again.
+    fn oldest_auth_version(&self, batch: BatchId) -> Option<u64> {
+        self.pipeline().recipients(batch).filter_map(|to| to.auth_version).min()
     }
 
     fn revisions_callback(

@@ -17,6 +17,8 @@ use super::{Effects, ResponseSender};
 #[derive(Debug)]
 pub struct Requester {
     pub(super) reply: ResponseSender,
+    /// The version of users and roles that has authorised the request, if that is checked.
+    pub(super) auth_version: Option<u64>,
     on_lock_wait: Option<Waker>,
     arrived_ms: u64,
     /// How long it was parked behind locks.
@@ -36,7 +38,11 @@ impl Requester {
         before: WaitTimes,
         log_before_us: u64,
     ) -> Self {
-        Self { reply, on_lock_wait, arrived_ms, parked_ms: 0, before, log_before_us }
+        Self { reply, auth_version: None, on_lock_wait, arrived_ms, parked_ms: 0, before, log_before_us }
+    }
+
+    pub(super) fn authorized_by(self, auth_version: Option<u64>) -> Self {
+        Self { auth_version, ..self }
     }
 
     pub(super) fn is_cancelled(&self) -> bool {
@@ -70,7 +76,7 @@ impl Requester {
 /// Adds their phases to the responses of slow requests.
 pub fn add_phases(effects: &mut Effects, now: WaitTimes, log_us: u64) {
     for effect in effects {
-        if let Effect::Reply { to, answer: response } | Effect::CheckLease { to, answer: response, .. } = effect {
+        if let Effect::Reply { to, answer: response } | Effect::ConfirmLeader { to, answer: response, .. } = effect {
             response.phases = to.phases(now, log_us).map(Box::new);
         }
     }

@@ -21,6 +21,7 @@ pub struct BatchedWrite {
     pub command: Command,
     pub epoch: RegionEpoch,
     pub span_ok: bool,
+    pub auth_version: Option<u64>,
     pub reply: ResponseSender,
     pub on_lock_wait: Option<Waker>,
 }
@@ -56,7 +57,13 @@ fn submit() {
                 for write in std::iter::once(first).chain(others).filter_map(Option::take) {
                     let requester =
                         Requester::new(write.reply, write.on_lock_wait, arrived_ms, pipeline.wait_times(), log_us);
-                    pipeline.submit(requester, write.command, write.epoch, write.span_ok, effects);
+                    pipeline.submit(
+                        requester.authorized_by(write.auth_version),
+                        write.command,
+                        write.epoch,
+                        write.span_ok,
+                        effects,
+                    );
                 }
             });
         }

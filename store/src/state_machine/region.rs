@@ -42,6 +42,8 @@ impl RegionMachine for RegionPeer {
                 batched.truncate(earlier);
                 continue;
             }
+            // Before anybody can read its changes here (rule A2).
+            self.context().sequencer.observe_auth_version(decoded.auth_version);
             is_restored |= decoded.restored || decoded.loaded.is_some();
             if let Some(rows) = decoded.loaded {
                 self.load_rows(&rows, entry.index);
@@ -142,7 +144,7 @@ impl RegionMachine for RegionPeer {
         true
     }
 
-    fn on_lease(&self) {
+    fn on_quorum_change(&self) {
         self.mark_dirty();
     }
 

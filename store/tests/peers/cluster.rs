@@ -111,8 +111,14 @@ impl Cluster {
         epoch: RegionEpoch,
         op: region_request::Op,
     ) -> region_response::Result {
-        let request =
-            RegionRequest { region_id, epoch: Some(epoch), timeout_ms: 5_000, holds_locks: false, op: Some(op) };
+        let request = RegionRequest {
+            region_id,
+            epoch: Some(epoch),
+            timeout_ms: 5_000,
+            holds_locks: false,
+            auth_version: None,
+            op: Some(op),
+        };
         self.store(store).local().call(request).await.result.expect("a result")
     }
 

@@ -331,6 +331,7 @@ impl ClusterHandle {
             epoch: Some(route.epoch),
             timeout_ms: timeout.as_millis() as u32,
             holds_locks: false,
+            auth_version: None,
             op: Some(op),
         };
         let link = Link { from: CLIENT, to: store, faults: Arc::clone(&self.faults) };

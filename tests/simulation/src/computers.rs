@@ -172,17 +172,6 @@ impl<'a> Computers<'a> {
         }
     }
 
-    /// Calls `read` on a computer, with that computer's clock; `None`: it is down or frozen.
-    pub fn inspect<T>(&self, computer: ComputerId, read: impl FnOnce() -> T) -> Option<T> {
-        let Computer { running, frozen, .. } = &self.computers[computer as usize];
-        let running = running.as_ref().filter(|_| !frozen)?;
-        HERE.set(Some(running.here));
-        let _in = running.runtime.enter();
-        let seen = read();
-        HERE.set(None);
-        Some(seen)
-    }
-
     /// How long it has lasted.
     pub fn elapsed(&self) -> Duration {
         Duration::from_millis(NOW.get())

@@ -31,7 +31,6 @@ mod files;
 mod health;
 mod identities;
 pub mod kinds;
-mod leader_leases;
 pub mod log_coverage;
 pub mod machine;
 mod memory;

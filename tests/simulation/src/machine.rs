@@ -22,10 +22,10 @@ use crate::net::{ComputerId, SimConnection, SocketBehaviour};
 use crate::setup::{MINUTE, SimSetup};
 use crate::{addresses, clock, computers, crash, files};
 
-/// The time at which a simulation begins: leases of earlier starts have long ended.
-const BEGIN_NANOS: u64 = 1_000_000_000_000;
+/// The time at which a simulation begins, in January 2027. After a loss, revisions continue from the time of day.
+const BEGIN_NANOS: u64 = 1_800_000_000_000_000_000;
 
-/// How many microseconds in a second a clock may be wrong. Leader leases allow for it.
+/// How many microseconds in a second a clock may be wrong.
 const DRIFT_PPM: u64 = 10_000;
 
 /// The longest time that work usually waits for another thread.

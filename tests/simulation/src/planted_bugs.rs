@@ -2,12 +2,14 @@
 //! components, where a real bug would show, so the product knows nothing of them.
 
 use std::collections::{BTreeSet, HashMap};
+use std::future::ready;
 use std::sync::Arc;
 
 use braid_proto::error;
 use braid_proto::pb::{
-    BalanceResponse, FeedMessage, HealthResponse, NotLeader, NumberRequest, NumberResponse, Refusal, RegionRequest,
-    RegionResponse, StoreListResponse, WatchFeed, WatchOrder, feed_message, refusal, region_request, region_response,
+    BalanceResponse, FeedMessage, HealthResponse, MemberSupport, NotLeader, NumberRequest, NumberResponse, Refusal,
+    RegionRequest, RegionResponse, StoreListResponse, WatchFeed, WatchOrder, feed_message, refusal, region_request,
+    region_response,
 };
 use braid_proto::service::{BoxFuture, InProcessSequencer, RegionService};
 use braid_world::world;
@@ -155,31 +157,33 @@ pub struct BuggySequencer {
     /// What is wrong with it.
     pub bug: PlantedBug,
     /// What it answered last.
-    pub last: Mutex<Option<NumberResponse>>,
+    pub last: Arc<Mutex<Option<NumberResponse>>>,
     /// Answers that were prepared in advance, by client.
-    pub reserved: Mutex<HashMap<u64, NumberResponse>>,
+    pub reserved: Arc<Mutex<HashMap<u64, NumberResponse>>>,
 }
 
 impl BuggySequencer {
-    fn number_with_prefetch(&self, request: &NumberRequest) -> NumberResponse {
+    fn number_with_prefetch(&self, request: &NumberRequest) -> BoxFuture<NumberResponse> {
         let reserved = self.reserved.lock().remove(&request.client_id);
         // A client ignores numbers that are not above what it has heard.
         if let Some(reserved) = reserved.filter(|reserved| reserved.base >= request.heard_revision) {
-            return NumberResponse { seq: request.seq, ..reserved };
+            return Box::pin(ready(NumberResponse { seq: request.seq, ..reserved }));
         }
-        let mut response = self.real.assign_revisions(&NumberRequest { count: 2, ..*request });
-        if response.refusal.is_none() {
-            response.count = 1;
-            self.reserved
-                .lock()
-                .insert(request.client_id, NumberResponse { base: response.base + 1, ..response.clone() });
-        }
-        response
+        let response = self.real.assign_revisions(&NumberRequest { count: 2, ..*request });
+        let (reserved, client) = (Arc::clone(&self.reserved), request.client_id);
+        Box::pin(async move {
+            let mut response = response.await;
+            if response.refusal.is_none() {
+                response.count = 1;
+                reserved.lock().insert(client, NumberResponse { base: response.base + 1, ..response.clone() });
+            }
+            response
+        })
     }
 }
 
 impl InProcessSequencer for BuggySequencer {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
+    fn assign_revisions(&self, request: &NumberRequest) -> BoxFuture<NumberResponse> {
         if self.bug == PlantedBug::Prefetches && request.count == 1 {
             return self.number_with_prefetch(request);
         }
@@ -187,16 +191,23 @@ impl InProcessSequencer for BuggySequencer {
             && request.count == 0
             && let Some(last) = self.last.lock().clone().filter(|_| shows())
         {
-            return NumberResponse { seq: request.seq, count: 0, ..last };
+            return Box::pin(ready(NumberResponse { seq: request.seq, count: 0, ..last }));
         }
-        let mut response = self.real.assign_revisions(request);
-        if response.refusal.is_none() {
-            *self.last.lock() = Some(response.clone());
-        }
-        if self.bug == PlantedBug::NumbersAhead && response.count > 0 && shows() {
-            response.base += 2;
-        }
-        response
+        let (response, last, bug) = (self.real.assign_revisions(request), Arc::clone(&self.last), self.bug);
+        Box::pin(async move {
+            let mut response = response.await;
+            if response.refusal.is_none() {
+                *last.lock() = Some(response.clone());
+            }
+            if bug == PlantedBug::NumbersAhead && response.count > 0 && shows() {
+                response.base += 2;
+            }
+            response
+        })
+    }
+
+    fn support(&self) -> Option<MemberSupport> {
+        self.real.support()
     }
 }
 
@@ -289,7 +300,7 @@ impl RegionService for BuggyRegions {
                     _ => news.push(next),
                 }
             }
-            WatchFeed { news }
+            WatchFeed { news, auth_version: feed.auth_version }
         });
         Some(Box::pin(told))
     }

@@ -4,9 +4,10 @@ use crate::faults::FaultScenario;
 use crate::planted_bugs::PlantedBug;
 use crate::presets::{
     broken_connections, broken_link, changing_permissions, compaction_during_reads, contended_keys,
-    crashes_during_txns, cut_locks, cut_off, deposed, hanging_disk, inherited_leases, late_leases, late_revisions,
-    late_rows, late_shares, leases, long_reads, long_work, no_placement, one_way, outage, partitioned_leaders,
-    power_cuts, raft_backpressure, restarts, split_locks, stuck, with_fault_scenario,
+    crashes_during_txns, cut_locks, cut_off, deposed, hanging_disk, hidden_pauses, inherited_leases, late_leases,
+    late_revisions, late_rows, late_shares, leases, long_reads, long_work, no_placement, one_way, outage,
+    partitioned_leaders, power_cuts, raft_backpressure, restarts, split_locks, stuck, with_clockless_scenario,
+    with_fault_scenario,
 };
 use crate::{SimSetup, placement_recovery, programs, run};
 
@@ -23,7 +24,9 @@ const HOLES: Symptoms = &["uncounted holes"];
 const WAITS: Symptoms = &["clients still wait"];
 const KEPT_WAITING: Symptoms = &["kept waiting"];
 const OUT_OF_REACH: Symptoms = &["out of reach"];
-const TWO_LEADERS: Symptoms = &["two leases"];
+/// A leader that was replaced has answered.
+const DEPOSED: Symptoms =
+    &["stale read", "real time", "wrong answer", "lost event", "revoked lease", "inverted revisions"];
 /// A replica finds that a write was evaluated on other data than it has.
 const SUPERSEDES: Symptoms = &["supersedes"];
 /// A region deletes a key that it does not have.
@@ -73,7 +76,7 @@ const fn rare(name: &'static str, situation: fn(SimSetup) -> SimSetup, symptoms:
 }
 
 /// All rules, each with its symptoms.
-pub const RULES: [ProtocolRule; 72] = [
+pub const RULES: [ProtocolRule; 74] = [
     line("R1", &["repeated write", "repeated revision"]),
     part("R2", PlantedBug::Prefetches, &["real time"]),
     rare("R3", restarts, HOLES),
@@ -82,7 +85,7 @@ pub const RULES: [ProtocolRule; 72] = [
     line("R6", &["frontier_heard"]),
     line("N1", &["real time"]),
     rare("N2", late_revisions, &["frontier_said"]),
-    part("N3", PlantedBug::OldBound, &["real time"]),
+    rare("N3", |setup| with_clockless_scenario(FaultScenario::PausedSequencer, setup), &["inverted revisions"]),
     line("N4", WAITS),
     rare("N5", broken_connections, HOLES),
     line("N6", &["uncounted holes", UNLIKE_ETCD]),
@@ -93,8 +96,9 @@ pub const RULES: [ProtocolRule; 72] = [
     rare("O4", partitioned_leaders, WRONG),
     line("O5", &["wrong answer"]),
     line("O6", SUPERSEDES),
-    rare("O7", deposed, TWO_LEADERS),
-    rare("O8", cut_off, TWO_LEADERS),
+    rare("O7", deposed, DEPOSED),
+    rare("O8", |setup| with_clockless_scenario(FaultScenario::PausedRegionLeader, setup), DEPOSED),
+    rare("O9", hidden_pauses, DEPOSED),
     rare("Q1", late_revisions, &["real time"]),
     rare("Q2", cut_off, WRONG),
     rare("Q3", late_rows, &["frontier_read"]),
@@ -111,7 +115,7 @@ pub const RULES: [ProtocolRule; 72] = [
     rare("M8", long_work, WRONG),
     line("M9", &["wrong answer", UNLIKE_ETCD]),
     line("M10", SUPERSEDES),
-    part("F1", PlantedBug::HastyPromise, &["frontier_heard"]),
+    rare("F1", |setup| with_clockless_scenario(FaultScenario::PausedRegionLeader, setup), &["lost event"]),
     line("F2", &["frontier_said"]),
     line("F3", &["frontier_heard", "lost event"]),
     rare("F4", late_shares, &["lost event"]),
@@ -119,7 +123,7 @@ pub const RULES: [ProtocolRule; 72] = [
     rare("F6", late_revisions, &["lost event"]),
     line("F7", &["header ahead"]),
     rare("S1", cut_locks, &["lost event", "in the middle of it", NO_SUCH_KEY]),
-    rare("S2", stuck, TWO_LEADERS),
+    rare("S2", stuck, DEPOSED),
     rare("S3", split_locks, &["lost event", "split transaction", NO_SUCH_KEY]),
     line("S4", &["cannot be merged"]),
     line("K1", &["destroyed replica"]),
@@ -138,6 +142,7 @@ pub const RULES: [ProtocolRule; 72] = [
     line("C2", &["compaction:", UNLIKE_ETCD]),
     line("C3", &[UNLIKE_ETCD]),
     rare("A1", changing_permissions, &["rights:"]),
+    rare("A2", |setup| with_clockless_scenario(FaultScenario::CutOffProxy, setup), &["no login"]),
     rare("V1", no_placement, KEPT_WAITING),
     rare("V2", hanging_disk, KEPT_WAITING),
     rare("V3", broken_link, KEPT_WAITING),

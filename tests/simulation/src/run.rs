@@ -27,7 +27,6 @@ use crate::counters::CounterRecorder;
 use crate::destroyed_replicas::DestroyChecker;
 use crate::faults::{FaultContext, FaultScenario, PartialFailure, SimFaultInjector};
 use crate::identities::IdentityChecker;
-use crate::leader_leases::LeaderLeaseChecker;
 use crate::memory::MemoryAfterLoad;
 use crate::server::{SimDataDir, SimMachine, name};
 use crate::setup::{MINUTE, SimSetup};
@@ -150,18 +149,13 @@ fn run_here(setup: SimSetup, turns: &AtomicU64) -> SimReport {
         sim_clients.cluster_state.history.borrow_mut().record_fault(slow, slow, Duration::MAX);
     }
     SimFaultInjector::before_first_start(&setup, &machines);
-    let (mut faults, mut leases, mut destructions) =
-        (SimFaultInjector::new(&setup), LeaderLeaseChecker::default(), DestroyChecker::default());
+    let (mut faults, mut destructions) = (SimFaultInjector::new(&setup), DestroyChecker::default());
     let troubles = TROUBLES
         + setup.outage.map_or(Duration::ZERO, |outage| outage.length)
         + setup.handicap.map_or(Duration::ZERO, |_| PartialFailure::LENGTH)
         + setup.scenario.map_or(Duration::ZERO, FaultScenario::length);
     let mut identities = IdentityChecker::default();
     let check = |computers: &Computers<'_>| {
-        // A leader that was paused cannot know that its lease has ended.
-        if !setup.pauses {
-            leases.check(computers, &machines);
-        }
         destructions.check(&sim_clients.cluster_state);
         sim_clients.cluster_state.note_leaders(computers.elapsed());
         identities.check(computers.elapsed(), &machines);
@@ -181,7 +175,7 @@ fn run_here(setup: SimSetup, turns: &AtomicU64) -> SimReport {
     let (destroyed, has_ended) =
         (destructions.found(&sim_clients.cluster_state), sim_clients.cluster_state.has_ended());
     unmount_all();
-    machines.iter().for_each(|machine| *machine.leases.lock() = None);
+    machines.iter().for_each(|machine| *machine.leads_any.lock() = None);
     let kept = memory.judge(setup.processes(), || machines.iter().for_each(|machine| machine.erase_disks()));
     let mut record = Rc::into_inner(sim_clients.record).expect("all clients have gone").into_inner();
     counters.lost_regions().into_iter().for_each(|at| record.lost_region(at));
@@ -190,7 +184,6 @@ fn run_here(setup: SimSetup, turns: &AtomicU64) -> SimReport {
     violations.extend(panics::messages().into_iter().map(|text| Violation { property: "panic", text }));
     violations.extend(kept.into_iter().map(|text| Violation { property: "memory", text }));
     violations.extend(yield_budget::found().into_iter().map(|text| Violation { property: "held up", text }));
-    violations.extend(leases.found().map(|text| Violation { property: "two leases", text }));
     violations.extend(identities.violations());
     violations.extend(crate::rejections::violation());
     let forgotten = crash::forgotten().into_iter();

@@ -26,7 +26,7 @@ use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStoreServer;
 use braid_proto::pb::region_watch_server::RegionWatchServer;
-use braid_proto::pb::{Domain, Region, RegisterStoreRequest};
+use braid_proto::pb::{Domain, RegisterStoreRequest};
 use braid_proto::service::InProcessSequencer;
 use braid_proto::url::Url;
 use braid_proxy::auth::config::{AuthConfig, TokenKind};
@@ -126,12 +126,11 @@ pub struct SimMachine {
     pub stop: Mutex<Arc<Notify>>,
     /// The process has stopped as it was asked to.
     pub has_stopped: AtomicBool,
-    /// Lists the regions for which its store has a leader lease.
-    pub leases: Mutex<Option<ListLeases>>,
+    /// See [`Store::leads_any`].
+    pub leads_any: Mutex<Option<LeadsAny>>,
 }
 
-/// See [`Store::leases`].
-type ListLeases = Box<dyn Fn() -> Vec<Arc<Region>> + Send + Sync>;
+type LeadsAny = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// A server's directory.
 #[derive(Clone, Default)]
@@ -431,7 +430,7 @@ impl SimMachine {
         fabric: &RaftTransport,
         at_member: &OnceLock<Routes>,
     ) -> LocalStoreGuard {
-        *self.leases.lock() = Some(Box::new(store.leases()));
+        *self.leads_any.lock() = Some(Box::new(store.leads_any()));
         let real = store.local();
         let mut local = self.speed.map_or(Arc::clone(&real), |rate| store_capacity::limit(real, rate));
         if self.scenario == Some(FaultScenario::FailingStore) {
@@ -492,7 +491,7 @@ impl SimMachine {
     fn sequencer(&self, real: Arc<dyn InProcessSequencer>) -> Arc<dyn InProcessSequencer> {
         match self.bug {
             Some(bug) => {
-                Arc::new(planted_bugs::BuggySequencer { real, bug, last: Mutex::default(), reserved: Mutex::default() })
+                Arc::new(planted_bugs::BuggySequencer { real, bug, last: Arc::default(), reserved: Arc::default() })
             }
             None => real,
         }

@@ -46,9 +46,15 @@ impl Inbound for SlowDisk {
         let messages = std::mem::take(&mut frame.messages);
         if !messages.is_empty() {
             // Sending fails only while the process is ending.
-            _ = self.waiting.send(SlowDiskInput::Messages(RaftFrame { messages, support: None, ..frame.clone() }));
+            _ = self.waiting.send(SlowDiskInput::Messages(RaftFrame {
+                messages,
+                support: None,
+                round: 0,
+                round_response: None,
+                ..frame.clone()
+            }));
         }
-        // The transport answers requests for support itself, without the worker.
+        // The transport answers requests for support and confirmation itself, without the worker.
         self.host.receive(frame);
     }
 

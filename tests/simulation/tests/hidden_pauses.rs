@@ -4,6 +4,7 @@ use braid_judges::seeds;
 use braid_simulation::faults::FaultScenario;
 use braid_simulation::log_coverage::LogCoverage;
 use braid_simulation::presets::{hidden_pauses, with_clockless_scenario};
+use braid_simulation::rules::RULES;
 use braid_simulation::{SimSetup, run, subprocess};
 
 /// Runs `count` seeds of `scenario`, of which at least one must log `situation`.
@@ -36,6 +37,19 @@ fn resumed_proxy_serves_no_deleted_user() {
 #[test]
 fn proxy_cut_off_from_placement_serves_nobody_after_auth_enable() {
     finds_nothing(FaultScenario::CutOffProxy, 2, "a client has called for a fault");
+}
+
+/// The scenarios reach the moments at which these rules matter.
+#[test]
+fn scenarios_detect_answers_without_confirmation() {
+    let attempts = [("N3", 6), ("O8", 6), ("F1", 12), ("A1", 12), ("A2", 2)].map(|(name, seeds)| {
+        let rule = RULES.iter().find(|rule| rule.name == name).expect("a rule");
+        (1..=seeds).map(|seed| (*rule, seed)).collect::<Vec<_>>()
+    });
+    let noticed = subprocess::first_matches(&attempts, |(rule, seed)| rule.noticed(*seed).is_some());
+    for (attempts, noticed) in attempts.iter().zip(noticed) {
+        assert!(noticed.is_some(), "no seed notices a breach of {}", attempts[0].0.name);
+    }
 }
 
 #[test]

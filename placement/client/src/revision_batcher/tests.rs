@@ -19,7 +19,7 @@ impl Script {
     }
 
     fn ask(&mut self, caller: char, count: u32) {
-        self.core.request(0, count, caller, self.now()).unwrap();
+        self.core.request(0, count, None, caller, self.now()).unwrap();
     }
 
     /// The request to send now: (seq, count).
@@ -54,6 +54,22 @@ fn answer(seq: u64, epoch: u64, base: i64, count: u32) -> NumberResponse {
 
 fn refused(seq: u64, refusal: Refusal) -> NumberResponse {
     NumberResponse { seq, refusal: Some(refusal), ..Default::default() }
+}
+
+#[test]
+fn outdated_permissions_fail_only_their_own_callers() {
+    let mut script = Script::new();
+    for (caller, version) in [('a', Some(5)), ('b', Some(3)), ('c', None), ('d', Some(4))] {
+        script.core.request(0, 1, version, caller, script.now()).unwrap();
+    }
+    assert_eq!(script.core.next(script.now()).request.unwrap().auth_version, Some(3));
+    script.ask('e', 1);
+    let refusal = refused(1, Refusal::OutdatedAuth(5));
+    assert_eq!(script.core.on_response(&refusal), ResponseOutcome::OutdatedAuth(vec!['b', 'd']));
+    let again = script.core.next(script.now()).request.unwrap();
+    assert_eq!((again.seq, again.count, again.auth_version), (2, 3, Some(5)));
+    assert_eq!(script.dealt(answer(2, 1, 10, 3)), [('a', 10, 1), ('c', 11, 1), ('e', 12, 1)]);
+    assert_eq!(script.core.take_lost(), 0);
 }
 
 /// How many revisions a request for three loses if it has these attempts, and then the sequencer of epoch `last` answers or it is given up.
@@ -95,7 +111,7 @@ fn each_epoch_that_may_have_assigned_a_block_counts_once() {
 fn who_wants_numbers_above_one_takes_the_others_along() {
     let mut script = Script::new();
     script.ask('a', 2);
-    script.core.request(500, 3, 'b', script.now()).unwrap();
+    script.core.request(500, 3, None, 'b', script.now()).unwrap();
     script.ask('c', 0);
     let sent = script.core.next(script.now()).request.unwrap();
     assert_eq!((sent.count, sent.above), (5, 500));
@@ -127,8 +143,8 @@ fn every_caller_learns_what_travels_with_the_answer() {
     let mut script = Script::new();
     script.ask('a', 1);
     script.sent();
-    let full = NumberResponse { compacted: 5, auth_revision: 7, ..answer(1, 2, 10, 1) };
-    let block = RevisionBlock { epoch: 2, base: 10, count: 1, compacted: 5, auth_revision: 7 };
+    let full = NumberResponse { compacted: 5, auth_version: 7, ..answer(1, 2, 10, 1) };
+    let block = RevisionBlock { epoch: 2, base: 10, count: 1, compacted: 5, auth_version: 7 };
     assert_eq!(script.core.on_response(&full), ResponseOutcome::Assigned(vec![('a', block)]));
 }
 
@@ -223,11 +239,11 @@ fn who_waited_too_long_is_told_and_not_asked_for() {
 #[test]
 fn waiting_is_bounded() {
     let mut script = Script::new();
-    assert_eq!(script.core.request(0, COUNT_MAX + 1, 'z', script.now()), Err('z'), "no answer could hold it");
+    assert_eq!(script.core.request(0, COUNT_MAX + 1, None, 'z', script.now()), Err('z'), "no answer could hold it");
     for _ in 0..WAITING_MAX {
         script.ask('x', 1);
     }
-    assert_eq!(script.core.request(0, 1, 'y', script.now()), Err('y'));
+    assert_eq!(script.core.request(0, 1, None, 'y', script.now()), Err('y'));
     assert_eq!(script.core.drain().len(), WAITING_MAX);
 }
 
@@ -246,13 +262,13 @@ fn more_than_one_answer_holds_is_asked_for_in_turns() {
 #[test]
 fn observed_revision_applies_from_next_request() {
     let (mut core, now) = (RevisionBatcher::new(1, 1, Duration::from_secs(5)), Instant::now());
-    core.request(0, 1, (), now).expect("there is room");
+    core.request(0, 1, None, (), now).expect("there is room");
     let first = core.next(now).request.expect("a caller waits");
     core.observe_revision(2, 50);
     let answer = NumberResponse { seq: first.seq, epoch: 1, base: 10, count: 1, ..NumberResponse::default() };
     assert!(matches!(core.on_response(&answer), ResponseOutcome::Assigned(_)), "it was numbered before");
     core.observe_revision(2, 50);
-    core.request(0, 1, (), now).expect("there is room");
+    core.request(0, 1, None, (), now).expect("there is room");
     let second = core.next(now).request.expect("a caller waits");
     assert_eq!((second.heard_epoch, second.heard_revision), (2, 50));
     assert_eq!(core.on_response(&NumberResponse { seq: second.seq, base: 11, ..answer }), ResponseOutcome::Ignored);

@@ -3,13 +3,15 @@
 use braid_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
 };
+use braid_proto::pb::number_response::Refusal;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::users_server::Users as _;
 use braid_proto::pb::{
-    ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, ProxyHeartbeatRequest,
-    ProxyListed, ProxyMember, UserChange,
+    ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, NumberRequest,
+    ProxyHeartbeatRequest, ProxyListed, ProxyMember, UserChange,
 };
+use braid_proto::service::InProcessSequencer as _;
 use futures::FutureExt;
 use tokio::time::Instant;
 use tonic::{Response, Status};
@@ -106,10 +108,27 @@ async fn a_proxy_that_does_not_ask_for_users_is_named_before_authentication_is_e
     group.stop_all().await;
 }
 
-/// Nothing stops such a proxy: as long as it does not know that there are users, it serves everyone.
+#[tokio::test(start_paused = true)]
+async fn sequencer_has_a_change_when_it_is_answered() {
+    let mut group = Group::start(3).await;
+    let leader = group.leader().await;
+    for (done, version) in [user("root"), role("one")].into_iter().zip(1..) {
+        assert_eq!(change(leader, done).await.expect("answered").error, None);
+        let request = NumberRequest { cluster_id: CLUSTER.0, client_id: 9, seq: version, ..Default::default() };
+        let outdated = NumberRequest { auth_version: Some(version - 1), incarnation: 1, ..request };
+        let refusal = eventually("the sequencer serves", async || {
+            let refusal = leader.context.sequencer.assign_revisions(&outdated).await.refusal;
+            (!matches!(refusal, Some(Refusal::Busy(_)))).then_some(refusal)
+        });
+        assert_eq!(refusal.await, Some(Refusal::OutdatedAuth(version)));
+    }
+    group.stop_all().await;
+}
+
+/// `Gate::Since0_7`: beside 0.6.0, nothing stops such a proxy. As long as it does not know that there are users, it serves everyone.
 #[tokio::test(start_paused = true)]
 async fn proxy_that_misses_auth_enable_is_reported() {
-    let mut group = Group::start(1).await;
+    let mut group = Group::start_with(1, |config, _| config.first_version = ClusterVersion::INITIAL).await;
     let leader = group.leader().await;
     let grant = Change::GrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() });
     for done in [user("root"), grant] {

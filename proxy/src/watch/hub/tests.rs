@@ -23,6 +23,7 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::WatchHub;
+use crate::auth::Auth;
 use crate::watch::batch::EventBatch;
 use crate::watch::shards::WatchShards;
 use crate::watch::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec};
@@ -56,7 +57,7 @@ struct Link {
 }
 
 fn news(news: feed_message::News) -> Result<WatchFeed, Status> {
-    Ok(WatchFeed { news: vec![FeedMessage { news: Some(news) }] })
+    Ok(WatchFeed { news: vec![FeedMessage { news: Some(news) }], auth_version: 0 })
 }
 
 fn events(ids: Vec<u64>, revision: i64, key: &str) -> feed_message::News {
@@ -217,7 +218,7 @@ impl Cluster {
             regions.learn_stores(&[Store { id, peer_addr, ..Store::default() }]);
         }
         let sequencer = RevisionClient::start(RevisionClientConfig::new(1, CLUSTER.0), placement, None);
-        let shards = WatchShards::start(2, &regions, &sequencer, CLUSTER);
+        let shards = WatchShards::start(2, &regions, &sequencer, &Auth::new(&Default::default()), CLUSTER);
         Self { truth, shards, numbers: sequencer }
     }
 

@@ -27,7 +27,7 @@ fn frontier(revision: i64) -> FeedMessage {
 
 /// An event and a frontier for each revision.
 fn feed(revisions: impl Iterator<Item = i64>) -> WatchFeed {
-    WatchFeed { news: revisions.flat_map(|revision| [event(revision), frontier(revision)]).collect() }
+    WatchFeed { news: revisions.flat_map(|revision| [event(revision), frontier(revision)]).collect(), auth_version: 0 }
 }
 
 fn push(queues: &mut FeedQueues, store: u64, news: Vec<FeedMessage>) {

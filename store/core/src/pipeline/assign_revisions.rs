@@ -28,7 +28,7 @@ impl<R, W> Pipeline<R, W> {
         true
     }
 
-    /// The sequencer has not answered in time. The batch, and everything evaluated after it, certainly did not happen.
+    /// The sequencer has refused, or has not answered in time. The batch, and everything evaluated after it, certainly did not happen.
     pub fn on_revisions_failed(&mut self, batch: BatchId, why: &str, effects: &mut Vec<Effect<R, W>>) {
         let Some(leader_state) = self.state.leader_state_mut() else { return };
         if let Some(queued) = leader_state.queue.take_suspended(batch.0) {
@@ -108,7 +108,8 @@ impl<R, W> LeaderState<R, W> {
     ) {
         let (term, version) = (self.term(), cross_term.region.region_epoch().version);
         let mut counter = base;
-        let mut entry = RegionEntry { term: term.0, version, ..RegionEntry::default() };
+        let mut entry =
+            RegionEntry { term: term.0, version, auth_version: cross_term.auth_version, ..RegionEntry::default() };
         let mut in_flight = ProposedEntry {
             id: EntryId(cross_term.next_id()),
             term,

@@ -228,6 +228,11 @@ impl<R> UnproposedItems<R> {
         self.requested.as_ref().is_some_and(|asked| asked.id == id)
     }
 
+    /// The items of batch `id`, if it waits for its numbers.
+    pub fn requested(&self, id: BatchId) -> &[EvaluatedItem<R>] {
+        self.requested.as_ref().filter(|asked| asked.id == id).map_or(&[][..], |asked| &asked.batch.items[..])
+    }
+
     pub fn take_requested(&mut self, id: BatchId) -> Option<ItemBatch<R>> {
         self.requested.take_if(|asked| asked.id == id).map(|asked| asked.batch)
     }

@@ -38,8 +38,8 @@ impl SimFaultInjector {
         let count = on.machines.len() as u64;
         let first = self.random.below(count);
         let leads = |server: &ComputerId| {
-            let leases = on.machines[*server as usize - 1].leases.lock();
-            leases.as_ref().is_some_and(|leases| !leases().is_empty())
+            let leads_any = on.machines[*server as usize - 1].leads_any.lock();
+            leads_any.as_ref().is_some_and(|leads_any| leads_any())
         };
         let server = (0..count).map(|place| 1 + (first + place) % count).find(leads).unwrap_or(1 + first);
         let others: Vec<ComputerId> = (1..=count).filter(|other| *other != server).collect();
