@@ -30,14 +30,15 @@ pub fn recovered(backup: &str) -> String {
     format!("the source was recovered or restored before {backup}, and may have lost writes")
 }
 
-/// The last changes of a full backup, unless a compaction may have removed some of them.
-fn whole_tail(full: &Manifest) -> Option<Tail> {
-    full.tail.filter(|tail| tail.revision > full.compacted.max(1))
+/// Whether a full backup shows that its last changes are not `tail`. A compaction may have removed some of them.
+fn ends_otherwise(full: &Manifest, tail: Tail) -> bool {
+    full.tail.is_some_and(|own| own != tail && own.revision.max(tail.revision) > full.compacted.max(1))
 }
 
-/// The same for a checkpoint.
+/// The last changes of a full backup, unless a compaction may have removed some of them.
 pub fn tail_of_full(full: &Manifest) -> Option<RestoredTail> {
-    whole_tail(full).map(|Tail { revision, digest }| RestoredTail { revision, digest: digest.to_vec() })
+    let whole = full.tail.filter(|tail| tail.revision > full.compacted.max(1));
+    whole.map(|Tail { revision, digest }| RestoredTail { revision, digest: digest.to_vec() })
 }
 
 impl Round<'_> {
@@ -123,7 +124,7 @@ impl Round<'_> {
     /// Whether the backup shows that the last changes up to `revision` are not `tail`.
     async fn contradicts(&mut self, (name, manifest): super::Link, tail: Tail, revision: i64) -> Result<bool> {
         if name.is_full() {
-            return Ok(whole_tail(&manifest).is_some_and(|own| own != tail));
+            return Ok(ends_otherwise(&manifest, tail));
         }
         if name.is_without_keys() || manifest.tail == Some(tail) {
             return Ok(false);
@@ -146,5 +147,19 @@ impl Round<'_> {
                 Ok(false)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_backup_contradicts_the_standby_only_above_its_compaction() {
+        let tail = |revision, word| Tail { revision, digest: [word; 8] };
+        let differs =
+            |own, compacted| ends_otherwise(&Manifest { tail: own, compacted, ..Manifest::default() }, tail(9, 1));
+        assert!(differs(Some(tail(9, 2)), 0) && differs(Some(tail(12, 1)), 10) && differs(Some(Tail::empty(8)), 8));
+        assert!(!differs(Some(tail(9, 1)), 0) && !differs(Some(Tail::empty(10)), 10) && !differs(None, 0));
     }
 }
