@@ -1,4 +1,4 @@
-//! The sequencer of this member: the pure [`Sequencer`] behind a mutex, the leader lease, and the windows committed ahead of it.
+//! The sequencer of this member: the pure [`Sequencer`] behind a mutex, the confirmation of its answers, and the windows committed ahead of it.
 //!
 //! Nothing here waits for a task to be scheduled. The apply thread that learns of the leadership starts the sequencer and proposes its
 //! first window; later windows are proposed by the threads that take numbers. If a window is not committed, [`LocalSequencer::tick`] or the
@@ -16,12 +16,15 @@ use braid_host::PeerHandle;
 use braid_proto::id::{ClusterId, PeerId, Revision, Term};
 use braid_proto::pb::number_response::Refusal;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{CloseWindow, LeaderCause, NumberRequest, NumberResponse, OpenWindow, StoredNumberResponse};
-use braid_proto::service::InProcessSequencer;
+use braid_proto::pb::{
+    CloseWindow, LeaderCause, MemberSupport, NumberRequest, NumberResponse, OpenWindow, StoredNumberResponse,
+};
+use braid_proto::service::{BoxFuture, InProcessSequencer};
 use braid_world::backoff::Backoff;
+use braid_world::sabotage;
 use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
@@ -54,6 +57,8 @@ pub struct LocalSequencer {
     offers: Mutex<TransferAttempts>,
     /// The term in which the sequencer was stopped for a successor that has not taken over; 0: none.
     stays: AtomicU64,
+    /// Notified while this member has not heard from a quorum, so that waiting requests look for another leader.
+    lacks_quorum: Notify,
 }
 
 /// The offers since the last one that succeeded.
@@ -86,6 +91,7 @@ impl LocalSequencer {
             giving: tokio::sync::Mutex::default(),
             offers: Mutex::default(),
             stays: AtomicU64::new(0),
+            lacks_quorum: Notify::new(),
         })
     }
 
@@ -93,8 +99,10 @@ impl LocalSequencer {
     pub fn begin(&self, term: Term) {
         self.stays.store(0, Ordering::Release);
         let (record, marks) = self.replica.read(|state| (state.window().clone(), state.marks()));
-        self.set_marks(marks);
-        self.sequencer.lock().begin(term, &record, self.now());
+        let mut sequencer = self.sequencer.lock();
+        metrics::gauge!("braid_compacted_revision").set(sequencer.set_marks(marks).boundary() as f64);
+        sequencer.begin(term, &record, self.now());
+        drop(sequencer);
         self.maybe_propose_window();
     }
 
@@ -222,14 +230,14 @@ impl LocalSequencer {
     }
 
     /// If this member still leads in the same term, starts the sequencer again that was stopped for a successor. If a transfer was started,
-    /// the term has lost its lease; then the next term starts the sequencer.
+    /// no round confirms the term any more; then the next term starts the sequencer.
     fn resume(&self) {
         let roles = self.replica.role();
         // Held until the sequencer has started, so that a change of leader is noticed only after that.
         let role = roles.borrow();
         let PlacementRole::Leads(term) = *role else { return };
-        let lease = self.replica.handle().is_some_and(|handle| handle.lease(term));
-        if lease && self.stays.compare_exchange(term.0, 0, Ordering::AcqRel, Ordering::Acquire).is_ok() {
+        if self.has_quorum(term) && self.stays.compare_exchange(term.0, 0, Ordering::AcqRel, Ordering::Acquire).is_ok()
+        {
             self.begin(term);
         }
     }
@@ -240,22 +248,59 @@ impl LocalSequencer {
 
     /// See [`Sequencer::on_all_stores_reported`].
     pub fn on_all_stores_reported(&self) {
-        self.sequencer.lock().on_all_stores_reported();
+        let mut sequencer = self.sequencer.lock();
+        sequencer.set_time_of_day(braid_world::world::unix_ms());
+        sequencer.on_all_stores_reported();
+        drop(sequencer);
         self.maybe_propose_window();
+    }
+
+    /// See [`Sequencer::waste`].
+    pub fn waste(&self, count: i64) -> Option<Revision> {
+        self.sequencer.lock().waste(count)
     }
 
     /// A store reports the newest revision that it holds or has heard, outside a numbering request (rule N3).
     pub fn on_store_revision(&self, heard: Revision, followed: Generation) {
-        let mut sequencer = self.sequencer.lock();
-        let prepared = sequencer.prepare_report(heard, followed);
-        self.release(&mut sequencer, prepared);
+        let prepared = self.sequencer.lock().prepare_report(heard, followed);
+        // Only a sequencer that is still in office is behind. Any other has just been replaced.
+        if let Some((this, handle)) = self.me.upgrade().zip(self.replica.handle()).filter(|_| prepared.is_behind()) {
+            let term = prepared.term();
+            handle.confirm_leadership(term, Box::new(move |leads| _ = this.release(prepared, leads)));
+        }
     }
 
-    /// The newest revision, read before the lease was checked, or why this member cannot return it (rule N3).
-    pub fn read_revision(&self) -> NumberResponse {
-        let mut sequencer = self.sequencer.lock();
-        let prepared = sequencer.prepare_read_revision();
-        self.release(&mut sequencer, prepared)
+    /// The newest revision, or why this member cannot return it (rule N3).
+    pub async fn read_revision(&self) -> NumberResponse {
+        let prepared = self.sequencer.lock().prepare_read_revision();
+        let leads = self.confirm(prepared.term()).await;
+        self.release(prepared, leads)
+    }
+
+    /// Whether this member led in `term` at a moment after the future was first polled. False as soon as no quorum responds.
+    pub async fn confirm(&self, term: Term) -> bool {
+        let lacks_quorum = self.lacks_quorum.notified();
+        let (sender, confirmed) = oneshot::channel();
+        match self.replica.handle().filter(|handle| handle.has_quorum(term)) {
+            Some(handle) => handle.confirm_leadership(term, Box::new(move |leads| _ = sender.send(leads))),
+            None => return false,
+        }
+        tokio::select! {
+            biased;
+            leads = confirmed => leads == Ok(true),
+            () = lacks_quorum => false,
+        }
+    }
+
+    /// The outcome of [`Self::confirm`], if that takes no message. `support` came with the request.
+    fn confirm_at_once(&self, term: Term, support: Option<&MemberSupport>) -> Option<bool> {
+        let Some(handle) = self.replica.handle().filter(|handle| handle.has_quorum(term)) else { return Some(false) };
+        sabotage!(N3, return Some(true));
+        (handle.leads_alone(term) || support.is_some_and(|it| handle.is_confirmed_by(term, it))).then_some(true)
+    }
+
+    fn has_quorum(&self, term: Term) -> bool {
+        self.replica.handle().is_some_and(|handle| handle.has_quorum(term))
     }
 
     /// From now on, all answers contain the applied marks.
@@ -274,11 +319,19 @@ impl LocalSequencer {
         if self.stays.load(Ordering::Acquire) != 0 {
             self.resume();
         }
+        if !self.replica.handle().is_some_and(|handle| handle.has_quorum(handle.term())) {
+            self.lacks_quorum.notify_waiters();
+        }
         let mut sequencer = self.sequencer.lock();
         sequencer.expire_idle_clients(self.now());
+        sequencer.set_time_of_day(braid_world::world::unix_ms());
         let status = sequencer.status();
         self.metrics.show(&status);
         drop(sequencer);
+        if status.serving {
+            // A change of users may be applied after its caller has stopped waiting.
+            self.take_marks();
+        }
         if let Some(why) = &status.behind {
             self.log_behind(why);
         }
@@ -311,11 +364,12 @@ impl LocalSequencer {
         }
     }
 
-    /// Checks the lease after the counter was read, then answers (rule N3). If the lease holds now, it held then.
-    fn release(&self, sequencer: &mut Sequencer, prepared: PreparedAssignment) -> NumberResponse {
-        let lease = self.replica.handle().is_some_and(|handle| handle.lease(prepared.term()));
+    /// Answers a prepared request. `leads`: its term was confirmed after the request had been made (rule N3).
+    fn release(&self, prepared: PreparedAssignment, leads: bool) -> NumberResponse {
+        let mut sequencer = self.sequencer.lock();
         let was_behind = sequencer.is_behind();
-        let answer = sequencer.release(prepared, lease);
+        let answer = sequencer.release(prepared, leads);
+        drop(sequencer);
         if let Some(Refusal::Behind(why)) = &answer.refusal
             && !was_behind
         {
@@ -355,17 +409,32 @@ fn lags(handle: &PeerHandle, member: PeerId) -> bool {
 }
 
 impl InProcessSequencer for LocalSequencer {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
+    fn assign_revisions(&self, request: &NumberRequest) -> BoxFuture<NumberResponse> {
         let mut sequencer = self.sequencer.lock();
         let prepared = sequencer.prepare(request, self.now());
-        let answer = self.release(&mut sequencer, prepared);
         let wants_window = sequencer.wants_window();
         drop(sequencer);
-        self.metrics.count(&answer);
         if wants_window {
             self.maybe_propose_window();
         }
-        answer
+        let at_once = match request.is_probe && request.count == 0 && !prepared.is_behind() {
+            true => Some(self.has_quorum(prepared.term())),
+            false => self.confirm_at_once(prepared.term(), request.support.as_ref()),
+        };
+        let this = self.me.upgrade().expect("it is only created inside an Arc, which the caller holds");
+        Box::pin(async move {
+            let leads = match at_once {
+                Some(leads) => leads,
+                None => this.confirm(prepared.term()).await,
+            };
+            let answer = this.release(prepared, leads);
+            this.metrics.count(&answer);
+            answer
+        })
+    }
+
+    fn support(&self) -> Option<MemberSupport> {
+        self.replica.handle()?.support_for_leader()
     }
 }
 

@@ -1,15 +1,15 @@
 //! How long elections and round trips may take, as set with `--heartbeat-interval` and `--election-timeout`.
 //!
 //! Both are settings of the process, made once before it starts. What waits for a new leader, or for a server that may be far away, has a
-//! time limit that is right for the defaults, and extends it here: [`plus_elections`], [`plus_round_trips`]. The safety of leader leases
-//! does not depend on these settings (rule O8).
+//! time limit that is right for the defaults, and extends it here: [`plus_elections`], [`plus_round_trips`]. No answer
+//! depends on these settings (rule O8).
 
 use std::sync::OnceLock;
 use std::time::Duration;
 
 /// The default of `--heartbeat-interval`, in etcd as well. Shorter ones are not used.
 pub const HEARTBEAT: Duration = Duration::from_millis(100);
-/// The default of `--election-timeout`, in etcd as well. Shorter ones are not used, because a leader lease may last for most of this time.
+/// The default of `--election-timeout`, in etcd as well. Shorter ones are not used, because support between hosts lasts for most of this time.
 pub const TIMEOUT: Duration = Duration::from_secs(1);
 
 static OF_PROCESS: OnceLock<ElectionTiming> = OnceLock::new();

@@ -12,7 +12,8 @@ use futures::stream::BoxStream;
 use crate::etcd::etcdserverpb::RangeRequest;
 use crate::id::RegionId;
 use crate::pb::{
-    NumberRequest, NumberResponse, RegionEpoch, RegionRequest, RegionResponse, Saturation, WatchFeed, WatchOrder,
+    MemberSupport, NumberRequest, NumberResponse, RegionEpoch, RegionRequest, RegionResponse, Saturation, WatchFeed,
+    WatchOrder,
 };
 
 /// A future that owns what it needs.
@@ -57,6 +58,12 @@ pub trait RegionService: Send + Sync + 'static {
 
 /// The sequencer of this process's placement member. store -> placement, proxy -> placement.
 pub trait InProcessSequencer: Send + Sync + 'static {
-    /// Answers at once, from memory: with numbers, or with a refusal that says where to ask.
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse;
+    /// Responds with numbers, or with a refusal that says where to ask. The future is ready at once unless other members have to confirm
+    /// that this one leads (rule N3). If it is dropped, a repetition of the request gets the same numbers.
+    fn assign_revisions(&self, request: &NumberRequest) -> BoxFuture<NumberResponse>;
+
+    /// This member's support for another one that leads, for a request that is about to be sent there.
+    fn support(&self) -> Option<MemberSupport> {
+        None
+    }
 }

@@ -11,8 +11,6 @@ use super::etcd::SettingRemark;
 const TIMEOUT_MAX: Duration = Duration::from_secs(50);
 /// The longest heartbeat interval: five of them fit into the longest timeout.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(10);
-/// The longest round trip in milliseconds over which the leader of placement keeps its lease.
-const ROUND_TRIP_MAX_MS: u64 = 450;
 
 /// When servers replace a leader that they do not hear.
 #[derive(Args, Clone, Copy, Debug)]
@@ -32,8 +30,7 @@ fn milliseconds(text: &str) -> Result<u64, String> {
 }
 
 impl ElectionArgs {
-    /// The meaning of both flags together, and a message if other times are used than the given ones. There is also a warning if the
-    /// servers seem too far apart.
+    /// The meaning of both flags together, and a message if other times are used than the given ones.
     pub fn read(self) -> (ElectionTiming, Vec<SettingRemark>) {
         let given = [self.heartbeat_interval, self.election_timeout];
         let [heartbeat, timeout] = given.map(Duration::from_millis);
@@ -46,14 +43,7 @@ impl ElectionArgs {
                  be at least 100"
             ))
         };
-        let far = || {
-            SettingRemark::warning(format!(
-                "--heartbeat-interval={heartbeat} suggests high network latency. Writes require a quorum of \
-                 placement members within a round trip of {ROUND_TRIP_MAX_MS} ms"
-            ))
-        };
-        let remarks = [(given != [heartbeat, timeout]).then(remark), (heartbeat > ROUND_TRIP_MAX_MS).then(far)];
-        (used, remarks.into_iter().flatten().collect())
+        (used, (given != [heartbeat, timeout]).then(remark).into_iter().collect())
     }
 }
 
@@ -75,22 +65,7 @@ mod tests {
         assert_eq!(read(""), ([100, 1_000], vec![]));
         assert_eq!(read("--heartbeat-interval=100 --election-timeout=1000"), ([100, 1_000], vec![]));
         assert_eq!(read("--heartbeat-interval=250 --election-timeout=50000"), ([250, 50_000], vec![]));
-    }
-
-    #[test]
-    fn an_interval_for_a_longer_round_trip_than_leases_allow_gets_a_warning() {
-        assert_eq!(read("--heartbeat-interval=450 --election-timeout=4500"), ([450, 4_500], vec![]));
-        for (flags, used) in [
-            ("--heartbeat-interval=600 --election-timeout=6000", [600, 6_000]),
-            ("--heartbeat-interval=600", [600, 3_000]),
-        ] {
-            let (times, remarks) = read(flags);
-            assert_eq!(times, used);
-            assert!(
-                remarks.iter().any(|remark| remark.warns && remark.text.contains("round trip of 450 ms")),
-                "{flags}"
-            );
-        }
+        assert_eq!(read("--heartbeat-interval=1000 --election-timeout=10000"), ([1_000, 10_000], vec![]));
     }
 
     #[test]

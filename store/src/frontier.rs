@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{
     FrontierRequest, FrontierResponse, Refusal, RegionEpoch, RegionResponse, TxnEffect, refusal as refused,
@@ -130,16 +131,15 @@ pub async fn wait_until_covered(region: &Arc<RegionPeer>, floor: i64, within: Du
     }
 }
 
-/// What the leader can say by itself. The frontier is sampled first, and the lease is checked last (rule F1). `None`: this peer does not
-/// lead, or cannot tell whether it does.
+/// What the leader can say by itself. `None`: this peer does not lead, or has to confirm that first (rule F1).
 fn check_as_leader(region: &RegionPeer, floor: i64) -> Option<FrontierCoverage> {
     // `floor` was assigned before, so everything that requests its number from now on gets a greater one.
     let (term, frontier) = region.leads_up_to(floor)?;
-    if !region.handle().lease(term) {
-        return None;
-    }
     if frontier < floor {
-        return Some(FrontierCoverage::Behind);
+        return region.handle().has_quorum(term).then_some(FrontierCoverage::Behind);
+    }
+    if region.confirmed_revision(term) < floor && !region.handle().leads_alone(term) {
+        return None;
     }
     region.replica_frontier().advance(floor);
     Some(FrontierCoverage::Reached)
@@ -234,7 +234,7 @@ async fn leader_responds(region: &Arc<RegionPeer>) -> bool {
 /// Returns once no leader answers. A replica without a vote would not notice that otherwise.
 async fn wait_leader_unresponsive(region: &Arc<RegionPeer>) {
     loop {
-        sleep(RESPONSE_TIMEOUT).await;
+        sleep(plus_round_trips(RESPONSE_TIMEOUT)).await;
         if !leader_responds(region).await {
             return;
         }
@@ -244,9 +244,10 @@ async fn wait_leader_unresponsive(region: &Arc<RegionPeer>) {
 /// The leader's confirmation that the frontier covers `wanted`, if that is true within [`RESPONSE_TIMEOUT`].
 async fn query_leader(region: &Arc<RegionPeer>, wanted: i64) -> LeaderReply {
     let response = match (region.with_pipeline(|pipeline, _| pipeline.leading()), leader(region)) {
-        (Some(term), _) => {
-            timeout(RESPONSE_TIMEOUT, promise_at(region, wanted, term)).await.ok().and_then(|response| response.result)
-        }
+        (Some(term), _) => timeout(plus_round_trips(RESPONSE_TIMEOUT), promise_at(region, wanted, term))
+            .await
+            .ok()
+            .and_then(|response| response.result),
         (None, (_, Some(leader))) => query_once(region, leader, wanted).await,
         // Behind a broken link raft knows no leader, although requests reach one.
         (None, (_, None)) => call_leader(region, wanted, Timeouts::within(LEADER_WAIT_MAX)).await,
@@ -261,7 +262,7 @@ async fn query_leader(region: &Arc<RegionPeer>, wanted: i64) -> LeaderReply {
 }
 
 async fn query_once(region: &RegionPeer, leader: StoreId, wanted: i64) -> Option<region_response::Result> {
-    let (cluster, timeouts) = (&region.context().cluster, Timeouts::within(RESPONSE_TIMEOUT));
+    let (cluster, timeouts) = (&region.context().cluster, Timeouts::within(plus_round_trips(RESPONSE_TIMEOUT)));
     if cluster.local(leader).is_none() && cluster.address(leader).is_none() {
         // This process has not needed that store before. This way it learns the address.
         return call_leader(region, wanted, timeouts).await;
@@ -386,7 +387,7 @@ async fn promise_newest(region: &RegionPeer, epoch: RegionEpoch) -> RegionRespon
     }
     let index = region.handle().applied_index();
     let frontier = FrontierResponse { revision, index };
-    region.response_if_leader(term, epoch, region_response::Result::Frontier(frontier)).await
+    region.response_at(term, epoch, (revision, false), region_response::Result::Frontier(frontier)).await
 }
 
 /// The leader's confirmation that its frontier covers `wanted`, a revision that the sequencer has assigned. Waits until that is true.
@@ -407,7 +408,7 @@ fn broadcast_commit_index(region: &RegionPeer, applied: u64, promised: &RegionRe
     if let Some(region_response::Result::Frontier(response)) = &promised.result
         && (1..response.index).contains(&applied)
     {
-        region.handle().confirm_leadership(term, Box::new(|_| {}));
+        region.handle().confirm_by_read_index(term, Box::new(|_| {}));
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::region::StoreContext;
 
 const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// After this many checks without any answer from placement, an idle store asks for a bound. Heartbeats come sooner.
+/// After this many checks without any answer from placement, an idle store probes the sequencer. Heartbeats come sooner.
 const PROBE_AFTER: u32 = 11;
 
 pub async fn run(
@@ -40,7 +40,7 @@ pub async fn run(
         let (now, (numbers, waits)) = (MonotonicTime::monotonic(), context.sequencer.progress());
         match contact.check(numbers, placement.response_count(), waits) {
             SequencerHealth::Healthy => host.stall_detector().record_progress(HostComponent::Sequencer, now),
-            SequencerHealth::Probe => context.sequencer.request(0, Box::new(drop)),
+            SequencerHealth::Probe => context.sequencer.probe(Box::new(drop)),
             SequencerHealth::Waiting => {}
         }
         let before = std::mem::replace(&mut complaint, host.stall_detector().stall_reason(now));

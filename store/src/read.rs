@@ -5,7 +5,7 @@
 //!    regions that hold locks there, or ask their primaries whether they may have happened at or below R ([`crate::read_barrier`]).
 //! 3. Read at R, or at the older revision that the client named.
 //! 4. Check that no compaction has overtaken R meanwhile. If one has, and the client named no revision, start again with a new R (rule Q5).
-//! 5. Check the lease of the term in which all this happened. Without a lease, ask a quorum.
+//! 5. Confirm the term in which all this happened, unless that was done after R was assigned, or everything up to R was applied here.
 //!
 //! After each access to the data, the read also checks that this is still the region that was asked for ([`crate::request_scope`]).
 //!
@@ -107,6 +107,7 @@ async fn linearizable(
     let compacted = bound.compacted.max(region.data().boundary());
     sabotage!(C2, let compacted = 0);
     let revision = ReadBound { compacted, ..bound }.read_at(range.revision).map_err(etcd_error)?;
+    let at = (revision, frontier::covers(region, revision));
     let mut committed = None;
     let written = wait_unless(region, asked.keys, (revision, term), true, |pipeline| {
         committed = from_share(region, pipeline, range, &asked.keys[0], revision);
@@ -126,7 +127,7 @@ async fn linearizable(
         // The proxy may not have heard of the sequencer that gave the bound.
         response.header.get_or_insert_default().raft_term = region.context().sequencer.term();
     }
-    wait_with_timeout(timeout, region.response_if_leader(term, asked.epoch, region_response::Result::Range(response)))
+    wait_with_timeout(timeout, region.response_at(term, asked.epoch, at, region_response::Result::Range(response)))
         .await
 }
 

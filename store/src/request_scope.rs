@@ -8,7 +8,7 @@
 //! 2. The request waits for whatever it needs: a bound, writes in flight, a thread.
 //! 3. [`RegionPeer::with_read_view`] reads the data, and [`RegionPeer::with_leader_state`] the leader's state in memory. Both check again:
 //!    the first after reading, the second under the lock of what it reads. Neither can wait.
-//! 4. A leader's answer goes through [`RegionPeer::response_if_leader`]. It checks term and lease last (rule Q2), and whether the region
+//! 4. A leader's answer goes through [`RegionPeer::response_if_leader`]. It confirms the term last (rule Q2), and checks whether the region
 //!    was split meanwhile.
 
 use std::slice;

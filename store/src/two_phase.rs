@@ -4,6 +4,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::pb::{
     CommitRequest, HoldRequest, HoldResponse, LockToken, OutcomeRequest, OutcomeResponse, RegionEpoch, RegionResponse,
     TxnId, TxnShare, outcome_response, region_request, region_response,
@@ -97,7 +98,8 @@ pub async fn check_txn_status(region: &RegionPeer, request: TxnStatusQuery) -> b
         blocks_nothing: pipeline.blocks_nothing(token),
     }));
     let region_call = RegionCall { anchor: &primary, within: |_: &_| true, op: &op };
-    let response = region.context().cluster.call(region_call, Timeouts::within(TXN_STATUS_TIMEOUT)).await;
+    let response =
+        region.context().cluster.call(region_call, Timeouts::within(plus_round_trips(TXN_STATUS_TIMEOUT))).await;
     let Ok(region_response::Result::Outcome(response)) = response else {
         tracing::debug!(region = %region.id(), answer = ?response, "the transaction's primary region is not responding");
         return false;

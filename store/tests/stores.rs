@@ -5,6 +5,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests run on the machine")]
 
+mod confirmation;
 mod leases;
 mod merges;
 mod peers;

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_common::generation::{Generation, MINIMUM_HEADER};
+use braid_common::peer_credential::CredentialTracker;
 use braid_common::pool::precheck::CLUSTER_KEY;
 use braid_common::pool::{PeerChannel, PoolPeer, explain};
 use braid_common::version_tracker::{PeerRelease, VersionState, VersionTracker};
@@ -349,6 +350,10 @@ impl PlacementClient {
         self.state.lock().member_ids.record_generation(member, header, self.generations())?;
         let cluster = self.state.lock().member_ids.cluster;
         if cluster.is_valid() && cluster.0 == header.cluster_id {
+            // Before the version, so that a process which knows of the rise has the credential.
+            if let Some((tracker, access)) = CredentialTracker::of_process().zip(header.peer_access.clone()) {
+                tracker.observe(access);
+            }
             self.versions.observe(VersionState::of_header(header));
             // It has started on a copy of its directory from before the rise.
             self.versions.refusal(member, PeerRelease::from_wire(header.release)).map_or(Ok(()), Err)?;

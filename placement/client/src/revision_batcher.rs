@@ -112,6 +112,8 @@ struct RevisionWaiter<D> {
     above: i64,
     /// The oldest version of users and roles that has authorised one of its writes.
     auth_version: Option<u64>,
+    /// See [`RevisionBatcher::probe`].
+    is_probe: bool,
     done: D,
     arrived: Instant,
 }
@@ -200,7 +202,14 @@ impl<D> RevisionBatcher<D> {
         if self.waiting.len() >= WAITING_MAX || count > COUNT_MAX {
             return Err(done);
         }
-        self.waiting.push_back(RevisionWaiter { count, above, auth_version, done, arrived: now });
+        self.waiting.push_back(RevisionWaiter { count, above, auth_version, is_probe: false, done, arrived: now });
+        Ok(())
+    }
+
+    /// Queues a request for some revision that was assigned, which need not be a bound.
+    pub fn probe(&mut self, done: D, now: Instant) -> Result<(), D> {
+        self.request(0, 0, None, done, now)?;
+        self.waiting.back_mut().expect("just queued").is_probe = true;
         Ok(())
     }
 
@@ -254,6 +263,7 @@ impl<D> RevisionBatcher<D> {
             above: outstanding.above,
             auth_version: outstanding.auth_version,
             support: None,
+            is_probe: outstanding.callers.iter().all(|caller| caller.is_probe),
         })
     }
 

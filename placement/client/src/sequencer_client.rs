@@ -174,6 +174,27 @@ impl RevisionClient {
         self.request_each(0, callers);
     }
 
+    /// Asks whether a sequencer responds, and for a revision that it has reached. That is no bound: the sequencer sends no round for it, so
+    /// that periodic checks cost an idle cluster nothing more.
+    pub fn probe(&self, done: RevisionCallback) {
+        let mut state = self.state.lock();
+        let refused = match state.stopped {
+            true => Some((done, RevisionRequestError::Stopped)),
+            false => state.core.probe(done, Instant::now()).err().map(|done| (done, RevisionRequestError::Overloaded)),
+        };
+        match refused {
+            Some((done, why)) => {
+                drop(state);
+                run_callback(done, Err(why));
+            }
+            None if state.driver == RequestDriver::Nobody => {
+                state.driver = RequestDriver::Task;
+                self.work.notify_one();
+            }
+            None => {}
+        }
+    }
+
     fn request_each(&self, above: i64, callers: impl IntoIterator<Item = (u32, Option<u64>, RevisionCallback)>) {
         let mut state = self.state.lock();
         let (now, mut refused, mut any_waits) = (Instant::now(), Vec::new(), false);
@@ -329,7 +350,9 @@ impl RevisionClient {
             }
             _ => true,
         };
-        self.is_local_prompt.store(leads && is_prompt, Ordering::Relaxed);
+        if !request.is_probe {
+            self.is_local_prompt.store(leads && is_prompt, Ordering::Relaxed);
+        }
         leads.then_some(answer)
     }
 

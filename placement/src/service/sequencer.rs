@@ -1,12 +1,12 @@
-//! Numbering over gRPC: the requests of a stream are answered in order, from memory.
+//! Numbering over gRPC: the requests of a stream are answered in order.
 
 use std::sync::Arc;
 
 use braid_proto::pb::sequencer_server::Sequencer;
 use braid_proto::pb::{NumberRequest, NumberResponse};
 use braid_proto::service::InProcessSequencer;
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::local_sequencer::LocalSequencer;
@@ -27,8 +27,7 @@ impl Sequencer for SequencerService {
 
     async fn number(&self, request: Request<Streaming<NumberRequest>>) -> Result<Response<Self::NumberStream>, Status> {
         let sequencer = Arc::clone(&self.sequencer);
-        let answers =
-            request.into_inner().map(move |request| request.map(|request| sequencer.assign_revisions(&request)));
+        let answers = request.into_inner().and_then(move |request| sequencer.assign_revisions(&request).map(Ok));
         Ok(Response::new(answers.boxed()))
     }
 }

@@ -24,14 +24,11 @@ pub const THREADS_MAX: usize = 16;
 
 /// Length of one raft tick. Heartbeats and elections are counted in ticks.
 pub const TICK: Duration = Duration::from_millis(100);
-/// How long a store promises to support another one after it has received the request (rule O8). Leader leases are safe because this is the
-/// same for all servers and versions, so it is not a setting: whoever may have to respect an unknown promise waits for a quarter longer
-/// ([`HostTiming::vote_delay`]). The margin of two ticks below the shortest election timeout covers tick granularity and clock rates.
+/// How long a host promises to support another one after it has received the request: two ticks less than the shortest election timeout.
+/// Until `Gate::Since0_7`, leaders of 0.6.0 rely on this exact value.
 pub const SUPPORT: Duration = Duration::from_millis(800);
 /// How often support is asked for. Three requests fit into one support period, so one lost message costs nothing.
 pub const SUPPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// How much earlier a holder considers its support over, because clocks run at different rates (1 %) and timers fire late.
-pub const SUPPORT_MARGIN: Duration = Duration::from_millis(20);
 
 const _: () = assert!(SUPPORT.as_millis() + 2 * TICK.as_millis() <= election_timing::TIMEOUT.as_millis());
 const _: () = assert!(TICK.as_millis() <= election_timing::HEARTBEAT.as_millis());
@@ -188,7 +185,7 @@ impl HostTiming {
 
     /// How long a peer stays passive where a promise made elsewhere or before a restart may still hold: after a process start (no votes, no
     /// campaign) and after a split (no campaign). Longer than any promise, by a quarter for clocks. It does not depend on the election
-    /// timeout, because the promise may have been made by a server with another one.
+    /// timeout, because the promise may have been made by a server with another one. Only leaders of 0.6.0 rely on it (`Gate::Since0_7`).
     pub fn vote_delay(&self) -> Duration {
         self.support.period * 5 / 4
     }

@@ -14,6 +14,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::buffer_spill::AfterSync;
 use crate::disk_space::DiskSpace;
+use crate::liveness::rounds::Rounds;
 use crate::liveness::store_liveness::MonotonicTime;
 use crate::log::LogStore;
 use crate::mailbox::TaskResult;
@@ -35,6 +36,7 @@ pub(crate) struct HostContext {
     pub log: Arc<dyn LogStore>,
     pub machine: Arc<dyn StateMachine>,
     pub transport: Arc<dyn Transport>,
+    pub rounds: Arc<Rounds>,
     pub table: Mutex<RegionTable>,
     /// Peers without region state, by region. They are not in `table`.
     pub uninitialised_peers: Mutex<BTreeMap<u64, PeerHandle>>,
@@ -118,8 +120,7 @@ impl HostContext {
             from_host: self.env.host_id,
             to_host: host,
             from_incarnation: self.incarnation,
-            messages: Vec::new(),
-            support: None,
+            ..RaftFrame::default()
         }
     }
 
@@ -127,7 +128,7 @@ impl HostContext {
     pub fn request_support(&self, now: MonotonicTime) {
         let neighbours = self.neighbours.load();
         for (host, request) in self.env.support.tick(neighbours.iter().copied(), now) {
-            self.transport.send(RaftFrame { support: Some(request), ..self.frame(host) });
+            self.transport.send(RaftFrame { support: Some(request), round: self.rounds.begin().0, ..self.frame(host) });
         }
     }
 

@@ -30,9 +30,9 @@ use prost::Message as _;
 use crate::StateMachine;
 use crate::context::HostContext;
 use crate::error::fatal;
-use crate::liveness::leader_lease::LeaseBasis;
 use crate::mailbox::TaskResult;
 use crate::meta::{CF_HOST, HostKey, PeerState, RegionState};
+use crate::peer_handle::no_quorum;
 use crate::recovery::corruption;
 use crate::recovery::data_loss;
 use crate::recovery::unsafe_recovery::spans_recovery;
@@ -91,7 +91,7 @@ impl ApplyDelegate {
                 return false;
             }
             shared.gone.store(true, Ordering::Release);
-            shared.lease_basis.store(Arc::new(LeaseBasis::default()));
+            shared.quorum.store(no_quorum());
             let aside = shared.is_superseded.load(Ordering::Acquire) || core.env.is_fenced(&self.handle);
             write(&core.db, false, |batch, cf| add_tombstone(batch, cf, &region, shared.peer, aside));
             // CRASH: the tombstone may be there, log and data are too. Safe: the start-up removes both before it opens anything.

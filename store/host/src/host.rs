@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use braid_proto::id::{Incarnation, PeerId, RegionId, StoreId};
-use braid_proto::pb::{Peer, Region, RegionEpoch};
+use braid_proto::pb::{Peer, RaftFrame, Region, RegionEpoch};
 use braid_rows::{DB, WriteBatch};
 use braid_world::rate_limiter::ByteRateLimiter;
 use braid_world::world;
@@ -32,6 +32,7 @@ use crate::config::{HostConfig, HostTiming, SNAPSHOT_BYTES_PER_SECOND, THREADS_M
 use crate::context::HostContext;
 use crate::error::{AbortOnPanic, OpenError};
 use crate::inbound::HostInbound;
+use crate::liveness::rounds::{Round, Rounds, SendRound};
 use crate::liveness::stall_detector::StallDetector;
 use crate::liveness::store_liveness::{MonotonicTime, SupportTable};
 use crate::log::retention::LogRetention;
@@ -63,10 +64,6 @@ const MAILBOX_CAPACITY_SIMULATED: usize = 256;
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Threads that install raft snapshots, and start those that create them.
 const HELPERS: usize = 2;
-
-/// Uninterrupted periods of support from other hosts. If two values are equal, none of these periods has ended in between.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SupportHeld(Vec<(u64, u64, MonotonicTime)>);
 
 /// Runs the raft groups of one process in one directory.
 pub struct Host {
@@ -129,7 +126,9 @@ impl Host {
         let wakeup = || one.clone().unwrap_or_default();
         let apply_wakeups: Vec<_> = (0..config.appliers).map(|_| wakeup()).collect();
         let (apply, apply_tasks) = ApplyQueues::new(&apply_wakeups);
-        let (task_results, posts) = worker_queues(config.workers, &wakeup, &apply);
+        let support = Arc::new(SupportTable::new(config.host_id, incarnation, timing.support).of(config.domain));
+        let rounds = Arc::new(Rounds::new(Arc::clone(&support), round_sender(&config, incarnation, &transport)));
+        let (task_results, posts) = worker_queues(config.workers, &wakeup, &apply, &rounds);
         // The helpers and the log-gc thread block on their queues. Their wakeups are needed only for that task.
         let (helpers, helper_tasks) = wakeup::queue(wakeup());
         let (gc, gc_tasks) = wakeup::queue(wakeup());
@@ -144,7 +143,6 @@ impl Host {
             spill,
         };
         let keep = LogRetention { entries: config.log_keep_entries, bytes: config.log_keep_bytes };
-        let support = Arc::new(SupportTable::new(config.host_id, incarnation, timing.support).of(config.domain));
         let room = Arc::clone(support.disk_space());
         metrics::begin();
         let pace = || ByteRateLimiter::new(lower_rate(config.snapshot_bytes_per_second, SNAPSHOT_BYTES_PER_SECOND));
@@ -170,6 +168,7 @@ impl Host {
             log,
             machine,
             transport,
+            rounds,
             table: Mutex::default(),
             uninitialised_peers: Mutex::default(),
             table_changed: Condvar::new(),
@@ -206,15 +205,9 @@ impl Host {
         Ok(Host { core, inbound, executor: Mutex::new(Some(executor)), stopped })
     }
 
-    /// The current periods of support from every host that shares a region with this one. `None` if at least one of them does not support
-    /// this host right now.
-    pub fn support_held(&self) -> Option<SupportHeld> {
-        let neighbours = self.core.neighbours.load();
-        let held = |host: &u64| {
-            let held = self.core.env.support.cell(*host).held();
-            (MonotonicTime::monotonic() < held.until).then_some((*host, held.incarnation, held.since))
-        };
-        neighbours.iter().map(held).collect::<Option<_>>().map(SupportHeld)
+    /// The rounds with which this host confirms its leaders, for callers that confirm many at once.
+    pub fn rounds(&self) -> &Rounds {
+        &self.core.rounds
     }
 
     /// What this host and the others tell each other, including their disk space.
@@ -451,6 +444,7 @@ impl Host {
     /// transferred. The directory can be opened again once this host and everything opened from it are dropped.
     pub fn shutdown(&self) {
         self.stopped.store(true, Ordering::Release);
+        self.core.rounds.close();
         let Some(executor) = self.executor.lock().take() else { return };
         for post in &self.core.worker_senders {
             post.task_results.send(TaskResult::Stop);
@@ -483,10 +477,22 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         // Dropping a simulated process means that it was killed.
-        if !world::is_simulated() {
-            self.shutdown();
+        match world::is_simulated() {
+            true => self.core.rounds.close(),
+            false => self.shutdown(),
         }
     }
+}
+
+/// Sends the rounds of a host. Handles of peers outlive their host, so this does not keep the transport's connections open.
+fn round_sender(config: &HostConfig, from_incarnation: u64, transport: &Arc<dyn Transport>) -> SendRound {
+    let (cluster_id, domain, from_host) = (config.cluster_id.0, config.domain as i32, config.host_id);
+    let transport = Arc::downgrade(transport);
+    Box::new(move |to_host, Round(round)| {
+        let frame =
+            RaftFrame { cluster_id, domain, from_host, to_host, from_incarnation, round, ..RaftFrame::default() };
+        transport.upgrade().is_some_and(|transport| transport.send(frame))
+    })
 }
 
 fn join(thread: JoinHandle<()>) {
@@ -531,6 +537,7 @@ fn worker_queues(
     workers: usize,
     wakeup: &dyn Fn() -> Arc<Wakeup>,
     apply: &ApplyQueues,
+    rounds: &Arc<Rounds>,
 ) -> (TaskResultReceivers, Vec<WorkerSenders>) {
     let posted_bytes = Arc::new(AtomicUsize::new(0));
     let post = |_| {
@@ -546,6 +553,7 @@ fn worker_queues(
                 apply: apply.clone(),
                 posted_bytes: Arc::clone(&posted_bytes),
                 slow_log_us: Arc::default(),
+                rounds: Arc::clone(rounds),
             },
         )
     };

@@ -1,8 +1,8 @@
 //! Where a host receives frames and raft snapshots from the transport.
 //!
-//! Frames from another cluster, or for another kind of host or another host, are rejected here. Requests for support are answered here, on
-//! the transport's thread: a promise does not need a raft worker. Asking for support does, so that a host with a stuck worker loses its
-//! leases. Messages are also decoded here, to save the worker's time.
+//! Frames from another cluster, or for another kind of host or another host, are rejected here. Requests for support and rounds are
+//! answered here, on the transport's thread: neither needs a raft worker. Asking for support does, so that a host with a stuck worker loses
+//! its leaders. Messages are also decoded here, to save the worker's time.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -53,10 +53,9 @@ impl Inbound for HostInbound {
     fn receive(&self, frame: RaftFrame) {
         let Some(core) = self.admit(&frame) else { return };
         let (host, incarnation) = (frame.from_host, frame.from_incarnation);
-        if let Some(support) = frame.support
-            && let Some(grant) = core.env.support.on_frame(host, incarnation, &support, MonotonicTime::monotonic())
-        {
-            core.transport.send(RaftFrame { support: Some(grant), ..core.frame(host) });
+        handle_support(&core, &frame);
+        if frame.messages.is_empty() {
+            return;
         }
         let takes_entries = core.disk_space.allowance().takes_entries;
         let mut inbound_messages: Vec<Vec<InboundMessage>> = Vec::new();
@@ -121,6 +120,20 @@ impl Inbound for HostInbound {
 
     fn snapshot_pace(&self) -> Arc<ByteRateLimiter> {
         Arc::clone(&self.snapshot_pace)
+    }
+}
+
+/// Handles what a frame says about support, and responds to its request and its round in one frame.
+fn handle_support(core: &HostContext, frame: &RaftFrame) {
+    let (table, host, incarnation) = (&core.env.support, frame.from_host, frame.from_incarnation);
+    let support = frame.support.and_then(|it| table.on_frame(host, incarnation, &it, MonotonicTime::monotonic()));
+    let round_response = (frame.round != 0).then(|| table.on_round(host, incarnation, frame.round));
+    if support.is_some() || round_response.is_some() {
+        core.transport.send(RaftFrame { support, round_response, ..core.frame(host) });
+    }
+    if let Some(response) = &frame.round_response {
+        table.on_round_response(host, incarnation, response);
+        core.rounds.on_response(host, MonotonicTime::monotonic());
     }
 }
 

@@ -1,7 +1,7 @@
 //! Many raft groups over one log: the multi-raft host, for any state machine.
 //!
 //! A store runs all its regions on one host; placement runs its single group on another. The host is responsible for the raft groups, the
-//! shared raft-engine log, the RocksDB instance, the order of applying, snapshots, log truncation, splits and leader leases. The state
+//! shared raft-engine log, the RocksDB instance, the order of applying, snapshots, log truncation, splits and confirming leaders. The state
 //! machine decides what entries mean ([`StateMachine`], [`RegionMachine`]).
 //!
 //! ```text
@@ -78,12 +78,11 @@ pub use braid_rows::writes_wait_for_space;
 pub use braid_world::rate_limiter::ByteRateLimiter;
 pub use disk_space::{DiskAllowance, DiskSpace, SpaceReservation, request_reserve, take_reserve_request};
 pub use error::OpenError;
-pub use host::{Host, SupportHeld};
+pub use host::Host;
 pub use leader_cause::explain_leader;
 pub use low_priority::{at_low_priority, blocking_at_low_priority, lower_priority};
 pub use open::{OfflineHostDir, begin_use, is_used, owner};
 pub use peer_handle::{PROPOSAL_BYTES_MAX, PeerHandle, ProposalBurst, TransferCallback};
-pub use read_index::ReadIndexCallback;
 pub use recovery::corruption::{
     allow_restart, is_corruption, may_restart, record_corruption, restart_if_corrupt, restart_process,
 };
@@ -311,9 +310,9 @@ pub trait RegionMachine: Send + Sync + 'static {
         false
     }
 
-    /// The basis of this peer's lease has changed, so that the lease may end sooner or has ended. Called before this host sends anything
-    /// that could let another peer lead. Must not block.
-    fn on_lease(&self) {}
+    /// The [supporters](PeerHandle::supporters) of this peer may no longer confirm it. Called before this host sends anything that could let
+    /// another peer lead. Must not block.
+    fn on_quorum_change(&self) {}
 
     /// Approximate size of the data in bytes, and its number of keys, for reports.
     fn approximate_size(&self) -> (u64, u64);

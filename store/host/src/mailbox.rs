@@ -14,11 +14,11 @@ use raft::eraftpb::Message;
 
 use crate::admin::conf_change::{AdminCallback, ChangeRejected, PeerChange};
 use crate::admin::split::SplitSpec;
+use crate::liveness::rounds::ConfirmCallback;
 use crate::liveness::store_liveness::MonotonicTime;
 use crate::log::peer_storage::ReadySnapshot;
 use crate::meta::{ApplyState, Change, Force};
 use crate::peer_handle::{PeerHandle, TransferCallback};
-use crate::read_index::ReadIndexCallback;
 use crate::tasks::InstallSnapshotTask;
 use crate::wakeup::Wakeup;
 use crate::{ProposalCallback, ProposalOutcome, RegionMachine};
@@ -203,7 +203,7 @@ pub(crate) enum PeerCommand {
     Split { term: u64, spec: SplitSpec, done: ProposalCallback },
     // Without a cause, it ends as soon as the target is ready.
     Transfer { term: u64, to: u64, cause: Option<LeaderCause>, done: TransferCallback },
-    Confirm { term: u64, done: ReadIndexCallback },
+    Confirm { term: u64, done: ConfirmCallback },
     Change { term: u64, epoch: RegionEpoch, change: PeerChange, done: AdminCallback },
     MergeStep { term: u64, reshape: Box<MergeCommand>, done: AdminCallback },
     UnsafeRecover { force: Box<Force>, done: AdminCallback },

@@ -36,9 +36,9 @@ use crate::admin::merge::{Frozen, is_past};
 use crate::context::HostContext;
 use crate::destroy::uncovered;
 use crate::error::fatal;
-use crate::liveness::leader_lease::LeaseBasis;
 use crate::mailbox::{MergeCommand, PeerCommand, TaskResult};
 use crate::meta::AdminEntry;
+use crate::peer_handle::no_quorum;
 use crate::region_map::RegionMap;
 use crate::region_table::RegionTable;
 use crate::tasks::ApplyDelegate;
@@ -169,7 +169,7 @@ impl HostContext {
             }
             let region = handle.region();
             handle.0.gone.store(true, Ordering::Release);
-            handle.0.lease_basis.store(Arc::new(LeaseBasis::default()));
+            handle.0.quorum.store(no_quorum());
             table.remove(*id);
             // A split keeps the left part, so there is at most one piece: the right one.
             let rest = uncovered(&region.range(), &[target.range()]).pop();

@@ -329,7 +329,7 @@ impl RaftPeer {
         if let Some(leader_state) = &mut self.leader_state {
             leader_state.reads.applied(index);
             if reshaped && leader_state.end_range_change(index) {
-                self.publish_lease();
+                self.publish_quorum();
             }
         }
         let followers = self.raw.raft.prs().iter().filter(|_| self.is_leader());

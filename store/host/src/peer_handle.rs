@@ -15,14 +15,16 @@ use crate::admin::merge::Frozen;
 use crate::admin::split::SplitSpec;
 use crate::applied::AppliedIndex;
 use crate::config::{HostTiming, PATROL_TICKS};
-use crate::liveness::leader_lease::LeaseBasis;
+use crate::liveness::leader_quorum::LeaderQuorum;
+use crate::liveness::rounds::Rounds;
 use crate::liveness::store_liveness::MonotonicTime;
 use crate::mailbox::{MergeCommand, PeerCommand, TaskResult, WorkerMailbox, WorkerMsg};
 use crate::meta::{ApplyState, Force};
-use crate::read_index::ReadIndexCallback;
 use crate::tasks::{ApplyQueues, ApplyTask};
 use crate::wakeup::WakingSender;
 use crate::{ProposalCallback, ProposalOutcome};
+
+mod confirm;
 
 /// Bytes of proposals of one host that may be on their way to its workers.
 const POSTED_BYTES_MAX: usize = 128 << 20;
@@ -52,6 +54,7 @@ pub(crate) struct WorkerSenders {
     pub posted_bytes: Arc<AtomicUsize>,
     /// See [`PeerHandle::slow_log_us`].
     pub slow_log_us: Arc<AtomicU64>,
+    pub rounds: Arc<Rounds>,
 }
 
 /// Proposals of several regions that should share one write of the log. Their workers begin when this is dropped.
@@ -95,7 +98,7 @@ pub(crate) struct PeerShared {
     /// Highest applied index, and the term of its entry. Written by the apply thread, the term last.
     pub applied_index: AppliedIndex,
     pub applied_term: AtomicU64,
-    pub lease_basis: ArcSwap<LeaseBasis>,
+    pub quorum: ArcSwap<LeaderQuorum>,
     pub down_peers: ArcSwap<Vec<u64>>,
     pub catching_up: ArcSwap<Vec<u64>>,
     /// If this peer leads: peers that wait for another raft snapshot after one has failed, and the reason. `None` if there are none.
@@ -126,10 +129,10 @@ pub(crate) fn listed(peers: Vec<u64>) -> Arc<Vec<u64>> {
     if peers.is_empty() { Arc::clone(&NOBODY) } else { Arc::new(peers) }
 }
 
-/// The basis that all peers without leadership share.
-pub(crate) fn no_lease() -> Arc<LeaseBasis> {
-    static NO_LEASE: LazyLock<Arc<LeaseBasis>> = LazyLock::new(Arc::default);
-    Arc::clone(&NO_LEASE)
+/// The quorum that all peers without leadership share.
+pub(crate) fn no_quorum() -> Arc<LeaderQuorum> {
+    static NO_QUORUM: LazyLock<Arc<LeaderQuorum>> = LazyLock::new(Arc::default);
+    Arc::clone(&NO_QUORUM)
 }
 
 impl PeerHandle {
@@ -146,7 +149,7 @@ impl PeerHandle {
             replacements: AtomicU64::new(0),
             applied_index: AppliedIndex::new(applied.applied_index),
             applied_term: AtomicU64::new(applied.applied_term),
-            lease_basis: ArcSwap::new(no_lease()),
+            quorum: ArcSwap::new(no_quorum()),
             down_peers: ArcSwap::new(listed(Vec::new())),
             catching_up: ArcSwap::new(listed(Vec::new())),
             failed_snapshots: ArcSwapOption::empty(),
@@ -170,12 +173,14 @@ impl PeerHandle {
         let mail = Arc::new(WorkerMailbox::new(1, Arc::clone(&wakeup)));
         let (task_results, _) = crate::wakeup::queue(Arc::clone(&wakeup));
         let (apply, _) = ApplyQueues::new(&[wakeup]);
+        let support = Arc::new(crate::liveness::store_liveness::SupportTable::new(1, 1, Default::default()));
         let post = WorkerSenders {
             mailbox: mail,
             task_results,
             apply,
             posted_bytes: Arc::default(),
             slow_log_us: Arc::default(),
+            rounds: Arc::new(Rounds::new(support, Box::new(|_, _| false))),
         };
         Self::new(region.clone(), region.peers.first().copied().unwrap_or_default(), None, post)
     }
@@ -200,7 +205,7 @@ impl PeerHandle {
         Term(self.0.view.load().term)
     }
 
-    /// Whether this peer leads in `term`, as far as it knows. Another leader may exist already; only [`Self::lease`] rules that out.
+    /// Whether this peer leads in `term`, as far as it knows. Another leader may exist already; see [`Self::confirm_leadership`].
     pub fn is_leader(&self, term: Term) -> bool {
         let view = self.0.view.load();
         view.leading && view.term == term.0 && !self.gone()
@@ -233,20 +238,6 @@ impl PeerHandle {
     pub fn replacements(&self) -> Option<u64> {
         let count = self.0.replacements.load(Ordering::SeqCst);
         count.is_multiple_of(2).then_some(count)
-    }
-
-    /// Whether there was a moment during this call at which no other peer could lead and everything committed before `term` was applied
-    /// here. Read the data first, then call this.
-    pub fn lease(&self, term: Term) -> bool {
-        self.0.lease(term.0, MonotonicTime::monotonic())
-    }
-
-    /// Like [`Self::lease`], but also requires that nothing is under way that would end the lease. The lease then lasts as long as
-    /// [`Host::support_held`](crate::Host::support_held) returns the same value and
-    /// [`RegionMachine::on_lease`](crate::RegionMachine::on_lease) is not called.
-    pub fn has_stable_lease(&self, term: Term) -> bool {
-        let uncapped = self.0.lease_basis.load().cap.is_none();
-        uncapped && self.lease(term)
     }
 
     /// Proposes a data entry in `term`. `done` is called exactly once, possibly before this returns.
@@ -287,7 +278,7 @@ impl PeerHandle {
         self.command(PeerCommand::Split { term: term.0, spec, done });
     }
 
-    /// Transfers leadership to `to`. Once the target has been told, this leader has no lease for the rest of the term, even if the target
+    /// Transfers leadership to `to`. Once the target has been told, no round confirms this leader for the rest of the term, even if the target
     /// never takes over (rule O7); in that case this leader begins a new term. The target is told once it has applied every change of
     /// peers. `done` is called with the result within about four election timeouts.
     pub fn transfer_leader_with_cause(&self, term: Term, to: PeerId, cause: LeaderCause, done: TransferCallback) {
@@ -303,12 +294,6 @@ impl PeerHandle {
     /// Fails after two election timeouts, or at once if a handover would be rejected.
     pub fn await_successor(&self, term: Term, to: PeerId, done: TransferCallback) {
         self.command(PeerCommand::Transfer { term: term.0, to: to.0, cause: None, done });
-    }
-
-    /// Asks a quorum whether this peer leads in `term`. True means that it did at some moment after the call, and that it has applied
-    /// everything that was committed at that moment. False as soon as the question can no longer be answered in this term.
-    pub fn confirm_leadership(&self, term: Term, done: ReadIndexCallback) {
-        self.command(PeerCommand::Confirm { term: term.0, done });
     }
 
     /// Changes the peers of the region, which must be at `epoch`. Only one change can run at a time, and none together with a split or a
@@ -328,7 +313,7 @@ impl PeerHandle {
     }
 
     /// Freezes the region so that `target` can absorb it. `target` must be at the epoch given here, and the leader of this region has
-    /// drained it (rules S1, S4). From this call on the lease is not renewed, and there is none while the region is frozen. No data entry
+    /// drained it (rules S1, S4). From this call on, and while the region is frozen, no round confirms the leader. No data entry
     /// may follow in this term until the freeze is rejected or over.
     pub fn propose_freeze(&self, term: Term, target: Region, done: AdminCallback) {
         self.propose_merge_step(term, MergeCommand::Freeze(target), done);
@@ -473,17 +458,6 @@ impl PeerShared {
 
     pub fn set_absorbed(&self, absorbed: Vec<u64>) {
         self.absorbed.store((!absorbed.is_empty()).then(|| Arc::new(absorbed)));
-    }
-
-    /// See [`PeerHandle::lease`].
-    pub fn lease(&self, term: u64, now: MonotonicTime) -> bool {
-        let basis = self.lease_basis.load();
-        !self.gone.load(Ordering::Acquire)
-            && basis.term == term
-            && term != 0
-            && self.frozen.load().is_none()
-            && self.applied_term.load(Ordering::Acquire) == term
-            && now < basis.until()
     }
 }
 

@@ -6,8 +6,7 @@
 
 use std::collections::VecDeque;
 
-/// Called once; with true if the peer led at some moment after the request and has applied everything that was committed then.
-pub type ReadIndexCallback = Box<dyn FnOnce(bool) + Send + 'static>;
+use crate::liveness::rounds::ConfirmCallback;
 
 /// Most questions in transit. Later requests wait together for the next one.
 const IN_FLIGHT_MAX: usize = 4;
@@ -17,28 +16,28 @@ const QUEUED_MAX: usize = 1 << 16;
 /// The requests to one leader in one term. If this is dropped, the open ones get false.
 #[derive(Default)]
 pub struct ReadIndexQueue {
-    queued: Vec<ReadIndexCallback>,
-    in_flight: VecDeque<(Vec<u8>, Vec<ReadIndexCallback>)>,
+    queued: Vec<ConfirmCallback>,
+    in_flight: VecDeque<(Vec<u8>, Vec<ConfirmCallback>)>,
     /// Answered, but this peer has not applied that far yet.
-    unapplied: Vec<(u64, Vec<ReadIndexCallback>)>,
+    unapplied: Vec<(u64, Vec<ConfirmCallback>)>,
     sequence: u64,
 }
 
 impl ReadIndexQueue {
-    pub fn request(&mut self, confirmed: ReadIndexCallback) {
+    pub fn request(&mut self, confirmed: ConfirmCallback) {
         if self.queued.len() >= QUEUED_MAX {
             return confirmed(false);
         }
         self.queued.push(confirmed);
     }
 
-    /// The context of the next question to the quorum, if there is one. It starts with `now`, see `lease`.
-    pub fn next_context(&mut self, now: u64) -> Option<Vec<u8>> {
+    /// The context of the next question to the quorum, if there is one.
+    pub fn next_context(&mut self) -> Option<Vec<u8>> {
         if self.queued.is_empty() || self.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
         }
         self.sequence += 1;
-        let context = [now.to_be_bytes(), self.sequence.to_be_bytes()].concat();
+        let context = self.sequence.to_be_bytes().to_vec();
         self.in_flight.push_back((context.clone(), std::mem::take(&mut self.queued)));
         Some(context)
     }
@@ -85,7 +84,7 @@ mod tests {
     #[test]
     fn read_index_waits_for_next_round_and_for_apply() {
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let ask = |name: u32| -> ReadIndexCallback {
+        let ask = |name: u32| -> ConfirmCallback {
             let seen = Arc::clone(&seen);
             Box::new(move |yes| seen.lock().push((name, yes)))
         };
@@ -93,10 +92,10 @@ mod tests {
         assert!(reads.is_empty());
         reads.request(ask(1));
         reads.request(ask(2));
-        let first = reads.next_context(7).unwrap();
-        assert!(reads.next_context(7).is_none());
+        let first = reads.next_context().unwrap();
+        assert!(reads.next_context().is_none());
         reads.request(ask(3));
-        let second = reads.next_context(7).unwrap();
+        let second = reads.next_context().unwrap();
         assert_ne!(first, second);
         reads.on_response(&first, 20);
         reads.on_response(b"unknown", 1);

@@ -15,6 +15,7 @@
 
 use std::time::Duration;
 
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{StoreId, Term};
 use tokio::time::Instant;
 
@@ -98,7 +99,7 @@ impl LeaderQuery {
         }
         let (until, otherwise) = match self.stage {
             QueryStage::Known => (now, FrontierCoverage::Reached),
-            QueryStage::Requested { since } => (since + RESPONSE_TIMEOUT, FrontierCoverage::NoLeader),
+            QueryStage::Requested { since } => (since + plus_round_trips(RESPONSE_TIMEOUT), FrontierCoverage::NoLeader),
             QueryStage::Unresponsive { since, .. } => (since + LEADER_WAIT_MAX, FrontierCoverage::NoLeader),
             // The index may have been lost with the leader that named it.
             QueryStage::Behind { leaderless_since: Some(since), .. } if now >= since + LEADER_WAIT_MAX => {

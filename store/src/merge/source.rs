@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use braid_host::Frozen;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{AbsorbRequest, AbsorbResponse, FrozenRequest, Region, region_request, region_response};
@@ -43,7 +44,8 @@ pub async fn is_ready(regions: &RegionRegistry, target: &Region) -> Result<(), B
     let Some(leader) = peer.handle().leader() else { return unanswered("has no leader") };
     let op = region_request::Op::Frozen(FrozenRequest {});
     let cluster = &peer.context().cluster;
-    let asked = cluster.call_store(StoreId(leader.store_id), target, &op, Timeouts::within(READY_TIMEOUT));
+    let asked =
+        cluster.call_store(StoreId(leader.store_id), target, &op, Timeouts::within(plus_round_trips(READY_TIMEOUT)));
     match asked.await {
         Ok(region_response::Result::Frozen(response)) if response.held.is_empty() => Ok(()),
         Ok(region_response::Result::Frozen(response)) => Err((response.held, response.lasts).into()),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_host::ChangeRejected;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::{
     AbsorbRequest, AbsorbResponse, FrozenRequest, Region, RegionEpoch, RegionResponse, refusal as refused,
@@ -126,7 +127,7 @@ async fn frozen_on(target: &RegionPeer, source: &Region, store: StoreId, wanted:
         if left.is_zero() {
             return false;
         }
-        let timeouts = Timeouts::within(left.min(FROZEN_TIMEOUT));
+        let timeouts = Timeouts::within(left.min(plus_round_trips(FROZEN_TIMEOUT)));
         let cluster = &target.context().cluster;
         match cluster.call_store(store, source, &op, timeouts).await {
             Ok(region_response::Result::Frozen(response)) if response.frozen => {

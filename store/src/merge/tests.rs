@@ -62,7 +62,7 @@ async fn merge_rolls_back_if_target_is_gone() {
     let test_store = TestStore::open(3);
     test_store.context.cluster.add_local(StoreId(1), Arc::new(LocalRegions::new(Arc::clone(&test_store.regions))));
     let peers = [1, 2, 3].map(|id| test_store.host.handle(RegionId(id)).expect("just created"));
-    until("all regions have leaders", async || peers.iter().all(|peer| peer.lease(peer.term()))).await;
+    until("all regions have leaders", async || peers.iter().all(|peer| peer.has_quorum(peer.term()))).await;
     // As if the store that froze the first one did not know yet that the second one is frozen itself.
     freeze(&peers[1], &peers[2]).await;
     freeze(&peers[0], &peers[1]).await;
@@ -89,7 +89,7 @@ async fn the_leader_of_a_region_that_was_absorbed_elsewhere_sends_requests_away(
     let test_store = TestStore::open(2);
     test_store.context.cluster.add_local(StoreId(1), Arc::new(MergedElsewhere));
     let peers = [1, 2].map(|id| test_store.host.handle(RegionId(id)).expect("just created"));
-    until("both regions have leaders", async || peers.iter().all(|peer| peer.lease(peer.term()))).await;
+    until("both regions have leaders", async || peers.iter().all(|peer| peer.has_quorum(peer.term()))).await;
     let source = test_store.regions.get(RegionId(1)).expect("just created");
     until("the source serves", async || source.with_pipeline(|pipeline, _| pipeline.leading().is_some())).await;
     freeze(&peers[0], &peers[1]).await;

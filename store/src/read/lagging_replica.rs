@@ -11,6 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::key::KeyRange;
@@ -114,7 +115,7 @@ pub async fn is_stuck(region: &Arc<RegionPeer>, range: &RangeRequest, floor: i64
         if applied != region.handle().applied_index() {
             (applied, since) = (region.handle().applied_index(), Instant::now());
         }
-        if since.elapsed() >= STALL_TIMEOUT || region.pipeline().stalls_reads(&asked.keys[0]) {
+        if since.elapsed() >= plus_round_trips(STALL_TIMEOUT) || region.pipeline().stalls_reads(&asked.keys[0]) {
             return true;
         }
         checks += 1;

@@ -16,6 +16,7 @@ use braid_store_core::eval::EvalRequest;
 
 use super::{read_or_offload, wait_with_timeout};
 use crate::engine::{DeletedRanges, ReadView, ScanLimit};
+use crate::frontier;
 use crate::read_barrier::wait_for_earlier_writes;
 use crate::region::{RegionPeer, refusal};
 use crate::request_scope::{RequestScope, ScopedReadError};
@@ -70,6 +71,7 @@ async fn read_once(
         Some(revision) => ReadBound { revision, compacted: region.data().boundary() },
         None => wait_with_timeout(timeout, region.bound()).await??,
     };
+    let at = (revision, frontier::covers(region, revision));
     let Some(gone) = wait_with_timeout(timeout, pending_deletes(region, txn, asked.keys, (revision, term))).await?
     else {
         return Err(region.reject_not_leader().into());
@@ -79,7 +81,7 @@ async fn read_once(
         view.txn(&txn, revision, compacted, &gone, scan_limit)
     };
     let response = read_or_offload(region, asked, timeout, read).await?;
-    wait_with_timeout(timeout, region.response_if_leader(term, asked.epoch, response)).await
+    wait_with_timeout(timeout, region.response_at(term, asked.epoch, at, response)).await
 }
 
 /// Waits for earlier writes, but not for the end of a large delete. Returns what such deletes have left. `None`: leadership was lost.

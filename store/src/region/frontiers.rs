@@ -7,7 +7,7 @@ use super::RegionPeer;
 
 impl RegionPeer {
     /// The term in which it leads, and the revisions up to which everything is applied and reported, given what was heard before. `None` if
-    /// it does not lead. A promise also needs the term's lease, which is checked afterwards (rule F1).
+    /// it does not lead. A promise also needs a confirmation of the term (rule F1).
     pub fn frontiers(&self, max_seen_revision: i64) -> Option<(Term, Frontier)> {
         let pipeline = self.pipeline.lock();
         Some((pipeline.leading()?, pipeline.frontiers(max_seen_revision)))

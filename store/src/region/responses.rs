@@ -32,21 +32,48 @@ impl RegionPeer {
     }
 
     /// The response to a request that was routed by `epoch`, if this peer still leads `term`. What the response is based on was read before
-    /// (rule Q2: check lease and term last).
+    /// (rule Q2: confirm the term last).
     pub async fn response_if_leader(
         &self,
         term: Term,
         epoch: RegionEpoch,
         answer: region_response::Result,
     ) -> RegionResponse {
+        self.response_once_confirmed(term, epoch, Some(0), answer).await
+    }
+
+    /// The same for a response that depends only on the writes up to `revision`, which the sequencer has assigned. An earlier confirmation
+    /// may do. `was_applied`: all these writes were applied here before the data was read, so that none is needed.
+    pub async fn response_at(
+        &self,
+        term: Term,
+        epoch: RegionEpoch,
+        (revision, was_applied): (i64, bool),
+        answer: region_response::Result,
+    ) -> RegionResponse {
+        let is_known = was_applied || self.confirmed_revision(term) >= revision;
+        self.response_once_confirmed(term, epoch, (!is_known).then_some(revision), answer).await
+    }
+
+    /// `unconfirmed`: the revision to confirm, if a confirmation is needed.
+    async fn response_once_confirmed(
+        &self,
+        term: Term,
+        epoch: RegionEpoch,
+        unconfirmed: Option<i64>,
+        answer: region_response::Result,
+    ) -> RegionResponse {
+        sabotage!(Q2, let unconfirmed = None);
         let mut response = RegionResponse { result: Some(answer), phases: None };
-        let has_lease = self.handle.lease(term);
-        sabotage!(Q2, let has_lease = true);
-        if !has_lease {
+        if let Some(revision) = unconfirmed.filter(|_| !self.handle.leads_alone(term)) {
             let _wait = trace::wait(RequestPhase::Replicas);
-            let (to, judged) = oneshot::channel();
-            self.reply_if_leader(to, term, response);
-            response = judged.await.unwrap_or_else(|_| refusal(timed_out("leadership could not be confirmed")));
+            let (sender, confirmed) = oneshot::channel();
+            self.confirm_up_to(term, revision, move |leads| _ = sender.send(leads));
+            match confirmed.await {
+                Ok(true) => {}
+                Ok(false) => response = self.reject_not_leader(),
+                Err(_) => response = refusal(timed_out("leadership could not be confirmed")),
+            }
         }
         // A leader that applies a split late still leads. It has applied the split by now, and what it read before may be older than what
         // others have written since (rule S2).
@@ -56,15 +83,14 @@ impl RegionPeer {
         if is_whole { response } else { refusal(self.epoch_mismatch()) }
     }
 
-    /// Sends the response if this peer still leads `term`. Checks the lease, or asks a quorum if there is none.
+    /// Sends the response once this peer is confirmed in `term`.
     pub(super) fn reply_if_leader(&self, to: ResponseSender, term: Term, response: RegionResponse) {
-        if self.handle.lease(term) {
+        if self.handle.leads_alone(term) {
             _ = to.send(response);
             return;
         }
-        metrics::counter!("braid_read_index_total").increment(1);
         let me = self.weak();
-        let done = Box::new(move |leads: bool| {
+        self.confirm_up_to(term, 0, move |leads| {
             let response = match (leads, me.upgrade()) {
                 (true, _) => response,
                 (false, Some(region)) => region.reject_not_leader(),
@@ -72,7 +98,6 @@ impl RegionPeer {
             };
             _ = to.send(response);
         });
-        self.handle.confirm_leadership(term, done);
     }
 
     /// The refusal of a request that was routed by `epoch`, if this peer serves nothing at all.

@@ -23,7 +23,7 @@ async fn one_region() -> (TestStore, Arc<RegionPeer>) {
     let test_store = TestStore::open(1);
     let region = test_store.regions.get(RegionId(1)).expect("just created");
     let deadline = Instant::now() + Duration::from_secs(60);
-    while !region.handle().lease(region.handle().term()) {
+    while !region.handle().has_quorum(region.handle().term()) {
         assert!(Instant::now() < deadline, "no leader");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

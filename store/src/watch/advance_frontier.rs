@@ -1,14 +1,15 @@
 //! Frontiers: up to which revision proxies have been sent everything that they follow (rules F1, F2).
 //!
 //! A flush sends one number for the whole store, and a lower one for each region that lags. First it samples what this process has heard.
-//! Then it looks at the regions: at each one's pipeline, and then at its lease. It queues the frontier after the events that it covers,
-//! because those were queued before the pipeline learned of them. There is a flush after events, when a proxy asks, when writes get
-//! their numbers while a proxy waits, and at every tick.
+//! Then it looks at the regions. Each is promised no more than its pipeline allows, and no more than was heard before its leader was last
+//! confirmed ([`super::frontier_rounds`]). What a region has applied needs no confirmation, so a watch of one region waits for no round.
+//! The flush queues the frontier after the events that it covers, because those were queued before the pipeline learned of them. There is a
+//! flush after events, when a proxy asks, when writes get their numbers while a proxy waits, after a round, and at every tick.
 //! Events are only sent with the flush that follows them, so that a proxy gets them together with the frontier that releases them.
 //!
 //! Flushes only look at regions that may hold a frontier back. [`super::promised_frontiers`] says which these are, and what the others are
 //! promised.
-//! A region is marked dirty before it requests a number, takes a lock, begins a barrier or gives up its lease ([`RegionPeer::mark_dirty`]).
+//! A region is marked dirty before it requests a number, takes a lock, begins a barrier or loses its supporters ([`RegionPeer::mark_dirty`]).
 //!
 //! [`super::feed_frontier`] computes what a proxy is sent. If a lock holds that back and the proxy has asked for more, or at the next tick,
 //! the flush asks the transaction's primary whether the lock can be passed (rule M7).
@@ -17,12 +18,14 @@ use std::slice;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_host::SupportHeld;
+use braid_host::Host;
+use braid_host::liveness::rounds::Supporters;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_store_core::frontier::{Frontier, LockedRange};
 use braid_store_core::pipeline::not_found;
 use braid_world::invariant::{Invariant, broken};
+use braid_world::sabotage;
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -30,7 +33,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use super::WatchPublisher;
 use super::feed::{FeedSubscriptions, ProxyFeed, SubscribedRegion};
 use super::feed_frontier::{self, FeedFrontier};
+use super::frontier_rounds::{FrontierRounds, RevisionRound};
 use super::promised_frontiers::PromisedFrontiers;
+use crate::frontier;
 use crate::read_barrier::wait_for_earlier_writes;
 use crate::region::RegionPeer;
 
@@ -51,11 +56,17 @@ const CHECK_TURNS: u64 = 10;
 const PROMPT_WEIGHT_MAX: usize = 64;
 /// Locks that are checked at the same time. For others, their regions ask, some ticks later.
 const LOCK_CHECKS_MAX: usize = 256;
+/// A proxy that follows no more regions than this is told of each that waits for a round, so that the others need not wait. For more, the
+/// number for the whole store waits.
+const LISTED_REGIONS_MAX: usize = 16;
+/// Flushes over all feeds after which all regions choose their supporters again: a nearer host may be back.
+const RENEW_TURNS: u64 = 600;
 
 /// What is kept between flushes.
 #[derive(Default)]
 pub struct FrontierFlushState {
-    promises: PromisedFrontiers<RegionId, SupportHeld>,
+    promises: PromisedFrontiers<RegionId>,
+    rounds: FrontierRounds,
     /// Counts flushes over all feeds.
     turn: u64,
     /// Locks that are being checked.
@@ -81,6 +92,10 @@ struct CheckedFrontier {
     frontier: Frontier,
     /// It can be promised everything that is heard until it is marked dirty.
     quiescent: bool,
+    /// The hosts that later rounds have to include for it.
+    supporters: Option<Supporters>,
+    /// Its leader is not confirmed for all that was heard.
+    is_unconfirmed: bool,
     /// The peer leads in this term.
     led: Option<(Arc<RegionPeer>, Term)>,
     /// Its data cannot be read. The peer led in this term.
@@ -89,7 +104,7 @@ struct CheckedFrontier {
 
 impl CheckedFrontier {
     fn only(frontier: Frontier) -> Self {
-        Self { frontier, quiescent: false, led: None, damaged: None }
+        Self { frontier, quiescent: false, supporters: None, is_unconfirmed: false, led: None, damaged: None }
     }
 }
 
@@ -99,6 +114,9 @@ impl FrontierFlushState {
         let mut damaged = Vec::new();
         for (id, found) in found {
             damaged.extend(found.damaged);
+            if let Some(supporters) = &found.supporters {
+                self.rounds.rely_on(supporters);
+            }
             self.promises.on_checked(id, found.frontier, found.quiescent);
         }
         if all {
@@ -167,13 +185,15 @@ impl WatchPublisher {
         if feeds.is_empty() {
             return;
         }
-        let max_seen_revision = self.begin(flushes, all);
+        let host = self.host.get().and_then(Weak::upgrade);
+        let max_seen_revision = self.begin(flushes, host.as_deref(), all);
+        let (confirmed, promised) = (flushes.rounds.confirmed(), flushes.promises.promised_to_quiescent());
         // Read after the revision, so it is no older than the epoch that assigned it.
         let epoch = self.sequencer.max_seen_revision().0;
         let compacted = self.sequencer.compacted();
         let mut found: FxHashMap<RegionId, CheckedFrontier> = FxHashMap::default();
         let mut locks_to_check = Vec::new();
-        let (mut newest_due, mut catching) = (0, 0);
+        let (mut newest_due, mut catching, mut is_awaited) = (0, 0, false);
         for feed in feeds {
             let due = feed.pending_frontiers.newest();
             newest_due = due.max(newest_due);
@@ -187,15 +207,10 @@ impl WatchPublisher {
             if all && flushes.turn.is_multiple_of(CHECK_TURNS) {
                 self.check_known(&subscriptions, &mut flushes.promises);
             }
-            let mut next = FeedFrontier::new(max_seen_revision);
+            let mut next = begin_feed_frontier(&subscriptions, &flushes.promises, max_seen_revision);
             for (id, followed) in regions_to_check(&subscriptions, &flushes.promises) {
                 let found = found.entry(id).or_insert_with(|| {
-                    check_region(
-                        flushes.promises.promised_to_dirty(id),
-                        flushes.promises.may_skip_quiescent(),
-                        &followed.region,
-                        max_seen_revision,
-                    )
+                    check_region(flushes.promises.promised_to_dirty(id), &followed.region, confirmed, max_seen_revision)
                 });
                 let after = |subscription: u64| {
                     subscriptions.by_id.get(&subscription).map_or(0, |subscription| subscription.after)
@@ -215,9 +230,14 @@ impl WatchPublisher {
             }
             catching += subscriptions.catching_up.len();
             send_frontier(&feed, &mut subscriptions, next, epoch, compacted);
+            is_awaited |= all || feed.pending_frontiers.any();
         }
         flushes.weight = found.len() + catching;
+        let needs_round = is_awaited && (self.confirm_each(&found) || promised < max_seen_revision);
         flushes.record_checked(found, all);
+        if let Some(host) = host.filter(|_| needs_round) {
+            flushes.rounds.request(host.rounds(), self.flush_callback());
+        }
         locks_to_check.into_iter().for_each(|lock| self.check_lock(lock));
         // The newest event may be part of a transaction over several regions that got its number from another store. Then this process has
         // not heard of that number.
@@ -225,12 +245,30 @@ impl WatchPublisher {
     }
 
     /// Samples what was heard, and then takes in what may hold it back. See [`PromisedFrontiers::begin`] for the order.
-    fn begin(&self, flushes: &mut FrontierFlushState, all: bool) -> i64 {
+    fn begin(&self, flushes: &mut FrontierFlushState, host: Option<&Host>, all: bool) -> i64 {
         let max_seen_revision = self.sequencer.max_seen_revision().1;
-        let support = self.host.get().and_then(Weak::upgrade).and_then(|host| host.support_held());
         flushes.turn += u64::from(all);
-        flushes.promises.begin(max_seen_revision, support, &self.dirty_regions.take(), all);
+        let renew = all && flushes.turn.is_multiple_of(RENEW_TURNS);
+        let lost_supporters = host.is_none_or(|host| flushes.rounds.begin(host.rounds(), max_seen_revision, renew));
+        flushes.promises.begin(flushes.rounds.confirmed().revision, lost_supporters, &self.dirty_regions.take(), all);
         max_seen_revision
+    }
+
+    /// Has each unconfirmed region that no round can confirm ask its voters itself. Returns whether there are others.
+    fn confirm_each(self: &Arc<Self>, found: &FxHashMap<RegionId, CheckedFrontier>) -> bool {
+        let mut needs_round = false;
+        for found in found.values().filter(|found| found.is_unconfirmed) {
+            match (&found.supporters, &found.led) {
+                (None, Some((region, term))) => region.refresh_confirmed_revision(*term, self.flush_callback()),
+                _ => needs_round = true,
+            }
+        }
+        needs_round
+    }
+
+    fn flush_callback(self: &Arc<Self>) -> impl FnOnce() + Send + use<> {
+        let publisher = Arc::downgrade(self);
+        move || _ = publisher.upgrade().inspect(|publisher| publisher.request_flush())
     }
 
     /// Takes in the regions that were marked dirty since the flush began. Those that it has already looked at stay dirty.
@@ -245,7 +283,7 @@ impl WatchPublisher {
     }
 
     /// Checks that every followed region is dirty or quiescent. Any other is promised nothing.
-    fn check_known(&self, subscriptions: &FeedSubscriptions, promises: &mut PromisedFrontiers<RegionId, SupportHeld>) {
+    fn check_known(&self, subscriptions: &FeedSubscriptions, promises: &mut PromisedFrontiers<RegionId>) {
         let unknown: Vec<RegionId> =
             subscriptions.regions.keys().copied().filter(|id| promises.is_unknown(*id)).collect();
         if !unknown.is_empty() {
@@ -272,6 +310,24 @@ impl WatchPublisher {
     }
 }
 
+/// Chooses the number for the whole store, and lists the quiescent regions if they are promised less.
+fn begin_feed_frontier(
+    subscriptions: &FeedSubscriptions,
+    promises: &PromisedFrontiers<RegionId>,
+    max_seen_revision: i64,
+) -> FeedFrontier {
+    let promised = Frontier::new(promises.promised_to_quiescent());
+    let is_small = subscriptions.regions.len() <= LISTED_REGIONS_MAX;
+    let revision = if is_small { max_seen_revision } else { promised.revision.max(subscriptions.sent_revision) };
+    let mut next = FeedFrontier::new(revision);
+    if promised.revision < revision {
+        for (id, followed) in subscriptions.regions.iter().filter(|(id, _)| !promises.is_dirty(**id)) {
+            next.add_region(*id, &promised, &followed.subscriptions, |_| 0);
+        }
+    }
+    next
+}
+
 /// Completes `next` with the follows that are catching up, queues it if it is new, and sends all that the feed has queued.
 fn send_frontier(
     feed: &Arc<ProxyFeed>,
@@ -286,6 +342,7 @@ fn send_frontier(
         progress < i64::MAX
     });
     let (frontier, reached) = next.finish(epoch, compacted);
+    subscriptions.sent_revision = frontier.revision;
     if subscriptions.last_frontier.as_ref() != Some(&frontier) {
         feed.push_frontier(frontier.clone());
         subscriptions.last_frontier = Some(frontier);
@@ -304,7 +361,7 @@ fn pause_after(weight: usize, took: Duration) -> Duration {
 /// The followed regions that the flush has to look at.
 fn regions_to_check<'a>(
     subscriptions: &'a FeedSubscriptions,
-    promises: &PromisedFrontiers<RegionId, SupportHeld>,
+    promises: &PromisedFrontiers<RegionId>,
 ) -> Vec<(RegionId, &'a SubscribedRegion)> {
     match promises.dirty_count() < subscriptions.regions.len() {
         true => promises.dirty().filter_map(|id| Some((id, subscriptions.regions.get(&id)?))).collect(),
@@ -315,20 +372,41 @@ fn regions_to_check<'a>(
     }
 }
 
-/// How far a region is. Its lease is checked last. `last` is what it was already promised.
-fn check_region(last: Frontier, can_rest: bool, region: &Weak<RegionPeer>, max_seen_revision: i64) -> CheckedFrontier {
+/// How far a region is. `last` is what it was already promised, and `confirmed` what quiescent regions are.
+fn check_region(
+    last: Frontier,
+    region: &Weak<RegionPeer>,
+    confirmed: RevisionRound,
+    max_seen_revision: i64,
+) -> CheckedFrontier {
     let Some(region) = region.upgrade() else { return CheckedFrontier::only(last) };
+    // Before the pipeline is asked, so that it was applied by this leader, and its events are queued.
+    let applied = Some(frontier::local_frontier(&region)).filter(|applied| frontier::covers(&region, *applied));
     let Some((term, mut frontier)) = region.frontiers(max_seen_revision) else { return CheckedFrontier::only(last) };
-    let quiescent = can_rest && region.is_quiescent();
+    let is_quiescent = region.is_quiescent();
     if region.is_damaged() {
         return CheckedFrontier { damaged: Some((region, term)), ..CheckedFrontier::only(last) };
     }
-    if !region.handle().lease(term) || region.subscriptions().is_held_back() {
+    let handle = region.handle();
+    let by_round = handle.is_confirmed(term, confirmed.round).then_some(confirmed.revision);
+    let alone = handle.leads_alone(term).then_some(max_seen_revision);
+    let known = region.confirmed_revision(term).max(applied.max(by_round).max(alone).unwrap_or(0));
+    sabotage!(F1, let known = max_seen_revision);
+    if region.subscriptions().is_held_back() {
         return CheckedFrontier::only(last);
     }
-    let quiescent = quiescent && region.handle().has_stable_lease(term);
-    frontier.revision = frontier.revision.max(last.revision);
-    CheckedFrontier { quiescent, led: Some((region, term)), ..CheckedFrontier::only(frontier) }
+    frontier.revision = frontier.revision.min(known).max(last.revision);
+    let may_rest = is_quiescent && by_round.is_some() && frontier.revision <= confirmed.revision;
+    let supporters = (by_round.is_none() || may_rest || known < max_seen_revision).then(|| handle.supporters(term));
+    let supporters = supporters.flatten();
+    CheckedFrontier {
+        frontier,
+        quiescent: may_rest && supporters.is_some(),
+        supporters,
+        is_unconfirmed: known < max_seen_revision,
+        led: Some((region, term)),
+        damaged: None,
+    }
 }
 
 #[cfg(test)]
@@ -349,7 +427,9 @@ mod tests {
         let store = TestStore::open(1);
         let region = store.regions.get(RegionId(1)).expect("just created");
         let frontier = |max_seen_revision| {
-            check_region(Frontier::new(1), false, &region.weak(), max_seen_revision).frontier.revision
+            check_region(Frontier::new(1), &region.weak(), RevisionRound::default(), max_seen_revision)
+                .frontier
+                .revision
         };
         let begun = Instant::now();
         until("it leads", async || frontier(5) >= 5).await;

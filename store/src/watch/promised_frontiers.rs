@@ -3,10 +3,9 @@
 //! Every followed region is dirty, or quiescent, or was marked dirty since the last flush began:
 //!
 //! - *Dirty*: flushes look at it, and promise what they find.
-//! - *Quiescent*: when a flush looked at it, nothing was in flight and its lease held. It is marked dirty before it requests a number, so
-//!   until then, all numbers that it may still get are above what was heard. And while the support that its lease rests on is
-//!   uninterrupted, nobody else leads it. So without another check, it is promised everything that was heard before both were
-//!   checked.
+//! - *Quiescent*: when a flush looked at it, nothing was in flight and its leader was confirmed. It is marked dirty before it requests a
+//!   number, so until then, all numbers that it may still get are above what was heard. And a round that its supporters respond to
+//!   confirms it again ([`super::frontier_rounds`]). So without another check, it is promised everything that was heard before that round.
 //!
 //! The promise to quiescent regions only increases in [`PromisedFrontiers::begin`], where the set of quiescent regions is updated first. A
 //! region that is in neither state is promised nothing.
@@ -14,12 +13,10 @@
 use braid_store_core::frontier::Frontier;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-/// See the module's documentation. `R` identifies a region, `S` uninterrupted support.
-pub struct PromisedFrontiers<R, S> {
+/// See the module's documentation. `R` identifies a region.
+pub struct PromisedFrontiers<R> {
     dirty: FxHashMap<R, DirtyRegion>,
     quiescent: FxHashSet<R>,
-    /// What the leases of quiescent regions rest on; `None` if no region can be quiescent.
-    support: Option<S>,
     /// What every quiescent region is promised. Inclusive.
     promised: i64,
     /// Counts flushes over all feeds.
@@ -34,24 +31,24 @@ struct DirtyRegion {
     since: u64,
 }
 
-impl<R, S> Default for PromisedFrontiers<R, S> {
+impl<R> Default for PromisedFrontiers<R> {
     fn default() -> Self {
-        Self { dirty: FxHashMap::default(), quiescent: FxHashSet::default(), support: None, promised: 0, turn: 0 }
+        Self { dirty: FxHashMap::default(), quiescent: FxHashSet::default(), promised: 0, turn: 0 }
     }
 }
 
-impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
-    /// A flush begins. `max_seen_revision` was sampled first, then `support`, and then the marked regions were taken: a region that is
-    /// marked later also requests its numbers later. `whole`: the flush covers all feeds.
-    pub fn begin(&mut self, max_seen_revision: i64, support: Option<S>, newly_dirty: &[R], whole: bool) {
-        if support.is_none() || support != self.support {
+impl<R: Copy + Eq + std::hash::Hash> PromisedFrontiers<R> {
+    /// A flush begins. `confirmed_revision` was heard first, then its round was confirmed, and then the marked regions were taken: a region
+    /// that is marked later also requests its numbers later. `lost_supporters`: that round says nothing about the quiescent regions.
+    /// `whole`: the flush covers all feeds.
+    pub fn begin(&mut self, confirmed_revision: i64, lost_supporters: bool, newly_dirty: &[R], whole: bool) {
+        if lost_supporters {
             for id in std::mem::take(&mut self.quiescent) {
                 self.dirty.insert(id, DirtyRegion { promised: Frontier::new(self.promised), since: self.turn });
             }
         }
-        self.support = support;
         self.mark_dirty(newly_dirty);
-        self.promised = self.promised.max(max_seen_revision);
+        self.promised = self.promised.max(confirmed_revision);
         self.turn += u64::from(whole);
     }
 
@@ -64,9 +61,9 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
         }
     }
 
-    /// Whether flushes can skip a region that they have found quiescent.
-    pub fn may_skip_quiescent(&self) -> bool {
-        self.support.is_some()
+    /// What every quiescent region is promised.
+    pub fn promised_to_quiescent(&self) -> i64 {
+        self.promised
     }
 
     /// How many regions flushes have to look at.
@@ -97,7 +94,7 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> PromisedFrontiers<R, S> {
     /// This flush has looked at a region and promised it `frontier`, which is no lower than before. `quiescent`: it was not marked since,
     /// and nothing is in flight.
     pub fn on_checked(&mut self, id: R, frontier: Frontier, quiescent: bool) {
-        if quiescent && self.may_skip_quiescent() {
+        if quiescent {
             self.dirty.remove(&id);
             self.quiescent.insert(id);
         } else if let Some(dirty) = self.dirty.get_mut(&id) {
@@ -118,8 +115,8 @@ mod tests {
     use super::*;
 
     /// Makes region `id` quiescent.
-    fn rest(promises: &mut PromisedFrontiers<u8, u8>, id: u8, max_seen_revision: i64) {
-        promises.begin(max_seen_revision, Some(1), &[id], true);
+    fn rest(promises: &mut PromisedFrontiers<u8>, id: u8, max_seen_revision: i64) {
+        promises.begin(max_seen_revision, false, &[id], true);
         assert!(promises.is_dirty(id));
         promises.on_checked(id, Frontier::new(max_seen_revision), true);
         assert!(!promises.is_dirty(id) && !promises.is_unknown(id));
@@ -130,7 +127,7 @@ mod tests {
         let mut promises = PromisedFrontiers::default();
         rest(&mut promises, 7, 10);
         // The region has number 11 and has not applied it yet; 12 was heard.
-        promises.begin(12, Some(1), &[7], false);
+        promises.begin(12, false, &[7], false);
         assert_eq!((promises.is_dirty(7), promises.promised_to_dirty(7).revision), (true, 10));
     }
 
@@ -138,33 +135,27 @@ mod tests {
     fn region_marked_dirty_during_a_flush_keeps_its_promise() {
         let mut promises = PromisedFrontiers::default();
         rest(&mut promises, 7, 10);
-        promises.begin(12, Some(1), &[], false);
+        promises.begin(12, false, &[], false);
         promises.mark_dirty(&[7]);
         assert_eq!((promises.is_dirty(7), promises.promised_to_dirty(7).revision), (true, 12));
     }
 
     #[test]
-    fn a_gap_in_the_support_wakes_everybody_and_promises_nothing_more() {
-        for support in [None, Some(2)] {
-            let mut promises = PromisedFrontiers::default();
-            rest(&mut promises, 7, 10);
-            promises.begin(12, support, &[], false);
-            assert_eq!((promises.is_dirty(7), promises.promised_to_dirty(7).revision), (true, 10));
-        }
-        let mut promises = PromisedFrontiers::<u8, u8>::default();
-        promises.begin(12, None, &[7], false);
-        promises.on_checked(7, Frontier::new(12), true);
-        assert!(promises.is_dirty(7), "no region is calm without support");
+    fn lost_supporters_wake_all_regions_and_promise_nothing_more() {
+        let mut promises = PromisedFrontiers::default();
+        rest(&mut promises, 7, 10);
+        promises.begin(12, true, &[], false);
+        assert_eq!((promises.is_dirty(7), promises.promised_to_dirty(7).revision), (true, 10));
     }
 
     #[test]
     fn a_region_that_nobody_follows_is_let_go_and_promised_nothing() {
-        let mut promises = PromisedFrontiers::<u8, u8>::default();
-        promises.begin(10, Some(1), &[7], true);
+        let mut promises = PromisedFrontiers::<u8>::default();
+        promises.begin(10, false, &[7], true);
         promises.forget_unsubscribed();
         assert!(promises.is_dirty(7));
         for _ in 0..2 {
-            promises.begin(11, Some(1), &[], true);
+            promises.begin(11, false, &[], true);
             promises.forget_unsubscribed();
         }
         assert!(promises.is_unknown(7));

@@ -52,10 +52,10 @@ impl Store {
     }
 
     /// A flush, as `WatchPublisher::flush` makes it.
-    fn flush(&self, promises: &mut PromisedFrontiers<u8, ()>) {
+    fn flush(&self, promises: &mut PromisedFrontiers<u8>) {
         let heard = self.newest.load(Ordering::SeqCst);
-        promises.begin(heard, Some(()), &self.unrest.take(), true);
-        let mut frontier = Frontier::new(heard);
+        promises.begin(heard, false, &self.unrest.take(), true);
+        let mut frontier = Frontier::new(promises.promised_to_quiescent());
         if promises.is_dirty(REGION) {
             let quiescent = !*self.in_flight.lock();
             frontier = if quiescent { frontier } else { promises.promised_to_dirty(REGION) };
@@ -81,7 +81,7 @@ impl Store {
 }
 
 /// Makes a first flush, which finds the region quiescent.
-fn followed(store: &Store) -> PromisedFrontiers<u8, ()> {
+fn followed(store: &Store) -> PromisedFrontiers<u8> {
     let mut promises = PromisedFrontiers::default();
     store.unrest.mark_dirty(REGION, &store.mark);
     store.flush(&mut promises);
@@ -112,19 +112,19 @@ fn a_dirty_mark_without_the_regions_lock_is_never_lost() {
     loom::model(|| {
         let store = Store::new();
         let mut promises = followed(&store);
-        // The end of a lease does not go through the write path.
-        let lease = Arc::new(AtomicBool::new(true));
-        let (host, held) = (Arc::clone(&store), Arc::clone(&lease));
+        // The loss of its supporters does not go through the write path.
+        let is_supported = Arc::new(AtomicBool::new(true));
+        let (host, held) = (Arc::clone(&store), Arc::clone(&is_supported));
         let host = loom::thread::spawn(move || {
             held.store(false, Ordering::Release);
             host.unrest.mark_dirty(REGION, &host.mark);
         });
         let writer = Arc::clone(&store);
         let writer = loom::thread::spawn(move || writer.put());
-        let check = |promises: &mut PromisedFrontiers<u8, ()>| {
-            promises.begin(store.newest.load(Ordering::SeqCst), Some(()), &store.unrest.take(), true);
+        let check = |promises: &mut PromisedFrontiers<u8>| {
+            promises.begin(store.newest.load(Ordering::SeqCst), false, &store.unrest.take(), true);
             if promises.is_dirty(REGION) {
-                let quiescent = !*store.in_flight.lock() && lease.load(Ordering::Acquire);
+                let quiescent = !*store.in_flight.lock() && is_supported.load(Ordering::Acquire);
                 promises.on_checked(REGION, Frontier::default(), quiescent);
             }
         };
@@ -132,7 +132,7 @@ fn a_dirty_mark_without_the_regions_lock_is_never_lost() {
         host.join().expect("it ends");
         writer.join().expect("it ends");
         check(&mut promises);
-        assert!(promises.is_dirty(REGION), "a region without a lease counts as quiescent");
+        assert!(promises.is_dirty(REGION), "a region without supporters counts as quiescent");
     });
 }
 

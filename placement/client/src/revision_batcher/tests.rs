@@ -273,3 +273,15 @@ fn observed_revision_applies_from_next_request() {
     assert_eq!((second.heard_epoch, second.heard_revision), (2, 50));
     assert_eq!(core.on_response(&NumberResponse { seq: second.seq, base: 11, ..answer }), ResponseOutcome::Ignored);
 }
+
+#[test]
+fn request_is_a_probe_only_if_all_its_callers_are() {
+    for with_reader in [false, true] {
+        let (mut core, now) = (RevisionBatcher::new(1, 1, Duration::from_secs(5)), Instant::now());
+        core.probe('p', now).expect("queued");
+        if with_reader {
+            core.request(0, 0, None, 'r', now).expect("queued");
+        }
+        assert_eq!(core.next(now).request.expect("a request").is_probe, !with_reader);
+    }
+}

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::atomic::AtomicUsize;
 
 use braid_proto::pb::sequencer_server::{Sequencer, SequencerServer};
+use braid_proto::service::BoxFuture;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -69,7 +70,13 @@ impl Sequencer for Scripted {
 struct Local(Script);
 
 impl InProcessSequencer for Local {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
+    fn assign_revisions(&self, request: &NumberRequest) -> BoxFuture<NumberResponse> {
+        Box::pin(std::future::ready(self.respond(request)))
+    }
+}
+
+impl Local {
+    fn respond(&self, request: &NumberRequest) -> NumberResponse {
         (self.0)(request).expect("a local sequencer always answers")
     }
 }
@@ -134,7 +141,7 @@ async fn a_local_sequencer_answers_before_request_returns() {
     let mut first = ask(&revision_client, 2);
     assert_eq!(
         first.try_recv().unwrap().unwrap(),
-        RevisionBlock { epoch: 3, base: 100, count: 2, compacted: 0, auth_revision: 0 }
+        RevisionBlock { epoch: 3, base: 100, count: 2, compacted: 0, auth_version: 0 }
     );
     assert_eq!(revision_client.max_seen_revision(), (3, 102));
     assert_eq!(ask(&revision_client, 0).try_recv().unwrap().unwrap().base, 102);

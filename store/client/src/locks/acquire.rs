@@ -44,7 +44,6 @@ impl<'a> LockAcquisition<'a> {
         timeouts: Timeouts,
     ) -> Self {
         let locks = TxnLocks::new(regions, parts);
-        hints.sample_clocks(locks.begun);
         Self { regions, hints, parts, timeouts, locks, taken: Vec::new(), decided_txns: hints.recently_decided() }
     }
 

@@ -1,13 +1,10 @@
-//! What a process remembers about keys, leaders and its own transactions. These are guesses: a wrong one costs a round trip. And how
-//! quickly its cycle counter runs, which is measured.
+//! What a process remembers about keys, leaders and its own transactions. These are guesses: a wrong one costs a round trip.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{LockToken, TxnId};
 use braid_world::batch;
-use braid_world::clocks::{DualClockTime, cycles::CycleRate};
 use dashmap::DashMap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -23,8 +20,6 @@ pub struct LockHints {
     responses: DashMap<StoreId, Instant>,
     /// The last transactions of this process that were decided. A client that was told so may return before all of their locks are gone.
     decided: Mutex<VecDeque<TxnId>>,
-    /// Of the cycle counter.
-    rate: Mutex<CycleRate>,
 }
 
 /// The leader of a region.
@@ -83,15 +78,5 @@ impl LockHints {
     /// The last transactions that were decided.
     pub(super) fn recently_decided(&self) -> Vec<TxnId> {
         self.decided.lock().iter().copied().collect()
-    }
-
-    /// Takes a reading of both clocks. Every transaction does that when it begins.
-    pub(super) fn sample_clocks(&self, now: DualClockTime) {
-        self.rate.lock().sample(now);
-    }
-
-    /// The time since `moment`, even if this machine stood still; `None`: it cannot be known.
-    pub(super) fn passed_since(&self, moment: DualClockTime) -> Option<Duration> {
-        self.rate.lock().passed(moment, DualClockTime::now())
     }
 }

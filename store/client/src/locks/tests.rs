@@ -9,7 +9,6 @@ use braid_proto::pb::{
     HoldResponse, OutcomeResponse, Peer, Region, RegionEpoch, RegionRequest, RegionResponse, ReleaseResponse,
 };
 use braid_proto::service::{BoxFuture, RegionService};
-use braid_world::clocks::MonotonicTime;
 use parking_lot::Mutex;
 
 use super::*;
@@ -346,28 +345,12 @@ async fn who_would_change_nothing_gives_up_what_is_locked() {
 }
 
 #[tokio::test]
-async fn primary_lock_is_checked_only_if_it_may_have_expired() {
-    for (has_clocks, early) in [(false, false), (true, false), (true, true)] {
-        let world = World::new([]);
-        if has_clocks {
-            // The cycle counter is so quick that what it counts during the test takes no time.
-            let sample_clocks = |second: u64| {
-                world
-                    .hints
-                    .sample_clocks(DualClockTime { at: MonotonicTime(second * 1_000_000_000), cycles: second << 50 })
-            };
-            (0..9).for_each(sample_clocks);
-        }
-        let (locks, _) = world
-            .take_parts(&[RegionLockSpec { early, ..part(1, "a", &[]) }, part(2, "n", &[])])
-            .await
-            .expect("both are locked");
-        world.asked();
-        let stand = locks.are_held(&world.hints, timeouts()).await.expect("answered");
-        let expected: &[&str] = if has_clocks && !early { &[] } else { &["r1 outcome"] };
-        assert_eq!(stand, expected.is_empty());
-        assert_eq!(world.asked(), expected);
-    }
+async fn primary_is_asked_however_young_the_locks_seem() {
+    let world = World::new([]);
+    let (locks, _) = world.take().await.expect("both are locked");
+    world.asked();
+    assert!(!locks.are_held(timeouts()).await.expect("answered"));
+    assert_eq!(world.asked(), ["r1 outcome"]);
 }
 
 #[tokio::test]

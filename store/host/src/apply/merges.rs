@@ -12,10 +12,10 @@ use super::ApplyContext;
 use crate::ProposalOutcome;
 use crate::admin::merge::{Frozen, absorbed, bumped, frozen, merged, raised, thawed};
 use crate::context::HostContext;
-use crate::liveness::leader_lease::LeaseBasis;
 use crate::mailbox::TaskResult;
 use crate::merge_source::take_source;
 use crate::meta::{AdminEntry, HostKey, Merge, RegionState};
+use crate::peer_handle::no_quorum;
 use crate::recovery::corruption::fatal_for_data;
 use crate::region_table::RangeReservation;
 use crate::tasks::ApplyDelegate;
@@ -128,7 +128,7 @@ impl ApplyDelegate {
         {
             let mut table = core.table.lock();
             ended.handle.0.gone.store(true, Ordering::Release);
-            ended.handle.0.lease_basis.store(Arc::new(LeaseBasis::default()));
+            ended.handle.0.quorum.store(no_quorum());
             table.remove(source.id);
             // An outdated raft snapshot of the source may have reserved the range just now.
             table.release(source.id, RangeReservation::Snapshot);

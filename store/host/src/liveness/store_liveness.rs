@@ -1,52 +1,45 @@
-//! Support between stores: the leader leases of all regions that two hosts share depend on one pair of messages (rule O8).
+//! Support between hosts: one pair of messages keeps the leaders of all regions that two hosts share in office, so that idle regions need no
+//! heartbeats.
 //!
 //! ```text
-//!   holder                                             granter
-//!   tick(now): request seq 7, sent_at = now  ───────►  on_frame: promise to (holder, its incarnation)
-//!                                                                lasts until now + period, then the reply exists
-//!   on_frame: until = sent_at + period - margin  ◄───  grant of seq 7
+//!   holder                                  granter
+//!   tick(now): request seq 7  ───────────►  on_frame: promise to (holder, its incarnation) until now + period
+//!   on_frame: held until now + period  ◄──  grant of seq 7
 //! ```
 //!
-//! 1. While [`SupportTable::promised`] is true, a granter does not vote against a leader on the holder.
-//! 2. The holder counts from the moment it *sent* the request, and subtracts the margin. The granter counts from the moment it *received*
-//!    the request. So for the holder, support always ends first, however long messages take.
-//! 3. Support may lapse and be granted again. In the gap the granter was free to vote, so support alone proves nothing about a region.
-//!    [`SupportPeriod::since`] is the start of the current stretch without a gap. A peer counts for a leader's lease only if it has
-//!    responded, in the leader's term, to a message sent at or after `since` ([`SupportPeriod::covers`]). Otherwise a leader that was
-//!    paused during an election would rely on support that was renewed after it.
-//! 4. A restart ends all support: frames contain incarnations, and support from one incarnation of a host says nothing about the next. A
+//! 1. While [`SupportTable::promised`] is true, a granter does not vote against a leader on the holder. So time decides when a leader is
+//!    replaced. The holder uses its own timer only to notice hosts that are unresponsive.
+//! 2. A granter numbers its *stretches* of support for each holder. It ends one before any of its peers leaves the term of a leader there
+//!    (rule O9, [`SupportTable::end_stretch`]), and reports the current one in response to every [round](super::rounds). Only these numbers
+//!    decide whether a leader may answer.
+//! 3. A restart ends all support: frames contain incarnations, and support from one incarnation of a host says nothing about the next. A
 //!    new incarnation is accepted as soon as the promise to the previous one has expired. If that promise is still being renewed, both are
 //!    running, and the later one uses a copy of the other's directory. It is not accepted (`SupportPairState::admits`), and gets no votes
 //!    ([`SupportTable::has_other_incarnation`]).
-//! 5. The holder uses two clocks, and support ends as soon as either says so, because the machine's own clock may have stood still
-//!    ([`braid_world::clocks`]). If a granter's clock stood still, it keeps its promise for longer, which does no harm.
 //!
-//! The length of a promise is the same everywhere, and nothing may rely on it for longer. With a longer election timeout, a granter stays
-//! with a silent holder for longer than it has promised ([`SupportConfig::grace`]). That is up to each granter, so hosts with different
-//! timeouts are as safe as others. But the longest timeout then decides when leaders are replaced, so a host reports the difference.
+//! With a longer election timeout, a granter stays with a silent holder for longer than it has promised ([`SupportConfig::grace`]). The
+//! longest timeout then decides when leaders are replaced, so a host reports the difference.
 //!
 //! The responses also show how long other hosts take, which is part of measuring how fast this host is ([`latency`]).
 //!
-//! The host has to do two things. Promises exist only in memory, so it must not vote for one whole period after its start. And it must call
-//! [`MonotonicTime::monotonic`] for `on_frame` after the frame has arrived.
+//! Until `Gate::Since0_7`, leaders of 0.6.0 answer for as long as a promise lasts. So the host must not vote for one whole period after its
+//! start, and must call [`MonotonicTime::monotonic`] for `on_frame` after the frame has arrived.
 //!
-//! Pure, except for that clock: no threads, no sockets; time is passed in as `now`. Memory is bounded by the number of hosts ever heard of,
-//! and for each of them by one outstanding request per interval of a period.
+//! Pure: no threads, no sockets; time is passed in as `now`. Memory is bounded by the number of hosts ever heard of, and for each of them by
+//! one outstanding request per interval of [`ROUND_TRIP_MAX`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_proto::pb::{Domain, Fitness, Shortage};
 use braid_proto::{election_timing, pb};
 pub use braid_world::clocks::MonotonicTime;
-#[cfg(not(test))]
-use braid_world::clocks::cycles;
-use braid_world::clocks::{DualClockTime, cycles::CycleRate};
 use parking_lot::{Mutex, RwLock};
 
 use crate::disk_space::DiskSpace;
+use crate::liveness::rounds::Round;
 use crate::liveness::stall_detector::StallDetector;
 use crate::seqlock::SeqLock;
 use crate::{config, metrics};
@@ -56,19 +49,10 @@ pub mod latency;
 
 use latency::HostLatency;
 
-/// The cycle counter of a test, which sets it for its own thread.
-#[cfg(test)]
-mod cycles {
-    use std::cell::Cell;
-
-    thread_local! {
-        pub static PRETENDED: Cell<u64> = const { Cell::new(0) };
-    }
-
-    pub fn now() -> u64 {
-        PRETENDED.get()
-    }
-}
+/// A request for support that is unanswered for this long is forgotten. No longer round trip is supported by any election timeout.
+pub const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
+/// Hosts whose round trips differ by less than this are equally near, so that noise does not spread rounds over all of them.
+const DISTANCE_STEP: Duration = Duration::from_millis(4);
 
 /// If an incarnation of a host has been unresponsive for this long, any other one that sends frames replaces it, even an earlier one, or
 /// one that seemed to use a copy.
@@ -79,9 +63,7 @@ const GONE: Duration = Duration::from_secs(5);
 pub struct SupportConfig {
     /// Length of a promise, from the moment the request was received.
     pub period: Duration,
-    /// What the holder subtracts from it, because clocks run at different rates.
-    pub margin: Duration,
-    /// Time between two requests to one host. Bounds the requests outstanding: `period / interval + 1`.
+    /// Time between two requests to one host.
     pub interval: Duration,
     /// How much longer than promised this host elects nobody against the leaders of a silent one.
     pub grace: Duration,
@@ -89,32 +71,35 @@ pub struct SupportConfig {
 
 impl Default for SupportConfig {
     fn default() -> Self {
-        SupportConfig {
-            period: config::SUPPORT,
-            margin: config::SUPPORT_MARGIN,
-            interval: config::SUPPORT_INTERVAL,
-            grace: Duration::ZERO,
-        }
+        SupportConfig { period: config::SUPPORT, interval: config::SUPPORT_INTERVAL, grace: Duration::ZERO }
     }
 }
 
-/// An uninterrupted stretch of support from another host.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SupportPeriod {
-    /// Incarnation of the host that supports this one.
+/// A stretch of one host's support for another. While it lasts, no peer of the granter leaves the term of a leader on the holder.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stretch {
+    /// Incarnation of the granter.
     pub incarnation: u64,
-    /// Start of the stretch (inclusive).
-    pub since: MonotonicTime,
-    /// End of the stretch (exclusive). `MonotonicTime(0)`: there is no support.
-    pub until: MonotonicTime,
+    /// Counts from 1 in each incarnation. 0: the granter has not reported one.
+    pub number: u64,
 }
 
-impl SupportPeriod {
-    /// Whether support is held at `now` and has been uninterrupted since `confirmed`: the moment at which a leader sent a message to which
-    /// its peer on that host has responded in the leader's term.
-    pub fn covers(&self, confirmed: MonotonicTime, now: MonotonicTime) -> bool {
-        self.since <= confirmed && now < self.until
+impl Stretch {
+    /// False until the granter has responded to a round, which 0.6.0 never does (`Gate::Since0_7`).
+    pub fn is_numbered(self) -> bool {
+        self.number != 0
     }
+}
+
+/// What is known of another host's support for this one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HeldSupport {
+    /// The newest stretch that it has reported.
+    pub stretch: Stretch,
+    /// The newest round that it has responded to, in that stretch or an earlier one.
+    pub round: Round,
+    /// It counts as responsive until then (exclusive).
+    pub until: MonotonicTime,
 }
 
 /// The support between two hosts at one moment. Sleeping peers of a host rely on it.
@@ -122,8 +107,8 @@ impl SupportPeriod {
 pub struct SupportStatus {
     /// The other host.
     pub host: u64,
-    /// Its incarnation and the start of the current stretch, if its support is held.
-    pub held: Option<(u64, MonotonicTime)>,
+    /// Its current stretch, if its support is held.
+    pub held: Option<Stretch>,
     /// The incarnation of it against whose leaders this host elects nobody.
     pub promised: Option<u64>,
 }
@@ -131,29 +116,44 @@ pub struct SupportStatus {
 /// The support held from one host, readable from any thread without a lock.
 #[derive(Debug, Default)]
 pub struct SupportCell {
-    /// A [`SupportPeriod`], and the value of the cycle counter at which it ends. Written with the host's [`SupportPairState`] locked.
+    /// A [`HeldSupport`]. Written with the host's [`SupportPairState`] locked.
     words: SeqLock<4>,
+    /// Smoothed round trip of requests for support; 0: none was measured.
+    round_trip_ns: AtomicU64,
+    is_unfit: AtomicBool,
+    /// Callers have given up on a round, and the host has not responded to any since.
+    is_late: AtomicBool,
 }
 
 impl SupportCell {
     /// The support held, as of one moment.
-    pub fn held(&self) -> SupportPeriod {
-        self.held_at(cycles::now())
+    pub fn held(&self) -> HeldSupport {
+        let [incarnation, number, round, until] = self.words.read();
+        HeldSupport { stretch: Stretch { incarnation, number }, round: Round(round), until: MonotonicTime(until) }
     }
 
-    /// The same, for callers that read several cells and have read the cycle counter ([`SupportCell::cycles`]).
-    pub fn held_at(&self, cycles: u64) -> SupportPeriod {
-        let [incarnation, since, until, until_cycles] = self.words.read();
-        let until = if cycles < until_cycles { until } else { 0 };
-        SupportPeriod { incarnation, since: MonotonicTime(since), until: MonotonicTime(until) }
+    pub(crate) fn round_trip(&self) -> Duration {
+        Duration::from_nanos(self.round_trip_ns.load(Ordering::Relaxed))
     }
 
-    pub fn cycles() -> u64 {
-        cycles::now()
+    /// Rounds go to the hosts with the lowest ranks: near ones that are neither stalled nor shutting down. `None`: the host is late.
+    pub(crate) fn rank(&self) -> Option<(bool, u128)> {
+        let distance = self.round_trip().as_nanos() / DISTANCE_STEP.as_nanos();
+        (!self.is_late.load(Ordering::Relaxed)).then(|| (self.is_unfit.load(Ordering::Relaxed), distance))
     }
 
-    fn publish(&self, held: SupportPeriod, until_cycles: u64) {
-        self.words.write([held.incarnation, held.since.0, held.until.0, until_cycles]);
+    pub(crate) fn mark_late(&self) {
+        self.is_late.store(true, Ordering::Relaxed);
+    }
+
+    fn record_round_trip(&self, took: Duration) {
+        let before = self.round_trip();
+        let smoothed = if before.is_zero() { took } else { (3 * before + took) / 4 };
+        self.round_trip_ns.store(smoothed.as_nanos() as u64, Ordering::Relaxed);
+    }
+
+    fn publish(&self, held: HeldSupport) {
+        self.words.write([held.stretch.incarnation, held.stretch.number, held.round.0, held.until.0]);
     }
 }
 
@@ -164,7 +164,6 @@ pub struct SupportTable {
     incarnation: u64,
     config: SupportConfig,
     hosts: RwLock<BTreeMap<u64, Arc<RemoteHostSupport>>>,
-    rate: Mutex<CycleRate>,
     latency: HostLatency,
     stall_detector: StallDetector,
     disk_space: Arc<DiskSpace>,
@@ -178,17 +177,15 @@ impl SupportTable {
     /// The table of host `host_id` in this start of its process.
     ///
     /// # Panics
-    /// If the margin eats the whole period, or the interval is zero.
+    /// If the interval is zero.
     pub fn new(host_id: u64, incarnation: u64, config: SupportConfig) -> Self {
-        assert!(config.margin < config.period, "margin {:?} >= period {:?}", config.margin, config.period);
         assert!(!config.interval.is_zero(), "support interval is zero");
-        let (hosts, rate, latency) = (RwLock::default(), Mutex::default(), HostLatency::default());
+        let (hosts, latency) = (RwLock::default(), HostLatency::default());
         SupportTable {
             host_id,
             incarnation,
             config,
             hosts,
-            rate,
             latency,
             stall_detector: StallDetector::default(),
             disk_space: Arc::default(),
@@ -253,7 +250,7 @@ impl SupportTable {
             let held = host.cell.held();
             SupportStatus {
                 host: id,
-                held: (now < held.until).then_some((held.incarnation, held.since)),
+                held: (now < held.until).then_some(held.stretch),
                 promised: pair.is_within_grace(now, self.config.grace).then_some(pair.incarnation),
             }
         };
@@ -277,15 +274,12 @@ impl SupportTable {
         self.hosts.read().values().map(|host| host.pair.lock().last_contact).max().unwrap_or_default()
     }
 
-    /// The requests that are due, at most one for each of `peers` (this host itself is skipped). They must be sent right away, because
-    /// support counts from `now`.
+    /// The requests that are due, at most one for each of `peers` (this host itself is skipped). They must be sent right away.
     pub fn tick(&self, peers: impl Iterator<Item = u64>, now: MonotonicTime) -> Vec<(u64, pb::Support)> {
-        let sent = DualClockTime { at: now, cycles: cycles::now() };
-        self.rate.lock().sample(sent);
         let others = peers.filter(|&peer| peer != self.host_id);
         let fitness = self.stall_detector.fitness(now).into();
         let shortage = self.disk_space.allowance().shortage.into();
-        let request = |peer| self.host(peer).pair.lock().request(&self.config, sent);
+        let request = |peer| self.host(peer).pair.lock().request(&self.config, now);
         others.filter_map(|peer| Some((peer, pb::Support { fitness, shortage, ..request(peer)? }))).collect()
     }
 
@@ -306,14 +300,13 @@ impl SupportTable {
             }
             pair.incarnation = from_incarnation;
             pair.promised = MonotonicTime(0);
-            host.cell.publish(
-                SupportPeriod { incarnation: from_incarnation, since: MonotonicTime(0), until: MonotonicTime(0) },
-                0,
-            );
+            let stretch = Stretch { incarnation: from_incarnation, number: 0 };
+            host.cell.publish(HeldSupport { stretch, ..HeldSupport::default() });
         }
         pair.last_contact = pair.last_contact.max(now);
         if support.request_seq != 0 || support.grant_seq != 0 {
             pair.fitness = support.fitness();
+            host.cell.is_unfit.store(pair.fitness == Fitness::Unfit, Ordering::Relaxed);
             pair.shortage = support.shortage();
             if pair.shortage != Shortage::None {
                 self.others_short_until.fetch_max(now.plus(disk_full::REMEMBERED).0, Ordering::Relaxed);
@@ -323,16 +316,15 @@ impl SupportTable {
             && support.grant_incarnation == self.incarnation
             && let Some(sent) = pair.on_response(support.grant_seq)
         {
-            let took = now.since(sent.at);
-            self.latency.record_round_trip(from, took, now);
+            let took = now.since(sent);
+            host.cell.record_round_trip(took);
+            // A longer one was an outage, or is distance. Neither shows how fast the host works.
+            self.latency.record_round_trip(from, took.min(self.config.period), now);
             if let Some(domain) = self.domain {
                 metrics::record_round_trip(domain, from, took);
             }
-            let granted = Duration::from_millis(support.grant_ms).min(self.config.period);
-            let lasts = granted.saturating_sub(self.config.margin);
-            if let Some(held) = extend(host.cell.held(), sent.at.plus(lasts), now) {
-                host.cell.publish(held, self.rate.lock().reaches(sent.cycles, lasts));
-            }
+            let (held, granted) = (host.cell.held(), Duration::from_millis(support.grant_ms).min(self.config.period));
+            host.cell.publish(HeldSupport { until: held.until.max(now.plus(granted)), ..held });
         }
         if support.request_seq == 0 {
             return None;
@@ -350,6 +342,33 @@ impl SupportTable {
             fitness: self.stall_detector.fitness(now).into(),
             shortage: self.disk_space.allowance().shortage.into(),
         })
+    }
+
+    /// This host's current stretch of support for `host`.
+    pub(crate) fn stretch_for(&self, host: u64) -> Stretch {
+        Stretch { incarnation: self.incarnation, number: self.host(host).ended_stretches.load(Ordering::SeqCst) + 1 }
+    }
+
+    /// A peer here is about to leave the term of a leader on `host` (rule O9).
+    pub(crate) fn end_stretch(&self, host: u64) {
+        self.host(host).ended_stretches.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// The response to a round that has arrived from `from`. It promises nothing, so a host whose workers hang still loses its leaders.
+    pub(crate) fn on_round(&self, from: u64, from_incarnation: u64, round: u64) -> pb::RoundResponse {
+        pb::RoundResponse { round, incarnation: from_incarnation, stretch: self.stretch_for(from).number }
+    }
+
+    /// Records the response to a round, if it is from the accepted incarnation of `from` and for this one.
+    pub(crate) fn on_round_response(&self, from: u64, from_incarnation: u64, response: &pb::RoundResponse) {
+        let host = self.host(from);
+        let pair = host.pair.lock();
+        if from_incarnation == pair.incarnation && response.incarnation == self.incarnation {
+            let held = host.cell.held();
+            let stretch = Stretch { number: held.stretch.number.max(response.stretch), ..held.stretch };
+            host.cell.publish(HeldSupport { stretch, round: held.round.max(Round(response.round)), ..held });
+            host.cell.is_late.store(false, Ordering::Relaxed);
+        }
     }
 
     /// Whether this host has promised to support `incarnation` of `host`, and the promise still holds or ended so recently that this host
@@ -377,6 +396,8 @@ impl SupportTable {
 struct RemoteHostSupport {
     cell: Arc<SupportCell>,
     pair: Mutex<SupportPairState>,
+    /// How many stretches of this host's support for the other one have ended.
+    ended_stretches: AtomicU64,
 }
 
 /// The state between this host and another one, except the support held, which is in the cell.
@@ -402,7 +423,7 @@ struct SupportPairState {
     /// When it was sent.
     sent_at: Option<MonotonicTime>,
     /// Unanswered requests that could still extend the support, oldest first.
-    outstanding: VecDeque<(u64, DualClockTime)>,
+    outstanding: VecDeque<(u64, MonotonicTime)>,
 }
 
 impl SupportPairState {
@@ -450,36 +471,25 @@ impl SupportPairState {
         !promised && (is_next || now.since(self.last_contact) >= GONE)
     }
 
-    fn request(&mut self, config: &SupportConfig, sent: DualClockTime) -> Option<pb::Support> {
-        if self.sent_at.is_some_and(|sent_at| sent.at < sent_at.plus(config.interval)) {
+    fn request(&mut self, config: &SupportConfig, now: MonotonicTime) -> Option<pb::Support> {
+        if self.sent_at.is_some_and(|sent_at| now < sent_at.plus(config.interval)) {
             return None;
         }
-        while self.outstanding.front().is_some_and(|(_, old)| old.at.plus(config.period) <= sent.at) {
+        while self.outstanding.front().is_some_and(|(_, old)| old.plus(ROUND_TRIP_MAX) <= now) {
             self.outstanding.pop_front();
         }
         self.seq += 1;
-        self.sent_at = Some(sent.at);
-        self.outstanding.push_back((self.seq, sent));
+        self.sent_at = Some(now);
+        self.outstanding.push_back((self.seq, now));
         let grace_ms = config.grace.as_millis() as u64;
         Some(pb::Support { request_seq: self.seq, patience_ms: grace_ms, ..Default::default() })
     }
 
     /// When request `seq` was sent. Removes it and the older ones, which cannot extend the support any further.
-    fn on_response(&mut self, seq: u64) -> Option<DualClockTime> {
+    fn on_response(&mut self, seq: u64) -> Option<MonotonicTime> {
         let at = self.outstanding.iter().position(|&(outstanding, _)| outstanding == seq)?;
         self.outstanding.drain(..=at).next_back().map(|(_, sent)| sent)
     }
-}
-
-/// `held` after a grant up to `until` has arrived at `now`; `None`: the grant extends nothing. If the old end has not passed, the granter
-/// received the new request before its old promise ended, so there was no gap. Otherwise a new stretch starts now, because the promise
-/// began before the grant arrived.
-fn extend(held: SupportPeriod, until: MonotonicTime, now: MonotonicTime) -> Option<SupportPeriod> {
-    if until <= now || until <= held.until {
-        return None;
-    }
-    let since = if now < held.until { held.since } else { now };
-    Some(SupportPeriod { since, until, ..held })
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! When a peer may vote and campaign. Leader leases between stores depend on this (rule O8). Pure.
+//! When a peer may vote and campaign, and when its host has to end a stretch of support (rule O9). Pure.
 //!
 //! A store that supports another one promises that its peers elect nobody against the leaders there. A peer keeps this promise for the
 //! leader that it follows:
@@ -7,9 +7,12 @@
 //! 2. While the promise to that host and incarnation holds, it drops vote requests from other peers and does not campaign.
 //! 3. The promise ends for this region alone when the leader itself shows that it no longer leads in that term, or when another peer leads
 //!    in a later term (a quorum must have elected it after the promise no longer counted).
-//! 4. A leader that hands over has given up its lease for the term before it says so. So the vote requests of its successor are accepted.
+//! 4. A leader that hands over has stopped counting on its voters before it says so (rule O7). So the vote requests of its successor are
+//!    accepted.
+//! 5. If the peer reaches a later term in any other way than in 3 and 4, the stretch ends ([`VoteGuard::leave`]).
 //!
-//! A restarted process has forgotten its promises, so it stays passive for longer than any of them could last.
+//! A restarted process has forgotten its promises, so it stays passive for longer than any of them could last. Only leaders of 0.6.0 rely
+//! on that (`Gate::Since0_7`).
 
 use raft::CAMPAIGN_TRANSFER;
 use raft::eraftpb::{Message, MessageType};
@@ -29,6 +32,8 @@ pub struct FollowedLeader {
 #[derive(Debug)]
 pub struct VoteGuard {
     followed: Option<FollowedLeader>,
+    /// Whether the followed leader may still count this peer for its term.
+    is_counted: bool,
     /// Whether the peer has led.
     led: bool,
     /// No votes before this time: a promise from before the last restart may still hold.
@@ -51,7 +56,7 @@ pub fn is_vote_request(message: &Message) -> bool {
 impl VoteGuard {
     /// A peer that has not followed any leader yet.
     pub fn new(votes_from: u64, campaigns_from: u64) -> Self {
-        Self { followed: None, led: false, votes_from, campaigns_from }
+        Self { followed: None, is_counted: false, led: false, votes_from, campaigns_from }
     }
 
     /// Whether `message` may be passed to raft. `promised` tells whether this store supports (host, incarnation) now.
@@ -64,6 +69,11 @@ impl VoteGuard {
             self.followed = None;
             return !is_vote_request(message) || is_transfer(message) || now >= self.votes_from;
         }
+        let is_summoned = message.get_msg_type() == MessageType::MsgTimeoutNow && message.term >= followed.term;
+        if is_summoned || (is_transfer(message) && message.term > followed.term) {
+            // The leader has handed over, or a later one has.
+            self.is_counted = false;
+        }
         if !is_vote_request(message) || is_transfer(message) {
             return true;
         }
@@ -73,13 +83,19 @@ impl VoteGuard {
     /// The peer follows this leader, after it has processed one of its messages.
     pub fn on_follow(&mut self, followed: FollowedLeader) {
         if self.followed.is_none_or(|known| known.term <= followed.term) {
-            self.followed = Some(followed);
+            (self.followed, self.is_counted) = (Some(followed), true);
         }
+    }
+
+    /// The peer is in `term`, and has not acted in it yet. Returns the host whose stretch of support has to end first, once.
+    pub fn leave(&mut self, term: u64) -> Option<u64> {
+        let followed = self.followed.filter(|followed| followed.term < term)?;
+        std::mem::take(&mut self.is_counted).then_some(followed.host)
     }
 
     /// Takes over the promises of an earlier object for the same peer, also those from before the last restart.
     pub fn inherit(&mut self, earlier: &VoteGuard) {
-        self.followed = earlier.followed;
+        (self.followed, self.is_counted) = (earlier.followed, earlier.is_counted);
         self.votes_from = self.votes_from.max(earlier.votes_from);
         self.campaigns_from = self.campaigns_from.max(earlier.campaigns_from);
     }
@@ -168,6 +184,23 @@ mod tests {
         let mut guard = bound();
         assert!(guard.admits(&message(MessageType::MsgAppendResponse, 1, 9), 200, promised));
         assert!(!guard.is_bound(promised));
+    }
+
+    #[test]
+    fn stretch_ends_once_unless_the_leader_has_handed_over() {
+        let mut guard = bound();
+        assert_eq!([7, 8, 9].map(|term| guard.leave(term)), [None, Some(11), None]);
+        let transfer =
+            |term| Message { context: CAMPAIGN_TRANSFER.into(), ..message(MessageType::MsgRequestVote, 2, term) };
+        let summons = |term| message(MessageType::MsgTimeoutNow, 1, term);
+        // Those of earlier terms are late copies, which say nothing about this leader.
+        for (message, ends) in
+            [(transfer(8), None), (summons(7), None), (transfer(7), Some(11)), (summons(6), Some(11))]
+        {
+            let mut guard = bound();
+            assert!(guard.admits(&message, 200, promised));
+            assert_eq!(guard.leave(8), ends, "{message:?}");
+        }
     }
 
     #[test]

@@ -18,7 +18,7 @@ impl RaftPeer {
             return command.reject("the peer is being destroyed");
         }
         match command {
-            PeerCommand::Split { term, spec, done } => self.propose_split(term, spec, done, now),
+            PeerCommand::Split { term, spec, done } => self.propose_split(term, spec, done),
             PeerCommand::Transfer { term, to, cause, done } => self.propose_transfer((term, to), cause, done, now, env),
             PeerCommand::Confirm { term, done } => {
                 match self.leader_state_mut().filter(|leader_state| leader_state.term == term) {
@@ -29,7 +29,7 @@ impl RaftPeer {
             PeerCommand::Change { term, epoch, change, done } => {
                 self.propose_change((term, epoch), &change, done, now, env);
             }
-            PeerCommand::MergeStep { term, reshape, done } => self.propose_merge_step(term, &reshape, done, now),
+            PeerCommand::MergeStep { term, reshape, done } => self.propose_merge_step(term, &reshape, done),
             PeerCommand::UnsafeRecover { force, done } => self.unsafe_recover(*force, done, now, env),
             PeerCommand::Campaign => self.campaign(now, env),
         }
@@ -55,7 +55,7 @@ impl RaftPeer {
         }
     }
 
-    fn propose_split(&mut self, term: u64, spec: SplitSpec, done: ProposalCallback, now: MonotonicTime) {
+    fn propose_split(&mut self, term: u64, spec: SplitSpec, done: ProposalCallback) {
         let region = self.handle.region();
         let version = region.region_epoch().version;
         let split = Split { key: spec.key, child_id: spec.child_id.0, child_peer_ids: spec.child_peer_ids, version };
@@ -74,19 +74,16 @@ impl RaftPeer {
             return done(ProposalOutcome::Dropped);
         }
         self.track_last_proposal(done);
-        // The lease must not last longer than the child's other peers will wait.
-        self.begin_range_change(false, |lease_ends| lease_ends.max(now));
+        self.begin_range_change(false);
     }
 
-    /// A split or a freeze was appended. Limits the lease before anything about it is sent. `cut` returns the new end, given the current
-    /// one (rule S2).
-    pub(super) fn begin_range_change(&mut self, freezes: bool, cut: impl FnOnce(MonotonicTime) -> MonotonicTime) {
+    /// A split or a freeze was appended. Before anything about it is sent, rounds stop confirming this leader (rule S2).
+    pub(super) fn begin_range_change(&mut self, freezes: bool) {
         let index = self.raw.raft.raft_log.last_index();
         sabotage!(S2, return);
         if let Some(leader_state) = self.leader_state_mut() {
-            let lease_ends = cut(leader_state.lease.until());
-            leader_state.begin_range_change(index, freezes, lease_ends);
-            self.publish_lease();
+            leader_state.begin_range_change(index, freezes);
+            self.publish_quorum();
         }
     }
 }

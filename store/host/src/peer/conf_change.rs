@@ -177,13 +177,13 @@ impl RaftPeer {
             return;
         }
         self.raw.store().snapshots.borrow_mut().cancel_unless(|to| self.matched(to).is_some());
-        let electorate = self.lease_voters(env);
+        let electorate = self.quorum_voters(env);
         if let Some(leader_state) = &mut self.leader_state {
             leader_state.set_peers(self.members.peers.iter().map(|peer| peer.id), now);
             leader_state.heartbeat_due = true;
-            if leader_state.lease.term != 0 {
-                (leader_state.lease.others, leader_state.lease.own) = electorate;
-                self.publish_lease();
+            if leader_state.quorum.term != 0 {
+                (leader_state.quorum.others, leader_state.quorum.own) = electorate;
+                self.publish_quorum();
             }
         }
         self.report_catching_up(now, env);

@@ -52,7 +52,7 @@ fn draw_timeout(env: &PeerContext) -> usize {
 
 impl RaftPeer {
     /// Skips the rest of the election timeout if the leader's host is among `unreachable` and the promise to it has ended. A refused
-    /// connection alone proves nothing: behind a firewall, the leader may still serve under its lease (rule O8).
+    /// connection alone proves nothing: behind a firewall, the leader may still serve its clients.
     pub fn maybe_expire_election_timeout(&mut self, unreachable: &[u64], now: MonotonicTime, env: &PeerContext) {
         let Some(leader) = self.guard.followed().filter(|leader| unreachable.contains(&leader.host)) else { return };
         let raft = &mut self.raw.raft;

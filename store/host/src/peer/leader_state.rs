@@ -9,7 +9,7 @@ use super::RaftPeer;
 use super::catch_up::ApplyProgress;
 use super::commit_notify::NotifiedCommit;
 use super::snapshot_backoff::SnapshotBackoff;
-use crate::liveness::leader_lease::LeaseBasis;
+use crate::liveness::leader_quorum::LeaderQuorum;
 use crate::liveness::store_liveness::MonotonicTime;
 use crate::peer::proposals::WaitingProposals;
 use crate::read_index::ReadIndexQueue;
@@ -18,7 +18,7 @@ use crate::read_index::ReadIndexQueue;
 pub(super) struct RaftLeaderState {
     pub term: u64,
     /// Void for the rest of the term once another peer has been told to take over (rule O7).
-    pub lease: LeaseBasis,
+    pub quorum: LeaderQuorum,
     pub reads: ReadIndexQueue,
     pub waiting: WaitingProposals,
     pub notified_commit: NotifiedCommit,
@@ -54,10 +54,10 @@ struct PendingRangeChange {
 impl RaftLeaderState {
     /// The term begins, with `peers`, which count as heard. Followers learn that everything up to `committed` is committed with the first
     /// entry of the term.
-    pub fn new(lease: LeaseBasis, peers: impl Iterator<Item = u64>, committed: u64, now: MonotonicTime) -> Self {
+    pub fn new(quorum: LeaderQuorum, peers: impl Iterator<Item = u64>, committed: u64, now: MonotonicTime) -> Self {
         Self {
-            term: lease.term,
-            lease,
+            term: quorum.term,
+            quorum,
             reads: ReadIndexQueue::default(),
             waiting: WaitingProposals::default(),
             notified_commit: NotifiedCommit::with_entries(committed),
@@ -83,15 +83,16 @@ impl RaftLeaderState {
         self.announced
     }
 
-    /// A split or a freeze has this index. Until it is over, there is no lease after `lease_ends` (rule S2).
-    pub fn begin_range_change(&mut self, index: u64, freezes: bool, lease_ends: MonotonicTime) {
+    /// A split or a freeze has this index. Until it is over, no round confirms the leader (rule S2).
+    pub fn begin_range_change(&mut self, index: u64, freezes: bool) {
         self.range_change = Some(PendingRangeChange { index, freezes });
-        self.lease.cap = Some(lease_ends);
+        self.quorum.has_range_change = true;
     }
 
-    /// Splits and freezes up to `index` were applied or rejected. Returns whether the lease now lasts longer again.
+    /// Splits and freezes up to `index` were applied or rejected. Returns whether rounds count again.
     pub fn end_range_change(&mut self, index: u64) -> bool {
-        self.range_change.take_if(|reshaping| reshaping.index <= index).is_some() && self.lease.cap.take().is_some()
+        self.range_change.take_if(|reshaping| reshaping.index <= index).is_some()
+            && std::mem::take(&mut self.quorum.has_range_change)
     }
 
     /// Whether a split or a freeze is under way.

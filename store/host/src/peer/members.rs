@@ -192,7 +192,7 @@ impl RaftPeer {
         }
         tracing::info!(region = %RegionId(self.region_id()), peer = %PeerId(self.peer_id()), conf_ver, "replica removed from its region");
         self.members.removal = RemovalState::Destroying;
-        self.invalidate_lease();
+        self.give_up_quorum();
         true
     }
 

@@ -9,18 +9,11 @@ use super::proposals::WaitingProposal;
 use crate::ProposalOutcome;
 use crate::admin::conf_change::{AdminCallback, ChangeRejected};
 use crate::admin::merge::{bumped, frozen, merged, thawed};
-use crate::liveness::store_liveness::MonotonicTime;
 use crate::mailbox::MergeCommand;
 use crate::meta::{AdminEntry, Bump, Freeze, Merge, Thaw};
 
 impl RaftPeer {
-    pub(super) fn propose_merge_step(
-        &mut self,
-        term: u64,
-        reshape: &MergeCommand,
-        done: AdminCallback,
-        now: MonotonicTime,
-    ) {
+    pub(super) fn propose_merge_step(&mut self, term: u64, reshape: &MergeCommand, done: AdminCallback) {
         let entry = match self.check_merge_step(term, reshape) {
             Ok(entry) => entry,
             Err(refused) => {
@@ -43,8 +36,7 @@ impl RaftPeer {
         }
         self.track_last_proposal(answer);
         if matches!(entry, AdminEntry::Freeze(_)) {
-            // The lease ends with the freeze.
-            self.begin_range_change(true, |lease_ends| lease_ends.min(now));
+            self.begin_range_change(true);
         }
     }
 

@@ -76,7 +76,7 @@ impl RaftPeer {
         if self.awaits_intent(effects) {
             return None;
         }
-        self.request_read_index(now);
+        self.request_read_index();
         if !self.raw.has_ready() {
             return None;
         }
@@ -88,7 +88,7 @@ impl RaftPeer {
             leader_state.reads.applied(self.handle.applied_index());
         }
         let messages = ready.take_messages();
-        self.send(messages, now, effects);
+        self.send(messages, effects);
         let (region, peer_id) = (self.region_id(), self.peer_id());
         if let Some(hard) = ready.hs() {
             self.raw.mut_store().state = RaftState { peer_id, term: hard.term, vote: hard.vote, commit: hard.commit };
@@ -124,13 +124,13 @@ impl RaftPeer {
         }
         store.append(ready.entries());
         let messages = ready.take_persisted_messages();
-        self.send(messages, now, effects);
+        self.send(messages, effects);
         let mut light = self.raw.advance_append(ready);
         if let Some(commit) = light.commit_index() {
             self.raw.mut_store().state.commit = commit;
         }
         let messages = light.take_messages();
-        self.send(messages, now, effects);
+        self.send(messages, effects);
         let committed = light.take_committed_entries();
         match &mut self.snapshot_install {
             // These entries follow the raft snapshot and came in the same pass.
@@ -177,7 +177,7 @@ impl RaftPeer {
     }
 
     /// If a caller has asked whether this peer leads, asks the other voters.
-    fn request_read_index(&mut self, now: MonotonicTime) {
+    fn request_read_index(&mut self) {
         let is_asked = self.leader_state().is_some_and(|leader_state| !leader_state.reads.is_empty());
         if !is_asked || !self.raw.raft.commit_to_current_term() {
             return;
@@ -186,7 +186,7 @@ impl RaftPeer {
         if self.raw.raft.prs().is_singleton() && !self.raw.raft.promotable() {
             return;
         }
-        if let Some(context) = self.leader_state_mut().and_then(|leader_state| leader_state.reads.next_context(now.0)) {
+        if let Some(context) = self.leader_state_mut().and_then(|leader_state| leader_state.reads.next_context()) {
             self.raw.read_index(context);
         }
     }

@@ -1,4 +1,4 @@
-//! Consequences of raft's role here: terms begin and end, others are told, and a new leader gets the basis for its lease.
+//! Consequences of raft's role here: terms begin and end, others are told, and a new leader gets its quorum.
 
 use std::sync::Arc;
 
@@ -9,11 +9,11 @@ use raft::{Raft, StateRole};
 
 use super::{PeerContext, RaftLeaderState, RaftPeer};
 use crate::leader_cause::explain_leader;
-use crate::liveness::leader_lease::{LeaseBasis, LeaseVoter};
+use crate::liveness::leader_quorum::{LeaderQuorum, QuorumVoter};
 use crate::liveness::store_liveness::MonotonicTime;
 use crate::log::peer_storage::PeerStorage;
 use crate::meta::INITIAL_INDEX;
-use crate::peer_handle::{RoleView, listed, no_lease};
+use crate::peer_handle::{RoleView, listed, no_quorum};
 
 /// The role in a raft group.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,6 +33,7 @@ impl RaftRole {
 impl RaftPeer {
     /// Publishes term, role and leader if they have changed, with all consequences. Must be called before anything is sent.
     pub(super) fn observe_role(&mut self, now: MonotonicTime, env: &PeerContext) {
+        self.end_stretch_if_left(env);
         let role = RaftRole::of(&self.raw.raft);
         if role == self.role {
             return;
@@ -66,25 +67,33 @@ impl RaftPeer {
         self.watch_transfer(false);
     }
 
+    /// If this peer has left the term of the leader that it followed, its host stops vouching for that before any vote counts (rule O9).
+    pub(super) fn end_stretch_if_left(&mut self, env: &PeerContext) {
+        sabotage!(O9, return);
+        if let Some(host) = self.guard.leave(self.raw.raft.term) {
+            env.support.end_stretch(host);
+        }
+    }
+
     fn on_become_leader(&mut self, now: MonotonicTime, env: &PeerContext) {
         metrics::counter!("braid_raft_leader_changes_total").increment(1);
         self.guard.on_lead();
-        let (others, own) = self.lease_voters(env);
-        let lease = LeaseBasis { term: self.role.term, others, own, cap: None };
+        let (others, own) = self.quorum_voters(env);
+        let quorum = LeaderQuorum { term: self.role.term, others, own, has_range_change: false };
         let peers = self.members.peers.iter().map(|peer| peer.id);
         // The first entry of the term is about to be sent.
-        self.leader_state = Some(Box::new(RaftLeaderState::new(lease, peers, self.raw.raft.raft_log.committed, now)));
-        self.publish_lease();
+        self.leader_state = Some(Box::new(RaftLeaderState::new(quorum, peers, self.raw.raft.raft_log.committed, now)));
+        self.publish_quorum();
         self.report_catching_up(now, env);
-        // Sends heartbeats at once, so that the lease does not have to wait for the first tick.
+        // Sends heartbeats at once, so that rounds need not wait for the first tick.
         self.raw.ping();
     }
 
     /// Ends the term that this peer has led, if there is one.
     pub(super) fn end_leadership(&mut self) {
         let Some(leader_state) = self.leader_state.take() else { return };
-        // When the end of the term is announced, its lease must be gone already.
-        self.publish_lease();
+        // When the end of the term is announced, no round may confirm it any more.
+        self.publish_quorum();
         drop(leader_state);
         let shared = &self.handle.0;
         shared.down_peers.store(listed(Vec::new()));
@@ -94,42 +103,42 @@ impl RaftPeer {
         self.raw.store().snapshots.borrow_mut().cancel_unless(|_| false);
     }
 
-    /// Ends the lease for the rest of this term (rule O7).
-    pub(super) fn invalidate_lease(&mut self) {
+    /// No round confirms this leader for the rest of its term (rule O7).
+    pub(super) fn give_up_quorum(&mut self) {
         sabotage!(O7, return);
         if let Some(leader_state) = self.leader_state.as_mut() {
-            leader_state.lease = LeaseBasis::default();
-            self.publish_lease();
+            leader_state.quorum = LeaderQuorum::default();
+            self.publish_quorum();
         }
     }
 
-    /// Publishes the basis of the lease, which may end it sooner.
-    pub(super) fn publish_lease(&self) {
-        self.publish_lease_extension();
+    /// Publishes the quorum, and tells the state machine that its supporters may have changed.
+    pub(super) fn publish_quorum(&self) {
+        self.publish_seen_voters();
         if let Some(machine) = self.machine() {
-            machine.on_lease();
+            machine.on_quorum_change();
         }
     }
 
-    /// The same, for changes that can only extend the lease.
-    pub(super) fn publish_lease_extension(&self) {
-        let lease = self.leader_state.as_ref().map(|leader_state| &leader_state.lease).filter(|lease| lease.term != 0);
-        self.handle.0.lease_basis.store(lease.map_or_else(no_lease, |lease| Arc::new(lease.clone())));
+    /// Publishes the quorum after a change that only lets more voters count.
+    pub(super) fn publish_seen_voters(&self) {
+        let quorum = self.leader_state.as_ref().map(|leader_state| &leader_state.quorum).filter(|it| it.term != 0);
+        self.handle.0.quorum.store(quorum.map_or_else(no_quorum, |quorum| Arc::new(quorum.clone())));
     }
 
-    /// All other peers, as the lease counts them by raft's current configuration, with when they were last seen in this term; and whether
+    /// All other peers, by raft's current configuration, with the stretches in which they were seen in this term; and whether
     /// the leader itself votes in the new and in the old set. Learners do not count. But it is recorded when they were seen, because that
-    /// counts once they vote: they keep the same promises.
-    pub(super) fn lease_voters(&self, env: &PeerContext) -> (Vec<LeaseVoter>, (bool, bool)) {
+    /// counts once they vote: they follow the same rules.
+    pub(super) fn quorum_voters(&self, env: &PeerContext) -> (Vec<QuorumVoter>, (bool, bool)) {
         let conf = self.raw.raft.prs().conf().to_conf_state();
         let outgoing = if conf.voters_outgoing.is_empty() { &conf.voters } else { &conf.voters_outgoing };
         let votes = |id: u64| (conf.voters.contains(&id), outgoing.contains(&id));
         let known =
-            self.leader_state.as_ref().map(|leader_state| leader_state.lease.others.as_slice()).unwrap_or_default();
+            self.leader_state.as_ref().map(|leader_state| leader_state.quorum.others.as_slice()).unwrap_or_default();
         let voter = |peer: &PeerMeta| {
             let (new, old) = votes(peer.id);
             let seen = known.iter().find(|known| known.peer == peer.id).and_then(|known| known.seen);
-            LeaseVoter { peer: peer.id, cell: env.support.cell(peer.store_id), seen, new, old }
+            QuorumVoter { peer: peer.id, host: peer.store_id, cell: env.support.cell(peer.store_id), seen, new, old }
         };
         (self.members.others(self.peer_id()).map(voter).collect(), votes(self.peer_id()))
     }

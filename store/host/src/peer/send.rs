@@ -7,16 +7,15 @@ use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::{PeerEffects, RaftPeer};
-use crate::liveness::store_liveness::MonotonicTime;
 use crate::log::peer_storage::entry_bytes;
 
 /// Bytes of entries in one message. raft's own batching may put more into one; it is then split here.
 const MESSAGE_BYTES_MAX: usize = 2 << 20;
 
 impl RaftPeer {
-    pub(super) fn send(&mut self, messages: Vec<Message>, now: MonotonicTime, effects: &mut PeerEffects) {
+    pub(super) fn send(&mut self, messages: Vec<Message>, effects: &mut PeerEffects) {
         if messages.iter().any(|message| message.get_msg_type() == MessageType::MsgTimeoutNow) {
-            self.invalidate_lease();
+            self.give_up_quorum();
         }
         for mut message in messages {
             match message.get_msg_type() {
@@ -29,13 +28,6 @@ impl RaftPeer {
                     for part in split_append(message) {
                         self.queue_message(part, effects);
                     }
-                }
-                MessageType::MsgHeartbeat => {
-                    // The answer returns it, which proves that the voter was in this term after `now`.
-                    if message.context.is_empty() {
-                        message.context = now.0.to_be_bytes().to_vec().into();
-                    }
-                    self.queue_message(message, effects);
                 }
                 // raft does not use the fields that these two set.
                 MessageType::MsgHeartbeatResponse => {

@@ -8,8 +8,7 @@ use super::catch_up::ApplyProgress;
 use super::leader_state::FollowerContact;
 use super::transfer_leader::cause_in;
 use super::{InitState, PeerContext, RaftPeer};
-use crate::liveness::leader_lease::VoterAck;
-use crate::liveness::store_liveness::MonotonicTime;
+use crate::liveness::store_liveness::{MonotonicTime, Stretch};
 use crate::liveness::vote_guard::{FollowedLeader, from_leader, is_vote_request};
 use crate::recovery::corruption::fatal_for_data;
 
@@ -67,6 +66,7 @@ impl RaftPeer {
         }
         self.must_have_acknowledged(&message, env);
         let (term, leading) = (message.term, from_leader(&message));
+        let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
         let summons = cause_in(&message).filter(|_| self.raw.raft.term <= term);
         let Some(message) = self.limit_to_disk_space(message, now, env) else { return };
         if let Err(error) = self.raw.step(message) {
@@ -84,6 +84,20 @@ impl RaftPeer {
         if leading && raft.term == term && raft.leader_id == from.id {
             self.guard.on_follow(FollowedLeader { peer: from.id, term, host: from.store_id, incarnation });
             self.handle.0.on_leader_message(now);
+            if is_heartbeat {
+                self.report_stretch(from, env);
+            }
+        }
+    }
+
+    /// Adds the current stretch of support to the response to a heartbeat, in a field that raft does not use. This happens now and not
+    /// when the response is sent, because the peer may have left the term by then (rule O8).
+    fn report_stretch(&mut self, leader: PeerMeta, env: &PeerContext) {
+        let is_response = |message: &&mut Message| {
+            message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.to == leader.id
+        };
+        if let Some(response) = self.raw.raft.msgs.last_mut().filter(is_response) {
+            response.log_term = env.support.stretch_for(leader.store_id).number;
         }
     }
 
@@ -105,7 +119,7 @@ impl RaftPeer {
             && matches!(self.init_state, InitState::Uninitialised { silent_until } if now < silent_until)
     }
 
-    /// If this peer leads, records senders, and answers to its heartbeats, on which its lease relies.
+    /// If this peer leads, records senders, and answers to its heartbeats, on which rounds rely.
     fn record_contact(
         &mut self,
         (sender, conf_ver): (PeerMeta, u64),
@@ -124,11 +138,8 @@ impl RaftPeer {
             false => ApplyProgress::of(message, committed),
         });
         leader_state.record_contact(from, FollowerContact { at: now, conf_ver, applied });
-        let Some(sent) = message.context.first_chunk::<8>().filter(|_| answers) else { return };
-        let seen = VoterAck { sent: MonotonicTime(u64::from_be_bytes(*sent)), incarnation };
-        if seen.sent <= now && leader_state.lease.record_ack(from, seen) {
-            // This can only extend the lease.
-            self.publish_lease_extension();
+        if answers && leader_state.quorum.record_response(from, Stretch { incarnation, number: message.log_term }) {
+            self.publish_seen_voters();
         }
     }
 }

@@ -363,7 +363,7 @@ fn who_counts_on_a_leader_hears_of_the_end_of_its_term() {
     pass(&mut peer, &log, MonotonicTime(1), &env);
     let term = handle.term();
     assert!(handle.is_leader(term));
-    assert_eq!(handle.0.lease_basis.load().term, term.0);
+    assert_eq!(handle.0.quorum.load().term, term.0);
     let (sender, receiver) = std::sync::mpsc::channel();
     let done = Box::new(move |leads| sender.send(leads).unwrap());
     peer.command(PeerCommand::Confirm { term: term.0, done }, MonotonicTime(1), &env);
@@ -373,7 +373,7 @@ fn who_counts_on_a_leader_hears_of_the_end_of_its_term() {
     pass(&mut peer, &log, MonotonicTime(1), &env);
     assert_eq!(receiver.try_recv(), Ok(false));
     assert!(!handle.is_leader(term));
-    assert_eq!(handle.0.lease_basis.load().term, 0);
+    assert_eq!(handle.0.quorum.load().term, 0);
 }
 
 #[test]

@@ -56,7 +56,7 @@ impl TickState {
 /// How often a leader sends heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeartbeatMode {
-    /// Something is under way, or the leader has no lease.
+    /// Something is under way, or the leader has not heard from a quorum.
     Busy,
     /// A follower with a reachable store lacks something, or has not been seen since its store began to support this one.
     Waiting,
@@ -124,7 +124,7 @@ impl RaftPeer {
             self.leader_state_mut().is_some_and(|leader_state| std::mem::take(&mut leader_state.heartbeat_due));
         if turn.is_multiple_of(ticks) {
             let slack = !self.clock.ticks.is_multiple_of(QUORUM_SLACK)
-                && self.leader_state().is_some_and(|leader_state| leader_state.lease.has_quorum(now));
+                && self.leader_state().is_some_and(|leader_state| leader_state.quorum.has_support(now));
             self.raw.tick();
             // With a longer heartbeat interval, raft sends heartbeats only in some of its ticks.
             greets &= self.raw.raft.heartbeat_elapsed() != 0;
@@ -177,8 +177,8 @@ impl RaftPeer {
         let asks = !leader_state.reads.is_empty() || self.has_blocking_proposals() || self.transfer.is_some();
         !asks
             && raft.raft_log.committed >= before
-            && leader_state.lease.until() > now
-            && leader_state.lease.all_seen(now)
+            && leader_state.quorum.has_quorum(now)
+            && leader_state.quorum.all_seen(now)
             && raft
                 .prs()
                 .iter()
@@ -191,14 +191,14 @@ impl RaftPeer {
         let (last, committed) = (raft.raft_log.last_index(), raft.raft_log.committed);
         let unanswered =
             !leader_state.reads.is_empty() || !leader_state.waiting.is_empty() || !self.proposals.is_empty();
-        if committed < last || unanswered || self.transfer.is_some() || leader_state.lease.until() <= now {
+        if committed < last || unanswered || self.transfer.is_some() || !leader_state.quorum.has_quorum(now) {
             return HeartbeatMode::Busy;
         }
         let has_all = |id: u64, pr: &raft::Progress| {
             (pr.matched == last && pr.committed_index >= committed && self.is_caught_up(id))
                 || self.is_unresponsive(id, now, env)
         };
-        let rests = leader_state.lease.all_seen(now) && raft.prs().iter().all(|(id, pr)| has_all(*id, pr));
+        let rests = leader_state.quorum.all_seen(now) && raft.prs().iter().all(|(id, pr)| has_all(*id, pr));
         if rests { HeartbeatMode::Idle } else { HeartbeatMode::Waiting }
     }
 

@@ -199,8 +199,8 @@ impl RaftPeer {
         self.end_transfer(ended);
     }
 
-    /// Begins a new term if this leader has no lease for the rest of its own: it has told the target of a transfer to take over, and that
-    /// has not happened (rule O7). Reads could continue by asking a quorum, but nothing could be promised to watches.
+    /// Begins a new term if no round confirms this leader in its own: it has told the target of a transfer to take over, and that
+    /// has not happened (rule O7). Every read and frontier would need raft's ReadIndex.
     ///
     /// The leader hands over to itself, so that the voters need not wait. The message to the other target may still arrive, but it only
     /// allows a campaign in the very next term. By then that term has its leader, or its votes are cast.
@@ -208,7 +208,7 @@ impl RaftPeer {
         let Some(leader_state) = self.leader_state() else { return };
         let raft = &self.raw.raft;
         let waits = self.transfer.is_some() || raft.lead_transferee.is_some() || !leader_state.is_announced();
-        if leader_state.lease.term != 0 || waits || self.has_pending_conf_change() || self.has_unwritten() {
+        if leader_state.quorum.term != 0 || waits || self.has_pending_conf_change() || self.has_unwritten() {
             return;
         }
         let (own, term) = (self.peer_id(), leader_state.term);

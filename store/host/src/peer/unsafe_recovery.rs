@@ -22,6 +22,7 @@ impl RaftPeer {
         }
         tracing::warn!(region = %RegionId(self.region_id()), peer = %PeerId(self.peer_id()), "forcing recovery of the region from this replica");
         metrics::counter!("braid_raft_forced_total").increment(1);
+        self.end_stretch_if_left(env);
         self.guard.on_unsafe_recovery(now.plus(RECOVERY_CAMPAIGN_DELAY).0);
         self.track_last_proposal(proposal_callback(done));
     }

@@ -22,7 +22,7 @@ fn three_hosts_elect_a_leader_and_replicate() {
     assert_eq!(handle.report().unwrap().term, term.0);
     for host in (1..=3).filter(|host| *host != leader) {
         let follower = cluster.handle(host, 1).unwrap();
-        assert!(follower.report().is_none() && !follower.lease(term));
+        assert!(follower.report().is_none() && !follower.has_quorum(term));
         assert_eq!(follower.leader(), Some(handle.peer()));
         assert_eq!(propose(&follower, term, "x", "y").recv().unwrap(), ProposalOutcome::Dropped);
     }
@@ -88,7 +88,7 @@ fn a_single_voter_leads_at_once_also_after_a_restart() {
     cluster.stop(1);
     cluster.start(1);
     let (_, handle, term) = cluster.leader(1);
-    assert!(handle.lease(term));
+    assert!(handle.leads_alone(term));
     assert_eq!(cluster.get(1, "k").as_deref(), Some("v"));
 }
 

@@ -75,7 +75,7 @@ fn every_proposal_and_question_is_answered_when_a_host_stops() {
             for n in 0..20 {
                 outcomes.push(propose(&handle, term, &format!("k{round}.{n}"), "v"));
                 let sender = sender.clone();
-                handle.confirm_leadership(term, Box::new(move |yes| _ = sender.send(yes)));
+                handle.confirm_by_read_index(term, Box::new(move |yes| _ = sender.send(yes)));
             }
             let all = outcomes.into_iter().map(|outcome| outcome.recv().expect("every proposal is answered"));
             let all: Vec<ProposalOutcome> = all.collect();

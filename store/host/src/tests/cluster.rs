@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::kv::{CF, Kv};
 use super::net::{Net, Port};
 use crate::config::{HostConfig, HostTiming};
-use crate::liveness::store_liveness::SupportConfig;
+use crate::liveness::store_liveness::{MonotonicTime, SupportConfig};
 use crate::{Host, OpenError, PeerHandle, ProposalOutcome};
 
 pub mod clock;
@@ -48,7 +48,6 @@ pub fn timing() -> HostTiming {
         purge: Duration::from_millis(200),
         support: SupportConfig {
             period: Duration::from_millis(400),
-            margin: Duration::from_millis(10),
             interval: Duration::from_millis(80),
             grace: Duration::ZERO,
         },
@@ -77,6 +76,16 @@ pub fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T 
         assert!(Instant::now() < deadline, "did not happen: {what}");
         clock::sleep(POLL_INTERVAL);
     }
+}
+
+/// Whether a round alone confirms the peer, now: the network of these tests delivers it and its response at once.
+pub fn is_confirmed(handle: &PeerHandle, term: Term) -> bool {
+    let rounds = &handle.0.senders.rounds;
+    let round = rounds.next_round();
+    if let Some(supporters) = handle.supporters(term) {
+        rounds.wait(supporters, round, MonotonicTime::monotonic(), Box::new(|_| ()));
+    }
+    handle.is_confirmed(term, round)
 }
 
 /// Transfers leadership to the peer `to`.
@@ -110,7 +119,7 @@ impl Cluster {
         cluster
     }
 
-    /// Like [`Self::new`], on real threads, for tests that count on one leader: its term and its lease outlast a stall of some seconds.
+    /// Like [`Self::new`], on real threads, for tests that count on one leader: its term and its support outlast a stall of some seconds.
     /// Replacing a lost leader takes as long.
     pub fn steady(hosts: u64) -> Self {
         clock::use_threads();

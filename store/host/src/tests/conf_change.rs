@@ -1,4 +1,4 @@
-//! Changes of peers: learners catch up and voters are replaced, while leader leases stay valid and nothing acknowledged is lost.
+//! Changes of peers: learners catch up and voters are replaced, while no replaced leader is confirmed and nothing acknowledged is lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -9,7 +9,7 @@ use braid_proto::pb::{LeaderCause, Peer, Region};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, EntryType, Message, MessageType};
 
-use super::cluster::{Cluster, eventually, mpsc, propose, region};
+use super::cluster::{Cluster, eventually, is_confirmed, mpsc, propose, region};
 use super::kv::{Event, assert_indexed};
 use super::net::is;
 use crate::peer::UNCOMMITTED_BYTES_MAX;
@@ -98,7 +98,7 @@ fn a_learner_catches_up_and_becomes_a_voter() {
     cluster.await_value(4, "three of four", "v");
     // It can lead like any other voter.
     let (handle, term) = cluster.lead(4);
-    eventually("a lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
 }
 
 #[test]
@@ -161,15 +161,15 @@ fn a_learner_whose_log_is_gone_catches_up_by_snapshot() {
     cluster.await_value(4, "later", "v");
 }
 
-/// Checks that after a lease of some term has been seen, no lease of an earlier term is seen.
-struct Leases(u64);
+/// Checks that after a leader of some term was confirmed, none of an earlier term is.
+struct ConfirmedTerms(u64);
 
-impl Leases {
+impl ConfirmedTerms {
     fn check(&mut self, cluster: &Cluster) {
         for handle in cluster.nodes.values().filter_map(|node| node.host.handle(RegionId(1))) {
             let term = handle.term();
-            if handle.lease(term) {
-                assert!(term.0 >= self.0, "a lease in term {term:?} after one in term {}", self.0);
+            if is_confirmed(&handle, term) {
+                assert!(term.0 >= self.0, "confirmed in term {term:?} after term {}", self.0);
                 self.0 = term.0;
             }
         }
@@ -194,9 +194,9 @@ fn voters_are_replaced_under_load_and_nothing_is_lost() {
             written
         });
         let watcher = scope.spawn(move || {
-            let (mut leases, mut checks) = (Leases(0), 0_u64);
+            let (mut terms, mut checks) = (ConfirmedTerms(0), 0_u64);
             while !stop.load(Ordering::Acquire) {
-                leases.check(cluster);
+                terms.check(cluster);
                 checks += 1;
             }
             checks

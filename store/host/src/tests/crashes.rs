@@ -91,7 +91,7 @@ impl Wire {
         };
         let messages: Vec<RaftMessage> = frame.messages.extract_if(.., appends).collect();
         if !messages.is_empty() {
-            waiting.push(RaftFrame { messages, support: None, ..frame.clone() });
+            waiting.push(RaftFrame { messages, support: None, round: 0, round_response: None, ..frame.clone() });
         }
     }
 }

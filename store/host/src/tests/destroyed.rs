@@ -65,7 +65,7 @@ fn a_peer_that_applies_its_own_removal_is_destroyed() {
     handle.propose_change(term, epoch, remove, Box::new(move |ended| _ = sender.send(ended)));
     let last = cluster.handle(4, 1).unwrap();
     assert_destroyed(&cluster, 4);
-    assert!(!last.lease(term) && last.report().is_none());
+    assert!(!last.has_quorum(term) && last.report().is_none());
     assert_eq!(propose(&last, term, "late", "v").recv().unwrap(), ProposalOutcome::Dropped);
     assert!(handle.region().peer(PeerId(24)).is_some(), "the leader has not applied it yet");
     drop(gate);

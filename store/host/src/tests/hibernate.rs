@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use braid_proto::id::Term;
 
-use super::cluster::{Cluster, clock, eventually, mpsc, propose, region, transfer};
+use super::cluster::{Cluster, clock, eventually, is_confirmed, mpsc, propose, region, transfer};
 use crate::liveness::store_liveness::MonotonicTime;
 use crate::{PeerHandle, ProposalOutcome, SplitSpec};
 
@@ -32,7 +32,7 @@ fn others(leader: u64) -> Vec<u64> {
 }
 
 #[test]
-fn sleepers_say_nothing_and_lease_and_leader_stay() {
+fn sleepers_say_nothing_and_their_leader_stays_confirmed() {
     let (cluster, _, handle, term) = asleep();
     let messages = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&messages);
@@ -42,7 +42,7 @@ fn sleepers_say_nothing_and_lease_and_leader_stay() {
     }));
     let start = MonotonicTime::monotonic();
     eventually("two hundred ticks pass", || {
-        assert!(handle.lease(term), "a sleeping leader lost its lease");
+        assert!(is_confirmed(&handle, term), "a sleeping leader is not confirmed");
         (MonotonicTime::monotonic().since(start) > cluster.timing.tick * 200).then_some(())
     });
     assert!(messages.load(Ordering::Acquire) <= 4, "no more than a visit of the patrol");
@@ -63,7 +63,7 @@ fn a_proposal_wakes_the_leader_and_its_entries_the_followers() {
 fn a_question_wakes_the_leader() {
     let (cluster, _, handle, term) = asleep();
     let (sender, receiver) = mpsc::channel();
-    handle.confirm_leadership(term, Box::new(move |yes| sender.send(yes).unwrap()));
+    handle.confirm_by_read_index(term, Box::new(move |yes| sender.send(yes).unwrap()));
     assert!(receiver.recv().unwrap());
     all_asleep(&cluster, 1);
 }
@@ -86,10 +86,10 @@ fn a_transfer_and_a_split_wake_the_leader() {
 }
 
 #[test]
-fn a_leader_isolated_in_its_sleep_loses_its_lease_before_another_leads() {
+fn a_leader_isolated_in_its_sleep_is_not_confirmed_once_another_leads() {
     for cut in 0..3 {
         let (cluster, leader, handle, term) = asleep();
-        assert!(handle.lease(term));
+        assert!(is_confirmed(&handle, term));
         match cut {
             0 => cluster.net.isolate(leader),
             1 => cluster.net.cut_to(leader),
@@ -100,7 +100,7 @@ fn a_leader_isolated_in_its_sleep_loses_its_lease_before_another_leads() {
                 let other = cluster.handle(*host, 1).unwrap();
                 other.is_leader(other.term()) && other.term() > term
             });
-            assert!(!(elected && handle.lease(term)), "two leaders may serve");
+            assert!(!(elected && is_confirmed(&handle, term)), "two leaders may serve");
             elected.then_some(())
         });
         eventually("the old leader gives up", || (!handle.is_leader(term)).then_some(()));
@@ -129,7 +129,7 @@ fn a_follower_that_restarts_wakes_the_leader_and_leaves_it_in_place() {
     eventually("the follower knows the leader", || {
         (cluster.handle(follower, 1).unwrap().leader() == Some(handle.peer())).then_some(())
     });
-    eventually("the lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
     all_asleep(&cluster, 1);
     assert_eq!(handle.term(), term, "there was no election");
 }
@@ -149,7 +149,7 @@ fn a_store_that_is_down_keeps_nobody_awake_and_is_told_what_it_missed() {
     cluster.stop(away);
     eventually("it is reported", || (handle.report()?.down_peers == [10 + away]).then_some(()));
     all_asleep(&cluster, 1);
-    assert!(handle.lease(term), "a quorum is there");
+    assert!(is_confirmed(&handle, term), "a quorum is there");
     assert_eq!(propose(&handle, term, "k", "w").recv().unwrap(), ProposalOutcome::Applied);
     cluster.await_value(stays, "k", "w");
     all_asleep(&cluster, 1);
@@ -202,7 +202,7 @@ fn a_stall_of_everything_costs_no_leader() {
     }
     for (id, term) in (1..=REGIONS).zip(terms) {
         let (_, handle, now_leads) = cluster.leader(id);
-        eventually("the lease", || handle.lease(now_leads).then_some(()));
+        eventually("a confirmation", || is_confirmed(&handle, now_leads).then_some(()));
         all_asleep(&cluster, id);
         assert_eq!(handle.term(), term, "region {id} has another leader");
     }

@@ -7,7 +7,7 @@ use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 use raft::eraftpb::{Entry, MessageType};
 
-use super::cluster::{Cluster, eventually, mpsc, propose, region, timing};
+use super::cluster::{Cluster, eventually, is_confirmed, mpsc, propose, region, timing};
 use super::conf_change::ask;
 use super::kv::{Event, Kv, assert_indexed, merge_row};
 use super::net::is;
@@ -128,10 +128,10 @@ fn either_neighbour_takes_in_the_other_one() {
     for (source, target, version) in [(2, 1, 3), (1, 2, 3)] {
         let mut cluster = two();
         let before = cluster.leader(target);
-        eventually("the target's lease", || before.1.lease(before.2).then_some(()));
+        eventually("the target is confirmed", || is_confirmed(&before.1, before.2).then_some(()));
         let last = cluster.handle(1, source).unwrap();
         cluster.merge(source, target, &[1, 2, 3]);
-        assert!(before.1.lease(before.2), "the target's lease continues");
+        assert!(is_confirmed(&before.1, before.2), "the target is still confirmed");
         assert_eq!(propose(&last, last.term(), "late", "v").recv().unwrap(), ProposalOutcome::Dropped);
         for host in 1..=3 {
             cluster.await_merged(source, target, host);
@@ -186,7 +186,7 @@ fn a_frozen_region_does_nothing_and_stays() {
     (1..=4).for_each(|host| cluster.start(host));
     fill(&cluster);
     let (leader, handle, term) = cluster.leader(2);
-    eventually("the lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
     let target = cluster.leader(1).1.region();
     for wrong in [
         Region { end: "k".into(), ..(*target).clone() },
@@ -195,10 +195,10 @@ fn a_frozen_region_does_nothing_and_stays() {
         assert!(matches!(freeze(&handle, term, &wrong), Err(ChangeRejected::Invalid(_))));
     }
     assert_eq!(freeze(&handle, Term(term.0 + 1), &target), Err(ChangeRejected::NotLeader));
-    eventually("a refusal costs no lease", || handle.lease(term).then_some(()));
+    eventually("rounds count after a refusal", || is_confirmed(&handle, term).then_some(()));
 
     let frozen = cluster.freeze(2, 1);
-    assert!(!handle.lease(term) && !handle.has_stable_lease(term));
+    assert!(!handle.has_quorum(term) && !is_confirmed(&handle, term));
     assert!(handle.report().is_some_and(|report| report.region.unwrap().region_epoch().version == 2));
     assert!(freeze(&handle, term, &target).is_err());
     let child_peer_ids = vec![31, 32, 33];
@@ -274,11 +274,13 @@ fn a_freeze_that_is_refused_or_has_ended_leaves_the_term_whole() {
             asking.propose_bump(term, epoch, Box::new(|ended| assert_eq!(ended, Ok(()))));
             asking.propose_freeze(term, target, then);
             let is_refused = || has_ended.try_recv() == Err(mpsc::TryRecvError::Disconnected);
-            eventually("the worker has taken the freeze", || (!asking.lease(term) || is_refused()).then_some(()));
+            eventually("the worker has taken the freeze", || {
+                (asking.supporters(term).is_none() || is_refused()).then_some(())
+            });
         });
         handle.propose(term, "x=v".into(), both);
         assert_eq!(receiver.recv().unwrap(), ProposalOutcome::Applied);
-        eventually("the worker has heard of it", || handle.lease(term).then_some(()));
+        eventually("the worker has heard of it", || is_confirmed(&handle, term).then_some(()));
     }
     let frozen = eventually("it is frozen", || {
         freeze(&handle, term, &target).ok()?;
@@ -313,7 +315,7 @@ fn the_next_leader_thaws_what_a_dead_one_froze() {
     assert_eq!((handle.frozen(), handle.region().region_epoch().version), (None, 3));
     cluster.put_among(2, "y", "goes on", &left);
     let (_, handle, term) = cluster.leader_among(2, &left);
-    eventually("a lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
     let source = handle.region();
     assert!(merge(&into, into_term, &source).is_err(), "it is not frozen");
     cluster.start(dead);

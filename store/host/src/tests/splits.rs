@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use braid_proto::id::RegionId;
 use raft::eraftpb::MessageType;
 
-use super::cluster::{Cluster, clock, eventually, mpsc, region, transfer};
+use super::cluster::{Cluster, clock, eventually, is_confirmed, mpsc, region, transfer};
 use super::kv::{Event, assert_indexed};
 use super::net::is;
 use super::snapshots::truncated;
@@ -72,27 +72,25 @@ fn both_halves_go_on_while_proposals_keep_coming() {
 }
 
 #[test]
-fn wrong_splits_are_refused_and_cost_no_lease() {
+fn wrong_splits_are_refused_and_suspend_no_rounds() {
     let cluster = Cluster::three();
     let (_, handle, term) = cluster.leader(1);
-    eventually("the lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
     assert_eq!(split(&handle, SplitSpec { child_peer_ids: vec![1], ..spec("m", 2) }), ProposalOutcome::Dropped);
     assert_eq!(split(&handle, spec("", 2)), ProposalOutcome::Dropped);
-    assert!(handle.lease(term));
+    assert!(is_confirmed(&handle, term));
     assert_eq!(split(&handle, spec("m", 2)), ProposalOutcome::Applied);
     assert_eq!(split(&handle, spec("x", 3)), ProposalOutcome::Dropped);
-    eventually("the lease comes back after the split", || handle.lease(term).then_some(()));
+    eventually("rounds count again after the split", || is_confirmed(&handle, term).then_some(()));
 }
 
 #[test]
-fn leader_lease_is_not_renewed_during_split() {
+fn no_round_confirms_a_leader_during_its_split() {
     let mut cluster = Cluster::steady(0);
-    // The lease must expire before the blocked thread makes the host unfit to lead.
-    cluster.timing.support = super::cluster::timing().support;
     (1..=3).for_each(|host| cluster.start(host));
     cluster.create(&[region(1, "", "", &[1, 2, 3])]);
     let (leader, handle, term) = cluster.leader(1);
-    eventually("the lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
     let (sender, receiver) = mpsc::channel();
     {
         // The leader's apply thread is blocked: the split is committed, but not applied there.
@@ -105,12 +103,12 @@ fn leader_lease_is_not_renewed_during_split() {
             let mut others = (1..=3).filter(|host| *host != leader);
             others.all(|host| cluster.handle(host, 2).is_some()).then_some(())
         });
-        eventually("the lease runs out while it still leads", || (!handle.lease(term)).then_some(()));
+        assert!(handle.has_quorum(term) && !is_confirmed(&handle, term));
         assert!(handle.is_leader(term) && handle.applied_index() == last);
     }
     assert_eq!(receiver.recv().unwrap(), ProposalOutcome::Applied);
     let term = cluster.leader(1).2;
-    eventually("the lease comes back", || cluster.leader(1).1.lease(term).then_some(()));
+    eventually("rounds count again", || is_confirmed(&cluster.leader(1).1, term).then_some(()));
 }
 
 #[test]

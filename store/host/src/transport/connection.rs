@@ -12,7 +12,7 @@ use braid_common::pool::{PeerName, ReconnectBackoff, explain};
 use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_client::RaftClient;
-use braid_proto::pb::{Domain, RaftFrame, RaftMessage, Support};
+use braid_proto::pb::{Domain, RaftFrame, RaftMessage, RoundResponse, Support};
 use futures::stream::{self, StreamExt as _};
 use metrics::counter;
 use parking_lot::Mutex;
@@ -64,8 +64,11 @@ struct RaftSendQueue {
     incarnation: u64,
     messages: VecDeque<RaftMessage>,
     bytes: usize,
-    /// Not queued behind the messages: a lease must not wait for a large append.
+    /// Not queued behind the messages, like the next two: support must not wait for a large append.
     support: Option<Support>,
+    /// The newest round, whose response serves the earlier ones too; 0: none.
+    round: u64,
+    round_response: Option<RoundResponse>,
 }
 
 impl RaftConnection {
@@ -158,9 +161,10 @@ impl RaftConnection {
         let mut client = RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        // This connection is not a `PeerChannel`, which would add the release.
+        // This connection is not a `PeerChannel`, which would add the release and the credential.
         let mut request = Request::new(body);
         request.metadata_mut().insert(RELEASE_HEADER, AsciiMetadataValue::from_static(OWN_RELEASE));
+        braid_common::peer_credential::present(request.metadata_mut().as_mut());
         match client.stream(request).await {
             Ok(_) => "the remote side closed the stream".into(),
             Err(status) => format!("{:?}: {}", status.code(), explain(&status)),
@@ -178,15 +182,14 @@ impl RaftConnection {
 
     fn take_frame(&self) -> Option<RaftFrame> {
         let mut queue = self.queue.lock();
-        let (messages, support) = queue.pop()?;
+        let contents = queue.pop()?;
         let frame = RaftFrame {
             cluster_id: self.cluster.0,
             domain: self.key.domain as i32,
             from_host: self.key.from,
             to_host: self.key.to,
             from_incarnation: queue.incarnation,
-            messages,
-            support,
+            ..contents
         };
         self.sent.bytes.increment(frame.encoded_len() as u64);
         Some(frame)
@@ -201,6 +204,8 @@ impl RaftSendQueue {
         if let Some(support) = frame.support {
             self.support = Some(merge(self.support, support));
         }
+        self.round = self.round.max(frame.round);
+        self.round_response = frame.round_response.or(self.round_response);
         let full = !self.messages.is_empty()
             && (self.bytes + size > QUEUE_BYTES || self.messages.len() + frame.messages.len() > QUEUE_MESSAGES);
         if full && !frame.messages.is_empty() {
@@ -215,13 +220,18 @@ impl RaftSendQueue {
         true
     }
 
-    /// The messages and the support of the next frame, if there are any.
-    fn pop(&mut self) -> Option<(Vec<RaftMessage>, Option<Support>)> {
-        let support = self.support.take();
+    /// The contents of the next frame, if there are any.
+    fn pop(&mut self) -> Option<RaftFrame> {
+        let (support, round_response) = (self.support.take(), self.round_response.take());
+        let (round, messages) = (std::mem::take(&mut self.round), self.pop_messages());
+        let has_any = !messages.is_empty() || support.is_some() || round != 0 || round_response.is_some();
+        has_any.then(|| RaftFrame { messages, support, round, round_response, ..RaftFrame::default() })
+    }
+
+    fn pop_messages(&mut self) -> Vec<RaftMessage> {
         if self.bytes <= FRAME_BYTES && self.messages.len() <= FRAME_MESSAGES {
             self.bytes = 0;
-            let messages = Vec::from(std::mem::take(&mut self.messages));
-            return (!messages.is_empty() || support.is_some()).then_some((messages, support));
+            return Vec::from(std::mem::take(&mut self.messages));
         }
         let (mut count, mut bytes) = (0, 0);
         for size in self.messages.iter().take(FRAME_MESSAGES).map(size) {
@@ -231,7 +241,7 @@ impl RaftSendQueue {
             (count, bytes) = (count + 1, bytes + size);
         }
         self.bytes -= bytes;
-        Some((self.messages.drain(..count).collect(), support))
+        self.messages.drain(..count).collect()
     }
 }
 

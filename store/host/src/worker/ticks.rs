@@ -28,6 +28,7 @@ impl RaftWorker {
         if !self.is_blocked_by_apply(now) && self.core.count_tick(self.index) {
             self.core.request_support(now);
         }
+        self.core.rounds.tick(now);
         self.evict_leaders(now);
         let env = &self.core.env;
         let elections = self.election_clocks.runs(now, env.support.last_contact(), &env.timing);

@@ -16,7 +16,7 @@ fn push(queue: &mut RaftSendQueue, frame: RaftFrame) -> bool {
 }
 
 fn regions(queue: &mut RaftSendQueue) -> Vec<u64> {
-    queue.pop().map(|(messages, _)| messages.iter().map(|m| m.region_id).collect()).unwrap_or_default()
+    queue.pop().map(|frame| frame.messages.iter().map(|m| m.region_id).collect()).unwrap_or_default()
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn a_full_queue_drops_messages_but_takes_support() {
     assert_eq!(taken as usize, QUEUE_BYTES / ((1 << 20) + MESSAGE_OVERHEAD));
     let support = Some(Support { request_seq: 4, ..Default::default() });
     assert!(push(&mut queue, RaftFrame { support, ..frame([]) }));
-    assert_eq!(queue.pop().unwrap().1, support, "it does not wait behind the messages");
+    assert_eq!(queue.pop().unwrap().support, support, "it does not wait behind the messages");
     while queue.pop().is_some() {}
     for region in 0..QUEUE_MESSAGES as u64 {
         assert!(push(&mut queue, frame([message(region, 1)])));
@@ -92,6 +92,16 @@ fn support_is_merged_to_the_newest_request_and_grant() {
     assert_eq!(merge(Some(grant(2)), request(4)), Support { request_seq: 4, ..grant(2) });
     assert_eq!(merge(Some(grant(2)), grant(3)), grant(3));
     assert_eq!(merge(Some(request(5)), request(4)), request(5));
+}
+
+#[test]
+fn rounds_and_their_responses_join_the_waiting_frame() {
+    let mut queue = RaftSendQueue::default();
+    let round_response = Some(RoundResponse { round: 4, incarnation: 1, stretch: 2 });
+    push(&mut queue, RaftFrame { round: 8, round_response, ..frame([]) });
+    push(&mut queue, RaftFrame { round: 7, ..frame([message(1, 1)]) });
+    let joined = RaftFrame { round: 8, round_response, messages: vec![message(1, 1)], ..RaftFrame::default() };
+    assert_eq!((queue.pop(), queue.pop()), (Some(joined), None));
 }
 
 #[test]

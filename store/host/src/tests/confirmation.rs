@@ -1,4 +1,4 @@
-//! Leader leases: when they must hold, and when they must not (rules F1, O7, O8, S2).
+//! When rounds must confirm a leader, and when they must not (rules O7, O8, O9).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -7,18 +7,19 @@ use std::time::Duration;
 use braid_proto::id::Term;
 use raft::eraftpb::MessageType;
 
-use super::cluster::{Cluster, eventually, mpsc, propose, region, timing, transfer};
+use super::cluster::{Cluster, eventually, is_confirmed, mpsc, propose, region, timing, transfer};
 use super::net::is;
 use crate::ProposalOutcome;
 use crate::config::HostTiming;
+use crate::liveness::leader_quorum::QuorumVoter;
 use crate::liveness::store_liveness::{MonotonicTime, SupportConfig};
 
 #[test]
-fn idle_leader_keeps_lease_with_few_messages() {
+fn idle_leader_is_confirmed_without_heartbeats() {
     let cluster = Cluster::three();
     cluster.put(1, "k", "v");
     let (_, handle, term) = cluster.leader(1);
-    eventually("the lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
     (1..=3).for_each(|host| cluster.await_value(host, "k", "v"));
     let heartbeats = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&heartbeats);
@@ -29,7 +30,7 @@ fn idle_leader_keeps_lease_with_few_messages() {
     let start = MonotonicTime::monotonic();
     let ticks = |n: u32| cluster.timing.tick * n;
     eventually("a hundred ticks pass", || {
-        assert!(handle.lease(term), "an idle leader lost its lease");
+        assert!(is_confirmed(&handle, term), "an idle leader is not confirmed");
         let known = |host| cluster.handle(host, 1).unwrap().leader() == Some(handle.peer());
         assert!((1..=3).all(known), "a follower of an idle leader forgot it");
         (MonotonicTime::monotonic().since(start) > ticks(100)).then_some(())
@@ -41,18 +42,68 @@ fn idle_leader_keeps_lease_with_few_messages() {
     cluster.put(1, "k", "v");
 }
 
+/// The old leader is deaf to raft, as if it had been paused, but its host and the others support each other again.
 #[test]
-fn old_leader_lease_never_overlaps_new_leader() {
+fn resumed_leader_is_not_confirmed_by_hosts_whose_voters_have_left() {
+    let cluster = Cluster::three();
+    cluster.put(1, "k", "v");
+    let (old, handle, term) = cluster.leader(1);
+    let others: Vec<u64> = (1..=3).filter(|host| *host != old).collect();
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
+    // What a leader that no clock has told of its pause still believes.
+    let before = handle.0.quorum.load_full();
+    cluster.net.filter(Box::new(move |from, to, _| from != old && to != old));
+    cluster.net.isolate(old);
+    cluster.put_among(1, "k", "w", &others);
+    cluster.net.reconnect();
+    let round = handle.0.senders.rounds.next_round();
+    let has_responded = |voter: &QuorumVoter| voter.cell.held().round >= round;
+    eventually("both hosts respond to a round", || before.others.iter().all(has_responded).then_some(()));
+    assert!(before.has_support(MonotonicTime::monotonic()) && !before.is_confirmed(round));
+}
+
+#[test]
+fn transfer_ends_no_stretch() {
+    let cluster = Cluster::three();
+    cluster.put(1, "k", "v");
+    let (leader, handle, term) = cluster.leader(1);
+    (1..=3).for_each(|host| cluster.await_value(host, "k", "v"));
+    let stretches = || [1, 2, 3].map(|host| cluster.nodes[&host].host.support().stretch_for(leader));
+    let before = stretches();
+    eventually("the transfer", || transfer(&handle, term, 11 + leader % 3).ok());
+    cluster.put(1, "k", "w");
+    assert_eq!(stretches(), before);
+}
+
+#[test]
+fn forwarded_support_confirms_until_its_voter_leaves() {
+    let cluster = Cluster::three();
+    cluster.put(1, "k", "v");
+    let (leader, handle, term) = cluster.leader(1);
+    let voter = leader % 3 + 1;
+    let is_accepted = || {
+        let support = cluster.handle(voter, 1).unwrap().support_for_leader();
+        support.is_some_and(|support| handle.is_confirmed_by(term, &support))
+    };
+    eventually("a confirmation without a round", || is_accepted().then_some(()));
+    assert_eq!(handle.support_for_leader(), None);
+    cluster.nodes[&voter].host.support().end_stretch(leader);
+    assert!(!is_accepted());
+    eventually("the leader has seen the voter in its new stretch", || is_accepted().then_some(()));
+}
+
+#[test]
+fn old_leader_is_never_confirmed_beside_new_leader() {
     let mut cluster = Cluster::three();
     for round in 0..12 {
         replace_leader(&mut cluster, round, |_, _| {});
     }
 }
 
-/// Cuts the leader off, calls `meanwhile` with another host, and waits for another leader. The old one must have no lease by then.
+/// Cuts the leader off, calls `meanwhile` with another host, and waits for another leader. The old one must not be confirmed by then.
 fn replace_leader(cluster: &mut Cluster, round: usize, meanwhile: impl FnOnce(&mut Cluster, u64)) {
     let (old, handle, term) = cluster.leader(1);
-    eventually("the lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
     match round % 3 {
         0 => cluster.net.isolate(old),
         // It hears nothing, but is heard. So its followers stay with it until it gives up by itself.
@@ -67,9 +118,9 @@ fn replace_leader(cluster: &mut Cluster, round: usize, meanwhile: impl FnOnce(&m
             let other = cluster.handle(*host, 1).unwrap();
             other.is_leader(other.term()) && other.term() > term
         });
-        let leased = handle.lease(term);
-        // The election is checked before the lease, so a lease seen after an election is an error.
-        assert!(!(elected && leased), "round {round}: two leaders may serve");
+        let confirmed = is_confirmed(&handle, term);
+        // The election is checked before the confirmation, so one that is seen after an election is an error.
+        assert!(!(elected && confirmed), "round {round}: two leaders may serve");
         elected.then_some(())
     });
     cluster.net.heal();
@@ -90,7 +141,7 @@ fn patient(times: u32) -> HostTiming {
 /// As during a rolling restart with another `--election-timeout`: each host that restarts forgets its promises, and waits for another time
 /// than before.
 #[test]
-fn leader_leases_never_overlap_with_mixed_election_timeouts() {
+fn old_leader_is_never_confirmed_with_mixed_election_timeouts() {
     let mut cluster = Cluster::new(0);
     for host in 1..=3 {
         cluster.timing = patient(host as u32);
@@ -120,49 +171,49 @@ fn no_transfer_begins_to_a_host_that_has_fallen_silent_beside_a_resting_leader()
     let (sender, receiver) = mpsc::channel();
     handle.transfer_leader(term, braid_proto::id::PeerId(10 + to), Box::new(move |ended| _ = sender.send(ended)));
     assert!(receiver.recv().unwrap().unwrap_err().contains("has not responded"));
-    eventually("the lease of the same term", || handle.lease(term).then_some(()));
+    eventually("a confirmation in the same term", || is_confirmed(&handle, term).then_some(()));
 }
 
 #[test]
-fn failed_leader_transfer_ends_lease_and_starts_new_term() {
+fn failed_leader_transfer_ends_rounds_and_starts_new_term() {
     let cluster = Cluster::three();
     cluster.put(1, "k", "v");
     let (leader, handle, term) = cluster.leader(1);
-    eventually("the lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
     let to = leader % 3 + 1;
     cluster.await_value(to, "k", "v");
     let told_now = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&told_now);
     // The message is dropped, so the target never learns of the transfer.
     let watch = handle.clone();
-    let leased_when_told = Arc::new(AtomicBool::new(false));
-    let leased = Arc::clone(&leased_when_told);
+    let confirmed_when_told = Arc::new(AtomicBool::new(false));
+    let confirmed = Arc::clone(&confirmed_when_told);
     cluster.net.filter(Box::new(move |_, _, message| {
         if is(message, MessageType::MsgTimeoutNow) {
             seen.store(true, Ordering::Release);
-            leased.fetch_or(watch.lease(term), Ordering::AcqRel);
+            confirmed.fetch_or(watch.supporters(term).is_some(), Ordering::AcqRel);
             return false;
         }
         true
     }));
     let ended = transfer(&handle, term, 10 + to);
     assert!(ended.unwrap_err().contains("the leader is unchanged"));
-    assert!(told_now.load(Ordering::Acquire) && !leased_when_told.load(Ordering::Acquire));
-    // The message could still arrive, so there must never be a lease in this term again. But the leader must not stay without one either.
-    eventually("a lease in a later term", || {
-        assert!(!handle.lease(term), "a lease in the term of the transfer");
-        (handle.term() > term && handle.lease(handle.term())).then_some(())
+    assert!(told_now.load(Ordering::Acquire) && !confirmed_when_told.load(Ordering::Acquire));
+    // The message could still arrive, so no round may confirm this term again. But the leader must not stay unconfirmed either.
+    eventually("a confirmation in a later term", || {
+        assert!(!is_confirmed(&handle, term), "a confirmation in the term of the transfer");
+        (handle.term() > term && is_confirmed(&handle, handle.term())).then_some(())
     });
     assert_eq!(cluster.leader(1).0, leader, "the failed transfer cost the leadership itself");
     cluster.put(1, "after", "v");
 }
 
 #[test]
-fn delayed_leader_transfer_breaks_no_lease() {
+fn delayed_leader_transfer_never_confirms_two_leaders() {
     let cluster = Cluster::three();
     cluster.put(1, "k", "v");
     let (leader, handle, term) = cluster.leader(1);
-    eventually("the lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
     let to = leader % 3 + 1;
     cluster.await_value(to, "k", "v");
     cluster.net.delay(MessageType::MsgTimeoutNow);
@@ -172,47 +223,51 @@ fn delayed_leader_transfer_breaks_no_lease() {
     // The target stays in the old term, for which the message is valid, while the leader begins a new one.
     cluster.net.isolate(to);
     assert!(ended.recv().unwrap().is_err());
-    eventually("a lease in a later term", || (handle.term() > term && handle.lease(handle.term())).then_some(()));
+    eventually("a confirmation in a later term", || {
+        (handle.term() > term && is_confirmed(&handle, handle.term())).then_some(())
+    });
     cluster.net.heal();
     cluster.net.deliver_late();
     let start = MonotonicTime::monotonic();
-    eventually("two election timeouts, and one lease", || {
-        let leases = (1..=3).filter_map(|host| cluster.handle(host, 1));
-        let leased: Vec<Term> = leases
+    eventually("two election timeouts, and one confirmed leader", || {
+        let peers = (1..=3).filter_map(|host| cluster.handle(host, 1));
+        let confirmed: Vec<Term> = peers
             .map(|peer| peer.term())
             .zip(1..=3)
-            .filter_map(|(term, host)| cluster.handle(host, 1).is_some_and(|peer| peer.lease(term)).then_some(term))
+            .filter_map(|(term, host)| {
+                cluster.handle(host, 1).is_some_and(|peer| is_confirmed(&peer, term)).then_some(term)
+            })
             .collect();
-        assert!(leased.len() <= 1, "leases in terms {leased:?} at once");
-        (leased.len() == 1 && MonotonicTime::monotonic().since(start) > cluster.timing.election() * 2).then_some(())
+        assert!(confirmed.len() <= 1, "confirmed in terms {confirmed:?} at once");
+        (confirmed.len() == 1 && MonotonicTime::monotonic().since(start) > cluster.timing.election() * 2).then_some(())
     });
     cluster.put(1, "after", "v");
 }
 
 #[test]
-fn support_alone_makes_no_lease_without_the_voters_having_been_seen() {
+fn support_alone_keeps_no_leader_whose_voters_do_not_respond() {
     let cluster = Cluster::three();
     let (leader, handle, term) = cluster.leader(1);
-    eventually("the lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
     // All messages of raft to the leader are dropped, but support continues. So the followers stay with it, but no new answers arrive.
     cluster.net.filter(Box::new(move |_, to, _| to != leader));
     // An idle leader needs nothing but support. When it has something to commit, it notices that there are no answers.
     let outcome = propose(&handle, term, "lost", "v");
     eventually("the leader steps down because it has no quorum", || (!handle.is_leader(term)).then_some(()));
-    assert!(!handle.lease(term));
+    assert!(!is_confirmed(&handle, term));
     cluster.net.heal();
     cluster.put(1, "k", "v");
     assert_ne!(outcome.recv().unwrap(), ProposalOutcome::Unknown);
     let (_, handle, term) = cluster.leader(1);
-    eventually("a lease again", || handle.lease(term).then_some(()));
+    eventually("a confirmation again", || is_confirmed(&handle, term).then_some(()));
 }
 
 #[test]
-fn a_restarted_follower_does_not_vote_against_a_lease_it_has_forgotten() {
+fn restarted_follower_confirms_no_leader_that_it_has_forgotten() {
     let mut cluster = Cluster::three();
     for round in 0..3 {
         let (leader, handle, term) = cluster.leader(1);
-        eventually("the lease", || handle.lease(term).then_some(()));
+        eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
         let others: Vec<u64> = (1..=3).filter(|host| *host != leader).collect();
         // One follower restarts, which takes less time than support lasts. Meanwhile the other one campaigns.
         cluster.net.isolate(leader);
@@ -224,8 +279,8 @@ fn a_restarted_follower_does_not_vote_against_a_lease_it_has_forgotten() {
                 other.campaign();
                 other.is_leader(other.term()) && other.term() > term
             });
-            let leased = handle.lease(term);
-            assert!(!(elected && leased), "round {round}: two leaders may serve");
+            let confirmed = is_confirmed(&handle, term);
+            assert!(!(elected && confirmed), "round {round}: two leaders may serve");
             elected.then_some(())
         });
         cluster.net.heal();
@@ -233,6 +288,7 @@ fn a_restarted_follower_does_not_vote_against_a_lease_it_has_forgotten() {
     }
 }
 
+/// A leader of 0.6.0 relies on the promise (`Gate::Since0_7`).
 #[test]
 fn a_peer_that_voted_before_a_restart_keeps_still_even_if_its_region_is_created_after_it() {
     let mut cluster = Cluster::new(0);
@@ -270,7 +326,7 @@ fn answers_that_are_late_cost_no_leadership_while_the_stores_support_it() {
     cluster.create(&[region(1, "", "", &[1, 2, 3])]);
     cluster.put(1, "k", "v");
     let (leader, handle, term) = cluster.leader(1);
-    eventually("the lease", || handle.lease(term).then_some(()));
+    eventually("a confirmation", || is_confirmed(&handle, term).then_some(()));
     cluster.net.filter(Box::new(move |_, to, _| to != leader));
     let outcome = propose(&handle, term, "k", "w");
     let start = MonotonicTime::monotonic();
