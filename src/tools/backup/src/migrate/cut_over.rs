@@ -252,8 +252,12 @@ async fn save_ending(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> 
     let end = Some(RestoreEnd { revision: state.revision.max(state.compacted), compacted: state.compacted, bump: 0 });
     let ending = RestorePart { leases, end, ..state_dir.load(users::FILE)? };
     state_dir.save(ENDING, &ending)?;
-    let lock = Some(EtcdLock::new(state.id, &ending.users));
-    state_dir.set_state(MoveState { lock, stage: MigrationStage::Granting, ..state })
+    let mut lock = EtcdLock::new(state.id, &ending.users);
+    // Releases that report no version would take a hash for the empty password.
+    if version.is_none() {
+        lock.keep_root_password();
+    }
+    state_dir.set_state(MoveState { lock: Some(lock), stage: MigrationStage::Granting, ..state })
 }
 
 /// Gives the new side what is saved in [`ENDING`], and lets clients write to it. Idempotent.

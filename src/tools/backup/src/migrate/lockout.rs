@@ -52,10 +52,6 @@ pub async fn close(sides: &Sides, state_dir: &mut MigrationDir) -> Result<Sides>
     let state = state_dir.state()?.clone();
     let mut lock = state.lock.clone().context("the state directory has no lock for the old side")?;
     apply(&sides.old, lock.add_user(&state.password)).await?;
-    // Releases without this call would take a hash for an empty password.
-    if users::version(&sides.old).await.context(OLD)?.is_none() {
-        lock.keep_root_password();
-    }
     lock.has_login = true;
     let sides = record(sides, state_dir, Some(lock.clone()))?;
     apply(&sides.old, lock.withdraw_rights(&state.password)).await?;
