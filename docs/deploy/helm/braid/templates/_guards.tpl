@@ -48,10 +48,11 @@
 {{- $specs = append $specs .spec.template.spec }}
 {{- end }}
 {{- end }}
-{{- /* Pods outlive their template during a rollout, and after --cascade=orphan. */}}
+{{- /* Pods outlive their template during a rollout, and after --cascade=orphan. One that was evicted stays listed. */}}
 {{- range (lookup "v1" "Pod" .Release.Namespace "").items }}
 {{- $labels := .metadata.labels | default dict }}
-{{- if and (eq (get $labels "app.kubernetes.io/name") "braid") (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) }}
+{{- $hasEnded := has (dig "status" "phase" "" .) (list "Failed" "Succeeded") }}
+{{- if and (eq (get $labels "app.kubernetes.io/name") "braid") (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (not $hasEnded) }}
 {{- $specs = append $specs .spec }}
 {{- end }}
 {{- end }}
