@@ -11,7 +11,8 @@
 //! - The sequencer's numbers must be above the write if that was acknowledged before the request arrived at any server.
 //!
 //! A message stays in the network until a newer one of its kind replaces it, so it may be lost, late or duplicated. Changes of membership
-//! are left to raft's argument, see `store/host/src/liveness/leader_quorum.rs`.
+//! are left to raft's argument, see `store/host/src/liveness/leader_quorum.rs`. Raft's messages are not modelled either: which of them show that
+//! a leader has handed over or stepped down is decided and tested in `store/host/src/liveness/vote_guard.rs`.
 
 use stateright::{Model, Property};
 
@@ -150,7 +151,7 @@ struct Voter {
 #[derive(Clone, Debug, Default, Hash, PartialEq, Eq)]
 struct Leader {
     rounds_sent: u8,
-    /// The newest stretch in which the voter has responded to a heartbeat.
+    /// A stretch in which the voter has responded to a heartbeat.
     seen: Option<Stretch>,
     /// The newest stretch and round that the voter's host has reported.
     held: Option<(Stretch, u8)>,
@@ -227,7 +228,7 @@ impl Leadership {
         let State { voter, leader, request, .. } = state;
         match action {
             Action::RespondToHeartbeat => (voter.follows, state.heartbeat_response) = (true, Some(voter.stretch)),
-            Action::ReceiveHeartbeatResponse => leader.seen = leader.seen.max(state.heartbeat_response),
+            Action::ReceiveHeartbeatResponse => leader.seen = state.heartbeat_response,
             Action::SendRound => leader.rounds_sent += 1,
             Action::RespondToRound(round) => state.round_response = Some((round, voter.stretch)),
             Action::ReceiveRoundResponse => {

@@ -115,9 +115,9 @@ impl LeaderQuorum {
         })
     }
 
-    /// Records a response to a heartbeat. True: it made a difference, and this must be published again.
+    /// Records a response to a heartbeat, from the accepted incarnation of the voter's host. True: it made a difference, and this must be published again.
     pub fn record_response(&mut self, peer: u64, stretch: Stretch) -> bool {
-        let is_news = |voter: &&mut QuorumVoter| voter.peer == peer && voter.seen < Some(stretch);
+        let is_news = |voter: &&mut QuorumVoter| voter.peer == peer && !voter.was_seen_since(stretch);
         let Some(voter) = self.others.iter_mut().find(is_news) else { return false };
         voter.seen = Some(stretch);
         true
@@ -219,7 +219,7 @@ mod tests {
         group.holder.on_round_response(2, 2, &group.granter(2).on_round(1, 1, 2));
         assert_eq!(group.granter(2).stretch_for(1).number, before.number);
         assert!(!group.quorum.is_confirmed(Round(2)));
-        assert!(group.heartbeat(2) && !group.quorum.record_response(2, before));
+        assert!(group.heartbeat(2));
         assert!(group.quorum.is_confirmed(Round(2)));
     }
 

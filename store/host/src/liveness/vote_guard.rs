@@ -64,7 +64,9 @@ impl VoteGuard {
         let Some(followed) = self.followed else {
             return !is_vote_request(message) || is_transfer(message) || now >= self.votes_from;
         };
-        if message.from == followed.peer && message.term > followed.term && !from_leader(message) {
+        // A granted pre-vote has the term of its request, and may be from before the sender's election.
+        let shows_term = !from_leader(message) && message.get_msg_type() != MessageType::MsgRequestPreVoteResponse;
+        if message.from == followed.peer && message.term > followed.term && shows_term {
             // It asks for votes itself, or responds in a later term: it no longer leads.
             self.followed = None;
             return !is_vote_request(message) || is_transfer(message) || now >= self.votes_from;
@@ -184,6 +186,14 @@ mod tests {
         let mut guard = bound();
         assert!(guard.admits(&message(MessageType::MsgAppendResponse, 1, 9), 200, promised));
         assert!(!guard.is_bound(promised));
+    }
+
+    #[test]
+    fn late_pre_vote_of_the_leader_does_not_show_that_it_has_stepped_down() {
+        let mut guard = bound();
+        assert!(guard.admits(&message(MessageType::MsgRequestPreVoteResponse, 1, 8), 200, promised));
+        assert!(guard.is_bound(promised));
+        assert_eq!(guard.leave(8), Some(11));
     }
 
     #[test]

@@ -132,13 +132,15 @@ impl RaftPeer {
         let (term, committed) = (self.raw.raft.term, self.raw.raft.raft_log.committed);
         let Some(leader_state) = self.leader_state_mut() else { return };
         let answers = message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.term == term;
-        let applied = answers.then(|| match env.support.has_other_incarnation(sender.store_id, incarnation) {
+        let is_unaccepted = answers && env.support.has_other_incarnation(sender.store_id, incarnation);
+        let applied = answers.then(|| match is_unaccepted {
             // Its store has just restarted. Until voters accept the new incarnation, a transfer would leave the region without a leader.
             true => ApplyProgress::default(),
             false => ApplyProgress::of(message, committed),
         });
         leader_state.record_contact(from, FollowerContact { at: now, conf_ver, applied });
-        if answers && leader_state.quorum.record_response(from, Stretch { incarnation, number: message.log_term }) {
+        let stretch = Stretch { incarnation, number: message.log_term };
+        if answers && !is_unaccepted && leader_state.quorum.record_response(from, stretch) {
             self.publish_seen_voters();
         }
     }
