@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use braid_auth::AuthStore;
 use braid_proto::cluster_version::Gate;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::Term;
 use braid_proto::pb::placement_command::Op;
@@ -138,7 +139,7 @@ pub(crate) fn behind(context: &PlacementContext, term: Term, version: u64) -> Op
 /// A proxy that does not reach placement would miss the credential of peer ports, and be locked out.
 async fn proxies_know(context: &PlacementContext, term: Term) -> Result<(), AuthChangeError> {
     let mut followed = context.users.followed.subscribe();
-    let until = Instant::now() + WAIT;
+    let until = Instant::now() + plus_round_trips(WAIT);
     while let Some(why) = non_following_proxy_advice(context, term) {
         if timeout_at(until, followed.changed()).await.is_err() {
             return Err(AuthChangeError::NotYet(why));
@@ -151,7 +152,7 @@ async fn proxies_know(context: &PlacementContext, term: Term) -> Result<(), Auth
 fn non_following_proxy_advice(context: &PlacementContext, term: Term) -> Option<String> {
     let (leader_cache, now) = (context.leader_cache(term), Instant::now());
     // Every proxy that is up sends its next request within this time. If it takes longer, the caller waits for it.
-    let lately = now - HOLD;
+    let lately = now - plus_round_trips(HOLD);
     let cut_off = |name: &str| {
         format!(
             "{name} cannot reach placement, and would miss the change: restore its connection or stop it, and try \

@@ -38,8 +38,9 @@ pub trait RegionService: Send + Sync + 'static {
         epoch: RegionEpoch,
         range: &RangeRequest,
         timeout: Duration,
+        auth_version: Option<u64>,
     ) -> Option<BoxFuture<RegionResponse>> {
-        _ = (region, epoch, range, timeout);
+        _ = (region, epoch, range, timeout, auth_version);
         None
     }
 

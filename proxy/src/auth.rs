@@ -30,6 +30,7 @@ use std::time::Duration;
 use braid_auth::{Access, AuthStore, RequestedKeys, RequiredPermissions};
 use braid_common::peer_credential::CredentialTracker;
 use braid_placement_client::PlacementClient;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::frozen_text::USERS_UNKNOWN;
 use braid_proto::key::KeyRange;
@@ -281,7 +282,7 @@ impl Auth {
         rights: RightsAge,
         timeouts: Timeouts,
     ) -> Result<Option<Arc<str>>, IdentifyError> {
-        let until = timeouts.deadline.min(Instant::now() + NEW_KEY_WAIT_MAX);
+        let until = timeouts.deadline.min(Instant::now() + plus_round_trips(NEW_KEY_WAIT_MAX));
         let mut heard = self.heard.subscribe();
         loop {
             match self.name(credentials, rights) {
@@ -319,7 +320,7 @@ impl Auth {
 
     /// Waits briefly until any rights are known. After that, saved users will do.
     pub(crate) async fn wait_until_loaded(&self) -> Result<(), Status> {
-        let heard = self.heard(RightsAge::Known, Timeouts::within(FIRST_USERS_TIMEOUT)).await;
+        let heard = self.heard(RightsAge::Known, Timeouts::within(plus_round_trips(FIRST_USERS_TIMEOUT))).await;
         if heard.is_ok() || self.read(AuthStore::is_enabled) { Ok(()) } else { Err(Status::unavailable(USERS_UNKNOWN)) }
     }
 

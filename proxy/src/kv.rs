@@ -93,7 +93,6 @@ impl KvService {
             return Ok(RangeResponse { header, ..RangeResponse::default() });
         };
         let answer = range::range(&self.context, request.get_ref().clone(), timeouts.reporting_shortage()).await?;
-        self.context.check_auth_version(timeouts)?;
         self.context.must_still_be_open()?;
         asked.recheck().and(Ok(answer))
     }
@@ -105,7 +104,6 @@ impl KvService {
     ) -> Result<(AllowedRequest, BoxStream<'static, Result<RangeStreamResponse, Status>>), Status> {
         let asked = self.may_range(request, timeouts).await?;
         let stream = range_stream::range_stream(Arc::clone(&self.context), request.get_ref().clone(), timeouts).await?;
-        self.context.check_auth_version(timeouts)?;
         self.context.must_still_be_open()?;
         Ok((asked, stream))
     }

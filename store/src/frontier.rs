@@ -290,11 +290,12 @@ fn points_elsewhere(reason: &refused::Reason) -> bool {
     }
 }
 
-/// Whether this replica has everything that was acknowledged before this call. The leader confirms that at once or not at all.
-pub async fn has_newest(region: &RegionPeer) -> bool {
+/// Whether this replica has everything that was acknowledged before this call. The leader confirms that at once or not at all, and
+/// only if `auth_version` is current (rule A1).
+pub async fn has_newest(region: &RegionPeer, auth_version: Option<u64>) -> bool {
     let (_, Some(leader)) = leader(region) else { return false };
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, newest: true, ..FrontierRequest::default() });
-    let timeouts = Timeouts::within(NEWEST_TIMEOUT);
+    let timeouts = Timeouts { auth_version, ..Timeouts::within(NEWEST_TIMEOUT) };
     match region.context().cluster.call_store(leader, &region.handle().region(), &op, timeouts).await {
         Ok(region_response::Result::Frontier(response)) => {
             let is_applied = response.index <= region.handle().applied_index();

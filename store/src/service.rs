@@ -227,8 +227,9 @@ impl RegionService for LocalRegions {
         epoch: RegionEpoch,
         range: &RangeRequest,
         timeout: Duration,
+        auth_version: Option<u64>,
     ) -> Option<BoxFuture<RegionResponse>> {
-        read::follower_read::range(&self.regions.get(region)?, range, epoch, timeout)
+        read::follower_read::range(&self.regions.get(region)?, range, epoch, timeout, auth_version)
     }
 
     fn can_be_followed(&self) -> bool {

@@ -163,7 +163,7 @@ async fn follower_reads_miss_nothing() {
                 if before == i64::MAX {
                     return;
                 }
-                let answer = cluster.store(store).local().follower_read(RegionId(1), HALVES, &range, DEADLINE);
+                let answer = cluster.store(store).local().follower_read(RegionId(1), HALVES, &range, DEADLINE, None);
                 let answer = match answer {
                     Some(answer) => answer.await.result.expect("a result"),
                     None => region_response::Result::Refusal(Refusal::default()),

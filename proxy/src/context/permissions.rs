@@ -4,6 +4,8 @@
 //! 2. Every write needs a number from the sequencer, and every linearizable read a bound. If the sequencer has a newer version, the
 //!    request fails with [`OUTDATED_AUTH`], and has had no effect.
 //! 3. The proxy then catches up with placement, and begins again. The client sees none of this.
+//! 4. A long request might never end while users keep changing. So its last attempt carries no version. The proxy has asked placement since
+//!    the request arrived, so only changes that are concurrent with the request can be missing.
 //!
 //! A request that is denied never reaches the sequencer, and may lack a permission that was just granted. So the proxy catches up in that
 //! case too, before the denial is final.
@@ -11,13 +13,15 @@
 use braid_proto::error;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::{OUTDATED_AUTH, is_outdated_auth};
-use braid_store_client::retry;
 use braid_world::sabotage;
 use tonic::Status;
 
 use super::ProxyContext;
 use crate::audit;
 use crate::auth::RightsAge;
+
+/// How many attempts of a request carry a version.
+const CHECKED_ATTEMPTS: u32 = 2;
 
 impl ProxyContext {
     /// Calls `attempt`, which authorises and executes a request with the timeouts that it gets. `rights` is [`RightsAge::Checked`], or
@@ -31,21 +35,21 @@ impl ProxyContext {
         timeouts: Timeouts,
         attempt: impl Fn(Timeouts) -> Attempt,
     ) -> Result<T, Status> {
-        let mut repeats = 0;
+        let mut attempts = 0;
         loop {
+            attempts += 1;
             // Read first, so that the attempt is authorised by this version or a newer one.
-            let version = self.auth.version();
-            let checked = Timeouts { auth_version: Some(version), ..timeouts };
-            sabotage!(A1, let checked = timeouts);
-            let failure = match attempt(checked).await {
-                Err(status) if is_outdated_auth(&status) || (rights != RightsAge::Known && is_denial(&status)) => {
-                    status
-                }
-                result => return result,
+            let auth_version = (attempts <= CHECKED_ATTEMPTS).then(|| self.auth.version());
+            sabotage!(A1, let auth_version = None);
+            let result = attempt(Timeouts { auth_version, ..timeouts }).await;
+            let may_pass =
+                |status: &Status| is_outdated_auth(status) || (rights != RightsAge::Known && is_denial(status));
+            let (failure, version) = match (result, auth_version) {
+                (Err(failure), Some(version)) if may_pass(&failure) => (failure, version),
+                (result, _) => return result,
             };
             // Boxed, because hardly any request needs it.
-            Box::pin(self.prepare_repeat(failure, version, repeats, timeouts.renewed())).await?;
-            repeats += 1;
+            Box::pin(self.prepare_repeat(failure, version, attempts == CHECKED_ATTEMPTS, timeouts.renewed())).await?;
         }
     }
 
@@ -54,19 +58,14 @@ impl ProxyContext {
         &self,
         failure: Status,
         version: u64,
-        repeats: u32,
+        is_last: bool,
         timeouts: Timeouts,
     ) -> Result<(), Status> {
-        if self.auth.version() == version {
+        if is_last || self.auth.version() == version {
             self.auth.catch_up(timeouts).await?;
         }
-        if self.auth.version() == version {
-            if is_denial(&failure) {
-                return Err(failure);
-            }
-            // A process remembers a version that a recovery of placement has lost. It forgets that with its next bound.
-            self.sequencer.refresh_auth_version();
-            tokio::time::sleep(retry::pause(repeats + 2)).await;
+        if self.auth.version() == version && is_denial(&failure) {
+            return Err(failure);
         }
         if timeouts.is_over() {
             return Err(error::TIMEOUT.into());
@@ -76,8 +75,8 @@ impl ProxyContext {
         Ok(())
     }
 
-    /// Fails if this process has heard of newer permissions than those that authorised a read. That covers the bounds that the read has
-    /// shared with others, or that a replica in this process has taken for it.
+    /// Fails if this process has heard of newer permissions than those that authorised a read. Call it after a bound that the read has
+    /// shared with others.
     ///
     /// # Errors
     /// [`OUTDATED_AUTH`].

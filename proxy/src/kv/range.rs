@@ -83,6 +83,7 @@ pub async fn range(
         && let Some(bound) =
             context.get_bounds.take(|| read_revision::request(&context.sequencer), timeouts.deadline).await
     {
+        context.check_auth_version(timeouts)?;
         match read_region(context, &span, request, ReadPoint { read_at: bound.revision, floor: 0 }, timeouts).await {
             Ok(response) => return Ok(response),
             Err((CallError::Failed(status), _)) if !overtaken(&status, 0) => return Err(status),
@@ -125,7 +126,7 @@ async fn at_a_bound(
     let mut attempt = 0;
     loop {
         let bound = read_revision::take(&context.sequencer, timeouts.renewed()).await?;
-        match snapshot(context, request, span, bound, timeouts).await {
+        match snapshot(context, request, span, bound, timeouts.after_auth_check()).await {
             Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, timeouts.renewed()).await?,
             response => return response,
         }

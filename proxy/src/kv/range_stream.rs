@@ -131,7 +131,7 @@ impl RangeStreamCursor {
         let bound = read_revision::take(&context.sequencer, timeouts).await?;
         let request = RangeRequest { revision: bound.read_at(request.revision)?, ..request.clone() };
         let count = RangeRequest { count_only: true, ..request.clone() };
-        let count = snapshot(context, &count, &span, bound, timeouts).await?.count;
+        let count = snapshot(context, &count, &span, bound, timeouts.after_auth_check()).await?.count;
         let left = match request.limit {
             _ if request.count_only => 0,
             ..=0 => count,

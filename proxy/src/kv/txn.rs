@@ -103,7 +103,7 @@ async fn at_a_bound(
     let mut attempt = 0;
     loop {
         let bound = read_revision::take(&context.sequencer, timeouts).await?;
-        match read_all(context, ranges, bound, timeouts).await {
+        match read_all(context, ranges, bound, timeouts.after_auth_check()).await {
             Err((status, asked)) if overtaken(&status, asked) => back_off(&mut attempt, timeouts).await?,
             Err((status, _)) => {
                 let asked =

@@ -62,9 +62,10 @@ impl KeepAliveCaller {
         if self.context.auth.is_off() {
             return Ok(());
         }
+        let version = timeouts.auth_version.unwrap_or_else(|| self.context.auth.version());
         let unchecked: Vec<i64> = {
             let leases = self.leases.lock();
-            let is_allowed = |id: &i64| leases.get(id).is_some_and(|known| known.allowed >= timeouts.auth_version);
+            let is_allowed = |id: &i64| leases.get(id).is_some_and(|known| known.allowed >= Some(version));
             ids.iter().copied().filter(|id| !is_allowed(id)).collect()
         };
         if unchecked.is_empty() {

@@ -65,7 +65,7 @@ pub async fn read_ranges(
     timeouts: Timeouts,
 ) -> Result<TxnResponse, TxnAttemptError> {
     let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-    let (mut wait, timeouts) = (MemoryWait::default(), timeouts.after_commit());
+    let (mut wait, timeouts) = (MemoryWait::default(), timeouts.after_auth_check());
     loop {
         let mut path = ExecutionPath::default();
         path.follow(txn, &mut answer);

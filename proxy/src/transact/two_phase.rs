@@ -275,7 +275,7 @@ async fn complete_committed(
     let mut response = with_revisions(response, Some(revision), revision - 1);
     let (own, before) = (OwnWrites::new(own, revision), ReadBound { revision: revision - 1, compacted: 0 });
     sabotage!(M9, let before = ReadBound { revision, ..before });
-    let (mut wait, timeouts) = (MemoryWait::default(), timeouts.after_commit());
+    let (mut wait, timeouts) = (MemoryWait::default(), timeouts.after_auth_check());
     while let Err(why) = range_reads::read_current(context, request, &mut response, &own, before, timeouts).await {
         wait.after(why, timeouts.deadline).await.map_err(|why| committed_but_unread(revision, &why))?;
     }

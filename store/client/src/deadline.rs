@@ -179,8 +179,8 @@ impl Timeouts {
         Self { lost_after: Some(lost_after()), ..self }
     }
 
-    /// The same for the reads that complete the response to a write. The write has happened, whatever becomes of its permissions.
-    pub fn after_commit(self) -> Self {
+    /// The same for the rest of a request whose permissions the sequencer has found current, when it gave it a number or a bound.
+    pub fn after_auth_check(self) -> Self {
         Self { auth_version: None, ..self }
     }
 

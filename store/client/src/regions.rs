@@ -385,7 +385,8 @@ impl RegionClient {
         if !is_led_elsewhere || route.health.has_outage() || !route.range.contains_range(span) {
             return None;
         }
-        service.follower_read(route.region, route.epoch, range, Duration::from_millis(timeouts.left_ms().into()))
+        let timeout = Duration::from_millis(timeouts.left_ms().into());
+        service.follower_read(route.region, route.epoch, range, timeout, timeouts.auth_version)
     }
 
     /// Returns when the region of `route` answers: at once, unless it is in trouble. This is for callers that would delay others while they

@@ -31,7 +31,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// The reads that wait at one replica for its leader's confirmation.
 #[derive(Default)]
-pub struct FollowerReads(Mutex<FollowerReadQueue<oneshot::Sender<bool>>>);
+pub struct FollowerReads(Mutex<FollowerReadQueue<WaitingRead>>);
+
+struct WaitingRead {
+    confirmed: oneshot::Sender<bool>,
+    /// The version of users and roles that has authorised it.
+    auth_version: Option<u64>,
+}
 
 /// Serves `range` at this replica. `None`: the leader should read it.
 pub fn range(
@@ -39,6 +45,7 @@ pub fn range(
     range: &RangeRequest,
     epoch: RegionEpoch,
     timeout: Duration,
+    auth_version: Option<u64>,
 ) -> Option<BoxFuture<RegionResponse>> {
     // Counts and reads of the past are left to the leader, which has the region's counts and knows what is compacted.
     let is_plain = range.revision <= 0 && !range.count_only && (range.range_end.is_empty() || range.limit <= 0);
@@ -48,7 +55,11 @@ pub fn range(
     region.context().note_request();
     let (sender, receiver) = oneshot::channel();
     let applied = region.handle().applied_index();
-    let turn = region.follower_reads().0.lock().join(sender, applied, Instant::now())?;
+    let turn = region.follower_reads().0.lock().join(
+        WaitingRead { confirmed: sender, auth_version },
+        applied,
+        Instant::now(),
+    )?;
     if turn == FollowerReadAction::Request {
         region.context().runtime.spawn(request_confirmations(Arc::clone(region)));
     }
@@ -70,10 +81,10 @@ async fn request_confirmations(region: Arc<RegionPeer>) {
         if waiting.is_empty() {
             return;
         }
-        let is_here = frontier::has_newest(&region).await;
+        let is_here = frontier::has_newest(&region, waiting.iter().filter_map(|read| read.auth_version).min()).await;
         region.follower_reads().0.lock().on_response(is_here, Instant::now());
         for reader in waiting {
-            _ = reader.send(is_here);
+            _ = reader.confirmed.send(is_here);
         }
     }
 }

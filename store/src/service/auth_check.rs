@@ -4,7 +4,7 @@
 //! |---|---|
 //! | all below | on arrival, against the newest version that this process has heard of |
 //! | a write | by the sequencer, before it assigns a number (`region::effects`); the caller's next attempt then fails on arrival |
-//! | a read | again before it is answered, when this process has heard the version in the read's bound |
+//! | a read, or a follower's question for its reads | again before it is answered, when this process has heard the version in the read's bound |
 //! | a keep-alive | only on arrival, because it needs no revision; its proxy takes a bound if authentication is enabled |
 //!
 //! The other steps of a transaction or a revocation are never rejected, because they may follow its commit point.
@@ -33,6 +33,7 @@ pub fn serve(
     sequencer.observe_auth_version(version);
     let is_read = match op {
         Op::Read(_) => true,
+        Op::Frontier(question) if question.newest => true,
         Op::Txn(txn) => !txn_writes(txn),
         Op::Put(_) | Op::DeleteRange(_) | Op::Decide(_) | Op::GrantLease(_) | Op::KeepLease(_) => false,
         _ => return serve(request),

@@ -112,8 +112,9 @@ impl RegionService for MeasuredRegions {
         epoch: RegionEpoch,
         range: &RangeRequest,
         timeout: Duration,
+        auth_version: Option<u64>,
     ) -> Option<BoxFuture<RegionResponse>> {
-        let serving = self.0.follower_read(region, epoch, range, timeout)?;
+        let serving = self.0.follower_read(region, epoch, range, timeout, auth_version)?;
         let read = ReadRequest { range: Some(range.clone()), ..ReadRequest::default() };
         let request = RegionRequest { region_id: region.0, op: Some(Op::Read(read)), ..RegionRequest::default() };
         Some(MeasuredRequest::begin(request, for_range(range), || serving))
