@@ -97,6 +97,8 @@ struct RevisionClientState {
     stopped: bool,
     /// How many requests a sequencer has answered.
     response_count: u64,
+    /// [`RevisionClient::auth_version`] when the outstanding request was made. `None`: its answer will not be confirmed.
+    auth_version_before: Option<u64>,
     /// The leader that the local member has named last.
     hint: String,
 }
@@ -138,6 +140,7 @@ impl RevisionClient {
                 driver: RequestDriver::Nobody,
                 stopped: false,
                 response_count: 0,
+                auth_version_before: None,
                 hint: String::new(),
             }),
             is_local_prompt: AtomicBool::new(local.is_some()),
@@ -317,7 +320,12 @@ impl RevisionClient {
         state.core.observe_revision(epoch, revision);
         let next = match state.core.repeat() {
             Some(outstanding) => BatcherAction { expired: Vec::new(), request: Some(outstanding) },
-            None => state.core.next(Instant::now()),
+            None => {
+                let next = state.core.next(Instant::now());
+                state.auth_version_before =
+                    next.request.filter(|request| !request.is_probe).map(|_| self.auth_version());
+                next
+            }
         };
         if next.is_nothing() {
             state.driver = RequestDriver::Nobody;
@@ -361,7 +369,7 @@ impl RevisionClient {
         self.counting_holes(|state| {
             let answered = state.core.on_response(answer);
             if matches!(answered, ResponseOutcome::Assigned(_) | ResponseOutcome::OutdatedAuth(_)) {
-                self.auth_version.store(answer.auth_version, Ordering::Release);
+                self.take_auth_version(state.auth_version_before, answer.auth_version);
             }
             if matches!(answered, ResponseOutcome::Assigned(_)) {
                 state.response_count += 1;
@@ -374,6 +382,15 @@ impl RevisionClient {
             }
             answered
         })
+    }
+
+    /// A version that was heard `before` the sequencer was asked, and that it does not know, was lost in a recovery. One that was heard
+    /// since is only newer than the answer.
+    fn take_auth_version(&self, before: Option<u64>, answered: u64) {
+        if let Some(lost) = before.filter(|before| *before > answered) {
+            _ = self.auth_version.compare_exchange(lost, answered, Ordering::AcqRel, Ordering::Acquire);
+        }
+        self.observe_auth_version(answered);
     }
 
     /// Does something that may end the outstanding request, and counts the holes that this leaves.

@@ -134,6 +134,24 @@ async fn answer_to(
 }
 
 #[tokio::test]
+async fn answer_lowers_only_an_auth_version_that_was_heard_before_its_request() {
+    let own = Arc::new(std::sync::OnceLock::<std::sync::Weak<RevisionClient>>::new());
+    let shared = Arc::clone(&own);
+    let script = move |request: &NumberRequest| {
+        if request.seq == 1 {
+            shared.get().and_then(std::sync::Weak::upgrade).unwrap().observe_auth_version(5);
+        }
+        Some(NumberResponse { auth_version: 4, ..block(request, 1, 10) })
+    };
+    let revision_client = client(&["127.0.0.1:1"], Some(Arc::new(script)), WAIT_TIMEOUT);
+    own.set(Arc::downgrade(&revision_client)).unwrap();
+    answer_to(ask(&revision_client, 0)).await.unwrap();
+    assert_eq!(revision_client.auth_version(), 5, "the answer was on its way during the change");
+    answer_to(ask(&revision_client, 0)).await.unwrap();
+    assert_eq!(revision_client.auth_version(), 4, "a recovery has lost the change");
+}
+
+#[tokio::test]
 async fn a_local_sequencer_answers_before_request_returns() {
     let counter = Counter::new(3, 100);
     let revision_client =
