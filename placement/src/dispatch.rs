@@ -37,7 +37,7 @@ use tokio::time::Instant;
 use crate::check_schedule::CheckSchedule;
 use crate::event_log::DIFFERENCES_MAX;
 use crate::liveness::LivenessTracker;
-use crate::membership::member_list;
+use crate::membership::{growth, member_list};
 use crate::state::{self, PlacementState};
 
 pub mod handover_notes;
@@ -139,7 +139,7 @@ pub struct OperatorDispatcher {
     /// How many replicas regions can have, if the cluster has grown or its members have changed.
     copies: Option<usize>,
     has_replicas_flag: bool,
-    /// Whether no operator has chosen the replication factor.
+    /// Whether the replication factor follows the cluster's growth.
     has_default_replicas: bool,
     /// Regions whose replicas differed according to an earlier leader's notes, and that this leader has not compared yet.
     pub inherited_mismatches: BTreeSet<RegionId>,
@@ -377,7 +377,8 @@ impl OperatorDispatcher {
     fn sync_settings(&mut self, state: &PlacementState, defaults: &SchedulerSettings) {
         let kept = state.scheduling();
         let is_chosen = self.has_replicas_flag || member_list::replicas_set(state).is_some();
-        let is_default = !is_chosen && !member_list::has_fixed_replicas(state.member_list());
+        let is_default =
+            !is_chosen && !member_list::has_fixed_replicas(state.member_list()) && growth::is_allowed(state);
         let grown = Some(state.member_list().grown_replicas as usize).filter(|grown| *grown > 0 && !is_chosen);
         let (copies, learning) = (member_list::replica_count(state).or(grown), member_list::learner_stores(state));
         let surge_voters = member_list::surge_voters(state);

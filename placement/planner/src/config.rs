@@ -87,7 +87,7 @@ pub struct PlannerConfig {
     pub replaced_stores: ReplacedStores,
     /// Stores that get a learner of every region. This is not a setting: their servers await their promotion.
     pub learning: BTreeSet<StoreId>,
-    /// Balancing moves no replica, because each is the only copy of its data: every further store with one makes a loss likelier. This is
+    /// Empty stores stay empty, because each replica is the only copy of its data: every further store makes a loss likelier. This is
     /// not a setting: it holds while the replication factor is 1, and no operator has chosen that.
     pub keeps_only_copies: bool,
 }
@@ -145,6 +145,11 @@ impl PlannerConfig {
     /// Whether a store is being emptied. That of a learner gets no votes either, but keeps its replicas.
     pub fn is_drained(&self, store: &StoreView) -> bool {
         store.draining && !self.learning.contains(&store.id)
+    }
+
+    /// Whether a store stays empty because of [`Self::keeps_only_copies`].
+    pub fn spares(&self, store: &StoreView) -> bool {
+        self.keeps_only_copies && store.replicas.is_empty()
     }
 
     /// Whether the configuration can be used.

@@ -338,6 +338,9 @@ impl Planner {
     /// # Errors
     /// Why they cannot be.
     pub fn scatter(&mut self, regions: &[RegionId]) -> Result<ScatterOutcome, String> {
+        if self.map.in_service().any(|store| self.config.spares(store)) {
+            return Err(select_store::ONLY_COPIES.to_owned());
+        }
         schedulers::scatter::request(&mut self.map, &self.config, regions)
     }
 

@@ -15,8 +15,8 @@ use braid_proto::id::{RegionId, StoreId};
 use super::PlannerConfig;
 use super::map::{RegionMap, RegionView, StoreView};
 
-/// Why nothing moves while [`PlannerConfig::keeps_only_copies`] is set.
-pub const ONLY_COPIES: &str = "the only replica of a region is not moved, unless `replicas` is set to 1";
+/// Why an empty store gets nothing while [`PlannerConfig::keeps_only_copies`] is set.
+pub const ONLY_COPIES: &str = "an empty store gets no region's only replica, unless `replicas` is set to 1";
 
 /// Whether a store accepts this many more bytes.
 ///
@@ -51,7 +51,7 @@ pub fn accepts(store: &StoreView, bytes: u64, config: &PlannerConfig) -> Result<
 /// Why not.
 pub fn accepts_for_balance(store: &StoreView, bytes: u64, config: &PlannerConfig) -> Result<(), String> {
     accepts(store, bytes, config)?;
-    if config.keeps_only_copies {
+    if config.spares(store) {
         return Err(ONLY_COPIES.to_owned());
     }
     if store.slow.is_some() {

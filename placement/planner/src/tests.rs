@@ -14,6 +14,7 @@ mod load;
 mod low_space;
 mod mismatches;
 mod moves;
+mod only_copies;
 mod removal;
 mod repair;
 mod scripts;

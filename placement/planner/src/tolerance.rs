@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use braid_proto::id::StoreId;
+use braid_proto::id::{PeerId, StoreId};
 use braid_proto::pb::{DomainTolerance, FaultTolerance};
 use braid_proto::text::counted;
 
@@ -54,12 +54,16 @@ pub fn evaluate(map: &RegionMap, stores: &BTreeMap<StoreId, Process>, members: &
     }
 }
 
-/// A voter's store, and whether it votes before and after a change of voters. Without a change, it does both.
+/// A voter's store, and whether it votes before and after a change of voters. Without a change, it does both. The store is invalid if the
+/// voter does not respond to its leader.
 type Voter = (StoreId, [bool; 2]);
 
 fn voters(region: &RegionView) -> Vec<Voter> {
-    let all =
-        region.peers().iter().map(|peer| (StoreId(peer.store_id), [peer.learner == peer.changing, !peer.learner]));
+    let all = region.peers().iter().map(|peer| {
+        let is_down = region.reported.down.contains(&PeerId(peer.id));
+        let store = if is_down { StoreId::INVALID } else { StoreId(peer.store_id) };
+        (store, [peer.learner == peer.changing, !peer.learner])
+    });
     let mut voters: Vec<Voter> = all.filter(|(_, votes)| votes.contains(&true)).collect();
     voters.sort_unstable();
     voters
@@ -208,7 +212,6 @@ fn describe_loss(Verdict { domain, has_unlocated_member }: &Verdict) -> String {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::id::PeerId;
     use braid_proto::pb::{Peer, Region, RegionEpoch};
 
     use super::*;

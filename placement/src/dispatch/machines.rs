@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use braid_planner::locations::host_of;
 use braid_proto::id::Term;
+use braid_world::backoff::Backoff;
 use braid_world::world;
 use tokio::time::{Instant, sleep};
 
@@ -14,28 +15,36 @@ use crate::context::PlacementContext;
 
 /// Names are looked up again after this time, and when the hosts of stores change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// The pause after a look-up has failed.
+const RETRY: Backoff = Backoff::from_millis(1_000, 60_000);
 
 /// Keeps the dispatcher's aliases current for as long as it is polled.
 pub async fn resolve_names(context: &PlacementContext, term: Term) {
-    let (mut resolved, mut refresh_at) = (BTreeSet::new(), Instant::now());
+    let (mut resolved, mut refresh_at, mut failures) = (BTreeSet::new(), Instant::now(), 0);
     loop {
         let hosts: BTreeSet<String> = context
             .replica
             .read(|state| state.present_stores().map(|record| host_of(&record.store.peer_addr)).collect());
         if hosts != resolved || Instant::now() >= refresh_at {
-            resolve(context, term, &hosts).await;
-            (resolved, refresh_at) = (hosts, Instant::now() + REFRESH_INTERVAL);
+            failures = if resolve(context, term, &hosts).await { 0 } else { failures + 1 };
+            let pause = if failures == 0 { REFRESH_INTERVAL } else { RETRY.after(failures - 1) };
+            (resolved, refresh_at) = (hosts, Instant::now() + pause);
         }
         sleep(context.setup.tick).await;
     }
 }
 
-async fn resolve(context: &PlacementContext, term: Term, hosts: &BTreeSet<String>) {
+/// Returns whether all look-ups have succeeded.
+async fn resolve(context: &PlacementContext, term: Term, hosts: &BTreeSet<String>) -> bool {
+    let mut has_succeeded = true;
     let addresses: BTreeSet<IpAddr> = hosts.iter().filter_map(|host| host.parse().ok()).collect();
     context.leader_cache(term).dispatch.aliases.retain(|name, _| hosts.contains(name));
     for name in hosts.iter().filter(|host| !addresses.is_empty() && host.parse::<IpAddr>().is_err()) {
         // After a failure, the last result stays.
-        let Ok(found) = world::look_up(&format!("{name}:0")).await else { continue };
+        let Ok(found) = world::look_up(&format!("{name}:0")).await else {
+            has_succeeded = false;
+            continue;
+        };
         let is_local = |address: IpAddr| UdpSocket::bind((address, 0)).is_ok();
         let mut leader_cache = context.leader_cache(term);
         match alias(&found, &addresses, is_local) {
@@ -43,6 +52,7 @@ async fn resolve(context: &PlacementContext, term: Term, hosts: &BTreeSet<String
             None => leader_cache.dispatch.aliases.remove(name),
         };
     }
+    has_succeeded
 }
 
 /// The one of the stores' `addresses` for which a name stands that resolves to `found`. Many systems resolve their own name to a loopback

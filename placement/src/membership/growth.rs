@@ -1,12 +1,15 @@
 //! Raises the replication factor as the cluster grows, unless an operator has set it (decision 0038).
 //!
 //! 1. The factor becomes three once there are three stores, and five once there are five voting servers.
-//! 2. It rises only if the stores have space for the new replicas. Otherwise `health` says what to add.
+//! 2. It rises only if the stores have space for the new replicas, and if that puts no quorum on a further machine. Otherwise
+//!    `health` says what to add.
 //! 3. The leader commits it with the member list, so it does not fall when a store is lost. Five returns to three only when three members
 //!    are left, because the replacement of one of five servers may pass through four.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use braid_planner::failure_domains::HOST;
 use braid_planner::{RegionMap, StoreView};
 use braid_proto::cluster_version::Gate;
 use braid_proto::id::Term;
@@ -22,6 +25,8 @@ use crate::state::PlacementState;
 pub const REPLICAS_OF_THREE: usize = 3;
 /// The factor of a cluster with at least this many voting servers.
 pub const REPLICAS_OF_FIVE: usize = 5;
+/// Stores of one machine count as sharing a disk if their capacities are equal, and their free space differs by one part in this many of it.
+const SAME_DISK_PARTS: u64 = 100;
 /// How often the leader checks whether the cluster has grown.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -38,6 +43,8 @@ pub enum GrowthObstacle {
     Unavailable,
     /// The stores lack this many bytes above their reserve.
     Space(u64),
+    /// All data is on one machine, and another machine would get the quorums. Then the loss of either would stop the cluster.
+    Machines,
 }
 
 /// Follows the cluster's size for as long as it is polled.
@@ -83,9 +90,13 @@ pub fn pending(context: &PlacementContext, dispatch: &OperatorDispatcher) -> Opt
         return None;
     }
     let config = &dispatch.settings().config;
+    let machine = |store: &StoreView| dispatch.location_of(&context.record(store.id)?).remove(HOST);
     let obstacle = match dispatch.complete_map() {
         _ if config.replicas >= replicas => None,
-        Ok(_) => obstacle(dispatch.planner().map(), replicas, config.space_reserve),
+        Ok(_) if config.replicas == 1 && lacks_machines(dispatch.planner().map(), machine) => {
+            Some(GrowthObstacle::Machines)
+        }
+        Ok(_) => obstacle(dispatch.planner().map(), machine, replicas, config.space_reserve),
         Err(_) => Some(GrowthObstacle::Unavailable),
     };
     Some(PendingGrowth { replicas, obstacle })
@@ -106,9 +117,11 @@ fn next(context: &PlacementContext, term: Term) -> (u32, bool) {
     let fixes = fixes_replicas(context);
     context.replica.read(|state| {
         let (grown, is_fixed) = stored(state.member_list());
+        if is_fixed || (fixes && !state.member_list().members.is_empty()) {
+            return (0, true);
+        }
         let kept = if grown == 0 { 0 } else { grown.min(target(context, state) as u32) };
-        let has_list = !state.member_list().members.is_empty();
-        (rise.map_or(kept, |growth| growth.replicas as u32), is_fixed || (fixes && has_list))
+        (rise.map_or(kept, |growth| growth.replicas as u32), false)
     })
 }
 
@@ -141,27 +154,51 @@ fn target_for(state: &PlacementState, members: &[ListedMember]) -> usize {
     }
 }
 
-/// Why the stores cannot hold this many replicas of every region. No store holds more than one copy of all data.
-fn obstacle(map: &RegionMap, replicas: usize, reserve: f64) -> Option<GrowthObstacle> {
+/// See [`GrowthObstacle::Machines`].
+fn lacks_machines(map: &RegionMap, machine: impl Fn(&StoreView) -> Option<String> + Copy) -> bool {
+    let holding: BTreeSet<_> = map.stores().filter(|store| !store.replicas.is_empty()).map(machine).collect();
+    let (own, others): (Vec<_>, Vec<_>) = map.in_service().map(machine).partition(|host| holding.contains(host));
+    let (stores, other_machines) = (own.len() + others.len(), BTreeSet::from_iter(others).len());
+    holding.len() == 1 && stores >= REPLICAS_OF_THREE && own.len() + other_machines < REPLICAS_OF_THREE
+}
+
+/// Why the stores cannot hold this many replicas of every region.
+fn obstacle(
+    map: &RegionMap,
+    machine: impl Fn(&StoreView) -> Option<String>,
+    replicas: usize,
+    reserve: f64,
+) -> Option<GrowthObstacle> {
     if map.in_service().count() < replicas {
         return Some(GrowthObstacle::Unavailable);
     }
     let data: u64 = map.regions().map(|region| region.reported.bytes).sum();
-    let room = |store: &StoreView| match store.capacity_bytes {
-        0 => data,
-        capacity => {
-            let spare = store.available_bytes.saturating_sub((capacity as f64 * reserve) as u64);
-            data.min(store.held.reported_bytes + spare)
-        }
-    };
-    let missing = (data * replicas as u64).saturating_sub(map.in_service().map(room).sum());
+    let mut alike: BTreeMap<_, Vec<&StoreView>> = BTreeMap::new();
+    map.in_service().for_each(|store| alike.entry((machine(store), store.capacity_bytes)).or_default().push(store));
+    let mut room = 0;
+    for stores in alike.values_mut() {
+        stores.sort_by_key(|store| store.available_bytes);
+        let may_share_disk = |one: &&StoreView, next: &&StoreView| {
+            next.available_bytes - one.available_bytes <= one.capacity_bytes / SAME_DISK_PARTS
+        };
+        room += stores.chunk_by(may_share_disk).map(|stores| room_on_disk(stores, data, reserve)).sum::<u64>();
+    }
+    let missing = (data * replicas as u64).saturating_sub(room);
     (missing > 0).then_some(GrowthObstacle::Space(missing))
+}
+
+/// How many bytes of replicas the stores of one disk can hold together. No store holds more than one copy of all `data`.
+fn room_on_disk(stores: &[&StoreView], data: u64, reserve: f64) -> u64 {
+    let held: u64 = stores.iter().map(|store| store.held.reported_bytes).sum();
+    let spare = match stores[0].capacity_bytes {
+        0 => u64::MAX,
+        capacity => stores[0].available_bytes.saturating_sub((capacity as f64 * reserve) as u64),
+    };
+    held.saturating_add(spare).min(data * stores.len() as u64)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use braid_planner::ReportedRegion;
     use braid_proto::id::{PeerId, StoreId};
     use braid_proto::pb::placement_command::Op;
@@ -209,8 +246,21 @@ mod tests {
     }
 
     #[test]
+    fn the_quorum_of_a_single_replica_does_not_move_to_one_other_machine() {
+        for (machines, lacks) in [("abb", true), ("abbb", true), ("aaa", false), ("aab", false), ("abc", false)] {
+            let mut map = RegionMap::new(vec![HOST.to_owned()]);
+            for (id, machine) in (1..).map(StoreId).zip(machines.chars()) {
+                map.put_store(id, [(HOST.to_owned(), machine.to_string())].into(), 1.0);
+            }
+            let region = Region { id: 1, peers: vec![Peer::voter(1, 1)], ..Region::default() };
+            map.on_leader_report(ReportedRegion { leader: PeerId(1), region, ..Default::default() }, 0);
+            assert_eq!(lacks_machines(&map, |store| store.labels.get(HOST).cloned()), lacks, "{machines}");
+        }
+    }
+
+    #[test]
     fn the_factor_rises_only_if_the_replicas_fit_above_the_reserve() {
-        let obstacle_with = |available: &[u64]| {
+        let obstacle_on = |is_one_machine: bool, available: &[u64]| {
             let mut map = RegionMap::new(Vec::new());
             for (id, available) in (1..).map(StoreId).zip(available) {
                 map.put_store(id, BTreeMap::new(), 1.0);
@@ -219,8 +269,11 @@ mod tests {
             let (epoch, peers) = (Some(RegionEpoch { conf_ver: 1, version: 1 }), vec![Peer::voter(1, 1)]);
             let region = Region { id: 1, epoch, peers, ..Region::default() };
             map.on_leader_report(ReportedRegion { leader: PeerId(1), region, bytes: 300, ..Default::default() }, 0);
-            obstacle(&map, 3, 0.1)
+            obstacle(&map, |store| (!is_one_machine).then(|| store.title()), 3, 0.1)
         };
+        let obstacle_with = |available: &[u64]| obstacle_on(false, available);
+        assert_eq!(obstacle_on(true, &[600, 601, 600]), Some(GrowthObstacle::Space(100)), "one disk");
+        assert_eq!(obstacle_on(true, &[100, 400, 500]), None, "three disks");
         assert_eq!(obstacle_with(&[0, 400, 400]), None);
         assert_eq!(obstacle_with(&[700, 1_000, 350]), Some(GrowthObstacle::Space(50)));
         assert_eq!(obstacle_with(&[700, 1_000]), Some(GrowthObstacle::Unavailable));

@@ -48,13 +48,12 @@ fn one_server_with_added_stores_gets_three_replicas_on_three_machines() {
     assert_eq!(cluster.admin(&["store", "show", "disk2"])["store"]["replicas"], 0);
 
     add_store(&mut cluster, "disk3", "127.0.0.2");
-    wait_copies(&cluster, 3);
     let health =
         wait_health(&cluster, "the warning", |health| has(&health["findings"], "add a store on another machine"));
-    let machines = &health["tolerance"]["domains"][0];
-    assert_eq!((&machines["kind"], &machines["worst"]), (&"machine".into(), &"127.0.0.2".into()), "{health}");
+    assert_eq!(replication_factor(&cluster), "1", "127.0.0.2 would hold every quorum: {health}");
 
     add_store(&mut cluster, "disk4", "127.0.0.3");
+    wait_copies(&cluster, 3);
     wait_tolerance(
         &cluster,
         "tolerates no failure; regions survive the loss of any one machine, but the placement group does not",

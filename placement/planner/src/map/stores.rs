@@ -109,8 +109,11 @@ impl RegionMap {
 
     /// Adds a store, or updates its labels and weight.
     pub fn put_store(&mut self, id: StoreId, labels: BTreeMap<String, String>, weight: f64) {
-        if let Some(known) = self.stores.get(&id).filter(|known| known.joined) {
-            let changed = self.location_labels.iter().filter(|name| known.labels.get(*name) != labels.get(*name));
+        // The stores that a new leader finds have not just got their labels.
+        let known = self.stores.get(&id).filter(|known| known.joined);
+        if known.is_some() || self.has_ticked {
+            let before = |name: &String| known.and_then(|known| known.labels.get(name));
+            let changed = self.location_labels.iter().filter(|name| before(name) != labels.get(*name));
             self.relabelled.extend(changed.map(|name| (name.clone(), None)));
         }
         let store = self.store_mut(id);
@@ -168,6 +171,7 @@ impl RegionMap {
 
     /// Ends the wait for labels that have not changed for [`RELABEL_WAIT_MS`].
     pub(crate) fn expire_relabelling(&mut self, now_ms: u64) {
+        self.has_ticked = true;
         self.relabelled.retain(|_, since_ms| now_ms < *since_ms.get_or_insert(now_ms) + RELABEL_WAIT_MS);
     }
 
@@ -202,8 +206,15 @@ impl RegionMap {
         self.location_labels.iter().enumerate().filter_map(move |(level, name)| {
             let (labelled, lacking): (Vec<&StoreView>, Vec<_>) =
                 self.stores().filter(stays).partition(|store| store.labels.contains_key(name));
-            let is_held = self.holds_partial_labels || self.relabelled.contains_key(name);
-            (!labelled.is_empty() && !lacking.is_empty()).then_some(PartialLabel { name, lacking, is_held, level })
+            if labelled.is_empty() || lacking.is_empty() {
+                return None;
+            }
+            // Unless the loss of a domain can then be survived, moves would only crowd the data onto the labelled stores.
+            let all: Vec<_> = labelled.iter().chain(&lacking).map(|store| &store.labels).collect();
+            let is_futile = failure_domains::distinguishes(name, all.iter().copied())
+                && !failure_domains::can_spread(name, &all, self.replicas);
+            let is_held = self.holds_partial_labels || self.relabelled.contains_key(name) || is_futile;
+            Some(PartialLabel { name, lacking, is_held, level })
         })
     }
 
@@ -212,9 +223,10 @@ impl RegionMap {
         self.partial_labels().find(|partial| partial.is_held)
     }
 
-    /// The bits of a crowding for which replicas are moved: all, or those of the labels that are wider than a held one.
+    /// The bits of a crowding for which replicas are moved: all, or those for machines and for the labels that are wider than a held one.
     pub fn crowding_mask(&self) -> u64 {
-        self.held_label().map_or(u64::MAX, |held| (0..held.level).map(|level| 0xff * pair_weight(level)).sum())
+        let wider = |level: usize| (0..level).map(|wider| 0xff * pair_weight(wider)).sum::<u64>();
+        self.held_label().map_or(u64::MAX, |held| (0xff << MACHINE_SHIFT) | wider(held.level))
     }
 
     /// The lowest crowding that the stores in service allow for this many replicas.
@@ -274,7 +286,8 @@ impl RegionMap {
     /// By how much machines may have more than a minority of a region's replicas. Without this, two stores on one machine would be
     /// preferred to a store in an unknown zone. If all locations are known, the pairs already keep replicas on different machines.
     fn machine_excess(&self, locations: &[&[Option<u64>]]) -> u64 {
-        if !self.has_unknown_location {
+        let mut counting = self.location_labels.iter().zip(&self.distinguishing);
+        if !self.has_unknown_location || !counting.any(|(label, counts)| *counts && label == failure_domains::HOST) {
             return 0;
         }
         let (levels, most) = (self.location_labels.len(), failure_domains::per_domain_max(self.replicas));

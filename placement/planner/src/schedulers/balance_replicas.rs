@@ -30,13 +30,14 @@ const CHECKED_MAX: usize = 48;
 pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let (map, config) = (pass.map, pass.config);
     let mut stores: Vec<&StoreView> = map.in_service().collect();
+    let spared = stores.extract_if(.., |store| config.spares(store)).count();
+    if spared > 0 && stores.len() < 2 {
+        return SchedulerProposal::stays(select_store::ONLY_COPIES);
+    }
     stores.sort_by(|a, b| b.bytes_score().total_cmp(&a.bytes_score()).then(a.id.cmp(&b.id)));
     let [full, .., empty] = stores[..] else {
         return SchedulerProposal::nothing("fewer than two stores are in service");
     };
-    if config.keeps_only_copies {
-        return SchedulerProposal::stays(select_store::ONLY_COPIES);
-    }
     let mean = select_store::mean_fill(map);
     let (tolerated, apart) = (config.balance_tolerance * mean, full.bytes_score() - empty.bytes_score());
     // Sums count a minimum for each region. Figures from nothing but that would describe bytes that do not exist.

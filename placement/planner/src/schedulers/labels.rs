@@ -4,7 +4,8 @@
 //! An index has the regions by how crowded their replicas are, so regions that are as good as the stores allow are skipped. One replica
 //! moves at a time, and only if the region is less crowded afterwards, so the moves come to an end.
 //!
-//! While stores are being labelled, no replica moves for a label that only some have, nor for narrower ones.
+//! For a label that only some stores have, replicas move only if regions then survive the loss of such a domain, and not while stores are
+//! being labelled. Until then, narrower labels wait too, except that no machine keeps a quorum.
 
 use std::collections::BTreeSet;
 

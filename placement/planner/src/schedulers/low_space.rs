@@ -164,7 +164,7 @@ impl<'a> SpaceTargets<'a> {
         let is_open =
             |store: &&StoreView| store.is_fresh() && store.bytes_limit.is_none() && store.has_spare_space(0, reserve);
         let mut stores: Vec<&StoreView> = pass.map.in_service().filter(is_open).collect();
-        stores.retain(|_| !pass.config.keeps_only_copies);
+        stores.retain(|store| !pass.config.spares(store));
         let is_last = |store: &StoreView| is_last_resort(store, pass.config);
         stores.sort_by(|a, b| is_last(a).cmp(&is_last(b)).then(a.bytes_score().total_cmp(&b.bytes_score())));
         Self { pass: *pass, source, reserve, stores }

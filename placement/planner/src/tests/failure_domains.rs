@@ -173,6 +173,16 @@ fn a_store_that_stays_without_a_label_stops_counting_as_isolation() {
 }
 
 #[test]
+fn stores_that_join_with_two_zones_get_only_their_share() {
+    let mut sim = unlabelled(10);
+    (11..=12).for_each(|id| sim.add_store(id, labels(&[("zone", id.to_string())]), 1.0));
+    (0..RELABEL_WAIT_MS / TICK_MS).for_each(|_| sim.tick());
+    sim.run_to_rest(500);
+    let fullest = sim.planner.map().stores().map(|store| store.replicas.len()).max();
+    assert!(fullest <= Some(12), "{fullest:?} of 40 regions");
+}
+
+#[test]
 fn the_only_store_with_a_label_is_not_preferred() {
     let mut sim = unlabelled(6);
     sim.add_store(4, labels(&[("zone", "b".to_owned())]), 1.0);

@@ -169,7 +169,7 @@ fn schedule_says_which_labels_and_which_space_are_missing() {
     let sim = three(6, &["a", "b", ""]);
     stays(
         &proposal(&sim, SchedulerKind::Labels),
-        "1 store lacks the label zone, and may share a zone with any other: s3",
+        "no replica moves for the label zone yet, because 1 store lacks it: s3",
     );
     let mut sim = three(6, &["a", "a", "b", "c"]);
     assert!(!proposal(&sim, SchedulerKind::Labels).plans.is_empty());

@@ -57,10 +57,16 @@ pub fn moves_after_rise(context: &PlacementContext, term: Term) -> Vec<String> {
 pub fn describe_growth(leader_cache: &LeaderCache, PendingGrowth { replicas, obstacle }: PendingGrowth) -> String {
     let (map, current) = (leader_cache.map(), leader_cache.dispatch.settings().config.replicas);
     let keep = format!("`braid admin scheduler set replicas={current}` keeps it");
+    if obstacle == Some(GrowthObstacle::Machines) {
+        return format!(
+            "the replication factor cannot rise from {current} to {replicas}, and the added stores get no data, because their one machine \
+             would hold every quorum: add a store on another machine; {keep}"
+        );
+    }
     if let Some(GrowthObstacle::Space(missing)) = obstacle {
         return format!(
             "the replication factor cannot rise from {current} to {replicas}, because the stores lack {} above their reserve: add stores or \
-             space; {keep}",
+             space; {keep}, and `replicas={replicas}` raises it anyway",
             bytes(missing)
         );
     }
@@ -82,8 +88,8 @@ fn describe_isolation(context: &PlacementContext, leader_cache: &LeaderCache) ->
         located.put_store(id, leader_cache.dispatch.location_of(&record), record.weight);
         located.store_mut(id).draining = map.store(id).is_some_and(|store| store.draining);
     }
-    let best = located.crowding_min(replicas);
-    let crowded = map.regions().filter(|region| located.crowding(&region.voter_stores()) > best);
+    let (best, mask) = (located.crowding_min(replicas), located.crowding_mask());
+    let crowded = map.regions().filter(|region| located.crowding(&region.voter_stores()) & mask > best & mask);
     let (count, data) = crowded.fold((0_u64, 0), |(count, data), region| (count + 1, data + region.reported.bytes));
     (count > 0).then(|| {
         format!(

@@ -8,7 +8,7 @@ use crate::service::admin::tolerance::describe_growth;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     match growth::pending_replicas(cluster_view.context, cluster_view.dispatch()) {
-        Some(growth) if matches!(growth.obstacle, Some(GrowthObstacle::Space(_))) => {
+        Some(growth) if growth.obstacle.is_some_and(|obstacle| obstacle != GrowthObstacle::Unavailable) => {
             let text = describe_growth(cluster_view.leader_cache, growth);
             found.add(Kind::ReplicaCount, cluster_view.severity_since_0_7(), text);
         }
