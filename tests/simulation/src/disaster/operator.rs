@@ -25,8 +25,6 @@ const OFFLINE_TIMEOUT: Duration = Duration::from_secs(10);
 /// What is known about one filling of the target, from its empty directories until it opens.
 #[derive(Default)]
 pub struct Filling {
-    /// No target has opened before.
-    pub is_first: bool,
     /// Which of the two commands the supervisor keeps running.
     pub wants_backup_follow: bool,
     pub wants_restore_follow: bool,
@@ -67,7 +65,6 @@ impl Disaster {
             let Filling { has_other_history, bucket_has_lost_files, has_pruned, .. } = self.filling.take();
             let (wants_backup_follow, wants_restore_follow) = (self.plan.follows, !self.one_in(4));
             self.filling.replace(Filling {
-                is_first,
                 wants_backup_follow,
                 wants_restore_follow,
                 has_other_history,

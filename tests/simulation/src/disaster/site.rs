@@ -98,7 +98,7 @@ impl Site {
             let mut kept = |writes: usize| random.below(writes as u64 + 1) as usize;
             crash::end(*server, &self.machine(*server).dir.lock(), Some(&mut kept));
             computers.kill(*server);
-            *self.machine(*server).leases.lock() = None;
+            *self.machine(*server).leads_any.lock() = None;
         }
         wanted.difference(&running).for_each(|server| computers.start(*server));
         running.clone_from(&wanted);

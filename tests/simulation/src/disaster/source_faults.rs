@@ -48,8 +48,8 @@ impl Disaster {
         }
         self.begin_other_history().await?;
         let marker = self.record_history().await?;
-        // Revisions of a target are not the source's concern: it is fenced once a target opens.
-        if marker <= cache.revision || marker <= highest && self.filling.borrow().is_first {
+        // A placement that has lost nothing just continues, even if it was rolled back before.
+        if marker <= if self.plan.source == SiteShape::SEPARATE_STORES { cache.revision } else { highest } {
             self.violated("reused revision", format!("after a recovery, a put has got revision {marker} again"));
         }
         self.resume_watch(&source.client, cache, marker, "a recovery").await
