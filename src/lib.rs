@@ -90,7 +90,8 @@ fn start(cli: Cli) -> Result<ExitCode> {
         .enable_all()
         .build()
         .context("cannot start threads")?;
-    runtime.block_on(async {
+    let is_restore = matches!(&cli.command, Command::Restore(args) if args.branch.is_none());
+    let ended = runtime.block_on(async {
         tokio::spawn(memory::release_free_memory());
         match cli.command {
             Command::Version => braid_admin::output::write(&format!("braid {}\n", version())),
@@ -109,7 +110,12 @@ fn start(cli: Cli) -> Result<ExitCode> {
             Command::Proxy(args) => roles::proxy::run(args).await,
         }
         .map(|()| ExitCode::SUCCESS)
-    })
+    });
+    if is_restore {
+        // A thread may hang in the file system of a lost site.
+        runtime.shutdown_background();
+    }
+    ended
 }
 
 /// Prints the keys in the data directory of a stopped store. Needs no cluster.

@@ -58,6 +58,9 @@ pub async fn run(program: &dyn ProgramHooks, args: RestoreArgs) -> Result<()> {
         );
         return Ok(());
     }
+    let responded = standby::must_respond(&args.backup).await;
+    responded
+        .context("the backup cannot be read; if the cluster is its standby, --offline promotes it with what it has")?;
     // The directory of a standby's backups may be gone.
     let may_promote = source::is_destination(&args.backup) || !Path::new(&args.backup).exists();
     if args.keys().is_none() && args.branch.is_none() && may_promote {
@@ -119,6 +122,7 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>, client: Option<Arc<
     scan.warnings.iter().for_each(warn);
     let summary = scan.summary;
     let end = end(args, &summary, source.bumped_revision(summary.revision, args.full_bump()).await?)?;
+    target.protect(&scan.users);
     let Some(begun) = target.begin(false, None).await? else {
         say(RESTORED_ALREADY);
         return Ok(());

@@ -50,8 +50,8 @@ const PARTS_MAX: usize = 12;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// When stopping, the pause before each attempt to replace a missing backup of users.
 const REWRITE_PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
-/// Time limit for reporting progress to the cluster. The next report comes soon.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for reporting progress to the cluster, or in the schedule file. The next report comes soon.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two writes of the schedule file, which bounds the lag that the standby of an idle cluster shows. A bucket with versions
 /// keeps each of them.
 const SCHEDULE_EVERY: Duration = Duration::from_secs(15);
@@ -162,7 +162,7 @@ async fn follow(
     let mut chain = ChainCheck::start(context.destination.clone(), last, checked);
     let [mut begun, mut next_check, mut next_schedule] = [Instant::now(); 3];
     let mut rewrite_pauses = REWRITE_PAUSES.into_iter();
-    let (mut stopped, mut backlog) = (None, Backlog::default());
+    let (mut stopped, mut backlog, mut is_schedule_failing) = (None, Backlog::default(), false);
     loop {
         if Instant::now() >= next_check {
             match chain.check_recent(&mut written.stored).await {
@@ -213,8 +213,11 @@ async fn follow(
                 next_schedule = Instant::now() + SCHEDULE_EVERY;
                 let newest = written.stored.newest;
                 let put = schedule::write(&context.destination, ScheduledCommand::Follow, newest, last.time, every);
-                if let Err(error) = put.await {
-                    say(format_args!("{error:#}; a standby may report the backups as late"));
+                let put =
+                    timeout(REPORT_TIMEOUT, put).await.unwrap_or_else(|_| Err(anyhow!("{dest} does not respond")));
+                let has_failed_before = std::mem::replace(&mut is_schedule_failing, put.is_err());
+                if let (Err(error), false) = (put, has_failed_before) {
+                    say(format_args!("{error:#}; until this succeeds, a standby may report the backups as late"));
                 }
             }
         }

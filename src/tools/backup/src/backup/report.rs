@@ -15,8 +15,8 @@ use super::destination::Destination;
 use super::{destination_hold, history_hold, now, say, schedule, warn};
 use crate::args::backup::ConnectionArgs;
 
-/// Time limit for the response of one endpoint.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for the response of one endpoint. It takes up to five round trips, which may last a second each.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time limit for deleting the schedule files. A destination is often forgotten because it is gone.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
 

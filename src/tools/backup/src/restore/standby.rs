@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_archive::ArchiveReadError;
 use braid_archive::manifest::Manifest;
 use braid_archive::name::BackupName;
@@ -24,11 +24,12 @@ use braid_proto::pb::{BeginRestoreResponse, RestoreCheckpoint, RestorePart, Rest
 use braid_world::world;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;
+use tokio::time::timeout;
 
 use super::load::{self, RestoreTarget};
 use super::scan;
 use super::source::BackupSource;
-use crate::backup::destination::{BackupCompleteness, BackupListing, Destination};
+use crate::backup::destination::{BackupCompleteness, BackupListing, Destination, S3};
 use crate::backup::point_in_time::RestoredMetadata;
 use crate::backup::read::{ChainReader, UnreadableBackup};
 use crate::backup::say;
@@ -52,6 +53,16 @@ const QUIET_CHANGES: u64 = 100_000;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Link = (BackupName, Manifest);
+
+/// Fails if `backup` is on a file system that hangs, such as a hard NFS mount of a lost site. Any other use of the path would block for ever.
+pub async fn must_respond(backup: &str) -> Result<()> {
+    if backup.starts_with(S3) {
+        return Ok(());
+    }
+    let path = backup.to_owned();
+    let responded = timeout(READ_TIMEOUT, world::off_thread(move || drop(std::fs::metadata(path)))).await;
+    Ok(responded.map_err(|_| anyhow!("{backup} has not responded within {READ_TIMEOUT:?}"))??)
+}
 
 /// The cluster as a standby for the backups of the cluster with the id `source`.
 fn target(client: Arc<CommandClient>, source: u64) -> RestoreTarget {

@@ -33,6 +33,8 @@ use crate::lag_metrics::LagMetrics;
 use crate::restore::load::{self, RestoreTarget, service};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time limit for a call that the next round repeats anyway.
+const CALL_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long the cluster stays open while the first listing runs. A listing that is in time keeps a wrong command from closing it.
 const FIRST_LOOK: Duration = Duration::from_secs(3);
 /// How long a newer full backup waits for the increments that lead there: two rounds of `braid backup follow`.
@@ -59,11 +61,6 @@ enum FollowEnd {
 
 /// Runs until it is stopped, or the standby is promoted.
 pub async fn run(program: &dyn ProgramHooks, args: &RestoreArgs) -> Result<()> {
-    ensure!(
-        !Path::new(&args.backup).is_file(),
-        "--follow needs the directory or bucket of braid backup; {} is none",
-        args.backup
-    );
     warn_of_variables(&["listen-metrics-urls"]);
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     let lag = LagMetrics::begin();
@@ -136,6 +133,14 @@ async fn look_for_source(unknown: &RestoreTarget, args: &RestoreArgs) -> Result<
         report_problem(standby.as_ref().unwrap_or(unknown), format!("{why:#}")).await;
         Err::<Result<StandbySource>, _>(why)
     };
+    if let Err(why) = super::must_respond(&args.backup).await {
+        return fail(why).await;
+    }
+    ensure!(
+        !Path::new(&args.backup).is_file(),
+        "--follow needs the directory or bucket of braid backup; {} is none",
+        args.backup
+    );
     let destination = match Destination::open(&args.backup, false) {
         Ok(destination) => destination.with_read_timeout(READ_TIMEOUT),
         Err(why) => return fail(why).await,
@@ -182,7 +187,7 @@ pub(super) async fn report(target: &RestoreTarget, recoveries: u32, finding: Fin
 
 /// The problem may be the cluster itself, which then cannot be told.
 async fn report_problem(target: &RestoreTarget, problem: String) {
-    let reported = timeout(POLL_INTERVAL, report(target, target.recoveries.get(), Finding::Problem(problem))).await;
+    let reported = timeout(CALL_TIMEOUT, report(target, target.recoveries.get(), Finding::Problem(problem))).await;
     if !matches!(reported, Ok(Ok(()))) {
         tracing::debug!(?reported, "cannot report the problem to the cluster");
     }
@@ -261,7 +266,7 @@ impl Follower<'_> {
         let read = self.target.client.call_with_retry(async |session| {
             KvClient::new(session.channel.clone()).range(session.request(request.clone())).await
         });
-        timeout(POLL_INTERVAL, read).await.is_ok_and(|read| read.err().is_none_or(|why| why.is::<AuthDeniedError>()))
+        timeout(CALL_TIMEOUT, read).await.is_ok_and(|read| read.err().is_none_or(|why| why.is::<AuthDeniedError>()))
     }
 
     /// Lists the backups, and loads those that are new. Adds the time that it has spent on broken ones to `futile`.

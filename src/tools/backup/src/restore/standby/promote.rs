@@ -18,7 +18,7 @@ use super::{READ_TIMEOUT, Round, StandbySource, metadata, progress_of};
 use crate::args::restore::RestoreArgs;
 use crate::backup::destination::{Destination, is_timeout};
 use crate::backup::point_in_time::{self, RestoredMetadata, UNKNOWN_TTL};
-use crate::backup::{say, schedule, warn};
+use crate::backup::{now, say, schedule, warn};
 use crate::restore::load::{Ending, RestoreTarget};
 use crate::restore::source::bumped;
 use crate::restore::{RESTORED_ALREADY, marks_compacted, say_restored};
@@ -141,7 +141,10 @@ impl Promotion<'_> {
         let bumped = bumped(highest.max(revision), bump)?;
         let end = RestoreEnd { revision: bumped, compacted: bumped, bump: bump.cast_signed() };
         let (ending, time) = match &others {
-            Some((others, time)) => (Ending::of_content(others.content(), end), *time),
+            Some((others, time)) => {
+                self.target.use_secret(&others.standby_secret);
+                (Ending::of_content(others.content(), end), *time)
+            }
             None => {
                 let stored_metadata = checkpoint.metadata.as_ref().map(|stored| stored.digest.clone());
                 (Ending { stored_metadata, end, ..Ending::default() }, metadata::exact(&checkpoint).map(|it| it.time))
@@ -171,21 +174,38 @@ impl Promotion<'_> {
             revision > 0 && sent <= revision,
             "it has only some of the changes up to revision {sent}, and needs its backups for the rest"
         );
-        ensure!(
-            checkpoint.metadata.is_some(),
+        let stored = checkpoint.metadata.as_ref().context(
             "it has not stored leases and users: that takes cluster version 0.7, and a run of braid restore --follow of \
-             this release while the backups can be read"
-        );
-        if let Some(wanted) = self.args.revision.filter(|wanted| *wanted != revision) {
-            bail!("it has revision {revision}, and --offline cannot take it to revision {wanted}");
+             this release while the backups can be read",
+        )?;
+        match self.args.revision {
+            Some(wanted) if wanted != revision => {
+                bail!("it has revision {revision}, and --offline cannot take it to revision {wanted}")
+            }
+            // Gate::Since0_7: a command of 0.6.0 loads keys without them.
+            None if stored.revision != revision => bail!(
+                "its keys have revision {revision}, but its leases and users are those of revision {}, so deleted users \
+                 would return, and authentication may be off; to promote it with those, specify --revision {revision}",
+                stored.revision
+            ),
+            _ => {}
         }
-        let doubt = metadata::exact(&checkpoint).is_none().then(|| {
-            format!(
-                "no backup ends at revision {revision}, so leases, users, roles and settings are from a revision near it: \
-                 check them before clients connect"
-            )
-        });
-        Ok(Opening { checkpoint, highest: revision, others: None, warnings: doubt.into_iter().collect() })
+        let mut warnings = Vec::new();
+        if metadata::exact(&checkpoint).is_none() {
+            warnings.push(format!(
+                "leases, users, roles and settings are not exactly those of revision {revision}: check them before \
+                 clients connect"
+            ));
+        }
+        let complete_until = checkpoint.standby.map_or(0, |standby| standby.recovery_point);
+        if complete_until > 0 {
+            let (time, age) = (format_time(complete_until), (now() - complete_until).max(0));
+            say(format_args!("the standby has all writes until {time}, {age} s ago; later ones may be lost"));
+        }
+        if !checkpoint.problem.is_empty() {
+            say(format_args!("braid restore --follow has last reported: {}", checkpoint.problem));
+        }
+        Ok(Opening { checkpoint, highest: revision, others: None, warnings })
     }
 
     /// Loads what is missing up to the wanted revision, or the newest one.
