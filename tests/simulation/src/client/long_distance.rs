@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use braid_proto::etcd::etcdserverpb::LeaseGrantRequest;
+use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Status};
 
+use super::channel::SimChannel;
 use super::fault_scenarios::{KEY, ScenarioResult};
 use super::hidden_pauses::{events_until, get, keep_alive, put, watch};
 use super::{PAUSE, SimClients};
@@ -37,13 +40,18 @@ impl SimClients {
             if read != written {
                 self.violated("stale read", format!("n{server} returns @{read} after @{written}"));
             }
-            let lease = in_time("a grant", server, self.grant(channel.clone(), 0, 600)).await?;
+            let lease = in_time("a grant", server, grant(channel.clone())).await?;
             if in_time("a keep-alive", server, keep_alive(channel, Request::new(lease))).await? <= 0 {
                 return Err(format!("n{server} does not renew a new lease"));
             }
         }
         Ok(())
     }
+}
+
+/// Returns the id of a lease that outlasts the run.
+async fn grant(channel: SimChannel) -> Result<i64, Status> {
+    Ok(LeaseClient::new(channel).lease_grant(LeaseGrantRequest { ttl: 600, id: 0 }).await?.into_inner().id)
 }
 
 async fn in_time<T>(
