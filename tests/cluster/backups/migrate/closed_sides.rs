@@ -126,15 +126,17 @@ fn cut_over_locks_out_the_users_of_etcd_and_undo_restores_them() {
     let (etcd, cluster, this) = sides();
     let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
     enable_users(&old);
-    let auth_revision = |server: &Etcdctl| server.json(&[ROOT, "auth", "status"])["authRevision"].as_u64();
-    let before = auth_revision(&old).expect("a revision");
     _ = follow_as_root(&this).interrupt().remaining_output();
     this.does(&["cut-over", ROOT]);
     assert!(old.error(&[ANN, "get", "a"], b"").contains("permission denied"));
     assert!(old.error(&[ROOT, "get", "a"], b"").contains("authentication failed"));
     assert_eq!(new.lines(&[ANN, "get", "a"]), ["a", "1"]);
     assert_eq!(new.lines(&[ROOT, "user", "list"]), ["ann", "root"], "the lock is not copied");
-    assert!(auth_revision(&new) > Some(before), "tokens that etcd has revoked stay invalid");
+    // The auth revisions that the two sides have reported.
+    let notes = this.noted();
+    let [before, after] =
+        [&notes["saved_users"]["revision"], &notes["users"]].map(|revision| revision.as_u64().expect("a number"));
+    assert!(after > before, "tokens that etcd has revoked stay invalid");
 
     let mut lock = this.noted()["lock"].take();
     this.does(&["undo", ROOT]);
