@@ -124,7 +124,8 @@ fn free_tls_url() -> String {
 fn start(cluster: &mut TestCluster, files: &CertificateDir, role: &str, name: &str, flags: &[&str]) {
     let mut args = texts(&[&[role, "--name", name], flags].concat());
     args.extend(files.flags("peer-", "peer"));
-    if role != "store" {
+    let client_urls = flags.iter().skip_while(|flag| !flag.starts_with("--listen-client-urls")).take(2);
+    if client_urls.copied().collect::<String>().contains("https://") {
         args.extend(files.flags("", "peer"));
     }
     if role != "proxy" {

@@ -111,7 +111,7 @@ impl TlsCluster {
             args.extend(files.flags("", &name));
             args.extend(files.flags("peer-", &format!("peer-{name}")));
             args.push(format!("--client-crl-file={}", files.path("revoked")));
-            args.push("--audit-log=-".to_owned());
+            args.extend(texts(&["--audit-log=-", "--cors=http://a.example"]));
             args.push("--peer-cert-allowed-cn=peer-n1,peer-n2,peer-n3".to_owned());
             ChildProcess::start(spec(files.dir.path(), &name, args)).expect("the program starts")
         };
