@@ -38,7 +38,8 @@ fn every_screen_answers_its_question() {
     assert!(status == 200 && page.contains("main.js"), "{page}");
     assert_eq!(http_get(&cluster.endpoints[0], "/console/none.js").expect("an answer").0, 404);
     let page = GatewayClient::new(&cluster.endpoints[0]);
-    let (status, stores) = page.ask("POST /console/api/StoreList", "Origin: http://test\r\n", "{}", None);
+    let own = "Origin: http://localhost\r\nSec-Fetch-Site: same-origin\r\n";
+    let (status, stores) = page.ask("POST /console/api/StoreList", own, "{}", None);
     assert!(status == "200" && stores.contains(r#""name":"n3""#), "{status} {stores}");
     let (status, refusal) = page.ask("POST /console/api/StoreList", "Origin: http://evil.example\r\n", "{}", None);
     assert!(status == "403" && refusal.contains("a cross-origin request"), "{status} {refusal}");
