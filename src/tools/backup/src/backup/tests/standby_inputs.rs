@@ -57,7 +57,7 @@ fn lease_without_keys_is_saved_by_create_and_when_follow_stops() {
         follow_during(&world, &rng, granting).await;
         assert!(newest(&world, &rng).await.has_lease(9));
         let backups = world.place(&rng).find().await.expect("it can be listed").names();
-        assert_eq!(backups.len(), 3, "leases that come and go cause no backups: {backups:?}");
+        assert_eq!(backups.len(), 4, "follow saves leases alone only when it starts and stops: {backups:?}");
     });
 }
 
