@@ -68,8 +68,8 @@ pub struct Commands {
 
 #[derive(Parser)]
 enum CommandLine {
-    Backup(BackupArgs),
-    Restore(RestoreArgs),
+    Backup(Box<BackupArgs>),
+    Restore(Box<RestoreArgs>),
 }
 
 impl Commands {
@@ -146,8 +146,8 @@ async fn run(process: Option<Rc<Process>>) -> ComputerExit {
     let Some(process) = process else { return Ok(()) };
     let arguments = process.line.split_whitespace().map(|word| word.trim_matches('\''));
     let ended = match CommandLine::try_parse_from(["braid"].into_iter().chain(arguments))? {
-        CommandLine::Backup(args) => braid_backup::run_backup(&*process, args).await,
-        CommandLine::Restore(args) => braid_backup::run_restore(&*process, args).await,
+        CommandLine::Backup(args) => braid_backup::run_backup(&*process, *args).await,
+        CommandLine::Restore(args) => braid_backup::run_restore(&*process, *args).await,
     };
     process.end(ended.map_or_else(|error| Exit::Failure(format!("{error:#}")), |()| Exit::Success));
     Ok(())

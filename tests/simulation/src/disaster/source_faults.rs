@@ -49,7 +49,8 @@ impl Disaster {
         self.begin_other_history().await?;
         let marker = self.record_history().await?;
         // A placement that has lost nothing just continues, even if it was rolled back before.
-        if marker <= if self.plan.source == SiteShape::SEPARATE_STORES { cache.revision } else { highest } {
+        let used = if self.plan.source == SiteShape::SEPARATE_STORES { cache.revision } else { highest };
+        if marker <= used {
             self.violated("reused revision", format!("after a recovery, a put has got revision {marker} again"));
         }
         self.resume_watch(&source.client, cache, marker, "a recovery").await
