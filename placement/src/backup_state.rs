@@ -111,15 +111,19 @@ fn changed_hold(old: Option<HistoryHold>, change: &HoldChange, ttl_ms: u64, now_
 }
 
 fn limit(holds: &mut Vec<HistoryHold>, now_ms: u64) {
-    holds.sort_by_key(|hold| std::cmp::Reverse((is_active(hold, now_ms), is_expected(hold), time_left(hold, now_ms))));
+    let last_expected_ms =
+        |hold: &HistoryHold| hold.destination.iter().flat_map(|it| &it.expected).map(|it| it.since_ms).max();
+    holds.sort_by_key(|hold| {
+        std::cmp::Reverse((is_active(hold, now_ms), time_left(hold, now_ms), last_expected_ms(hold)))
+    });
     holds.truncate(HOLDS_MAX);
 }
 
-/// What stores are told.
-pub fn held_revisions(holds: &[HistoryHold], floor: i64, now_ms: u64) -> HeldRevisions {
+/// What a store with the floor `own_floor` is told. A running call may still succeed at other stores, but not at one that has passed it.
+pub fn held_revisions(holds: &[HistoryHold], floor: i64, own_floor: i64, now_ms: u64) -> HeldRevisions {
     let oldest = |active: bool| {
         let counts = |hold: &&HistoryHold| is_active(hold, now_ms) == active && is_effective(hold, floor, now_ms);
-        holds.iter().filter(counts).map(|hold| hold.revision).min()
+        holds.iter().filter(counts).map(|hold| hold.revision).filter(|revision| *revision >= own_floor - 1).min()
     };
     HeldRevisions { active: oldest(true), interrupted: oldest(false) }
 }
@@ -152,7 +156,7 @@ mod tests {
     const MINUTE: u64 = 60_000;
 
     fn held(holds: &[HistoryHold], now_ms: u64) -> (Option<i64>, Option<i64>) {
-        let held = held_revisions(holds, 0, now_ms);
+        let held = held_revisions(holds, 0, 0, now_ms);
         (held.active, held.interrupted)
     }
 
@@ -224,11 +228,13 @@ mod tests {
             let request =
                 DestinationHoldRequest { destination: destination.into(), change: Some(change), ttl_ms: MINUTE };
             hold_for_destination(&mut holds, request, floor, 0);
-            [0, 20, 40].map(|floor| held_revisions(&holds, floor, 0).interrupted)
+            [0, 20, 40].map(|floor| held_revisions(&holds, floor, 0, 0).interrupted)
         };
         change("old", HoldChange::Saved(5), 0);
         assert_eq!(change("new", HoldChange::Saved(30), 0), [Some(5), Some(30), None]);
         assert_eq!(change("old", HoldChange::Begin(25), 20), [Some(25), Some(25), None]);
+        [7, 35].into_iter().for_each(|revision| hold(&mut holds, revision, 0));
+        assert_eq!([0, 20].map(|own_floor| held_revisions(&holds, 20, own_floor, 0).active), [Some(7), Some(35)]);
     }
 
     #[test]

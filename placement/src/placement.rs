@@ -15,6 +15,7 @@ use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, Transport};
 use braid_planner::REPLICAS_MAX;
 use braid_proto::cluster_version::ClusterVersion;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, PeerId, Term};
 use braid_proto::pb::admin_server::AdminServer;
 use braid_proto::pb::backup_state_server::BackupStateServer;
@@ -346,7 +347,7 @@ impl PlacementDriver {
     pub async fn shutdown(mut self) {
         let role = *self.context.replica.role().borrow();
         if let PlacementRole::Leads(term) = role {
-            match tokio::time::timeout(RECORD_TIMEOUT, self.context.sequencer.hand_over()).await {
+            match tokio::time::timeout(plus_round_trips(RECORD_TIMEOUT), self.context.sequencer.hand_over()).await {
                 Ok(()) => self.transfer_leadership(term).await,
                 Err(_) => tracing::warn!(
                     "the placement group did not record the last revision; the next sequencer will skip some"
@@ -384,7 +385,7 @@ impl PlacementDriver {
                 LeaderCause::Stopping,
                 Box::new(move |ended| _ = sender.send(ended)),
             );
-            match tokio::time::timeout(HAND_OVER_TIMEOUT, receiver).await {
+            match tokio::time::timeout(plus_round_trips(HAND_OVER_TIMEOUT), receiver).await {
                 Ok(Ok(Ok(()))) => return,
                 ended => {
                     tracing::debug!(?ended, peer = %PeerId(other.id), "failed to transfer placement leadership to a member")

@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error;
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
@@ -85,7 +86,8 @@ pub async fn on_heartbeat(
     let response = respond(context, term, &process);
     let is_ready = response.readiness.as_ref().is_some_and(|readiness| readiness.known() == Known::Ready);
     if let Some(new) = new.filter(|_| is_ready) {
-        let marked = tokio::time::timeout(COMMIT_TIMEOUT, change::mark_ready(context, term, &new)).await;
+        let marked =
+            tokio::time::timeout(plus_round_trips(COMMIT_TIMEOUT), change::mark_ready(context, term, &new)).await;
         if !matches!(marked, Ok(Ok(()))) {
             tracing::debug!(?marked, "failed to record that a new member is ready; its next heartbeat repeats that");
         }
@@ -180,7 +182,7 @@ fn is_news(context: &PlacementContext, proxy: &ProxyMember) -> bool {
 /// Has placement's group add a proxy to the list, or remove it. Returns whether that was committed in time.
 async fn list(context: &PlacementContext, term: Term, proxy: ProxyMember, gone: bool) -> bool {
     let op = Op::ListProxy(ProxyListed { member: Some(proxy), gone });
-    match tokio::time::timeout(COMMIT_TIMEOUT, context.commit(term, op)).await {
+    match tokio::time::timeout(plus_round_trips(COMMIT_TIMEOUT), context.commit(term, op)).await {
         Ok(Ok(_)) => true,
         Ok(Err(error)) => {
             tracing::debug!(%error, "a change of the member list was not committed");
@@ -228,7 +230,7 @@ pub async fn move_leader(context: &PlacementContext, term: Term, member: u64) ->
     let region = context.replica.handle().ok_or(error::NO_LEADER)?.region();
     let successor = region.peers.iter().find(|peer| peer.store_id == member && !peer.learner);
     let successor = PeerId(successor.ok_or(error::BAD_LEADER_TRANSFEREE)?.id);
-    let given = context.sequencer.transfer_leader(term, successor, HANDOVER_TIMEOUT).await;
+    let given = context.sequencer.transfer_leader(term, successor, plus_round_trips(HANDOVER_TIMEOUT)).await;
     match given.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(()) => {
             tracing::info!("transferred placement leadership at a client's request");

@@ -370,7 +370,9 @@ impl Heartbeater {
                 _ = ticks.tick() => {}
                 _ = stop.wait_for(|stop| *stop) => return,
             }
-            if let Err(error) = self.send(false, Instant::now() + HEARTBEAT_TIMEOUT).await {
+            if let Err(error) =
+                self.send(false, Instant::now() + election_timing::plus_round_trips(HEARTBEAT_TIMEOUT)).await
+            {
                 tracing::warn!(%error, "placement did not accept the proxy's heartbeat");
                 self.status.rcu(|status| status.after_no_response());
             }

@@ -224,7 +224,11 @@ impl HeartbeatWorker {
     async fn send(&mut self, parts: Vec<StoreHeartbeatRequest>) -> bool {
         let mut want_full = false;
         for part in parts {
-            match self.placement.store_heartbeat(part, Instant::now() + HEARTBEAT_TIMEOUT).await {
+            match self
+                .placement
+                .store_heartbeat(part, Instant::now() + election_timing::plus_round_trips(HEARTBEAT_TIMEOUT))
+                .await
+            {
                 Ok(response) => want_full |= self.on_response(response),
                 Err(error) => {
                     tracing::warn!(store = %self.store_id, %error, "heartbeat to the placement driver failed");

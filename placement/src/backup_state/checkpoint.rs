@@ -56,6 +56,9 @@ pub fn advance_with_metadata(
     let recoveries = reported.progress.as_ref().map_or(0, |progress| progress.recoveries);
     let was_loaded = checkpoint.progress.as_ref().is_some_and(|progress| progress.is_loaded);
     let new = reported.metadata.take().filter(|_| !was_loaded && is_current(checkpoint, &reported.source, recoveries));
+    if checkpoint.standby.is_some() && checkpoint.secret_digest.is_empty() && checkpoint.source == reported.source {
+        checkpoint.secret_digest = reported.secret_digest.to_vec().into();
+    }
     advance(checkpoint, reported);
     let StandbyMetadata { revision, time, digest, content } = new?;
     let stored = checkpoint.metadata.as_ref();

@@ -88,6 +88,24 @@ pub(super) async fn change_history_id(context: &PlacementContext, term: Term) ->
     edit_restore(context, term, edit).await
 }
 
+/// Draws the secret for standbys if it is due. Before authentication is on, anyone could read it.
+async fn draw_standby_secret(context: &PlacementContext, term: Term) -> Result<(), String> {
+    let is_due = |state: &PlacementState| {
+        let is_allowed = state.cluster_version().allows(Gate::Since0_7);
+        is_allowed && state.users().is_enabled() && state.restore().standby_secret.is_empty()
+    };
+    if !context.replica.read(is_due) {
+        return Ok(());
+    }
+    let edit = |restore: &mut RestoreState, state: &PlacementState| {
+        if is_due(state) {
+            restore.standby_secret = format!("{:016x}{:016x}", world::random_u64(), world::random_u64());
+        }
+        None
+    };
+    edit_restore(context, term, edit).await
+}
+
 /// Applies a proxy's `change` to `stored`. Returns the new content of the checkpoint's metadata, if any.
 fn apply(stored: &mut RestoreState, state: &PlacementState, change: Change) -> Option<MetadataContent> {
     stored.fills += u64::from(matches!(change, Change::Begin(_) | Change::Clear(_)));
@@ -95,7 +113,9 @@ fn apply(stored: &mut RestoreState, state: &PlacementState, change: Change) -> O
         (Change::Begin(new), None) => stored.checkpoint = Some(new),
         (Change::Begin(new), Some(checkpoint)) if checkpoint::is_unbound(checkpoint) => *checkpoint = new,
         (Change::Advance(mut reported), Some(checkpoint)) if !checkpoint::is_unbound(checkpoint) => {
-            reported.metadata.take_if(|_| !state.cluster_version().allows(Gate::Since0_7));
+            if !state.cluster_version().allows(Gate::Since0_7) {
+                (reported.metadata, reported.secret_digest) = Default::default();
+            }
             return checkpoint::advance_with_metadata(checkpoint, reported);
         }
         (Change::SkipRevisions(source), Some(checkpoint)) => checkpoint::skip_revisions(checkpoint, &source),
@@ -133,8 +153,14 @@ impl BackupState for PlacementService {
             let edit = |holds: &mut _| backup_state::hold_for_destination(holds, request, floor, now_ms);
             edit_holds(&self.context, term, edit).await?;
         }
-        let history_id = self.context.replica.read(|state| backup_state::history_id(state, header.generation));
-        Ok(Response::new(DestinationHoldResponse { header: Some(header), history_id }))
+        if let Some(term) = term {
+            draw_standby_secret(&self.context, term).await.map_err(Status::unavailable)?;
+        }
+        let (history_id, standby_secret) = self
+            .context
+            .replica
+            .read(|state| (backup_state::history_id(state, header.generation), state.restore().standby_secret.clone()));
+        Ok(Response::new(DestinationHoldResponse { header: Some(header), history_id, standby_secret }))
     }
 
     async fn checkpoint_restore(

@@ -448,6 +448,7 @@ impl Placement for PlacementService {
             self.context.replica.propose_then(term, binding, Box::new(drop));
         }
         let (stores_version, has_lost_writes) = (beat.stores_version, beat.has_lost_writes);
+        let own_floor = beat.history_floor;
         self.on_store_heartbeat(term, beat, release, &mut answer);
         if has_lost_writes && answer.failed.is_empty() {
             let ended = super::admin::unsafe_recovery::on_lost_writes(&self.context, term).await;
@@ -469,7 +470,7 @@ impl Placement for PlacementService {
             answer.auth_version = state.users().version();
             answer.compacted = state.marks().boundary();
             answer.is_closed = state.is_closed();
-            let mut held = backup_state::held_revisions(state.holds(), floor, world::unix_ms());
+            let mut held = backup_state::held_revisions(state.holds(), floor, own_floor, world::unix_ms());
             held.interrupted.take_if(|_| is_short);
             answer.held = Some(held);
         });

@@ -41,10 +41,8 @@ impl ArchivalService {
 
     async fn ask_placement(&self, request: DestinationHoldRequest) -> Result<DestinationHoldResponse, Status> {
         let timeouts = timeouts();
-        match self.context.placement.hold_for_destination(request, timeouts.deadline).await {
-            Ok(response) => Ok(DestinationHoldResponse { header: None, ..response }),
-            Err(error) => Err(read_revision::placement_unavailable(error, timeouts)),
-        }
+        let asked = self.context.placement.hold_for_destination(request, timeouts.deadline).await;
+        asked.map_err(|error| read_revision::placement_unavailable(error, timeouts))
     }
 }
 
@@ -151,9 +149,18 @@ impl Archival for ArchivalService {
             leases.into_iter().map(|(id, ttl)| RestoredLease { id: id as i64, ttl, ..Default::default() }).collect();
         let auth_store = users(&self.context).await?;
         let (users, auth_revision) = (super::auth_changes::changes(&auth_store), auth_store.revision());
+        // After the users, so that a backup with authentication has it.
+        let standby_secret = self.ask_placement(DestinationHoldRequest::default()).await?.standby_secret;
         let settings = settings::read(&self.context, timeouts()).await?;
         audit::with(|record| self.pollers.log_only_first(record));
-        Ok(Response::new(RestorePart { leases, users, settings, auth_revision, ..RestorePart::default() }))
+        Ok(Response::new(RestorePart {
+            leases,
+            users,
+            settings,
+            auth_revision,
+            standby_secret,
+            ..RestorePart::default()
+        }))
     }
 
     async fn followed(&self, request: Request<FollowedRequest>) -> Result<Response<FollowedResponse>, Status> {
@@ -178,7 +185,8 @@ impl Archival for ArchivalService {
         if let Some(Change::Report(backup)) = &request.change {
             check_destination_name(&backup.place)?;
         }
-        self.ask_placement(request).await.map(Response::new)
+        let history_id = self.ask_placement(request).await?.history_id;
+        Ok(Response::new(DestinationHoldResponse { history_id, ..DestinationHoldResponse::default() }))
     }
 }
 

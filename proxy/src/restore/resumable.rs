@@ -21,7 +21,7 @@ use braid_proto::pb::{
     BeginRestoreRequest, BeginRestoreResponse, CheckpointRestoreRequest, CheckpointRestoreResponse,
     CompactRestoreRequest, FinishRestoreRequest, GetRestoreResponse, LeaseRange, LeaseSpan, ListRestoredRequest,
     ListRestoredResponse, LoadRestoreRequest, MetadataContent, ReadRestoredRequest, RestoreCheckpoint, RestoreDone,
-    RestoreEnd, RestoreProgress, RestoredLease, Standby, StandbyMetadata, StandbyReport,
+    RestoreEnd, RestorePart, RestoreProgress, RestoredLease, Standby, StandbyReport,
 };
 use braid_store_client::read_revision::{self, placement_unavailable};
 use tokio::time::sleep;
@@ -50,7 +50,9 @@ pub async fn begin(
     let stored = ask_placement(context, None).await?;
     let is_replaced = |last: &RestoreCheckpoint| is_unbound(last) && last.source != source;
     let checkpoint = if stored.is_unfinished && stored.checkpoint.as_ref().is_some_and(|last| !is_replaced(last)) {
-        usable(authorized(stored, &source, secret)?)?
+        // A restore finds its secret in the backup, which it reads only after this check.
+        let is_exempt = dry_run && !is_migration;
+        usable(if is_exempt { unfinished(stored, &source)? } else { authorized(stored, &source, secret)? })?
     } else if stored.checkpoint.is_some_and(|last| last.source == source && is_loaded(&last)) {
         return Err(Status::already_exists("braid: this backup was restored into this cluster already"));
     } else {
@@ -61,7 +63,8 @@ pub async fn begin(
             begun_revision,
             standby: standby.map(|Standby { source_cluster, .. }| Standby { source_cluster, ..Standby::default() }),
             is_migration,
-            secret_digest: secret.0.clone(),
+            // Gate::Since0_7: a server of 0.6.0 would ignore it.
+            secret_digest: Some(secret.0.clone()).filter(|_| has_risen(context)).unwrap_or_default(),
             ..RestoreCheckpoint::default()
         };
         if dry_run {
@@ -89,7 +92,7 @@ fn check_begin(context: &ProxyContext, secret: &SecretDigest, request: &BeginRes
     if request.is_migration && secret.0.is_empty() {
         return Err(Status::invalid_argument("braid: a migration needs a secret"));
     }
-    if !secret.0.is_empty() && !has_risen(context) {
+    if request.is_migration && !has_risen(context) {
         return Err(Status::failed_precondition(
             "braid: servers of the previous release would give this cluster's data to anyone: upgrade all of them, and run braid \
              admin upgrade finalize",
@@ -130,8 +133,17 @@ pub async fn load(
     secret: &SecretDigest,
     request: LoadRestoreRequest,
 ) -> Result<(), Status> {
-    bound(authorized(ask_placement(context, None).await?, &request.source, secret)?)?;
-    let checkpoint = advance(context, &request.source, request.progress.unwrap_or_default(), request.metadata).await?;
+    let stored = bound(authorized(ask_placement(context, None).await?, &request.source, secret)?)?;
+    let adds_data =
+        request.metadata.is_some() || request.part.as_ref().is_some_and(|part| *part != RestorePart::default());
+    let progress = request.progress.unwrap_or_default();
+    if adds_data || progress.revision > progress_of(&stored).revision {
+        secret.must_match(&stored)?;
+    }
+    let (source, metadata, secret_digest) = (request.source, request.metadata, secret.0.clone());
+    let reported =
+        RestoreCheckpoint { source, progress: Some(progress), metadata, secret_digest, ..RestoreCheckpoint::default() };
+    let checkpoint = report_progress(context, reported).await?;
     // The request is late, or from a second command.
     if is_loaded(&checkpoint) {
         return Ok(());
@@ -189,6 +201,7 @@ pub async fn list(
     request: ListRestoredRequest,
 ) -> Result<ListRestoredResponse, Status> {
     let checkpoint = authorized(ask_placement(context, None).await?, &request.source, secret)?;
+    secret.must_match(&checkpoint)?;
     raise_revision(context, &checkpoint, progress_of(&checkpoint).sent).await?;
     loaded_keys::page(context, request.start).await
 }
@@ -254,6 +267,7 @@ pub async fn finish(
     if !stored.is_unfinished && stored.checkpoint.as_ref().is_some_and(|last| last.source == source && is_loaded(last))
     {
         // Only the response was lost, and clients may be using the cluster.
+        drop_metadata(context).await;
         let revision = read_revision::take(&context.sequencer, timeouts()).await?.revision;
         let auth_store = crate::backup::users(context).await?;
         let (users, has_auth) = (auth_store.user_names().len() as u64, auth_store.is_enabled());
@@ -261,6 +275,10 @@ pub async fn finish(
         return Ok(RestoreDone { revision, leases, users, has_auth, ..RestoreDone::default() });
     }
     let checkpoint = bound(authorized(stored, &source, secret)?)?;
+    // Anyone may promote a standby with what it has, because it then opens with the source's users.
+    if last.stored_metadata.is_none() || done.revision > progress_of(&checkpoint).revision {
+        secret.must_match(&checkpoint)?;
+    }
     if let Some(digest) = &last.stored_metadata {
         // Also before the loading ends, which cannot be undone.
         must_have_metadata(&checkpoint, digest)?;
@@ -280,7 +298,7 @@ pub async fn finish(
     };
     if let Some(expected) = done.keys.filter(|_| !progress_of(&checkpoint).is_counted) {
         must_have_keys(context, expected).await?;
-        advance(context, &source, RestoreProgress { is_counted: true, ..done }, None).await?;
+        advance(context, &source, RestoreProgress { is_counted: true, ..done }).await?;
     }
     let mut leases_without_ttl = 0;
     if checkpoint.standby.is_some() || last.stored_metadata.is_some() || checkpoint.is_migration && last.unknown_ttl > 0
@@ -294,13 +312,17 @@ pub async fn finish(
     let users = changes().filter(|change| matches!(change, AuthChange::AddUser(_))).count() as u64;
     let has_auth = changes().any(|change| matches!(change, AuthChange::Enable(_)));
     let opened = restoring.open(revision).await?;
-    // In an open cluster, this change deletes the stored metadata.
-    if checkpoint.metadata.is_some()
-        && let Err(why) = ask_placement(context, Some(Change::Advance(RestoreCheckpoint::default()))).await
-    {
-        tracing::warn!(why = why.message(), "placement keeps its copy of the source's leases and users");
+    if checkpoint.metadata.is_some() {
+        drop_metadata(context).await;
     }
     Ok(RestoreDone { leases_without_ttl, users, has_auth, ..opened })
+}
+
+/// Has placement delete the stored metadata of a restore that is complete. In an open cluster, any report of progress does that.
+async fn drop_metadata(context: &ProxyContext) {
+    if let Err(why) = ask_placement(context, Some(Change::Advance(RestoreCheckpoint::default()))).await {
+        tracing::warn!(why = why.message(), "placement keeps its copy of the source's leases and users");
+    }
 }
 
 fn must_have_metadata(checkpoint: &RestoreCheckpoint, digest: &[u8]) -> Result<(), Status> {
@@ -328,8 +350,7 @@ async fn end_loading(
 ) -> Result<RestoreCheckpoint, Status> {
     if !is_loaded(&checkpoint) {
         abort_if_written(context, &checkpoint).await?;
-        checkpoint =
-            advance(context, &checkpoint.source, RestoreProgress { is_loaded: true, ..done.clone() }, None).await?;
+        checkpoint = advance(context, &checkpoint.source, RestoreProgress { is_loaded: true, ..done.clone() }).await?;
     }
     let stored = progress_of(&checkpoint);
     if checkpoint.keys_differ {
@@ -407,15 +428,15 @@ fn is_loaded(checkpoint: &RestoreCheckpoint) -> bool {
     checkpoint.progress.as_ref().is_some_and(|progress| progress.is_loaded)
 }
 
-async fn advance(
-    context: &ProxyContext,
-    source: &str,
-    progress: RestoreProgress,
-    metadata: Option<StandbyMetadata>,
-) -> Result<RestoreCheckpoint, Status> {
-    let (recoveries, progress) = (progress.recoveries, Some(progress));
-    let reported = RestoreCheckpoint { source: source.to_owned(), progress, metadata, ..RestoreCheckpoint::default() };
-    let checkpoint = usable(unfinished(ask_placement(context, Some(Change::Advance(reported))).await?, source)?)?;
+async fn advance(context: &ProxyContext, source: &str, progress: RestoreProgress) -> Result<RestoreCheckpoint, Status> {
+    let reported =
+        RestoreCheckpoint { source: source.to_owned(), progress: Some(progress), ..RestoreCheckpoint::default() };
+    report_progress(context, reported).await
+}
+
+async fn report_progress(context: &ProxyContext, reported: RestoreCheckpoint) -> Result<RestoreCheckpoint, Status> {
+    let (source, recoveries) = (reported.source.clone(), progress_of(&reported).recoveries);
+    let checkpoint = usable(unfinished(ask_placement(context, Some(Change::Advance(reported))).await?, &source)?)?;
     if progress_of(&checkpoint).recoveries != recoveries {
         return Err(Status::aborted(
             "braid: regions were recovered during the restore, so its keys have to be loaded again: run braid restore again",
@@ -455,13 +476,13 @@ fn bound(checkpoint: RestoreCheckpoint) -> Result<RestoreCheckpoint, Status> {
     Ok(checkpoint)
 }
 
-/// Like [`unfinished`], for a caller with `secret`.
+/// Like [`unfinished`], for a caller with `secret`. The secret of a standby is in its backups, so only calls that need those check it.
 fn authorized(
     stored: CheckpointRestoreResponse,
     source: &str,
     secret: &SecretDigest,
 ) -> Result<RestoreCheckpoint, Status> {
-    if let Some(checkpoint) = stored.checkpoint.as_ref().filter(|_| stored.is_unfinished) {
+    if let Some(checkpoint) = stored.checkpoint.as_ref().filter(|last| stored.is_unfinished && last.standby.is_none()) {
         secret.must_match(checkpoint)?;
     }
     unfinished(stored, source)

@@ -30,16 +30,23 @@ impl SecretDigest {
         if checkpoint.secret_digest.is_empty() || checkpoint.secret_digest == self.0 {
             return Ok(());
         }
+        // Its commands would take PERMISSION_DENIED for a sign of the promotion.
+        if checkpoint.standby.is_some() {
+            return Err(Status::failed_precondition(
+                "braid: the backup lacks the secret of this standby's source: upgrade its backup jobs and braid restore to 0.7.0 or \
+                 later, or promote the standby with --offline",
+            ));
+        }
         Err(Status::permission_denied(
-            "braid: another command fills this cluster: use the state directory of that migration, or start again with empty data \
+            "braid: another command fills this cluster: continue it with the same backup or state directory, or start again with empty data \
              directories",
         ))
     }
 
-    /// The same, but a restore without a secret fails too.
+    /// The same, but anything other than a migration fails too.
     pub fn must_protect(&self, checkpoint: &RestoreCheckpoint) -> Result<(), Status> {
-        if checkpoint.secret_digest.is_empty() {
-            return Err(Status::permission_denied("braid: only a restore that was begun with a secret can be read"));
+        if !checkpoint.is_migration {
+            return Err(Status::permission_denied("braid: only a migration can read what it has loaded"));
         }
         self.must_match(checkpoint)
     }

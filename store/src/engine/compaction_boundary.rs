@@ -148,7 +148,8 @@ impl CompactionBoundary {
     /// The highest floor up to `to` at which no backup loses anything that it needs.
     pub fn up_to_held(&self, to: i64, now: Instant) -> i64 {
         let mut held = self.held.lock();
-        held.retain(|(_, until)| *until > now);
+        // A backup below the floor has lost what it needs already.
+        held.retain(|(revision, until)| *until > now && *revision >= self.floor() - 1);
         held.iter().map(|(revision, _)| *revision).fold(to, i64::min)
     }
 

@@ -1,11 +1,16 @@
 //! A cluster that is being restored serves no clients, and opens only with the backup's keys and users.
 
+use std::path::Path;
 use std::time::Duration;
 
+use braid_loadtest::process::ChildProcess;
 use braid_placement_client::PlacementClient;
 use braid_proto::admin::RESTORE_SECRET;
+use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
-use braid_proto::etcd::etcdserverpb::{AuthRoleAddRequest, AuthUserAddRequest, RangeRequest};
+use braid_proto::etcd::etcdserverpb::{
+    AuthRoleAddRequest, AuthStatusRequest, AuthUserAddRequest, AuthenticateRequest, RangeRequest,
+};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::restoration_client::RestorationClient;
@@ -21,7 +26,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use crate::api::etcdctl::Etcdctl;
-use crate::harness::{TestCluster, WAIT_TIMEOUT, http_get, wait_for};
+use crate::backups::point_in_time::{command, says};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, http_get, spec, texts, wait_for};
 
 /// Waits until a server that was restarted answers `etcdctl endpoint health`, which works during a restore.
 pub fn wait_until_probed(server: &Etcdctl) {
@@ -176,7 +182,8 @@ async fn standby_is_promoted_from_what_it_has_stored_after_a_restart() {
     let server = Etcdctl::of(&cluster);
     assert_eq!(server.lines(&["user", "list"]), ["ann"]);
     assert!(server.lines(&["lease", "timetolive", "7", "--keys"])[0].contains("[lock]"));
-    assert!(server.json(&["auth", "status"])["authRevision"].as_u64() > Some(1 << 45), "older tokens are void");
+    let status = AuthClient::connect(url).await.expect("a connection").auth_status(AuthStatusRequest {}).await;
+    assert!(status.expect("anyone may ask").into_inner().auth_revision > 1 << 45, "older tokens are void");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -230,4 +237,60 @@ fn closed_cluster_serves_no_read_that_has_waited_through_a_restart() {
     }
     let status = runtime.block_on(waiting).expect("it ends").expect_err("the cluster is closed");
     assert_eq!(status.code(), Code::Unavailable, "{status}");
+}
+
+#[test]
+fn stranger_cannot_list_or_open_the_standby_of_a_cluster_with_users() {
+    let [primary, standby] = [(); 2].map(|()| TestCluster::dev(&["--bcrypt-cost", "4"]));
+    let (server, dest, url) = (Etcdctl::of(&primary), primary.path("backups"), standby.endpoints[0].clone());
+    server.put("key", "secret");
+    for words in ["user add root:old", "user grant-role root root", "auth enable"] {
+        server.lines(&words.split(' ').collect::<Vec<_>>());
+    }
+    // Each follower is a new process, and the second one never sees the first password.
+    for (password, next) in [("old", "new"), ("new", "newer")] {
+        let user = format!("--user=root:{password}");
+        let revision = server.json(&[&user, "put", "key", password])["header"]["revision"].clone();
+        says(&mut command(&["backup", "create", &dest, &user, "--endpoints", &primary.endpoints[0]]));
+        let follow = texts(&["restore", &dest, "--follow", "--endpoints", &url]);
+        let mut follow = ChildProcess::start(spec(Path::new(&standby.path("")), "follow", follow)).expect("it starts");
+        wait_for("the standby to catch up", || {
+            let health = standby.admin_output(&["health"]).stdout;
+            String::from_utf8_lossy(&health).contains(&format!("has revision {revision},")).then_some(())
+        });
+        follow.kill().expect("it can be killed");
+        server.lines_with(&[&user, "user", "passwd", "root", "--interactive=false"], next);
+    }
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+        let mut restore = RestorationClient::connect(url.clone()).await.expect("a connection");
+        let last = restore.get_restore(GetRestoreRequest {}).await.expect("it is known").into_inner();
+        let braid_proto::pb::RestoreCheckpoint { source, progress, .. } = last.checkpoint.expect("a standby");
+        let part = Some(RestorePart { end: Some(RestoreEnd::default()), ..RestorePart::default() });
+        let finish = FinishRestoreRequest { source: source.clone(), part, progress, ..Default::default() };
+        let rejected = [
+            restore.list_restored(ListRestoredRequest { source: source.clone(), ..Default::default() }).await.err(),
+            restore.load_restore(LoadRestoreRequest { source, ..load_lock() }).await.err(),
+            restore.finish_restore(futures::stream::iter([finish])).await.err(),
+        ];
+        for status in rejected {
+            assert!(status.as_ref().is_some_and(|it| it.message().contains("lacks the secret")), "{status:?}");
+        }
+    });
+    says(&mut command(&["restore", &dest, "--offline", "--endpoints", &url]));
+    assert_eq!(Etcdctl::of(&standby).lines(&["--user=root:new", "get", "key", "--print-value-only"]), ["new"]);
+}
+
+#[test]
+fn restore_of_a_backup_with_users_is_protected_by_a_secret() {
+    let cluster = TestCluster::dev(&[]);
+    let url = &cluster.endpoints[0];
+    says(&mut command(&["restore", "proxy/tests/fixtures/etcd-3.7.1.snapshot", "--endpoints", url]));
+    let last = tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+        let login = AuthenticateRequest { name: "root".to_owned(), password: "secret".to_owned() };
+        let token = AuthClient::connect(url.clone()).await.expect("a connection").authenticate(login).await;
+        let mut request = Request::new(GetRestoreRequest {});
+        request.metadata_mut().insert("token", token.expect("root exists").into_inner().token.parse().expect("ASCII"));
+        RestorationClient::connect(url.clone()).await.expect("a connection").get_restore(request).await
+    });
+    assert_eq!(last.expect("root may ask").into_inner().checkpoint.map(|it| it.secret_digest.len()), Some(32));
 }

@@ -440,14 +440,16 @@ fn a_backup_goes_on_where_it_was_broken_off_and_a_prefix_comes_back_into_a_clust
     wait_for("the metric to say so", || http_get(&pages, "/metrics").ok()?.1.contains(&newest).then_some(()));
     assert!(stop(&mut follow).success() && ends(&dest).len() <= before + 2, "{:?}", ends(&dest));
     says(&mut command(&["backup", "verify", "--level", "hash", &dest]));
-    // The cluster misses one that stays behind, and none that was stopped: its last word is newer than this one.
+    // The cluster misses every backup that stays behind, also one that was stopped, until it is forgotten.
     for place in [&dest[..], "elsewhere"] {
         tell_that_it_is_behind(&url, place);
     }
     let health = || String::from_utf8(cluster.admin_output(&["health"]).stdout).expect("text");
     wait_for("health to miss the other backup", || {
-        health().contains("the backup in \"elsewhere\" is 10 minutes behind").then_some(())
+        health().contains("the backup in \"elsewhere\" is 10 min behind").then_some(())
     });
+    assert!(health().contains(&format!("the backup in {dest:?} is 10 min behind")), "{}", health());
+    says(&mut command(&["backup", "forget", &dest, "--endpoints", &url]));
     assert!(!health().contains(&dest), "{}", health());
 
     // Nothing comes after the oldest one that is kept but what needs it.

@@ -117,7 +117,10 @@ fn backup_state(state: &mut PlacementState, set: &mut SetScheduling) -> Result<V
     if state.version == ClusterVersion::INITIAL {
         state.old_backup_names = names;
     }
-    Ok(vec![Op::SetHolds(HistoryHolds { holds }), Op::SetRestore(RestoreState { checkpoint: restore, fills })])
+    Ok(vec![
+        Op::SetHolds(HistoryHolds { holds }),
+        Op::SetRestore(RestoreState { checkpoint: restore, fills, ..RestoreState::default() }),
+    ])
 }
 
 fn upgrade(state: &PlacementState, set: &mut SetScheduling) -> Result<Option<Op>, OldFormError> {

@@ -97,7 +97,7 @@ fn check_typed(state: &PlacementState) {
     assert_eq!(Vec::from_iter(state.scheduling().settings.keys()), ["replicas"]);
     assert_eq!(*state.quotas(), BTreeMap::from([(b"/shop/\xff".to_vec().into(), 8 << 20)]));
     assert_eq!(state.holds(), [HistoryHold { revision: 5, renewed_ms: 7, destination: None }]);
-    assert_eq!(*state.restore(), RestoreState { checkpoint: Some(checkpoint()), fills: 2 });
+    assert_eq!(*state.restore(), RestoreState { checkpoint: Some(checkpoint()), fills: 2, ..Default::default() });
     let (by, stores) = ("drain".to_owned(), [1, 2, 4].map(StoreId).into());
     let notes = [
         HandoverNote::Spreading,
@@ -351,7 +351,11 @@ fn random_op(rng: &mut TestRng, state: &PlacementState) -> Op {
             });
             Op::SetHolds(HistoryHolds { holds: holds.collect() })
         }
-        5 => Op::SetRestore(RestoreState { checkpoint: rng.one_in(2).then(checkpoint), fills: rng.below(3) }),
+        5 => Op::SetRestore(RestoreState {
+            checkpoint: rng.one_in(2).then(checkpoint),
+            fills: rng.below(3),
+            ..Default::default()
+        }),
         6 => {
             let removed = state.notes().iter().filter(|_| rng.one_in(2)).map(HandoverNote::to_stored).collect();
             Op::ChangeNotes(ChangeNotes { added: (0..rng.roll(3)).map(|_| random_note(rng)).collect(), removed })

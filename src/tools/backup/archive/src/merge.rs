@@ -34,6 +34,9 @@ fn join(others: &mut RestorePart, more: RestorePart) {
     others.users.extend(more.users);
     others.settings.extend(more.settings);
     others.steps.extend(more.steps);
+    if others.standby_secret.is_empty() {
+        others.standby_secret = more.standby_secret;
+    }
     others.auth_revision = others.auth_revision.max(more.auth_revision);
 }
 

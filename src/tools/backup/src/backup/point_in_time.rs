@@ -37,6 +37,8 @@ pub struct RestoredMetadata {
     doubt: Option<String>,
     /// The highest auth revision in the backups around the moment; 0 if they are from before 0.7.0.
     pub auth_revision: u64,
+    /// See [`RestorePart::standby_secret`].
+    pub standby_secret: String,
     /// Leases that are restored even without keys.
     leases: BTreeSet<i64>,
     /// The TTLs of those, and of others around the moment.
@@ -185,6 +187,8 @@ impl RestoredMetadata {
         // Within one second, `last` counts, because `create` compares the cluster with that.
         all.sort_by_key(|sample| (sample.moment.order(), sample.backup == last));
         let mut others = choose(&all, revision, time).context("the backup was deleted while it was being read")?;
+        let mut secrets = files.iter().map(|(_, _, file)| &file.standby_secret);
+        others.standby_secret = secrets.find(|secret| !secret.is_empty()).cloned().unwrap_or_default();
         others.auth_revision = files.iter().map(|(_, _, file)| file.auth_revision).max().unwrap_or_default();
         sabotage!(ShortLeases, {
             let left = all.last().map(MetadataSample::leases).unwrap_or_default();

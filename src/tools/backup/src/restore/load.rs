@@ -12,8 +12,10 @@ use anyhow::Result;
 use braid_archive::order::key_of;
 use braid_command::client::{CommandClient, EndpointSession, reason};
 use braid_command::progress;
+use braid_proto::admin::RESTORE_SECRET;
 use braid_proto::error;
 use braid_proto::pb::restoration_client::RestorationClient;
+use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{
     BeginRestoreRequest, BeginRestoreResponse, CompactRestoreRequest, FinishRestoreRequest, GetRestoreRequest,
     GetRestoreResponse, LoadRestoreRequest, MetadataContent, RestoreDone, RestoreEnd, RestorePart, RestoreProgress,
@@ -26,8 +28,9 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 use super::lease_spans::LeaseSpans;
 use super::scan::BackupScan;
@@ -56,6 +59,8 @@ pub struct RestoreTarget {
     pub source: String,
     /// False if history is compacted on the way, and at the end.
     keeps_history: bool,
+    /// See [`Self::use_secret`].
+    secret: RefCell<Option<AsciiMetadataValue>>,
     /// That of the progress which this command continues: see [`RestoreProgress::recoveries`].
     pub recoveries: Cell<u32>,
     /// What was loaded since the last compaction.
@@ -100,15 +105,43 @@ pub async fn last_restore(client: &CommandClient) -> Result<GetRestoreResponse> 
 
 impl RestoreTarget {
     pub fn new(client: Arc<CommandClient>, source: String, keeps_history: bool) -> Self {
-        let (recoveries, uncompacted_bytes, needs_history) = Default::default();
-        Self { client, source, keeps_history, recoveries, uncompacted_bytes, needs_history }
+        let (secret, recoveries, uncompacted_bytes, needs_history) = Default::default();
+        Self { client, source, keeps_history, secret, recoveries, uncompacted_bytes, needs_history }
+    }
+
+    /// Sends `secret` with all further calls, unless it is empty. The cluster then keeps callers without it from listing its keys, and from
+    /// opening it with other users.
+    pub fn use_secret(&self, secret: &str) {
+        if let Some(secret) = secret.parse().ok().filter(|_| !secret.is_empty()) {
+            self.secret.replace(Some(secret));
+        }
+    }
+
+    /// If the backup's `users` have authentication enabled, uses the salted hash of root's password as the secret. Every kind of backup has
+    /// it, and a resumed restore finds it again. Call this before the restore begins.
+    pub fn protect(&self, users: &UsersAndSettings) {
+        let changes = || users.users.iter().filter_map(|change| change.change.as_ref());
+        let has_auth = changes().any(|change| matches!(change, Change::Enable(_)));
+        let hash = changes().find_map(|change| match change {
+            Change::AddUser(user) if has_auth && user.name == "root" => Some(user.hashed_password.as_str()),
+            _ => None,
+        });
+        self.use_secret(hash.unwrap_or_default());
+    }
+
+    pub fn request<T>(&self, session: &EndpointSession, message: T) -> Request<T> {
+        let mut request = session.request(message);
+        if let Some(secret) = &*self.secret.borrow() {
+            request.metadata_mut().insert(RESTORE_SECRET, secret.clone());
+        }
+        request
     }
 
     /// `None` if this restore was completed before.
     pub async fn begin(&self, dry_run: bool, standby: Option<Standby>) -> Result<Option<BeginRestoreResponse>> {
         let request = BeginRestoreRequest { source: self.source.clone(), dry_run, standby, is_migration: false };
         let begun = self.client.call_with_retry(async |session| {
-            let begun = service(&session).begin_restore(session.request(request.clone())).await;
+            let begun = service(&session).begin_restore(self.request(&session, request.clone())).await;
             unless(begun, |status| status.code() == Code::AlreadyExists)
         });
         Ok(begun.await?.ok())
@@ -238,7 +271,7 @@ impl RestoreTarget {
         loop {
             let may_wait = has_history && full_since.is_none_or(|since| since.elapsed() < RETRY_TIMEOUT);
             let load = async |session: EndpointSession| {
-                let loaded = service(&session).load_restore(session.request(request.clone())).await;
+                let loaded = service(&session).load_restore(self.request(&session, request.clone())).await;
                 unless(loaded, |status| may_wait && status.message() == error::NO_SPACE.message)
             };
             if self.retry(turn, load).await?.is_ok() {
@@ -256,8 +289,9 @@ impl RestoreTarget {
     /// Discards the history before the checkpoint.
     pub async fn compact(&self) -> Result<()> {
         let request = CompactRestoreRequest { source: self.source.clone(), revision: 0 };
-        let compact =
-            async |session: EndpointSession| service(&session).compact_restore(session.request(request.clone())).await;
+        let compact = async |session: EndpointSession| {
+            service(&session).compact_restore(self.request(&session, request.clone())).await
+        };
         self.retry(&mut 1, compact).await?;
         self.uncompacted_bytes.set(0);
         Ok(())
@@ -283,7 +317,8 @@ impl RestoreTarget {
         let progress = Some(RestoreProgress { recoveries: self.recoveries.get(), ..loaded.clone() });
         requests.push(FinishRestoreRequest { progress, stored_metadata, unknown_ttl: UNKNOWN_TTL, ..request(part) });
         let finish = async |session: EndpointSession| {
-            let finished = service(&session).finish_restore(session.request(stream::iter(requests.clone()))).await;
+            let finished =
+                service(&session).finish_restore(self.request(&session, stream::iter(requests.clone()))).await;
             unless(finished, |status| matches!(status.code(), Code::DataLoss | Code::OutOfRange))
         };
         self.retry(&mut 1, finish).await

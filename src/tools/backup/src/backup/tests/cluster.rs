@@ -328,7 +328,7 @@ impl Archival for Cluster {
             held.destination_hold = revision.zip(until.max(held.destination_hold.map(|(_, until)| until)));
             held.is_hold_lasting = is_lasting;
         }
-        Ok(Response::new(DestinationHoldResponse { header: None, history_id: held.recoveries.to_string() }))
+        Ok(Response::new(DestinationHoldResponse { history_id: held.recoveries.to_string(), ..Default::default() }))
     }
 }
 

@@ -33,7 +33,10 @@ impl Round<'_> {
     ) -> Result<Option<RestoredMetadata>> {
         match metadata::of(&self.source.destination, name, manifest).await? {
             None => bail!(self.replaced(name)),
-            Some(Ok(file)) => RestoredMetadata::within((name, manifest.clone(), file), revision).map(Some),
+            Some(Ok(file)) => {
+                self.target.use_secret(&file.standby_secret);
+                RestoredMetadata::within((name, manifest.clone(), file), revision).map(Some)
+            }
             Some(Err(why)) => {
                 self.broken.insert(name, format!("its file of leases and users cannot be read: {why}"));
                 Ok(None)

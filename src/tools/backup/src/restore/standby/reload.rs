@@ -133,7 +133,7 @@ impl LoadedKeys<'_> {
         {
             let request = ListRestoredRequest { source: self.target.source.clone(), start };
             let list = async |session: EndpointSession| {
-                service(&session).list_restored(session.request(request.clone())).await
+                service(&session).list_restored(self.target.request(&session, request.clone())).await
             };
             let page = self.target.retry(&mut 1, list).await?.into_inner();
             (self.page, self.next) = (page.kvs.into(), Some(page.next).filter(|next| !next.is_empty()));
