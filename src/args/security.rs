@@ -145,7 +145,7 @@ pub struct PeerTlsArgs {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub peer_tls_optional: bool,
 
-    /// File with the output of `braid admin credential`, which proxies and new stores need if authentication is enabled and peers have no certificates
+    /// File with the output of `braid admin credential`. With authentication, proxies, new stores and commands need it or a certificate at peer ports
     #[arg(long, value_name = "FILE")]
     pub peer_credential_file: Option<PathBuf>,
 }

@@ -69,7 +69,7 @@ pub struct AdminConnectArgs {
     #[arg(long, value_name = "PASSWORD", global = true, hide_env_values = true)]
     pub password: Option<String>,
 
-    /// File with the cluster's credential, for --endpoints that are peer ports; each data directory has it as peer-credential
+    /// File with the output of `braid admin credential`. With authentication, proxies, new stores and commands need it or a certificate at peer ports
     #[arg(long, value_name = "FILE", global = true)]
     pub peer_credential_file: Option<PathBuf>,
 }
