@@ -144,7 +144,6 @@ impl HeartbeatWorker {
         let (mut kind, mut early) = (HeartbeatKind::Full, None::<Instant>);
         // The sequencer may tell the compacted revision long before a heartbeat succeeds, and only that tells the holds.
         self.compaction.set_held(HeldRevisions { active: None, interrupted: Some(0) });
-        self.context.lease_expiry.set(LeaseExpiry::Unknown);
         loop {
             tokio::select! {
                 biased;

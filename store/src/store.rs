@@ -13,6 +13,7 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{Domain, InsightStep, Reporter, StoreVitals};
 use braid_proto::service::RegionService;
 use braid_store_client::RegionClient;
+use braid_store_core::pipeline::LeaseExpiry;
 use braid_world::clocks::MonotonicTime;
 use braid_world::usage::UsageSampler;
 use thiserror::Error;
@@ -148,6 +149,7 @@ impl Store {
         publisher.attach_regions(&regions);
         let machine = Arc::new(KvStateMachine::new(Arc::clone(&regions), engine));
         let host_config = host_config(&config);
+        context.lease_expiry.set(LeaseExpiry::Unknown);
         let noted = crate::recovery::lost_writes::note(&config.dir);
         let has_lost_writes = noted.map_err(|error| braid_host::OpenError::Io { path: config.dir.clone(), error })?;
         context.has_lost_writes.store(has_lost_writes, std::sync::atomic::Ordering::Release);
@@ -275,6 +277,11 @@ impl Store {
     /// The events of its regions, for a caller in the same process that gives its orders one by one. A proxy uses [`Self::local`].
     pub fn watch(&self) -> FeedHandle {
         self.publisher.connect()
+    }
+
+    /// Lets leases expire before placement has said that the cluster is open. For tests of stores without placement.
+    pub fn assume_open(&self) {
+        self.regions.context().lease_expiry.set(LeaseExpiry::Running);
     }
 
     /// Receives its raft messages.

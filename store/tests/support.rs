@@ -8,7 +8,7 @@ use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConf
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{CreateRegionsRequest, Domain, NumberRequest, NumberResponse, Region};
-use braid_proto::service::InProcessSequencer;
+use braid_proto::service::{BoxFuture, InProcessSequencer};
 use braid_store::{SpaceLimits, Store, StoreConfig};
 use braid_store_client::RegionClient;
 use braid_world::world;
@@ -26,7 +26,13 @@ pub const UNLIMITED: SpaceLimits = SpaceLimits { quota_bytes: 0, free_bytes_min:
 struct Counter(AtomicI64);
 
 impl InProcessSequencer for Counter {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
+    fn assign_revisions(&self, request: &NumberRequest) -> BoxFuture<NumberResponse> {
+        Box::pin(std::future::ready(self.respond(request)))
+    }
+}
+
+impl Counter {
+    fn respond(&self, request: &NumberRequest) -> NumberResponse {
         let base = self.0.fetch_add(i64::from(request.count), Ordering::SeqCst);
         NumberResponse { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
     }
@@ -58,6 +64,7 @@ impl SharedTestEnv {
         let config = config(id, dir, self.space);
         let store = Store::open(config, placement, numbers, Arc::clone(&way), Arc::new(transport), addresses).await;
         let store = store.expect("a store");
+        store.assume_open();
         self.registry.register(Domain::Store, id, store.inbound());
         (store, way)
     }

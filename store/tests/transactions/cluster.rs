@@ -131,7 +131,7 @@ impl Cluster {
         let opened = Store::open(config, placement, Arc::clone(&numbers), Arc::clone(&way), transport, addresses).await;
         // Its own regions are also called over a connection that can be cut.
         way.add_local(StoreId(id), Arc::new(Link { from: id, to: id, faults }));
-        match opened {
+        match opened.inspect(Store::assume_open) {
             Ok(store) => Ok(Open { store, numbers, way }),
             Err(why) => {
                 numbers.stop();
