@@ -1,7 +1,7 @@
 //! Compaction: the cluster has one boundary, and placement decides it.
 //!
 //! ```text
-//!  compact(r) ─► check: r > compacted, r <= the sequencer's counter under its lease ─► commit ─► marks
+//!  compact(r) ─► check: r > compacted, r <= the sequencer's confirmed counter ─► commit ─► marks
 //!                                                                                                  │
 //!         from its response on, every answer of the sequencer contains the boundary (rule C3) ◄────┘
 //!  await_dropped(r) ─► heartbeats tell the stores ─► every live store has processed all of its history
@@ -59,10 +59,11 @@ pub async fn compact(
     term: Term,
     revision: Revision,
 ) -> Result<Revision, CompactionFailure> {
-    let bound = context.sequencer.read_revision();
+    let bound = context.sequencer.read_revision().await;
     let newest = match bound.refusal {
         None => Revision(bound.base),
         Some(Refusal::NotLeader(_)) => return Err(CompactionFailure::NotLeader),
+        Some(Refusal::OutdatedAuth(_)) => unreachable!("the request has no version of users"),
         Some(Refusal::Busy(why) | Refusal::Behind(why) | Refusal::Stale(why)) => {
             return Err(CompactionFailure::NotYet(why));
         }

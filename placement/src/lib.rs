@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  pure                                                shell
-//!  sequencer        revisions, windows, handover  ◄──  local_sequencer  lease, windows through raft, InProcessSequencer
+//!  sequencer        revisions, windows, handover  ◄──  local_sequencer  confirmation, windows through raft, InProcessSequencer
 //!  state            what all members agree on     ◄──  state_machine    the host's state machine: propose and get the result
 //!  bootstrap        the first regions             ◄──  init_cluster     what the leader does in a new cluster
 //!  planner          where regions are and         ◄──  dispatch         passes reports to it, and sends its orders
@@ -22,6 +22,7 @@
 //!  unsafe_recovery  from which replicas to continue after a quorum is lost for good
 //!                                                      upgrade          the release of each process; raises the cluster version
 //!                                                      users            changes of users and roles, and which proxies have them
+//!                                                      peer_credential  gets the credential of peer ports to proxies in time
 //!                                                      placement        one member: open, follow changes of its raft role, stop
 //! ```
 //!
@@ -49,6 +50,7 @@ mod last_hour;
 pub mod liveness;
 mod local_sequencer;
 mod membership;
+mod peer_credential;
 mod placement;
 mod planning_thread;
 mod proxies;
@@ -66,6 +68,7 @@ mod unsafe_recovery;
 mod upgrade;
 mod users;
 
+pub use braid_auth::AuthStore;
 pub use braid_planner::REPLICAS_MAX;
 pub use check_schedule::CheckSchedule;
 pub use compaction::AutoCompaction;

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use braid_common::generation::Generation;
 use braid_host::PeerHandle;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, PeerId, Revision, Term};
 use braid_proto::pb::number_response::Refusal;
 use braid_proto::pb::placement_command::Op;
@@ -187,7 +188,7 @@ impl LocalSequencer {
         deadline: Instant,
     ) -> Result<(), String> {
         if let Some(closed) = closed {
-            timeout(RECORD_TIMEOUT, self.record(closed))
+            timeout(plus_round_trips(RECORD_TIMEOUT), self.record(closed))
                 .await
                 .map_err(|_| "the placement group did not commit the last revision in time")?;
         }

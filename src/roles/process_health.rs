@@ -18,6 +18,7 @@ use axum::http::{Request, StatusCode};
 use axum::response::IntoResponse;
 use axum::routing::{MethodRouter, get};
 use braid_common::pool::PoolPeer;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::StoreId;
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::number_response::Refusal;
@@ -77,7 +78,7 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
     // An idle group does not notice that its leader has gone.
     let mut sequencer = SequencerClient::new(PoolPeer::at(&leader).link());
     let asked = rejection(sequencer.number(query_sequencer(cluster_id)));
-    match tokio::time::timeout(LEADER_TIMEOUT, asked).await {
+    match tokio::time::timeout(plus_round_trips(LEADER_TIMEOUT), asked).await {
         Ok(Ok(None)) => Ok(()),
         _ => Err(format!("the placement leader at {leader} is unreachable")),
     }

@@ -58,7 +58,7 @@ pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, rev
         let cluster = Arc::clone(&region.context().cluster);
         drop(region);
         let region_call = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
-        let response = cluster.call(region_call, Timeouts::within(DELIVER_TIMEOUT)).await;
+        let response = cluster.call(region_call, Timeouts::within(plus_round_trips(DELIVER_TIMEOUT))).await;
         let Some(region) = record.upgrade() else { return };
         if region.with_pipeline(|pipeline, _| pipeline.leading()) != Some(term) {
             return;

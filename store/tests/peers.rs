@@ -306,9 +306,6 @@ async fn a_region_of_leases_is_split_between_two_of_them() {
 async fn draining_store_gives_up_leadership_and_does_not_get_it_back() {
     let cluster = Cluster::start().await;
     let (first, old) = (cluster.put("key", "1").await, cluster.leader().await);
-    while cluster.store(old).leases()().is_empty() {
-        sleep(POLL_INTERVAL).await;
-    }
     cluster.store(old).drain(None).await;
     let new = cluster.leader().await;
     assert_ne!(new, old);

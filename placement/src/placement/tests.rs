@@ -23,6 +23,7 @@ mod addresses;
 mod compaction;
 mod comparison;
 mod concurrent_changes;
+mod growth;
 mod grpc;
 mod health_findings;
 mod init_cluster;
@@ -88,6 +89,7 @@ impl Group {
             added: false,
             replicas: 3,
             replicas_max: 3,
+            has_replicas_flag: false,
             has_peer_tls: false,
             split_keys: vec![Bytes::from_static(b"\x20g"), Bytes::from_static(b"\x20p")],
             first_version: ClusterVersion::CURRENT,
@@ -147,13 +149,13 @@ impl Group {
         Arc::new(FakeMemberRpc { net: Arc::clone(&self.net), from })
     }
 
-    /// The member that leads, has its lease, and has a serving sequencer.
+    /// The member that leads, has a quorum, and has a serving sequencer.
     async fn leader(&self) -> &PlacementDriver {
         let serves = |member: &&PlacementDriver| member.leads() && member.context.sequencer.status().serving;
         eventually("a leader", async || self.members.values().find(serves)).await
     }
 
-    /// The leader's response. A member that has just lost its lease rejects; then the request is repeated.
+    /// The leader's response. A member that has just lost its quorum rejects; then the request is repeated.
     async fn ask<T>(&self, call: impl AsyncFn(&PlacementDriver) -> (Option<PlacementHeader>, T)) -> T {
         let answered = async || {
             let (header, answer) = call(self.leader().await).await;

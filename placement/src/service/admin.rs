@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::insight;
 use crate::context::{CommitError, PlacementContext};
+use crate::membership::growth::{self, GrowthObstacle};
 use crate::upgrade;
 
 pub mod audit;
@@ -27,6 +28,7 @@ mod regions;
 mod schedulers;
 mod stores;
 mod texts;
+mod tolerance;
 mod unresponsive;
 pub mod unsafe_recovery;
 
@@ -66,7 +68,7 @@ async fn health_at(context: &PlacementContext, leader: &MemberState) -> Option<H
 /// Responds with the leader's result. Another member only returns the leader's address.
 macro_rules! answer {
     ($self:ident, $response:ident, |$context:ident, $term:ident, $answer:ident| $do:expr) => {{
-        let (header, term) = $self.context.header();
+        let (header, term) = $self.context.confirmed_header().await;
         let mut $answer = $response { header: Some(header), ..Default::default() };
         if let Some($term) = term {
             let $context = &*$self.context;
@@ -91,7 +93,11 @@ macro_rules! recent {
 #[tonic::async_trait]
 impl Admin for AdminService {
     async fn store_list(&self, _: Request<StoreListRequest>) -> Result<Response<StoreListResponse>, Status> {
-        answer!(self, StoreListResponse, |context, term, answer| answer.stores = stores::list(context, term))
+        answer!(self, StoreListResponse, |context, term, answer| {
+            answer.stores = stores::list(context, term);
+            let members = members::last_known(context, term);
+            answer.tolerance = tolerance::evaluate(context, &context.leader_cache(term), &members);
+        })
     }
 
     async fn store_set(&self, request: Request<StoreSetRequest>) -> Result<Response<StoreSetResponse>, Status> {
@@ -205,7 +211,16 @@ impl Admin for AdminService {
     async fn balance(&self, _: Request<BalanceRequest>) -> Result<Response<BalanceResponse>, Status> {
         answer!(self, BalanceResponse, |context, term, answer| {
             context.resync(term);
-            let found = balance::balance(&context.leader_cache(term).dispatch, &context.setup.paused);
+            let leader_cache = context.leader_cache(term);
+            let mut found = balance::balance(&leader_cache.dispatch, &context.setup.paused);
+            if context.replica.read(growth::is_allowed)
+                && let Some(growth) = growth::pending_replicas(context, &leader_cache.dispatch)
+                && growth.obstacle != Some(GrowthObstacle::Unavailable)
+            {
+                found.balanced &= growth.obstacle.is_some();
+                let lines = if growth.obstacle.is_some() { &mut found.stays } else { &mut found.waits_for };
+                lines.push(tolerance::describe_growth(&leader_cache, growth));
+            }
             answer = BalanceResponse { header: answer.header, ..found };
         })
     }
@@ -287,8 +302,20 @@ impl Admin for AdminService {
         _: Request<UpgradeStatusRequest>,
     ) -> Result<Response<UpgradeStatusResponse>, Status> {
         answer!(self, UpgradeStatusResponse, |context, term, answer| {
-            answer.status = Some(upgrade::status(context, term).await);
+            let status = upgrade::status(context, term).await;
+            answer.status = Some(UpgradeStatus { moves: tolerance::moves_after_rise(context, term), ..status });
         })
+    }
+
+    async fn peer_credential(
+        &self,
+        _: Request<PeerCredentialRequest>,
+    ) -> Result<Response<PeerCredentialResponse>, Status> {
+        let (header, term) = self.context.header();
+        let credential = self.context.replica.read(|state| {
+            if term.is_some() && state.users().is_enabled() { state.peer_credential() } else { String::new() }
+        });
+        Ok(Response::new(PeerCredentialResponse { header: Some(header), credential }))
     }
 
     async fn upgrade_hold(&self, _: Request<UpgradeHoldRequest>) -> Result<Response<UpgradeHoldResponse>, Status> {

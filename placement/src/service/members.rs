@@ -47,7 +47,7 @@ impl Members for MembersService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let (release, request) = (PeerRelease::of_request(&request), request.into_inner());
         self.admit(request.cluster_id)?;
-        let (header, term) = self.context.header();
+        let (header, term) = self.context.confirmed_header().await;
         let answer = match term {
             Some(term) => join::join(&self.context, term, request, release).await,
             None => JoinResponse::default(),
@@ -68,7 +68,7 @@ impl Members for MembersService {
     ) -> Result<Response<ChangeMembersResponse>, Status> {
         let request = request.into_inner();
         self.admit(request.cluster_id)?;
-        let (header, term) = self.context.header();
+        let (header, term) = self.context.confirmed_header().await;
         let mut answer = ChangeMembersResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
         match change::change(&self.context, term, request).await {

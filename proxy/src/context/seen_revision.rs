@@ -156,7 +156,7 @@ mod tests {
 
     use braid_placement_client::{PlacementClient, RevisionClientConfig};
     use braid_proto::pb::{NumberRequest, NumberResponse, number_response::Refusal};
-    use braid_proto::service::InProcessSequencer;
+    use braid_proto::service::{BoxFuture, InProcessSequencer};
     use tokio::net::TcpSocket;
 
     use super::*;
@@ -170,7 +170,13 @@ mod tests {
     }
 
     impl InProcessSequencer for Counter {
-        fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
+        fn assign_revisions(&self, request: &NumberRequest) -> BoxFuture<NumberResponse> {
+            Box::pin(std::future::ready(self.respond(request)))
+        }
+    }
+
+    impl Counter {
+        fn respond(&self, request: &NumberRequest) -> NumberResponse {
             let refusal = (!self.leads.load(Ordering::SeqCst)).then(|| Refusal::NotLeader(String::new()));
             let base = self.newest.load(Ordering::SeqCst);
             NumberResponse {

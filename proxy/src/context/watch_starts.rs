@@ -17,7 +17,6 @@
 //! event, because it cannot be told from one that was acknowledged a moment before.
 
 use std::future::ready;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -29,7 +28,7 @@ use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::trace::{self, RequestPhase};
 use braid_world::sabotage;
 use futures::future::BoxFuture;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::context::seen_revision::SeenRevision;
@@ -154,7 +153,8 @@ impl WatchStarts {
 
     /// Sends a request, and waits for the response while the request is pending.
     async fn is_answered(&self) -> bool {
-        let mut question = pin!(read_revision::request(&self.sequencer));
+        let (sender, mut question) = oneshot::channel();
+        self.sequencer.probe(Box::new(move |response| _ = sender.send(response.is_ok())));
         let response = match timeout(plus_round_trips(CHECK_INTERVAL), &mut question).await {
             Ok(response) => response,
             Err(_) => {
@@ -162,8 +162,9 @@ impl WatchStarts {
                 question.await
             }
         };
-        self.alone.store(response.is_err(), Ordering::Relaxed);
-        response.is_ok()
+        let is_answered = response == Ok(true);
+        self.alone.store(!is_answered, Ordering::Relaxed);
+        is_answered
     }
 }
 

@@ -93,7 +93,9 @@ fn generate_id(context: &Arc<ProxyContext>, attempt: u32, timeouts: Timeouts) ->
         if route.health.may_check(now) {
             // A response shows that it is healthy again.
             let context = Arc::clone(context);
-            tokio::spawn(async move { state(&context, id, true, Timeouts::within(CHECK_TIMEOUT)).await });
+            tokio::spawn(async move {
+                state(&context, id, true, Timeouts::within(election_timing::plus_round_trips(CHECK_TIMEOUT))).await
+            });
         }
     }
     // No region is healthy, so wait for whichever has the id.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::{self, AcquireLocksError, GrantedLock, TxnLocks};
@@ -60,14 +61,14 @@ pub async fn prepare(
     };
     let parts: Vec<locks::RegionLockSpec> = parts.iter().map(part).collect();
     // A region that has just taken long to answer is only slow. It gets as long again, or no attempt would ever succeed.
-    let brief = Timeouts { lost_after: Some(HELD_UP + begun.elapsed()), ..timeouts };
+    let brief = Timeouts { lost_after: Some(plus_round_trips(HELD_UP) + begun.elapsed()), ..timeouts };
     Ok((parts, brief))
 }
 
 /// Releases the locks of a transaction that ends without a decision. Fails if they have not existed until now: then others may have changed
 /// what was read under them.
-pub async fn end(context: &ProxyContext, locks: TxnLocks, timeouts: Timeouts) -> Result<(), TxnAttemptError> {
-    let stand = locks.are_held(&context.lock_hints, timeouts).await;
+pub async fn end(locks: TxnLocks, timeouts: Timeouts) -> Result<(), TxnAttemptError> {
+    let stand = locks.are_held(timeouts).await;
     locks.start_release_all().await;
     if stand? { Ok(()) } else { Err(TxnAttemptError::Retry("over")) }
 }

@@ -22,6 +22,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::etcd::etcdserverpb::Compare;
 use braid_proto::frozen_text;
 use braid_proto::id::RegionId;
@@ -34,6 +35,7 @@ use braid_world::world;
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::deadline::Timeouts;
@@ -260,7 +262,7 @@ impl TxnLocks {
         if asked.is_empty() {
             return;
         }
-        send(release(Arc::clone(&self.regions), txn, asked, Timeouts::within(RELEASE_TIMEOUT))).await;
+        send(release(Arc::clone(&self.regions), txn, asked, Timeouts::within(plus_round_trips(RELEASE_TIMEOUT)))).await;
     }
 
     /// Releases only these locks, in the same way. It tries for as long as the transaction may want them again, because it would then wait
@@ -336,10 +338,13 @@ impl TxnLocks {
         let (regions, txn, primary) = (Arc::clone(&self.regions), self.txn, self.primary.clone());
         self.heartbeat_task = Some(tokio::spawn(async move {
             let op = region_request::Op::Hold(HoldRequest { txn: Some(txn) });
+            let mut next = Instant::now() + HOLD_INTERVAL;
             loop {
-                tokio::time::sleep(HOLD_INTERVAL).await;
+                // The wait for a distant primary counts as part of the pause.
+                sleep_until(next).await;
+                next = Instant::now() + HOLD_INTERVAL;
                 let region_call = RegionCall { anchor: &primary, within: |_: &_| true, op: &op };
-                let answer = regions.call(region_call, Timeouts::within(HOLD_INTERVAL)).await;
+                let answer = regions.call(region_call, Timeouts::within(plus_round_trips(HOLD_INTERVAL))).await;
                 tracing::trace!(?answer, "held a transaction's locks");
             }
         }));
@@ -353,12 +358,12 @@ impl Drop for TxnLocks {
         }
         if let Some(token) = self.in_doubt {
             let (regions, txn, primary) = (Arc::clone(&self.regions), self.txn, self.primary.clone());
-            let timeouts = Timeouts::within(RELEASE_TIMEOUT);
+            let timeouts = Timeouts::within(plus_round_trips(RELEASE_TIMEOUT));
             tokio::spawn(async move { release_in_region(&regions, txn, Some(token), &primary, timeouts).await });
         }
         if !self.requested_keys.is_empty() {
             let (regions, txn, asked) = (Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.requested_keys));
-            tokio::spawn(release(regions, txn, asked, Timeouts::within(RELEASE_TIMEOUT)));
+            tokio::spawn(release(regions, txn, asked, Timeouts::within(plus_round_trips(RELEASE_TIMEOUT))));
         }
     }
 }

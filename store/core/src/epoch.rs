@@ -5,7 +5,7 @@
 //! Requests about data name the keys that they read or write. They must be sent to the region that has these keys now. So `version` is
 //! compared for equality when a request is taken from the queue, and again after every wait.
 //!
-//! `conf_ver` does not matter to them. Which peer may answer depends on the term and on the leader's lease, which remain valid when peers
+//! `conf_ver` does not matter to them. Which peer may answer depends on the term and on the leader's confirmation, which remain valid when peers
 //! change, and raft itself prevents two sets of voters from making conflicting decisions. So requests that were routed with an older list
 //! of peers are served, raft entries contain only `version`, and frontiers, watches, locks and attached leases survive a change of peers.
 //!

@@ -46,13 +46,13 @@ impl AdminExecutor {
             return;
         }
         let preferred: &[u64] = if stores.len() <= COLOCATED_STORES_MAX { colocated } else { &[] };
-        if timeout(DRAIN_TIMEOUT, self.drain_in_batches(preferred)).await.is_err() {
+        if timeout(plus_round_trips(DRAIN_TIMEOUT), self.drain_in_batches(preferred)).await.is_err() {
             tracing::warn!("some leaders were not transferred before shutdown; their regions will hold elections");
         }
     }
 
     async fn drain_in_batches(&self, preferred: &[u64]) {
-        let settled = Instant::now() + plus_round_trips(INCOMING_WAIT).min(DRAIN_TIMEOUT / 3);
+        let settled = Instant::now() + plus_round_trips(INCOMING_WAIT).min(plus_round_trips(DRAIN_TIMEOUT) / 3);
         let (mut transfers, mut running) = (FuturesUnordered::new(), BTreeSet::<RegionId>::new());
         let mut batch = BATCH_REGIONS;
         loop {
@@ -96,7 +96,7 @@ impl AdminExecutor {
     /// Returns whether one has taken over. Prefers one that applies its log in time, but any other is still better than an election.
     async fn try_successors(&self, region: &Arc<RegionPeer>, preferred: &[u64]) -> bool {
         let current = region.handle().region();
-        for successor_wait in [Some(SUCCESSOR_WAIT), None] {
+        for successor_wait in [Some(plus_round_trips(SUCCESSOR_WAIT)), None] {
             for to_store in self.successors(&current, preferred) {
                 let request = TransferLeaderRequest { region_id: current.id, epoch: current.epoch, to_store };
                 let response = self.transfer(Arc::clone(region), request, LeaderCause::Stopping, successor_wait).await;

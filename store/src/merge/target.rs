@@ -53,19 +53,20 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
     if let Err(why) = ready_to_absorb(&region, &source, &current).await {
         return abort_merge(&region, &source, (term, epoch), &why, response).await;
     }
-    let (term, barrier) = match region.barrier(Some(epoch), BarrierCondition::Empty, PREPARE_TIMEOUT).await {
-        Ok(drained) => drained,
-        Err(BarrierError::BlockedByTxn(why)) => {
-            return abort_merge(&region, &source, (term, epoch), &why, response).await;
-        }
-        Err(BarrierError::Rejected(rejected)) if rejected.reason.as_ref().is_some_and(is_slow) => {
-            return abort_merge(&region, &source, (term, epoch), "timed out draining the target", response).await;
-        }
-        Err(BarrierError::Rejected(rejected)) if region.handle().region().region_epoch() == epoch => {
-            return refusal(rejected);
-        }
-        Err(BarrierError::Rejected(_)) => return response(),
-    };
+    let (term, barrier) =
+        match region.barrier(Some(epoch), BarrierCondition::Empty, plus_round_trips(PREPARE_TIMEOUT)).await {
+            Ok(drained) => drained,
+            Err(BarrierError::BlockedByTxn(why)) => {
+                return abort_merge(&region, &source, (term, epoch), &why, response).await;
+            }
+            Err(BarrierError::Rejected(rejected)) if rejected.reason.as_ref().is_some_and(is_slow) => {
+                return abort_merge(&region, &source, (term, epoch), "timed out draining the target", response).await;
+            }
+            Err(BarrierError::Rejected(rejected)) if region.handle().region().region_epoch() == epoch => {
+                return refusal(rejected);
+            }
+            Err(BarrierError::Rejected(_)) => return response(),
+        };
     let (sender, receiver) = oneshot::channel();
     region.handle().propose_merge(term, source.clone(), Box::new(move |ended| _ = sender.send(ended)));
     match region.outcome(barrier, receiver, PROPOSAL_TIMEOUT).await {
@@ -119,7 +120,7 @@ async fn abort_merge(
 
 /// Whether the source's replica on `store` confirms in time that it is frozen for `wanted`.
 async fn frozen_on(target: &RegionPeer, source: &Region, store: StoreId, wanted: (RegionId, RegionEpoch)) -> bool {
-    let deadline = Instant::now() + PREPARE_TIMEOUT;
+    let deadline = Instant::now() + plus_round_trips(PREPARE_TIMEOUT);
     let op = region_request::Op::Frozen(FrozenRequest {});
     let mut attempt = 0;
     loop {

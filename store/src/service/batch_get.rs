@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::RegionId;
 use braid_proto::pb::{RegionRequest, RegionResponse, TogetherResponse, region_request, region_response};
 use braid_proto::span::txn_writes;
@@ -28,7 +29,7 @@ pub async fn read(
         async move {
             match at {
                 0 => read.await,
-                _ => tokio::time::timeout(OTHER_REGIONS_TIMEOUT, read)
+                _ => tokio::time::timeout(plus_round_trips(OTHER_REGIONS_TIMEOUT), read)
                     .await
                     .unwrap_or_else(|_| refusal(busy("the region is slow"))),
             }

@@ -95,6 +95,8 @@ pub struct FeedSubscriptions {
     pub catching_up: FxHashMap<u64, Arc<RangeSubscription>>,
     /// The last frontier that was sent.
     pub last_frontier: Option<StoreFrontier>,
+    /// The highest number that was sent for the whole store. Later ones are no lower.
+    pub sent_revision: i64,
 }
 
 /// What a proxy follows of one region.

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 
 use braid_proto::pb::{NumberRequest, NumberResponse, number_response::Refusal};
-use braid_proto::service::InProcessSequencer;
+use braid_proto::service::{BoxFuture, InProcessSequencer};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -113,7 +113,13 @@ impl Sequencer {
 }
 
 impl InProcessSequencer for Sequencer {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
+    fn assign_revisions(&self, request: &NumberRequest) -> BoxFuture<NumberResponse> {
+        Box::pin(std::future::ready(self.respond(request)))
+    }
+}
+
+impl Sequencer {
+    fn respond(&self, request: &NumberRequest) -> NumberResponse {
         let mut state = self.state.lock();
         let refuse = |refusal| NumberResponse { seq: request.seq, refusal: Some(refusal), ..Default::default() };
         if !*self.running.borrow() {

@@ -62,7 +62,7 @@ impl Listener {
         id
     }
 
-    /// Follows a range, and waits until the follow has begun: a new leader is busy until it has its lease.
+    /// Follows a range, and waits until the follow has begun: a new leader is busy until it has heard from a quorum.
     pub async fn join(&mut self, region: (u64, RegionEpoch), range: (Bytes, Bytes), after: i64, prev_kv: bool) -> u64 {
         loop {
             let id = self.follow(region, range.clone(), after, prev_kv);

@@ -34,7 +34,7 @@ impl Group {
             NumberRequest { client_id: 1, incarnation: 1, seq, count, cluster_id: CLUSTER.0, ..Default::default() };
         let service = self.leader().await.revision_service();
         eventually("an answer", async || {
-            Some(service.assign_revisions(&request)).filter(|answer| answer.refusal.is_none())
+            Some(service.assign_revisions(&request).await).filter(|answer| answer.refusal.is_none())
         })
         .await
     }

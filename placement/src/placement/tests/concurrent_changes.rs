@@ -127,7 +127,7 @@ async fn a_known_store_gets_no_answer_from_a_member_that_has_stopped_leading() {
     let (before, service) = (leader.context.lock_changes().await.expect("nothing is changed"), leader.service());
     let (answer, ()) = tokio::join!(service.register_store(Request::new(newcomer("n1"))), async {
         group.net.isolate(leader.id());
-        eventually("the end of its lease", async || leader.context.leader_term().is_none().then_some(())).await;
+        eventually("the loss of its quorum", async || leader.context.leader_term().is_none().then_some(())).await;
         drop(before);
     });
     assert_eq!(answer.map_or(0, |answer| answer.into_inner().store_id), 0);

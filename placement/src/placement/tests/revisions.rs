@@ -37,18 +37,22 @@ impl Sequencers {
     }
 
     /// Asks one member after the other, like a client that does not know the leader.
-    fn ask(&self, request: &NumberRequest) -> Option<NumberResponse> {
+    async fn ask(&self, request: &NumberRequest) -> Option<NumberResponse> {
         let services: Vec<_> = self.0.lock().values().cloned().collect();
-        services.iter().map(|service| service.assign_revisions(request)).find(|answer| {
+        for service in services {
+            let answer = service.assign_revisions(request).await;
             assert!(!matches!(answer.refusal, Some(Refusal::Behind(_) | Refusal::Stale(_))), "{answer:?}");
-            answer.refusal.is_none()
-        })
+            if answer.refusal.is_none() {
+                return Some(answer);
+            }
+        }
+        None
     }
 
     async fn ask_until_answered(&self, request: &NumberRequest) -> NumberResponse {
         let deadline = Instant::now() + LIMIT;
         loop {
-            if let Some(answer) = self.ask(request) {
+            if let Some(answer) = self.ask(request).await {
                 return answer;
             }
             assert!(Instant::now() < deadline, "not answered in {LIMIT:?}: {request:?}");
@@ -86,6 +90,7 @@ async fn client(id: u64, sequencers: &Sequencers, ledger: &Ledger) {
             heard_revision: heard.1,
             cluster_id: CLUSTER.0,
             above: 0,
+            ..NumberRequest::default()
         };
         let answer = sequencers.ask_until_answered(&request).await;
         assert!(answer.base >= before, "R2, R5: {} after {before} was acknowledged", answer.base);
@@ -177,6 +182,28 @@ async fn partitioned_leader_assigns_no_revisions_after_failover() {
     group.stop_all().await;
 }
 
+/// No time passes between the cut and the requests, so no timer could tell the leader.
+#[tokio::test(start_paused = true)]
+async fn cut_off_sequencer_answers_only_what_a_member_has_vouched_for() {
+    let mut group = Group::start(3).await;
+    let leader = group.leader().await;
+    let (service, follower) = (leader.revision_service(), group.members[&(leader.id() % 3 + 1)].revision_service());
+    let request =
+        NumberRequest { client_id: 1, incarnation: 1, seq: 1, count: 1, cluster_id: CLUSTER.0, ..Default::default() };
+    let (handle, term) = (leader.context.peer().expect("it leads"), leader.context.leader_term().expect("it leads"));
+    let vouches = async || follower.support().filter(|support| handle.is_confirmed_by(term, support));
+    let support = Some(eventually("the follower's support", vouches).await);
+
+    group.net.isolate(leader.id());
+    assert_eq!(service.assign_revisions(&NumberRequest { support, ..request }).await.refusal, None);
+    let unvouched = NumberRequest { seq: 2, ..request };
+    let (answer, (header, _)) = tokio::join!(service.assign_revisions(&unvouched), leader.context.confirmed_header());
+    assert!(matches!(answer.refusal, Some(Refusal::NotLeader(_))) && answer.withheld, "{answer:?}");
+    assert!(header.refused);
+    group.net.heal();
+    group.stop_all().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn draining_leader_names_its_successor_and_leaves_no_hole() {
     let mut group = Group::start(3).await;
@@ -251,9 +278,10 @@ async fn a_single_member_goes_on_exactly_where_it_stopped_and_above_where_it_die
         let request =
             NumberRequest { client_id: 1, incarnation: 1, seq, count: 3, cluster_id: CLUSTER.0, ..Default::default() };
         let service = group.leader().await.revision_service();
-        let answer =
-            eventually("an answer", async || Some(service.assign_revisions(&request)).filter(|a| a.refusal.is_none()))
-                .await;
+        let answer = eventually("an answer", async || {
+            Some(service.assign_revisions(&request).await).filter(|a| a.refusal.is_none())
+        })
+        .await;
         (answer.epoch, answer.base)
     };
     assert_eq!(take(&group, 1).await, (1, 1));
@@ -285,7 +313,7 @@ async fn a_late_request_to_hand_over_does_not_interrupt_numbering() {
     let mut group = Group::start(3).await;
     let leader = group.leader().await;
     let (own, sequencer) = (leader.id(), &leader.context.sequencer);
-    let term = eventually("its lease", async || leader.context.leader_term()).await;
+    let term = eventually("its quorum", async || leader.context.leader_term()).await;
     let region = leader.host.handle(REGION).expect("it leads").region();
     let successor =
         region.peers.iter().find(|peer| peer.store_id != own).map(|peer| PeerId(peer.id)).expect("two others");

@@ -46,7 +46,7 @@ struct World {
     members: Vec<Sequencer>,
     /// Prepared but not released requests, by member.
     paused: Vec<Vec<(NumberRequest, PreparedAssignment)>>,
-    /// The leader, and whether its lease still holds.
+    /// The leader, and whether it can still be confirmed.
     leader: Option<usize>,
     lease: bool,
     term: u64,
@@ -127,6 +127,7 @@ impl World {
             heard_revision: client.heard.1,
             cluster_id: CLUSTER.0,
             above: if self.dice.one_in(20) { self.acknowledged + self.dice.roll(20_000) as i64 } else { 0 },
+            ..NumberRequest::default()
         };
         client.outstanding = Some(Outstanding { request, acknowledged_before: self.acknowledged });
         self.requests.push(request);
@@ -157,7 +158,7 @@ impl World {
         self.paused[member].push((request, prepared));
     }
 
-    /// A member checks its lease and answers a request that it prepared, perhaps long ago.
+    /// A member confirms its term and answers a request that it prepared, perhaps long ago.
     fn resume(&mut self) {
         let member = self.dice.roll(MEMBERS);
         if self.paused[member].is_empty() {
@@ -218,7 +219,7 @@ impl World {
         }
     }
 
-    /// Commits the oldest proposal of the current leader. That needs the same quorum as the lease, so a leader without a lease makes no
+    /// Commits the oldest proposal of the current leader. That needs the same quorum as a confirmation, so a leader without one makes no
     /// progress.
     fn commit(&mut self) {
         if self.tail.is_empty() || !self.lease {

@@ -51,6 +51,7 @@ impl Copy {
             heard_revision,
             cluster_id: CLUSTER.0,
             above: 0,
+            ..NumberRequest::default()
         };
         let prepared = self.member.prepare(&request, self.now);
         self.member.release(prepared, true)

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use braid_placement_client::{PlacementClient, RevisionClientConfig};
 use braid_proto::pb::{NumberRequest, NumberResponse, number_response::Refusal};
-use braid_proto::service::InProcessSequencer;
+use braid_proto::service::{BoxFuture, InProcessSequencer};
 use futures::FutureExt;
 use tokio::sync::oneshot;
 
@@ -21,7 +21,13 @@ struct Sequencer {
 }
 
 impl InProcessSequencer for Sequencer {
-    fn assign_revisions(&self, request: &NumberRequest) -> NumberResponse {
+    fn assign_revisions(&self, request: &NumberRequest) -> BoxFuture<NumberResponse> {
+        Box::pin(std::future::ready(self.respond(request)))
+    }
+}
+
+impl Sequencer {
+    fn respond(&self, request: &NumberRequest) -> NumberResponse {
         let response = NumberResponse { seq: request.seq, epoch: 1, count: request.count, ..NumberResponse::default() };
         if !self.answers.load(Ordering::SeqCst) {
             return NumberResponse { refusal: Some(Refusal::Busy("silent".to_owned())), ..response };

@@ -14,6 +14,7 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::etcd::etcdserverpb::{TxnRequest, TxnResponse, response_op::Response};
 use braid_proto::id::StoreId;
 use braid_proto::key::KeyRange;
@@ -372,8 +373,10 @@ async fn decide(
 /// Has the last agent abort `txn` unless it has committed, and then releases the locks at `keys`.
 async fn abort(regions: Arc<RegionClient>, txn: TxnId, primary: Bytes, keys: Vec<Bytes>) {
     let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(txn), ..OutcomeRequest::default() });
-    let (region_call, timeouts) =
-        (RegionCall { anchor: &primary, within: |_: &_| true, op: &op }, Timeouts::within(RELEASE_TIMEOUT));
+    let (region_call, timeouts) = (
+        RegionCall { anchor: &primary, within: |_: &_| true, op: &op },
+        Timeouts::within(plus_round_trips(RELEASE_TIMEOUT)),
+    );
     let answer = regions.call(region_call, timeouts).await;
     if matches!(answer, Ok(region_response::Result::Outcome(answer)) if answer.outcome() == outcome_response::Outcome::Over)
     {

@@ -48,11 +48,11 @@ pub enum Effect<R, W> {
         /// How many revisions it has. Unless it is applied, they may be holes (rule R3).
         numbers: u64,
     },
-    /// Answer `to`, but only if this peer has a lease of `term`. Check that after this effect was created (rule Q2).
-    CheckLease {
+    /// Answer `to`, but only if this peer is confirmed in `term`, after this effect was created (rule Q2).
+    ConfirmLeader {
         /// The client.
         to: R,
-        /// The term whose lease is needed.
+        /// The term to confirm.
         term: Term,
         answer: RegionResponse,
     },

@@ -75,7 +75,7 @@ pub struct LeaderState<R, W> {
 
 impl<R, W> Pipeline<R, W> {
     /// The revision up to which every event of this region is applied here (rule F1). `max_seen_revision` must have been read before. To
-    /// promise the result to others, check the lease afterwards.
+    /// promise the result to others, confirm the term as well.
     pub fn frontiers(&self, max_seen_revision: i64) -> Frontier {
         Frontier::below(self.complete_up_to(max_seen_revision), self.holders())
     }

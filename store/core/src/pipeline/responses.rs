@@ -9,7 +9,7 @@ use super::effects::Effect;
 
 /// A response that needs the lease of `term`, which is checked afterwards.
 pub fn reply_if_leader<R, W>(to: R, term: Term, response: region_response::Result) -> Effect<R, W> {
-    Effect::CheckLease { to, term, answer: RegionResponse { result: Some(response), phases: None } }
+    Effect::ConfirmLeader { to, term, answer: RegionResponse { result: Some(response), phases: None } }
 }
 
 pub fn reply<R, W>(to: R, result: region_response::Result) -> Effect<R, W> {

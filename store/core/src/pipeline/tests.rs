@@ -262,7 +262,7 @@ impl PipelineFixture {
         let effects = std::mem::take(&mut self.effects);
         let (answered, rest): (Vec<_>, Vec<_>) = effects
             .into_iter()
-            .partition(|e| matches!(e, Effect::Reply { .. } | Effect::CheckLease { .. } | Effect::Wake { .. }));
+            .partition(|e| matches!(e, Effect::Reply { .. } | Effect::ConfirmLeader { .. } | Effect::Wake { .. }));
         self.effects = rest;
         answered.into_iter().map(describe).collect()
     }
@@ -271,7 +271,7 @@ impl PipelineFixture {
 fn describe(effect: Effect<u32, u32>) -> String {
     match effect {
         Effect::Reply { to, answer: response } => format!("{to} {}", describe_answer(response)),
-        Effect::CheckLease { to, answer: response, .. } => format!("{to} judged {}", describe_answer(response)),
+        Effect::ConfirmLeader { to, answer: response, .. } => format!("{to} judged {}", describe_answer(response)),
         Effect::Wake { reader, woken: WakeReason::Applied } => format!("wake {reader} true"),
         Effect::Wake { reader, woken: WakeReason::Retry } => format!("wake {reader} again"),
         Effect::Wake { reader, woken: WakeReason::Lost } => format!("wake {reader} false"),

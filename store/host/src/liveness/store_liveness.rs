@@ -10,7 +10,7 @@
 //! 1. While [`SupportTable::promised`] is true, a granter does not vote against a leader on the holder. So time decides when a leader is
 //!    replaced. The holder uses its own timer only to notice hosts that are unresponsive.
 //! 2. A granter numbers its *stretches* of support for each holder. It ends one before any of its peers leaves the term of a leader there
-//!    (rule O9, [`SupportTable::end_stretch`]), and reports the current one in response to every [round](super::rounds). Only these numbers
+//!    (rule O9, `SupportTable::end_stretch`), and reports the current one in response to every [round](super::rounds). Only these numbers
 //!    decide whether a leader may answer.
 //! 3. A restart ends all support: frames contain incarnations, and support from one incarnation of a host says nothing about the next. A
 //!    new incarnation is accepted as soon as the promise to the previous one has expired. If that promise is still being renewed, both are

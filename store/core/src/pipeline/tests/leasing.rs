@@ -68,10 +68,10 @@ impl PipelineFixture {
 
     fn answered(&mut self, id: u32) -> Option<region_response::Result> {
         let position = self.effects.iter().position(
-            |effect| matches!(effect, Effect::CheckLease { to, .. } | Effect::Reply { to, .. } if *to == id),
+            |effect| matches!(effect, Effect::ConfirmLeader { to, .. } | Effect::Reply { to, .. } if *to == id),
         )?;
         match self.effects.remove(position) {
-            Effect::CheckLease { answer: response, .. } | Effect::Reply { answer: response, .. } => response.result,
+            Effect::ConfirmLeader { answer: response, .. } | Effect::Reply { answer: response, .. } => response.result,
             _ => unreachable!(),
         }
     }

@@ -145,7 +145,7 @@ impl PipelineHarness {
             match effect {
                 Effect::RequestRevisions { batch, count } => assert!(self.asked.replace((batch, count)).is_none()),
                 Effect::Propose { entry, data, .. } => self.proposed.push_back((entry, data)),
-                Effect::CheckLease { to, answer: response, .. } | Effect::Reply { to, answer: response } => {
+                Effect::ConfirmLeader { to, answer: response, .. } | Effect::Reply { to, answer: response } => {
                     assert!(self.answers.insert(to, response.result.expect("a result")).is_none());
                 }
                 Effect::DeliverShare { revision, share, .. } => self.participant.apply(revision, &share.changes),

@@ -270,7 +270,7 @@ impl ScriptedLeader {
                 self.entries.push_back((entry, data));
                 ("log".to_owned(), written)
             }
-            Effect::CheckLease { to, answer: response, .. } => {
+            Effect::ConfirmLeader { to, answer: response, .. } => {
                 (self.askers[to as usize].clone(), format!("{}, if I still lead", self.answer(response)))
             }
             Effect::Reply { to, answer: response } => (self.askers[to as usize].clone(), self.answer(response)),

@@ -84,7 +84,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let share = self.expand_small_range_deletes(request.share.unwrap_or_default());
         let done = region_response::Result::Commit(CommitResponse {});
         let Some(lock) = share.token.and_then(|token| self.leader_state.locks.get_mut(token)) else {
-            // The share is done and applied. But a leader that was deposed does not know about later locks, so the lease is checked.
+            // The share is done and applied. But a leader that was deposed does not know about later locks, so it is confirmed first.
             return self.reply_if_leader(to, done);
         };
         if !lock.is_undecided() {
