@@ -61,6 +61,9 @@ fn one_server_with_added_stores_gets_three_replicas_on_three_machines() {
     for name in ["disk2", "disk3"] {
         cluster.process(name).kill().expect("it can be killed");
     }
+    wait_for("the store to be missed", || {
+        (cluster.admin(&["store", "show", "disk2"])["store"]["state"] != "up").then_some(())
+    });
     let etcdctl = Etcdctl::of(&cluster);
     ["!", "A", "a", "~"].into_iter().for_each(|key| etcdctl.put(key, "served"));
     cluster.admin(&["store", "remove", "disk2", "--force", "--yes"]);

@@ -133,7 +133,7 @@ impl Layout {
     fn placements(&self) -> impl Iterator<Item = Vec<RealStore>> {
         let sets = (0..1_u32 << self.stores.len()).filter(|set| set.count_ones() as usize == self.replicas);
         sets.map(|set| {
-            self.stores.values().enumerate().filter(|(at, _)| set >> at & 1 == 1).map(|(_, store)| *store).collect()
+            self.stores.values().enumerate().filter(|(at, _)| (set >> at) & 1 == 1).map(|(_, store)| *store).collect()
         })
     }
 }
@@ -141,7 +141,7 @@ impl Layout {
 /// How many domains these voters can lose, whichever they are. A voter without a domain is lost with the first.
 fn failures(voters: &[RealStore], domain: impl Fn(&RealStore) -> Option<usize>) -> u32 {
     let stops = |lost: &u32| {
-        let left = voters.iter().filter(|voter| domain(voter).is_some_and(|domain| lost >> domain & 1 == 0));
+        let left = voters.iter().filter(|voter| domain(voter).is_some_and(|domain| (lost >> domain) & 1 == 0));
         2 * left.count() <= voters.len()
     };
     (1..1_u32 << 8).filter(stops).map(u32::count_ones).min().unwrap() - 1
