@@ -128,7 +128,7 @@ pub async fn save_users(sides: &Sides, state_dir: &mut MigrationDir) -> Result<(
         // If it cannot be deleted, it only takes up space.
         _ = std::fs::remove_file(place);
     }
-    state_dir.save(users::FILE, &users::part(changes, version))?;
+    state_dir.save(users::SAVED, &users::part(changes, version))?;
     state_dir.set_state(MoveState { saved_users: version, has_required_login: false, ..state_dir.state()?.clone() })
 }
 
@@ -190,7 +190,7 @@ async fn first(sides: &Sides, state_dir: &mut MigrationDir) -> Result<MoveState>
         Some(ChangeLog::begin(sides.reconnect_old()?, state_dir.path(CHANGES), old.revision).await?);
     let saved = base_snapshot::take(&sides.old, &state_dir.path(SNAPSHOT)).await?;
     let (saved, changes) = base_snapshot::users(saved).await?;
-    state_dir.save(users::FILE, &users::part(changes, saved_users))?;
+    state_dir.save(users::SAVED, &users::part(changes, saved_users))?;
     let summary = base_snapshot::check(saved).await?;
     let state = MoveState {
         id,

@@ -90,7 +90,7 @@ async fn save_ending(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> 
     if progress.sent > loaded {
         warn(format_args!("{NEW} may have only some of the changes from revision {} to {}", loaded + 1, progress.sent));
     }
-    let mut ending = state_dir.load(users::FILE)?;
+    let mut ending = state_dir.load(users::SAVED)?;
     let has_substitute_root = state.has_required_login && !enables_authentication(&ending.users);
     if has_substitute_root {
         ending.users = with_root_password(ending.users, &state.password);

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
 /// The file in the state directory with the old side's users and roles.
-pub const FILE: &str = "users";
+pub const SAVED: &str = "users";
 
 /// Differs after every change of users or roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct UsersVersion {
     pub is_enabled: bool,
 }
 
-/// The contents of [`FILE`]. With the auth revision, tokens that etcd has revoked stay invalid.
+/// The contents of [`SAVED`]. With the auth revision, tokens that etcd has revoked stay invalid.
 pub fn part(users: Vec<UserChange>, version: Option<UsersVersion>) -> RestorePart {
     RestorePart { users, auth_revision: version.map_or(0, |version| version.revision), ..RestorePart::default() }
 }
