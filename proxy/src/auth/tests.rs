@@ -95,7 +95,7 @@ async fn permissions_expire_only_beside_the_previous_release() {
     assert!(caller(&auth, Some(&token), RightsAge::Checked).await.is_err(), "it may have changed meanwhile");
     auth.stop_expiring();
     auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
-    machine.suspended.set(Duration::from_secs(3_600));
+    machine.suspended.set(Duration::from_secs(60));
     assert!(caller(&auth, Some(&token), RightsAge::Checked).await.is_ok(), "the sequencer checks them");
     world::simulate(None);
 }

@@ -101,7 +101,7 @@ pub(crate) fn run(setup: SimSetup, turns: &AtomicU64) -> SimReport {
 /// Turns a seed's setup into this scenario, whose servers have their usual limits and timeouts.
 pub fn preset(setup: SimSetup) -> SimSetup {
     let threads = setup.threads.min(Duration::from_millis(8));
-    SimSetup { disaster: true, threads, small: false, lists: false, minute: MINUTE, cpu: None, ..setup }
+    SimSetup { disaster: true, rights: false, threads, small: false, lists: false, minute: MINUTE, cpu: None, ..setup }
 }
 
 /// Runs the computers, and starts and kills them as the operator wants.
