@@ -68,6 +68,8 @@ pub struct LeaderCache {
     pub drop_below: i64,
     /// The highest revision below which some store has let go of its history.
     pub history_floor: i64,
+    /// The same for each store.
+    pub store_floors: BTreeMap<StoreId, i64>,
     /// The load of the regions over time.
     pub heat: HeatmapHistory,
     /// How much of each quota is used.
@@ -95,6 +97,7 @@ impl LeaderCache {
             dispatch: OperatorDispatcher::new(setup, first, now),
             drop_below: 0,
             history_floor: 0,
+            store_floors: BTreeMap::new(),
             heat: HeatmapHistory::default(),
             quotas: QuotaTracker::new(now),
             is_used: false,

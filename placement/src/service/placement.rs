@@ -358,6 +358,7 @@ impl PlacementService {
         answer.want_full = leader_cache.liveness.on_store_heartbeat(&beat, now) == HeartbeatOutcome::WantFull;
         answer.drop_below = leader_cache.drop_below;
         leader_cache.history_floor = leader_cache.history_floor.max(beat.history_floor);
+        leader_cache.store_floors.insert(id, beat.history_floor);
         super::admin::unsafe_recovery::on_heartbeat(&self.context, &mut leader_cache, &mut beat, answer);
         answer.quotas = beat.quotas.take().map(|report| leader_cache.quotas.on_store_report(id, report, now));
         answer.gone = leader_cache.dispatch.on_region_reports(beat);

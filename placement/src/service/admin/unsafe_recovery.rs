@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_planner::{RegionView, UnreportedRange, UnreportedRanges};
+use braid_proto::cluster_version::Gate;
 use braid_proto::error;
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
@@ -107,9 +108,17 @@ pub async fn run_unattended(context: &PlacementContext, term: Term) {
 /// Has a store create the empty regions that were decided. Can be repeated.
 async fn create_empty(context: &PlacementContext, term: Term) -> Result<(), String> {
     let empty = context.replica.read(|state| state.recovery().copies.iter().find(|it| it.region_id == 0).cloned());
+    // Otherwise a watch on the lost keys could resume there. A store of 0.6.0 reports no floor.
+    let floor_min = context.replica.read(|state| {
+        let ends_watches = state.cluster_version().allows(Gate::Since0_7) && !state.closed_by().restore;
+        if ends_watches { state.marks().boundary() } else { 0 }
+    });
     let is_due = |chosen: &ChosenCopy| {
-        complete_inventory(context, &context.leader_cache(term))
-            .is_ok_and(|inventory| decision::is_to_create(&inventory, chosen))
+        let leader_cache = context.leader_cache(term);
+        let floor = leader_cache.store_floors.get(&StoreId(chosen.store_id)).copied().unwrap_or(0);
+        let is_to_create = complete_inventory(context, &leader_cache)
+            .is_ok_and(|inventory| decision::is_to_create(&inventory, chosen));
+        is_to_create && floor >= floor_min
     };
     let Some(ChosenCopy { store_id, pieces, .. }) = empty.filter(is_due) else { return Ok(()) };
     let Some(store) = context.store(StoreId(store_id)) else { return Ok(()) };

@@ -66,7 +66,6 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
     // Its region remembers this lease without having a key of it.
     put_with(&etcdctl, "gone", &unused);
     etcdctl.lines(&["del", "gone"]);
-    let from = etcdctl.revision_of("lock").to_string();
     // From "l" to "r". Unlike that of etcdctl, this watch does not end while a region has no leader.
     let mut curl = Command::new("curl");
     curl.args(["-sN", "--noproxy", "*", &format!("{}/v3/watch", cluster.endpoints[0])]);
@@ -82,9 +81,11 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
     );
     let said = run(&cluster, "braid admin recover --lost store-2 --yes");
     assert_eq!(["a", "h", "q"].map(|key| value(&etcdctl, key)), ["", "newer", ""]);
-    let resumed = RunningProgram::start(etcdctl.command().args(["watch", "l", "r", "--rev", &from]));
-    ["PUT", "lock", "leased", "DELETE", "lock", ""].iter().for_each(|line| resumed.says(line));
-    assert!(standing.line().contains("DELETE"));
+    // It has no event for the loss of "q".
+    let ended: serde_json::Value = serde_json::from_str(&standing.line()).expect("a line is JSON");
+    let from = ended["result"]["compact_revision"].as_str().expect("the watch ends as compacted");
+    let resumed = RunningProgram::start(etcdctl.command().args(["watch", "l", "r", "--rev", from]));
+    ["DELETE", "lock", ""].iter().for_each(|line| resumed.says(line));
     wait_for("the lost lease to be refused", || {
         let put = etcdctl.output(&["put", "gone", "v", "--lease", &unused], b"");
         String::from_utf8_lossy(&put.stderr).contains("requested lease not found").then_some(())
@@ -99,7 +100,6 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
         run(&cluster, &format!("{command} --endpoints {}", cluster.endpoints[0]));
     }
     ["PUT", "q", "saved"].iter().for_each(|line| resumed.says(line));
-    assert!(standing.line().contains(r#""key":"cQ==""#));
     wait_for("the notice to go", || {
         let health = String::from_utf8(cluster.admin_output(&["health"]).stdout).ok()?;
         (!health.contains("found no replica")).then_some(())
