@@ -81,8 +81,10 @@ pub async fn grant(
 /// A positive id in a healthy region, if one can be found, and how long to wait for that region.
 fn generate_id(context: &Arc<ProxyContext>, attempt: u32, timeouts: Timeouts) -> (i64, Timeouts) {
     let now = Instant::now();
-    let deadline = timeouts.deadline.min(now + ATTEMPT.after(attempt));
-    let elsewhere = Timeouts { deadline, lost_after: Some(LEFT_AFTER), ..timeouts };
+    // Each step may take several round trips: finding the region, reaching its leader, and the grant itself.
+    let distance = election_timing::plus_round_trips(Duration::ZERO);
+    let deadline = timeouts.deadline.min(now + ATTEMPT.after(attempt) + 3 * distance);
+    let elsewhere = Timeouts { deadline, lost_after: Some(LEFT_AFTER + distance), ..timeouts };
     for _ in 0..DRAWS_MAX {
         let id = random();
         // A region is also tried if nothing is known about it. Otherwise only the first ones would ever get leases.
