@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use braid_placement_client::{ClientError, PlacementClient};
-use braid_proto::pb;
 use braid_proto::pb::admin_server::Admin;
+use braid_proto::{error, pb};
 use tonic::{Request, Response, Status};
 
 use crate::audit;
@@ -22,6 +22,16 @@ pub struct AdminForwarder {
 impl AdminForwarder {
     pub fn new(context: Arc<ProxyContext>, placement: Arc<PlacementClient>) -> Self {
         Self { context, placement }
+    }
+
+    /// Names the members in `status` if the caller's rights could not be checked for lack of a leader, and no login is required.
+    fn explain(&self, status: Status) -> Status {
+        let has_no_leader = [error::TIMEOUT.message, error::NO_LEADER.message].contains(&status.message());
+        if !(has_no_leader && self.context.auth.is_off()) {
+            return status;
+        }
+        let (endpoints, last) = (self.placement.endpoints().join(", "), status.message().to_owned());
+        admin_error(ClientError::Unreachable { endpoints, last })
     }
 }
 
@@ -47,7 +57,8 @@ macro_rules! hand_on {
     }};
     (recent: $self:ident, $request:ident, $method:ident) => {{
         let timeouts = $self.context.timeouts($request.metadata());
-        let caller = $self.context.caller(&$request, RightsAge::Newest, timeouts).await?;
+        let caller = $self.context.caller(&$request, RightsAge::Newest, timeouts).await;
+        let caller = caller.map_err(|status| $self.explain(status))?;
         caller.require_admin()?;
         let mut answer =
             $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(admin_error)?;
@@ -55,7 +66,7 @@ macro_rules! hand_on {
         Ok(Response::new(answer))
     }};
     (order: $self:ident, $request:ident, $method:ident) => {{
-        let timeouts = $self.context.require_admin(&$request).await?;
+        let timeouts = $self.context.require_admin(&$request).await.map_err(|status| $self.explain(status))?;
         let answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(admin_error)?;
         audit::with(|record| record.end_order(&answer.failed));
         Ok(Response::new(answer))
@@ -67,7 +78,7 @@ macro_rules! hand_on {
         answer.map(Response::new).map_err(admin_error)
     }};
     ($kind:ident: $self:ident, $request:ident, $method:ident) => {{
-        let timeouts = $self.context.require_admin(&$request).await?;
+        let timeouts = $self.context.require_admin(&$request).await.map_err(|status| $self.explain(status))?;
         let answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await;
         answer.map(Response::new).map_err(admin_error)
     }};
