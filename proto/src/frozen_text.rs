@@ -25,6 +25,9 @@ pub const REGION_UNRESPONSIVE: &str = "braid: the request needs region";
 /// Store to proxy: begins a region's rejection of restored keys, for example where there are, or were, others.
 pub const NOT_RESTORED: &str = "braid: not restored: ";
 
+/// Store to proxy: the error of a request that outdated permissions have authorised. It has had no effect.
+pub const OUTDATED_AUTH: &str = "braid: users or roles have changed since the request was authorised; send it again";
+
 /// Store to proxy: part of a region's rejection of restored keys while it has a watch.
 pub const WATCHED: &str = "A client is watching it";
 

@@ -19,6 +19,7 @@ pub mod id;
 pub mod key;
 pub mod key_set;
 pub mod limits_reached;
+pub mod loss;
 pub mod queue_limits;
 pub mod quota;
 pub mod range;

@@ -351,7 +351,7 @@ impl MemberArgs {
 /// Replicas and regions of a new cluster.
 #[derive(Args, Clone, Debug)]
 pub struct BootstrapArgs {
-    /// Replicas per region, 1 to 7; defaults to 3, to one per server with fewer servers, and to 5 in a new cluster of five or more
+    /// Replicas per region, 1 to 7; by default one per server, 3 from three stores on, and 5 from five servers on
     #[arg(long, value_name = "COUNT")]
     pub replicas: Option<u32>,
 

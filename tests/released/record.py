@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from servers import Cluster, Failed, Program, eventually, require
+from servers import Cluster, Failed, Program, eventually, free_url, require
 
 HERE = Path(__file__).resolve().parent
 ALL_KEYS = ("get", "", "--from-key")
@@ -199,7 +199,9 @@ def record_standby(program: Program, directory: Path, restored: list[Check]) -> 
     facts = re.findall(r"standby of cluster \w+|has revision \d+", text)
     require(len(facts) == 2, f"the notice lacks the cluster or the revision: {text}")
     checks = [{"run": ["braid", "admin", "--output=json", "health"], "says": fact} for fact in facts]
-    promotion = {"run": ["braid", "restore", "backups"], "says": "restored"}
+    # That needs the leases and users that the standby has stored.
+    offline = ["--offline"] if program.has("restore", "--offline") else []
+    promotion = {"run": ["braid", "restore", "backups", *offline], "says": "restored"}
     return {"members": cluster.peer_urls, "checks": [*checks, closed_check()], "finally": [promotion, *restored]}
 
 
@@ -223,6 +225,25 @@ def record_unfinished_restore(program: Program, directory: Path, restored: list[
         cluster.stop("n1")
     checks = [admin_check(cluster, {"findings": [{"kind": "restore"}]}, "health"), closed_check()]
     return {"members": cluster.peer_urls, "checks": checks, "finally": [{"run": ["braid", "restore", "backups"], "says": "restored"}, *restored]}
+
+
+def record_grown(program: Program, directory: Path) -> dict[str, Any]:
+    """One server that has had two more stores. The default replication factor stays at three."""
+    with Cluster(program, directory, "grown", 1) as cluster:
+        cluster.start_all()
+        stores = ("disk2", "disk3")
+        for store in stores:
+            flags = ("--name", store, "--data-dir", store, "--listen-peer-urls", free_url(), "--quota-backend-bytes", str(1 << 30))
+            cluster.spawn(store, program, "store", *flags, "--placement-endpoints", cluster.peer_urls["n1"])
+        eventually("three replicas", lambda: all(len(region["peers"]) == 3 for region in cluster.admin("region", "list")["regions"]))
+        cluster.change("scheduler", "set", "replicas=1", "--yes")
+        for store in stores:
+            cluster.change("store", "drain", store, "--wait")
+            cluster.stop(store)
+            cluster.change("store", "remove", store, "--yes")
+        cluster.stop("n1")
+    settings = [{"name": "replicas", "value": "1", "default": "3"}]
+    return {"members": cluster.peer_urls, "checks": [admin_check(cluster, {"settings": settings}, "scheduler", "settings")], "finally": []}
 
 
 def write_archive(directory: Path, names: list[str], archive: Path) -> None:
@@ -286,6 +307,8 @@ def main(path: str) -> None:
         # Before 0.5.0, a restore was one call, which could not be resumed.
         if version_numbers(program.version) >= [0, 5]:
             clusters["restoring"] = record_unfinished_restore(program, directory, restored)
+        if version_numbers(program.version) >= [0, 7]:
+            clusters["grown"] = record_grown(program, directory)
         release = HERE / program.version
         release.mkdir(exist_ok=True)
         write_archive(directory, [*clusters, "backups"], release / "directories.tar.xz")

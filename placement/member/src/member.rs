@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail};
-use braid_placement::{AutoCompaction, CheckSchedule, MemberConfig, PlacementConfig, PlacementDriver};
+use braid_placement::{AuthStore, AutoCompaction, CheckSchedule, MemberConfig, PlacementConfig, PlacementDriver};
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::pb::{Domain, ProxyMember};
 use braid_proto::service::InProcessSequencer;
@@ -26,6 +26,8 @@ pub struct InitialLayout {
     pub replicas: usize,
     /// Replicas of each region once the cluster has grown, unless it started with more.
     pub replicas_max: usize,
+    /// Whether the operator has chosen these numbers. Otherwise the replication factor follows the cluster's growth.
+    pub has_replicas_flag: bool,
     /// Internal keys at which the data is split.
     pub split_keys: Vec<Bytes>,
     /// The program's own, except in tests of upgrades.
@@ -94,6 +96,7 @@ impl PlacementMember {
             added: membership.is_first,
             replicas: layout.replicas,
             replicas_max: layout.replicas_max,
+            has_replicas_flag: layout.has_replicas_flag,
             has_peer_tls: membership.me().url.has_tls(),
             split_keys: layout.split_keys,
             first_version: layout.version,
@@ -163,6 +166,11 @@ impl PlacementMember {
     /// The proxies in the clients' member list, as far as this member knows.
     pub fn proxies(&self) -> Vec<ProxyMember> {
         self.placement.proxies()
+    }
+
+    /// Users and roles, as far as this member knows.
+    pub fn users(&self) -> AuthStore {
+        self.placement.users()
     }
 
     pub fn leads(&self) -> bool {

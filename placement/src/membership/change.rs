@@ -20,7 +20,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
-use super::{leave, replica_surge};
+use super::{growth, leave, replica_surge};
 use crate::context::{CommitError, PlacementContext};
 use crate::event_log::admin_changes;
 use crate::membership::join;
@@ -220,6 +220,7 @@ pub fn initial_member_list(context: &PlacementContext, member_list: &mut MemberL
     member_list.members = context.founders.iter().map(member).collect();
     member_list.members.sort_unstable_by_key(|member| member.id);
     member_list.replicas_max = context.replicas_max as u32;
+    member_list.has_fixed_replicas = growth::fixes_replicas(context);
 }
 
 /// The voters that respond now, including this member.

@@ -38,7 +38,7 @@ fn no_name_or_key_forges_an_audit_line() {
         let name: String = (0..rng.roll(8)).map(|_| rng.choose(&pieces)).collect();
         let length = rng.roll(8);
         let key = [rng.bytes(length), rng.choose(&pieces).as_bytes().to_vec()].concat();
-        let remote = RemoteCaller { address: name.as_str().into(), user: Some(name.as_str().into()) };
+        let remote = RemoteCaller { address: name.as_str().into(), user: Some(name.as_str().into()), ..Default::default() };
         let mut record = AuditRecord::new("client", name.clone().into(), remote);
         record.text("role", &name).key("delete", &key, &key);
         let line = parsed(&record);
@@ -67,7 +67,7 @@ fn polls_are_logged_once_per_connection_and_user() {
     let (pollers, [first, second]) = (Pollers::default(), ["host:1"; 2].map(Arc::<str>::from));
     let kinds = [(&first, "root"), (&first, "root"), (&first, "ann"), (&second, "root")].map(|(address, user)| {
         let mut record = new_record();
-        record.remote = RemoteCaller { address: Arc::clone(address), user: Some(user.into()) };
+        record.remote = RemoteCaller { address: Arc::clone(address), user: Some(user.into()), ..Default::default() };
         record.kind = AuditKind::Admin;
         pollers.log_only_first(&mut record);
         record.kind

@@ -153,7 +153,7 @@ impl ClientService {
     pub fn for_client(&self, from: String) -> Self {
         let meter = self.services.context.requests.meter(&from);
         Self {
-            remote: RemoteCaller { address: from.as_str().into(), user: None },
+            remote: RemoteCaller { address: from.as_str().into(), ..RemoteCaller::default() },
             client: ClientInFlight::new(&self.services.context.config, self.services.context.budget(), from),
             meter,
             ..self.clone()
@@ -229,7 +229,7 @@ impl ClientService {
         let user = (has_file() && call.is_mostly_idle())
             .then(|| self.services.context.auth.known_user(headers, self.caller.as_ref()));
         let user = user.flatten().or_else(|| self.remote.user.clone());
-        Box::new(AuditRecord::new("client", method, RemoteCaller { address: Arc::clone(&self.remote.address), user }))
+        Box::new(AuditRecord::new("client", method, RemoteCaller { user, ..self.remote.clone() }))
     }
 
     fn note_rejected(&self, call: &call_metrics::MeasuredCall, message: &str) {

@@ -391,7 +391,7 @@ impl Users for FakePlacement {
 impl Admin for FakePlacement {
     async fn store_list(&self, _: Request<StoreListRequest>) -> Result<Response<StoreListResponse>, Status> {
         let state = StoreState { state: "up".into(), ..Default::default() };
-        Ok(Response::new(StoreListResponse { header: self.header(), stores: vec![state] }))
+        Ok(Response::new(StoreListResponse { header: self.header(), stores: vec![state], tolerance: None }))
     }
 
     async fn region_list(&self, request: Request<RegionListRequest>) -> Result<Response<RegionListResponse>, Status> {
@@ -461,6 +461,13 @@ impl Admin for FakePlacement {
         _: Request<UpgradeStatusRequest>,
     ) -> Result<Response<UpgradeStatusResponse>, Status> {
         Ok(Response::new(UpgradeStatusResponse { header: self.header(), ..Default::default() }))
+    }
+
+    async fn peer_credential(
+        &self,
+        _: Request<braid_proto::pb::PeerCredentialRequest>,
+    ) -> Result<Response<braid_proto::pb::PeerCredentialResponse>, Status> {
+        Ok(Response::new(braid_proto::pb::PeerCredentialResponse { header: self.header(), ..Default::default() }))
     }
 
     async fn upgrade_hold(&self, _: Request<UpgradeHoldRequest>) -> Result<Response<UpgradeHoldResponse>, Status> {

@@ -39,6 +39,7 @@ mod certificates;
 mod crashes;
 mod damage;
 mod deletes;
+mod growth;
 mod impact;
 mod kind;
 mod members;
@@ -70,7 +71,7 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type HealthCheckFn = fn(&ClusterView<'_>, &mut HealthFindings);
 
 /// In the order in which problems of the same severity are listed.
-const CHECKS: [HealthCheckFn; 25] = [
+const CHECKS: [HealthCheckFn; 27] = [
     calls::check,
     sequencer::check,
     alarms::check,
@@ -79,6 +80,7 @@ const CHECKS: [HealthCheckFn; 25] = [
     crashes::check,
     regions::check,
     replicas::check,
+    growth::check,
     damage::check,
     recoveries::check,
     replica_mismatch::check,
@@ -94,6 +96,7 @@ const CHECKS: [HealthCheckFn; 25] = [
     backups::check,
     schedulers::check,
     proxies::check,
+    proxies::check_credential,
     proxies::check_saturation,
     upgrade::check,
 ];
@@ -226,6 +229,12 @@ impl ClusterView<'_> {
         ids.into_iter().map(|id| self.name(id)).collect::<Vec<_>>().join(", ")
     }
 
+    /// The severity of a risk that schedulers start to remove with `Gate::Since0_7`. A warning would stop a rolling upgrade before that.
+    fn severity_since_0_7(&self) -> FindingSeverity {
+        let is_open = self.context.replica.read(crate::membership::growth::is_allowed);
+        if is_open { FindingSeverity::Warning } else { FindingSeverity::Notice }
+    }
+
     fn dispatch(&self) -> &OperatorDispatcher {
         &self.leader_cache.dispatch
     }
@@ -277,6 +286,7 @@ pub fn findings(
     let mut found = HealthFindings::default();
     CHECKS.iter().for_each(|check| check(&cluster_view, &mut found));
     HealthResponse {
+        tolerance: super::tolerance::evaluate(context, &leader_cache, members),
         failure: recent.failing.as_ref().map(|failing| failing.most_frequent.clone()),
         ..found.into_response()
     }

@@ -35,6 +35,7 @@ kinds! {
     MemberBehind = "member_behind",
     StoreDown = "store_down",
     ProxyStopped = "proxy_stopped",
+    ProxyCredential = "proxy_credential",
     ProxiesSaturated = "proxies_saturated",
     Crashing = "crashing",
     StoreRemoved = "store_removed",
