@@ -38,7 +38,8 @@ fn no_name_or_key_forges_an_audit_line() {
         let name: String = (0..rng.roll(8)).map(|_| rng.choose(&pieces)).collect();
         let length = rng.roll(8);
         let key = [rng.bytes(length), rng.choose(&pieces).as_bytes().to_vec()].concat();
-        let remote = RemoteCaller { address: name.as_str().into(), user: Some(name.as_str().into()), ..Default::default() };
+        let remote =
+            RemoteCaller { address: name.as_str().into(), user: Some(name.as_str().into()), ..Default::default() };
         let mut record = AuditRecord::new("client", name.clone().into(), remote);
         record.text("role", &name).key("delete", &key, &key);
         let line = parsed(&record);

@@ -108,7 +108,7 @@ async fn renew(
 ) -> Result<KeepLeaseResponse, Status> {
     caller.authorize(&[id], timeouts).await?;
     let op = region_request::Op::KeepLease(KeepLeaseRequest { id, ids: Vec::new() });
-    caller.confirmed(call_lease_region(context, id, &op, timeouts), timeouts).await?.and_then(kept)
+    caller.confirmed(Box::pin(call_lease_region(context, id, &op, timeouts)), timeouts).await?.and_then(kept)
 }
 
 /// Asks one region to renew `ids`, of which there is at least one. `None`: they are no longer in one region.
@@ -123,7 +123,7 @@ async fn renew_batch(
     let (first, last) = (keys.clone().min().unwrap_or_default(), keys.max().unwrap_or_default());
     let op = region_request::Op::KeepLease(KeepLeaseRequest { id: 0, ids: ids.to_vec() });
     let within = |range: &KeyRange| range.contains(&last);
-    let renewal = context.regions.call(RegionCall { anchor: &first, within, op: &op }, timeouts);
+    let renewal = Box::pin(context.regions.call(RegionCall { anchor: &first, within, op: &op }, timeouts));
     match caller.confirmed(renewal, timeouts).await? {
         Ok(response) => kept(response).map(Some),
         Err(CallError::Failed(status)) => Err(status),

@@ -51,6 +51,7 @@ pub struct SortedRange {
 }
 
 /// A backup.
+#[expect(clippy::large_enum_variant, reason = "a command has only one at a time")]
 pub enum BackupSource {
     /// One file with the whole cluster at one revision.
     EtcdSnapshot(EtcdSnapshot),
