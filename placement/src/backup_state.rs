@@ -9,6 +9,7 @@
 
 pub mod checkpoint;
 pub mod expected;
+pub mod marks;
 pub mod standby;
 
 use std::time::Duration;
@@ -66,7 +67,7 @@ fn remove_expired(holds: &mut Vec<HistoryHold>, now_ms: u64) {
 
 /// A destination has at most one record, which all its commands share. None of them shortens its hold.
 pub fn hold_for_destination(holds: &mut Vec<HistoryHold>, request: DestinationHoldRequest, floor: i64, now_ms: u64) {
-    let DestinationHoldRequest { destination: name, change: Some(change), ttl_ms } = request else { return };
+    let DestinationHoldRequest { destination: name, change: Some(change), ttl_ms, .. } = request else { return };
     let name = match &change {
         HoldChange::Report(report) => expected::destination_of(report).to_owned(),
         _ => name,
@@ -176,7 +177,7 @@ mod tests {
         let (destination, ttl_ms) = ("bucket".to_owned(), ttl_minutes * MINUTE);
         hold_for_destination(
             holds,
-            DestinationHoldRequest { destination, change: Some(change), ttl_ms },
+            DestinationHoldRequest { destination, change: Some(change), ttl_ms, marked_revision: 0 },
             0,
             minute * MINUTE,
         );
@@ -225,8 +226,12 @@ mod tests {
     fn hold_that_has_given_way_keeps_no_later_history_and_hides_no_other_hold() {
         let mut holds = Vec::new();
         let mut change = |destination: &str, change, floor| {
-            let request =
-                DestinationHoldRequest { destination: destination.into(), change: Some(change), ttl_ms: MINUTE };
+            let request = DestinationHoldRequest {
+                destination: destination.into(),
+                change: Some(change),
+                ttl_ms: MINUTE,
+                marked_revision: 0,
+            };
             hold_for_destination(&mut holds, request, floor, 0);
             [0, 20, 40].map(|floor| held_revisions(&holds, floor, 0, 0).interrupted)
         };

@@ -18,6 +18,9 @@ pub const HELD_HISTORY: &str = "braid-held-history";
 /// Metadata key of the secret with which a command begins a restore, and without which no other command can continue or read it.
 pub const RESTORE_SECRET: &str = "braid-restore-secret";
 
+/// The most marks of backups that a cluster keeps. Each placement leader under which a backup is made adds one.
+pub const BACKUP_MARKS_MAX: usize = 16;
+
 /// The most ranges in one `ReadRestored`.
 pub const RESTORED_RANGES_MAX: usize = 1_024;
 

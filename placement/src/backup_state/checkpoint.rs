@@ -38,6 +38,9 @@ pub fn advance(checkpoint: &mut RestoreCheckpoint, reported: RestoreCheckpoint) 
     if new.revision >= progress.revision && !new.history_id.is_empty() {
         progress.history_id = new.history_id;
     }
+    if new.revision >= progress.revision && !new.marks.is_empty() {
+        progress.marks = new.marks;
+    }
     if new.revision > progress.revision || new.revision == progress.revision && progress.keys.is_none() {
         (progress.revision, progress.keys, progress.tail) = (new.revision, new.keys, new.tail);
     }
@@ -83,6 +86,9 @@ pub fn report(checkpoint: &mut RestoreCheckpoint, report: StandbyReport, now_ms:
     let counts = is_current(checkpoint, &report.source, report.recoveries);
     match (report.finding.filter(|_| counts), &mut checkpoint.standby) {
         (Some(Finding::KeysMatch(is_match)), Some(_)) => checkpoint.keys_differ = !is_match,
+        (Some(Finding::LacksBackup(problem)), Some(_)) => {
+            (checkpoint.problem, checkpoint.lacks_backup) = (problem.chars().take(PROBLEM_CHARS_MAX).collect(), true);
+        }
         (Some(Finding::Problem(problem)), Some(_)) => {
             checkpoint.problem = problem.chars().take(PROBLEM_CHARS_MAX).collect();
         }
@@ -97,6 +103,7 @@ pub fn report(checkpoint: &mut RestoreCheckpoint, report: StandbyReport, now_ms:
                 standby.recovery_point = synced.recovery_point.clamp(0, (now_ms / 1_000) as i64);
             }
             checkpoint.problem.clear();
+            checkpoint.lacks_backup = false;
         }
         _ => {}
     }
@@ -109,8 +116,8 @@ pub fn on_recovery(checkpoint: &mut RestoreCheckpoint) {
     if checkpoint.begun_epoch == 0 || progress.is_loaded {
         checkpoint.keys_differ = true;
     } else {
-        let RestoreProgress { sent, reload, recoveries, history_id, .. } = std::mem::take(progress);
-        *progress = RestoreProgress { sent, reload, recoveries, history_id, ..RestoreProgress::default() };
+        let RestoreProgress { sent, reload, recoveries, history_id, marks, .. } = std::mem::take(progress);
+        *progress = RestoreProgress { sent, reload, recoveries, history_id, marks, ..RestoreProgress::default() };
         // It belongs to a later revision than the one that is loaded first.
         checkpoint.metadata = None;
     }
@@ -171,6 +178,16 @@ mod tests {
         advance(&mut checkpoint, at("a", loaded(9)));
         advance(&mut checkpoint, at("a", revision(12, 12)));
         assert_eq!(checkpoint, standby(loaded(9)));
+    }
+
+    #[test]
+    fn standby_lacks_a_backup_until_it_has_caught_up_whatever_fails_next() {
+        let mut checkpoint = standby(RestoreProgress::default());
+        report(&mut checkpoint, finding(Finding::LacksBackup("damaged".to_owned())), 0);
+        report(&mut checkpoint, finding(Finding::Problem("the bucket is gone".to_owned())), 0);
+        assert!(checkpoint.lacks_backup);
+        report(&mut checkpoint, finding(Finding::Synced(SyncedBackups::default())), 0);
+        assert!(!checkpoint.lacks_backup);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::PlacementService;
-use crate::backup_state::{self, checkpoint};
+use crate::backup_state::{self, checkpoint, marks};
 use crate::context::PlacementContext;
 use crate::membership::change::{self, MemberListChangeError};
 use crate::state::PlacementState;
@@ -106,6 +106,21 @@ async fn draw_standby_secret(context: &PlacementContext, term: Term) -> Result<(
     edit_restore(context, term, edit).await
 }
 
+/// Stores a mark that covers `revision`, unless there is one.
+async fn mark(context: &PlacementContext, term: Term, revision: i64) -> Result<(), String> {
+    let is_due = |state: &PlacementState| {
+        state.cluster_version().allows(Gate::Since0_7) && !marks::covers(state.restore(), revision)
+    };
+    if !context.replica.read(is_due) {
+        return Ok(());
+    }
+    let edit = |restore: &mut RestoreState, _: &PlacementState| {
+        marks::cover(restore, revision, term, world::random_u64());
+        None
+    };
+    edit_restore(context, term, edit).await
+}
+
 /// Applies a proxy's `change` to `stored`. Returns the new content of the checkpoint's metadata, if any.
 fn apply(stored: &mut RestoreState, state: &PlacementState, change: Change) -> Option<MetadataContent> {
     stored.fills += u64::from(matches!(change, Change::Begin(_) | Change::Clear(_)));
@@ -147,6 +162,7 @@ impl BackupState for PlacementService {
         request: Request<DestinationHoldRequest>,
     ) -> Result<Response<DestinationHoldResponse>, Status> {
         let ((header, term), request) = (self.context.confirmed_header().await, request.into_inner());
+        let marked_revision = request.marked_revision;
         if let Some(term) = term.filter(|_| request.change.is_some()) {
             let now_ms = world::unix_ms();
             let floor = self.context.leader_cache(term).history_floor;
@@ -155,12 +171,14 @@ impl BackupState for PlacementService {
         }
         if let Some(term) = term {
             draw_standby_secret(&self.context, term).await.map_err(Status::unavailable)?;
+            mark(&self.context, term, marked_revision).await.map_err(Status::unavailable)?;
         }
-        let (history_id, standby_secret) = self
-            .context
-            .replica
-            .read(|state| (backup_state::history_id(state, header.generation), state.restore().standby_secret.clone()));
-        Ok(Response::new(DestinationHoldResponse { header: Some(header), history_id, standby_secret }))
+        Ok(Response::new(self.context.replica.read(|state| DestinationHoldResponse {
+            history_id: backup_state::history_id(state, header.generation),
+            standby_secret: state.restore().standby_secret.clone(),
+            marks: state.restore().marks.clone(),
+            header: Some(header),
+        })))
     }
 
     async fn checkpoint_restore(

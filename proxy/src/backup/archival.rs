@@ -185,8 +185,8 @@ impl Archival for ArchivalService {
         if let Some(Change::Report(backup)) = &request.change {
             check_destination_name(&backup.place)?;
         }
-        let history_id = self.ask_placement(request).await?.history_id;
-        Ok(Response::new(DestinationHoldResponse { history_id, ..DestinationHoldResponse::default() }))
+        let DestinationHoldResponse { history_id, marks, .. } = self.ask_placement(request).await?;
+        Ok(Response::new(DestinationHoldResponse { history_id, marks, ..DestinationHoldResponse::default() }))
     }
 }
 

@@ -239,7 +239,7 @@ fn standby_keeps_the_keys_that_its_source_has_lost_and_is_not_taken_over_by_anot
     let revision = sites.roll_back_primary();
     sites.back_up(&["--full"]);
     let (keep, cross) = (format!("--revision {revision}"), format!("--accept-loss {revision}"));
-    sites.must_refuse(&[], &["has lost writes", &keep, &cross]);
+    sites.must_refuse(&[], &["was rolled back before", &keep, &cross]);
     sites.health_says(&cross);
 
     let listed = says(&mut command(&["backup", "list", "--simple", &sites.dest]));
@@ -259,10 +259,25 @@ fn standby_crosses_to_a_rolled_back_source_only_with_its_own_revision() {
     let mut sites = Sites::start();
     let revision = sites.roll_back_primary();
     sites.back_up(&[]);
-    sites.must_refuse(&["--accept-loss", "1"], &["has lost writes"]);
+    sites.must_refuse(&["--accept-loss", "1"], &["was rolled back before"]);
     sites.promote(&["--accept-loss", &revision]);
     let all = ["get", "", "--from-key"];
     assert_eq!(Etcdctl::of(&sites.standby).json(&all)["kvs"], Etcdctl::of(&sites.primary).json(&all)["kvs"]);
+}
+
+#[test]
+fn standby_notices_a_rollback_whose_lost_keys_were_overwritten_and_compacted() {
+    let mut sites = Sites::start();
+    let revision = sites.roll_back_primary();
+    let old = Etcdctl::of(&sites.primary);
+    old.put("lost", "2");
+    old.put("lost", "3");
+    let newest = old.json(&["get", "lost"])["header"]["revision"].to_string();
+    old.lines(&["compaction", &newest]);
+    sites.back_up(&["--full"]);
+    sites.must_refuse(&[], &["was rolled back before", &format!("--accept-loss {revision}")]);
+    sites.promote(&["--revision", &revision]);
+    assert_eq!(Etcdctl::of(&sites.standby).lines(&["get", "", "--prefix"]), ["kept", "1", "lost", "1"]);
 }
 
 #[test]
@@ -286,6 +301,7 @@ fn standby_is_closed_without_backups_waits_for_a_late_file_and_is_promoted_witho
     fs::rename(&late, &aside).expect("it is there");
     sites.follow.resume().expect("it goes on");
     sites.health_says("is missing");
+    sites.must_refuse(&["--offline"], &["turned authentication on", "--revision 2"]);
     fs::rename(&aside, &late).expect("it is there");
     sites.reaches(3);
 

@@ -174,6 +174,12 @@ impl Disaster {
             // A standby that was in the middle of a backup needs the rest of it.
             let is_expected = match flags {
                 "" => error.contains("--offline"),
+                // So does one that has seen a backup of which a file was lost or late, unless the operator names its revision.
+                _ if error.contains("a later backup that it could not load") => {
+                    let filling = self.filling.borrow();
+                    let has_gap = filling.bucket_has_lost_files || filling.has_pruned || filling.has_other_history;
+                    has_gap || self.plan.replica_lag_ms.is_some()
+                }
                 _ => error.contains("has only some of the changes") || self.filling.borrow().has_other_history,
             };
             if !is_expected {

@@ -23,6 +23,7 @@ pub mod block;
 pub mod chain;
 pub mod hash;
 pub mod manifest;
+pub mod marks;
 pub mod merge;
 pub mod name;
 pub mod order;

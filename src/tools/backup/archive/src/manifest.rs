@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::block::{FileDigest, format_of, must_be_known};
+use crate::marks::Marks;
 use crate::order::ChangeOrder;
 use crate::tail::Tail;
 use crate::{ArchiveReadError, name};
@@ -39,6 +40,9 @@ pub struct Manifest {
     /// Changes when the cluster is recovered or filled, so changes with another id do not continue this backup. Absent before 0.6.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history_id: Option<String>,
+    /// The cluster's marks after it had reached `revision`, which reveal a rollback. Absent before cluster version 0.7.
+    #[serde(default, skip_serializing_if = "Marks::is_empty")]
+    pub marks: Marks,
     /// The cluster had later changes at `time`, which were left to the next backup for lack of time or because of their size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_partial: bool,

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use super::complete_chain::{ChainChoice, CompleteChain, ManifestCache};
 use super::destination::FileSizes;
 use super::destination_check::open_for_writing;
+use super::destination_hold::SourceHistory;
 use super::full::{self, FullBackupContext};
 use super::heartbeat::is_written;
 use super::incremental::{self, HistoryGap, IncrementOutcome};
@@ -82,8 +83,8 @@ pub struct CreateOutcome {
     pub last: BackupName,
     /// Whether this run has made a backup.
     pub is_new: bool,
-    /// That of the chain to `last`.
-    pub history_id: Option<String>,
+    /// The history of the chain to `last`.
+    pub history: SourceHistory,
     /// The manifests of that chain.
     pub checked: ManifestCache,
 }
@@ -96,7 +97,7 @@ pub async fn make(context: &Arc<FullBackupContext>, full: bool, with_hash: bool)
     let (links, is_new) = make_missing(context, full, with_hash, &mut checked).await?;
     let (last, _) = *links.last().expect("a chain has a link");
     context.hold.save(last_with_keys(&links).map_or(last.revision, |(_, manifest)| manifest.needed_from())).await;
-    Ok(CreateOutcome { last, is_new, history_id: history_id(&links), checked })
+    Ok(CreateOutcome { last, is_new, history: history_of(&links), checked })
 }
 
 /// Returns the newest chain, and whether this run has added to it.
@@ -200,7 +201,7 @@ async fn add_changes(
     loop {
         let (last, _) = *links.last().expect("a chain has a link");
         let known = last_with_keys(links).filter(|_| is_compared && links.len() == known_links);
-        match incremental::back_up_since(context, last, history_id(links), known).await? {
+        match incremental::back_up_since(context, last, history_of(links), known).await? {
             IncrementOutcome::Made(name, manifest) => {
                 say(line(context, name, &manifest));
                 context.hold.note_saved(manifest.needed_from());
@@ -233,9 +234,12 @@ fn last_with_keys(links: &[Link]) -> Option<&Link> {
     links.iter().rfind(|(name, _)| !name.is_without_keys())
 }
 
-/// The newest id in a chain. Backups written before 0.6.0 have none.
-fn history_id(links: &[Link]) -> Option<String> {
-    links.iter().rev().find_map(|(_, manifest)| manifest.history_id.clone())
+/// The newest id in a chain, and the marks of its last backup. Backups written before 0.6.0 have neither.
+fn history_of(links: &[Link]) -> SourceHistory {
+    SourceHistory {
+        id: links.iter().rev().find_map(|(_, manifest)| manifest.history_id.clone()),
+        marks: links.last().map(|(_, manifest)| manifest.marks.clone()).unwrap_or_default(),
+    }
 }
 
 fn name_broken(context: &FullBackupContext, broken: Vec<(BackupName, String)>) {

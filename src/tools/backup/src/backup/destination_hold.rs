@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use braid_archive::marks::Marks;
 use braid_command::client::{CommandClient, EndpointSession};
-use braid_proto::pb::DestinationHoldRequest;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::destination_hold_request::Change;
+use braid_proto::pb::{DestinationHoldRequest, DestinationHoldResponse};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -24,6 +25,13 @@ pub const DEFAULT_TTL: Duration = Duration::from_secs(90 * 60);
 /// Each renewal is a write in placement.
 const RENEW_INTERVAL: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What tells the histories of one cluster apart: the fields `history_id` and `marks` of a [`braid_archive::manifest::Manifest`].
+#[derive(Clone, Debug, Default)]
+pub struct SourceHistory {
+    pub id: Option<String>,
+    pub marks: Marks,
+}
 
 /// A run's access to the hold. It is renewed until this is dropped.
 pub struct DestinationHold {
@@ -90,9 +98,11 @@ pub async fn forget(client: &CommandClient, dest: &str) -> Result<()> {
     client.call_with_retry(async |session| send(&session, request.clone()).await).await.map(drop)
 }
 
-/// See [`braid_archive::manifest::Manifest::history_id`].
-pub async fn history_id(session: &EndpointSession) -> Result<String, Status> {
-    send(session, DestinationHoldRequest::default()).await
+/// Has the cluster cover `revision`, which it has reached, with a mark. Returns the cluster's history.
+pub async fn mark(session: &EndpointSession, revision: i64) -> Result<SourceHistory, Status> {
+    let request = DestinationHoldRequest { marked_revision: revision, ..DestinationHoldRequest::default() };
+    let DestinationHoldResponse { history_id, marks, .. } = send(session, request).await?;
+    Ok(SourceHistory { id: Some(history_id), marks: Marks::from_wire(&marks) })
 }
 
 async fn change(client: &CommandClient, dest: &str, change: Change, ttl: Duration) -> Result<()> {
@@ -103,13 +113,17 @@ async fn change(client: &CommandClient, dest: &str, change: Change, ttl: Duratio
 
 fn request(dest: &str, change: Change, ttl: Duration) -> DestinationHoldRequest {
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    DestinationHoldRequest { destination: report::bare(dest).to_owned(), change: Some(change), ttl_ms }
+    DestinationHoldRequest {
+        destination: report::bare(dest).to_owned(),
+        change: Some(change),
+        ttl_ms,
+        marked_revision: 0,
+    }
 }
 
-/// Returns the id of the history.
-async fn send(session: &EndpointSession, request: DestinationHoldRequest) -> Result<String, Status> {
+async fn send(session: &EndpointSession, request: DestinationHoldRequest) -> Result<DestinationHoldResponse, Status> {
     let response = ArchivalClient::new(session.channel.clone()).hold_for_destination(session.request(request)).await?;
-    Ok(response.into_inner().history_id)
+    Ok(response.into_inner())
 }
 
 async fn keep_renewing(

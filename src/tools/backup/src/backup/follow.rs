@@ -154,10 +154,10 @@ async fn follow(
     behind: &LagMetrics,
     stop: &StopSignal,
 ) -> Result<FollowOutcome> {
-    let CreateOutcome { last, history_id, checked, .. } = base;
+    let CreateOutcome { last, history, checked, .. } = base;
     let missing = history_hold::status(&context.client).await?.newest.abs_diff(last.revision);
     let bar = progress::items("following revisions", Some(missing));
-    let mut changes = ChangeCollector::after(last.cluster, last.revision, history_id, bar.clone())?;
+    let mut changes = ChangeCollector::after(last.cluster, last.revision, history, bar.clone())?;
     let mut written = BackupProgress { parts: Vec::new(), stored: StoredMetadata::new(last, None) };
     let mut chain = ChainCheck::start(context.destination.clone(), last, checked);
     let [mut begun, mut next_check, mut next_schedule] = [Instant::now(); 3];

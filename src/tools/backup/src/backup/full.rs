@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use braid_archive::manifest::{Manifest, Moment, Part, hex};
+use braid_archive::marks::Marks;
 use braid_archive::name::BackupName;
 use braid_archive::tail::Tail;
 use braid_command::client::CommandClient;
@@ -28,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use super::activity::RunActivity;
 use super::destination::{Destination, FileSizes};
-use super::destination_hold::{self, DestinationHold};
+use super::destination_hold::{self, DestinationHold, SourceHistory};
 use super::heartbeat::BackupHeartbeat;
 use super::history_hold::{HistoryHoldGuard, OtherCluster, must_be};
 use super::metadata::{self, MetadataReading};
@@ -62,6 +63,8 @@ struct ResumeState {
     compacted: i64,
     #[serde(default)]
     history_id: Option<String>,
+    #[serde(default)]
+    marks: Marks,
 }
 
 /// What a run needs.
@@ -92,10 +95,10 @@ impl FullBackupContext {
         self.pace.took(bytes).await;
     }
 
-    /// Whether the cluster is known to have another history by now.
-    async fn has_left(&self, history_id: Option<&String>) -> Result<bool> {
-        let now = self.client.call_with_retry(async |session| destination_hold::history_id(&session).await).await?;
-        Ok(history_id.is_some_and(|then| *then != now))
+    /// Whether the cluster is known to have left the history in which it had reached `revision`.
+    async fn has_left(&self, then: &SourceHistory, revision: i64) -> Result<bool> {
+        let now = self.client.call_with_retry(async |session| destination_hold::mark(&session, revision).await).await?;
+        Ok(then.id.is_some() && then.id != now.id || then.marks.contradict(&now.marks, revision))
     }
 }
 
@@ -120,7 +123,7 @@ struct FullBackupPlan {
     cuts: Vec<String>,
     metadata: (Part, Moment),
     compacted: i64,
-    history_id: Option<String>,
+    source: SourceHistory,
     /// Parts that exist already.
     done: Vec<FinishedPart>,
 }
@@ -188,7 +191,7 @@ async fn begin(
         return Err(OtherCluster { cluster, other: said.cluster_id }.into());
     }
     context.hold.begin_full(said.revision).await;
-    let MetadataReading { moment, metadata: others, history_id } =
+    let MetadataReading { moment, metadata: others, history: source } =
         metadata::read(context, cluster, said.revision).await?;
     let moment = newest.map_or(moment, |newest| moment.after(newest));
     let name = BackupName { cluster, revision: moment.revision, after: 0, time: moment.time };
@@ -196,10 +199,11 @@ async fn begin(
     let sign = BackupHeartbeat::start(context, name, run).await?;
     let others = (metadata::put(context, name, run, others).await?, moment);
     let compacted = said.compacted;
-    let begun = ResumeState { cuts, metadata: Some(others.clone()), compacted, history_id: Some(history_id) };
+    let SourceHistory { id: history_id, marks } = source.clone();
+    let begun = ResumeState { cuts, metadata: Some(others.clone()), compacted, history_id, marks };
     context.destination.put(name, &format!("{BEGUN}-{run}"), serde_json::to_vec(&begun)?).await?;
-    let ResumeState { cuts, history_id, .. } = begun;
-    Ok((sign, FullBackupPlan { history, name, cuts, metadata: others, compacted, history_id, done: Vec::new() }))
+    let ResumeState { cuts, .. } = begun;
+    Ok((sign, FullBackupPlan { history, name, cuts, metadata: others, compacted, source, done: Vec::new() }))
 }
 
 /// The rest of an interrupted backup. Only reading it shows whether the stores still have its revision.
@@ -214,8 +218,9 @@ async fn resume(context: &FullBackupContext, name: BackupName, files: &FileSizes
         Err(error) if !super::https::is_refused(&error) => return Err(error),
         Ok(None) | Err(_) => return Ok(None),
     };
-    let ResumeState { cuts, metadata, compacted, history_id } = serde_json::from_slice(&begun).context(BEGUN)?;
-    if context.has_left(history_id.as_ref()).await? {
+    let ResumeState { cuts, metadata, compacted, history_id, marks } = serde_json::from_slice(&begun).context(BEGUN)?;
+    let source = SourceHistory { id: history_id, marks };
+    if context.has_left(&source, name.revision).await? {
         return Ok(None);
     }
     let is_there = |part: &Part| files.get(&part.name) == Some(&part.bytes);
@@ -228,13 +233,12 @@ async fn resume(context: &FullBackupContext, name: BackupName, files: &FileSizes
     let done: Vec<FinishedPart> = done.filter(|done| is_there(&done.part)).collect();
     super::say(format_args!("continuing {}, which has {} parts already", context.destination.shown(name), done.len()));
     context.hold.begin_full(name.revision).await;
-    Ok(Some(FullBackupPlan { history, name, cuts, metadata: others, compacted, history_id, done }))
+    Ok(Some(FullBackupPlan { history, name, cuts, metadata: others, compacted, source, done }))
 }
 
 /// Writes the missing parts, and then the manifest.
 async fn write(context: &FullBackupContext, plan: FullBackupPlan, run: &str, with_hash: bool) -> Result<Manifest> {
-    let FullBackupPlan { history: _held, name, mut cuts, metadata: (others, moment), compacted, history_id, done } =
-        plan;
+    let FullBackupPlan { history: _held, name, mut cuts, metadata: (others, moment), compacted, source, done } = plan;
     // A backup begun before 0.6.0 may have stored a cut at the first possible key. As the end of a part, that would mean no end.
     cuts.retain(|cut| cut != "00");
     // Several runs may have written the same part, or divided the keys differently.
@@ -259,8 +263,8 @@ async fn write(context: &FullBackupContext, plan: FullBackupPlan, run: &str, wit
 
     context.client.call_with_retry(async |session| must_be(name.cluster, &session).await).await?;
     ensure!(
-        !context.has_left(history_id.as_ref()).await?,
-        "the cluster was recovered while {} was being written: run the command again",
+        !context.has_left(&source, name.revision).await?,
+        "the cluster was recovered or rolled back while {} was being written: run the command again",
         context.destination.shown(name)
     );
     let compacted = all.iter().map(|done| done.floor).fold(compacted, i64::max);
@@ -277,7 +281,8 @@ async fn write(context: &FullBackupContext, plan: FullBackupPlan, run: &str, wit
         changes: all.iter().filter_map(|done| done.part.by_key).map(|counts| counts.changes).sum(),
         hash: with_hash.then_some(hash),
         tail: Some(all.iter().map(|done| done.tail).fold(Tail::empty(compacted.max(1)), Tail::join)),
-        history_id,
+        history_id: source.id,
+        marks: source.marks,
         moments: vec![moment],
         files: all.into_iter().map(|done| done.part).chain([others]).collect(),
         ..Manifest::default()

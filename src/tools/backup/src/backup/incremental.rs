@@ -6,7 +6,8 @@
 //!
 //! A revision does not identify a history: a cluster that continues from an older copy of its directories assigns revisions a second time,
 //! and a restore or a move can add keys below the newest revision. So the skipped events must be the same as before ([`Tail`]).
-//! A recovery may lose earlier changes and keep the last ones, so the cluster's history id must be the same too.
+//! A recovery may lose earlier changes and keep the last ones, so the cluster's history id must be the same too. A compaction may remove
+//! the events to compare, so its [marks](braid_archive::marks) must also agree.
 
 use std::fs::File;
 use std::io::{self, BufWriter};
@@ -31,6 +32,7 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
+use super::destination_hold::SourceHistory;
 use super::full::{self, FullBackupContext};
 use super::history_hold::{HistoryHoldGuard, OtherCluster, cluster_at, must_be};
 use super::metadata::{self, MetadataReading};
@@ -65,8 +67,9 @@ pub struct ChangeCollector {
     tail: TailBuilder,
     /// Otherwise the first watch tells them.
     is_tail_known: bool,
-    /// That of the changes so far; `None` if it is unknown.
-    history_id: Option<String>,
+    /// The history of the changes, as the cluster stated it when they had reached the revision `marked`.
+    history: SourceHistory,
+    marked: i64,
     /// Whether the changes have reached [`INCREMENT_BYTES`], or a deadline.
     is_at_limit: bool,
     /// Whether the cluster had later revisions by then.
@@ -151,7 +154,7 @@ impl ChangeSpool {
         cluster: u64,
         revision: i64,
         tail: Tail,
-        history_id: Option<String>,
+        history: SourceHistory,
         is_partial: bool,
     ) -> Result<(BackupName, Manifest)> {
         let time = self.timeline.moments().last().map_or_else(super::now, |moment| moment.time);
@@ -167,7 +170,8 @@ impl ChangeSpool {
             after: self.after,
             changes: self.count,
             tail: Some(tail),
-            history_id,
+            history_id: history.id,
+            marks: history.marks,
             is_partial,
             moments: self.timeline.moments().to_vec(),
             files: vec![changes, others],
@@ -180,7 +184,7 @@ impl ChangeSpool {
 }
 
 impl ChangeCollector {
-    pub fn after(cluster: u64, revision: i64, history_id: Option<String>, bar: ProgressBar) -> Result<Self> {
+    pub fn after(cluster: u64, revision: i64, history: SourceHistory, bar: ProgressBar) -> Result<Self> {
         let (written, all) = ((revision, u32::MAX), ChangeSpool::after(revision)?);
         let tail = TailBuilder::new(Tail::empty(revision));
         Ok(Self {
@@ -188,7 +192,8 @@ impl ChangeCollector {
             written,
             tail,
             is_tail_known: false,
-            history_id,
+            history,
+            marked: revision,
             is_at_limit: false,
             is_partial: false,
             is_compared: true,
@@ -203,8 +208,8 @@ impl ChangeCollector {
 
     /// Starts again with later changes. The watch stays open.
     pub fn next(self) -> Result<Self> {
-        let Self { cluster, written, tail, is_tail_known, history_id, bar, bar_start, watch, .. } = self;
-        Ok(Self { tail, is_tail_known, bar_start, watch, ..Self::after(cluster, written.0, history_id, bar)? })
+        let Self { cluster, written, tail, is_tail_known, history, bar, bar_start, watch, .. } = self;
+        Ok(Self { tail, is_tail_known, bar_start, watch, ..Self::after(cluster, written.0, history, bar)? })
     }
 
     /// The revision up to which the changes are complete, as of the last progress response.
@@ -260,9 +265,13 @@ impl ChangeCollector {
         }
         self.written = (revision, u32::MAX);
         let reading = metadata::read(context, self.cluster, revision).await?;
-        if *self.history_id.get_or_insert_with(|| reading.history_id.clone()) != reading.history_id {
+        if self.history.id.is_some() && self.history.id != reading.history.id {
             return Ok(Some(HistoryGap::OtherHistoryId));
         }
+        if self.history.marks.contradict(&reading.history.marks, self.marked) {
+            return Ok(Some(HistoryGap::OtherHistory));
+        }
+        (self.history, self.marked) = (reading.history.clone(), revision);
         self.logs().for_each(|log| log.timeline.add(reading.moment, &reading.metadata));
         self.is_partial = self.is_at_limit && reading.moment.read_by > Some(revision);
         self.reading = Some(reading);
@@ -376,7 +385,7 @@ impl ChangeCollector {
         // A restore may leave out events below the compacted revision. So those count only if none has happened since the last backup: its
         // history id shows that, or a change in it, because a restore needs an unwritten cluster. Without a tail, it has just been checked.
         let is_written = self.tail.tail() != Tail::empty(self.start_revision());
-        let reads_held = self.history_id.is_some() || is_written || !self.is_tail_known;
+        let reads_held = self.history.id.is_some() || is_written || !self.is_tail_known;
         let stream = WatchAll::open(session, self.start_revision(), reads_held).await?;
         let skipped = Some(TailBuilder::new(Tail::empty(self.start_revision())));
         Ok(BackupWatch { stream, heard: (0, 0), skipped, has_old_requests: false })
@@ -423,8 +432,8 @@ impl ChangeCollector {
 
     /// Makes a backup of all changes received so far. Call it after [`Self::take_until`].
     pub async fn put(&mut self, context: &FullBackupContext) -> Result<(BackupName, Manifest)> {
-        let (tail, history_id) = (self.tail.tail(), self.history_id.clone());
-        let made = self.all.put(context, self.cluster, self.written.0, tail, history_id, self.is_partial).await?;
+        let (tail, history) = (self.tail.tail(), self.history.clone());
+        let made = self.all.put(context, self.cluster, self.written.0, tail, history, self.is_partial).await?;
         if let Some(recent) = &mut self.recent {
             *recent = ChangeSpool::after(made.0.revision)?;
         }
@@ -434,8 +443,8 @@ impl ChangeCollector {
     /// Makes a backup of the changes since the last one.
     pub async fn put_recent(&mut self, context: &FullBackupContext) -> Result<(BackupName, Manifest)> {
         let recent = self.recent.as_mut().unwrap_or(&mut self.all);
-        let (tail, history_id) = (self.tail.tail(), self.history_id.clone());
-        let made = recent.put(context, self.cluster, self.written.0, tail, history_id, self.is_partial).await?;
+        let (tail, history) = (self.tail.tail(), self.history.clone());
+        let made = recent.put(context, self.cluster, self.written.0, tail, history, self.is_partial).await?;
         self.recent = Some(ChangeSpool::after(made.0.revision)?);
         Ok(made)
     }
@@ -456,12 +465,12 @@ pub enum IncrementOutcome {
 pub async fn back_up_since(
     context: &FullBackupContext,
     last: BackupName,
-    history_id: Option<String>,
+    source: SourceHistory,
     known: Option<&(BackupName, Manifest)>,
 ) -> Result<IncrementOutcome> {
     let history = HistoryHoldGuard::keep(context, last.revision).await?;
     let bar = progress::items("backing up revisions", Some(history.said.newest.abs_diff(last.revision)));
-    let mut changes = ChangeCollector::after(last.cluster, last.revision, history_id, bar)?;
+    let mut changes = ChangeCollector::after(last.cluster, last.revision, source, bar)?;
     if let Some((name, manifest)) = known {
         let tail = match manifest.tail {
             Some(tail) => tail,

@@ -15,7 +15,7 @@ use braid_proto::pb::{ReadOthersRequest, RestorePart, UsersAndSettings};
 use prost::Message as _;
 
 use super::destination::Destination;
-use super::destination_hold::history_id;
+use super::destination_hold::{self, SourceHistory};
 use super::full::{self, FullBackupContext, OTHERS};
 use super::history_hold::must_be;
 use super::{https, now};
@@ -26,7 +26,7 @@ pub struct MetadataReading {
     /// Leases, users, roles and settings.
     pub metadata: RestorePart,
     /// Read after everything up to the moment's revision.
-    pub history_id: String,
+    pub history: SourceHistory,
 }
 
 /// The leases, users, roles and settings that a restore of the newest moment would bring back.
@@ -44,12 +44,12 @@ pub async fn read(context: &FullBackupContext, cluster: u64, revision: i64) -> R
         let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         // Names no leases, because the cluster would make up a TTL for those that have ended.
         let others = archival.read_others(session.request(ReadOthersRequest::default())).await?.into_inner();
-        Ok((others, history_id(&session).await?, must_be(cluster, &session).await?))
+        Ok((others, destination_hold::mark(&session, revision).await?, must_be(cluster, &session).await?))
     });
-    let (others, history_id, newest) = read.await?;
+    let (others, history, newest) = read.await?;
     let moment = Moment { time: now(), revision, read_by: Some(newest) };
     context.note_read(others.encoded_len()).await;
-    Ok(MetadataReading { moment, metadata: others, history_id })
+    Ok(MetadataReading { moment, metadata: others, history })
 }
 
 /// Writes them as a file of `backup`.
@@ -123,8 +123,8 @@ impl StoredMetadata {
         let moment = reading.moment.after(self.newest);
         let name = BackupName { after: revision, time: moment.time, ..self.newest };
         let files = vec![put(context, name, &full::new_run_id(), reading.metadata.clone()).await?];
-        let (moments, history_id) = (vec![moment], Some(reading.history_id.clone()));
-        let manifest = Manifest { revision, after: revision, history_id, moments, files, ..Manifest::default() };
+        let (moments, SourceHistory { id: history_id, marks }) = (vec![moment], reading.history.clone());
+        let manifest = Manifest { revision, after: revision, history_id, marks, moments, files, ..Manifest::default() };
         let manifest = manifest.made_at(name.time);
         context.destination.finish(name, &manifest).await?;
         *self = Self { newest: name, ..read };

@@ -239,7 +239,7 @@ impl RestoreTarget {
                 self.send(&mut turn, part, RestoreProgress { sent, ..done.clone() }).await?;
             }
             if let Some(now) = window.done {
-                done = RestoreProgress { history_id: done.history_id, ..now };
+                done = RestoreProgress { history_id: done.history_id, marks: done.marks, ..now };
                 let metadata = metadata.cloned().map(|end| match end.revision == done.revision {
                     true => end,
                     false => StandbyMetadata { revision: done.revision, time: 0, ..end },

@@ -82,6 +82,11 @@ fn progress_of(checkpoint: &RestoreCheckpoint) -> RestoreProgress {
     checkpoint.progress.clone().unwrap_or_default()
 }
 
+/// The backups were read, and do not lead where the user wants.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Shortfall(String);
+
 /// The backups that a standby follows.
 #[derive(Clone)]
 struct StandbySource {
@@ -196,9 +201,10 @@ impl<'r> Round<'r> {
     async fn take(&mut self, step: Step, until: i64) -> Result<()> {
         let Some(mut links) = self.links(step.backups(until)).await? else { return Ok(()) };
         let own_id = self.history_id().await?;
-        let is_crossing = history::differs(&own_id, &links[0].1);
-        if is_crossing && self.progress().revision > 0 {
-            self.must_accept_loss(history::recovered(&self.shown(links[0].0)))?;
+        let difference = history::difference(&own_id, &self.progress(), &self.shown(links[0].0), &links[0].1);
+        let is_crossing = difference.is_some();
+        if let Some(why) = difference.filter(|_| self.progress().revision > 0) {
+            self.must_accept_loss(why)?;
             if let Step::Increments(_) = step {
                 self.needs_full = true;
                 return Ok(());
@@ -206,13 +212,13 @@ impl<'r> Round<'r> {
         }
         let first_id = links.iter().find_map(|(_, manifest)| manifest.history_id.clone());
         let history_id = first_id.filter(|_| is_crossing || own_id.is_empty()).unwrap_or(own_id);
-        links.truncate(links.iter().take_while(|(_, manifest)| !history::differs(&history_id, manifest)).count());
+        links.truncate(history::unbroken(&history_id, &links));
         let (last, manifest) = links.last().expect("a step has a backup").clone();
         let revision = last.revision.min(until);
         let Some(others) = self.read_metadata(last, &manifest, revision).await? else { return Ok(()) };
         let names: Vec<BackupName> = links.iter().map(|(name, _)| *name).collect();
         let chain = ChainReader::of_links(self.source.destination.clone(), links, revision);
-        let done = RestoreProgress { history_id, ..self.progress() };
+        let done = RestoreProgress { history_id, marks: manifest.marks.to_wire(), ..self.progress() };
         let taken = match step {
             Step::Load(_) if !is_crossing => self.load(chain, done, others).await,
             Step::Load(_) | Step::Reload(_) => self.reload(chain, done, &others).await,
@@ -308,11 +314,13 @@ impl<'r> Round<'r> {
             if self.has_metadata_of(name) {
                 break;
             }
-            let manifest = self.manifest(name).await?.filter(|manifest| !history::differs(&history_id, manifest));
-            let Some(manifest) = manifest else { continue };
+            let Some(manifest) = self.manifest(name).await? else { continue };
+            if history::difference(&history_id, &done, &self.shown(name), &manifest).is_some() {
+                continue;
+            }
             let Some(others) = self.read_metadata(name, &manifest, name.revision).await? else { continue };
             let stored = Some(self.to_store(&others, name, name.revision));
-            let done = RestoreProgress { history_id, ..done };
+            let done = RestoreProgress { history_id, marks: manifest.marks.to_wire(), ..done };
             self.target.send_with_metadata(&mut 1, RestorePart::default(), done, stored).await?;
             self.checkpoint = checkpoint(self.target).await?.context("the cluster is no longer a standby")?;
             break;

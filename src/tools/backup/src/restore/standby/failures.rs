@@ -23,17 +23,17 @@ pub struct Failures {
 }
 
 impl Failures {
-    /// Notes the failure of an attempt that has `begun` then, and warns of it if it lasts. Returns its text in that case.
-    pub fn note(&mut self, why: &anyhow::Error, begun: Instant) -> Option<String> {
+    /// Notes the failure of an attempt that has `begun` then, and warns of it if it lasts. Returns whether it lasts.
+    pub fn note(&mut self, why: &anyhow::Error, begun: Instant) -> bool {
         if self.since.get_or_insert(begun).elapsed() < REPORT_AFTER {
-            return None;
+            return false;
         }
         let text = format!("{why:#}");
         if self.warned.as_ref().is_none_or(|(last, at)| *last != text || at.elapsed() >= WARN_AGAIN) {
             warn(format_args!("{text}; trying again"));
-            self.warned = Some((text.clone(), Instant::now()));
+            self.warned = Some((text, Instant::now()));
         }
-        Some(text)
+        true
     }
 
     /// Waits for a growing time, and at least `pause_min`.

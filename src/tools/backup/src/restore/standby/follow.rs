@@ -21,7 +21,7 @@ use super::failures::Failures;
 use super::hash_check::{self, Reached};
 use super::history::OtherHistory;
 use super::plan::{self, Step};
-use super::{READ_TIMEOUT, Round, StandbySource, progress_of};
+use super::{READ_TIMEOUT, Round, Shortfall, StandbySource, progress_of};
 use crate::ProgramHooks;
 use crate::args::restore::RestoreArgs;
 use crate::backup::destination::Destination;
@@ -108,8 +108,8 @@ async fn find_source(client: &Arc<CommandClient>, args: &RestoreArgs) -> Result<
             Err(why) if why.is::<NoResponseError>() => why,
             Err(why) => return Err(why),
         };
-        if let Some(text) = failures.note(&why, begun) {
-            report_problem(&unknown, text).await;
+        if failures.note(&why, begun) {
+            report_problem(&unknown, &why).await;
         }
         failures.pause(Duration::ZERO).await;
     }
@@ -130,7 +130,7 @@ async fn look_for_source(unknown: &RestoreTarget, args: &RestoreArgs) -> Result<
     let fail = async |why: anyhow::Error| {
         close().await?;
         let standby = followed.map(|cluster| super::target(unknown.client.clone(), cluster));
-        report_problem(standby.as_ref().unwrap_or(unknown), format!("{why:#}")).await;
+        report_problem(standby.as_ref().unwrap_or(unknown), &why).await;
         Err::<Result<StandbySource>, _>(why)
     };
     if let Err(why) = super::must_respond(&args.backup).await {
@@ -186,8 +186,9 @@ pub(super) async fn report(target: &RestoreTarget, recoveries: u32, finding: Fin
 }
 
 /// The problem may be the cluster itself, which then cannot be told.
-async fn report_problem(target: &RestoreTarget, problem: String) {
-    let reported = timeout(CALL_TIMEOUT, report(target, target.recoveries.get(), Finding::Problem(problem))).await;
+async fn report_problem(target: &RestoreTarget, why: &anyhow::Error) {
+    let finding = if why.is::<Shortfall>() { Finding::LacksBackup } else { Finding::Problem };
+    let reported = timeout(CALL_TIMEOUT, report(target, target.recoveries.get(), finding(format!("{why:#}")))).await;
     if !matches!(reported, Ok(Ok(()))) {
         tracing::debug!(?reported, "cannot report the problem to the cluster");
     }
@@ -246,15 +247,15 @@ impl Follower<'_> {
             };
             // A supervisor may start it with new credentials, or another release.
             if are_credentials_invalid(&why) || why.is::<VersionError>() {
-                report_problem(self.target, format!("{why:#}")).await;
+                report_problem(self.target, &why).await;
                 return Err(why);
             }
             if why.is::<OtherHistory>() {
                 futile = begun.elapsed();
             }
-            if let Some(text) = failures.note(&why, begun) {
+            if failures.note(&why, begun) {
                 self.is_announced = false;
-                report_problem(self.target, text).await;
+                report_problem(self.target, &why).await;
             }
             failures.pause((futile * FUTILE_PAUSE_FACTOR).min(FUTILE_PAUSE_MAX)).await;
         }
@@ -340,13 +341,11 @@ impl Follower<'_> {
              braid backup create --full, or start again with empty data directories"
         );
         let Some(why) = round.shortfall()? else { return Ok(()) };
-        match round.progress().revision {
-            0 => bail!("{why}; unless files are still being replicated, run braid backup create --full"),
-            revision => bail!(
-                "{why}; unless files are still being replicated, run braid backup create --full, or promote the standby \
-                 with --revision {revision}"
-            ),
-        }
+        let advice = format!("{why}; unless files are still being replicated, run braid backup create --full");
+        bail!(Shortfall(match round.progress().revision {
+            0 => advice,
+            revision => format!("{advice}, or promote the standby with --revision {revision}"),
+        }))
     }
 
     async fn report_synced(

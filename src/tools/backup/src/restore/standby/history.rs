@@ -1,15 +1,16 @@
 //! Keeps a standby from joining two histories of its source, and from deleting keys that only the standby still has.
 //!
 //! A recovered source has another history id. One whose data directories were rolled back keeps its id, and gives out revisions a second
-//! time: that shows where its backups overlap the standby's last changes, or else when a full backup is compared with the keys
-//! ([`super::reload`]). The standby then stops, unless `--accept-loss` names its revision. That consent ends when it leaves the revision,
-//! so it cannot be forgotten in a unit.
+//! time: that shows in the [marks](braid_archive::marks) of all its later backups. Without marks, it may show where a backup overlaps the
+//! standby's last changes, or when a full backup is compared with the keys ([`super::reload`]). The standby then stops, unless
+//! `--accept-loss` names its revision. That consent ends when it leaves the revision, so it cannot be forgotten in a unit.
 
 use anyhow::Result;
 use braid_archive::manifest::Manifest;
+use braid_archive::marks::Marks;
 use braid_archive::name::BackupName;
 use braid_archive::tail::{Tail, TailBuilder};
-use braid_proto::pb::RestoredTail;
+use braid_proto::pb::{RestoreProgress, RestoredTail};
 use braid_world::world;
 
 use super::{Round, damaged_backup};
@@ -26,8 +27,25 @@ pub fn differs(history_id: &str, manifest: &Manifest) -> bool {
     !history_id.is_empty() && manifest.history_id.as_ref().is_some_and(|id| id != history_id)
 }
 
-pub fn recovered(backup: &str) -> String {
-    format!("the source was recovered or restored before {backup}, and may have lost writes")
+/// Why `backup` is known to have another history than the changes up to `done`, whose id is `history_id`; `None` if nothing shows that.
+pub fn difference(history_id: &str, done: &RestoreProgress, backup: &str, manifest: &Manifest) -> Option<String> {
+    let cause = if differs(history_id, manifest) {
+        "recovered or restored"
+    } else if Marks::from_wire(&done.marks).contradict(&manifest.marks, done.revision.max(done.sent)) {
+        "rolled back"
+    } else {
+        return None;
+    };
+    Some(format!("the source was {cause} before {backup}, and may have lost writes"))
+}
+
+/// How many of `links`, from the first one on, are of one history with the id `history_id`.
+pub fn unbroken(history_id: &str, links: &[super::Link]) -> usize {
+    let continues = |at: &usize| {
+        let (manifest, before) = (&links[*at].1, &links[at.saturating_sub(1)].1);
+        !differs(history_id, manifest) && !before.marks.contradict(&manifest.marks, before.revision)
+    };
+    (0..links.len()).take_while(continues).count()
 }
 
 /// Whether a full backup shows that its last changes are not `tail`. A compaction may have removed some of them.
@@ -104,8 +122,8 @@ impl Round<'_> {
         let history_id = self.history_id().await?;
         for name in names {
             let Some(manifest) = self.manifest(name).await? else { continue };
-            if differs(&history_id, &manifest) {
-                return Ok(Some(recovered(&self.shown(name))));
+            if let Some(why) = difference(&history_id, &done, &self.shown(name), &manifest) {
+                return Ok(Some(why));
             }
             if let Some(tail) = increments::tail_of(&done)
                 && self.contradicts((name, manifest), tail, done.revision).await?
@@ -153,6 +171,22 @@ impl Round<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn marks_reveal_a_rollback_to_the_standby_and_between_two_links() {
+        let mark = |id, revision| braid_proto::pb::BackupMark { id, revision };
+        let link = |revision, marks: &[_]| {
+            let name = BackupName { cluster: 1, revision, after: 1, time: revision };
+            (name, Manifest { revision, marks: Marks::from_wire(marks), ..Manifest::default() })
+        };
+        let (lost, continued) = (link(20, &[mark(1, 20)]), link(30, &[mark(1, 20), mark(2, 30)]));
+        let rolled_back = link(30, &[mark(1, 15), mark(3, 30)]);
+        let at = |revision, sent| RestoreProgress { revision, sent, marks: vec![mark(1, 20)], ..Default::default() };
+        let is_other = |done, (_, manifest): &super::super::Link| difference("", &done, "it", manifest).is_some();
+        assert!(is_other(at(20, 20), &rolled_back) && is_other(at(10, 16), &rolled_back));
+        assert!(!is_other(at(20, 20), &continued) && !is_other(at(15, 15), &rolled_back));
+        assert_eq!([continued, rolled_back].map(|next| unbroken("", &[lost.clone(), next])), [2, 1]);
+    }
 
     #[test]
     fn full_backup_contradicts_the_standby_only_above_its_compaction() {

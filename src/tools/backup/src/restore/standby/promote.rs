@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use tonic::Code;
 
 use super::history::OtherHistory;
-use super::{READ_TIMEOUT, Round, StandbySource, metadata, progress_of};
+use super::{READ_TIMEOUT, Round, Shortfall, StandbySource, metadata, progress_of};
 use crate::args::restore::RestoreArgs;
 use crate::backup::destination::{Destination, is_timeout};
 use crate::backup::point_in_time::{self, RestoredMetadata, UNKNOWN_TTL};
@@ -27,11 +27,6 @@ use crate::restore::{RESTORED_ALREADY, marks_compacted, say_restored};
 const ATTEMPTS: u32 = 5;
 const BACKOFF: Backoff = Backoff::from_millis(100, 1_000);
 const NOT_PROMOTED: &str = "the standby was not promoted";
-
-/// The backups were read, and do not lead where the user wants.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Shortfall(String);
 
 /// Promotes the cluster, whose `last` restore is given. Returns false if it has never been a standby of these backups.
 pub async fn run_if_standby(client: &Arc<CommandClient>, args: &RestoreArgs, last: GetRestoreResponse) -> Result<bool> {
@@ -187,6 +182,10 @@ impl Promotion<'_> {
                 "its keys have revision {revision}, but its leases and users are those of revision {}, so deleted users \
                  would return, and authentication may be off; to promote it with those, specify --revision {revision}",
                 stored.revision
+            ),
+            None if checkpoint.lacks_backup => bail!(
+                "it has seen a later backup that it could not load, which may have deleted users or turned authentication \
+                 on; to promote it with the keys and users that it has, specify --revision {revision}"
             ),
             _ => {}
         }
