@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
-use std::fs;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+use procfs::process::Process;
 use prometheus::{Encoder as _, TextEncoder};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::task::JoinHandle;
@@ -122,9 +122,11 @@ fn plain(text: &str) -> String {
 
 /// Adds the kernel's figures about the process, with Prometheus's standard names. Omits what the kernel does not report.
 fn process(page: &mut String, started: f64) {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let [resident, reserved] = ["VmRSS:", "VmSize:"].map(|name| bytes_of(&status, name));
-    let files = fs::read_dir("/proc/self/fd").ok().map(|files| files.count());
+    let own = Process::myself().ok();
+    let pages = own.as_ref().and_then(|own| own.statm().ok());
+    let (resident, reserved) =
+        pages.map(|pages| (pages.resident * procfs::page_size(), pages.size * procfs::page_size())).unzip();
+    let files = own.and_then(|own| own.fd_count().ok());
     let cpu = clock_gettime(ClockId::ProcessCPUTime);
     let cpu = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
     let gauge = "gauge";
@@ -149,22 +151,9 @@ fn metric(page: &mut String, name: &str, kind: &str, help: &str, value: Option<i
     }
 }
 
-/// An amount of memory in the kernel's text about a process.
-fn bytes_of(status: &str, name: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kib * 1024)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn memory_is_read_from_the_kernels_text() {
-        assert_eq!(bytes_of("Name:\tx\nVmRSS:\t    1234 kB\nVmData: 1 kB\n", "VmRSS:"), Some(1234 * 1024));
-        assert_eq!(bytes_of("Name:\tx\n", "VmRSS:"), None);
-    }
 
     #[test]
     fn each_metric_has_its_own_row_and_help_text() {

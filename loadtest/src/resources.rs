@@ -8,6 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use procfs::ProcResult;
+use procfs::process::{FDTarget, Process, Stat, Status};
 use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use rustix::io::Errno;
 use serde::Serialize;
@@ -19,10 +21,7 @@ const POLLS_MAX: u32 = 6_000;
 
 /// User and system time that a process has used since its start, in all threads, including those that have ended.
 pub fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
-    let path = format!("/proc/{pid}/stat");
-    let stat = fs::read_to_string(&path).with_context(|| format!("cannot read {path}: is process {pid} alive?"))?;
-    let ticks = cpu_ticks(&stat).with_context(|| format!("{path} is not understood: {stat}"))?;
-    Ok(Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64))
+    read(pid, Process::stat).map(|stat| time_of(&stat))
 }
 
 /// Sum of `cpu_time` over processes.
@@ -103,18 +102,11 @@ pub async fn until_quiet(servers: &[u32]) -> anyhow::Result<CpuTimes> {
 
 /// Id, name and CPU time of every thread of a process. Threads that end meanwhile are skipped.
 pub(crate) fn thread_times(pid: u32) -> anyhow::Result<Vec<(u32, String, Duration)>> {
-    let dir = format!("/proc/{pid}/task");
-    let threads = fs::read_dir(&dir).with_context(|| format!("cannot read {dir}: is process {pid} alive?"))?;
-    let tick = 1.0 / rustix::param::clock_ticks_per_second() as f64;
-    let times = threads.filter_map(|thread| {
-        let thread = thread.ok()?.path();
-        let stat = fs::read_to_string(thread.join("stat")).ok()?;
-        let name = stat.get(stat.find('(')? + 1..stat.rfind(')')?)?.to_owned();
+    let times = read(pid, Process::tasks)?.flatten().filter_map(|thread| {
+        let stat = thread.stat().ok()?;
         // Ticks (10 ms) are coarse for a single thread; nanoseconds are better if the kernel counts them.
-        let nanos = fs::read_to_string(thread.join("schedstat")).ok();
-        let nanos = nanos.and_then(|text| text.split_ascii_whitespace().next()?.parse().ok());
-        let ticks = || Some(Duration::from_secs_f64(cpu_ticks(&stat)? as f64 * tick));
-        Some((thread.file_name()?.to_str()?.parse().ok()?, name, nanos.map(Duration::from_nanos).or_else(ticks)?))
+        let time = thread.schedstat().map_or(time_of(&stat), |times| Duration::from_nanos(times.sum_exec_runtime));
+        Some((thread.tid.unsigned_abs(), stat.comm, time))
     });
     Ok(times.collect())
 }
@@ -130,52 +122,60 @@ fn thread_group(name: &str) -> String {
 
 /// The open sockets of a process.
 pub fn sockets(pid: u32) -> anyhow::Result<usize> {
-    let dir = format!("/proc/{pid}/fd");
-    let files = fs::read_dir(&dir).with_context(|| format!("cannot read {dir}: is process {pid} alive?"))?;
-    let targets = files.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
-    Ok(targets.filter(|target| target.to_string_lossy().starts_with("socket:")).count())
+    Ok(socket_inodes(pid)?.count())
+}
+
+/// The inodes of a process's open sockets.
+pub(crate) fn socket_inodes(pid: u32) -> anyhow::Result<impl Iterator<Item = u64>> {
+    Ok(read(pid, Process::fd)?.flatten().filter_map(|file| match file.target {
+        FDTarget::Socket(inode) => Some(inode),
+        _ => None,
+    }))
 }
 
 /// Resident memory of a process.
 pub fn resident_bytes(pid: u32) -> anyhow::Result<u64> {
-    status_bytes(pid, "VmRSS")
+    status_bytes(pid, |status| status.vmrss)
 }
 
 /// The most resident memory that a process has had since its start.
 pub fn peak_resident_bytes(pid: u32) -> anyhow::Result<u64> {
-    status_bytes(pid, "VmHWM")
+    status_bytes(pid, |status| status.vmhwm)
 }
 
 /// The resident memory of a process that no file backs, and that the kernel therefore cannot take away.
 pub fn heap_bytes(pid: u32) -> anyhow::Result<u64> {
-    status_bytes(pid, "RssAnon")
+    status_bytes(pid, |status| status.rssanon)
 }
 
 /// Bytes that a process has had written to disks since its start. A page counts again each time it is changed after a sync.
 pub fn bytes_to_disk(pid: u32) -> anyhow::Result<u64> {
-    proc_number(pid, "io", "write_bytes")
+    Ok(read(pid, Process::io)?.write_bytes)
 }
 
 /// Bytes that a process has read from disks since its start, without those from the kernel's cache.
 pub fn bytes_from_disk(pid: u32) -> anyhow::Result<u64> {
-    proc_number(pid, "io", "read_bytes")
+    Ok(read(pid, Process::io)?.read_bytes)
 }
 
 /// Bytes that a process has read from files since its start, including those from the kernel's cache.
 pub fn bytes_read(pid: u32) -> anyhow::Result<u64> {
-    proc_number(pid, "io", "rchar")
+    Ok(read(pid, Process::io)?.rchar)
 }
 
-fn status_bytes(pid: u32, field: &str) -> anyhow::Result<u64> {
-    Ok(proc_number(pid, "status", field)? * 1024)
+fn status_bytes(pid: u32, kib: impl FnOnce(Status) -> Option<u64>) -> anyhow::Result<u64> {
+    let kib = kib(read(pid, Process::status)?).with_context(|| format!("process {pid} has no memory: is it alive?"))?;
+    Ok(kib * 1024)
 }
 
-fn proc_number(pid: u32, file: &str, field: &str) -> anyhow::Result<u64> {
-    let path = format!("/proc/{pid}/{file}");
-    let status = fs::read_to_string(&path).with_context(|| format!("cannot read {path}: is process {pid} alive?"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-    let number = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse::<u64>().ok());
-    number.with_context(|| format!("{path} has no {field}"))
+/// Reads one of a process's files in `/proc`.
+fn read<T>(pid: u32, file: impl FnOnce(&Process) -> ProcResult<T>) -> anyhow::Result<T> {
+    let contents = Process::new(pid.cast_signed()).and_then(|process| file(&process));
+    contents.with_context(|| format!("cannot read /proc/{pid}: is process {pid} alive?"))
+}
+
+fn time_of(stat: &Stat) -> Duration {
+    Duration::from_secs_f64((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64)
 }
 
 /// Resident memory of local servers together.
@@ -264,14 +264,6 @@ fn data_bytes(path: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
-/// utime + stime: fields 14 and 15, counted after the name in brackets, which may contain spaces and brackets itself.
-fn cpu_ticks(stat: &str) -> Option<u64> {
-    let (_, fields) = stat.rsplit_once(')')?;
-    let mut fields = fields.split_ascii_whitespace().skip(11);
-    let mut next = || fields.next()?.parse::<u64>().ok();
-    Some(next()? + next()?)
-}
-
 #[cfg(test)]
 mod tests {
     use std::hint::black_box;
@@ -279,13 +271,6 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-
-    #[test]
-    fn ticks_are_found_behind_an_awkward_name() {
-        let stat = "42 (a ) b) S 1 2 3 4 5 6 7 8 9 10 700 30 0 0 20 0 1 0 100";
-        assert_eq!(cpu_ticks(stat), Some(730));
-        assert_eq!(cpu_ticks("42 (a) S 1"), None);
-    }
 
     #[test]
     fn work_done_by_this_process_shows() {

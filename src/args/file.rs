@@ -77,7 +77,7 @@ impl ConfigFile {
         if bytes.len() as u64 > BYTES_MAX {
             return Err(FileError::Large(path.to_owned()));
         }
-        let text = text::decode(bytes).map_err(|line| FileError::Text { path: path.to_owned(), line })?;
+        let text = text::decode(&bytes).map_err(|line| FileError::Text { path: path.to_owned(), line })?;
         Self::parse(path, &text)
     }
 

@@ -275,10 +275,7 @@ async fn counts(cluster: &ProcessCluster) -> anyhow::Result<[u64; 4]> {
         let page = ScrapedMetrics::read(endpoint).await?;
         sums.iter_mut().zip(COUNTERS).for_each(|(sum, name)| *sum += page.sum(name));
         // braid takes from its sockets with another call than `read`, so this counts files.
-        let path = format!("/proc/{pid}/io");
-        let io = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-        let read = io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse::<u64>().ok());
-        sums[3] += read.with_context(|| format!("{path} has no rchar"))?;
+        sums[3] += crate::resources::bytes_read(pid)?;
     }
     Ok(sums)
 }

@@ -1,10 +1,10 @@
 //! Finds out from /proc which process on this machine has opened a connection.
 
-use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::PathBuf;
 
 use anyhow::Context;
+
+use crate::resources::socket_inodes;
 
 /// Why this is impossible on this machine, if it is. This tries it.
 pub fn unsupported_reason() -> Option<String> {
@@ -23,44 +23,14 @@ pub fn unsupported_reason() -> Option<String> {
 
 /// The index in `pids` of the process that has connected from `caller` to `dialled`, if it is one of them.
 pub fn find(caller: SocketAddr, dialled: SocketAddr, pids: &[u32]) -> Option<usize> {
-    let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let socket = PathBuf::from(format!("socket:[{}]", inode(&table, caller, dialled)?));
-    let has = |pid: &u32| {
-        let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        files.filter_map(|file| fs::read_link(file.path()).ok()).any(|file| file == socket)
-    };
-    pids.iter().position(has)
-}
-
-/// The inode of the socket at this end of a connection, from the kernel's table.
-fn inode(table: &str, own: SocketAddr, other: SocketAddr) -> Option<&str> {
-    let (own, other) = (address(own)?, address(other)?);
-    table.lines().find_map(|line| {
-        let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        (*words.get(1)? == own && *words.get(2)? == other).then(|| words.get(9).copied())?
-    })
-}
-
-/// An address as in the table; none if it is not IPv4.
-fn address(address: SocketAddr) -> Option<String> {
-    let SocketAddr::V4(address) = address else { return None };
-    Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port()))
+    let table = procfs::net::tcp().ok()?;
+    let socket = table.iter().find(|socket| socket.local_address == caller && socket.remote_address == dialled)?;
+    pids.iter().position(|&pid| socket_inodes(pid).is_ok_and(|mut inodes| inodes.any(|inode| inode == socket.inode)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_dialling_end_is_found_in_the_table() {
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
-        0: 0100007F:1F90 0100007F:C001 01 00000000:00000000 00:00000000 00000000     0        0 11 1 0 20 4 30 10 -1\n\
-        1: 0100007F:C001 0100007F:1F90 01 00000000:00000000 00:00000000 00000000     0        0 12 1 0 20 4 30 10 -1\n";
-        let [server, client] = [8080, 0xc001].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let little = cfg!(target_endian = "little");
-        assert_eq!(inode(table, client, server), little.then_some("12"));
-        assert_eq!(inode(table, server, server), None);
-    }
 
     #[test]
     fn the_own_process_is_known_among_others() {

@@ -37,7 +37,7 @@ impl PlacementState {
 
     /// The id that stands for the prefix of a quota in metrics. Without the credential, a guessed prefix cannot be checked against it.
     pub fn quota_id(&self, prefix: &[u8]) -> String {
-        hex(&sign(self.peer_credential().as_bytes(), prefix).as_ref()[..QUOTA_ID_BYTES])
+        hex::encode(&sign(self.peer_credential().as_bytes(), prefix).as_ref()[..QUOTA_ID_BYTES])
     }
 
     /// Stores or drops the credential after an entry. Returns its row if that has changed.
@@ -53,10 +53,6 @@ impl PlacementState {
 
 fn sign(secret: &[u8], message: &[u8]) -> hmac::Tag {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), message)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
 }
 
 #[cfg(test)]

@@ -107,17 +107,10 @@ fn host(name: &GeneralName) -> Option<String> {
 
 /// A time as people write it: `2026-12-20 04:43 UTC`.
 pub fn date(unix_seconds: i64) -> String {
-    let (days, seconds) = (unix_seconds.div_euclid(86_400), unix_seconds.rem_euclid(86_400));
-    // Years start in March here, so that a leap day is the last day of its year.
-    let days = days + 719_468;
-    let (era, day_of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    let year = era * 400 + year_of_era + i64::from(month <= 2);
-    format!("{year:04}-{month:02}-{day:02} {:02}:{:02} UTC", seconds / 3_600, seconds / 60 % 60)
+    let Ok(time) = time::UtcDateTime::from_unix_timestamp(unix_seconds) else {
+        return format!("{unix_seconds} s after 1970");
+    };
+    format!("{} {:02}:{:02} UTC", time.date(), time.hour(), time.minute())
 }
 
 /// The current time in seconds since 1970.
@@ -162,6 +155,8 @@ mod tests {
             (951_827_696, "2000-02-29 12:34 UTC"),
             (1_798_761_599, "2026-12-31 23:59 UTC"),
             (-1, "1969-12-31 23:59 UTC"),
+            (253_402_300_799, "9999-12-31 23:59 UTC"),
+            (i64::MAX, "9223372036854775807 s after 1970"),
         ] {
             assert_eq!(date(seconds), expect);
         }

@@ -1,20 +1,20 @@
-//! Reads certificates, keys and revocation lists from files, in all forms in which people save them: with text between the blocks, line
-//! ends and byte order marks of other systems, joined lines, several blocks in a file, or as plain DER.
+//! Reads certificates, keys and revocation lists from files in PEM or DER, and says what a file contains instead. rustls parses the PEM.
 //!
 //! Errors contain only texts of this module. A parser's own message can quote the file, which may be a key.
 
+use std::borrow::Cow;
+
+use encoding_rs::UTF_8;
 pub use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::{PemObject as _, SectionKind};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, SubjectPublicKeyInfoDer};
 use thiserror::Error;
 use x509_cert::der::Decode as _;
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
 const BEGIN: &str = "-----BEGIN ";
-const END: &str = "-----END ";
-const DASHES: &str = "-----";
-/// Maximum length of a block's name. All known ones are shorter.
-const LABEL_MAX: usize = 40;
+const PUBLIC_KEY_LABELS: [&str; 3] = ["PUBLIC KEY", "RSA PUBLIC KEY", "CERTIFICATE"];
+const DAMAGED_BLOCK: PemError = PemError::Damaged("it is incomplete or indented, or its lines are joined");
 
 /// Why a file does not have the expected contents.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum PemError {
 /// # Errors
 /// If it has none, or a damaged block.
 pub fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    Ok(all(bytes, "certificate", "CERTIFICATE")?.into_iter().map(CertificateDer::from).collect())
+    all(bytes, "certificate", "CERTIFICATE")
 }
 
 /// The revocation lists of a file.
@@ -46,7 +46,7 @@ pub fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemErr
 /// # Errors
 /// If it has none, or a damaged block.
 pub fn revocation_lists(bytes: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
-    Ok(all(bytes, "revocation list", "X509 CRL")?.into_iter().map(CertificateRevocationListDer::from).collect())
+    all(bytes, "revocation list", "X509 CRL")
 }
 
 /// The first private key of a file.
@@ -58,18 +58,13 @@ pub fn key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
         return PrivateKeyDer::try_from(bytes.to_vec()).map_err(PemError::Damaged);
     }
     let text = text(bytes);
-    let blocks = blocks(&text)?;
-    let key = blocks.iter().filter(|block| !block.is_locked()).find_map(|block| match block.label {
-        "PRIVATE KEY" => Some(block.der().map(|der| PrivateKeyDer::Pkcs8(der.into()))),
-        "RSA PRIVATE KEY" => Some(block.der().map(|der| PrivateKeyDer::Pkcs1(der.into()))),
-        "EC PRIVATE KEY" => Some(block.der().map(|der| PrivateKeyDer::Sec1(der.into()))),
-        _ => None,
-    });
-    match key {
-        Some(key) => key,
-        None if blocks.iter().any(PemBlock::is_locked) => Err(PemError::Locked),
-        None => Err(missing("private key", &blocks)),
-    }
+    PrivateKeyDer::pem_slice_iter(text.as_bytes()).flatten().next().ok_or_else(|| {
+        // Older tools mark encryption inside the block, newer ones in its label.
+        if text.contains("ENCRYPTED PRIVATE KEY-----") || text.contains("4,ENCRYPTED") {
+            return PemError::Locked;
+        }
+        missing("private key", &["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"], &text)
+    })
 }
 
 /// The first public key of a file, or the one of its first certificate. Returns the key itself, without its type.
@@ -81,13 +76,16 @@ pub fn public_key(bytes: &[u8]) -> Result<Vec<u8>, PemError> {
         return bare_key(bytes);
     }
     let text = text(bytes);
-    let blocks = blocks(&text)?;
-    let key = blocks.iter().find_map(|block| match block.label {
-        "PUBLIC KEY" | "CERTIFICATE" => Some(block.der().and_then(|der| bare_key(&der))),
-        "RSA PUBLIC KEY" => Some(block.der()),
-        _ => None,
-    });
-    key.unwrap_or_else(|| Err(missing("public key", &blocks)))
+    match labels(&text).find(|label| PUBLIC_KEY_LABELS.contains(label)) {
+        Some("CERTIFICATE") => bare_key(&certificates(bytes)?[0]),
+        Some(label) => {
+            // etcd also accepts `RSA PUBLIC KEY`, a label that rustls skips. Such a block holds the key without its type.
+            let text = text.replace("RSA PUBLIC KEY-----", "PUBLIC KEY-----");
+            let der = SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes()).map_err(|_| DAMAGED_BLOCK)?;
+            if label == "PUBLIC KEY" { bare_key(&der) } else { Ok(der.to_vec()) }
+        }
+        None => Err(missing("public key", &PUBLIC_KEY_LABELS, &text)),
+    }
 }
 
 /// The key in a SubjectPublicKeyInfo, or in a certificate.
@@ -98,15 +96,16 @@ fn bare_key(der: &[u8]) -> Result<Vec<u8>, PemError> {
     key.as_bytes().map(<[u8]>::to_vec).ok_or(PemError::Damaged("its public key is incomplete"))
 }
 
-/// All blocks of a file that are called `label`.
-fn all(bytes: &[u8], wanted: &'static str, label: &str) -> Result<Vec<Vec<u8>>, PemError> {
+/// All blocks of a file that have `label`, which is the label of `T`.
+fn all<T: PemObject + From<Vec<u8>>>(bytes: &[u8], wanted: &'static str, label: &str) -> Result<Vec<T>, PemError> {
     if is_der(bytes)? {
-        return Ok(vec![bytes.to_vec()]);
+        return Ok(vec![bytes.to_vec().into()]);
     }
     let text = text(bytes);
-    let blocks = blocks(&text)?;
-    let found = blocks.iter().filter(|block| block.label == label).map(PemBlock::der).collect::<Result<Vec<_>, _>>()?;
-    if found.is_empty() { Err(missing(wanted, &blocks)) } else { Ok(found) }
+    let found: Vec<T> = T::pem_slice_iter(text.as_bytes()).flatten().collect();
+    // rustls skips an indented block as text. Skipping a revocation list would admit its certificates.
+    let is_complete = !found.is_empty() && found.len() == labels(&text).filter(|other| *other == label).count();
+    if is_complete { Ok(found) } else { Err(missing(wanted, &[label], &text)) }
 }
 
 /// Whether it is DER, which starts with the tag of a sequence. A text with a PEM block does not.
@@ -121,58 +120,22 @@ fn is_der(bytes: &[u8]) -> Result<bool, PemError> {
     if inner.starts_with(&[2, 1, 3]) { Err(PemError::Pkcs12) } else { Ok(true) }
 }
 
-/// The text between a BEGIN line and its END line.
-struct PemBlock<'a> {
-    label: &'a str,
-    body: &'a str,
+/// Decodes UTF-8, or the encoding that a byte order mark names.
+fn text(bytes: &[u8]) -> Cow<'_, str> {
+    UTF_8.decode(bytes).0
 }
 
-impl PemBlock<'_> {
-    /// Older tools mark encryption inside the block, newer ones in its name.
-    fn is_locked(&self) -> bool {
-        self.label == "ENCRYPTED PRIVATE KEY" || self.body.contains("4,ENCRYPTED")
+/// The label of each block that `text` begins, whether or not the block can be read.
+fn labels(text: &str) -> impl Iterator<Item = &str> {
+    text.split(BEGIN).skip(1).filter_map(|block| block.split(['-', '\r', '\n']).next())
+}
+
+/// Why `text` has no readable block with one of `wanted_labels`.
+fn missing(wanted: &'static str, wanted_labels: &[&str], text: &str) -> PemError {
+    if labels(text).any(|label| wanted_labels.contains(&label)) {
+        return DAMAGED_BLOCK;
     }
-
-    fn der(&self) -> Result<Vec<u8>, PemError> {
-        let (label, body) = (self.label, self.body.split_whitespace().collect::<String>());
-        let block = format!("{BEGIN}{label}{DASHES}\n{body}\n{END}{label}{DASHES}\n");
-        let read = <(SectionKind, Vec<u8>)>::from_pem_slice(block.as_bytes());
-        read.map(|(_, der)| der).map_err(|_| PemError::Damaged("characters are missing or wrong"))
-    }
-}
-
-/// The blocks of `text`, wherever its lines break.
-fn blocks(text: &str) -> Result<Vec<PemBlock<'_>>, PemError> {
-    let (mut blocks, mut rest) = (Vec::new(), text);
-    while let Some((_, begun)) = rest.split_once(BEGIN) {
-        let is_label = |label: &str| label.len() <= LABEL_MAX && !label.contains(['\n', '\r']);
-        let begun = begun.split_once(DASHES).filter(|(label, _)| is_label(label));
-        let (label, begun) = begun.ok_or(PemError::Damaged("a BEGIN line is incomplete"))?;
-        let ended = begun.split_once(END).filter(|(body, _)| !body.contains(BEGIN));
-        let (body, ended) = ended.ok_or(PemError::Damaged("the END line is missing"))?;
-        let ended = ended.strip_prefix(label).and_then(|ended| ended.strip_prefix(DASHES));
-        rest = ended.ok_or(PemError::Damaged("an END line does not match its BEGIN line"))?;
-        blocks.push(PemBlock { label, body });
-    }
-    Ok(blocks)
-}
-
-/// Decodes a file in UTF-8 or UTF-16. Restores line breaks that are written as `\n`, for example in JSON or in a variable.
-fn text(bytes: &[u8]) -> String {
-    let wide = |pair: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes[2..].chunks_exact(2).map(|unit| pair([unit[0], unit[1]])).collect();
-        String::from_utf16_lossy(&units)
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => wide(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    text.replace("\\r", "\r").replace("\\n", "\n")
-}
-
-fn missing(wanted: &'static str, blocks: &[PemBlock<'_>]) -> PemError {
-    let found = match blocks.first().map(|block| block.label) {
+    let found = match labels(text).next() {
         None => "; it should have a line that begins with -----BEGIN",
         Some("CERTIFICATE") => ", only a certificate",
         Some("PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" | "ENCRYPTED PRIVATE KEY") => ", only a private key",
@@ -198,31 +161,48 @@ mod tests {
     use super::*;
     use crate::issue::CertificateAuthority;
 
+    const LOCKED_KEY: &str = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\nMIIB\n\
+                              -----END RSA PRIVATE KEY-----\n";
+
+    #[test]
+    fn a_block_that_cannot_be_read_is_never_skipped() {
+        let list = "-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----\n";
+        assert_eq!(revocation_lists(list.repeat(2).as_bytes()).unwrap().len(), 2);
+        let indented = format!("  {}", list.replace('\n', "\n  "));
+        let joined = [" ", "\\n", ""].map(|line_end| list.replace('\n', line_end));
+        for damaged in joined.into_iter().chain([indented, list[..30].to_owned()]) {
+            for file in [format!("{damaged}\n"), format!("{list}{damaged}\n"), format!("{damaged}\n{list}")] {
+                assert_eq!(revocation_lists(file.as_bytes()), Err(DAMAGED_BLOCK), "{file}");
+            }
+        }
+        assert_eq!(revocation_lists(list.trim_end().repeat(2).as_bytes()), Err(DAMAGED_BLOCK));
+    }
+
+    #[test]
+    fn an_rsa_public_key_may_lack_its_type() {
+        let file = "-----BEGIN RSA PUBLIC KEY-----\nMAYCAQcCAQM=\n-----END RSA PUBLIC KEY-----\n";
+        assert_eq!(public_key(file.as_bytes()), Ok(vec![0x30, 6, 2, 1, 7, 2, 1, 3]));
+    }
+
     #[test]
     fn files_are_read_as_people_save_them() {
         let pair = CertificateAuthority::new("test").unwrap().certificate("a", &["a".to_owned()], 1).unwrap();
         let plain = certificates(pair.certificate.as_bytes()).unwrap();
-        let indented = pair.certificate.replace('\n', "  \n   ");
         let wide: Vec<u8> =
             std::iter::once(0xfeff_u16).chain(pair.certificate.encode_utf16()).flat_map(u16::to_le_bytes).collect();
-        let forms: [Vec<u8>; 9] = [
+        let forms: [Vec<u8>; 7] = [
             pair.certificate.replace('\n', "\r\n").into(),
             format!("\u{feff}{}", pair.certificate).into(),
             format!("subject: a\n\n{}some words\n{}", pair.certificate, pair.key).into(),
-            indented.into(),
+            pair.certificate.replace('\n', "  \n").into(),
+            format!("{LOCKED_KEY}{}", pair.certificate).into(),
             wide,
             plain[0].to_vec(),
-            pair.certificate.replace('\n', " ").into(),
-            pair.certificate.replace('\n', "\\n").into(),
-            pair.certificate.replace('\n', "").into(),
         ];
         for form in forms {
             assert_eq!(certificates(&form).as_ref(), Ok(&plain), "{}", String::from_utf8_lossy(&form));
         }
-        let one = pair.certificate.trim_end();
-        for two in [format!("{one}\n{one}\n"), format!("{one}{one}")] {
-            assert_eq!(certificates(two.as_bytes()).unwrap().len(), 2, "{two}");
-        }
+        assert_eq!(certificates(pair.certificate.repeat(2).as_bytes()).unwrap().len(), 2);
         assert!(key(format!("{}{}", pair.certificate, pair.key).as_bytes()).is_ok(), "a key after its certificate");
         let public = public_key(&plain[0]).unwrap();
         assert_eq!((public.len(), public[0]), (65, 4), "a point on P-256");
@@ -249,9 +229,7 @@ mod tests {
         assert!(matches!(certificates(cut.as_bytes()), Err(PemError::Damaged(_))));
         assert_eq!(key(&[0x30, 0x82, 9, 9, 2, 1, 3, 0x30]), Err(PemError::Pkcs12));
         let named = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIIB\n-----END ENCRYPTED PRIVATE KEY-----\n";
-        let marked = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\nMIIB\n\
-                      -----END RSA PRIVATE KEY-----\n";
-        for locked in [named, marked] {
+        for locked in [named, LOCKED_KEY] {
             assert_eq!(key(locked.as_bytes()), Err(PemError::Locked));
         }
     }
@@ -259,12 +237,15 @@ mod tests {
     #[test]
     fn no_refusal_has_a_part_of_a_key_in_it() {
         let pair = CertificateAuthority::new("test").unwrap().certificate("a", &["a".to_owned()], 1).unwrap();
-        let plain = key(pair.key.as_bytes()).unwrap();
-        for joined in [" ", "\\n", "\\r\\n", ""] {
-            assert_eq!(key(pair.key.replace('\n', joined).as_bytes()), Ok(plain.clone_key()), "{joined:?}");
-        }
         let secret = pair.key.lines().nth(1).expect("a key has lines");
-        let damages = [("-----\n", " "), ("-----END", "----"), ("KEY-----\n", "KEY\n"), (&secret[..9], "*")];
+        let damages = [
+            ("\n", " "),
+            ("\n", "\\n"),
+            ("\n", ""),
+            ("-----END", "----"),
+            ("KEY-----\n", "KEY\n"),
+            (&secret[..9], "*"),
+        ];
         for (from, to) in damages {
             let message = key(pair.key.replace(from, to).as_bytes()).expect_err(from).to_string();
             let numbers = format!("{:?}", &secret.as_bytes()[10..14]);

@@ -18,6 +18,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use procfs::FromRead as _;
+use procfs::process::Schedstat;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::clocks::MonotonicTime;
@@ -141,9 +143,9 @@ struct ThreadTimes {
 
 impl ThreadTimes {
     fn read(directory: &Path) -> Option<Self> {
-        let text = resource_limits::read(directory, "schedstat");
-        let mut times = text.split(' ').map_while(|field| field.parse().ok()).map(Duration::from_nanos);
-        Some(Self { running: times.next()?, in_run_queue: times.next()? })
+        let times = Schedstat::from_file(directory.join("schedstat")).ok()?;
+        let [running, in_run_queue] = [times.sum_exec_runtime, times.run_delay].map(Duration::from_nanos);
+        Some(Self { running, in_run_queue })
     }
 
     fn is_saturated_since(self, before: Self, elapsed: Duration) -> bool {

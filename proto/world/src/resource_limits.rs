@@ -51,12 +51,12 @@ fn groups(root: &Path, controller: &str) -> Vec<PathBuf> {
 }
 
 /// Empty if there is no such file.
-pub(crate) fn read(dir: &Path, file: &str) -> String {
+fn read(dir: &Path, file: &str) -> String {
     std::fs::read_to_string(dir.join(file)).unwrap_or_default()
 }
 
 /// The number in the line of `text` that begins with `name`; 0 if there is none.
-pub(crate) fn field(text: &str, name: &str) -> u64 {
+fn field(text: &str, name: &str) -> u64 {
     text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 

@@ -1,15 +1,15 @@
-//! What this process uses of its machine, as Linux tells it. Elsewhere nothing is known. A simulation draws the use of CPU.
+//! What this process uses of its machine, as Linux tells it. A simulation draws the use of CPU.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::clocks::MonotonicTime;
-use crate::resource_limits::{self, read};
-use crate::world;
+use procfs::process::{Process, Stat};
+use procfs::{CpuTime, CurrentSI as _, KernelStats};
 
-const FOLDER: &str = "/proc/self";
+use crate::clocks::MonotonicTime;
+use crate::{resource_limits, world};
+
 /// The usual number of periods of a CPU quota in a second. The kernel counts only those in which the process runs.
 const PERIODS_PER_SECOND: f64 = 10.0;
 
@@ -38,7 +38,7 @@ pub struct ResourceUsage {
 struct KernelCounters {
     at: MonotonicTime,
     process: Option<TaskCpu>,
-    threads: BTreeMap<OsString, TaskCpu>,
+    threads: BTreeMap<i32, TaskCpu>,
     /// The busy time and the whole time of all cores.
     machine: [u64; 2],
     /// See [`resource_limits::throttling`].
@@ -79,23 +79,24 @@ impl UsageSampler {
         if self.0.is_none() {
             return (0, 0);
         }
-        let resident = resource_limits::field(&read(Path::new(FOLDER), "status"), "VmRSS:") << 10;
+        let resident =
+            Process::myself().and_then(|own| own.statm()).map_or(0, |pages| pages.resident * procfs::page_size());
         (resident, resource_limits::memory(Path::new("/")).unwrap_or(0))
     }
 }
 
 impl KernelCounters {
     fn now() -> Self {
-        let (own, task) = (Path::new(FOLDER), |dir: &Path| parse_task(&read(dir, "stat")));
-        let folders = std::fs::read_dir(own.join("task")).into_iter().flatten().flatten();
-        let io = read(own, "io");
+        let own = Process::myself().ok();
+        let threads = own.iter().flat_map(Process::tasks).flatten().flatten();
+        let io = own.as_ref().and_then(|own| own.io().ok());
         Self {
             at: MonotonicTime::monotonic(),
-            process: task(own),
-            threads: folders.filter_map(|dir| Some((dir.file_name(), task(&dir.path())?))).collect(),
-            machine: parse_machine(&read(Path::new("/proc"), "stat")).unwrap_or_default(),
+            process: own.as_ref().and_then(|own| own.stat().ok()).map(TaskCpu::from),
+            threads: threads.filter_map(|thread| Some((thread.tid, thread.stat().ok()?.into()))).collect(),
+            machine: KernelStats::current().map(|stats| busy_and_total(&stats.total)).unwrap_or_default(),
             throttling: resource_limits::throttling(Path::new("/")),
-            disk_bytes: ["read_bytes:", "write_bytes:"].map(|name| resource_limits::field(&io, name)),
+            disk_bytes: io.map(|io| [io.read_bytes, io.write_bytes]).unwrap_or_default(),
         }
     }
 
@@ -120,18 +121,17 @@ impl KernelCounters {
     }
 }
 
-fn parse_task(stat: &str) -> Option<TaskCpu> {
-    let (name, fields) = stat.split_once('(')?.1.rsplit_once(") ")?;
-    let mut times = fields.split(' ').skip(11).map(|field| field.parse::<u64>().ok());
-    Some(TaskCpu { name: name.to_owned(), cpu_ticks: times.next()?? + times.next()?? })
+impl From<Stat> for TaskCpu {
+    fn from(stat: Stat) -> Self {
+        Self { name: stat.comm, cpu_ticks: stat.utime + stat.stime }
+    }
 }
 
 /// Waiting for a disk counts as idle.
-fn parse_machine(stat: &str) -> Option<[u64; 2]> {
-    let fields = stat.strip_prefix("cpu ")?.split_whitespace().take(8);
-    let times: Vec<u64> = fields.map_while(|field| field.parse().ok()).collect();
-    let all: u64 = times.iter().sum();
-    Some([all - times.get(3)? - times.get(4)?, all])
+fn busy_and_total(time: &CpuTime) -> [u64; 2] {
+    let busy =
+        time.user + time.nice + time.system + [time.irq, time.softirq, time.steal].into_iter().flatten().sum::<u64>();
+    [busy, busy + time.idle + time.iowait.unwrap_or(0)]
 }
 
 #[cfg(test)]
@@ -139,12 +139,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_texts_are_parsed() {
-        let task = parse_task("7 (a) b) S 1 7 7 0 -1 64 9 0 0 0 30 12 0 0 20");
-        assert_eq!(task, Some(TaskCpu { name: "a) b".to_owned(), cpu_ticks: 42 }));
-        let text = "cancelled_write_bytes: 1\nwrite_bytes: 2\nVmRSS:\t  3 kB";
-        assert_eq!(["write_bytes:", "VmRSS:", "other:"].map(|name| resource_limits::field(text, name)), [2, 3, 0]);
-        assert_eq!(parse_machine("cpu  50 1 9 30 5 0 2 3 7 0\ncpu0 1"), Some([65, 100]));
+    fn the_kernel_counts_this_process_its_threads_and_the_machine() {
+        let named = std::thread::Builder::new().name("a) b".to_owned()).spawn(KernelCounters::now);
+        let counters = named.unwrap().join().unwrap();
+        assert!(counters.process.is_some());
+        assert!(counters.threads.values().any(|thread| thread.name == "a) b"), "{:?}", counters.threads);
+        let [busy, total] = counters.machine;
+        assert!(0 < busy && busy < total, "{busy} of {total}");
+        let (resident, limit) = UsageSampler::start().memory();
+        assert!(1 << 20 < resident && resident < limit, "{resident} of {limit}");
     }
 
     #[test]
@@ -152,13 +155,13 @@ mod tests {
         let task = |name: &str, cpu_ticks: u64| TaskCpu { name: name.to_owned(), cpu_ticks };
         let before = KernelCounters {
             process: Some(task("braid", 1_000)),
-            threads: BTreeMap::from([("1".into(), task("raft", 100)), ("2".into(), task("gone", 900))]),
+            threads: BTreeMap::from([(1, task("raft", 100)), (2, task("gone", 900))]),
             ..KernelCounters::default()
         };
         let after = KernelCounters {
             at: MonotonicTime(0).plus(Duration::from_secs(10)),
             process: Some(task("braid", 1_400)),
-            threads: BTreeMap::from([("1".into(), task("raft", 400)), ("3".into(), task("new", 50))]),
+            threads: BTreeMap::from([(1, task("raft", 400)), (3, task("new", 50))]),
             machine: [1_500, 2_000],
             throttling: [3, 4],
             disk_bytes: [0, 5_000],

@@ -9,7 +9,7 @@ use std::{fmt, io};
 mod fit;
 mod sanitize;
 
-pub use braid_command::terminal::{size_of, wrap};
+pub use braid_command::terminal::{display_width, size_of, wrap};
 pub use braid_proto::byte_size::rounded as size;
 pub use sanitize::{is_interpreted, plain};
 
@@ -56,7 +56,7 @@ impl TextTable {
 
     fn widths(&self, room: usize) -> Vec<usize> {
         let counts = move |width: &usize| room != UNLIMITED || *width <= ALIGNED_MAX;
-        let cells = |column: usize| self.rows.iter().map(move |row| row[column].chars().count()).filter(counts);
+        let cells = |column: usize| self.rows.iter().map(move |row| display_width(&row[column])).filter(counts);
         self.head.iter().enumerate().map(|(column, name)| cells(column).fold(name.len(), usize::max)).collect()
     }
 
@@ -101,7 +101,7 @@ fn row(cells: &[impl AsRef<str>], columns: &[Column], room: usize) -> Vec<String
         let parts = cells.iter().zip(columns).map(|(lines, Column { width, .. })| {
             let part = lines.get(at).map_or("", String::as_str);
             // The width in a format string is limited to 65,535, and keys can be longer.
-            part.to_owned() + &" ".repeat(width.saturating_sub(part.chars().count()))
+            part.to_owned() + &" ".repeat(width.saturating_sub(display_width(part)))
         });
         parts.collect::<Vec<_>>().join(&" ".repeat(GAP)).trim_end().to_owned()
     };
@@ -133,6 +133,13 @@ mod tests {
         table.row(vec!["s1".into(), "up".into()]);
         table.row(vec!["s1000".into(), "down".into()]);
         assert_eq!(table.to_string(), "ID     STATE\ns1     up\ns1000  down\n");
+    }
+
+    #[test]
+    fn wide_characters_shift_no_column() {
+        let mut table = TextTable::new(&["ZONE", "STATE"]);
+        table.row(vec!["東京都".into(), "up".into()]);
+        assert_eq!(table.to_string(), "ZONE    STATE\n東京都  up\n");
     }
 
     #[test]

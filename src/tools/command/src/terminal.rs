@@ -4,6 +4,8 @@ use std::io::{self, IsTerminal, Write as _};
 use std::os::fd::AsFd;
 
 use anyhow::{Context as _, Result};
+pub use textwrap::core::display_width;
+use textwrap::{Options, WordSplitter};
 
 /// Columns and rows of a terminal that does not report its size.
 const USUAL: (usize, usize) = (80, 24);
@@ -34,28 +36,10 @@ pub fn write(text: &str) -> Result<()> {
     }
 }
 
-/// Wraps `text` into lines of at most `width` characters, at spaces, or inside words that are longer than a line.
+/// Wraps `text` into lines of at most `width` columns, at spaces, or inside words that are longer than a line.
 pub fn wrap(text: &str, width: usize) -> Vec<String> {
-    let (mut lines, mut line, mut used) = (Vec::new(), String::new(), 0);
-    for (at, word) in text.split(' ').enumerate() {
-        if at > 0 && used + 1 + word.chars().count() > width {
-            lines.push(std::mem::take(&mut line));
-            used = 0;
-        } else if at > 0 {
-            line.push(' ');
-            used += 1;
-        }
-        for letter in word.chars() {
-            if used == width {
-                lines.push(std::mem::take(&mut line));
-                used = 0;
-            }
-            line.push(letter);
-            used += 1;
-        }
-    }
-    lines.push(line);
-    lines
+    let options = Options::new(width).word_splitter(WordSplitter::NoHyphenation);
+    textwrap::wrap(text, options).into_iter().map(String::from).collect()
 }
 
 #[cfg(test)]
@@ -69,5 +53,7 @@ mod tests {
         assert_eq!(wrap("key /registry/pods", 9), ["key", "/registry", "/pods"]);
         assert_eq!(wrap("", 9), [""]);
         assert_eq!(wrap("grün und weiß", 8), ["grün und", "weiß"], "characters count, not bytes");
+        assert_eq!(wrap("東京 大阪", 8), ["東京", "大阪"], "a wide character takes two columns");
+        assert_eq!(wrap("use --no-hash", 10), ["use", "--no-hash"]);
     }
 }

@@ -22,7 +22,7 @@ fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn check(input: &[u8]) -> Option<()> {
-    let text = text::decode(input.to_vec()).ok()?;
+    let text = text::decode(input).ok()?;
     // The end of the file counts as a line.
     let lines = 1..=text.split(['\n', '\r']).count() + 1;
     let settings = yaml::read(&text).inspect_err(|fault| assert!(lines.contains(&fault.line), "{fault:?}")).ok()?;

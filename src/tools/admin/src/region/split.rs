@@ -1,12 +1,14 @@
 //! `braid admin region split`: splits at keys, or a region in the middle of its size or load.
 
 use std::collections::BTreeSet;
+use std::io::Read as _;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use braid_proto::id::RegionId;
 use braid_proto::key::user_key;
+use braid_proto::length_limits::check_split_key;
 use braid_proto::pb::split_region_request::By as SplitBy;
 use braid_proto::pb::{AdminSplitRequest, RegionListRequest};
 use bytes::Bytes;
@@ -44,6 +46,7 @@ pub struct RegionSplits {
 pub async fn split_at_keys(connection: &mut AdminSession, args: SplitArgs) -> Result<RegionSplits> {
     let listed = args.keys_from.as_deref().map(read_keys).transpose()?.unwrap_or_default();
     let keys: BTreeSet<Bytes> = args.at.into_iter().chain(args.key).chain(listed).map(|key| key.0).collect();
+    keys.iter().try_for_each(|key| check_split_key(key)).map_err(anyhow::Error::msg)?;
     let regions = connection.query(RegionListRequest::default()).await?.regions;
     let starts: BTreeSet<Bytes> = regions.into_iter().filter_map(|state| Some(state.report?.region?.start)).collect();
     let missing: Vec<&Bytes> = keys.iter().filter(|key| !starts.contains(&user_key(key))).collect();
@@ -61,16 +64,21 @@ pub async fn split_at_keys(connection: &mut AdminSession, args: SplitArgs) -> Re
 }
 
 fn read_keys(path: &Path) -> Result<Vec<KeyArg>> {
-    let text =
-        if path == Path::new("-") { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(path) };
-    let text = text.with_context(|| format!("cannot read {} as UTF-8 text", path.display()))?;
+    let mut bytes = Vec::new();
+    let read = match path == Path::new("-") {
+        true => std::io::stdin().read_to_end(&mut bytes),
+        false => std::fs::File::open(path).and_then(|mut file| file.read_to_end(&mut bytes)),
+    };
+    read.with_context(|| format!("cannot read {}", path.display()))?;
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    ensure!(!is_malformed, "cannot read {} as UTF-8 text", path.display());
     ensure!(
         !text.contains('\0'),
         "{} contains NUL bytes: save it as UTF-8, and write such a byte as \\x00",
         path.display()
     );
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
-    let lines = text.trim_start_matches('\u{feff}').lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
+    let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
     if let Some((at, _)) = lines.clone().find(|(_, line)| line.trim() != *line) {
         print_stderr(format_args!(
             "warning: leading and trailing whitespace is part of a key, first in line {} of {}\n",
@@ -88,6 +96,7 @@ fn read_keys(path: &Path) -> Result<Vec<KeyArg>> {
 /// Splits once, as `args` say.
 pub async fn run(connection: &mut AdminSession, args: SplitArgs) -> Result<RegionSplit> {
     let (request, what) = split_request(args).context("specify a key, or --region and --by")?;
+    check_split_key(request.key.get(1..).unwrap_or_default()).map_err(anyhow::Error::msg)?;
     connection.extend_timeout(if request.key.is_empty() { SPLIT_TIMEOUT } else { CHANGE_TIMEOUT }).await?;
     let answer = connection.execute(request, what).await?;
     let part = |region: Option<_>| region.as_ref().map(RegionShape::from).context("the response lacks a region");

@@ -136,7 +136,11 @@ impl Manifest {
         if first != first_line(order, json) {
             return Err(damaged("checksum mismatch".to_owned()));
         }
-        serde_json::from_str(json).map_err(|error| damaged(error.to_string()))
+        let manifest: Self = serde_json::from_str(json).map_err(|error| damaged(error.to_string()))?;
+        if let Some(part) = manifest.files.iter().find(|part| !is_hex(&part.from) || !is_hex(&part.to)) {
+            return Err(damaged(format!("the bounds of {:?} are not hexadecimal", part.name)));
+        }
+        Ok(manifest)
     }
 
     /// The newest known moment at or before `time`.
@@ -189,18 +193,33 @@ fn first_line(order: ChangeOrder, json: &str) -> String {
 
 /// Writes each byte as two hexadecimal digits.
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(bytes)
 }
 
-/// Reads the output of [`hex`].
+/// Whether [`unhex`] can read `text`.
+pub fn is_hex(text: &str) -> bool {
+    hex::decode(text).is_ok()
+}
+
+/// Reads the output of [`hex()`].
+///
+/// # Panics
+/// If `text` is anything else. [`Manifest::decode`] checks the bounds of its parts.
 pub fn unhex(text: &str) -> Bytes {
-    let digits = text.as_bytes().chunks(2).filter_map(|pair| std::str::from_utf8(pair).ok());
-    digits.filter_map(|pair| u8::from_str_radix(pair, 16).ok()).collect()
+    hex::decode(text).expect("the bounds of a part are hexadecimal").into()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bound_that_is_not_hexadecimal_is_damage() {
+        for to in ["6", "6x", "+6"] {
+            let manifest = Manifest { files: vec![Part { to: to.into(), ..Part::default() }], ..Manifest::default() };
+            assert!(matches!(Manifest::decode(&manifest.encode()), Err(ArchiveReadError::Damaged(_))), "{to}");
+        }
+    }
 
     #[test]
     fn what_has_changed_is_found_and_what_is_new_is_passed_over() {

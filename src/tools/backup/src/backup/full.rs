@@ -15,8 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+<<<<<<<
+use braid_archive::manifest::{Manifest, Moment, Part, hex, is_hex};
+=======
 use braid_archive::manifest::{Manifest, Moment, Part, hex};
 use braid_archive::marks::Marks;
+>>>>>>>
 use braid_archive::name::BackupName;
 use braid_archive::tail::Tail;
 use braid_command::client::CommandClient;
@@ -218,9 +222,14 @@ async fn resume(context: &FullBackupContext, name: BackupName, files: &FileSizes
         Err(error) if !super::https::is_refused(&error) => return Err(error),
         Ok(None) | Err(_) => return Ok(None),
     };
+<<<<<<<
+    let ResumeState { cuts, metadata, compacted, history_id } = serde_json::from_slice(&begun).context(BEGUN)?;
+    if !cuts.iter().all(|cut| is_hex(cut)) || context.has_left(history_id.as_ref()).await? {
+=======
     let ResumeState { cuts, metadata, compacted, history_id, marks } = serde_json::from_slice(&begun).context(BEGUN)?;
     let source = SourceHistory { id: history_id, marks };
     if context.has_left(&source, name.revision).await? {
+>>>>>>>
         return Ok(None);
     }
     let is_there = |part: &Part| files.get(&part.name) == Some(&part.bytes);
