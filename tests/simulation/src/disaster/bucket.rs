@@ -3,19 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use braid_judges::Random;
-use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
-    Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions,
-    PutOptions, PutPayload, PutResult, Result,
+    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -177,6 +175,12 @@ impl SimBucket {
         self.admit(None)
     }
 
+    async fn delete_file(self, path: Path) -> Result<Path> {
+        assert!(!self.is_replica, "only backups delete, and not in the replica: {path}");
+        self.call(|files| ready(files.delete(&path)).inspect(|()| self.on_changed(&path, None))).await?;
+        Ok(path)
+    }
+
     async fn call<T>(&self, effect: impl FnOnce(&InMemory) -> Result<T>) -> Result<T> {
         self.travel().await?;
         let done = effect(self.current());
@@ -188,6 +192,10 @@ impl SimBucket {
 /// The result of a call of a bucket in memory that cannot fail.
 fn at_once<T>(call: impl Future<Output = Result<T>>) -> T {
     ready(call).expect("a bucket in memory has no faults")
+}
+
+fn not_implemented(operation: &str) -> Error {
+    Error::NotImplemented { operation: operation.to_owned(), implementer: "the simulated bucket".to_owned() }
 }
 
 fn ready<T>(call: impl Future<Output = T>) -> T {
@@ -216,22 +224,20 @@ impl ObjectStore for SimBucket {
 
     /// No file of a simulation is large enough.
     async fn put_multipart_opts(&self, _: &Path, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
-        Err(Error::NotImplemented)
+        Err(not_implemented("put_multipart_opts"))
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        if options.range.is_some() {
+            // Takes no time, because blocking work makes this call.
+            return self.admit(Some(path)).and_then(|()| ready(self.current().get_opts(path, options)));
+        }
         self.call(|files| self.admit(Some(path)).and_then(|()| ready(files.get_opts(path, options)))).await
     }
 
-    /// Takes no time, because blocking work calls it.
-    async fn get_range(&self, path: &Path, range: Range<u64>) -> Result<Bytes> {
-        self.admit(Some(path))?;
-        ready(self.current().get_range(path, range))
-    }
-
-    async fn delete(&self, path: &Path) -> Result<()> {
-        assert!(!self.is_replica, "only backups delete, and not in the replica: {path}");
-        self.call(|files| ready(files.delete(path)).inspect(|()| self.on_changed(path, None))).await
+    fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        let bucket = self.clone();
+        paths.and_then(move |path| bucket.clone().delete_file(path)).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -247,11 +253,7 @@ impl ObjectStore for SimBucket {
         self.call(|files| ready(files.list_with_delimiter(prefix))).await
     }
 
-    async fn copy(&self, _: &Path, _: &Path) -> Result<()> {
-        Err(Error::NotImplemented)
-    }
-
-    async fn copy_if_not_exists(&self, _: &Path, _: &Path) -> Result<()> {
-        Err(Error::NotImplemented)
+    async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {
+        Err(not_implemented("copy_opts"))
     }
 }

@@ -42,7 +42,7 @@ impl CustomerKey {
         request.headers_mut().extend(headers.clone());
         if let Some((region, credentials)) = signed_region(request.headers()).zip(self.credentials.get()) {
             let credential = credentials.get_credential().await?;
-            AwsAuthorizer::new(&credential, "s3", &region).authorize(request, None);
+            AwsAuthorizer::new(&credential, "s3", &region).try_authorize(request, None)?;
         }
         Ok(())
     }

@@ -25,8 +25,8 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    BackoffConfig, ClientConfigKey, GetOptions, GetResult, GetResultPayload, ObjectMeta, ObjectStore, PutPayload,
-    RetryConfig,
+    BackoffConfig, ClientConfigKey, GetOptions, GetResult, GetResultPayload, ObjectMeta, ObjectStore,
+    ObjectStoreExt as _, PutPayload, RetryConfig,
 };
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -657,6 +657,8 @@ fn bucket_with(bucket: &str, environment: impl Iterator<Item = (String, String)>
 /// Dials nothing yet.
 fn connect(bucket: AmazonS3Builder) -> object_store::Result<AmazonS3> {
     let key = CustomerKey::default();
+    // Not every bucket has `DeleteObjects`, and it reports a rejected delete with the status 200.
+    let bucket = bucket.with_disable_bulk_delete(true);
     let bucket = bucket.with_http_connector(https::Connector(key.clone())).build()?;
     key.sign_with(Arc::clone(bucket.credentials()));
     Ok(bucket)

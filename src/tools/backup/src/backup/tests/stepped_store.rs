@@ -2,19 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::stream::BoxStream;
-use futures::{FutureExt as _, StreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
-    Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions,
-    PutOptions, PutPayload, PutResult, Result,
+    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -70,6 +68,16 @@ impl SteppedStore {
         self.written.load(Ordering::Relaxed)
     }
 
+    async fn delete_file(self, path: Path) -> Result<Path> {
+        if self.faults.forbids_deletes.load(Ordering::Relaxed) {
+            return Err(denied(&path));
+        }
+        self.step().await;
+        let deleted = self.store.delete(&path).await;
+        self.step().await;
+        deleted.map(|()| path)
+    }
+
     async fn step(&self) {
         sleep(Duration::from_millis(self.dice.below(STEP_MS_MAX))).await;
     }
@@ -114,6 +122,10 @@ impl ObjectStore for SteppedStore {
     }
 
     async fn get_opts(&self, path: &Path, how: GetOptions) -> Result<GetResult> {
+        if how.range.is_some() {
+            // Time stands still while a thread waits for this call.
+            return self.store.get_opts(path, how).await;
+        }
         let is_closed = self.faults.closed_dir.lock().as_ref().is_some_and(|dir| path.prefix_matches(dir));
         if is_closed
             || self.faults.forbids_reads.load(Ordering::Relaxed)
@@ -124,16 +136,9 @@ impl ObjectStore for SteppedStore {
         in_steps!(self, self.store.get_opts(path, how))
     }
 
-    /// Time stands still while a thread waits for this call.
-    async fn get_range(&self, path: &Path, range: Range<u64>) -> Result<Bytes> {
-        self.store.get_range(path, range).await
-    }
-
-    async fn delete(&self, path: &Path) -> Result<()> {
-        if self.faults.forbids_deletes.load(Ordering::Relaxed) {
-            return Err(denied(path));
-        }
-        in_steps!(self, self.store.delete(path))
+    fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        let steps = self.clone();
+        paths.and_then(move |path| steps.clone().delete_file(path)).boxed()
     }
 
     fn list(&self, below: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -157,11 +162,7 @@ impl ObjectStore for SteppedStore {
         in_steps!(self, self.store.list_with_delimiter(below))
     }
 
-    async fn copy(&self, from: &Path, to: &Path) -> Result<()> {
-        in_steps!(self, self.store.copy(from, to))
-    }
-
-    async fn copy_if_not_exists(&self, from: &Path, to: &Path) -> Result<()> {
-        in_steps!(self, self.store.copy_if_not_exists(from, to))
+    async fn copy_opts(&self, from: &Path, to: &Path, how: CopyOptions) -> Result<()> {
+        in_steps!(self, self.store.copy_opts(from, to, how))
     }
 }
