@@ -9,7 +9,7 @@
 //! 3. Sort. Order NONE with a target other than KEY sorts ascending. Because of step 1, NONE with such a target and a limit sorts only the
 //!    first `limit + 1` keys.
 //! 4. Cut to `limit`. If this removed keys, `more` is set.
-//! 5. Drop the values if only keys are wanted.
+//! 5. Drop the values if only keys are wanted. The leases stay, as in etcd 3.6: Vitess recognises a lock by its lease in such a list.
 //!
 //! A [`TopK`] gets the same result without holding all keys.
 //!
@@ -20,9 +20,7 @@
 use std::cmp::Ordering;
 
 use crate::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::etcd::etcdserverpb::request_op::Request as Op;
-use crate::etcd::etcdserverpb::response_op::Response as Done;
-use crate::etcd::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use crate::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::etcd::mvccpb::KeyValue;
 
 mod filter;
@@ -93,37 +91,6 @@ pub fn finish_filtered(request: &RangeRequest, mut kvs: Vec<KeyValue>, count: i6
         kvs.iter_mut().for_each(|kv| kv.value.clear());
     }
     RangeResponse { header: None, kvs, more, count }
-}
-
-/// Removes the leases from a response with only keys, as etcd does since 3.7. This is only for clients: braid's processes send each other
-/// keys with their leases.
-pub fn forget_leases(request: &RangeRequest, kvs: &mut [KeyValue]) {
-    if request.keys_only && !needs_values(request) {
-        kvs.iter_mut().for_each(|kv| kv.lease = 0);
-    }
-}
-
-/// The same for all ranges of a transaction.
-pub fn forget_leases_in(request: &TxnRequest, answer: &mut TxnResponse) {
-    let branch = if answer.succeeded { &request.success } else { &request.failure };
-    for (op, done) in branch.iter().zip(&mut answer.responses) {
-        match (&op.request, &mut done.response) {
-            (Some(Op::RequestRange(request)), Some(Done::ResponseRange(answer))) => {
-                forget_leases(request, &mut answer.kvs);
-            }
-            (Some(Op::RequestTxn(request)), Some(Done::ResponseTxn(answer))) => forget_leases_in(request, answer),
-            _ => {}
-        }
-    }
-}
-
-/// Whether any range of a transaction wants only keys.
-pub fn asks_for_keys(request: &TxnRequest) -> bool {
-    request.success.iter().chain(&request.failure).any(|op| match &op.request {
-        Some(Op::RequestRange(range)) => range.keys_only,
-        Some(Op::RequestTxn(txn)) => asks_for_keys(txn),
-        _ => false,
-    })
 }
 
 /// The request to each region of a range, so that [`merge`] can make the response to `request`. It includes filters, order and limit, so

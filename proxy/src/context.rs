@@ -1,18 +1,9 @@
-//! What all services of a proxy share.
+//! What all services of a proxy share, and the checks that their requests pass: permissions, alarms, quotas and the closed state.
 
-pub(crate) mod admit;
 pub mod alarms;
 pub mod closed;
-pub(crate) mod memory_wait;
-pub mod page_counts;
 pub(crate) mod permissions;
 pub mod quotas;
-pub mod read_revision_wait;
-pub mod seen_revision;
-pub(crate) mod small_ranges;
-pub(crate) mod txn_concurrency;
-pub mod watch_starts;
-pub(crate) mod write_streak;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,24 +17,21 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
+use crate::txn_hints::TxnHints;
 use crate::admission::AdmissionControl;
 use crate::audit;
 use crate::auth::{Auth, Caller, CredentialsRef, RightsAge, UserCredentials};
 use crate::config::ProxyConfig;
 use crate::heartbeat::Heartbeater;
-use crate::in_flight::InFlightLimit;
-use crate::in_flight::connections::ConnectionLimit;
+use crate::in_flight::InFlight;
+use crate::read_state::page_counts::PageCounts;
+use crate::read_state::read_revision_wait::ReadRevisionWait;
+use crate::read_state::seen_revision::SeenRevision;
 use crate::request_recorder::RequestRecorder;
+use crate::watch_starts::WatchStarts;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::locks::LockHints;
-use braid_store_client::read_revision::{self, placement_unavailable};
-use page_counts::PageCounts;
-use seen_revision::SeenRevision;
-use small_ranges::SmallRanges;
-use txn_concurrency::TxnConcurrency;
-use watch_starts::WatchStarts;
-use write_streak::WriteStreak;
+use braid_store_client::read_revision;
 
 /// How long a response that must not depend on the sequencer waits for the current revision.
 const REVISION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,13 +43,9 @@ pub struct ProxyContext {
     /// The sequencer's client.
     pub sequencer: Arc<RevisionClient>,
     pub placement: Arc<PlacementClient>,
-    /// What transactions over several regions have learned about keys and leaders.
-    pub lock_hints: LockHints,
-    /// Whether transactions over several regions usually write.
-    pub(crate) write_streak: WriteStreak,
-    /// Whether there are many of them at once.
-    pub(crate) txn_concurrency: TxnConcurrency,
-    pub(crate) get_bounds: read_revision_wait::ReadRevisionWait,
+    /// What the coordinator of transactions over several regions remembers.
+    pub(crate) txn_hints: TxnHints,
+    pub(crate) get_bounds: ReadRevisionWait,
     /// Counts for the later pages of lists.
     pub page_counts: PageCounts,
     /// Placement's last response about proxies and itself.
@@ -72,21 +56,14 @@ pub struct ProxyContext {
     pub(crate) requests: Arc<RequestRecorder>,
     /// Decides which calls begin under load.
     pub(crate) admission: AdmissionControl,
-    pub(crate) small_ranges: SmallRanges,
-    /// The memory for requests that arrive or wait. It is apart from the budget, or they could hold all the memory that they wait for.
-    pub inbox: MemoryBudget,
     /// The half of the budget that requests in progress may take. They need the rest for the values that they read or replace.
     pub(crate) request_share: MemoryBudget,
     /// Reads that wait for memory.
     pub(crate) rereads: WaitQueue,
     /// Held while a read that found no memory is measured. That costs a scan, so only one is measured at a time.
     pub(crate) measuring: tokio::sync::Mutex<()>,
-    /// Requests in progress.
-    pub in_flight: Arc<InFlightLimit>,
-    /// Idle streams and waits.
-    pub resting: Arc<InFlightLimit>,
-    /// Client connections.
-    pub connections: Arc<ConnectionLimit>,
+    /// The calls and streams of all clients.
+    pub in_flight: InFlight,
     /// What clients may have seen.
     pub seen: Arc<SeenRevision>,
     /// Where watches without a start revision begin. Writes pass through it.
@@ -95,14 +72,8 @@ pub struct ProxyContext {
     pub changing: watch::Sender<()>,
 }
 
-/// A change that no alarm forbids. See [`ProxyContext::may_change`].
-#[must_use = "the list of alarms waits for a change only while this is kept"]
-pub struct ChangePermit {
-    _listens: watch::Receiver<()>,
-}
-
 impl ProxyContext {
-    /// The memory for requests.
+    /// The memory budget of the process.
     pub fn budget(&self) -> &MemoryBudget {
         self.regions.budget()
     }
@@ -186,28 +157,6 @@ impl ProxyContext {
         let caller = self.caller(request, RightsAge::Newest, timeouts);
         audit::request(request.get_ref());
         async move { caller.await?.require_admin().map(|()| timeouts) }
-    }
-
-    /// Fails while an alarm raised by a client forbids a change. `puts` says whether the change needs space. Keep the result until the
-    /// change has ended.
-    ///
-    /// # Errors
-    /// The same as etcd's, or placement has not responded since this process started.
-    pub async fn may_change(&self, puts: impl FnOnce() -> bool, timeouts: Timeouts) -> Result<ChangePermit, Status> {
-        if self.heartbeater.status().closure.is_some() {
-            // Another server may have opened the cluster since this one's last heartbeat, and has told its client so.
-            Box::pin(self.heartbeater.fresh_or_last_status()).await;
-        }
-        // Subscribes before it looks at the alarms. Otherwise an alarm could miss this change.
-        let changing = ChangePermit { _listens: self.changing.subscribe() };
-        let mut status = self.heartbeater.status();
-        if !status.has_response() {
-            // Alarms outlive processes, and this one has just started.
-            let heard = Box::pin(self.heartbeater.wait_for_status(timeouts.leader_deadline())).await;
-            status = heard.map_err(|why| placement_unavailable(why, timeouts))?;
-        }
-        alarms::forbid(&status, puts)?;
-        Ok(changing)
     }
 
     pub fn header(&self, revision: i64) -> Option<ResponseHeader> {

@@ -10,6 +10,7 @@ pub mod range_stream;
 mod read_retry;
 pub(crate) mod serializable;
 pub mod txn;
+mod txn_decoding;
 pub mod unary_fast_path;
 
 use std::sync::Arc;
@@ -21,12 +22,10 @@ use braid_proto::etcd::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
-use braid_proto::range::{asks_for_keys, forget_leases, forget_leases_in};
 use braid_proto::span::txn_writes;
 use braid_proto::validate;
 use braid_store_client::deadline::{Timeouts, is_page, reads_pages};
 use braid_store_client::trace::{self, RequestPhase};
-use braid_store_core::eval;
 use braid_world::batch;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -34,11 +33,12 @@ use futures::stream::BoxStream;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
+use crate::admit::{Admitted, CallDemand, CallOrigin};
 use crate::audit;
 use crate::auth::{AllowedRequest, Caller, RightsAge, UserCredentials};
 use crate::capabilities::GZIP;
+use crate::change::ClientChange;
 use crate::context::ProxyContext;
-use crate::context::admit::{Admitted, CallDemand, CallOrigin};
 use crate::lease;
 use crate::metrics::operations::{OperationCount, OperationMetrics};
 use crate::ready;
@@ -111,26 +111,19 @@ impl KvService {
     async fn serve_range(&self, mut request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         annotate::read(&request.get_ref().key, &request.get_ref().range_end);
         let mut reread = ReadRetry::default();
-        let size = self.context.small_ranges.of(request.get_ref());
         let mut answer = loop {
-            let demand = CallDemand::known_range(request.get_ref(), size.as_ref());
+            let demand = CallDemand::range(request.get_ref());
             let admitted = self.context.admit(&mut request, demand).await?;
             let begun = batch::now();
             let timeouts = range_timeouts(&request, admitted.timeouts, is_page(request.get_ref()));
             let attempt = |timeouts| self.try_range(&request, timeouts);
             let answer = self.context.with_permissions(rights_for(request.get_ref()), timeouts, attempt).await;
-            if let Some(size) = &size {
-                size.record(answer.as_ref().ok());
-            }
             if reread.is_final(&answer) {
                 break answer.inspect(|_| admitted.finish())?;
             }
             drop(admitted);
             Box::pin(reread.wait(&self.context, answer.err(), begun, request.metadata_mut())).await?;
         };
-        if request.get_ref().keys_only {
-            forget_leases(request.get_ref(), &mut answer.kvs);
-        }
         answer.header = self.context.complete_header(answer.header);
         self.operations.add(OperationCount::RANGE);
         annotate::range_response(&answer);
@@ -146,13 +139,7 @@ impl KvService {
         let (caller, request) = (self.context.checked_caller(credentials, timeouts).await?, put.request());
         let asked = caller.authorize(|| validate::put(request).map(|()| RequiredPermissions::put(request)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
-        let _changing = self.context.may_change(|| true, timeouts).await?;
-        self.context.heartbeater.with_blocked(|blocked| blocked.check_put(&request.key))?;
-        self.context.watch_starts.wait_for_bounds().await;
-        audit::write(|record| {
-            record.clear_keys();
-            record.key("put", &request.key, b"");
-        });
+        let _changing = self.context.may_change(ClientChange::Put(request), timeouts).await?;
         put.send(&self.context, timeouts).await
     }
 
@@ -182,12 +169,7 @@ impl KvService {
     ) -> Result<DeleteRangeResponse, Status> {
         let (caller, delete) = (self.context.caller(request, RightsAge::Checked, timeouts).await?, request.get_ref());
         caller.authorize(|| validate::delete_range(delete).map(|()| RequiredPermissions::delete_range(delete)))?;
-        let _changing = self.context.may_change(|| false, timeouts).await?;
-        self.context.watch_starts.wait_for_bounds().await;
-        audit::write(|record| {
-            record.clear_keys();
-            record.key("delete", &delete.key, &delete.range_end);
-        });
+        let _changing = self.context.may_change(ClientChange::DeleteRange(delete), timeouts).await?;
         delete_range::delete_range(&self.context, delete.clone(), timeouts).await
     }
 
@@ -222,24 +204,16 @@ impl KvService {
         let asked = caller.authorize(|| validate::txn(txn, ops_max).map(|()| RequiredPermissions::txn(txn)))?;
         self.may_attach(&caller, &asked, timeouts).await?;
         let _changing = match is_write {
-            true => Some(self.context.may_change(|| eval::EvalRequest::Txn(txn.clone()).has_puts(), timeouts).await?),
+            true => Some(self.context.may_change(ClientChange::Txn(txn), timeouts).await?),
             false => self.context.may_read(Some(timeouts)).await.map(|()| None)?,
         };
-        self.context.heartbeater.with_blocked(|blocked| blocked.check_txn(txn))?;
-        self.context.watch_starts.wait_for_bounds().await;
-        if is_write {
-            audit::write(|record| audit::describe_txn(record, txn, None));
-        }
-        let mut answer = txn::txn(&self.context, txn.clone(), timeouts).await?;
+        let answer = txn::txn(&self.context, txn.clone(), timeouts).await?;
         if is_write {
             audit::write(|record| audit::describe_txn(record, txn, Some(&answer)));
         } else {
             self.context.must_still_be_open()?;
         }
         asked.recheck()?;
-        if asks_for_keys(txn) {
-            forget_leases_in(txn, &mut answer);
-        }
         Ok(answer)
     }
 
@@ -342,7 +316,7 @@ impl Kv for KvService {
     async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
         let timeouts = self.context.require_root(&request).await?;
         // Nobody has to wait for it, because it changes no key.
-        drop(self.context.may_change(|| false, timeouts).await?);
+        drop(self.context.may_change(ClientChange::Compaction, timeouts).await?);
         let (metadata, _, request) = request.into_parts();
         let _wait = trace::wait(RequestPhase::Network);
         compact::compact(&self.context, request, &metadata).await.map(Response::new)

@@ -30,9 +30,7 @@ use braid_proto::etcd::etcdserverpb::{
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use braid_proto::key::{KeyRange, TAG_LEASE};
-use braid_proto::pb::{
-    ClientBound, LeaseStateRequest, LeaseStateResponse, RevokeLeaseRequest, region_request, region_response,
-};
+use braid_proto::pb::{LeaseStateRequest, LeaseStateResponse, RevokeLeaseRequest, region_request, region_response};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
 use braid_store_client::regions::{CallError, RegionCall};
@@ -40,11 +38,11 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::admission::CallClass;
+use crate::admit::CallDemand;
 use crate::audit;
 use crate::auth::{RightsAge, UserCredentials};
+use crate::change::ClientChange;
 use crate::context::ProxyContext;
-use crate::context::admit::CallDemand;
-use crate::in_flight::too_many;
 use crate::store_response::unexpected;
 use keep_alive::KeepAlives;
 use keep_alive_auth::{AuthorizedKeepAlives, KeepAliveCaller};
@@ -66,7 +64,7 @@ impl LeaseService {
         timeouts: Timeouts,
     ) -> Result<LeaseGrantResponse, Status> {
         self.context.caller(request, RightsAge::Checked, timeouts).await?;
-        let _changing = self.context.may_change(|| true, timeouts).await?;
+        let _changing = self.context.may_change(ClientChange::LeaseGrant, timeouts).await?;
         grant::grant(&self.context, *request.get_ref(), timeouts).await
     }
 
@@ -121,9 +119,7 @@ impl Lease for LeaseService {
         let reading = timeouts.reading(request.metadata());
         permissions::may_all(&self.context, &caller, Access::Write, &[request.get_ref().id], reading).await?;
         let timeouts = Timeouts { deadline: reading.renewed().deadline, ..timeouts };
-        let _changing = self.context.may_change(|| false, timeouts).await?;
-        self.context.watch_starts.wait_for_bounds().await;
-        audit::write(|_| {});
+        let _changing = self.context.may_change(ClientChange::LeaseRevoke, timeouts).await?;
         let revision = revoke(&self.context, request.get_ref().id, timeouts).await?;
         audit::write(|record| record.revision = Some(revision));
         admitted.finish();
@@ -139,17 +135,9 @@ impl Lease for LeaseService {
             return Err(error::NO_LEADER.into());
         }
         self.context.may_read(None).await?;
-        let ticket = self.context.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let caller = KeepAliveCaller::new(Arc::clone(&self.context), UserCredentials::of(&request));
         let requests = AuthorizedKeepAlives::new(request.into_inner(), Arc::clone(&caller));
-        Ok(Response::new(keep_alive::open(
-            &self.context,
-            requests,
-            caller,
-            require_leader,
-            self.stopped.clone(),
-            ticket,
-        )))
+        Ok(Response::new(keep_alive::open(&self.context, requests, caller, require_leader, self.stopped.clone())))
     }
 
     async fn lease_time_to_live(

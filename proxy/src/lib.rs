@@ -15,11 +15,13 @@
 //! |---|---|
 //! | [`proxy`] | puts everything together |
 //! | [`port`], `in_flight` | the client port: connections, limits, metrics |
+//! | `admit`, `admission` | what a call waits for before it begins; the fair queues and their limits |
+//! | [`read_state`], [`watch_starts`] | what reads remember; the revision at which a new watch begins |
 //! | [`paths`], [`port::request_filter`] | the table of all paths and who may use them; rejects everything else, on every port |
 //! | [`gateway`] | converts JSON over HTTP to gRPC calls |
 //! | [`kv`] | Range, RangeStream, Put, DeleteRange, Txn, Compact |
 //! | [`lease`] | leases: requests to their regions, keep-alive streams |
-//! | `transact` | writes over several regions |
+//! | `transact`, `txn_hints` | the coordinator of writes over several regions, and what it remembers |
 //! | [`watch`] | combines events of many regions into one ordered stream per client |
 //! | [`recipe`] | locks and elections, run by the server |
 //! | [`auth`] | authentication and authorisation |
@@ -47,22 +49,29 @@ pub mod lease;
 pub mod paths;
 pub mod port;
 pub mod proxy;
+pub mod read_state;
 pub mod recipe;
 pub mod restore;
 mod transact;
+mod txn_hints;
 pub mod watch;
+pub mod watch_starts;
 
 mod admission;
+mod admit;
 mod audit;
 mod auth_service;
 mod capabilities;
+mod change;
 mod cluster;
 mod console;
+mod grpc_health;
 mod health_read;
 mod http;
 mod metrics;
 mod ready;
 mod request_recorder;
+mod restore_secret;
 mod store_response;
 mod user_range;
 

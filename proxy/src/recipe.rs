@@ -33,7 +33,6 @@ use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::key::{KeyRange, prefix_end};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
-use braid_store_core::eval;
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::watch;
@@ -41,6 +40,7 @@ use tonic::{Request, Status};
 
 use crate::audit::AuditContext;
 use crate::auth::{AllowedRequest, Caller, RightsAge, UserCredentials};
+use crate::change::ClientChange;
 use crate::context::ProxyContext;
 use crate::kv::{range, txn};
 use crate::lease::{self, grant};
@@ -88,7 +88,7 @@ impl RecipeContext {
             return Ok(lease);
         }
         let (request, timeouts) = (LeaseGrantRequest { ttl: LEASE_TTL, id: 0 }, self.timeouts(by));
-        let _changing = self.context.may_change(|| true, timeouts).await?;
+        let _changing = self.context.may_change(ClientChange::LeaseGrant, timeouts).await?;
         Ok(grant::grant(&self.context, request, timeouts).await?.id)
     }
 
@@ -129,12 +129,9 @@ impl RecipeContext {
         drop(received);
         self.authorize(RequiredPermissions::txn(&request), by).await?;
         let timeouts = self.timeouts(by);
-        let _changing =
-            self.context.may_change(|| eval::EvalRequest::Txn(request.clone()).has_puts(), timeouts).await?;
-        self.context.heartbeater.with_blocked(|blocked| blocked.check_txn(&request))?;
-        let audited = by.audit.begin_txn(&request);
+        let permit = self.context.may_change(ClientChange::RecipeTxn(&request, &by.audit), timeouts).await?;
         let result = txn::txn(&self.context, request, timeouts).await;
-        audited.end(&result, rejection);
+        permit.end_recipe_txn(&result, rejection);
         result
     }
 

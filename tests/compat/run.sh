@@ -2,7 +2,7 @@
 # Runs programs that were written for etcd against braid, while its servers end and come back.
 #
 #   tests/compat/run.sh BRAID          all of them
-#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver kubeadm chart quota upgrade
+#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls grpcproxy patroni juicefs seaweedfs vitess kubernetes apiserver kubeadm chart quota upgrade
 #   tests/compat/run.sh --tools        only looks whether everything is installed
 #
 # `upgrade` replaces the servers of a released braid, whose path is in RELEASED, by this one.
@@ -21,7 +21,7 @@ braid=$(realpath "$1")
 [ -z "${RELEASED:-}" ] || RELEASED=$(realpath "$RELEASED")
 shift
 cd "$(dirname "$0")"
-[ $# -gt 0 ] || set -- go java node python rust calls grpcproxy patroni juicefs seaweedfs kubernetes apiserver kubeadm chart quota upgrade
+[ $# -gt 0 ] || set -- go java node python rust calls grpcproxy patroni juicefs seaweedfs vitess kubernetes apiserver kubeadm chart quota upgrade
 
 work=${BRAID_CACHE:-$HOME/.cache/braid}/compat
 mkdir -p "$work"
@@ -119,6 +119,23 @@ run_seaweedfs() {
     else
         echo "SeaweedFS: left out, because weed is not installed; conda-forge has it in the package seaweedfs"
     fi
+}
+
+# The tests of Vitess's topology server. They start their own servers, with etcd's flags, through the `etcd` in the PATH.
+run_vitess() {
+    mkdir -p "$work/vitess"
+    ln -sf "$braid" "$work/vitess/etcd"
+    # An older Go fetches the one that Vitess needs.
+    vitess=$(cd vitess && export GOTOOLCHAIN=auto && go mod download vitess.io/vitess && go list -m -f '{{.Dir}}' vitess.io/vitess)
+    (cd "$vitess" && GOTOOLCHAIN=auto go test -c -o "$work/vitess/topo.test" ./go/vt/topo/etcd2topo)
+    log=$work/vitess/topo.log
+    # The test that is skipped needs vtctldclient, which is most of Vitess.
+    if ! PATH=$work/vitess:$PATH "$work/vitess/topo.test" -test.v -test.timeout 5m -test.skip GetTabletsPartialResults >"$log" 2>&1 ||
+        ! grep -aq '^--- PASS: TestEtcd2Topo ' "$log"; then
+        echo "compat: Vitess's topology tests have failed; see $log" >&2
+        exit 1
+    fi
+    echo "Vitess: $(grep -ac '^--- PASS' "$log") topology tests passed"
 }
 
 # etcd itself, for whatever must come out the same on both.

@@ -35,7 +35,9 @@ pub use validate::{MAX_TXN_OPS, is_open_ended};
 /// Whose rules the model follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
-    /// etcd 3.7, and braid.
+    /// etcd 3.7, except that ranges with `keys_only` also return the keys' leases.
+    Braid,
+    /// etcd 3.7.
     Etcd,
     /// etcd before 3.7. Ranges with `keys_only` also return the keys' leases. A transaction first checks all its puts, each one's key
     /// before its lease, and then all its ranges.
@@ -47,7 +49,8 @@ impl FromStr for Dialect {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
-            "etcd" | "braid" => Ok(Self::Etcd),
+            "braid" => Ok(Self::Braid),
+            "etcd" => Ok(Self::Etcd),
             "old-etcd" => Ok(Self::OldEtcd),
             _ => Err(format!("{text:?} is neither etcd, old-etcd nor braid")),
         }

@@ -21,8 +21,7 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::ClientBound;
-use braid_proto::range::{forget_leases, has_filters};
+use braid_proto::range::has_filters;
 use braid_proto::validate;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -30,9 +29,8 @@ use prost::Message;
 use tonic::Status;
 
 use super::range::{back_off, next_keys, overtaken, range, snapshot};
+use crate::admit::memory_wait::MemoryWait;
 use crate::context::ProxyContext;
-use crate::context::memory_wait::MemoryWait;
-use crate::in_flight::{InFlightPermit, too_many};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::{self, ReadBound};
 
@@ -66,7 +64,6 @@ pub async fn range_stream(
     if has_filters(&request) {
         return Err(Status::unimplemented("RangeStream does not support revision filters"));
     }
-    let ticket = context.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
     if !by_key || request.serializable {
         let mut wait = MemoryWait::default();
         let mut response = loop {
@@ -75,8 +72,7 @@ pub async fn range_stream(
                 Err(status) => wait.after(status, timeouts.deadline).await?,
             }
         };
-        forget_leases(&request, &mut response.kvs);
-        return Ok(cut(RangeResponse { header: context.complete_header(response.header), ..response }, ticket));
+        return Ok(cut(RangeResponse { header: context.complete_header(response.header), ..response }));
     }
     let mut attempt = 0;
     let (first, walk) = loop {
@@ -85,20 +81,19 @@ pub async fn range_stream(
             begun => break begun?,
         }
     };
-    let rest = stream::try_unfold((walk, ticket), |(mut walk, ticket)| async move {
-        Ok(walk.next().await?.map(|message| (message, (walk, ticket))))
-    });
+    let rest =
+        stream::try_unfold(walk, |mut walk| async move { Ok(walk.next().await?.map(|message| (message, walk))) });
     Ok(stream::iter([Ok(first)]).chain(rest).boxed())
 }
 
 /// Divides a complete response into chunks.
-fn cut(whole: RangeResponse, ticket: InFlightPermit) -> Messages {
+fn cut(whole: RangeResponse) -> Messages {
     let RangeResponse { header, kvs, more, count } = whole;
     let parts = RangeResponseParts::from(RangeResponse { kvs, ..RangeResponse::default() });
-    let messages = stream::unfold((parts, ticket), move |(mut parts, ticket)| async move {
+    let messages = stream::unfold(parts, move |mut parts| async move {
         let part = parts.next()?;
         let chunk = if parts.is_over() { RangeResponse { header, more, count, ..part } } else { part };
-        Some((Ok(RangeStreamResponse { range_response: Some(chunk) }), (parts, ticket)))
+        Some((Ok(RangeStreamResponse { range_response: Some(chunk) }), parts))
     });
     messages.boxed()
 }
@@ -177,7 +172,6 @@ impl RangeStreamCursor {
                 Err(status) => wait.after(status, *wait_until.get_or_insert(timeouts.deadline)).await?,
             }
         }
-        forget_leases(&self.request, &mut kvs);
         if kvs.is_empty() {
             tracing::error!(
                 left = self.left,

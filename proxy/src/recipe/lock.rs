@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 use super::waiter::QueueWaiter;
 use super::{RecipeCaller, RecipeContext};
 use crate::audit;
+use crate::change::ClientChange;
 use crate::kv::delete_range;
 use crate::request_recorder::annotate;
 
@@ -36,8 +37,7 @@ impl Lock for LockService {
         let by = self.0.identify(&request).await?;
         let delete = DeleteRangeRequest { key: request.into_inner().key, ..DeleteRangeRequest::default() };
         self.0.authorize(RequiredPermissions::delete_range(&delete), &by).await?;
-        let _changing = self.0.context.may_change(|| false, timeouts).await?;
-        audit::write(|record| record.key("delete", &delete.key, b""));
+        let _changing = self.0.context.may_change(ClientChange::DeleteRange(&delete), timeouts).await?;
         let response = delete_range::delete_range(&self.0.context, delete, timeouts).await?;
         audit::written(response.header.as_ref());
         Ok(Response::new(UnlockResponse { header: self.0.context.complete_header(response.header) }))

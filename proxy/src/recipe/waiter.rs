@@ -20,6 +20,7 @@ use tonic::Status;
 
 use super::{RecipeCaller, RecipeContext, created_at, first, found, get, op, own_key, prefix};
 use crate::audit::{self, AuditContext};
+use crate::change::ClientChange;
 use crate::in_flight::too_many;
 use crate::kv::txn;
 
@@ -53,7 +54,7 @@ impl QueueWaiter {
         let (context, key) = (&recipes.context, own_key(&prefix(name), lease));
         let (recipes, prefix, by) = (Arc::clone(recipes), prefix(name), by.clone());
         // Counted in addition to its request, which ends when the caller goes away, while this goes on.
-        let ticket = recipes.context.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
+        let ticket = recipes.context.in_flight.begin_resting().ok_or_else(|| too_many(ClientBound::Resting))?;
         // In a task of its own: a caller that goes away while its key is being put must not leave it behind.
         let taken = tokio::spawn(async move {
             let _ticket = ticket;
@@ -181,10 +182,9 @@ impl Drop for WithdrawGuard {
 async fn take_back(recipes: &RecipeContext, request: TxnRequest, audit: &AuditContext) {
     let timeouts = Timeouts::within(recipes.context.config.request_timeout);
     let taken = async {
-        let _changing = recipes.context.may_change(|| false, timeouts).await?;
-        let audited = audit.begin_txn(&request);
+        let permit = recipes.context.may_change(ClientChange::RecipeTxn(&request, audit), timeouts).await?;
         let result = txn::txn(&recipes.context, request, timeouts).await;
-        audited.end(&result, None);
+        permit.end_recipe_txn(&result, None);
         result
     };
     if let Err(why) = taken.await {

@@ -21,9 +21,11 @@ use braid_proto::pb::placement_server::{Placement, PlacementServer};
 use braid_proto::pb::sequencer_server::{Sequencer, SequencerServer};
 use braid_proto::pb::users_server::{Users, UsersServer};
 use braid_proto::pb::*;
+use braid_proxy::config::CALL_BYTES;
 use braid_proxy::port::serve::accept::ClientAcceptor;
 use braid_proxy::{Proxy, ProxyConfig};
 use braid_store_client::RegionClient;
+use braid_store_client::stores::ConnectionPolicy;
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -82,7 +84,7 @@ impl Cluster {
 
     /// Placement has never answered.
     pub async fn silent(world: Arc<World>, configure: impl FnOnce(&mut ProxyConfig)) -> Self {
-        Self::begin(world, &[1, 2, 3], HashMap::new(), configure, Process::kill).await
+        Self::begin(world, &[1, 2, 3], HashMap::new(), MemoryBudget::default(), configure, Process::kill).await
     }
 
     /// `local` stores in the proxy's process, the others at their addresses.
@@ -92,13 +94,20 @@ impl Cluster {
         remote: HashMap<u64, String>,
         configure: impl FnOnce(&mut ProxyConfig),
     ) -> Self {
-        Self::begin(world, local, remote, configure, |_| {}).await
+        Self::begin(world, local, remote, MemoryBudget::default(), configure, |_| {}).await
+    }
+
+    /// All stores in the proxy's process, which has memory for so many `calls` at a time, and for any number of connections.
+    pub async fn with_room_for(calls: usize, world: Arc<World>) -> Self {
+        let budget = MemoryBudget::with_total(calls * CALL_BYTES, MemoryBudget::default().total());
+        Self::begin(world, &[1, 2, 3], HashMap::new(), budget, |_| {}, |_| {}).await
     }
 
     async fn begin(
         world: Arc<World>,
         local: &[u64],
         remote: HashMap<u64, String>,
+        budget: MemoryBudget,
         configure: impl FnOnce(&mut ProxyConfig),
         before: impl FnOnce(&mut Process),
     ) -> Self {
@@ -109,7 +118,10 @@ impl Cluster {
             routes_asked: AtomicU64::new(0),
             heartbeats: AtomicU64::new(0),
             word: Mutex::new(word()),
+            user_pages: Mutex::default(),
             held_revision: watch::Sender::new(0),
+            bound_delay: Arc::default(),
+            bounds_asked: watch::Sender::new(()),
         });
         let mut placement_process = serve_placement(Arc::clone(&placement));
         before(&mut placement_process);
@@ -119,9 +131,9 @@ impl Cluster {
         config.client_urls = vec!["http://127.0.0.1:2379".to_owned()];
         config.peer_urls = vec!["http://127.0.0.1:2380".to_owned()];
         configure(&mut config);
-        let regions = RegionClient::connect(CLUSTER, Arc::clone(&client));
+        let regions =
+            RegionClient::with_policy(CLUSTER, Arc::clone(&client), ConnectionPolicy::Warm(2), budget.clone());
         local.iter().for_each(|id| regions.add_local(StoreId(*id), world.store(*id)));
-        let budget = regions.budget().clone();
         let proxy = Proxy::start(config, client, Arc::clone(&numbers), regions);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
@@ -176,8 +188,14 @@ pub struct FakePlacement {
     heartbeats: AtomicU64,
     /// What proxies are told; they themselves are on the list anyway.
     pub word: Mutex<ProxyHeartbeatResponse>,
+    /// If set, proxies have to read these rows of users and roles as a page.
+    pub user_pages: Mutex<Option<Vec<UserRow>>>,
     /// The revision of the last hold on history.
     pub held_revision: watch::Sender<i64>,
+    /// How long a request for a bound is under way before the sequencer answers it.
+    pub bound_delay: Arc<Mutex<Duration>>,
+    /// Changes when such a request is sent.
+    pub bounds_asked: watch::Sender<()>,
 }
 
 /// Another proxy, which leads.
@@ -296,12 +314,19 @@ impl Sequencer for FakePlacement {
     type NumberStream = BoxStream<'static, Result<NumberResponse, Status>>;
 
     async fn number(&self, request: Request<Streaming<NumberRequest>>) -> Result<Response<Self::NumberStream>, Status> {
-        let world = Arc::clone(&self.world);
-        let responses = request.into_inner().map(move |request| {
-            let request = request?;
-            assert_eq!(request.count, 0, "a proxy only asks for bounds");
-            let (base, compacted) = world.bound();
-            Ok(NumberResponse { seq: request.seq, epoch: 1, base, count: 0, compacted, ..Default::default() })
+        let (world, delay, asked) = (Arc::clone(&self.world), Arc::clone(&self.bound_delay), self.bounds_asked.clone());
+        let responses = request.into_inner().then(move |request| {
+            let (world, delay) = (Arc::clone(&world), *delay.lock());
+            asked.send_replace(());
+            async move {
+                let request = request?;
+                assert_eq!(request.count, 0, "a proxy only asks for bounds");
+                if !delay.is_zero() {
+                    tokio::time::sleep(delay).await;
+                }
+                let (base, compacted) = world.bound();
+                Ok(NumberResponse { seq: request.seq, epoch: 1, base, count: 0, compacted, ..Default::default() })
+            }
         });
         Ok(Response::new(responses.boxed()))
     }
@@ -383,7 +408,13 @@ impl Users for FakePlacement {
         if request.version.is_some() && !request.at_once {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        Ok(Response::new(FollowUsersResponse { header: self.header(), whole: true, ..Default::default() }))
+        let needs_pages = self.user_pages.lock().is_some();
+        Ok(Response::new(FollowUsersResponse { header: self.header(), whole: true, needs_pages, ..Default::default() }))
+    }
+
+    async fn read_users(&self, _: Request<ReadUsersRequest>) -> Result<Response<ReadUsersResponse>, Status> {
+        let rows = self.user_pages.lock().clone().unwrap_or_default();
+        Ok(Response::new(ReadUsersResponse { header: self.header(), rows, ..Default::default() }))
     }
 }
 
@@ -391,7 +422,7 @@ impl Users for FakePlacement {
 impl Admin for FakePlacement {
     async fn store_list(&self, _: Request<StoreListRequest>) -> Result<Response<StoreListResponse>, Status> {
         let state = StoreState { state: "up".into(), ..Default::default() };
-        Ok(Response::new(StoreListResponse { header: self.header(), stores: vec![state], tolerance: None }))
+        Ok(Response::new(StoreListResponse { header: self.header(), stores: vec![state], ..Default::default() }))
     }
 
     async fn region_list(&self, request: Request<RegionListRequest>) -> Result<Response<RegionListResponse>, Status> {
@@ -435,6 +466,10 @@ impl Admin for FakePlacement {
 
     async fn region_plan(&self, _: Request<RegionPlanRequest>) -> Result<Response<RegionPlanResponse>, Status> {
         Ok(Response::new(RegionPlanResponse { header: self.header(), ..Default::default() }))
+    }
+
+    async fn dry_run(&self, _: Request<DryRunRequest>) -> Result<Response<DryRunResponse>, Status> {
+        Ok(Response::new(DryRunResponse { header: self.header(), ..Default::default() }))
     }
 
     async fn scatter(&self, _: Request<ScatterRequest>) -> Result<Response<ScatterResponse>, Status> {

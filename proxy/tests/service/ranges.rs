@@ -229,6 +229,27 @@ async fn range_stream_fails_if_compacted_after_first_chunk() {
     fails_as(chunks.message().await, error::COMPACTED);
 }
 
+/// Vitess recognises a lock by its lease in such a list.
+#[tokio::test]
+async fn keys_without_values_keep_their_leases() {
+    let cluster = Cluster::local(&["m"]).await;
+    cluster.world.grant(7, 60);
+    let mut client = cluster.client().await;
+    for key in ["a", "x"] {
+        let put = PutRequest { key: key.into(), value: "held".into(), lease: 7, ..PutRequest::default() };
+        client.put_as(put).await.expect("written");
+    }
+    let request = RangeRequest { keys_only: true, ..range("a", "z") };
+    let txn = client.txn(TxnRequest { success: vec![range_op(request.clone())], ..TxnRequest::default() }).await;
+    let Some(response_op::Response::ResponseRange(in_txn)) = txn.expect("served").responses.remove(0).response else {
+        panic!("the transaction has no range");
+    };
+    let streamed = client.stream(request.clone()).await.expect("served").into_iter().flat_map(|chunk| chunk.kvs);
+    for kvs in [client.range(request).await.expect("served").kvs, in_txn.kvs, streamed.collect()] {
+        assert_eq!(kvs.iter().map(|kv| (kv.lease, kv.value.len())).collect::<Vec<_>>(), [(7, 0); 2]);
+    }
+}
+
 #[tokio::test]
 async fn regions_that_split_under_way_are_still_one_range() {
     let (cluster, mut client) = cluster().await;

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType};
+use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType, WatchCreateRequest, WatchRequest};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::etcd::v3electionpb::election_client::ElectionClient;
 use braid_proto::etcd::v3electionpb::*;
@@ -13,6 +15,7 @@ use braid_proto::etcd::v3lockpb::*;
 use braid_proto::pb::RaisedAlarm;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+use tokio_stream::StreamExt as _;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
@@ -62,6 +65,37 @@ async fn leased(leases: &[i64]) -> Cluster {
     let cluster = Cluster::watched(&["m"]).await;
     leases.iter().for_each(|id| cluster.world.grant(*id, 60));
     cluster
+}
+
+/// Requests a watch, and runs `write` while the watch's bound is under way. The watch must start before the write.
+async fn while_a_watch_starts<T>(cluster: &Cluster, write: impl Future<Output = Result<T, Status>>) -> T {
+    let create = WatchCreateRequest { key: "a".into(), range_end: "z".into(), ..WatchCreateRequest::default() };
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut watches = WatchClient::new(cluster.channel().await);
+    let (before, mut asked) = (cluster.world.bound().0, cluster.placement.bounds_asked.subscribe());
+    let requests = tokio_stream::once(create).chain(tokio_stream::pending());
+    let mut responses = watches.watch(requests).await.expect("a stream").into_inner();
+    asked.changed().await.expect("the sequencer runs");
+    let written = write.await.expect("written");
+    let created = responses.message().await.expect("no error").expect("a response");
+    assert!(cluster.world.bound().0 > before, "nothing was written");
+    assert!(created.created && revision(&created.header) <= before, "{created:?} after @{before}");
+    written
+}
+
+#[tokio::test]
+async fn a_watch_starts_before_the_lock_or_election_call_that_follows_its_request() {
+    let cluster = leased(&[0x1a]).await;
+    let (mut locks, mut elections) =
+        (LockClient::new(cluster.channel().await), ElectionClient::new(cluster.channel().await));
+    *cluster.placement.bound_delay.lock() = Duration::from_millis(80);
+    let owned = while_a_watch_starts(&cluster, locks.lock(LockRequest { name: "l".into(), lease: 0x1a })).await;
+    while_a_watch_starts(&cluster, locks.unlock(UnlockRequest { key: owned.into_inner().key })).await;
+    let campaign = CampaignRequest { name: "e".into(), lease: 0x1a, value: "first".into() };
+    let leader = while_a_watch_starts(&cluster, elections.campaign(campaign)).await.into_inner().leader;
+    let proclaim = ProclaimRequest { leader: leader.clone(), value: "second".into() };
+    while_a_watch_starts(&cluster, elections.proclaim(proclaim)).await;
+    while_a_watch_starts(&cluster, elections.resign(ResignRequest { leader })).await;
 }
 
 #[tokio::test]

@@ -104,12 +104,12 @@ async fn judge(case: &Case) {
     server.split_with(splitter.expect("the cluster is reachable"));
     let limits = TargetLimits { prefix: Bytes::new(), compactions: true };
     let mut sessions =
-        [DifferentialSession::open("braid", server, Dialect::Etcd, limits).await.expect("an empty store")];
+        [DifferentialSession::open("braid", server, Dialect::Braid, limits).await.expect("an empty store")];
     let reshaping = case.reshapes.then(|| Reshaping::start(&cluster.endpoints[0], case.regions, new));
     for seed in [known, new] {
         let shape = ProgramShape {
             length: 40,
-            dialect: Dialect::Etcd,
+            dialect: Dialect::Braid,
             unknown_sorts: true,
             leases: sessions[0].has_leases(),
             compactions: true,

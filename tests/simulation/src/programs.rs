@@ -183,10 +183,10 @@ async fn run_programs(setup: ProgramsSetup, found: Rc<RefCell<Result<Agreement, 
         let cluster = ClusterTarget::connect().await;
         *sim_clients.begun.borrow_mut() = true;
         let limits = TargetLimits { prefix: Bytes::new(), compactions: true };
-        let mut sessions = [DifferentialSession::open("the cluster", cluster, Dialect::Etcd, limits).await?];
+        let mut sessions = [DifferentialSession::open("the cluster", cluster, Dialect::Braid, limits).await?];
         let shape = ProgramShape {
             length: 40,
-            dialect: Dialect::Etcd,
+            dialect: Dialect::Braid,
             unknown_sorts: true,
             leases: true,
             compactions: true,

@@ -43,7 +43,7 @@ impl EtcdModel {
             more: returned < found.len(),
             sort_target: request.sort_target(),
             keys_only: request.keys_only,
-            forgets_leases: self.dialect != Dialect::OldEtcd && request.sort_target() != SortTarget::Value,
+            forgets_leases: self.dialect == Dialect::Etcd && request.sort_target() != SortTarget::Value,
             sorted: found,
             returned,
         })

@@ -420,7 +420,9 @@ fn an_old_etcd_checks_puts_first_and_shows_leases_with_keys() {
     let ops = [RangeRequest { revision: 9, ..get("a", "") }].map(Op::RequestRange);
     let ops = ops.into_iter().chain([Op::RequestPut(keep)]).map(|op| RequestOp { request: Some(op) });
     let request = then(ops.collect());
-    for (dialect, refusal, lease) in [(Dialect::Etcd, FUTURE, 0), (Dialect::OldEtcd, KEY_NOT_FOUND, 7)] {
+    for (dialect, refusal, lease) in
+        [(Dialect::Braid, FUTURE, 7), (Dialect::Etcd, FUTURE, 0), (Dialect::OldEtcd, KEY_NOT_FOUND, 7)]
+    {
         let mut store = Store(EtcdModel::new(dialect));
         store.0.grant(7);
         store.0.respond(&KvOpRequest::Put(PutRequest { lease: 7, ..put("a", "1") })).unwrap();

@@ -102,7 +102,7 @@ impl CheckSemanticsArgs {
             shape: ProgramShape {
                 length: self.program_length.into(),
                 dialect: self.dialect,
-                unknown_sorts: dialects.iter().all(|&dialect| dialect == Dialect::Etcd),
+                unknown_sorts: dialects.iter().all(|&dialect| dialect != Dialect::OldEtcd),
                 leases: sessions.iter().all(DifferentialSession::has_leases),
                 compactions: limits.compactions,
                 physical: !self.no_physical,

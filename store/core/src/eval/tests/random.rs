@@ -69,7 +69,7 @@ impl EvalHarness {
     fn new(seed: u64) -> Self {
         Self {
             random: TestRng::new(seed),
-            etcd: Etcd::new(Dialect::Etcd),
+            etcd: Etcd::new(Dialect::Braid),
             base: ModelView::default(),
             overlay: Overlay::default(),
             counter: 1,

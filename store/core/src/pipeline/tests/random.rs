@@ -191,7 +191,7 @@ impl PipelineHarness {
     }
 
     fn assert_equals_etcd(mut self, program: &[EvalRequest], seed: u64) {
-        let mut etcd = Etcd::new(Dialect::Etcd);
+        let mut etcd = Etcd::new(Dialect::Braid);
         for (id, request) in program.iter().enumerate() {
             self.finish(id);
             let (expected, _) = etcd::run(&mut etcd, request).expect("no program is refused");
