@@ -44,6 +44,9 @@ func check(braid, tools, chart string) (failed error) {
 	if err := helm.refuses(); err != nil {
 		return err
 	}
+	if err := helm.configuresAllPods(); err != nil {
+		return err
+	}
 	if err := helm.knowsOthers(); err != nil {
 		return err
 	}
@@ -293,6 +296,11 @@ func (h *helm) refuses() error {
 		"backup.nextWithin=soon":            "/backup/nextWithin",
 		"backup.follow=true":                "backup.follow needs backup.to",
 		"standby.from=/backup":              "backup.claim must name",
+		"backup.keep=4w":                    "/backup/keep",
+		"backup.keep=0d":                    "/backup/keep",
+		"backup.nextWithin=0s":              "/backup/nextWithin",
+		"backup.to=s3:///braid":             "/backup/to",
+		"backup.to=s3://b/braid # daily":    "/backup/to",
 		"standby.cluster=old":               "/standby/cluster",
 	} {
 		_, err := h.run("template", "x", h.chart, "--set", values)

@@ -44,6 +44,12 @@ proxies:
     limits: {memory: 1Gi}
   flags: {}
 
+# The pods of backups, a standby, its promotion, and Helm's hooks.
+jobs:
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+    limits: {memory: 2Gi}
+
 # Allow restarts while other pods of the same role are down. Use only for an upgrade that repairs them.
 updateWhileDown: false
 
@@ -56,11 +62,13 @@ recovery:
 # Spreading of pods with the same role: `required` is a hard constraint, `preferred` is best effort.
 spread: {hosts: required, zones: preferred}
 
+# For all pods of the release, including those of `jobs`.
 pods:
   annotations: {}
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
+  serviceAccountName: ""     # an existing account, for example one whose role may access the bucket
 
 # The client service: NAME:2379.
 service: {type: ClusterIP, annotations: {}}

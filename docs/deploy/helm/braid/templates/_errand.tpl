@@ -1,6 +1,8 @@
 {{- /* A pod that runs `braid` against the cluster: each list of `steps` after the one before, until one fails. */}}
 {{- define "braid.errand" -}}
 {{- $root := .root }}{{ $v := $root.Values }}
+{{- /* Since0_7: `--reuse-values` of 0.6.0 has no `jobs`. */}}
+{{- $jobs := $v.jobs | default (fromYaml "resources: {requests: {cpu: 250m, memory: 256Mi}, limits: {memory: 2Gi}}") }}
 {{- $secret := include "braid.secret.clients" $root -}}
 metadata:
   labels:
@@ -8,23 +10,12 @@ metadata:
     app.kubernetes.io/name: braid
     app.kubernetes.io/component: {{ .component }}
     app.kubernetes.io/part-of: {{ include "braid.name" $root }}
+  {{- with $v.pods.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   restartPolicy: {{ .restart | default "Never" }}
-  enableServiceLinks: false
-  automountServiceAccountToken: false
-  securityContext: {{- include "braid.user" $root | nindent 4 }}
-  {{- with $v.image.pullSecrets }}
-  imagePullSecrets:
-  {{- range . }}
-  - name: {{ . }}
-  {{- end }}
-  {{- end }}
-  {{- with $v.pods.nodeSelector }}
-  nodeSelector: {{- toYaml . | nindent 4 }}
-  {{- end }}
-  {{- with $v.pods.tolerations }}
-  tolerations: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "braid.podSettings" $root | nindent 2 }}
   {{- range $i, $args := .steps }}
   {{- if eq $i 0 }}
   {{ ternary "containers:" "initContainers:" (eq (len $.steps) 1) }}
@@ -46,6 +37,7 @@ spec:
     envFrom:
     - secretRef: {name: {{ . }}}
     {{- end }}
+    resources: {{- toYaml ($jobs.resources | default dict) | nindent 6 }}
     securityContext: {{- include "braid.harmless" $root | nindent 6 }}
     volumeMounts:
     - {name: tmp, mountPath: /tmp}

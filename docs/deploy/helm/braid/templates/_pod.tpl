@@ -45,6 +45,33 @@ fsGroupChangePolicy: OnRootMismatch
 seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
+{{- /* The part of a pod's spec that all pods of the chart share. */}}
+{{- define "braid.podSettings" -}}
+{{- $v := .Values -}}
+# Variables such as BRAID_PORT would be read as settings.
+enableServiceLinks: false
+automountServiceAccountToken: false
+securityContext: {{- include "braid.user" . | nindent 2 }}
+{{- with $v.image.pullSecrets }}
+imagePullSecrets:
+{{- range . }}
+- name: {{ . }}
+{{- end }}
+{{- end }}
+{{- with $v.pods.nodeSelector }}
+nodeSelector: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with $v.pods.tolerations }}
+tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with $v.pods.priorityClassName }}
+priorityClassName: {{ . }}
+{{- end }}
+{{- with $v.pods.serviceAccountName }}
+serviceAccountName: {{ . }}
+{{- end }}
+{{- end }}
+
 {{- /* Those that run as the same role. */}}
 {{- define "braid.kin" -}}
 {{ include "braid.selector" .root }}
@@ -80,26 +107,8 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  # Variables such as BRAID_PORT would be read as settings.
-  enableServiceLinks: false
-  automountServiceAccountToken: false
+  {{- include "braid.podSettings" $root | nindent 2 }}
   terminationGracePeriodSeconds: 60
-  securityContext: {{- include "braid.user" $root | nindent 4 }}
-  {{- with $v.image.pullSecrets }}
-  imagePullSecrets:
-  {{- range . }}
-  - name: {{ . }}
-  {{- end }}
-  {{- end }}
-  {{- with $v.pods.nodeSelector }}
-  nodeSelector: {{- toYaml . | nindent 4 }}
-  {{- end }}
-  {{- with $v.pods.tolerations }}
-  tolerations: {{- toYaml . | nindent 4 }}
-  {{- end }}
-  {{- with $v.pods.priorityClassName }}
-  priorityClassName: {{ . }}
-  {{- end }}
   affinity:
     podAntiAffinity: {{- include "braid.apart" . | nindent 6 }}
   topologySpreadConstraints:
