@@ -10,19 +10,27 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::{env, fs};
 
+mod http2_server;
+
 mod targets {
     pub mod authority;
     pub mod backup;
     pub mod bolt;
     pub mod certificate;
+    pub mod load_shed;
     pub mod yaml;
 }
 
 #[path = "../../../proxy/src/port"]
 mod port {
     pub mod authority;
-    #[allow(dead_code, reason = "the target only mends frames")]
+    #[allow(dead_code, reason = "the targets write no responses of their own")]
     pub mod http2;
+    #[allow(dead_code, reason = "the target has no socket to pace")]
+    pub mod load_shed {
+        pub mod filter;
+        mod hpack_table;
+    }
 }
 
 #[allow(dead_code, reason = "the target only encodes pages")]
@@ -78,6 +86,7 @@ static TARGET: LazyLock<FuzzTarget> =
         "backup" => targets::backup::TARGET,
         "bolt" => targets::bolt::TARGET,
         "certificate" => targets::certificate::TARGET,
+        "load_shed" => targets::load_shed::TARGET,
         "yaml" => targets::yaml::TARGET,
         other => panic!("BRAID_FUZZ_TARGET is {other:?}, which names no file in tests/fuzz/src/targets"),
     });

@@ -1,20 +1,13 @@
 //! The correction of `:authority`, compared with the server's HTTP/2 library. An input is a size of reads, and a client's bytes.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::pin::{Pin, pin};
-use std::slice::Chunks;
-use std::task::{Context, Poll, Waker};
-
-use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
+use tokio::io::AsyncReadExt as _;
 
 use crate::FuzzTarget;
+use crate::http2_server::{Client, START, frame, poll_once, requests};
 use crate::port::authority::AuthorityRewriteStream;
 
 pub const TARGET: FuzzTarget = FuzzTarget { seeds, check };
 
-/// The preface, and empty settings.
-const START: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const PREFACE_BYTES: usize = 24;
 const HEADERS: u8 = 1;
 
@@ -71,10 +64,6 @@ fn must_be_served(authority: &[u8]) {
     assert!(served.len() == 3 && served[&5].1 == "http://a:1/", "{served:?}");
 }
 
-fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
-    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags, 0, 0, 0, stream], payload].concat()
-}
-
 /// The frames, without length and payload of complete HEADERS.
 fn without_headers(connection: &[u8]) -> Vec<&[u8]> {
     let (preface, mut rest) = connection.split_at(PREFACE_BYTES);
@@ -94,36 +83,4 @@ fn mend(sent: &[u8], read_bytes: usize) -> Vec<u8> {
         AuthorityRewriteStream::new(Client { pieces: sent.chunks(read_bytes), piece: &[], closes: true });
     poll_once(connection.read_to_end(&mut mended)).expect("all has arrived").expect("memory is readable");
     mended
-}
-
-/// The requests that the library accepts, by stream.
-fn requests(sent: &[u8]) -> BTreeMap<u32, (http::Method, String, http::HeaderMap)> {
-    let client = tokio::io::join(Client { pieces: sent.chunks(4_096), piece: &[], closes: false }, tokio::io::sink());
-    let mut server = poll_once(h2::server::handshake(client)).and_then(Result::ok).expect("a preface");
-    let accepted: Vec<_> = std::iter::from_fn(|| poll_once(server.accept())??.ok()).collect();
-    let heads = accepted.into_iter().map(|(request, answer)| (answer.stream_id().as_u32(), request.into_parts().0));
-    heads.map(|(stream, head)| (stream, (head.method, head.uri.to_string(), head.headers))).collect()
-}
-
-fn poll_once<T>(future: impl Future<Output = T>) -> Option<T> {
-    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(value) => Some(value),
-        Poll::Pending => None,
-    }
-}
-
-/// Sends at most one piece for each read, and then closes or stays silent.
-struct Client<'a> {
-    pieces: Chunks<'a, u8>,
-    piece: &'a [u8],
-    closes: bool,
-}
-
-impl AsyncRead for Client<'_> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.piece.is_empty() {
-            self.piece = self.pieces.next().unwrap_or_default();
-        }
-        if self.piece.is_empty() && !self.closes { Poll::Pending } else { Pin::new(&mut self.piece).poll_read(cx, buf) }
-    }
 }
