@@ -13,7 +13,7 @@ use super::entries::ProposedEntries;
 use super::leases::{AttachedLeases, LeaseScanBudget, LeaseTable, RevokeWaiters};
 use super::queue::CommandQueue;
 use super::recent_revisions::RecentRevisions;
-use super::responses::{reject, reply_if_leader};
+use super::responses::{reject, reply, reply_if_leader};
 use super::two_phase::{DeniedTxns, FinishedRecords, LockTable};
 use super::unproposed::{EvaluatedItem, UnproposedItems};
 use super::waiters::PipelineWaiters;
@@ -182,9 +182,11 @@ impl<R, W> LeaderState<R, W> {
         effects: &mut Vec<Effect<R, W>>,
     ) {
         let Some(to) = to else { return };
-        sabotage!(O4, let depends_on = None);
         match depends_on.filter(|seq| *seq > self.applied) {
-            Some(seq) => self.waiters.hold(seq, to, response),
+            Some(seq) => {
+                sabotage!(O4, return effects.push(reply(to, response)));
+                self.waiters.hold(seq, to, response);
+            }
             None => effects.push(reply_if_leader(to, self.term(), response)),
         }
     }
